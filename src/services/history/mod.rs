@@ -7,6 +7,7 @@
 //! ```text
 //! history/o/<hash>/<complement of index>   a change; an object's changes sort newest first
 //! history/d/<hash>/<object ID>             a deleted secret or config, with its data
+//! history/h/<hash>/horizon                 a stack's newest record that the size limit deleted
 //! history/horizon                          the newest record that expired with its object
 //! ```
 //!
@@ -16,23 +17,28 @@
 //! The data of a secret or config never changes. It is therefore copied only when the object is
 //! deleted, into a row that can expire before the records do.
 
+mod budget;
 pub mod query;
 mod record;
 mod retention;
+mod row;
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::records::{self, Record};
 use crate::api::admin::HistoryRecord;
-use crate::api::naming::{HISTORY_ID_PREFIX, STACK_LABEL, lower};
+use crate::api::naming::{STACK_LABEL, lower};
 use crate::api::types::{Extension, Resource, Service};
 use crate::identity::pki::cert::sha256;
 use crate::storage::{AnyObject, By, ReadTx, StoreError};
+use row::Part;
 
 pub(crate) use record::{append, record, record_rollback, retain};
 #[cfg(test)]
 pub(crate) use retention::{Settings, sweep};
 pub(crate) use retention::{erase, erase_all, sweep_periodically};
+pub use row::{Row, Verb};
 
 impl Record for HistoryRecord {
     const KIND: &'static str = "swarmmanager.history";
@@ -43,50 +49,42 @@ impl Record for HistoryRecord {
 /// The ID of the extension that declares the kind of the records, and its label for the salt.
 const EXTENSION_ID: &str = "history";
 const SALT_LABEL: &str = "salt";
-/// The parts of the ID space, after [`HISTORY_ID_PREFIX`].
-const CHANGES: &str = "o/";
-const DATA: &str = "d/";
-const HORIZON_ID: &str = "history/horizon";
+/// The kind under which purges are filed, which leaves the purged object without records.
+const PURGES: &str = "purge";
 
-/// The values of [`HistoryRecord::verb`].
-pub(crate) mod verb {
-    pub(super) const CREATE: &str = "create";
-    pub(super) const UPDATE: &str = "update";
-    pub(super) const SCALE: &str = "scale";
-    pub(super) const FORCE: &str = "force";
-    pub(super) const ROLLBACK: &str = "rollback";
-    pub(crate) const REMOVE: &str = "remove";
-    pub(super) const EXISTING: &str = "existing";
-    /// Also the kind under which purges are filed, which leaves the purged object without records.
-    pub(crate) const PURGE: &str = "purge";
-}
-
-/// Returns the prefix of the IDs of an object's rows in `part`, which is [`CHANGES`] or [`DATA`].
-/// `extension` has the ID [`EXTENSION_ID`]; without it, there are no rows.
-fn id_prefix(extension: Option<Arc<Extension>>, part: &str, kind: &str, name: &str) -> String {
-    let labels = extension.as_ref().map(|each| &each.annotations().labels);
-    let salt = labels.and_then(|labels| labels.get(SALT_LABEL));
+/// Returns the prefix of the IDs of an object's rows in `part`. `extension` has the ID
+/// [`EXTENSION_ID`]; without it, there are no rows.
+fn id_prefix(extension: Option<Arc<Extension>>, part: Part, kind: &str, name: &str) -> String {
+    let extension = extension.unwrap_or_default();
+    let salt = extension.annotations().labels.get(SALT_LABEL);
     let salt = salt.map_or("", String::as_str);
     let digest = sha256(format!("{salt}/{kind}/{}", lower(name)).as_bytes());
     let hash = data_encoding::HEXLOWER.encode(&digest[..16]);
-    format!("{HISTORY_ID_PREFIX}{part}{hash}/")
+    format!("{}{hash}/", part.prefix())
 }
 
-/// Calls `f` with the ID and record of the first `limit` rows whose ID starts with `prefix`.
-fn scan(
+/// Returns the hash in the ID of a row, which is the same for an object's changes and data.
+fn hash_in(id: &str) -> &str {
+    id.split('/').nth(2).unwrap_or_default()
+}
+
+fn stack_horizon_id(view: &ReadTx, stack: &str) -> Result<String, StoreError> {
+    Ok(id_prefix(view.get(EXTENSION_ID)?, Part::StackHorizons, "stack", stack) + "horizon")
+}
+
+/// Calls `f` with each change whose ID starts with `prefix`, until it breaks.
+fn each_change(
     view: &ReadTx,
     prefix: String,
-    mut limit: usize,
-    mut f: impl FnMut(&str, HistoryRecord),
+    mut f: impl FnMut(HistoryRecord) -> ControlFlow<()>,
 ) -> Result<(), StoreError> {
-    let result = view.try_each(By::IdPrefix(prefix), |row: Arc<Resource>| {
-        limit = limit.checked_sub(1).ok_or(None::<StoreError>)?;
-        if let Some(record) = records::read(&row) {
-            f(&row.id, record);
-        }
-        Ok::<(), Option<StoreError>>(())
-    });
-    result.err().flatten().map_or(Ok(()), Err)
+    view.each_until(
+        By::IdPrefix(prefix),
+        |resource: Arc<Resource>| match Row::decode(&resource) {
+            Some(Row::Change(_, record)) => f(record),
+            _ => ControlFlow::Continue(()),
+        },
+    )
 }
 
 /// Decodes the record in a row, or returns an empty one.

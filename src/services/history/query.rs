@@ -1,13 +1,16 @@
 //! Reading the history, on a running manager or from the files of a stopped one.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::record::{describe, is_current, rescale};
-use super::{CHANGES, DATA, EXTENSION_ID, HORIZON_ID, verb};
-use super::{id_prefix, record_in, references, scan, stack_of};
+use super::row::{HORIZON_ID, Part, Verb};
+use super::{
+    EXTENSION_ID, PURGES, each_change, id_prefix, record_in, references, stack_horizon_id, stack_of,
+};
 use crate::api::admin::*;
-use crate::api::naming::{HISTORY_ID_PREFIX, lower};
+use crate::api::naming::lower;
 use crate::api::time::timestamp_nanos;
 use crate::api::types::{Config, Network, Secret, Service};
 use crate::storage::{AnyObject, By, ReadTx, StoreError, StoreObject, Table};
@@ -54,15 +57,31 @@ pub(crate) fn records_of(
     name: &str,
     limit: usize,
 ) -> Result<Vec<HistoryRecord>, StoreError> {
-    let prefix = id_prefix(view.get(EXTENSION_ID)?, CHANGES, kind, name);
+    let prefix = id_prefix(view.get(EXTENSION_ID)?, Part::Changes, kind, name);
     let mut records = Vec::new();
-    scan(view, prefix, limit, |_, record| records.push(record)).map(|()| records)
+    each_change(view, prefix, |record| {
+        if records.len() == limit {
+            return ControlFlow::Break(());
+        }
+        records.push(record);
+        ControlFlow::Continue(())
+    })?;
+    Ok(records)
 }
 
 /// Calls `f` with every record.
 fn each_record(view: &ReadTx, mut f: impl FnMut(HistoryRecord)) -> Result<(), StoreError> {
-    let prefix = [HISTORY_ID_PREFIX, CHANGES].concat();
-    scan(view, prefix, usize::MAX, |_, record| f(record))
+    each_change(view, Part::Changes.prefix(), |record| {
+        f(record);
+        ControlFlow::Continue(())
+    })
+}
+
+fn without_object(record: HistoryRecord) -> HistoryRecord {
+    HistoryRecord {
+        object: Vec::new(),
+        ..record
+    }
 }
 
 /// Splits `NAME` or `KIND/NAME` into the possible kinds and the name.
@@ -112,14 +131,14 @@ pub fn list(view: &ReadTx, request: &ListHistoryRequest) -> Result<Vec<HistoryRe
     if !(1..=LIMIT_MAX).contains(&request.limit) {
         return Err(Unanswerable(format!("limit must be from 1 to {LIMIT_MAX}")));
     }
-    let (limit, mut newest) = (request.limit as usize, BTreeMap::new());
+    let limit = request.limit as usize;
+    let mut newest = BTreeMap::new();
     let mut add = |record: HistoryRecord| {
         if (request.stack.is_empty() || record.stack == request.stack)
             && !request.since.is_some_and(|since| is_by(&record, &since))
         {
             let key = (record.index, record.kind.clone(), record.name.clone());
-            let object = Vec::new();
-            newest.insert(key, HistoryRecord { object, ..record });
+            newest.insert(key, without_object(record));
         }
         if newest.len() > limit {
             newest.pop_first();
@@ -129,7 +148,7 @@ pub fn list(view: &ReadTx, request: &ListHistoryRequest) -> Result<Vec<HistoryRe
         each_record(view, add)?;
     } else {
         let (kinds, name) = parse(&request.object);
-        for kind in kinds.iter().chain([&verb::PURGE]) {
+        for kind in kinds.iter().chain([&PURGES]) {
             let records = records_of(view, kind, name, limit)?.into_iter();
             let records = records.filter(|record| kinds.contains(&record.kind.as_str()));
             records.for_each(&mut add);
@@ -155,15 +174,17 @@ fn state(
         ))
     };
     let mut last = match past.first() {
-        None if oldest.verb == verb::CREATE => return Ok(None),
+        None if Verb::of(oldest) == Verb::Create => return Ok(None),
         None => return Err(unknown()),
-        Some(last) if last.verb == verb::REMOVE => return Ok(None),
+        Some(last) if Verb::of(last) == Verb::Remove => return Ok(None),
         Some(last) => last.clone(),
     };
-    let is_derived = |record: &HistoryRecord| matches!(&*record.verb, verb::SCALE | verb::FORCE);
+    let is_derived = |record: &HistoryRecord| Verb::of(record).has_derived_spec();
     let base = past.iter().find(|record| !is_derived(record));
     let mut object = base.and_then(object_of).ok_or_else(unknown)?;
-    if let (AnyObject::Service(service), true) = (&mut object, is_derived(&last)) {
+    if let AnyObject::Service(service) = &mut object
+        && is_derived(&last)
+    {
         let spec = Arc::make_mut(service).spec.get_or_insert_default();
         rescale(spec, last.replicas, last.force_update);
     }
@@ -181,7 +202,7 @@ fn with_data(view: &ReadTx, mut record: HistoryRecord) -> Result<HistoryRecord, 
         AnyObject::Config(_) => view.get(id)?.map(AnyObject::Config),
         _ => return Ok(record),
     };
-    let row = view.get(&(id_prefix(view.get(EXTENSION_ID)?, DATA, kind, name) + id))?;
+    let row = view.get(&(id_prefix(view.get(EXTENSION_ID)?, Part::Data, kind, name) + id))?;
     let mut source = live.or(object_of(&record_in(row)));
     let kept = source.as_mut().and_then(AnyObject::data_mut);
     let (data, kept) = object.data_mut().zip(kept).ok_or_else(|| gone("value"))?;
@@ -204,8 +225,7 @@ pub fn diff(
     let side = |past: &[HistoryRecord]| -> Result<Option<HistoryRecord>, QueryError> {
         let Some(record) = state(&records, past)? else {
             let removal = past.first().cloned();
-            let object = Vec::new();
-            return Ok(removal.map(|removal| HistoryRecord { object, ..removal }));
+            return Ok(removal.map(without_object));
         };
         if record.kind == Table::Secret.name() && !show_secrets {
             return Ok(Some(record));
@@ -237,19 +257,17 @@ pub fn select(
     let mut services = stack_objects::<Service>(view, stack)?;
     let mut states = Vec::new();
     let problem = if let Some(at) = &request.at {
-        let horizon = record_in(view.get(HORIZON_ID)?);
-        if !stack.is_empty() && !is_by(&horizon, at) {
-            return Err(Unanswerable(format!(
-                "the history is complete only from index {}; restore single objects, or use \
-                 --from with a backup",
-                horizon.index
-            )));
+        if !stack.is_empty() {
+            check_horizon(view, stack, at)?;
         }
         for records in &histories {
             // Only a service without records is known to have existed unchanged.
             services.retain(|service| records.iter().all(|each| each.object_id != service.id()));
-            let state = state(records, up_to(records, at));
-            states.extend(state.map(|state| state.filter(is_selected)).transpose());
+            match state(records, up_to(records, at)) {
+                Ok(Some(record)) if is_selected(&record) => states.push(Ok(record)),
+                Ok(_) => {}
+                Err(obstacle) => states.push(Err(obstacle)),
+            }
         }
         "did not exist at that point"
     } else {
@@ -270,6 +288,20 @@ pub fn select(
     let names = services.iter().filter_map(|service| service.name());
     selection.services.extend(names.map(String::from));
     Ok(selection)
+}
+
+/// Fails if records have been deleted on which the state of a stack at `point` may depend.
+fn check_horizon(view: &ReadTx, stack: &str, point: &HistoryPoint) -> Result<(), QueryError> {
+    let common = record_in(view.get(HORIZON_ID)?);
+    let own = record_in(view.get(&stack_horizon_id(view, stack)?)?);
+    if is_by(&common, point) && is_by(&own, point) {
+        return Ok(());
+    }
+    Err(Unanswerable(format!(
+        "the history is complete only from index {}; restore single objects, or use --from with a \
+         backup",
+        common.index.max(own.index)
+    )))
 }
 
 /// Selects a stack's objects as they are, as when it is taken out of a backup.
@@ -355,7 +387,7 @@ pub(crate) fn stack_objects<T: StoreObject>(
 fn stack_histories(view: &ReadTx, stack: &str) -> Result<Vec<Vec<HistoryRecord>>, StoreError> {
     let mut objects = BTreeSet::new();
     each_record(view, |record| {
-        if record.stack == stack && record.verb != verb::PURGE {
+        if record.stack == stack && Verb::of(&record) != Verb::Purge {
             objects.insert((record.kind, lower(&record.name)));
         }
     })?;
@@ -367,19 +399,21 @@ fn stack_histories(view: &ReadTx, stack: &str) -> Result<Vec<Vec<HistoryRecord>>
 /// Returns the latest uninterrupted series of removals, newest first. What a restore has pruned
 /// does not count, so that the restore can be repeated.
 fn latest_removals(mut records: Vec<HistoryRecord>) -> Vec<HistoryRecord> {
-    records.retain(|record| record.verb != verb::EXISTING);
+    records.retain(|record| Verb::of(record) != Verb::Existing);
     records.sort_by_key(|record| std::cmp::Reverse(record.index));
     let seconds = |record: &HistoryRecord| record.time.unwrap_or_default().seconds;
     let mut removals: Vec<HistoryRecord> = Vec::new();
     for record in records {
-        let is_removal = record.verb == verb::REMOVE && !record.by_restore;
+        let is_removal = Verb::of(&record) == Verb::Remove && !record.by_restore;
         let gap = removals
             .last()
             .map(|later| seconds(later).saturating_sub(seconds(&record)));
         if gap.is_some_and(|gap| !is_removal || gap > REMOVAL_GAP_SECONDS) {
             break;
         }
-        removals.extend(is_removal.then_some(record));
+        if is_removal {
+            removals.push(record);
+        }
     }
     removals
 }

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use prost::Message as _;
 
 use super::retention::Settings;
-use super::{CHANGES, DATA, EXTENSION_ID, SALT_LABEL, id_prefix, references, stack_of, verb};
+use super::row::{Part, Verb};
+use super::{EXTENSION_ID, PURGES, SALT_LABEL, id_prefix, references, stack_of};
 use crate::api::admin::{HistoryRecord, LocalVolume, StoredJoinToken};
 use crate::api::labels::VERSION_OF_LABEL;
 use crate::api::naming::node_display_name;
@@ -25,20 +26,19 @@ const RESERVED_BYTES: usize = 16 << 10;
 const LOW_DISK_BYTES_MAX: usize = 16 << 10;
 
 /// An object before and after a transaction; `None` if it does not exist for clients.
-type Edit<'a> = (Option<&'a AnyObject>, Option<&'a AnyObject>);
+#[derive(Default)]
+struct Edit {
+    before: Option<AnyObject>,
+    after: Option<AnyObject>,
+}
 
-/// Records `changes`, once per kind and name. `author` supplies `actor` and `by_restore`.
-pub(crate) fn record(
-    tx: &mut Tx,
-    author: &HistoryRecord,
-    changes: &[Arc<Change>],
-) -> Result<(), StoreError> {
-    let mut edits: BTreeMap<_, (Option<AnyObject>, Option<AnyObject>)> = BTreeMap::new();
-    for change in changes {
+impl Edit {
+    /// Returns the effect of one change as clients see it.
+    fn of(tx: &Tx, change: &Change) -> Result<Edit, StoreError> {
         let (before, after) = match change.action {
             Action::Create => (None, Some(&change.object)),
             Action::Update => (change.old.as_ref(), Some(&change.object)),
-            Action::Remove if is_removal_implied(tx, &change.object)? => continue,
+            Action::Remove if is_removal_implied(tx, &change.object)? => (None, None),
             Action::Remove => (Some(&change.object), None),
         };
         let shown = |object: Option<&AnyObject>| match object.filter(|each| is_current(each)) {
@@ -47,20 +47,68 @@ pub(crate) fn record(
             }
             object => Ok(object.cloned()),
         };
-        let (before, after) = (shown(before)?, shown(after)?);
-        let is_unchanged = matches!((&before, &after), (Some(a), Some(b)) if !differs(a, b));
-        let subject = after.as_ref().or(before.as_ref()).and_then(subject);
-        if let Some(subject) = subject.filter(|_| !is_unchanged) {
-            let (first, last) = edits.remove(&subject).unwrap_or_default();
-            let other = last.filter(|other| other.id() != change.object.id());
-            edits.insert(subject, (first.or(before), after.or(other)));
+        Ok(Edit {
+            before: shown(before)?,
+            after: shown(after)?,
+        })
+    }
+
+    /// Returns the last state in which the object existed.
+    fn object(&self) -> Option<&AnyObject> {
+        self.after.as_ref().or(self.before.as_ref())
+    }
+
+    fn is_unchanged(&self) -> bool {
+        matches!((&self.before, &self.after), (Some(old), Some(new)) if !differs(old, new))
+    }
+
+    /// Adds a later edit of the object `id`, which has the same name. If another object has taken
+    /// that name, the removal of this one does not end it.
+    fn merge(&mut self, later: Edit, id: &str) {
+        let successor = self.after.take().filter(|other| other.id() != id);
+        self.before = self.before.take().or(later.before);
+        self.after = later.after.or(successor);
+    }
+
+    fn verb(&self) -> Verb {
+        match (&self.before, &self.after) {
+            (None, _) => Verb::Create,
+            (_, None) => Verb::Remove,
+            (Some(AnyObject::Service(old)), Some(AnyObject::Service(new))) => {
+                service_verb(old, new)
+            }
+            _ => Verb::Update,
         }
     }
-    for (before, after) in edits.values() {
-        record_edit(tx, author, (before.as_ref(), after.as_ref()))?;
+}
+
+/// Records `changes`, once per kind and name. `author` supplies `actor` and `by_restore`.
+pub(crate) fn record(
+    tx: &mut Tx,
+    author: &HistoryRecord,
+    changes: &[Arc<Change>],
+) -> Result<(), StoreError> {
+    let mut edits: BTreeMap<_, Edit> = BTreeMap::new();
+    for change in changes {
+        let edit = Edit::of(tx, change)?;
+        if let Some(subject) = edit.object().and_then(subject)
+            && !edit.is_unchanged()
+        {
+            edits
+                .entry(subject)
+                .or_default()
+                .merge(edit, change.object.id());
+        }
     }
-    let mut removals = changes.iter().filter(|each| each.action == Action::Remove);
-    removals.try_for_each(|change| retain(tx, &change.object))
+    for edit in edits.values() {
+        record_edit(tx, author, edit)?;
+    }
+    for change in changes {
+        if change.action == Action::Remove {
+            retain(tx, &change.object)?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns whether a removal only accompanies another change: that of an expired token when one is
@@ -93,9 +141,11 @@ pub(crate) fn record_rollback(
     if before.spec == after.spec || !has_history(tx, "service", &after.spec().annotations().name)? {
         return Ok(());
     }
-    let before = AnyObject::Service(Arc::new(before.clone()));
-    let after = AnyObject::Service(after);
-    record_edit(tx, &HistoryRecord::default(), (Some(&before), Some(&after)))
+    let edit = Edit {
+        before: Some(AnyObject::Service(Arc::new(before.clone()))),
+        after: Some(AnyObject::Service(after)),
+    };
+    record_edit(tx, &HistoryRecord::default(), &edit)
 }
 
 /// Keeps the data of a secret or config that the transaction deletes, if it has a history.
@@ -108,11 +158,9 @@ pub(crate) fn retain(tx: &mut Tx, object: &AnyObject) -> Result<(), StoreError> 
         }
         _ => return Ok(()),
     };
-    let (kind, name) = (
-        object.table().name(),
-        annotations.labels.get(VERSION_OF_LABEL),
-    );
-    let name = name.unwrap_or(&annotations.name);
+    let kind = object.table().name();
+    let former_name = annotations.labels.get(VERSION_OF_LABEL);
+    let name = former_name.unwrap_or(&annotations.name);
     let row = HistoryRecord {
         index: tx.stamp().version,
         time: Some(tx.stamp().now),
@@ -121,55 +169,68 @@ pub(crate) fn retain(tx: &mut Tx, object: &AnyObject) -> Result<(), StoreError> 
         ..Default::default()
     };
     if fits(tx, &row) && has_history(tx, kind, name)? {
-        let id = id_prefix(tx.get(EXTENSION_ID)?, DATA, kind, name) + object.id();
+        let id = id_prefix(tx.get(EXTENSION_ID)?, Part::Data, kind, name) + object.id();
         tx.create(records::resource(&id, &row))?;
     }
     Ok(())
 }
 
-fn record_edit(tx: &mut Tx, author: &HistoryRecord, edit: Edit) -> Result<(), StoreError> {
-    let Some(object) = edit.1.or(edit.0) else {
+fn record_edit(tx: &mut Tx, author: &HistoryRecord, edit: &Edit) -> Result<(), StoreError> {
+    let Some(object) = edit.object() else {
         return Ok(());
     };
-    let mut record = describe(object, |id| tx.get(id))?;
-    // An object that is older than the history gets a record of its spec until now.
-    if let Some(before) = edit.0.filter(|_| !record.object.is_empty()) {
-        let meta = before.meta().copied().unwrap_or_default();
-        let version = meta.version.unwrap_or_default().index;
-        // Looking for the record of that version is much cheaper than looking for any.
-        let last_id = change_id(tx, &record.kind, &record.name, version)?;
-        if !tx.exists::<Resource>(&last_id)? && !has_history(tx, &record.kind, &record.name)? {
-            let existing = HistoryRecord {
-                // An earlier step of this transaction may have written the object, but the
-                // transaction's index belongs to the record of the edit.
-                index: version.min(tx.stamp().version.saturating_sub(1)),
-                time: meta.updated_at,
-                verb: verb::EXISTING.into(),
-                ..describe(before, |id| tx.get(id))?
-            };
-            put(tx, existing)?;
-        }
+    let verb = edit.verb();
+    let mut record = HistoryRecord {
+        verb: verb.to_string(),
+        actor: author.actor.clone(),
+        by_restore: author.by_restore,
+        ..describe(object, |id| tx.get(id))?
+    };
+    if let Some(before) = &edit.before
+        && !record.object.is_empty()
+    {
+        record_existing(tx, &record.kind, &record.name, before)?;
     }
-    if let (Some(before), Some(after)) = edit {
+    if let (Some(before), Some(after)) = (&edit.before, &edit.after) {
         record.summary = format!("{:.300}", summary(before, after).join(", "));
     }
-    let verb = match edit {
-        (None, _) => verb::CREATE,
-        (_, None) => verb::REMOVE,
-        (Some(AnyObject::Service(old)), Some(AnyObject::Service(new))) => service_verb(old, new),
-        _ => verb::UPDATE,
-    };
-    if let (AnyObject::Service(new), verb::SCALE | verb::FORCE) = (object, verb) {
-        (record.replicas, record.force_update) = (replicas(new), new.spec().task().force_update);
+    if let AnyObject::Service(service) = object
+        && verb.has_derived_spec()
+    {
+        record.replicas = replicas(service);
+        record.force_update = service.spec().task().force_update;
         record.object = Vec::new();
     }
-    record.verb = verb.into();
-    (record.actor, record.by_restore) = (author.actor.clone(), author.by_restore);
     append(tx, record)
 }
 
+/// Records the spec that an object has had until now, if it is older than the history.
+fn record_existing(
+    tx: &mut Tx,
+    kind: &str,
+    name: &str,
+    object: &AnyObject,
+) -> Result<(), StoreError> {
+    let meta = object.meta().copied().unwrap_or_default();
+    let version = meta.version.unwrap_or_default().index;
+    // Looking for the record of that version is much cheaper than looking for any.
+    let last_id = change_id(tx, kind, name, version)?;
+    if tx.exists::<Resource>(&last_id)? || has_history(tx, kind, name)? {
+        return Ok(());
+    }
+    let existing = HistoryRecord {
+        // An earlier step of this transaction may have written the object, but the transaction's
+        // index belongs to the record of the edit.
+        index: version.min(tx.stamp().version.saturating_sub(1)),
+        time: meta.updated_at,
+        verb: Verb::Existing.to_string(),
+        ..describe(object, |id| tx.get(id))?
+    };
+    put(tx, existing)
+}
+
 /// Classifies an update that changed a service's spec.
-fn service_verb(old: &Service, new: &Service) -> &'static str {
+fn service_verb(old: &Service, new: &Service) -> Verb {
     let force_update = new.spec().task().force_update;
     let is_rescaled = || {
         let mut rescaled = old.spec().clone();
@@ -177,13 +238,13 @@ fn service_verb(old: &Service, new: &Service) -> &'static str {
         rescaled == *new.spec()
     };
     if new.update_status().state() == UpdateState::RollbackStarted {
-        verb::ROLLBACK
+        Verb::Rollback
     } else if replicas(old) != replicas(new) && is_rescaled() {
-        verb::SCALE
+        Verb::Scale
     } else if old.spec().task().force_update != force_update && is_rescaled() {
-        verb::FORCE
+        Verb::Force
     } else {
-        verb::UPDATE
+        Verb::Update
     }
 }
 
@@ -328,7 +389,8 @@ pub(super) fn describe(
 
 /// Stores a record with the index and time of the transaction and the name of its actor's host.
 pub(crate) fn append(tx: &mut Tx, mut record: HistoryRecord) -> Result<(), StoreError> {
-    (record.index, record.time) = (tx.stamp().version, Some(tx.stamp().now));
+    record.index = tx.stamp().version;
+    record.time = Some(tx.stamp().now);
     if let Some(actor) = &record.actor {
         let node = tx.get::<Node>(&actor.node_id)?;
         let engine_id = node.as_deref().and_then(pair::engine_id);
@@ -351,14 +413,14 @@ fn put(tx: &mut Tx, mut record: HistoryRecord) -> Result<(), StoreError> {
     if !fits(tx, &record) {
         record.object = Vec::new();
     }
-    let is_purge = record.verb == verb::PURGE;
-    let kind = if is_purge { verb::PURGE } else { &record.kind };
+    let is_purge = Verb::of(&record) == Verb::Purge;
+    let kind = if is_purge { PURGES } else { &record.kind };
     let id = change_id(tx, kind, &record.name, record.index)?;
     tx.create(records::resource(&id, &record)).map(drop)
 }
 
 fn change_id(tx: &Tx, kind: &str, name: &str, index: u64) -> Result<String, StoreError> {
-    let prefix = id_prefix(tx.get(EXTENSION_ID)?, CHANGES, kind, name);
+    let prefix = id_prefix(tx.get(EXTENSION_ID)?, Part::Changes, kind, name);
     Ok(format!("{prefix}{:016x}", !index))
 }
 
@@ -368,5 +430,5 @@ fn fits(tx: &Tx, record: &HistoryRecord) -> bool {
 }
 
 fn has_history(tx: &Tx, kind: &str, name: &str) -> Result<bool, StoreError> {
-    tx.has_id_prefix::<Resource>(id_prefix(tx.get(EXTENSION_ID)?, CHANGES, kind, name))
+    tx.has_id_prefix::<Resource>(id_prefix(tx.get(EXTENSION_ID)?, Part::Changes, kind, name))
 }

@@ -1,14 +1,19 @@
 //! The limits of the history, and the leader service that enforces them.
 //!
 //! Writers only append. A sweep reads the whole history and deletes what has expired, so the limits
-//! can be exceeded until the next one.
+//! can be exceeded until the next one. [`super::budget`] divides the size limit among the stacks.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::ControlFlow;
+use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message as _;
 
-use super::{CHANGES, DATA, EXTENSION_ID, HORIZON_ID, id_prefix, record_in, scan, verb};
+use super::budget::{Content, Cutoffs, Usage};
+use super::row::{HORIZON_ID, Part, Row, Verb};
+use super::{EXTENSION_ID, each_change, hash_in, id_prefix, record_in, stack_horizon_id};
 use crate::api::admin::HistoryRecord;
 use crate::api::labels::{
     self, HISTORY_BYTES_LABEL, HISTORY_RETENTION_LABEL, HISTORY_SECRET_RETENTION_LABEL,
@@ -16,22 +21,20 @@ use crate::api::labels::{
 };
 use crate::api::naming::HISTORY_ID_PREFIX;
 use crate::api::time;
-use crate::api::types::{Annotations, Cluster};
+use crate::api::types::{Annotations, Cluster, Extension, Resource};
 use crate::services::bootstrap::default_cluster;
 use crate::services::leader::reconcile::read;
 use crate::services::records;
-use crate::storage::{ReadTx, Store, StoreError, Table, Tx};
+use crate::storage::{By, ReadTx, Store, StoreError, Table, Tx};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// After a sweep, one check is skipped per this many rows, which bounds its share of the CPU.
 const ROWS_PER_SKIPPED_CHECK: u64 = 50_000;
 const SKIPPED_CHECKS_MAX: u64 = 29;
-/// The most rows that one scan collects for deletion, to bound its memory.
-const DELETIONS_MAX: usize = 50_000;
+/// The most edits that one scan collects, to bound its memory.
+const EDITS_MAX: usize = 50_000;
 /// The size of a row apart from its record: IDs, names, times and encryption.
 const ROW_OVERHEAD_BYTES: u64 = 350;
-/// The number of index ranges in which a sweep adds up sizes.
-const RANGES: u64 = 65_536;
 
 /// The cluster's limits.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -57,150 +60,388 @@ impl Settings {
     }
 }
 
+/// The circumstances of the last successful sweep.
+struct LastSweep {
+    settings: Settings,
+    rows: u64,
+    /// The Unix time at which the next row expires.
+    next_expiry: Option<i64>,
+}
+
 /// Sweeps whenever the settings have changed, and after a pause if rows were added or are due.
 pub(crate) async fn sweep_periodically(store: Store) {
-    let (mut swept_with, mut swept_rows, mut due, mut pause) = (None, 0, i64::MAX, 0u64);
+    let mut last_sweep: Option<LastSweep> = None;
+    let mut checks_to_skip: u64 = 0;
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let settings = Settings::of(store.view(default_cluster).ok().flatten().as_deref());
-        let (rows, now) = (store.len(Table::Resource), time::now().seconds);
-        if swept_with == Some(settings) && (pause > 0 || (rows == swept_rows && now < due)) {
-            pause = pause.saturating_sub(1);
+        let rows = store.len(Table::Resource);
+        let now = time::now().seconds;
+        let is_due = last_sweep.as_ref().is_none_or(|last| {
+            let has_work = rows != last.rows || last.next_expiry.is_some_and(|at| at <= now);
+            settings != last.settings || (has_work && checks_to_skip == 0)
+        });
+        if !is_due {
+            checks_to_skip = checks_to_skip.saturating_sub(1);
             continue;
         }
         match sweep(&store, settings, now).await {
-            Ok(next) => (swept_with, swept_rows, due) = (Some(settings), rows, next),
+            Ok(next_expiry) => {
+                last_sweep = Some(LastSweep {
+                    settings,
+                    rows,
+                    next_expiry,
+                })
+            }
             Err(error) => tracing::warn!(%error, "cannot delete expired history"),
         }
-        pause = SKIPPED_CHECKS_MAX.min(store.len(Table::Resource) / ROWS_PER_SKIPPED_CHECK);
+        checks_to_skip =
+            SKIPPED_CHECKS_MAX.min(store.len(Table::Resource) / ROWS_PER_SKIPPED_CHECK);
     }
-}
-
-/// The outcome of reading the whole history.
-struct Survey {
-    /// The IDs of the last [`DELETIONS_MAX`] expired rows.
-    expired: VecDeque<String>,
-    /// The newest expired change before which the state of a stack can no longer be told.
-    horizon: HistoryRecord,
-    /// The bytes that remain, by the end of a range of indexes.
-    bytes: BTreeMap<u64, u64>,
-    /// The Unix time at which the next row expires.
-    due: i64,
 }
 
 /// Deletes what exceeds `settings` at the Unix time `now`. Returns when the next row expires.
-pub(crate) async fn sweep(store: &Store, settings: Settings, now: i64) -> Result<i64, StoreError> {
-    let mut first_index = 0;
-    loop {
-        let survey = read(store, move |view| survey(view, settings, now, first_index)).await?;
-        let advance = |tx: &mut Tx| records::put(tx, HORIZON_ID, &survey.horizon);
-        let deleted = delete(store, survey.expired, advance).await?;
-        let mut total = 0;
-        let excess = survey.bytes.iter().rev().find(|(_, bytes)| {
-            total += **bytes;
-            total > settings.bytes
-        });
-        match excess {
-            Some((end, _)) => first_index = *end,
-            None if deleted < DELETIONS_MAX => return Ok(survey.due),
-            None => {}
-        }
-    }
-}
-
-/// Finds the rows that have expired or are older than `first_index`.
-fn survey(
-    view: &ReadTx,
+pub(crate) async fn sweep(
+    store: &Store,
     settings: Settings,
     now: i64,
-    first_index: u64,
-) -> Result<Survey, StoreError> {
-    let mut survey = Survey {
-        expired: VecDeque::new(),
-        horizon: record_in(view.get(HORIZON_ID)?),
-        bytes: BTreeMap::new(),
-        due: i64::MAX,
-    };
-    let range_width = view.applied() / RANGES + 1;
-    // The object whose rows are being read, and whether its remaining rows have expired.
-    let (mut object, mut specs, mut is_cut) = (String::new(), 0, false);
-    let mut visit = |id: &str, record: HistoryRecord| {
-        // Only the rows of retained data have no verb.
-        let is_data = record.verb.is_empty();
-        let prefix = id.rsplit_once('/').map_or(id, |(prefix, _)| prefix);
-        let is_newest = is_data || prefix != object;
-        if is_newest {
-            (object, specs, is_cut) = (prefix.to_owned(), 0, false);
-        }
-        let retention = match (&*record.kind, &*record.verb) {
-            // A value must not outlast the records through which it can be purged.
-            ("secret", _) if is_data => settings.secret_retention.min(settings.retention),
-            (_, "" | verb::REMOVE | verb::PURGE) if is_newest => settings.retention,
-            _ => Duration::MAX,
+) -> Result<Option<i64>, StoreError> {
+    let mut cutoffs = Cutoffs::default();
+    loop {
+        let survey = read(store, move |view| Survey::run(view, settings, now, cutoffs)).await?;
+        let is_complete = survey.edits.len() < EDITS_MAX;
+        apply(store, survey.edits, survey.horizons).await?;
+        cutoffs = match survey.usage.cutoffs(settings.bytes, &survey.cutoffs) {
+            Some(raised) => raised,
+            None if is_complete => return Ok(survey.next_expiry),
+            None => survey.cutoffs,
         };
-        let seconds = record.time.unwrap_or_default().seconds;
-        let expiry = seconds.saturating_add_unsigned(retention.as_secs());
-        if !is_cut && (expiry <= now || record.index < first_index) {
-            is_cut = true;
-            if !is_data && record.verb != verb::PURGE && record.index > survey.horizon.index {
-                (survey.horizon.index, survey.horizon.time) = (record.index, record.time);
-            }
-        }
-        if is_cut {
-            // Dropping from the front leaves each object's oldest rows, which must go first.
-            if survey.expired.len() == DELETIONS_MAX {
-                survey.expired.pop_front();
-            }
-            return survey.expired.push_back(id.to_owned());
-        }
-        survey.due = survey.due.min(expiry);
-        let range_end = (record.index / range_width + 1) * range_width;
-        let bytes = ROW_OVERHEAD_BYTES + record.encoded_len() as u64;
-        *survey.bytes.entry(range_end).or_default() += bytes;
-        // If a creation were left as the oldest record, the object would seem not to have existed
-        // before it.
-        if !record.object.is_empty() {
-            specs += 1;
-            is_cut = specs >= settings.specs && record.verb != verb::CREATE;
-        }
-    };
-    // Rows are deleted in reverse, so a value goes before the records through which it is purged.
-    for part in [CHANGES, DATA] {
-        let prefix = [HISTORY_ID_PREFIX, part].concat();
-        scan(view, prefix, usize::MAX, &mut visit)?;
     }
-    Ok(survey)
 }
 
-/// Deletes rows in reverse order, so that an interruption leaves each object its newest records.
-/// Returns their number. `note` runs in the transaction of the first deletion: no row goes without
-/// it, and a nearly full disk accepts it.
-async fn delete(
+/// A change that a sweep makes to a row.
+enum Edit {
+    /// Deletes the row, but not before the horizon with this ID has advanced.
+    Delete {
+        id: String,
+        horizon_id: Option<String>,
+    },
+    /// Keeps only who changed what.
+    DropSpec { id: String },
+}
+
+/// The limit for which a record is deleted.
+#[derive(Clone, Copy)]
+enum Limit {
+    Age,
+    Size,
+}
+
+/// The state of a scan within the changes of one object, which come newest first.
+#[derive(Default)]
+struct ObjectScan {
+    hash: String,
+    specs: u64,
+    /// The index of the change that replaced or removed the next spec; `None` if it is current.
+    superseded_at: Option<u64>,
+    /// Set once a record is deleted. All older ones follow it, so that no gap arises.
+    cut_by: Option<Limit>,
+}
+
+/// One reading of the whole history.
+struct Survey {
+    settings: Settings,
+    now: i64,
+    cutoffs: Cutoffs,
+    /// The last [`EDITS_MAX`] edits, to be applied in reverse.
+    edits: VecDeque<Edit>,
+    /// The horizons after the edits, by ID.
+    horizons: BTreeMap<String, HistoryRecord>,
+    /// The size of what remains.
+    usage: Usage,
+    next_expiry: Option<i64>,
+}
+
+impl Survey {
+    /// Finds the edits that `settings` and `cutoffs` call for.
+    fn run(
+        view: &ReadTx,
+        settings: Settings,
+        now: i64,
+        cutoffs: Cutoffs,
+    ) -> Result<Survey, StoreError> {
+        let mut survey = Survey {
+            settings,
+            now,
+            cutoffs,
+            edits: VecDeque::new(),
+            horizons: BTreeMap::new(),
+            usage: Usage::new(view.applied()),
+            next_expiry: None,
+        };
+        let mut object = ObjectScan::default();
+        // In reverse, data is deleted before the records through which it can be purged, and an
+        // expired horizon before a new one takes its ID.
+        for part in [Part::Changes, Part::Data, Part::StackHorizons] {
+            view.try_each(By::IdPrefix(part.prefix()), |resource: Arc<Resource>| {
+                let id = resource.id.clone();
+                match Row::decode(&resource) {
+                    Some(Row::Change(verb, record)) => {
+                        survey.visit_change(view, &mut object, id, verb, record)
+                    }
+                    Some(Row::Data(record)) => survey.visit_data(view, id, &record),
+                    Some(Row::Horizon(record)) => survey.visit_horizon(view, id, &record),
+                    None => Ok(()),
+                }
+            })?;
+        }
+        Ok(survey)
+    }
+
+    fn visit_change(
+        &mut self,
+        view: &ReadTx,
+        object: &mut ObjectScan,
+        id: String,
+        verb: Verb,
+        record: HistoryRecord,
+    ) -> Result<(), StoreError> {
+        let is_newest = object.hash != hash_in(&id);
+        if is_newest {
+            *object = ObjectScan {
+                hash: hash_in(&id).to_owned(),
+                ..Default::default()
+            };
+            let is_gone = matches!(verb, Verb::Remove | Verb::Purge);
+            if is_gone && self.check_expiry(&record, self.settings.retention) {
+                object.cut_by = Some(Limit::Age);
+            }
+        }
+        if record.index < self.cutoffs.of(&record.stack).records {
+            object.cut_by.get_or_insert(Limit::Size);
+        }
+        match object.cut_by {
+            // No restore depends on the record of a purge.
+            Some(_) if verb == Verb::Purge => self.delete(id),
+            Some(limit) => self.delete_behind_horizon(view, id, &record, limit)?,
+            None => self.keep_change(object, id, verb, record),
+        }
+        Ok(())
+    }
+
+    /// Counts a record that stays, and decides on its spec. A spec is as old as the change that
+    /// superseded it, because it serves to undo that change.
+    fn keep_change(
+        &mut self,
+        object: &mut ObjectScan,
+        id: String,
+        verb: Verb,
+        mut record: HistoryRecord,
+    ) {
+        if verb == Verb::Remove {
+            object.superseded_at = Some(record.index);
+        }
+        let has_spec = !record.object.is_empty();
+        object.specs += u64::from(has_spec);
+        if has_spec && let Some(index) = object.superseded_at {
+            let spec = std::mem::take(&mut record.object);
+            let is_surplus = object.specs > self.settings.specs.max(1);
+            if is_surplus || index < self.cutoffs.of(&record.stack).specs {
+                self.push(Edit::DropSpec { id });
+            } else {
+                self.usage
+                    .add(&record.stack, Content::Spec, index, spec.len() as u64);
+            }
+        }
+        if !verb.has_derived_spec() {
+            object.superseded_at = Some(record.index);
+        }
+        self.usage.add(
+            &record.stack,
+            Content::Record,
+            record.index,
+            row_bytes(&record),
+        );
+    }
+
+    /// Decides on retained data, which belongs to the stack of its object's newest record. It must
+    /// not outlast that record, through which it can be purged.
+    fn visit_data(
+        &mut self,
+        view: &ReadTx,
+        id: String,
+        data: &HistoryRecord,
+    ) -> Result<(), StoreError> {
+        let Some(owner) = newest_change(view, hash_in(&id))? else {
+            self.delete(id);
+            return Ok(());
+        };
+        let mut retention = self.settings.retention;
+        if data.kind == Table::Secret.name() {
+            retention = retention.min(self.settings.secret_retention);
+        }
+        let cutoff = self.cutoffs.of(&owner.stack);
+        let is_evicted = data.index < cutoff.data || owner.index < cutoff.records;
+        if is_evicted || self.check_expiry(data, retention) {
+            self.delete(id);
+        } else {
+            self.usage
+                .add(&owner.stack, Content::Data, data.index, row_bytes(data));
+        }
+        Ok(())
+    }
+
+    /// Merges an old horizon of a stack into the common one, so that past stacks leave no rows.
+    fn visit_horizon(
+        &mut self,
+        view: &ReadTx,
+        id: String,
+        horizon: &HistoryRecord,
+    ) -> Result<(), StoreError> {
+        if self.check_expiry(horizon, self.settings.retention) {
+            self.delete_behind_horizon(view, id, horizon, Limit::Age)?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether a row is older than `retention`. If not, notes when it will be.
+    fn check_expiry(&mut self, record: &HistoryRecord, retention: Duration) -> bool {
+        let written = record.time.unwrap_or_default().seconds;
+        let expiry = written.saturating_add_unsigned(retention.as_secs());
+        if expiry > self.now {
+            self.next_expiry = Some(self.next_expiry.map_or(expiry, |next| next.min(expiry)));
+        }
+        expiry <= self.now
+    }
+
+    /// Deletes a row and advances a horizon to it. The size limit moves only the horizon of the
+    /// row's own stack, because one stack must not end the restores of another.
+    fn delete_behind_horizon(
+        &mut self,
+        view: &ReadTx,
+        id: String,
+        record: &HistoryRecord,
+        limit: Limit,
+    ) -> Result<(), StoreError> {
+        let (horizon_id, stack) = match limit {
+            Limit::Age => (HORIZON_ID.to_owned(), String::new()),
+            Limit::Size if record.stack.is_empty() => {
+                self.delete(id);
+                return Ok(());
+            }
+            Limit::Size => (stack_horizon_id(view, &record.stack)?, record.stack.clone()),
+        };
+        let horizon = match self.horizons.entry(horizon_id.clone()) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => entry.insert(record_in(view.get(&horizon_id)?)),
+        };
+        if record.index > horizon.index {
+            *horizon = HistoryRecord {
+                index: record.index,
+                time: record.time,
+                stack,
+                ..Default::default()
+            };
+        }
+        self.push(Edit::Delete {
+            id,
+            horizon_id: Some(horizon_id),
+        });
+        Ok(())
+    }
+
+    fn delete(&mut self, id: String) {
+        self.push(Edit::Delete {
+            id,
+            horizon_id: None,
+        });
+    }
+
+    fn push(&mut self, edit: Edit) {
+        // Dropping from the front leaves each object's oldest rows, which must go first.
+        if self.edits.len() == EDITS_MAX {
+            self.edits.pop_front();
+        }
+        self.edits.push_back(edit);
+    }
+}
+
+fn row_bytes(record: &HistoryRecord) -> u64 {
+    ROW_OVERHEAD_BYTES + record.encoded_len() as u64
+}
+
+fn newest_change(view: &ReadTx, hash: &str) -> Result<Option<HistoryRecord>, StoreError> {
+    let mut newest = None;
+    each_change(view, Part::Changes.prefix() + hash, |record| {
+        newest = Some(record);
+        ControlFlow::Break(())
+    })?;
+    Ok(newest)
+}
+
+/// Applies edits in reverse order, so that an interruption leaves each object its newest records.
+/// Every step includes a deletion, without which a nearly full disk would refuse it.
+async fn apply(
     store: &Store,
-    ids: VecDeque<String>,
+    edits: VecDeque<Edit>,
+    mut horizons: BTreeMap<String, HistoryRecord>,
+) -> Result<(), StoreError> {
+    let mut batch = store.batch();
+    for edit in edits.into_iter().rev() {
+        let step = |tx: &mut Tx| match edit {
+            Edit::Delete { id, horizon_id } => {
+                if let Some((id, horizon)) = horizon_id.and_then(|id| horizons.remove_entry(&id)) {
+                    records::put(tx, &id, &horizon)?;
+                }
+                records::delete::<HistoryRecord>(tx, &id)
+            }
+            Edit::DropSpec { id } => drop_spec(tx, &id),
+        };
+        batch.update(step).await?;
+    }
+    batch.commit().await
+}
+
+/// Replaces a record with one that has no spec, unless it has been purged meanwhile.
+fn drop_spec(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
+    let row = tx.get::<Resource>(id)?;
+    if let Some(mut record) = row.and_then(|row| records::read::<HistoryRecord>(&row)) {
+        record.object.clear();
+        tx.delete::<Resource>(id)?;
+        tx.create(records::resource(id, &record))?;
+    }
+    Ok(())
+}
+
+/// Deletes the rows whose IDs start with one of `prefixes`, last to first, and returns their
+/// number. `note` runs in the transaction of the first deletion: no row goes without it, and a
+/// nearly full disk accepts it.
+async fn erase_rows(
+    store: &Store,
+    prefixes: Vec<String>,
     note: impl FnOnce(&mut Tx) -> Result<(), StoreError> + Send,
 ) -> Result<usize, StoreError> {
-    let (mut batch, mut note) = (store.batch(), Some(note));
+    let find = move |view: &ReadTx| -> Result<Vec<String>, StoreError> {
+        let mut ids = Vec::new();
+        for prefix in prefixes {
+            view.each::<Resource>(By::IdPrefix(prefix), |row| ids.push(row.id.clone()))?;
+        }
+        Ok(ids)
+    };
+    let ids = read(store, find).await?;
+    let mut batch = store.batch();
+    let mut note = Some(note);
     for id in ids.iter().rev() {
         let delete_row = |tx: &mut Tx| {
-            note.take().map_or(Ok(()), |note| note(tx))?;
+            if let Some(note) = note.take() {
+                note(tx)?;
+            }
             records::delete::<HistoryRecord>(tx, id)
         };
         batch.update(delete_row).await?;
     }
-    batch.commit().await.map(|()| ids.len())
-}
-
-/// Returns the IDs of the rows that start with `prefix`.
-async fn ids(store: &Store, prefix: String) -> Result<VecDeque<String>, StoreError> {
-    let find = move |view: &ReadTx| {
-        let mut ids = VecDeque::new();
-        scan(view, prefix, usize::MAX, |id, _| {
-            ids.push_back(id.to_owned())
-        })
-        .map(|()| ids)
-    };
-    read(store, find).await
+    batch.commit().await?;
+    Ok(ids.len())
 }
 
 /// Deletes an object's retained data and then its records, and returns the number of both. `note`
@@ -211,17 +452,13 @@ pub(crate) async fn erase(
     name: &str,
     note: impl FnOnce(&mut Tx) -> Result<(), StoreError> + Send,
 ) -> Result<usize, StoreError> {
-    let mut rows = VecDeque::new();
-    for part in [CHANGES, DATA] {
-        let extension = store.view(|view| view.get(EXTENSION_ID))?;
-        let found = ids(store, id_prefix(extension, part, kind, name)).await?;
-        rows.extend(found);
-    }
-    delete(store, rows, note).await
+    let extension = store.view(|view| view.get::<Extension>(EXTENSION_ID))?;
+    let prefixes =
+        [Part::Changes, Part::Data].map(|part| id_prefix(extension.clone(), part, kind, name));
+    erase_rows(store, prefixes.into(), note).await
 }
 
 /// Deletes the whole history, and returns the number of its rows.
 pub(crate) async fn erase_all(store: &Store) -> Result<usize, StoreError> {
-    let rows = ids(store, HISTORY_ID_PREFIX.to_owned()).await?;
-    delete(store, rows, |_| Ok(())).await
+    erase_rows(store, vec![HISTORY_ID_PREFIX.to_owned()], |_| Ok(())).await
 }

@@ -97,7 +97,7 @@ pub struct UpdateArgs {
     /// Specs that the history keeps per object (default 50)
     #[arg(long)]
     history_specs: Option<u64>,
-    /// Size of the history, above which its oldest records are deleted (default 128m)
+    /// Size of the history, which the stacks share (default 128m)
     #[arg(long, value_parser = swarm_manager::cli::units::parse_bytes)]
     history_size: Option<i64>,
     /// How long removed objects stay in the history (default 720h)

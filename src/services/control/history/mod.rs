@@ -7,7 +7,7 @@ use tonic::{Request, Response, Status};
 use super::{ControlResult, ControlService};
 use crate::api::admin::history_server::History;
 use crate::api::admin::*;
-use crate::services::history::{self, query, verb};
+use crate::services::history::{self, Verb, query};
 use crate::storage::Tx;
 
 #[tonic::async_trait]
@@ -60,17 +60,17 @@ impl ControlService {
         let mut records = records.await?.into_inner().into_iter();
         let newest = records.next().unwrap_or_default();
         let purge = HistoryRecord {
-            verb: verb::PURGE.into(),
+            verb: Verb::Purge.to_string(),
             kind: newest.kind.clone(),
             name: newest.name.clone(),
-            stack: newest.stack,
+            stack: newest.stack.clone(),
             ..self.author()
         };
         let note = |tx: &mut Tx| history::append(tx, purge);
         let erased = history::erase(&self.store, &newest.kind, &newest.name, note).await?;
         Ok(PurgeHistoryResponse {
             erased_records: erased as u64,
-            still_exists: newest.verb != verb::REMOVE,
+            still_exists: Verb::of(&newest) != Verb::Remove,
         })
     }
 }

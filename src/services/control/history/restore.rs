@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use crate::api::admin::{
-    HistoryRecord, RestoreHistoryRequest, RestoreHistoryResponse, RestoreStep,
+    HistoryRecord, HistorySelection, RestoreHistoryRequest, RestoreHistoryResponse, RestoreStep,
 };
 use crate::api::ids;
 use crate::api::types::privileges::credential_spec::Source;
@@ -20,16 +20,40 @@ use crate::services::control::{
 };
 use crate::services::history::{query, stack_of};
 use crate::services::orchestrator::updater::records::delete_history;
-use crate::storage::{AnyObject, By, StoreError, StoreObject, Tx};
+use crate::storage::{AnyObject, By, ReadTx, StoreError, StoreObject, Tx};
 
 /// The kinds that can be restored, in an order in which each follows those that it refers to.
 const KINDS: [&str; 4] = ["network", "config", "secret", "service"];
+const NOT_RESTORABLE: &str = "only services, secrets, configs and networks can be restored";
+
+/// A change to one object.
+enum Step {
+    /// Removes a service that was added since.
+    Prune(AddedService),
+    Restore(Box<Target>),
+}
+
+/// The effect of a step.
+#[derive(Clone, Copy, PartialEq, strum_macros::Display)]
+#[strum(serialize_all = "lowercase")]
+enum Action {
+    Create,
+    Update,
+    Remove,
+    Keep,
+}
+
+/// A service of the stack that did not exist at the selected point.
+struct AddedService {
+    id: String,
+    name: String,
+}
 
 /// The desired state of one object.
-struct Step {
+struct Target {
     record: HistoryRecord,
-    /// The object's spec; `None` to remove a service.
-    object: Option<AnyObject>,
+    /// The object's spec.
+    object: AnyObject,
     /// Whether an existing object of the same name and stack may be updated.
     may_update: bool,
     /// The ID of the service with this name, or else a new one.
@@ -40,97 +64,90 @@ struct Step {
 impl ControlService {
     pub(super) async fn restore(
         &self,
-        mut request: RestoreHistoryRequest,
+        request: RestoreHistoryRequest,
     ) -> ControlResult<RestoreHistoryResponse> {
         if request.object.is_empty() == request.stack.is_empty() {
             return Err(ControlError::invalid("name either an object or a stack"));
         }
-        let (dry_run, prune) = (request.dry_run, request.prune);
-        let read = self.list(move |view| {
-            let selection = match request.from_backup.take() {
-                Some(selection) => selection,
-                None => query::select(view, &request)?,
-            };
-            let services = query::stack_objects::<Service>(view, &request.stack)?;
-            let names = services.iter().filter_map(AnyObject::name);
-            let mut added = Vec::from_iter(names.map(String::from));
-            added.retain(|name| !selection.services.contains(name));
-            Ok((selection, added))
-        });
-        let (mut selection, added) = read.await?.into_inner();
-        let position = |kind: &str| KINDS.iter().position(|each| *each == kind);
-        let records = &mut selection.records;
-        records.sort_by_key(|record| (position(&record.kind), record.name.clone()));
+        let RestoreHistoryRequest { dry_run, prune, .. } = request;
+        let read = self.list(move |view| select(view, request));
+        let (selection, mut added) = read.await?.into_inner();
+        let mut obstacles = selection.obstacles;
+
+        let mut steps = Vec::new();
         // Pruning goes first, because it may free ports.
-        let pruned = added.iter().filter(|_| prune).map(|name| HistoryRecord {
-            kind: "service".into(),
-            name: name.clone(),
-            ..Default::default()
-        });
-        let (records, mut steps) = (Vec::from_iter(pruned.chain(selection.records)), Vec::new());
-        for record in records {
-            steps.push(self.prepare(record, selection.may_update).await?);
+        if prune {
+            steps.extend(added.drain(..).map(Step::Prune));
+        }
+        for record in selection.records {
+            let Some(object) = query::object_of(&record) else {
+                obstacles.push(format!("{} {}: {NOT_RESTORABLE}", record.kind, record.name));
+                continue;
+            };
+            let target = self.prepare(record, object, selection.may_update).await?;
+            steps.push(Step::Restore(Box::new(target)));
         }
 
-        let mut response = RestoreHistoryResponse {
-            steps: Vec::new(),
-            obstacles: selection.obstacles,
-        };
-        let trial = self.store.update(|tx: &mut Tx| {
-            for step in &steps {
-                let (kind, name) = (step.record.kind.clone(), step.record.name.clone());
-                match step.run(tx) {
-                    Ok(action) => response.steps.push(RestoreStep {
-                        action: action.into(),
-                        kind,
-                        name,
-                        note: step.record.summary.clone(),
-                    }),
-                    Err(error) => response.obstacles.push(format!("{kind} {name}: {error}")),
+        let try_all = |tx: &mut Tx| Vec::from_iter(steps.iter().map(|step| step.run(tx)));
+        let outcomes = self.store.dry_run(try_all).await?;
+        let mut plan = Vec::new();
+        let mut changes = Vec::new();
+        for (step, outcome) in steps.into_iter().zip(outcomes) {
+            match outcome {
+                Ok(action) => {
+                    plan.push(step.describe(action));
+                    if action != Action::Keep {
+                        changes.push(step);
+                    }
                 }
-            }
-            Err::<(), _>(None::<StoreError>)
-        });
-        if let Err(Some(error)) = trial.await {
-            return Err(error.into());
-        }
-        if !dry_run && response.obstacles.is_empty() {
-            for (step, plan) in steps.into_iter().zip(&response.steps) {
-                if plan.action != "keep" {
-                    self.update(move |tx| step.run(tx)).await?;
+                Err(error) => {
+                    let (kind, name) = step.subject();
+                    obstacles.push(format!("{kind} {name}: {error}"));
                 }
             }
         }
-        let kept = added.into_iter().filter(|_| !prune);
-        response.steps.extend(kept.map(|name| RestoreStep {
-            action: "keep".into(),
-            kind: "service".into(),
-            name,
-            note: "added since; --prune removes it".into(),
-        }));
-        Ok(response)
+        if !dry_run && obstacles.is_empty() {
+            for step in changes {
+                self.update(move |tx| step.run(tx)).await?;
+            }
+        }
+        for service in added {
+            plan.push(Step::Prune(service).describe(Action::Keep));
+        }
+        Ok(RestoreHistoryResponse {
+            steps: plan,
+            obstacles,
+        })
     }
 
-    /// Does what must precede a step's transaction.
-    async fn prepare(&self, mut record: HistoryRecord, may_update: bool) -> ControlResult<Step> {
-        let object = query::object_of(&record);
-        if let Some(AnyObject::Network(_)) = object {
-            let host_subnets = self.members.host_subnets(&self.security).await;
-            self.allocator.set_host_subnets(host_subnets);
+    /// Does what must precede the transaction that restores an object.
+    async fn prepare(
+        &self,
+        mut record: HistoryRecord,
+        object: AnyObject,
+        may_update: bool,
+    ) -> ControlResult<Target> {
+        let mut id = ids::new_id();
+        let mut endpoint = None;
+        match &object {
+            AnyObject::Network(_) => {
+                let host_subnets = self.members.host_subnets(&self.security).await;
+                self.allocator.set_host_subnets(host_subnets);
+            }
+            AnyObject::Service(wanted) => {
+                endpoint = wanted.spec().endpoint.as_ref();
+                let by_name = By::Name(record.name.clone());
+                if let Some(existing) = self.store.view(|view| view.find::<Service>(by_name))?.pop()
+                {
+                    id.clone_from(&existing.id);
+                } else if wanted.spec().task().container().pull_options.is_some() {
+                    record.summary = "without its registry credentials".into();
+                }
+            }
+            _ => {}
         }
-        let by_name = By::Name(record.name.clone());
-        let existing = self.store.view(|view| view.find::<Service>(by_name))?.pop();
-        let wanted = object.as_ref().and_then(Service::from_any);
-        let spec = wanted.map(|service| service.spec());
-        let had_credentials = spec.is_some_and(|it| it.task().container().pull_options.is_some());
-        if had_credentials && existing.is_none() {
-            record.summary = "without its registry credentials".into();
-        }
-        let id = existing.filter(|_| record.kind == "service");
-        let id = id.map_or_else(ids::new_id, |service| service.id.clone());
-        let endpoint = spec.and_then(|spec| spec.endpoint.as_ref());
         let ports = service::claim_ports(self.ports.clone(), &id, endpoint).await?;
-        Ok(Step {
+        Ok(Target {
             record,
             object,
             may_update,
@@ -140,22 +157,76 @@ impl ControlService {
     }
 }
 
+/// Returns the objects to restore, in order, and the services that the stack has gained since.
+fn select(
+    view: &ReadTx,
+    mut request: RestoreHistoryRequest,
+) -> ControlResult<(HistorySelection, Vec<AddedService>)> {
+    let mut selection = match request.from_backup.take() {
+        Some(selection) => selection,
+        None => query::select(view, &request)?,
+    };
+    selection.records.sort_by_key(|record| {
+        let position = KINDS.iter().position(|kind| *kind == record.kind);
+        (position, record.name.clone())
+    });
+    let mut added = Vec::new();
+    for service in query::stack_objects::<Service>(view, &request.stack)? {
+        let name = service.name().unwrap_or_default().into_owned();
+        if !selection.services.contains(&name) {
+            let id = service.id().to_owned();
+            added.push(AddedService { id, name });
+        }
+    }
+    Ok((selection, added))
+}
+
 impl Step {
-    /// Brings the object into the desired state, and returns the action taken.
-    fn run(&self, tx: &mut Tx) -> ControlResult<&'static str> {
-        match &self.object {
-            None if self.record.object_id.is_empty() => {
-                delete_history(tx, &self.id)?;
-                tx.delete::<Service>(&self.id)?;
-                Ok("remove")
+    /// Brings the object into the desired state.
+    fn run(&self, tx: &mut Tx) -> ControlResult<Action> {
+        match self {
+            Step::Prune(service) => {
+                delete_history(tx, &service.id)?;
+                tx.delete::<Service>(&service.id)?;
+                Ok(Action::Remove)
             }
-            Some(AnyObject::Service(wanted)) => self.restore_service(tx, wanted.spec().clone()),
-            Some(AnyObject::Network(wanted)) => self.restore_network(tx, Network::clone(wanted)),
-            Some(AnyObject::Secret(wanted)) => self.restore_data(tx, Secret::clone(wanted)),
-            Some(AnyObject::Config(wanted)) => self.restore_data(tx, Config::clone(wanted)),
-            _ => Err(ControlError::invalid(
-                "only services, secrets, configs and networks can be restored",
-            )),
+            Step::Restore(target) => target.restore(tx),
+        }
+    }
+
+    /// Returns the kind and name of the object.
+    fn subject(&self) -> (&str, &str) {
+        match self {
+            Step::Prune(service) => (Service::TABLE.name(), &service.name),
+            Step::Restore(target) => (&target.record.kind, &target.record.name),
+        }
+    }
+
+    /// Returns the step's line in the plan.
+    fn describe(&self, action: Action) -> RestoreStep {
+        let (kind, name) = self.subject();
+        let note = match self {
+            Step::Prune(_) if action == Action::Keep => "added since; --prune removes it",
+            Step::Prune(_) => "",
+            Step::Restore(target) => &target.record.summary,
+        };
+        RestoreStep {
+            action: action.to_string(),
+            kind: kind.into(),
+            name: name.into(),
+            note: note.into(),
+        }
+    }
+}
+
+impl Target {
+    fn restore(&self, tx: &mut Tx) -> ControlResult<Action> {
+        match &self.object {
+            AnyObject::Service(wanted) => self.restore_service(tx, wanted.spec().clone()),
+            AnyObject::Network(wanted) => self.restore_network(tx, Network::clone(wanted)),
+            AnyObject::Secret(wanted) => self.restore_data(tx, Secret::clone(wanted)),
+            AnyObject::Config(wanted) => self.restore_data(tx, Config::clone(wanted)),
+            _ => Err(ControlError::invalid(NOT_RESTORABLE)),
         }
     }
 
@@ -175,35 +246,36 @@ impl Step {
         Err(ControlError::precondition(reason))
     }
 
-    fn restore_network(&self, tx: &mut Tx, mut wanted: Network) -> ControlResult<&'static str> {
+    fn restore_network(&self, tx: &mut Tx, mut wanted: Network) -> ControlResult<Action> {
         let existing = self.existing::<Network>(tx)?;
         if existing.is_some_and(|it| it.spec == wanted.spec && !it.pending_delete) {
-            return Ok("keep");
+            return Ok(Action::Keep);
         }
         network::validate_spec(wanted.spec())?;
         wanted.id.clone_from(&self.id);
-        network::create(tx, wanted).map(|_| "create")
+        network::create(tx, wanted).map(|_| Action::Create)
     }
 
-    fn restore_data<T: Versioned>(&self, tx: &mut Tx, mut new: T) -> ControlResult<&'static str> {
+    fn restore_data<T: Versioned>(&self, tx: &mut Tx, mut new: T) -> ControlResult<Action> {
         new.check()?;
         let Some(existing) = self.existing::<T>(tx)? else {
             new.id_mut().clone_from(&self.id);
-            return create_named(tx, new).map(|_| "create");
+            return create_named(tx, new).map(|_| Action::Create);
         };
         existing.id().clone_into(new.id_mut());
         *new.meta_mut() = existing.meta().copied();
         if *existing == new {
-            return Ok("keep");
+            return Ok(Action::Keep);
         }
         self.check_update(&existing)?;
         *new.meta_mut() = None;
-        let (index, is_rotation) = (existing.version(), true);
-        versions::update(tx, new, Version { index }, is_rotation).map(|_| "update")
+        let index = existing.version();
+        let is_rotation = true;
+        versions::update(tx, new, Version { index }, is_rotation).map(|_| Action::Update)
     }
 
     /// Fails with all that stands in the way.
-    fn restore_service(&self, tx: &mut Tx, mut spec: ServiceSpec) -> ControlResult<&'static str> {
+    fn restore_service(&self, tx: &mut Tx, mut spec: ServiceSpec) -> ControlResult<Action> {
         let mut errors = resolve(tx, &mut spec)?;
         let existing = self.existing::<Service>(tx)?;
         // Registry credentials are not recorded. An existing service keeps its own.
@@ -212,7 +284,7 @@ impl Step {
             container.pull_options = current.and_then(|task| task.container().pull_options.clone());
         }
         if existing.as_ref().is_some_and(|it| *it.spec() == spec) {
-            return Ok("keep");
+            return Ok(Action::Keep);
         }
         errors.extend(existing.as_ref().and_then(|it| self.check_update(it).err()));
         errors.extend(self.ports.conflicts(tx)?);
@@ -223,7 +295,7 @@ impl Step {
         validate::service::check(&spec)?;
         let id = self.id.clone();
         let Some(index) = existing.map(|service| service.version()) else {
-            return service::create(tx, id, spec, &self.ports).map(|_| "create");
+            return service::create(tx, id, spec, &self.ports).map(|_| Action::Create);
         };
         let change = ServiceUpdate {
             id,
@@ -231,7 +303,7 @@ impl Step {
             spec,
             rollback: false,
         };
-        service::update::update(tx, change, &self.ports).map(|_| "update")
+        service::update::update(tx, change, &self.ports).map(|_| Action::Update)
     }
 }
 

@@ -121,6 +121,16 @@ impl Fixture {
         records.map(|record| record.verb).collect()
     }
 
+    /// Returns the indexes of a service's records that have a spec, oldest first.
+    fn indexes_with_spec(&self, name: &str) -> Vec<u64> {
+        let records = self
+            .store
+            .view(|view| query::records_of(view, "service", name, 1000));
+        let mut records = records.unwrap();
+        records.retain(|record| !record.object.is_empty());
+        records.iter().rev().map(|record| record.index).collect()
+    }
+
     async fn undo(&self, request: RestoreHistoryRequest) -> RestoreHistoryResponse {
         ok(self.control.restore_history(by("bob", request)).await)
     }
@@ -552,8 +562,7 @@ async fn limits_delete_the_oldest_records_and_restores_notice() {
         indexes.push(f.set_image("web", &format!("web:{number}")).await);
     }
     f.sweep_after(0, &[(HISTORY_SPECS_LABEL, "3")]).await;
-    let kept = Vec::from_iter(f.changes("web").await.iter().map(|record| record.index));
-    assert_eq!(kept, indexes[3..]);
+    assert_eq!(f.indexes_with_spec("web"), indexes[3..]);
     let request = RestoreHistoryRequest {
         at: at(indexes[1]),
         prune: true,
@@ -564,7 +573,7 @@ async fn limits_delete_the_oldest_records_and_restores_notice() {
     f.sweep_after(29 * DAY, &[]).await;
     assert_eq!(f.verbs("gone").await, ["create", "remove"]);
     f.sweep_after(31 * DAY, &[]).await;
-    assert_eq!(f.verbs("").await, ["update"; 3]);
+    assert_eq!(f.changes("").await, f.changes("web").await);
     let request = by(
         "bob",
         RestoreHistoryRequest {
@@ -581,6 +590,126 @@ async fn limits_delete_the_oldest_records_and_restores_notice() {
     assert!(f.all::<Resource>().is_empty());
 }
 
+#[tokio::test]
+async fn many_updates_do_not_displace_the_record_of_an_earlier_one() {
+    let f = Fixture::new();
+    f.set_image("web", "web:1").await;
+    let spec = Some(service_spec("web", "miner:1"));
+    assert_eq!(set(&f.control, "eve", "web", spec).await, "OK");
+    for number in 0..51 {
+        f.set_image("web", &format!("web:{number}")).await;
+    }
+    let before = f.changes("web").await;
+    let rows = f.store.len(crate::storage::Table::Resource);
+    f.sweep_after(0, &[]).await;
+    assert_eq!(f.changes("web").await, before);
+    assert_eq!(query::actor_text(&before[1]), "eve@m1");
+    assert_eq!(before[1].summary, "image miner:1");
+    assert_eq!(f.indexes_with_spec("web").len(), 50);
+    assert_eq!(f.store.len(crate::storage::Table::Resource), rows);
+    assert!(f.store.check().unwrap().faults.is_empty());
+
+    let applied = f.store.applied();
+    f.sweep_after(0, &[]).await;
+    assert_eq!(f.store.applied(), applied);
+}
+
+/// Creates and removes configs in the stack `ci`, under `count` different names.
+async fn churn_configs(f: &Fixture, count: usize, bytes: usize) {
+    for number in 0..count {
+        let spec = Some(ConfigSpec {
+            annotations: labelled(&format!("ci_{number}"), &[(STACK_LABEL, "ci")]),
+            data: vec![b'y'; bytes],
+            ..Default::default()
+        });
+        let request = by("eve", CreateConfigRequest { spec });
+        let created = ok(Control::create_config(&f.control, request).await);
+        let config_id = created.config.unwrap().id;
+        let request = by("eve", RemoveConfigRequest { config_id });
+        ok(Control::remove_config(&f.control, request).await);
+    }
+}
+
+fn history_bytes(f: &Fixture) -> usize {
+    f.all::<Resource>()
+        .iter()
+        .map(|row| row.encoded_len())
+        .sum()
+}
+
+fn removal_of(object: &str) -> RestoreHistoryRequest {
+    RestoreHistoryRequest {
+        object: object.into(),
+        ..Default::default()
+    }
+}
+
+#[tokio::test]
+async fn flood_of_data_displaces_only_the_oldest_data_of_its_own_stack() {
+    let f = Fixture::new();
+    f.deploy_shop().await;
+    f.remove_shop().await;
+    churn_configs(&f, 140, 30_000).await;
+    let before = f.changes("").await;
+    f.sweep_after(0, &[(HISTORY_BYTES_LABEL, "3000000")]).await;
+    assert!((2_800_000..=3_000_000).contains(&history_bytes(&f)));
+    assert_eq!(f.changes("").await, before);
+    assert_eq!(f.undo(shop()).await.obstacles, [""; 0]);
+    assert_eq!(f.all::<Secret>()[0].spec().data, VALUE);
+    assert_eq!(f.undo(removal_of("ci_139")).await.obstacles, [""; 0]);
+    let obstacles = f.undo(removal_of("ci_0")).await.obstacles;
+    assert_eq!(obstacles, ["config ci_0: its value is not kept"]);
+}
+
+#[tokio::test]
+async fn flood_of_records_ends_only_the_restores_of_its_own_stack() {
+    let f = Fixture::new();
+    let at = at(f.set_image("web", "web:1").await);
+    f.set_image("web", "web:2").await;
+    churn_configs(&f, 100, 1).await;
+    f.sweep_after(0, &[(HISTORY_BYTES_LABEL, "30000")]).await;
+    assert!(history_bytes(&f) <= 30_000);
+    assert_eq!(f.verbs("ci_0").await, [""; 0]);
+    let response = f.undo(RestoreHistoryRequest { at, ..shop() }).await;
+    assert_eq!(steps(&response), ["update web"]);
+    // Records leave room for the latest data.
+    assert_eq!(f.undo(removal_of("ci_99")).await.obstacles, [""; 0]);
+
+    // The refusal outlasts the stack's own horizon.
+    for (seconds, horizons) in [(0, 1), (31 * DAY, 0)] {
+        f.sweep_after(seconds, &[]).await;
+        let mut rows = f.all::<Resource>();
+        rows.retain(|row| row.id.starts_with("history/h/"));
+        assert_eq!(rows.len(), horizons);
+        let request = RestoreHistoryRequest {
+            at,
+            stack: "ci".into(),
+            ..Default::default()
+        };
+        let refusal = status_text(&f.control.restore_history(by("bob", request)).await);
+        assert!(refusal.contains("complete only from index"), "{refusal}");
+    }
+}
+
+#[tokio::test]
+async fn size_limit_drops_the_specs_that_were_superseded_first() {
+    let f = Fixture::new();
+    let stable = f.set_image("stable", "stable:1").await;
+    let before_mistake = f.set_image("db", "db:1").await;
+    for number in 0..20 {
+        let mut spec = service_spec("web", &format!("web:{number}"));
+        container_mut(&mut spec).env = vec![format!("A={}", "a".repeat(10_000))];
+        f.set_service("web", Some(spec)).await;
+    }
+    let mistake = f.set_image("db", "db:2").await;
+    let before = f.changes("").await;
+    f.sweep_after(0, &[(HISTORY_BYTES_LABEL, "66000")]).await;
+    assert_eq!(f.changes("").await, before);
+    assert_eq!(f.indexes_with_spec("web").len(), 5);
+    assert_eq!(f.indexes_with_spec("stable"), [stable]);
+    assert_eq!(f.indexes_with_spec("db"), [before_mistake, mistake]);
+}
+
 #[tokio::test(start_paused = true)]
 async fn leader_sweeps_when_the_settings_change_or_records_are_added() {
     let f = Fixture::new();
@@ -591,7 +720,7 @@ async fn leader_sweeps_when_the_settings_change_or_records_are_added() {
             f.set_image("web", &format!("web:{tag}")).await;
         }
         tokio::time::sleep(Duration::from_secs(25)).await;
-        f.changes("web").await.len()
+        f.indexes_with_spec("web").len()
     };
     assert_eq!(count_after_deploys(0..5).await, 5);
     let limit = |tx: &mut Tx| -> ControlResult<()> {

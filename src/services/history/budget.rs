@@ -1,0 +1,193 @@
+//! The division of the history's size limit among stacks.
+//!
+//! The stacks that hold the most are cut down to one common allowance, so a stack within its equal
+//! share loses nothing, whatever the others write. Objects without a stack count as one stack.
+//!
+//! A stack loses its oldest data first, then specs, and then records. Data and specs can each keep
+//! a quarter of the allowance, however. Records accumulate for as long as their object exists, and
+//! would otherwise come to leave no room for undoing the latest change.
+
+use std::collections::BTreeMap;
+
+/// The number of index ranges in which sizes are added up.
+const RANGES: u64 = 65_536;
+
+/// A value for each kind of content.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub(super) struct ByContent<T> {
+    /// The data of deleted secrets and configs.
+    pub data: T,
+    /// The specs that no longer describe an existing object.
+    pub specs: T,
+    /// All else: who changed what, and the current specs.
+    pub records: T,
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum Content {
+    Data,
+    Spec,
+    Record,
+}
+
+/// The lowest index that each stack keeps of each kind of content.
+#[derive(Clone, Default)]
+pub(super) struct Cutoffs(BTreeMap<String, ByContent<u64>>);
+
+impl Cutoffs {
+    pub(super) fn of(&self, stack: &str) -> ByContent<u64> {
+        self.0.get(stack).copied().unwrap_or_default()
+    }
+}
+
+/// Sizes in bytes, by the exclusive end of a range of indexes.
+#[derive(Default)]
+struct Sizes(BTreeMap<u64, u64>);
+
+impl Sizes {
+    fn total(&self) -> u64 {
+        self.0.values().sum()
+    }
+
+    /// Returns the lowest index from which at most `bytes_max` remain.
+    fn cutoff(&self, bytes_max: u64) -> u64 {
+        let mut total = 0;
+        for (end, bytes) in self.0.iter().rev() {
+            total += bytes;
+            if total > bytes_max {
+                return *end;
+            }
+        }
+        0
+    }
+}
+
+/// The size of the history, by stack, content and age.
+pub(super) struct Usage {
+    range_width: u64,
+    stacks: BTreeMap<String, ByContent<Sizes>>,
+}
+
+impl Usage {
+    pub(super) fn new(applied_index: u64) -> Usage {
+        Usage {
+            range_width: applied_index / RANGES + 1,
+            stacks: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn add(&mut self, stack: &str, content: Content, index: u64, bytes: u64) {
+        let stack = self.stacks.entry(stack.to_owned()).or_default();
+        let sizes = match content {
+            Content::Data => &mut stack.data,
+            Content::Spec => &mut stack.specs,
+            Content::Record => &mut stack.records,
+        };
+        let range_end = (index - index % self.range_width).saturating_add(self.range_width);
+        *sizes.0.entry(range_end).or_default() += bytes;
+    }
+
+    /// Returns `current`, raised so that at most `limit` bytes remain, or `None` if all fits.
+    pub(super) fn cutoffs(&self, limit: u64, current: &Cutoffs) -> Option<Cutoffs> {
+        let total = |sizes: &ByContent<Sizes>| {
+            sizes.data.total() + sizes.specs.total() + sizes.records.total()
+        };
+        let allowance = allowance(self.stacks.values().map(total).collect(), limit)?;
+        let mut raised = current.clone();
+        for (stack, sizes) in &self.stacks {
+            let held = ByContent {
+                data: sizes.data.total(),
+                specs: sizes.specs.total(),
+                records: sizes.records.total(),
+            };
+            let kept = divide(allowance, held);
+            let cutoff = raised.0.entry(stack.clone()).or_default();
+            cutoff.data = cutoff.data.max(sizes.data.cutoff(kept.data));
+            cutoff.specs = cutoff.specs.max(sizes.specs.cutoff(kept.specs));
+            cutoff.records = cutoff.records.max(sizes.records.cutoff(kept.records));
+        }
+        Some(raised)
+    }
+}
+
+/// Returns the size to which the largest `totals` must shrink, or `None` if all fit into `limit`.
+fn allowance(mut totals: Vec<u64>, limit: u64) -> Option<u64> {
+    totals.sort_unstable();
+    let mut free = limit;
+    for (position, total) in totals.iter().enumerate() {
+        let share = free / (totals.len() - position) as u64;
+        if *total > share {
+            return Some(share);
+        }
+        free -= total;
+    }
+    None
+}
+
+/// Returns how many of the `held` bytes a stack keeps.
+fn divide(allowance: u64, held: ByContent<u64>) -> ByContent<u64> {
+    let data_min = held.data.min(allowance / 4);
+    let specs_min = held.specs.min(allowance / 4);
+    let records = held.records.min(allowance - data_min - specs_min);
+    let specs = held.specs.min(allowance - data_min - records);
+    let data = held.data.min(allowance - records - specs);
+    ByContent {
+        data,
+        specs,
+        records,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn data_goes_before_specs_and_specs_before_records() {
+        let sizes = |[data, specs, records]: [u64; 3]| ByContent {
+            data,
+            specs,
+            records,
+        };
+        for (held, kept) in [
+            ([10, 80, 10], [10, 80, 10]),
+            ([500, 40, 20], [40, 40, 20]),
+            ([500, 500, 20], [25, 55, 20]),
+            ([0, 500, 70], [0, 30, 70]),
+            ([5, 5, 500], [5, 5, 90]),
+            ([500, 500, 500], [25, 25, 50]),
+        ] {
+            assert_eq!(divide(100, sizes(held)), sizes(kept));
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn limit_is_met_and_no_stack_within_its_share_loses_anything(
+            rows in prop::collection::vec((0..4usize, 0..3usize, 0..200_000u64, 1..1000u64), 0..60),
+            limit in 0..30_000u64,
+        ) {
+            let mut usage = Usage::new(200_000);
+            for &(stack, content, index, bytes) in &rows {
+                let content = [Content::Data, Content::Spec, Content::Record][content];
+                usage.add(&stack.to_string(), content, index, bytes);
+            }
+            let cutoffs = usage.cutoffs(limit, &Cutoffs::default()).unwrap_or_default();
+            let (mut held, mut kept) = ([0u64; 4], [0u64; 4]);
+            for &(stack, content, index, bytes) in &rows {
+                let cutoff = cutoffs.of(&stack.to_string());
+                held[stack] += bytes;
+                if index >= [cutoff.data, cutoff.specs, cutoff.records][content] {
+                    kept[stack] += bytes;
+                }
+            }
+            prop_assert!(kept.iter().sum::<u64>() <= limit);
+            prop_assert_eq!(held == kept, held.iter().sum::<u64>() <= limit);
+            for (held, kept) in held.into_iter().zip(kept) {
+                prop_assert!(held > limit / 4 || held == kept);
+            }
+        }
+    }
+}
