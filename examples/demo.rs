@@ -25,8 +25,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The exit code of `swarmctl` while the cluster has no leader.
 const EXIT_NO_LEADER: i32 = 3;
 
-/// Tells the story. The managers listen on `ports`.
-pub async fn story(demo: &mut Demo, ports: [u16; 3]) -> Result<()> {
+/// Tells the story. The managers listen on `ports`. Returns the output of `swarm-db inspect`.
+pub async fn story(demo: &mut Demo, ports: [u16; 3]) -> Result<String> {
     let addresses = BTreeMap::from_iter(MANAGERS.into_iter().zip(ports));
     let listen = |name: &str| {
         let port = addresses[name];
@@ -104,10 +104,10 @@ pub async fn story(demo: &mut Demo, ports: [u16; 3]) -> Result<()> {
 
     say("Stop the manager and inspect its state offline");
     demo.kill(survivor, "TERM", Signal::TERM).await?;
-    demo.run(&format!("swarm-db inspect {survivor}")).await?;
+    let report = demo.run(&format!("swarm-db inspect {survivor}")).await?;
 
     say("Done: no write was lost and no task was restarted");
-    Ok(())
+    Ok(report)
 }
 
 #[tokio::main(flavor = "current_thread")]
@@ -125,7 +125,7 @@ async fn main() -> Result<()> {
         _ = interrupt.recv() => bail!("interrupted"),
         _ = terminate.recv() => bail!("terminated"),
         _ = hangup.recv() => bail!("hung up"),
-        result = story(&mut demo, ports) => result,
+        result = story(&mut demo, ports) => result.map(drop),
     }
 }
 

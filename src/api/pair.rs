@@ -142,6 +142,11 @@ pub(crate) fn inherit_placement(
         .extend(labels);
 }
 
+/// Returns the fields of a node's pair record by name, such as `role`.
+pub fn fields(node: &Node) -> impl Iterator<Item = (&str, &str)> {
+    record_entries(node).map(|entry| (&entry.key[KEY_PREFIX.len()..], entry.val.as_str()))
+}
+
 /// Removes the pair record from one node.
 pub fn unlink(node: &mut Node) {
     if let Some(spec) = &mut node.spec {

@@ -27,7 +27,7 @@ pub mod monitor;
 mod node_limits;
 pub mod orchestrator;
 mod progress;
-pub(crate) mod records;
+pub mod records;
 pub mod scheduler;
 mod secret_driver;
 pub mod server;

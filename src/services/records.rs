@@ -18,7 +18,7 @@ pub(crate) fn is_reserved(kind: &str) -> bool {
 }
 
 /// A protobuf message that is stored as a resource.
-pub(crate) trait Record: Message + Default {
+pub trait Record: Message + Default {
     /// Name of the extension, used as the resource kind.
     const KIND: &'static str;
     /// Type URL of the payload.
@@ -28,7 +28,7 @@ pub(crate) trait Record: Message + Default {
 }
 
 /// Decodes the record in `resource`, if it is valid and has the kind of `R`.
-pub(crate) fn read<R: Record>(resource: &Resource) -> Option<R> {
+pub fn read<R: Record>(resource: &Resource) -> Option<R> {
     let payload = resource.payload.as_ref();
     let payload = payload.filter(|_| resource.kind == R::KIND)?;
     R::decode(payload.value.as_slice()).ok()

@@ -11,6 +11,7 @@ mod directory;
 mod docker;
 mod node_files;
 mod print;
+mod records;
 mod redact;
 
 use std::process::ExitCode;
@@ -70,9 +71,9 @@ enum Command {
     Inspect(inspect::Args),
     /// Verify the checksums and authentication tags of every file
     Verify(verify::Args),
-    /// List the objects in a table
+    /// List the objects in a table, or the records of one kind
     Ls(objects::ListArgs),
-    /// Print one object, with secrets hidden
+    /// Print one object or record, with secrets hidden
     Get(objects::GetArgs),
     /// List the changes that clients have made, or compare two specs
     History(history::Args),

@@ -3,7 +3,12 @@
 
 use serde_json::Value;
 
+use swarm_manager::api::admin::HistoryRecord;
+use swarm_manager::api::pair;
+use swarm_manager::api::types::Resource;
 use swarm_manager::cli::output;
+use swarm_manager::services::history::query::object_of;
+use swarm_manager::services::records;
 use swarm_manager::storage::{AnyObject, Table};
 
 /// The placeholder for redacted values.
@@ -20,15 +25,50 @@ const SECRET_FIELDS: [&str; 8] = [
     "keys",
 ];
 
-/// Converts an object to protobuf's canonical JSON, redacted unless `show_secrets` is set.
+/// Converts an object to protobuf's canonical JSON, redacted unless `show_secrets` is set. The
+/// records in a resource or node are decoded.
 pub fn object_json(object: &AnyObject, show_secrets: bool) -> anyhow::Result<Value> {
-    let mut json = output::object_json(object)?;
+    let mut json = match object {
+        AnyObject::Resource(resource) => resource_json(resource, show_secrets)?,
+        _ => output::object_json(object)?,
+    };
+    if let AnyObject::Node(node) = object {
+        for (name, value) in pair::fields(node) {
+            json["pair"][name] = value.into();
+        }
+    }
     if !show_secrets {
         let has_payload = matches!(object.table(), Table::Secret | Table::Config);
         redact(&mut json, has_payload);
-        if object.is_history() {
-            json["payload"] = HIDDEN.into();
+    }
+    Ok(json)
+}
+
+/// Converts a resource. Bytes that cannot be decoded cannot be redacted either, so they count as
+/// secret.
+fn resource_json(resource: &Resource, show_secrets: bool) -> anyhow::Result<Value> {
+    let opaque = |bytes: &[u8]| {
+        if show_secrets {
+            Value::from(data_encoding::BASE64.encode(bytes))
+        } else {
+            Value::from(HIDDEN)
         }
+    };
+    let Ok(mut json) = output::message_json(resource) else {
+        let mut envelope = resource.clone();
+        let payload = envelope.payload.take().unwrap_or_default();
+        let mut json = output::message_json(&envelope)?;
+        json["payload"]["@type"] = payload.type_url.into();
+        json["payload"]["value"] = opaque(&payload.value);
+        return Ok(json);
+    };
+    if let Some(record) = records::read::<HistoryRecord>(resource)
+        && !record.object.is_empty()
+    {
+        json["payload"]["object"] = match object_of(&record) {
+            Some(AnyObject::Resource(_)) | None => opaque(&record.object),
+            Some(object) => object_json(&object, show_secrets)?,
+        };
     }
     Ok(json)
 }

@@ -12,5 +12,9 @@ async fn demo_runs_to_its_end() {
     let programs = Path::new(env!("CARGO_BIN_EXE_swarmd")).parent().unwrap();
     let mut demo = example::Demo::new(programs, cleanup::directory());
     let ports = std::array::from_fn(|_| free_port());
-    example::story(&mut demo, ports).await.unwrap();
+    let report = example::story(&mut demo, ports).await.unwrap();
+    assert!(report.contains("service/web@"), "{report}");
+    for line in report.lines() {
+        assert!(line.chars().count() <= 120, "{line}");
+    }
 }

@@ -85,8 +85,27 @@ fn stack_is_restored_from_a_time_and_from_a_backup_without_showing_its_secret() 
         VALUE_BASE64,
     );
 
+    let records = sh("db inspect removed/backup-*
+        for name in $(db ls removed/backup-* history | awk 'NR > 1 {print $1}'); do
+            db get removed/backup-* history $name
+        done");
+    for decoded in [
+        "data/secret/key@",
+        "12 bytes retained",
+        "replicas 1 to 3",
+        "\"A=<hidden>\"",
+        "\"data\": \"<hidden>\"",
+    ] {
+        assert_contains(&records, decoded);
+    }
+    for secret in [VALUE, VALUE_BASE64, "A=first"] {
+        assert!(!records.contains(secret), "{records}");
+    }
+
     sh("ctl history purge key; ctl backup create --dir $PWD/purged");
     assert!(!sh("db ls purged/backup-* resource").contains("history/d/"));
+    let purged = sh("db diff removed/backup-* purged/backup-* | tr -s ' '");
+    assert_contains(&purged, "removed history - data/secret/key@");
     let refusal = try_sh("ctl history restore --stack shop").unwrap_err();
     assert_contains(&refusal, "In the way: service web: secret key not found");
 

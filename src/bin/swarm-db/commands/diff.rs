@@ -10,6 +10,7 @@ use serde_json::Value;
 use super::{Outcome, continue_if};
 use crate::directory::Directory;
 use crate::print::{self, Document, Format, List};
+use crate::records::{RecordKind, summarize};
 use crate::redact::object_json;
 use swarm_manager::cells;
 use swarm_manager::cli::output::table;
@@ -58,6 +59,9 @@ struct DiffRow {
     #[serde(rename = "what")]
     change: &'static str,
     table: &'static str,
+    /// The kind of the record in a resource. `name` is then the record's.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    record: Option<RecordKind>,
     id: String,
     name: String,
     /// The differing fields of a changed object.
@@ -161,15 +165,22 @@ fn cells(row: &DiffRow) -> Vec<String> {
     let paths = row.fields.iter().map(|field| field.path.clone());
     let paths = print::join_first(LISTED_FIELDS_MAX, paths);
     let fields = row.reason.as_ref().unwrap_or(&paths);
-    cells![row.change, row.table, row.id, row.name, fields]
+    match row.record {
+        Some(kind) => cells![row.change, kind.name(), "-", row.name, fields],
+        None => cells![row.change, row.table, row.id, row.name, fields],
+    }
 }
 
 fn to_row(table: Table, difference: &Difference, show_secrets: bool) -> anyhow::Result<DiffRow> {
     let make_row = |change, object: &AnyObject| {
-        let summary = line(object);
+        let (record, summary) = match summarize(object) {
+            Some((kind, summary)) if table == Table::Resource => (Some(kind), summary),
+            _ => (None, line(object)),
+        };
         DiffRow {
             change,
             table: table.name(),
+            record,
             id: summary.id,
             name: summary.name,
             fields: Vec::new(),
@@ -187,6 +198,7 @@ fn to_row(table: Table, difference: &Difference, show_secrets: bool) -> anyhow::
         Difference::Unreadable { side, reason } => DiffRow {
             change: "unreadable",
             table: table.name(),
+            record: None,
             id: String::new(),
             name: String::new(),
             fields: Vec::new(),

@@ -1,19 +1,19 @@
 //! `swarm-db inspect`: prints a directory's status, raft state and objects.
 
 use std::io::{self, Write};
+use std::ops::ControlFlow;
 use std::path::Path;
 
-use super::objects::{COLUMNS, cells};
+use super::objects::Kind;
 use super::{Outcome, continue_if};
 use crate::directory::{Directory, ReadArgs};
 use crate::docker::Summary;
 use crate::print::{self, Document, Format, List};
+use crate::records::summarize;
 use swarm_manager::cells;
 use swarm_manager::cli::output::{error_chain, table};
-use swarm_manager::storage::inspect::{
-    DbReport, Inspection, LogReport, ObjectLine, Part, Report, line,
-};
-use swarm_manager::storage::{StoreError, Table};
+use swarm_manager::storage::inspect::{DbReport, Inspection, LogReport, ObjectLine, Part, Report};
+use swarm_manager::storage::{AnyObject, StoreError, Table};
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -114,8 +114,8 @@ fn print_text(
         let columns = ["RAFT ID", "NODE ID", "ADDRESS", "ROLE"];
         write!(out, "\nMembers\n{}", table(&columns, rows))?;
     }
-    let count_rows = |kind| inspection.count(kind).map_err(|error| error.to_string());
-    let counts = Table::ALL.map(|kind| (kind, count_rows(kind)));
+    let count_rows = |kind| count_objects(inspection, kind).map_err(|error| error.to_string());
+    let counts = Vec::from_iter(Kind::all().map(|kind| (kind, count_rows(kind))));
     let rows = counts.iter().map(|(kind, count)| {
         let count = count.as_ref().map_or_else(String::clone, u64::to_string);
         vec![kind.name().to_owned(), count]
@@ -132,13 +132,15 @@ fn print_text(
 fn print_objects(
     out: &mut impl Write,
     inspection: &Inspection,
-    kind: Table,
+    kind: Kind,
     count: u64,
     limit: usize,
 ) -> anyhow::Result<()> {
     writeln!(out, "\n{}", kind.name())?;
-    let mut list = List::new(out, Format::Table, &COLUMNS)?;
-    let listing = list_objects(inspection, kind, limit, |line| list.add(line, cells))?;
+    let mut list = List::new(out, Format::Table, kind.columns())?;
+    let listing = list_objects(inspection, kind, limit, |line| {
+        list.add(&abbreviate(line), |line| kind.cells(line))
+    })?;
     list.end()?;
     for reason in &listing.errors {
         writeln!(out, "unreadable: {reason}")?;
@@ -155,6 +157,44 @@ fn print_objects(
     }
 }
 
+/// Leaves out the parts of a name that other columns show, such as the ID in the name of a task.
+fn abbreviate(line: &ObjectLine) -> ObjectLine {
+    let mut line = line.clone();
+    if let Some(name) = line.name.strip_suffix(&format!(".{}", line.id)) {
+        line.name = if name == line.detail { "" } else { name }.to_owned();
+    }
+    line
+}
+
+/// Returns the line or error of a row, if it is listed under `kind`. A resource that is listed as
+/// a record is not listed again, and an unreadable row is listed under its table.
+fn line_under(
+    kind: Kind,
+    row: Result<AnyObject, StoreError>,
+) -> Option<Result<ObjectLine, StoreError>> {
+    match (kind, row) {
+        (Kind::Objects(Table::Resource), Ok(object)) if summarize(&object).is_some() => None,
+        (_, Ok(object)) => kind.line(&object).map(Ok),
+        (Kind::Objects(_), Err(error)) => Some(Err(error)),
+        (Kind::Records(_), Err(_)) => None,
+    }
+}
+
+/// Counts the rows that are listed under `kind`.
+fn count_objects(inspection: &Inspection, kind: Kind) -> Result<u64, StoreError> {
+    if let Kind::Objects(table) = kind
+        && table != Table::Resource
+    {
+        return inspection.count(table);
+    }
+    let mut count = 0;
+    inspection.each_object(kind.table(), |row| {
+        count += u64::from(line_under(kind, row).is_some());
+        ControlFlow::Continue(())
+    })?;
+    Ok(count)
+}
+
 /// The result of [`list_objects`].
 #[derive(Default)]
 struct Listing {
@@ -169,18 +209,21 @@ struct Listing {
 /// Maximum number of read errors listed per table.
 const LISTED_ERRORS_MAX: usize = 100;
 
-/// Calls `print` with the readable ones among the first `limit` objects of a table.
+/// Calls `print` with the readable ones among the first `limit` objects of a kind.
 fn list_objects(
     inspection: &Inspection,
-    kind: Table,
+    kind: Kind,
     limit: usize,
     mut print: impl FnMut(&ObjectLine) -> io::Result<()>,
 ) -> io::Result<Listing> {
     let (mut listing, mut print_result) = (Listing::default(), Ok(()));
-    let scan_result = inspection.each_object(kind, |object| {
+    let scan_result = inspection.each_object(kind.table(), |object| {
+        let Some(line) = line_under(kind, object) else {
+            return ControlFlow::Continue(());
+        };
         listing.visited += 1;
-        match object {
-            Ok(object) => print_result = print(&line(&object)),
+        match line {
+            Ok(line) => print_result = print(&line),
             Err(error) => {
                 listing.unreadable += 1;
                 listing.errors.push(error.to_string());
@@ -248,13 +291,13 @@ fn print_document(
     let mut document = Document::map(out, format)?;
     document.field("summary", report)?;
     document.begin_map("tables")?;
-    for kind in Table::ALL {
+    for kind in Kind::all() {
         document.begin_map(kind.name())?;
         document.begin_list("objects")?;
         let mut listing = list_objects(inspection, kind, limit, |line| document.item(line))?;
         document.end()?;
         // A failed scan also fails the count, with the same error.
-        let count = inspection.count(kind);
+        let count = count_objects(inspection, kind);
         listing
             .errors
             .extend(count.as_ref().err().map(ToString::to_string));

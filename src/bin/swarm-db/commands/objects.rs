@@ -1,4 +1,4 @@
-//! `swarm-db ls` and `swarm-db get`: the objects of one table, listed or in full.
+//! `swarm-db ls` and `swarm-db get`: the objects or records of one kind, listed or in full.
 
 use std::io;
 use std::ops::ControlFlow;
@@ -8,21 +8,80 @@ use anyhow::{Context as _, bail};
 use super::{Outcome, continue_if};
 use crate::directory::{Directory, ReadArgs};
 use crate::print::{self, List};
+use crate::records::{RecordKind, summarize};
 use crate::redact::object_json;
 use swarm_manager::cells;
 use swarm_manager::storage::inspect::{Inspection, ObjectLine, check_lookup, index_by_name, line};
 use swarm_manager::storage::{AnyObject, StoreError, Table};
 
 /// Columns of a list of objects.
-pub const COLUMNS: [&str; 5] = ["ID", "NAME", "DETAIL", "VERSION", "UPDATED"];
+const COLUMNS: [&str; 5] = ["ID", "NAME", "DETAIL", "VERSION", "UPDATED"];
+
+/// The subject of a list.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Kind {
+    Objects(Table),
+    Records(RecordKind),
+}
+
+impl Kind {
+    pub fn all() -> impl Iterator<Item = Kind> {
+        let tables = Table::ALL.into_iter().map(Kind::Objects);
+        tables.chain(RecordKind::ALL.map(Kind::Records))
+    }
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Kind::Objects(table) => table.name(),
+            Kind::Records(kind) => kind.name(),
+        }
+    }
+
+    pub fn table(self) -> Table {
+        match self {
+            Kind::Objects(table) => table,
+            Kind::Records(kind) => kind.table(),
+        }
+    }
+
+    /// Summarizes an object of [`Kind::table`], if it is of this kind.
+    pub fn line(self, object: &AnyObject) -> Option<ObjectLine> {
+        match self {
+            Kind::Objects(_) => Some(line(object)),
+            Kind::Records(wanted) => {
+                let (kind, line) = summarize(object)?;
+                (kind == wanted).then_some(line)
+            }
+        }
+    }
+
+    /// Returns the position in [`COLUMNS`] at which a table starts. The ID of a record in a
+    /// resource is only a hash of its name.
+    fn first_column(self) -> usize {
+        match self {
+            Kind::Records(RecordKind::History | RecordKind::LocalVolume) => 1,
+            Kind::Records(RecordKind::Pair) | Kind::Objects(_) => 0,
+        }
+    }
+
+    pub fn columns(self) -> &'static [&'static str] {
+        &COLUMNS[self.first_column()..]
+    }
+
+    pub fn cells(self, line: &ObjectLine) -> Vec<String> {
+        let mut cells = cells![line.id, line.name, line.detail, line.version, line.updated];
+        cells.split_off(self.first_column())
+    }
+}
 
 #[derive(clap::Args)]
 pub struct CommonArgs {
     #[command(flatten)]
     read: ReadArgs,
-    /// Table: cluster, config, extension, network, node, resource, secret, service, task or volume
-    #[arg(value_parser = parse_table)]
-    table: Table,
+    /// Table: cluster, config, extension, network, node, resource, secret, service, task or
+    /// volume. Or a kind of record: history, local-volume or pair
+    #[arg(value_parser = parse_kind, value_name = "TABLE")]
+    kind: Kind,
 }
 
 const LIST_EXAMPLES: &str = "\
@@ -32,6 +91,8 @@ Examples:
   swarm-db ls /var/lib/swarmd task --index slot --value SERVICE-ID/3
   swarm-db ls /var/lib/swarmd task --index taskstate --value FAILED --format json
   swarm-db ls /var/lib/swarmd service --index custom --value team=shop
+  swarm-db ls /var/lib/swarmd history --prefix service/web@
+  swarm-db ls /var/lib/swarmd local-volume
 
 Exit status: 0 if every selected row could be read, 2 if not, 1 if the directory cannot be opened.";
 
@@ -69,9 +130,9 @@ pub struct GetArgs {
     show_secrets: bool,
 }
 
-fn parse_table(name: &str) -> Result<Table, String> {
-    Table::from_name(name).ok_or_else(|| {
-        let names: Vec<_> = Table::ALL.iter().map(|table| table.name()).collect();
+fn parse_kind(name: &str) -> Result<Kind, String> {
+    Kind::all().find(|kind| kind.name() == name).ok_or_else(|| {
+        let names: Vec<_> = Kind::all().map(Kind::name).collect();
         format!("unknown table {name}; expected one of {}", names.join(", "))
     })
 }
@@ -86,57 +147,70 @@ impl CommonArgs {
     }
 }
 
-pub fn cells(line: &ObjectLine) -> Vec<String> {
-    cells![line.id, line.name, line.detail, line.version, line.updated]
-}
-
 impl ListArgs {
-    /// Calls `visit` with each selected object.
+    /// Calls `visit` with each object that the arguments other than `--prefix` select.
     fn for_each_selected(
         &self,
         inspection: &Inspection,
         mut visit: impl FnMut(Result<AnyObject, StoreError>) -> ControlFlow<()>,
     ) -> anyhow::Result<()> {
-        let table = self.common.table;
+        let table = self.common.kind.table();
         if let Some(id) = &self.id {
             if let Some(object) = inspection.object(table, id).transpose() {
                 let _ = visit(object);
             }
         } else if let Some(name) = &self.name {
-            inspection.each_named(table, name, visit)?;
+            each_named(inspection, self.common.kind, name, visit)?;
         } else if let Some(index) = &self.index {
             let index = index_by_name(index)?;
             inspection.each_in_index(table, index, self.value.as_deref(), visit)?;
         } else {
-            let prefix = self.prefix.as_deref().unwrap_or_default();
-            inspection.each_object(table, |object| match object {
-                Ok(object) if !has_prefix(&object, prefix) => ControlFlow::Continue(()),
-                other => visit(other),
-            })?;
+            inspection.each_object(table, visit)?;
         }
         Ok(())
     }
 }
 
-fn has_prefix(object: &AnyObject, prefix: &str) -> bool {
-    let name = object.name().unwrap_or_default();
-    object.id().starts_with(prefix) || name.starts_with(prefix)
+/// Calls `visit` with each object that has a name. The names of records are not indexed.
+fn each_named(
+    inspection: &Inspection,
+    kind: Kind,
+    name: &str,
+    mut visit: impl FnMut(Result<AnyObject, StoreError>) -> ControlFlow<()>,
+) -> anyhow::Result<()> {
+    let has_name = |object: &AnyObject| kind.line(object).is_some_and(|line| line.name == name);
+    match kind {
+        Kind::Objects(table) => inspection.each_named(table, name, visit)?,
+        Kind::Records(_) => inspection.each_object(kind.table(), |object| match object {
+            Ok(object) if !has_name(&object) => ControlFlow::Continue(()),
+            other => visit(other),
+        })?,
+    }
+    Ok(())
 }
 
 /// Prints the list. Unreadable rows are reported and make the outcome `Corrupt`.
 pub fn list(args: &ListArgs) -> anyhow::Result<Outcome> {
+    let kind = args.common.kind;
+    let prefix = args.prefix.as_deref().unwrap_or_default();
     if let Some(index) = &args.index {
         let index = index_by_name(index)?;
-        check_lookup(args.common.table, index, args.value.as_deref())?;
+        check_lookup(kind.table(), index, args.value.as_deref())?;
     }
     let inspection = args.common.open()?;
     let mut unreadable = 0u64;
     print::to_stdout(|out| {
-        let mut list = List::new(out, args.common.read.format, &COLUMNS)?;
+        let mut list = List::new(out, args.common.read.format, kind.columns())?;
         let mut print_result: io::Result<()> = Ok(());
         let scan_result = args.for_each_selected(&inspection, |object| {
             match object {
-                Ok(object) => print_result = list.add(&line(&object), cells),
+                Ok(object) => {
+                    if let Some(line) = kind.line(&object)
+                        && (line.id.starts_with(prefix) || line.name.starts_with(prefix))
+                    {
+                        print_result = list.add(&line, |line| kind.cells(line));
+                    }
+                }
                 Err(error) => {
                     unreadable += 1;
                     eprintln!("unreadable: {error}");
@@ -154,19 +228,24 @@ pub fn list(args: &ListArgs) -> anyhow::Result<Outcome> {
 /// Prints one object. An ID takes precedence over a name; an ambiguous name is an error.
 pub fn get(args: &GetArgs) -> anyhow::Result<Outcome> {
     let inspection = args.common.open()?;
-    let object = find(&inspection, args.common.table, &args.object)?;
+    let object = find(&inspection, args.common.kind, &args.object)?;
     let json = object_json(&object, args.show_secrets)?;
     print::document(args.common.read.format, &json)?;
     Ok(Outcome::Success)
 }
 
-fn find(inspection: &Inspection, table: Table, name_or_id: &str) -> anyhow::Result<AnyObject> {
-    if let Some(object) = inspection.object(table, name_or_id)? {
+fn find(inspection: &Inspection, kind: Kind, name_or_id: &str) -> anyhow::Result<AnyObject> {
+    if let Some(object) = inspection.object(kind.table(), name_or_id)?
+        && kind.line(&object).is_some()
+    {
         return Ok(object);
     }
     let (mut last_match, mut match_count, mut read_error) = (None, 0u64, None);
-    inspection.each_named(table, name_or_id, |object| {
-        match_count += 1;
+    each_named(inspection, kind, name_or_id, |object| {
+        // An unreadable row that an index leads to has the name. One that a scan meets need not.
+        if object.is_ok() || matches!(kind, Kind::Objects(_)) {
+            match_count += 1;
+        }
         match object {
             Ok(object) => last_match = Some(object),
             Err(error) => read_error = Some(error),
@@ -174,15 +253,15 @@ fn find(inspection: &Inspection, table: Table, name_or_id: &str) -> anyhow::Resu
         ControlFlow::Continue(())
     })?;
     match (last_match, read_error) {
-        (Some(object), None) if match_count == 1 => Ok(object),
-        (None, Some(error)) => bail!("{} {name_or_id} cannot be read: {error}", table.name()),
+        (Some(object), _) if match_count == 1 => Ok(object),
+        (None, Some(error)) => bail!("{} {name_or_id} cannot be read: {error}", kind.name()),
         (Some(_), _) => bail!(
             "{match_count} {} objects are named {name_or_id}; use an ID from `swarm-db ls`",
-            table.name()
+            kind.name()
         ),
         (None, None) => bail!(
             "{} {name_or_id} not found; list objects with `swarm-db ls`",
-            table.name()
+            kind.name()
         ),
     }
 }
