@@ -1,7 +1,7 @@
 //! The cost of volume affinity, on a real `swarmd` process with 100 simulated nodes.
 //!
 //! Each run creates a service of 10,000 replicas on a new cluster, removes it, and creates it
-//! again. With a volume, the first creation writes the records and the second follows them.
+//! again. With a volume per slot, the first creation records the homes and the second follows them.
 //!
 //! Goal: tasks with a volume converge within 1.3 times the time of those without. A numeric
 //! argument sets the number of replicas.
@@ -84,7 +84,8 @@ async fn main() -> Result<()> {
     let (mut without, mut with) = (Vec::new(), Vec::new());
     for _ in 0..RUNS {
         without.push(run(replicas, "").await?);
-        with.push(run(replicas, "--mount type=volume,source=data,target=/data").await?);
+        let mount = "--mount type=volume,source=data{{.Task.Slot}},target=/data";
+        with.push(run(replicas, mount).await?);
     }
     for (step, name) in ["first creation", "second creation"].iter().enumerate() {
         let [without, with] = [&without, &with].map(|runs| {

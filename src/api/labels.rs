@@ -76,9 +76,9 @@ table! {
     DELAY_MAX_LABEL = "swarmmanager.restart-delay-max", [Service], Type::Duration, None;
 
     /// The tie between a task and the node with its local volumes. The cluster's label is the
-    /// default for services.
+    /// default for services, and a service's label overrides that of its containers.
     AFFINITY_LABEL = "swarmmanager.volume-affinity",
-        [Service, Cluster], Type::Choice(&["prefer", "require", "none"]), None;
+        [Service, Container, Cluster], Type::Choice(&["prefer", "require", "none"]), None;
 
     /// Extra time before a node on an unreliable link is marked down.
     HEARTBEAT_GRACE_LABEL = "swarmmanager.heartbeat-grace", [Node], Type::Duration, None;
@@ -134,6 +134,9 @@ table! {
     /// The restart delay of one replacement task, instead of the policy's: a backoff, or what is
     /// left of the delay when a node is marked down.
     DELAY_LABEL = "swarmmanager.restart-delay", [Task], Type::Internal, None;
+
+    /// On a task that must be replaced, because its volumes were released or given to another node.
+    RELEASED_LABEL = "swarmmanager.volumes-released", [Task], Type::Internal, None;
 
     /// On a task that a rebalance created, the ID of the task that it replaces.
     MOVED_TASK_LABEL = "swarmmanager.moved-task", [Task], Type::Internal, None;

@@ -37,6 +37,7 @@ pub mod template;
 pub mod time;
 pub mod unknown;
 pub(crate) mod validate;
+pub mod warnings;
 
 /// Package `docker.swarmkit.v1`: objects, specs and services of the swarm API.
 ///

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::api::ids::new_id;
+use crate::api::labels::AFFINITY_LABEL;
 use crate::api::network::{INGRESS_NAME, NetworkConfig, PREDEFINED_LABEL};
 use crate::api::time;
 use crate::api::types::issuance_status::State as IssuanceState;
@@ -118,6 +119,7 @@ impl BootstrapConfig {
         ClusterSpec {
             annotations: Some(Annotations {
                 name: DEFAULT_CLUSTER.to_owned(),
+                labels: [(AFFINITY_LABEL.to_owned(), "require".to_owned())].into(),
                 ..Default::default()
             }),
             orchestration: Some(OrchestrationConfig {

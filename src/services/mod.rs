@@ -35,4 +35,5 @@ pub mod server;
 mod tests;
 #[cfg(test)]
 pub(super) mod testutil;
+pub mod volumes;
 pub(crate) mod watch;

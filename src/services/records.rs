@@ -7,7 +7,7 @@ use prost::Message;
 use prost_types::Any;
 
 use crate::api::ids;
-use crate::api::types::{Annotations, Extension, Resource};
+use crate::api::types::{Annotations, Extension, IndexEntry, Resource};
 use crate::storage::{By, StoreError, Tx};
 
 const RESERVED_KIND_PREFIX: &str = "swarmmanager.";
@@ -25,6 +25,11 @@ pub trait Record: Message + Default {
     const TYPE_URL: &'static str;
     /// Description of the extension.
     const DESCRIPTION: &'static str;
+
+    /// Returns the record's entries in custom indexes.
+    fn indices(&self) -> Vec<IndexEntry> {
+        Vec::new()
+    }
 }
 
 /// Decodes the record in `resource`, if it is valid and has the kind of `R`.
@@ -47,6 +52,7 @@ pub(crate) fn resource<R: Record>(id: &str, record: &R) -> Resource {
     Resource {
         annotations: Some(Annotations {
             name: format!("{}.{id}", R::KIND),
+            indices: record.indices(),
             ..Default::default()
         }),
         id: id.to_owned(),

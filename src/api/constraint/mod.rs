@@ -126,6 +126,11 @@ impl Constraint {
         })
     }
 
+    /// Returns true if the constraint asks for one node by its ID or hostname.
+    pub(crate) fn names_node(&self) -> bool {
+        !self.negated && matches!(self.key, Key::Id | Key::Hostname)
+    }
+
     pub fn matches(&self, node: &Node) -> bool {
         let description = node.description();
         let label_equals = |labels: &BTreeMap<String, String>, key: &str| {

@@ -10,7 +10,7 @@ use crate::api::network::attachments;
 use crate::api::types::container_spec::PullOptions;
 use crate::api::types::update_service_request::Rollback;
 use crate::api::types::*;
-use crate::api::{defaults, ids};
+use crate::api::{defaults, ids, warnings};
 use crate::docker_api::client::Client;
 use crate::docker_api::error::{Error, Result};
 use crate::docker_api::filters::Filters;
@@ -73,10 +73,9 @@ pub(crate) async fn create(client: Client, call: &Call) -> Result<Response> {
     let warning = warning.or(dropped);
     let request = CreateServiceRequest { spec: Some(spec) };
     let response = client.control().create_service(request).await?;
+    let warnings = all_warnings(warning, &response);
     let id = response.into_inner().service.unwrap_or_default().id;
-    Ok(created(
-        &json!({ "ID": id, "Warnings": warning.map(|text| [text]) }),
-    ))
+    Ok(created(&json!({ "ID": id, "Warnings": warnings })))
 }
 
 pub(crate) async fn update(client: Client, call: &Call, reference: &str) -> Result<Response> {
@@ -110,8 +109,16 @@ pub(crate) async fn update(client: Client, call: &Call, reference: &str) -> Resu
         spec: Some(spec),
         rollback: rollback.into(),
     };
-    client.control().update_service(request).await?;
-    Ok(json(&json!({ "Warnings": warning.map(|text| [text]) })))
+    let response = client.control().update_service(request).await?;
+    Ok(json(
+        &json!({ "Warnings": all_warnings(warning, &response) }),
+    ))
+}
+
+/// Joins a warning of this API with those of the manager. Docker sends `null` if there are none.
+fn all_warnings<T>(own: Option<String>, response: &tonic::Response<T>) -> Option<Vec<String>> {
+    let all = Vec::from_iter(own.into_iter().chain(warnings::read(response.metadata())));
+    (!all.is_empty()).then_some(all)
 }
 
 pub(crate) async fn remove(client: Client, reference: &str) -> Result<Response> {

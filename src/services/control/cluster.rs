@@ -17,6 +17,7 @@ use super::{
     ControlService, METADATA_ABORT_ROTATION, METADATA_FORCE, fetch_for_update, present, required,
     set_version,
 };
+use crate::api::labels::AFFINITY_LABEL;
 use crate::api::network::{DEFAULT_ADDRESS_POOL, DEFAULT_SUBNET_SIZE, DEFAULT_VXLAN_PORT};
 use crate::api::types::*;
 use crate::identity::enroll::token::JoinToken;
@@ -86,7 +87,7 @@ impl ControlService {
                 }
                 warn_if_heartbeat_reset(&cluster, &spec);
                 warn_if_snapshots_requested(&cluster, &spec);
-                cluster.spec = Some(without_signing_ca(spec));
+                cluster.spec = Some(with_volume_affinity(without_signing_ca(spec), &cluster));
                 purge_expired_revocations(tx, &mut cluster)?;
                 rotate_requested_tokens(tx, &mut cluster, &rotation)?;
                 kek_rotation::update_unlock_key(&mut cluster, rotation.manager_unlock_key)
@@ -117,6 +118,18 @@ impl Scan for ListClustersRequest {
         }
         Ok(())
     }
+}
+
+/// Keeps the cluster's volume affinity if `spec` has none. A client that does not know the label
+/// would otherwise switch every database from `require` to `prefer`.
+fn with_volume_affinity(mut spec: ClusterSpec, cluster: &Cluster) -> ClusterSpec {
+    if let Some(value) = cluster.spec().annotations().labels.get(AFFINITY_LABEL) {
+        let labels = &mut spec.annotations.get_or_insert_default().labels;
+        labels
+            .entry(AFFINITY_LABEL.to_owned())
+            .or_insert_with(|| value.clone());
+    }
+    spec
 }
 
 /// Warns if `spec` resets a custom heartbeat period to the default, for example by omitting it.

@@ -17,6 +17,7 @@ use super::registry::Registry;
 use crate::api::types::node_status::State as NodeState;
 use crate::api::types::{Node, NodeDescription, NodeStatus, Task, TaskState, TaskStatus};
 use crate::api::{task, time};
+use crate::services::volumes::tasks::before_report;
 use crate::storage::metrics::observe;
 use crate::storage::{StoreError, Tx};
 
@@ -117,15 +118,28 @@ impl Write {
     ) -> Result<Outcome, StoreError> {
         match self {
             Write::Node(id, update) => update_if_changed(tx, id, |node| updated_node(node, update)),
-            Write::Task(report) => update_if_changed(tx, &report.task_id, |task| {
-                updated_task(task, report, context)
-            }),
+            Write::Task(report) => store_report(tx, report, context),
             Write::Orphan(node_id, task_id) if context.registry.lock().is_down(node_id) => {
                 update_if_changed(tx, task_id, |task| orphaned_task(task, node_id))
             }
             Write::Orphan(..) => Ok(Outcome::Done),
         }
     }
+}
+
+fn store_report(
+    tx: &mut Tx,
+    report: &TaskReport,
+    context: &WriteContext<'_>,
+) -> Result<Outcome, StoreError> {
+    let Some(task) = tx.get::<Task>(&report.task_id)? else {
+        return Ok(Outcome::NotFound);
+    };
+    if let Some(changed) = updated_task(&task, report, context) {
+        before_report(tx, &task, &report.status)?;
+        tx.update(changed)?;
+    }
+    Ok(Outcome::Done)
 }
 
 fn update_if_changed<T: crate::storage::StoreObject>(

@@ -24,7 +24,8 @@ use crate::services::orchestrator::rebalance;
 use crate::services::orchestrator::slots::moved_task_id;
 use crate::services::orchestrator::updater::has_unfinished_update;
 use crate::services::scheduler::rebalance::MovableTasks;
-use crate::services::scheduler::volumes::spec::has_affinity;
+use crate::services::volumes::decision::Decision;
+use crate::services::volumes::spec::is_stateful;
 use crate::storage::{By, Store};
 
 const MOVES_PER_PLAN_MAX: usize = 1_000;
@@ -112,7 +113,7 @@ fn plan_spread(
     let mut movable = Vec::new();
     let cluster = context.factory()?.cluster.unwrap_or_default();
     for service in requested_services(context, &request.service_ids)? {
-        let has_data = has_affinity(&service, &cluster);
+        let has_data = is_stateful(&service, &cluster);
         let has_data = has_data.then_some("the data in its local volumes would stay behind");
         if let Some(reason) = skip_reason(&service).or(has_data) {
             let name = &service.spec().annotations().name;
@@ -300,8 +301,10 @@ fn collect_movable(
     context.view.each::<Task>(by, |task| {
         if task.desired_state == RUNNING && task.status().state == RUNNING {
             running += 1;
-            let on_node = tasks_by_node.entry(task.node_id.clone()).or_default();
-            on_node.push(task.id.as_str().into());
+            if matches!(context.scheduler.decide(task), Decision::Anywhere { .. }) {
+                let on_node = tasks_by_node.entry(task.node_id.clone()).or_default();
+                on_node.push(task.id.as_str().into());
+            }
         } else if task.desired_state <= RUNNING {
             not_running_ids.push(task.id.clone());
         }

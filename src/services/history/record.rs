@@ -284,7 +284,15 @@ fn summary(before: &AnyObject, after: &AnyObject) -> Vec<String> {
             add(old.spec().desired_role() != role, role.as_str_name());
         }
         (AnyObject::Resource(old), AnyObject::Resource(new)) => {
-            add(old.payload != new.payload, "revoked");
+            let is_volume = new.kind == LocalVolume::KIND;
+            add(
+                old.payload != new.payload,
+                if is_volume {
+                    "nodes changed"
+                } else {
+                    "revoked"
+                },
+            );
         }
         _ => add(before.id() != after.id(), "new data"),
     }

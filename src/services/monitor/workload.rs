@@ -23,7 +23,7 @@ use crate::services::bootstrap::default_cluster;
 use crate::services::orchestrator::jobs::schedule;
 use crate::services::progress::{Nodes, Progress, TaskScan};
 use crate::services::scheduler::requirements::{self, PENDING_REASONS};
-use crate::services::scheduler::volumes::stored;
+use crate::services::volumes::stored;
 use crate::storage::tables::counts::TaskCounts;
 use crate::storage::{By, ReadTx, StoreError};
 

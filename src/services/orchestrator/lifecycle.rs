@@ -14,6 +14,7 @@ use crate::api::task::{
 };
 use crate::api::time;
 use crate::api::types::{Cluster, Endpoint, Meta, Node, Service, Task, TaskStatus};
+use crate::services::volumes::tasks::{Verdict, before_edit};
 use crate::storage::{By, StoreError, Tx};
 
 /// Groups tasks by `key`, preserving their order within each group.
@@ -137,6 +138,8 @@ pub enum EditOutcome {
     NotFound,
     /// The change would have lowered the desired or the observed state.
     WouldLowerState,
+    /// The change would have started the task on a node without its data.
+    WouldLeaveData,
 }
 
 /// Applies `change` to a stored task and writes it, unless `change` returns `false` or lowers a
@@ -164,6 +167,9 @@ pub fn edit(
             "ignoring task update that would lower its state"
         );
         return Ok(EditOutcome::WouldLowerState);
+    }
+    if before_edit(tx, &stored, &task)? == Verdict::Refuse {
+        return Ok(EditOutcome::WouldLeaveData);
     }
     tx.update(task)?;
     Ok(EditOutcome::Written)

@@ -3,7 +3,7 @@
 //! This module only scales services. Tasks that do not match the service's spec are left to the
 //! [`updater`](super::updater). Restarts always use the current spec.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -21,6 +21,7 @@ use super::updater::is_in_progress;
 use crate::api::task::{self, REMOVE};
 use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::{read, update_items};
+use crate::services::volumes::stored::{SlotData, slots_with_data};
 use crate::storage::{Action, Batch, By, ReadTx, Store, StoreError, StoreObject as _};
 
 /// The control loop that orchestrates replicated services.
@@ -93,9 +94,14 @@ impl ServiceMode for ReplicatedMode {
 
         let desired = task::replicas(&service);
         let occupied = slots.occupied.len() as u64;
+        let mut data = BTreeMap::new();
+        if desired != occupied && !service.spec().task().container().mounts.is_empty() {
+            let service = Arc::clone(&service);
+            data = read(store, move |view| slots_with_data(view, &service)).await?;
+        }
         // The occupied slots. For a scale-down, the slots to remove come last.
         let mut remaining = if desired < occupied {
-            slots::by_keep_priority(&slots.occupied)
+            slots::homes_first(slots::by_keep_priority(&slots.occupied), &data)
         } else {
             slots.occupied.keys().copied().collect()
         };
@@ -107,7 +113,7 @@ impl ServiceMode for ReplicatedMode {
             .survey(store, &service, occupants)
             .await?;
         if desired > occupied {
-            return scale_up(batch, pass, &service, slots, desired - occupied).await;
+            return scale_up(batch, pass, &service, slots, &data, desired - occupied).await;
         }
         clear_unused_slots(batch, &slots).await?;
         if !surplus.is_empty() {
@@ -145,26 +151,26 @@ fn load(view: &ReadTx, id: &str) -> Result<Option<(Arc<Service>, Tasks)>, StoreE
     Ok(Some((service, Tasks::All(view.find(by_service)?))))
 }
 
-/// Creates up to [`CREATIONS_MAX`] of the `missing` tasks in the lowest free slots. Reused slots
-/// keep their task history.
+/// Creates up to [`CREATIONS_MAX`] of the `missing` tasks in the slots that have `data`, and then
+/// in the lowest free ones. Reused slots keep their task history.
 async fn scale_up(
     batch: &mut Batch,
     pass: &mut Pass<ReplicatedMode>,
     service: &Service,
     mut slots: Slots,
+    data: &BTreeMap<u64, SlotData>,
     missing: u64,
 ) -> Result<(), StoreError> {
     info!(service = service.id, count = missing, "creating tasks");
     let count = missing.min(CREATIONS_MAX);
-    let free: Vec<u64> = slots::free_slots(&slots.occupied)
-        .take(count as usize)
-        .collect();
+    let free = slots::to_fill(&slots.occupied, data, count as usize);
     slots
         .unused
         .retain(|slot, _| free.binary_search(slot).is_err());
     // If all higher slots are free, later passes can fill them without rereading the tasks.
     if let Some(&last) = free.last()
         && missing > count
+        && data.is_empty()
         && slots.occupied.range(last..).next().is_none()
     {
         let remainder = ScaleUp {

@@ -10,6 +10,7 @@ use super::lifecycle;
 use crate::api::labels::MOVED_TASK_LABEL;
 use crate::api::task::{self, RUNNING};
 use crate::api::types::Task;
+use crate::services::volumes::stored::SlotData;
 
 /// The tasks of a service by slot number.
 #[derive(Debug, Default)]
@@ -77,6 +78,34 @@ pub(crate) fn by_keep_priority(occupied: &BTreeMap<u64, Vec<Arc<Task>>>) -> Vec<
     }
     ranked.sort_by_key(|(rank, _)| *rank);
     ranked.into_iter().map(|(_, slot)| slot).collect()
+}
+
+/// Returns the order of [`by_keep_priority`], except that the slots with a home come first, lowest
+/// first. Scaling up fills them in the same order, so the slots that ran last are those that return.
+pub(crate) fn homes_first(mut slots: Vec<u64>, data: &BTreeMap<u64, SlotData>) -> Vec<u64> {
+    slots.sort_by_key(|slot| match data.get(slot) {
+        Some(SlotData::Home | SlotData::RetiredHome) => *slot,
+        Some(SlotData::Hint) | None => u64::MAX,
+    });
+    slots
+}
+
+/// Returns `count` free slots in ascending order, choosing those with data before empty ones.
+pub(crate) fn to_fill(
+    occupied: &BTreeMap<u64, Vec<Arc<Task>>>,
+    data: &BTreeMap<u64, SlotData>,
+    count: usize,
+) -> Vec<u64> {
+    let mut with_data = Vec::from_iter(
+        data.keys()
+            .copied()
+            .filter(|slot| !occupied.contains_key(slot)),
+    );
+    with_data.sort_by_key(|slot| data.get(slot));
+    let empty = free_slots(occupied).filter(|slot| !data.contains_key(slot));
+    let mut slots = Vec::from_iter(with_data.into_iter().chain(empty).take(count));
+    slots.sort_unstable();
+    slots
 }
 
 /// Returns the unoccupied slot numbers, ascending from 1.

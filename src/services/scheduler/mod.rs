@@ -12,7 +12,7 @@
 //! - [`queue`]: pending tasks, in groups of interchangeable ones.
 //! - [`requirements`]: the node filters and their explanations.
 //! - [`placement`], [`failures`]: node ranking.
-//! - [`volumes`]: the affinity of tasks for the nodes that hold their local volumes.
+//! - `volumes`: the node that a task's local volumes leave it.
 //! - [`debounce`], [`pass`], [`commit`]: timing, making and committing decisions.
 //! - [`survey`], [`rebalance`]: read-only queries for explanations and rebalancing.
 //!
@@ -32,7 +32,7 @@ pub mod state;
 pub(crate) mod survey;
 #[cfg(test)]
 mod tests;
-pub mod volumes;
+mod volumes;
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -41,17 +41,15 @@ use parking_lot::Mutex;
 use prost_types::Timestamp;
 use tokio::time::Instant;
 
-use super::bootstrap::default_cluster;
 use super::leader::reconcile::{Now, Reconciler};
-use super::records::Record as _;
-use crate::api::admin::LocalVolume;
+use super::volumes::homes::Homes;
+use super::volumes::upkeep::{self, Chore};
 use crate::api::task::{PENDING, RUNNING};
-use crate::api::types::{Node, Resource, Service};
+use crate::api::types::{Node, Service};
 use crate::storage::{By, EventBatch, Interest, ReadTx, Store, StoreError, Table};
 use commit::{CommitResult, Decision};
 use nodes::Nodes;
 use state::State;
-use volumes::stored;
 
 /// Time for which edits of volume records accumulate before a pass stores them.
 const RECORD_DELAY: Duration = Duration::from_millis(50);
@@ -105,7 +103,7 @@ impl SchedulerLoop {
 /// The decisions of one pass.
 pub struct Pass {
     decisions: Vec<Decision>,
-    volume_writes: Vec<stored::Write>,
+    chores: Vec<Chore>,
     now: Timestamp,
 }
 
@@ -123,15 +121,7 @@ impl Reconciler for SchedulerLoop {
         let mut state = self.state.lock();
         // Keep the record of recent task failures, which cannot be rebuilt from the store.
         *state = State::new(Nodes::default(), std::mem::take(&mut state.failures));
-        if let Some(cluster) = default_cluster(view)? {
-            state.observe_cluster(&cluster);
-        }
-        view.each::<Resource>(By::Kind(LocalVolume::KIND.to_owned()), |resource| {
-            state
-                .volumes
-                .observe_record(resource, /* is_removed */ false);
-        })?;
-        state.volumes.needs_sweep = true;
+        state.volumes = Homes::read_records(view)?;
         view.each::<Service>(By::All, |service| {
             state.observe_service(service);
         })?;
@@ -153,7 +143,7 @@ impl Reconciler for SchedulerLoop {
             state.observe(change, now.instant);
         }
         // Not through the debounce, which would hold placements back while tasks start.
-        if state.volumes.has_writes() {
+        if state.volumes.has_chores() {
             let due = now.instant + RECORD_DELAY;
             self.next_pass_at = Some(self.next_pass_at.map_or(due, |at| at.min(due)));
         }
@@ -173,19 +163,18 @@ impl Reconciler for SchedulerLoop {
         );
         let (decisions, next_pass_at) = state.pass(now.instant);
         self.next_pass_at = next_pass_at;
-        let State { volumes, nodes, .. } = &mut *state;
-        let volume_writes = volumes.take_writes(nodes);
-        (!decisions.is_empty() || !volume_writes.is_empty()).then_some(Pass {
+        let chores = state.volumes.take_chores();
+        (!decisions.is_empty() || !chores.is_empty()).then_some(Pass {
             decisions,
-            volume_writes,
+            chores,
             now: now.wall,
         })
     }
 
     async fn perform(store: Store, work: Pass) -> Result<Self::Outcome, StoreError> {
-        let results = commit::write(store.clone(), work.decisions, work.now).await?;
-        stored::write(&store, work.volume_writes).await?;
-        Ok(results)
+        // Adoptions come first, because the decisions are checked against the records.
+        upkeep::write(&store, work.chores).await?;
+        commit::write(store, work.decisions, work.now).await
     }
 
     fn settle(&mut self, results: Vec<(Arc<str>, CommitResult)>, now: Now) {

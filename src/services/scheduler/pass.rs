@@ -16,7 +16,8 @@ use super::placement::{Candidates, SortKeyInputs};
 use super::queue::{ArrivalNumber, Blocked, Group};
 use super::requirements::{Filter, Requirements};
 use super::state::State;
-use crate::api::naming::node_display_name;
+use super::volumes::{Target, is_tied, target, waiting_reason};
+use crate::services::volumes::decision::list;
 
 /// Maximum placements per pass, which keeps a pass and its commit to a fraction of a second. A
 /// cluster with more nodes uses its node count instead, to amortize sorting the nodes.
@@ -198,37 +199,95 @@ impl State {
             return waiting;
         }
         let (service, requirements) = (group.key.0.clone(), group.requirements.clone());
-        for (arrival, task_id) in group.tasks.clone() {
+        let inputs = self.sort_key_inputs(&service, group.key.1.unwrap_or(0), pass.now);
+        let mut tied = Vec::new();
+        for (arrival, task_id) in std::mem::take(&mut group.tasks) {
             if pass.placements_left == 0 {
                 pass.request_pass_at(pass.now);
-                break;
+                waiting.insert(arrival, task_id);
+                continue;
             }
-            let home = self.volumes.home(&task_id, &requirements, &self.nodes);
-            let Some((volume, index, node)) = home else {
-                if self.volumes.report(&task_id, None) {
-                    group.explain_again(arrival);
-                }
+            let Some(decision) = self.volumes.decide_tracked(&task_id) else {
+                // The service is gone, and the orchestrator is about to delete the task.
+                waiting.insert(arrival, task_id);
                 continue;
             };
-            group.tasks.remove(&arrival);
-            let cause = match try_node(&self.nodes, index, &service, &requirements) {
-                Ok(placement) => {
-                    self.assign(task_id, &service, index, placement, pass);
+            let try_id = |node_id: &str| -> Result<(NodeIndex, Placement), Option<Filter>> {
+                let index = self.nodes.find(node_id).ok_or(None::<Filter>)?;
+                Ok((
+                    index,
+                    try_node(&self.nodes, index, &service, &requirements)?,
+                ))
+            };
+            let attempt = match target(self, &task_id, &decision, &requirements, &inputs) {
+                Target::Home(home) => {
+                    try_id(&home.node_id).map_err(|filter| waiting_reason(self, home, filter))
+                }
+                Target::Pin(node_id) => try_id(node_id).map_err(|filter| {
+                    let cause = filter.unwrap_or(Filter::Ready).describe(/* count */ 1);
+                    format!("no suitable node ({cause})")
+                }),
+                Target::None { reason, .. } => Err(reason),
+                Target::Any(ties) => {
+                    let ties = ties.iter().filter_map(|id| self.nodes.find(id));
+                    tied.extend(ties.map(|index| (arrival, index)));
+                    if self.volumes.report(&task_id, None) {
+                        group.explain_again(arrival);
+                    }
+                    group.tasks.insert(arrival, task_id);
                     continue;
                 }
-                Err(filter) => filter.unwrap_or(Filter::Ready).describe(/* count */ 1),
             };
-            let (waiting_for, node) = (Filter::Volume.text(), node_display_name(node));
-            let reason = format!("{waiting_for} {volume} on node {node} ({cause})");
-            if self.volumes.report(&task_id, Some(reason.clone())) {
-                pass.placements_left -= 1;
-                let node_id = String::new();
-                let kind = DecisionKind::KeepPending { node_id, reason };
-                pass.decide(Arc::clone(&task_id), kind);
+            match attempt {
+                Ok((index, placement)) => self.assign(task_id, &service, index, placement, pass),
+                Err(reason) => {
+                    if self.volumes.report(&task_id, Some(reason.clone())) {
+                        pass.placements_left -= 1;
+                        let node_id = String::new();
+                        let kind = DecisionKind::KeepPending { node_id, reason };
+                        pass.decide(Arc::clone(&task_id), kind);
+                    }
+                    waiting.insert(arrival, task_id);
+                }
             }
-            waiting.insert(arrival, task_id);
+        }
+        if !tied.is_empty() {
+            self.place_ties(group, tied, &inputs, pass);
         }
         waiting
+    }
+
+    /// Places tasks on nodes that have their volumes, where the spread is as good as on the best
+    /// node. `tied` pairs each task with those nodes.
+    fn place_ties(
+        &mut self,
+        group: &mut Group,
+        tied: Vec<(ArrivalNumber, NodeIndex)>,
+        inputs: &SortKeyInputs,
+        pass: &mut PassState,
+    ) {
+        let (service, requirements) = (&inputs.service, &group.requirements);
+        let mut candidates = Candidates::new(inputs.clone(), &requirements.spread, &self.nodes);
+        let mut rejections = vec![None; self.nodes.index_count()];
+        let Some((best, _)) =
+            self.best_node(&mut candidates, service, requirements, &mut rejections)
+        else {
+            return;
+        };
+        let best = (best, self.nodes.service_tasks(service, best));
+        for (arrival, index) in tied {
+            if pass.placements_left > 0
+                && is_tied(self, index, best, requirements, inputs)
+                && let Ok(placement) = try_node(&self.nodes, index, service, requirements)
+                && let Some(task_id) = group.tasks.remove(&arrival)
+            {
+                self.assign(task_id, service, index, placement, pass);
+                if !requirements.spread.is_empty() {
+                    // Another branch may be the best now.
+                    return;
+                }
+            }
+        }
     }
 
     fn assign(
@@ -242,8 +301,9 @@ impl State {
         pass.placements_left -= 1;
         let usage = placement.requirements.usage(service);
         self.place_tentatively(&task_id, index, usage, &placement.generic);
-        let node_id = &placement.node_id;
-        placement.volume_note = self.volumes.place(&task_id, node_id, &self.nodes);
+        let left = self.volumes.place(&task_id, &placement.node_id);
+        placement.volume_note =
+            (!left.is_empty()).then(|| format!("left the data of {}", list(&left)));
         pass.decide(task_id, DecisionKind::Assign(placement));
     }
 

@@ -17,9 +17,9 @@ use super::failures::RecentFailures;
 use super::nodes::{HashMap, NodeIndex, Nodes, TaskUsage};
 use super::queue::{ArrivalNumber, GroupId, GroupKey, Queue};
 use super::requirements::{Filter, Requirements};
-use super::volumes::{CLUSTER, Volumes};
 use crate::api::task::{self, PENDING, RUNNING};
-use crate::api::types::{Cluster, GenericResource, Node, Service, Task};
+use crate::api::types::{GenericResource, Node, Resource, Service, Task};
+use crate::services::volumes::homes::Homes;
 use crate::storage::{Action, AnyObject, Change};
 
 /// Maximum number of tasks that [`State::usage_matches_recount`] recounts.
@@ -34,7 +34,7 @@ pub struct State {
     pub queue: Queue,
     pub failures: RecentFailures,
     pub debounce: Debounce,
-    pub(super) volumes: Volumes,
+    pub(super) volumes: Homes,
     tasks: HashMap<Arc<str>, TrackedTask>,
     /// The current spec version by service ID. Every service has an entry.
     pub spec_versions: HashMap<Arc<str>, Option<u64>>,
@@ -142,11 +142,19 @@ impl State {
             AnyObject::Task(task) => self.observe_task(task, now),
             AnyObject::Node(node) if removed => self.remove_node(&node.id),
             AnyObject::Node(node) => self.observe_node(node),
-            AnyObject::Service(service) if removed => self.remove_service(&service.id),
+            AnyObject::Service(service) if removed => {
+                self.volumes.remove_service(service);
+                self.remove_service(&service.id)
+            }
             AnyObject::Service(service) => self.observe_service(service),
-            AnyObject::Cluster(cluster) => self.observe_cluster(cluster),
+            AnyObject::Cluster(cluster) => self.volumes.observe_cluster(cluster),
             AnyObject::Resource(resource) => {
-                self.volumes.observe_record(resource, removed) && !self.queue.is_empty()
+                let (old, new) = if removed {
+                    (Some(&**resource), None)
+                } else {
+                    (change.old::<Resource>().map(Arc::as_ref), Some(&**resource))
+                };
+                self.volumes.observe_record(old, new) && !self.queue.is_empty()
             }
             _ => false,
         };
@@ -155,12 +163,8 @@ impl State {
         }
     }
 
-    pub(super) fn observe_cluster(&mut self, cluster: &Cluster) -> bool {
-        let annotations = cluster.spec().annotations();
-        self.volumes.observe_labels(CLUSTER, annotations)
-    }
-
     pub fn observe_node(&mut self, node: &Arc<Node>) -> bool {
+        self.volumes.observe_node(node);
         // Clients do not see the `swarmd` of a pair, so it must not be counted in explanations.
         if crate::api::pair::engine_id(node).is_some() {
             self.nodes.remove_node(&node.id);
@@ -172,7 +176,7 @@ impl State {
 
     fn remove_node(&mut self, id: &str) -> bool {
         self.nodes.remove_node(id);
-        self.volumes.needs_sweep = true;
+        self.volumes.remove_node(id);
         // The "no suitable node" errors of pending tasks include node counts.
         !self.queue.is_empty()
     }
@@ -181,14 +185,13 @@ impl State {
         let id = service.id.as_str();
         let version = service.spec_version.map(|version| version.index);
         self.spec_versions.insert(id.into(), version);
-        let annotations = service.spec().annotations();
-        self.volumes.observe_labels(id, annotations) || self.withdrawn.contains_key(id)
+        let has_volumes = self.volumes.observe_service(service);
+        (has_volumes && !self.queue.is_empty()) || self.withdrawn.contains_key(id)
     }
 
     pub(super) fn remove_service(&mut self, id: &str) -> bool {
         self.spec_versions.remove(id);
         self.withdrawn.remove(id);
-        self.volumes.remove_service(id);
         !self.queue.is_empty()
     }
 

@@ -17,7 +17,9 @@ use super::nodes::Nodes;
 use super::requirements::rejection::{Reason, Shortage};
 use super::requirements::{Filter, Requirements};
 use super::state::State;
+use super::volumes::{Target, target};
 use crate::api::types::{Node, Service, Task};
+use crate::services::volumes::decision::Decision;
 
 /// Maximum example nodes per reason.
 pub(crate) const EXAMPLES_MAX: usize = 5;
@@ -65,9 +67,21 @@ impl SchedulerView {
     pub(crate) fn requirements(&self, task: &Task) -> Requirements {
         let (state, mut requirements) = (self.state(), Requirements::of(task));
         let state = state.lock();
-        let home = state.volumes.home(&task.id, &requirements, &state.nodes);
-        requirements.volume = home.map(|(volume, _, node)| (volume.to_owned(), node.id.clone()));
+        let decision = state.volumes.decide(task);
+        let version = task.spec_version.map_or(0, |version| version.index);
+        let inputs =
+            state.sort_key_inputs(&task.service_id.as_str().into(), version, Instant::now());
+        requirements.volume = match target(&state, &task.id, &decision, &requirements, &inputs) {
+            Target::Any(_) | Target::Pin(_) => None,
+            Target::Home(home) => Some((home.volumes.join(" "), Some(home.node_id.clone()))),
+            Target::None { volume, .. } => Some((volume.to_owned(), None)),
+        };
         requirements
+    }
+
+    /// Decides where a task, or its replacement, may run because of its volumes.
+    pub(crate) fn decide(&self, task: &Task) -> Decision {
+        self.state().lock().volumes.decide(task)
     }
 
     /// Evaluates all nodes, or only `preassigned_node` if it is given. Returns `None` if no model

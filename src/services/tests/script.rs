@@ -24,8 +24,12 @@
 //! | `status ID` | prints the update status and the explanation of a service |
 //! | `progress ID` | prints the progress that a waiting client sees |
 //! | `default-affinity VALUE` | sets the cluster's volume affinity |
-//! | `volumes` | lists the records of local volumes; `*` marks data that was left behind |
-//! | `release VOLUME SLOT` | drops a record |
+//! | `volumes` | lists the records of local volumes; `*` marks data left behind, `?` a hint |
+//! | `deploy NAME [KEY=VALUE...]` | creates or updates a service through the Control API |
+//! | `redeploy NAME` | removes a service and creates it again |
+//! | `release VOLUME [NODE]`, `replace OLD NEW` | releases a volume, or replaces a node |
+//! | `old-record VOLUME SLOT SERVICE NODE` | writes a volume's record as release 0.2 did |
+//! | `placed` | lists the nodes of the runnable tasks, or why they have none |
 //! | `advance DURATION` | advances the clock |
 //! | `show` | lists all tasks |
 //!
@@ -52,11 +56,11 @@ use crate::services::bootstrap::DEFAULT_CLUSTER;
 use crate::services::control::service::update::{replace_spec, roll_back};
 use crate::services::explain::Explainer;
 use crate::services::orchestrator::lifecycle::{IdSource, TaskFactory};
-use crate::services::scheduler::volumes::stored::{self, Edit};
 use crate::services::testutil::objects::{
     configure_node, configure_service, node, parse_duration, parse_state, service,
 };
 use crate::services::testutil::{Agents, World, format_states, next_id};
+use crate::services::volumes::stored;
 use crate::storage::StoreObject;
 
 type ScriptResult<T> = Result<T, Box<dyn Error>>;
@@ -152,10 +156,8 @@ impl Runner for World {
                 self.put(cluster);
             }
             "volumes" => return self.volumes(),
-            "release" => {
-                let write = stored::Write((next_arg()?, next_arg()?.parse()?), Edit::Release);
-                let store = self.store.store();
-                self.runtime.block_on(stored::write(&store, vec![write]))?;
+            "deploy" | "redeploy" | "release" | "replace" | "old-record" | "placed" => {
+                return super::volumes::run_command(self, command);
             }
             "advance" => self.advance(parse_duration(&next_arg()?)?),
             "status" => return self.status(next_arg()?),
@@ -284,7 +286,13 @@ impl World {
         for volume in self.store.view(|view| stored::list(view, |_| true))? {
             write!(text, "{}/{}:", volume.name, volume.slot)?;
             for copy in volume.copies {
-                let mark = if copy.left_behind { "*" } else { "" };
+                let mark = if copy.left_behind {
+                    "*"
+                } else if copy.is_hint {
+                    "?"
+                } else {
+                    ""
+                };
                 write!(text, " {}@{}{mark}", copy.service, copy.node_id)?;
             }
             text.push('\n');

@@ -1,17 +1,178 @@
 //! Volume affinity: rebalancing, the bound on records, and leader changes in an update.
-//! `scripts/volumes*` cover placement.
+//! `scripts/volumes*` cover placement, with the commands that this module implements.
 
+use std::error::Error;
 use std::time::Duration;
 
-use tonic::Request;
+use goldenscript::Command;
+use tonic::{Request, Status};
 
+use crate::api::admin::nodes_server::Nodes;
 use crate::api::admin::orchestration_server::Orchestration as _;
-use crate::api::admin::{RebalanceRequest, RebalanceResponse};
-use crate::api::types::{Node, Service};
+use crate::api::admin::{
+    LocalVolume, RebalanceRequest, RebalanceResponse, ReleaseVolumeRequest, TransferVolumesRequest,
+    VolumeCopy,
+};
+use crate::api::roles::Role;
+use crate::api::types::control_server::Control;
+use crate::api::types::{CreateServiceRequest, Resource, Service, UpdateServiceRequest};
+use crate::api::{task, warnings};
+use crate::identity::testutil::TestCluster;
+use crate::services::control::{ControlOptions, ControlService};
 use crate::services::explain::Explainer;
-use crate::services::scheduler::volumes::RECORDS_MAX;
-use crate::services::scheduler::volumes::stored::{self, Edit, Write};
-use crate::services::testutil::World;
+use crate::services::records::{self, Record as _};
+use crate::services::testutil::group::FakeGroup;
+use crate::services::testutil::{World, objects};
+use crate::services::volumes::homes::UNUSED_MAX;
+use crate::services::volumes::stored;
+use crate::storage::By;
+
+/// Runs a script command about volumes. A request prints its warnings or its error, and is followed
+/// by a minute in which the cluster converges.
+pub(super) fn run_command(world: &mut World, command: &Command) -> Result<String, Box<dyn Error>> {
+    let mut args = command.consume_args();
+    let words = Vec::from_iter(args.rest_pos().iter().map(|word| word.value.clone()));
+    let security = TestCluster::new().node("manager", Role::Manager).security;
+    let control = ControlService::new(
+        world.store.store(),
+        security,
+        FakeGroup::new(1),
+        ControlOptions::default(),
+    );
+    let result = match (command.name.as_str(), words.as_slice()) {
+        ("placed", []) => return Ok(placed(world)),
+        ("old-record", [name, slot, service, node_id]) => {
+            let copy = VolumeCopy {
+                service: service.clone(),
+                node_id: node_id.clone(),
+                ..Default::default()
+            };
+            put_old_record(
+                world,
+                &LocalVolume {
+                    name: name.clone(),
+                    slot: slot.parse()?,
+                    copies: vec![copy],
+                },
+            );
+            return Ok(String::new());
+        }
+        ("deploy", [name]) => {
+            let mut stored = world
+                .store
+                .view(|view| view.find::<Service>(By::Name(name.clone())))?;
+            let old = stored.pop();
+            let mut service = old
+                .as_deref()
+                .cloned()
+                .unwrap_or_else(|| objects::service(name));
+            objects::configure_service(&mut service, &mut args)?;
+            world
+                .runtime
+                .block_on(deploy(&control, service, old.as_deref()))
+        }
+        ("redeploy", [name]) => {
+            let mut stored = world
+                .store
+                .view(|view| view.find::<Service>(By::Name(name.clone())))?;
+            let service = stored.pop().ok_or("no such service")?;
+            world.remove::<Service>(&service.id);
+            world.settle();
+            world
+                .runtime
+                .block_on(deploy(&control, Service::clone(&service), None))
+        }
+        ("release", [name, node @ ..]) => {
+            let request = Request::new(ReleaseVolumeRequest {
+                name: name.clone(),
+                node_id: node.concat(),
+            });
+            let response = world
+                .runtime
+                .block_on(Nodes::release_volume(&control, request));
+            response.map(|response| describe("released", &response.into_inner().released))
+        }
+        ("replace", [from, to]) => {
+            let request = Request::new(TransferVolumesRequest {
+                from_node_id: from.clone(),
+                to_node_id: to.clone(),
+            });
+            let response = world
+                .runtime
+                .block_on(Nodes::transfer_volumes(&control, request));
+            response.map(|response| describe("transferred", &response.into_inner().transferred))
+        }
+        _ => return Err(format!("wrong arguments for {}", command.name).into()),
+    };
+    world.advance(Duration::from_secs(60));
+    world.take_trace();
+    let lines = result.unwrap_or_else(|status| vec![format!("error: {}", status.message())]);
+    Ok(lines.join("\n"))
+}
+
+async fn deploy(
+    control: &ControlService,
+    service: Service,
+    old: Option<&Service>,
+) -> Result<Vec<String>, Status> {
+    let Some(old) = old else {
+        let request = Request::new(CreateServiceRequest { spec: service.spec });
+        return Ok(warnings::read(
+            Control::create_service(control, request).await?.metadata(),
+        ));
+    };
+    let request = Request::new(UpdateServiceRequest {
+        service_id: service.id,
+        service_version: old.meta().version,
+        spec: service.spec,
+        ..Default::default()
+    });
+    Ok(warnings::read(
+        Control::update_service(control, request).await?.metadata(),
+    ))
+}
+
+fn describe(verb: &str, volumes: &[LocalVolume]) -> Vec<String> {
+    let lines = volumes
+        .iter()
+        .flat_map(|LocalVolume { name, slot, copies }| {
+            copies
+                .iter()
+                .map(move |copy| format!("{verb} {name}/{slot}: {}@{}", copy.service, copy.node_id))
+        });
+    lines.collect()
+}
+
+fn placed(world: &World) -> String {
+    let mut lines = Vec::new();
+    for task in world.tasks().iter().filter(|task| task::is_runnable(task)) {
+        let name = format!("{}.{}", task.service_annotations().name, task.slot);
+        let words: [&str; 4] = [
+            &name,
+            task.status().state().as_str_name(),
+            &task.node_id,
+            &task.status().err,
+        ];
+        lines.push(Vec::from_iter(words.into_iter().filter(|word| !word.is_empty())).join(" "));
+    }
+    lines.sort();
+    lines.join("\n")
+}
+
+/// Stores a record without its indexes.
+fn put_old_record(world: &World, volume: &LocalVolume) {
+    world.update(|tx| {
+        stored::put(tx, volume)?;
+        for resource in tx.find::<Resource>(By::Kind(LocalVolume::KIND.to_owned()))? {
+            if records::read::<LocalVolume>(&resource).as_ref() == Some(volume) {
+                let mut resource = Resource::clone(&resource);
+                resource.annotations.get_or_insert_default().indices.clear();
+                tx.update(resource)?;
+            }
+        }
+        Ok(())
+    });
+}
 
 /// Runs commands of the golden scripts, and then lets a second pass.
 fn run(world: &mut World, commands: &str) {
@@ -61,36 +222,52 @@ fn start_first_drain_is_blocked_only_by_a_required_volume() {
 }
 
 #[test]
-fn oldest_unused_records_are_dropped_at_the_bound() {
-    let mut world = World::with_nodes(&["n1"], /* history_limit */ 5);
-    run(&mut world, "service db volume=oldest");
-    for number in 0..RECORDS_MAX * 2 {
-        run(&mut world, &format!("service s{number} volume=v{number}"));
-        world.remove::<Service>(&format!("s{number}"));
-        assert!(world.volumes().unwrap().lines().count() <= RECORDS_MAX);
-    }
-    let records = world.volumes().unwrap();
-    let newest_unused = format!("v{}/1", RECORDS_MAX * 2 - 2);
-    assert!(records.contains("oldest/1") && records.contains(&newest_unused));
-    assert!(!records.contains("v0/1"), "{records}");
-}
-
-#[test]
-fn replacement_node_inherits_the_records() {
+fn rebalance_spreads_replicas_that_share_a_volume_name() {
     let mut world = World::with_nodes(&["n1"], /* history_limit */ 5);
     run(
         &mut world,
-        "service db volume=data affinity=require delay=0s",
+        "default-affinity require\nservice web volume=cache replicas=3",
     );
-    run(&mut world, "node n1 down\nnode n2\nnode n3");
-    let edit = Edit::ReplaceNode("n1".into(), "n3".into());
-    let (store, write) = (world.store.store(), Write(("data".into(), 1), edit));
-    let written = world.runtime.block_on(stored::write(&store, vec![write]));
-    written.unwrap();
-    world.remove::<Node>("n1");
-    world.advance(Duration::from_secs(10));
-    assert_eq!(world.volumes().unwrap(), "data/1: db@n3\n");
-    assert_eq!(world.tasks().last().unwrap().node_id, "n3");
+    run(&mut world, "node n2\nnode n3");
+    assert_eq!(dry_run(&world, "").moves.len(), 2);
+}
+
+#[test]
+fn budget_evicts_unused_records_of_the_largest_stack() {
+    const REPLICAS: usize = UNUSED_MAX / 4;
+    let mut world = World::with_nodes(&["n1"], /* history_limit */ 5);
+    run(
+        &mut world,
+        "service idle volume=idle stack=big\nservice gone volume=gone stack=small",
+    );
+    run(&mut world, "update idle replicas=0\nremove-service gone");
+    for number in 0..7 {
+        run(
+            &mut world,
+            &format!(
+                "service s{number} volume=v{number} affinity=require stack=big replicas={REPLICAS}"
+            ),
+        );
+        run(&mut world, &format!("remove-service s{number}"));
+    }
+    let records = world.volumes().unwrap();
+    assert!(
+        records.lines().count() <= UNUSED_MAX + REPLICAS + 1,
+        "{records}"
+    );
+    for kept in ["idle/1:", "gone/1:", "v5/1:"] {
+        assert!(records.contains(kept), "{kept}\n{records}");
+    }
+    assert!(!records.contains("v0/"), "{records}");
+}
+
+#[test]
+fn every_service_that_shares_a_volume_name_has_a_home() {
+    let mut world = World::with_nodes(&["n1"], /* history_limit */ 5);
+    for number in 0..40 {
+        run(&mut world, &format!("service s{number} volume=data"));
+    }
+    assert_eq!(world.volumes().unwrap().matches("@n1").count(), 40);
 }
 
 /// Without affinity, both orders would choose an empty node. In a stop-first update, the new task

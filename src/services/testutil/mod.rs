@@ -422,6 +422,7 @@ impl World {
                 err: err.to_owned(),
                 ..TaskStatus::default()
             };
+            super::volumes::tasks::before_report(tx, &task, &status)?;
             tx.update(task::with_status(&task, status)).map(|_| ())
         });
     }

@@ -7,6 +7,7 @@ use goldenscript::{Argument, ArgumentConsumer};
 
 use crate::api::defaults::update_config;
 use crate::api::labels::AFFINITY_LABEL;
+use crate::api::naming::STACK_LABEL;
 use crate::api::task;
 use crate::api::types::container_spec::PullOptions;
 use crate::api::types::mount::{Type as MountType, VolumeOptions};
@@ -70,6 +71,7 @@ fn set_node_key(node: &mut Node, argument: &Argument) -> ScriptResult<()> {
     let resources = description.resources.get_or_insert_default();
     let engine = description.engine.get_or_insert_default();
     match argument.key.as_deref().unwrap_or_default() {
+        "hostname" => description.hostname = value.to_owned(),
         "cpus" => resources.nano_cpus = value.parse::<i64>()? * 1_000_000_000,
         "memory" => resources.memory_bytes = value.parse()?,
         "generic" => resources.generic = generic::parse(value),
@@ -240,11 +242,29 @@ pub(crate) fn set_service_key(service: &mut Service, argument: &Argument) -> Scr
             let labels = &mut spec.annotations.get_or_insert_default().labels;
             labels.insert(AFFINITY_LABEL.to_owned(), value.to_owned());
         }
-        "volume" => {
+        "stack" => {
+            let labels = &mut spec.annotations.get_or_insert_default().labels;
+            labels.insert(STACK_LABEL.to_owned(), value.to_owned());
+        }
+        "container-affinity" => {
+            if let Some(Runtime::Container(container)) = &mut task.runtime {
+                container
+                    .labels
+                    .insert(AFFINITY_LABEL.to_owned(), value.to_owned());
+            }
+        }
+        "unmount" => {
+            if let Some(Runtime::Container(container)) = &mut task.runtime {
+                container.mounts.retain(|mount| mount.source != value);
+            }
+        }
+        key @ ("volume" | "reads") => {
             if let Some(Runtime::Container(container)) = &mut task.runtime {
                 container.mounts.push(Mount {
                     r#type: MountType::Volume as i32,
                     source: value.to_owned(),
+                    target: format!("/{}", value.replace(['{', '}'], "")),
+                    readonly: key == "reads",
                     ..Mount::default()
                 });
             }

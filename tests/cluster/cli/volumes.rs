@@ -16,7 +16,7 @@ fn wait_output(node: &Swarmd, command: &str, expected: &str) {
 }
 
 #[test]
-fn records_follow_a_replaced_node_and_go_with_a_removed_one() {
+fn records_follow_a_replaced_node_and_outlive_a_removed_one() {
     let manager = Swarmd::start(&[]);
     let (addr, token) = (manager.remote(), manager.token("worker"));
     let join = |name: &str| {
@@ -26,10 +26,7 @@ fn records_follow_a_replaced_node_and_go_with_a_removed_one() {
     };
     let fails =
         |command: &str| failure_stderr(&manager.ctl_output(&Vec::from_iter(command.split(' '))));
-    ctl(
-        &manager,
-        "cluster update --volume-affinity require --dispatcher-heartbeat 1s",
-    );
+    ctl(&manager, "cluster update --dispatcher-heartbeat 1s");
     let mut old = join("old");
     ctl(
         &manager,
@@ -66,5 +63,33 @@ fn records_follow_a_replaced_node_and_go_with_a_removed_one() {
     wait_output(&manager, "volume ls", "DATA data db 1 new current");
     assert_contains(&fails("volume release other"), "volume other not found");
     ctl(&manager, "node rm --force new");
+    wait_output(&manager, "volume ls", "data db 1 new (removed) current");
+
+    let _again = join("new");
+    wait_for("the task offers the new node", TIMEOUT, || {
+        let output = ctl(&manager, errors);
+        output
+            .contains("swarmctl node replace")
+            .then_some(())
+            .ok_or(output)
+    });
+    ctl(&manager, "node replace new new");
+    wait_output(&manager, "volume ls", "DATA data db 1 new current");
+    let update = manager.ctl_output(&[
+        "service",
+        "update",
+        "-d",
+        "--update-order",
+        "start-first",
+        "db",
+    ]);
+    assert_contains(&output_text(&update), "two tasks will share volume data");
+
+    ctl(&manager, "node rm --force new");
+    let release = manager.ctl_output(&["volume", "release", "data", "--node", "new"]);
+    assert_contains(
+        &output_text(&release),
+        "volume data on node new (removed): db.1 may now start without it",
+    );
     wait_output(&manager, "volume ls", "NODE DATA");
 }

@@ -13,7 +13,7 @@ use swarm_manager::api::task::{data_references, is_down, schedule};
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::port_config::Protocol;
 use swarm_manager::api::types::{Cluster, Node, Service};
-use swarm_manager::services::scheduler::volumes::spec::has_affinity;
+use swarm_manager::services::volumes::spec::has_affinity;
 
 use super::steps::{Direction, State, is_manager, is_swarmd, is_unreachable, raft_addr};
 

@@ -24,7 +24,7 @@ use swarm_manager::api::task::{
 };
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::*;
-use swarm_manager::services::scheduler::volumes::spec::local_volumes;
+use swarm_manager::services::volumes::spec::local_volumes;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 

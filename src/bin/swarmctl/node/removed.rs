@@ -23,7 +23,7 @@ use swarm_manager::cli::output::{Format, Row, print_line, print_rows};
 
 #[derive(clap::Args)]
 pub struct ReplaceArgs {
-    /// The old node, which is removed
+    /// The old node, which is removed. Of one that is already removed, only the volumes pass on
     former: String,
     /// The new node, which gets the old one's labels, name, availability and volume records
     node: String,
@@ -145,8 +145,23 @@ fn resolve_removed_id(nodes: &[RemovedNode], reference: &str) -> anyhow::Result<
 }
 
 pub async fn replace(context: &mut Context, args: ReplaceArgs) -> anyhow::Result<()> {
-    let old_node = resolve::node(context, &args.former).await?;
     let new_node = resolve::node(context, &args.node).await?;
+    let existing = resolve::nodes(context).await?;
+    let mut holders = crate::volume::holders(context, &args.former).await?;
+    holders.remove(&new_node.id);
+    match Vec::from_iter(holders).as_slice() {
+        [id] if existing.iter().all(|node| node.id != *id) => {
+            transfer_volumes(context, id, &new_node.id).await?;
+            return print_line(&new_node.id);
+        }
+        [] | [_] => {}
+        ids => bail!(
+            "several nodes are named {}; use an ID: {}",
+            args.former,
+            ids.join(", ")
+        ),
+    }
+    let old_node = resolve::node(context, &args.former).await?;
     if old_node.id == new_node.id {
         bail!("cannot replace node {} with itself", old_node.id);
     }
@@ -158,11 +173,7 @@ pub async fn replace(context: &mut Context, args: ReplaceArgs) -> anyhow::Result
     if old_node.status().state() == node_status::State::Ready {
         bail!("node {} is not down and can't be removed", old_node.id);
     }
-    let request = TransferVolumesRequest {
-        from_node_id: old_node.id.clone(),
-        to_node_id: new_node.id.clone(),
-    };
-    context.nodes.transfer_volumes(request).await?;
+    transfer_volumes(context, &old_node.id, &new_node.id).await?;
     let is_already_copied = new_node.spec.as_ref().is_some_and(|spec| {
         spec.annotations == old_spec.annotations && spec.availability == old_spec.availability
     });
@@ -174,6 +185,27 @@ pub async fn replace(context: &mut Context, args: ReplaceArgs) -> anyhow::Result
         .await?;
     }
     remove(context, &[old_node.id], /* force */ false).await
+}
+
+async fn transfer_volumes(context: &mut Context, from: &str, to: &str) -> anyhow::Result<()> {
+    let request = TransferVolumesRequest {
+        from_node_id: from.to_owned(),
+        to_node_id: to.to_owned(),
+    };
+    let response = context.nodes.transfer_volumes(request).await?.into_inner();
+    for volume in &response.transferred {
+        for copy in volume
+            .copies
+            .iter()
+            .filter(|copy| !copy.is_hint && !copy.left_behind)
+        {
+            eprintln!(
+                "{}.{} now uses volume {} on the new node. The data on the old node is not copied.",
+                copy.service, volume.slot, volume.name
+            );
+        }
+    }
+    Ok(())
 }
 
 pub async fn renew(context: &mut Context, references: &[String]) -> anyhow::Result<()> {

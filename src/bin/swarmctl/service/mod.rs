@@ -142,7 +142,7 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
             let response = context
                 .control
                 .create_service(CreateServiceRequest { spec });
-            let service = response.await?.into_inner().service.unwrap_or_default();
+            let service = print_warnings(response.await?).service.unwrap_or_default();
             report_and_wait(context, &[service], &wait).await
         }
         Command::Update {
@@ -292,7 +292,15 @@ async fn send_update(
         rollback: rollback as i32,
     };
     let response = context.control.update_service(request).await?;
-    Ok(response.into_inner().service.unwrap_or_default())
+    Ok(print_warnings(response).service.unwrap_or_default())
+}
+
+/// Prints the manager's warnings, and returns the response's message.
+fn print_warnings<T>(response: tonic::Response<T>) -> T {
+    for warning in swarm_manager::api::warnings::read(response.metadata()) {
+        eprintln!("Warning: {warning}");
+    }
+    response.into_inner()
 }
 
 /// Prints the IDs and warnings of services that were just written, then waits for convergence.

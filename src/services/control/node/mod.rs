@@ -9,6 +9,7 @@ pub(super) mod gc;
 pub(super) mod orphans;
 mod pairs;
 pub(super) mod removed;
+mod volumes;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -34,8 +34,8 @@ use crate::services::control::error::{ControlError, ControlResult};
 use crate::services::control::lookup::{default_cluster, load_root_ca};
 use crate::services::control::{ControlService, fetch_for_update, required};
 use crate::services::records::{self, Record};
-use crate::services::scheduler::volumes::stored::{self as volumes, Edit};
-use crate::storage::{BATCH_CHANGES_MAX, By, Interest, ReadTx, Store, StoreError, Table, Tx};
+use crate::services::volumes::stored;
+use crate::storage::{By, Interest, ReadTx, Store, StoreError, Table, Tx};
 
 /// Maximum length of the cluster's revocation list. A full list takes about 400 kB.
 pub(crate) const LISTED_REVOCATIONS_MAX: usize = 10_000;
@@ -297,7 +297,7 @@ impl Nodes for ControlService {
         &self,
         _request: Request<ListLocalVolumesRequest>,
     ) -> Result<Response<ListLocalVolumesResponse>, Status> {
-        let volumes = self.list(|tx| Ok(volumes::list(tx, |_| true)?)).await?;
+        let volumes = self.list(|tx| Ok(stored::list(tx, |_| true)?)).await?;
         Ok(volumes.map(|volumes| ListLocalVolumesResponse { volumes }))
     }
 
@@ -306,45 +306,18 @@ impl Nodes for ControlService {
         request: Request<ReleaseVolumeRequest>,
     ) -> Result<Response<ReleaseVolumeResponse>, Status> {
         let control = self.acting_for(&request)?;
-        let name = request.into_inner().name;
-        let not_found = ControlError::not_found("record of volume", required(&name)?);
-        let has_name = move |volume: &LocalVolume| volume.name == name;
-        match edit_volumes(&control, has_name, Edit::Release).await? {
-            0 => Err(not_found.into()),
-            _ => Ok(Response::new(ReleaseVolumeResponse {})),
-        }
+        let result = super::volumes::release(&control, request.into_inner()).await;
+        control.finish("release_volume", result.map(Response::new))
     }
 
     async fn transfer_volumes(
         &self,
         request: Request<TransferVolumesRequest>,
     ) -> Result<Response<TransferVolumesResponse>, Status> {
-        let request = request.into_inner();
-        let (from, to) = (request.from_node_id, request.to_node_id);
-        self.read_object(&to, |_: Option<Node>| ()).await?;
-        edit_volumes(self, |_| true, Edit::ReplaceNode(from, to)).await?;
-        Ok(Response::new(TransferVolumesResponse {}))
+        let control = self.acting_for(&request)?;
+        let result = super::volumes::transfer(&control, request.into_inner()).await;
+        control.finish("transfer_volumes", result.map(Response::new))
     }
-}
-
-/// Edits the volume records for which `matches` is true, in batches. Returns their number.
-async fn edit_volumes(
-    control: &ControlService,
-    matches: impl Fn(&LocalVolume) -> bool + Send + 'static,
-    edit: Edit,
-) -> ControlResult<usize> {
-    let found = control.list(move |tx| Ok(volumes::list(tx, matches)?));
-    let found = found.await?.into_inner().into_iter();
-    let writes = found.map(|volume| volumes::Write((volume.name, volume.slot), edit.clone()));
-    let (writes, writer) = (Vec::from_iter(writes), control.clone());
-    let write = async move {
-        for chunk in writes.chunks(BATCH_CHANGES_MAX) {
-            let edit = |tx: &mut Tx| chunk.iter().try_for_each(|it| volumes::write_one(tx, it));
-            writer.transact(|tx: &mut Tx| Ok(edit(tx)?)).await?;
-        }
-        Ok(writes.len())
-    };
-    control.write(write).await
 }
 
 /// Combines a revocation with its removal record.

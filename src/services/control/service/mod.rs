@@ -3,6 +3,7 @@
 pub(super) mod ports;
 mod status;
 pub(crate) mod update;
+mod warnings;
 
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use super::error::{ControlError, ControlResult};
 use super::list::filter::{NameFilters, Values, first_or_all, labels_match};
 use super::list::{Emit, Scan};
 use super::network::{check_not_being_removed, has_ingress};
-use super::validate::{limits, service};
+use super::validate::{affinity, limits, service};
 use super::versions::base_name;
 use super::{ControlService, fetch, present, required};
 use crate::api::naming::runtime_name;
@@ -22,6 +23,7 @@ use crate::api::{defaults, ids, task, time};
 use crate::runtime::blocking;
 use crate::services::orchestrator::jobs::schedule::set_idle;
 use crate::services::orchestrator::updater::records::delete_history;
+use crate::services::volumes::pin;
 use crate::storage::{By, ReadTx, StoreError, Tx};
 use ports::{PortClaim, PortIndex};
 
@@ -33,14 +35,16 @@ impl ControlService {
         let spec = present(request.spec)?;
         service::check(&spec)?;
         let id = ids::new_id();
+        affinity::check(&id, &spec, None)?;
         let control = self.clone();
         let write = async move {
             let endpoint = spec.endpoint.as_ref();
             let claim = claim_ports(control.ports.clone(), &id, endpoint).await?;
             control.transact(|tx| create(tx, id, spec, &claim)).await
         };
-        let service = Some(Arc::unwrap_or_clone(self.write(write).await?));
-        Ok(Response::new(CreateServiceResponse { service }))
+        let service = self.write(write).await?;
+        let message = |service| CreateServiceResponse { service };
+        Ok(warnings::respond(&self.store, service, None, message).await)
     }
 
     pub(super) async fn get_service(
@@ -64,7 +68,10 @@ impl ControlService {
         &self,
         request: RemoveServiceRequest,
     ) -> ControlResult<Response<RemoveServiceResponse>> {
-        let cleanup = |tx: &mut Tx, service: &Service| Ok(delete_history(tx, &service.id)?);
+        let cleanup = |tx: &mut Tx, service: &Service| {
+            pin::record_removal(tx, service)?;
+            Ok(delete_history(tx, &service.id)?)
+        };
         self.remove_object(request.service_id, cleanup).await?;
         self.ports.apply_events();
         Ok(Response::new(RemoveServiceResponse {}))
@@ -142,6 +149,7 @@ pub(super) fn create(
     check_ingress_available(tx, spec)?;
     check_secrets_and_configs(tx, spec)?;
     let name = spec.annotations().name.clone();
+    pin::record(tx, &service, None)?;
     match tx.create(service) {
         Err(StoreError::NameConflict) => Err(ControlError::AlreadyExists(format!(
             "{}: service {name} already exists",

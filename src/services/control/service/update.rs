@@ -9,17 +9,20 @@ use std::sync::Arc;
 use tonic::Response;
 
 use super::ports::PortClaim;
-use super::{check_ingress_available, check_networks, check_secrets_and_configs, claim_ports};
+use super::{
+    check_ingress_available, check_networks, check_secrets_and_configs, claim_ports, warnings,
+};
 use crate::api::types::update_service_request::Rollback;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::*;
 use crate::api::{task, time};
 use crate::services::control::error::{ControlError, ControlResult};
-use crate::services::control::validate::{limits, service};
+use crate::services::control::validate::{affinity, limits, service};
 use crate::services::control::{
     ControlService, fetch_for_update, known_enum, present, required, set_version,
 };
 use crate::services::orchestrator::jobs::schedule::{RunStatus, run_status, start_run};
+use crate::services::volumes::pin;
 use crate::storage::Tx;
 
 /// A validated update request.
@@ -56,14 +59,19 @@ impl ControlService {
                 Some(stored) if change.rollback => stored.previous_spec(),
                 _ => &change.spec,
             };
+            if !change.rollback {
+                affinity::check(&change.id, new, stored.as_deref().map(Service::spec))?;
+            }
             let claim =
                 claim_ports(control.ports.clone(), &change.id, new.endpoint.as_ref()).await?;
             control
                 .transact(|tx: &mut Tx| update(tx, change, &claim))
                 .await
+                .map(|service| (service, stored))
         };
-        let service = Some(Arc::unwrap_or_clone(self.write(write).await?));
-        Ok(Response::new(UpdateServiceResponse { service }))
+        let (service, old) = self.write(write).await?;
+        let message = |service| UpdateServiceResponse { service };
+        Ok(warnings::respond(&self.store, service, old, message).await)
     }
 }
 
@@ -115,6 +123,7 @@ pub(crate) fn update(
     }
     limits::check(tx, service.spec(), Some(&old))?;
     check_ingress_available(tx, service.spec())?;
+    pin::record(tx, &service, Some(&old))?;
     set_version(&mut service, version);
     Ok(tx.update(service)?)
 }

@@ -10,7 +10,7 @@ use super::*;
 use crate::api::admin::history_server::History;
 use crate::api::admin::nodes_server::Nodes;
 use crate::api::admin::{
-    Actor, GetHistoryDiffRequest, HistoryPoint, HistoryRecord, ListHistoryRequest,
+    Actor, GetHistoryDiffRequest, HistoryPoint, HistoryRecord, ListHistoryRequest, LocalVolume,
     PurgeHistoryRequest, ReleaseVolumeRequest, RestoreHistoryRequest, RestoreHistoryResponse,
     VolumeCopy,
 };
@@ -18,7 +18,7 @@ use crate::api::labels::{HISTORY_BYTES_LABEL, HISTORY_SPECS_LABEL};
 use crate::api::naming::{HISTORY_ID_PREFIX, STACK_LABEL};
 use crate::api::time;
 use crate::services::history::{self, Settings, query};
-use crate::services::scheduler::volumes::stored::{self, Edit, Write};
+use crate::services::volumes::stored;
 
 const VALUE: &[u8] = b"needle-value";
 const DAY: i64 = 86_400;
@@ -737,13 +737,22 @@ async fn leader_sweeps_when_the_settings_change_or_records_are_added() {
 #[tokio::test]
 async fn release_of_a_volume_is_recorded_once() {
     let f = Fixture::new();
-    let copy = VolumeCopy::default();
-    let writes = [1, 2].map(|slot| Write(("data".into(), slot), Edit::Use(copy.clone())));
-    stored::write(&f.store, writes.into()).await.unwrap();
+    for slot in [1, 2] {
+        let volume = LocalVolume {
+            name: "data".into(),
+            slot,
+            copies: vec![VolumeCopy::default()],
+        };
+        f.store
+            .update(|tx: &mut Tx| stored::put(tx, &volume))
+            .await
+            .unwrap();
+    }
     let request = by(
         "alice",
         ReleaseVolumeRequest {
             name: "data".into(),
+            node_id: String::new(),
         },
     );
     ok(Nodes::release_volume(&f.control, request).await);

@@ -245,6 +245,63 @@ async fn deploy_conflicts_with_another_client_but_not_with_a_run() {
 }
 
 #[tokio::test]
+async fn update_warns_of_a_new_secret_value_and_names_the_undo() {
+    let env = &Fixture::new();
+    let spec = |data: &str| SecretSpec {
+        annotations: labelled("key", SHOP),
+        data: data.into(),
+        ..Default::default()
+    };
+    let user = |secret: &Secret| {
+        let mut spec = replicated_spec("web");
+        container_mut(&mut spec).secrets = vec![SecretReference {
+            secret_id: secret.id.clone(),
+            secret_name: "key".into(),
+            target: Some(secret_reference::Target::File(FileTarget {
+                name: "key".into(),
+                ..Default::default()
+            })),
+        }];
+        spec
+    };
+    let request = Request::new(CreateSecretRequest {
+        spec: Some(spec("real")),
+    });
+    let old = ok(Control::create_secret(&env.control, request).await)
+        .secret
+        .unwrap();
+    let mut web = env.create(user(&old)).await;
+    let request = Request::new(UpdateSecretRequest {
+        secret_id: old.id.clone(),
+        secret_version: version_of(&old.meta),
+        spec: Some(spec("placeholder")),
+    });
+    let new = ok(Control::update_secret(&env.control, request).await)
+        .secret
+        .unwrap();
+
+    let warning =
+        "service web gets a new value of secret key; to undo that: docker service rollback web";
+    for (rollback, expected) in [(Rollback::None, warning), (Rollback::Previous, "")] {
+        let request = Request::new(UpdateServiceRequest {
+            service_id: web.id.clone(),
+            service_version: version_of(&web.meta),
+            spec: Some(user(&new)),
+            rollback: rollback as i32,
+        });
+        let response = Control::update_service(&env.control, request)
+            .await
+            .unwrap();
+        assert_eq!(
+            crate::api::warnings::read(response.metadata()).concat(),
+            expected
+        );
+        web = response.into_inner().service.unwrap();
+    }
+    assert_eq!(web.spec(), &user(&old));
+}
+
+#[tokio::test]
 async fn misspelled_settings_are_refused_with_the_nearest_valid_form() {
     let env = &Fixture::new();
     let affinity = "swarmmanager.volume-affinity";

@@ -1,5 +1,6 @@
 //! Validation of specs.
 
+pub(super) mod affinity;
 pub(super) mod cluster;
 mod container;
 pub(super) mod labels;

@@ -136,9 +136,9 @@ pub struct Requirements {
     pub host_ports: Vec<HostPort>,
     /// Labels to spread over, outermost first.
     pub spread: Vec<SpreadLabel>,
-    /// The name of a volume, and the ID of the node to which it binds the task. Only surveys set
-    /// this; a pass tries no other node for such a task.
-    pub volume: Option<(String, String)>,
+    /// The name of a volume, and the ID of the node to which it binds the task, if any node will
+    /// do. Only surveys set this; a pass tries no other node for such a task.
+    pub volume: Option<(String, Option<String>)>,
     /// Whether the task needs the process executor.
     is_process: bool,
     plugins: Vec<Plugin>,
@@ -230,7 +230,10 @@ impl Requirements {
     /// Runs a filter if it is static. The other filters pass.
     fn passes_static(&self, filter: Filter, node: &Node) -> bool {
         match filter {
-            Filter::Volume => self.volume.as_ref().is_none_or(|(_, id)| *id == node.id),
+            Filter::Volume => self
+                .volume
+                .as_ref()
+                .is_none_or(|(_, id)| id.as_ref() == Some(&node.id)),
             Filter::Ready => is_ready_and_active(node),
             Filter::Executor => has_executor(node, self.is_process),
             Filter::Plugin => self.plugins.iter().all(|plugin| has_plugin(node, plugin)),

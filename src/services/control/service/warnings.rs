@@ -1,0 +1,217 @@
+//! Warnings about a service that was created or updated. SwarmKit's responses have no field for
+//! them, so they travel as metadata.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use tonic::Response;
+
+use crate::api::labels::{AFFINITY_LABEL, VERSION_OF_LABEL};
+use crate::api::types::update_config::UpdateOrder;
+use crate::api::types::{Node, Secret, Service, ServiceSpec};
+use crate::api::{pair, warnings};
+use crate::runtime::blocking;
+use crate::services::volumes::decision::{Decision, by_node, list};
+use crate::services::volumes::homes::Homes;
+use crate::services::volumes::spec::{Affinity, Policy, Replica, Scale};
+use crate::services::volumes::stored;
+use crate::storage::{By, ReadTx, Store, StoreError, StoreObject as _};
+
+/// Maximum number of a service's slots that are examined.
+const SLOTS_MAX: usize = 16;
+
+/// Builds the response to a committed write. `old` is the service before an update.
+pub(super) async fn respond<T>(
+    store: &Store,
+    service: Arc<Service>,
+    old: Option<Arc<Service>>,
+    message: impl FnOnce(Option<Service>) -> T,
+) -> Response<T> {
+    let container = service.spec().task().container();
+    let mut texts = Vec::new();
+    if !container.mounts.is_empty() || !container.secrets.is_empty() {
+        let (store, service) = (store.clone(), Arc::clone(&service));
+        let read =
+            move || store.view(|view| collect(view, &service, old.as_deref().map(Service::spec)));
+        match blocking(read).await {
+            Ok(found) => texts = found,
+            Err(error) => texts.push(format!(
+                "cannot check the service's volumes and secrets: {error}"
+            )),
+        }
+    }
+    let mut response = Response::new(message(Some(Arc::unwrap_or_clone(service))));
+    warnings::attach(response.metadata_mut(), &texts);
+    response
+}
+
+fn collect(
+    view: &ReadTx,
+    service: &Service,
+    old: Option<&ServiceSpec>,
+) -> Result<Vec<String>, StoreError> {
+    let mut texts = Vec::new();
+    if let Some(old) = old {
+        texts.extend(replaced_secrets(view, service.spec(), old)?);
+    }
+    let policy = stored::policy(view, service)?;
+    let has_affinity = policy.affinity() != Affinity::None && policy.scale != Scale::Global;
+    let Some(replica) = Replica::of_service(service, 1).filter(|_| has_affinity) else {
+        return Ok(texts);
+    };
+    let (name, volumes) = (&replica.service, replica.writable.join(", "));
+    if replica.is_stateful(&policy) {
+        if service.spec().update().order() == UpdateOrder::StartFirst
+            && policy.label != Some(Affinity::Require)
+        {
+            texts.push(format!(
+                "service {name} updates start-first, so two tasks will share volume {volumes}, \
+                 which corrupts a database; to stop first, add the label {AFFINITY_LABEL}=require"
+            ));
+        }
+        let is_unasked = policy.label.is_none() && !replica.names_node();
+        if old.is_none() && is_unasked && has_several_nodes(view)? {
+            texts.push(describe_default(name, &volumes, &policy));
+        }
+    }
+    let may_miss_data = match old.map(ServiceSpec::task) {
+        Some(old) => {
+            old.placement().constraints != replica.constraints
+                || old.container().mounts != service.spec().task().container().mounts
+        }
+        None => policy.is_single() || policy.scale == Scale::Job || !replica.constraints.is_empty(),
+    };
+    if may_miss_data {
+        texts.extend(missed_data(view, service, old)?);
+    }
+    Ok(texts)
+}
+
+fn describe_default(name: &str, volumes: &str, policy: &Policy) -> String {
+    let effect = if policy.affinity() == Affinity::Require {
+        "waits while that node is unavailable".to_owned()
+    } else {
+        format!(
+            "starts empty elsewhere if that node is unavailable; to wait, add the label {AFFINITY_LABEL}=require"
+        )
+    };
+    format!(
+        "service {name} stays on the node that holds volume {volumes}, and {effect}; for a cache \
+         or shared storage, add the label {AFFINITY_LABEL}=none"
+    )
+}
+
+fn has_several_nodes(view: &ReadTx) -> Result<bool, StoreError> {
+    // A pair is two objects.
+    if view.count::<Node>(By::All)? > 2 {
+        return Ok(true);
+    }
+    let nodes = view.find::<Node>(By::All)?;
+    Ok(nodes
+        .iter()
+        .filter(|node| pair::engine_id(node).is_none())
+        .count()
+        > 1)
+}
+
+/// Names the data that the service's tasks will not see, or for which they will wait.
+fn missed_data(
+    view: &ReadTx,
+    service: &Service,
+    old: Option<&ServiceSpec>,
+) -> Result<Vec<String>, StoreError> {
+    let mut slots = Vec::from_iter(
+        stored::slots_with_data(view, service)?
+            .into_keys()
+            .take(SLOTS_MAX),
+    );
+    if slots.is_empty() {
+        slots.push(1);
+    }
+    let replicas = Vec::from_iter(
+        slots
+            .into_iter()
+            .filter_map(|slot| Replica::of_service(service, slot)),
+    );
+    let homes = Homes::read_for(view, service, &replicas)?;
+    let name = &service.spec().annotations().name;
+    let (mut texts, mut left) = (Vec::new(), Vec::new());
+    for replica in &replicas {
+        left.extend(homes.left_by_pin(replica, service.version()));
+        let decision = homes.decide_for(replica);
+        let node_id = match &decision {
+            Decision::Require(home) if homes.excludes(replica, &home.node_id) => {
+                texts.push(format!(
+                    "service {name} will wait: it {decision}, which its constraints exclude"
+                ));
+                continue;
+            }
+            Decision::Conflict(_) => {
+                texts.push(format!("service {name} will wait: it {decision}"));
+                continue;
+            }
+            Decision::Require(home) => Some(&home.node_id),
+            Decision::Prefer(homes) => homes.first().map(|home| &home.node_id),
+            Decision::Pinned { node_id, .. } => Some(node_id),
+            Decision::Anywhere { .. } | Decision::AwaitHome { .. } => None,
+        };
+        let is_missed =
+            |other: &str| node_id.map_or_else(|| homes.excludes(replica, other), |id| id != other);
+        let before = old.and_then(|old| Replica::of_spec(&service.id, old, replica.slot));
+        let foreign = homes.foreign_homes(replica);
+        for volume in replica.volumes() {
+            let is_added = before
+                .iter()
+                .flat_map(Replica::volumes)
+                .all(|old| old != volume);
+            let mut holders = foreign.iter().filter(|home| home.volumes.contains(volume));
+            if is_added
+                && holders.clone().all(|home| is_missed(&home.node_id))
+                && let Some(home) = holders.next()
+            {
+                texts.push(format!(
+                    "service {name} runs on another node than service {}, and will not see the \
+                     data of {home}",
+                    home.service
+                ));
+            }
+        }
+    }
+    if !left.is_empty() {
+        let left = list(&by_node(left));
+        texts.insert(0, format!("service {name} is now pinned, and leaves the data of {left} behind; no data is copied"));
+    }
+    Ok(texts)
+}
+
+/// Names the secrets of which the service gets a new version.
+fn replaced_secrets(
+    view: &ReadTx,
+    spec: &ServiceSpec,
+    old: &ServiceSpec,
+) -> Result<Option<String>, StoreError> {
+    let references = spec.task().container().secrets.iter();
+    let ids = BTreeMap::from_iter(references.map(|it| (&it.secret_name, &it.secret_id)));
+    let mut names = BTreeSet::new();
+    for before in &old.task().container().secrets {
+        if ids
+            .get(&before.secret_name)
+            .is_some_and(|id| **id != before.secret_id)
+            && let Some(secret) = view.get::<Secret>(&before.secret_id)?
+            && secret
+                .spec()
+                .annotations()
+                .labels
+                .contains_key(VERSION_OF_LABEL)
+        {
+            names.insert(before.secret_name.as_str());
+        }
+    }
+    if names.is_empty() {
+        return Ok(None);
+    }
+    let (service, names) = (&spec.annotations().name, Vec::from_iter(names).join(", "));
+    Ok(Some(format!(
+        "service {service} gets a new value of secret {names}; to undo that: docker service rollback {service}"
+    )))
+}

@@ -1,0 +1,141 @@
+//! The application of a volume [`Decision`] to the present state of the nodes.
+
+use std::sync::Arc;
+
+use super::nodes::NodeIndex;
+use super::placement::SortKeyInputs;
+use super::requirements::{Filter, Requirements};
+use super::state::State;
+use crate::api::task;
+use crate::api::types::Node;
+use crate::services::volumes::decision::{Decision, Home, list};
+
+/// The node that a task's volumes leave it now.
+pub(super) enum Target<'a> {
+    /// Any node. Those with these IDs win a tie.
+    Any(&'a [String]),
+    Home(&'a Home),
+    /// The ID of the node of a pin.
+    Pin(&'a str),
+    /// No node, because of this volume. `reason` is the task's error.
+    None {
+        volume: &'a str,
+        reason: String,
+    },
+}
+
+pub(super) fn target<'a>(
+    state: &State,
+    task_id: &str,
+    decision: &'a Decision,
+    requirements: &Requirements,
+    inputs: &SortKeyInputs,
+) -> Target<'a> {
+    match decision {
+        Decision::Anywhere { ties } => Target::Any(ties),
+        Decision::Require(home) => Target::Home(home),
+        Decision::Pinned { node_id, .. } => Target::Pin(node_id),
+        Decision::Prefer(homes) => {
+            let home = homes
+                .iter()
+                .find(|home| is_available(state, task_id, home, requirements, inputs));
+            home.map_or(Target::Any(&[]), Target::Home)
+        }
+        Decision::Conflict(homes) => Target::None {
+            volume: homes
+                .iter()
+                .flat_map(|home| &home.volumes)
+                .next()
+                .map_or("", String::as_str),
+            reason: format!("waiting for {} (no node has all of the data)", list(homes)),
+        },
+        Decision::AwaitHome { service, volume } => Target::None {
+            volume,
+            reason: format!("waiting for volume {volume} (service {service} has not started)"),
+        },
+    }
+}
+
+/// Returns true if a preferred home can take the task, or its obstacle is about to end: the node is
+/// neither ready nor down, as after a leader change, or the ports and resources are held by a
+/// stopping task or by the task's own predecessor.
+fn is_available(
+    state: &State,
+    task_id: &str,
+    home: &Home,
+    requirements: &Requirements,
+    inputs: &SortKeyInputs,
+) -> bool {
+    let Some((index, node)) = find(state, &home.node_id) else {
+        return false;
+    };
+    if inputs.faulty.contains_key(&index) {
+        return false;
+    }
+    match requirements.run_filters(&state.nodes, index, &inputs.service) {
+        Some((_, None)) => true,
+        Some((_, Some(Filter::Ready))) => closure(node).is_none(),
+        Some((info, Some(Filter::Resource | Filter::HostPort | Filter::MaxReplicas))) => {
+            info.has_stopping_task() || state.volumes.has_predecessor_on(task_id, &home.node_id)
+        }
+        _ => false,
+    }
+}
+
+/// Returns the error of a task that `filter` keeps from its home.
+pub(super) fn waiting_reason(state: &State, home: &Home, filter: Option<Filter>) -> String {
+    let cause = match (find(state, &home.node_id), filter) {
+        (Some((_, node)), Some(Filter::Ready)) => {
+            closure(node).unwrap_or("the node is unreachable")
+        }
+        (Some(_), Some(filter)) => filter.text(),
+        _ => "the node was removed",
+    };
+    let reason = format!("waiting for {home} ({cause})");
+    match state.volumes.successor_of(home) {
+        Some(new) => format!(
+            "{reason}; if the new node of that name has the data: swarmctl node replace {} {}",
+            home.node_id, new.id
+        ),
+        None => reason,
+    }
+}
+
+/// Returns true if a node is no worse for the spread of the service than `best`, on which it had
+/// `best_tasks` tasks.
+pub(super) fn is_tied(
+    state: &State,
+    index: NodeIndex,
+    (best, best_tasks): (NodeIndex, u32),
+    requirements: &Requirements,
+    inputs: &SortKeyInputs,
+) -> bool {
+    let nodes = state
+        .nodes
+        .node_and_info(index)
+        .zip(state.nodes.node_and_info(best));
+    nodes.is_some_and(|((node, _), (best, _))| {
+        !inputs.faulty.contains_key(&index)
+            && state.nodes.service_tasks(&inputs.service, index) <= best_tasks
+            && requirements
+                .spread
+                .iter()
+                .all(|label| label.value(node) == label.value(best))
+    })
+}
+
+fn find<'a>(state: &'a State, node_id: &str) -> Option<(NodeIndex, &'a Arc<Node>)> {
+    let index = state.nodes.find(node_id)?;
+    Some((index, state.nodes.node_and_info(index)?.0))
+}
+
+/// Returns the lasting reason for which a node takes no tasks.
+fn closure(node: &Node) -> Option<&'static str> {
+    if task::is_down(node) {
+        Some("the node is down")
+    } else if task::is_drained(node) {
+        Some("the node is drained")
+    } else {
+        task::is_paused(node).then_some("the node is paused")
+    }
+}

@@ -1,0 +1,320 @@
+//! The decision where a task may run, as a pure function of what is known about its volumes.
+
+use std::fmt;
+
+use super::spec::{Affinity, Policy, Replica, Scale};
+use crate::api::admin::{VolumeCopy, VolumePin};
+
+/// Maximum number of homes that a text lists.
+const LISTED_HOMES_MAX: usize = 4;
+
+/// A node that holds the data of volumes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Home {
+    pub node_id: String,
+    /// The node's name for messages, which outlives the node.
+    pub hostname: String,
+    /// The name of the service that wrote the data.
+    pub service: String,
+    pub volumes: Vec<String>,
+}
+
+impl Home {
+    pub(crate) fn new(volume: &str, copy: &VolumeCopy) -> Home {
+        let hostname = if copy.hostname.is_empty() {
+            &copy.node_id
+        } else {
+            &copy.hostname
+        };
+        Home {
+            node_id: copy.node_id.clone(),
+            hostname: hostname.clone(),
+            service: copy.service.clone(),
+            volumes: vec![volume.to_owned()],
+        }
+    }
+}
+
+/// The nodes on which a task may run because of its volumes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Decision {
+    /// Any node. Those with the IDs in `ties` have one of the volumes, and win a tie in the spread.
+    Anywhere { ties: Vec<String> },
+    /// This node only.
+    Require(Home),
+    /// The first of these nodes that is available, or else any.
+    Prefer(Vec<Home>),
+    /// The node of a pin, without the data in `leaves`.
+    Pinned { node_id: String, leaves: Vec<Home> },
+    /// No node, because the data is spread over these.
+    Conflict(Vec<Home>),
+    /// No node until `service`, which writes to the job's `volume`, has a home.
+    AwaitHome { service: String, volume: String },
+}
+
+impl Decision {
+    pub(crate) const ANYWHERE: Decision = Decision::Anywhere { ties: Vec::new() };
+
+    /// Returns true if the task may start on the node.
+    pub(crate) fn allows(&self, node: &str) -> bool {
+        match self {
+            Decision::Anywhere { .. } | Decision::Prefer(_) => true,
+            Decision::Require(Home { node_id, .. }) | Decision::Pinned { node_id, .. } => {
+                node_id == node
+            }
+            Decision::Conflict(_) | Decision::AwaitHome { .. } => false,
+        }
+    }
+}
+
+/// The records of a task's own service and slot.
+pub(super) struct Facts<'a> {
+    pub replica: &'a Replica,
+    pub policy: &'a Policy,
+    /// The name and the copies of each writable volume, the current copy first.
+    pub copies: Vec<(&'a str, Vec<VolumeCopy>)>,
+    /// The service's pin, if it applies to the task.
+    pub pin: Option<&'a VolumePin>,
+}
+
+/// Another service's use of one of a task's volumes.
+pub(super) struct Neighbor {
+    pub volume: String,
+    pub service: String,
+    pub stack: Option<String>,
+    pub data: NeighborData,
+}
+
+pub(super) enum NeighborData {
+    Home {
+        home: Home,
+        /// Whether the service exists and still mounts the volume.
+        is_current: bool,
+        /// Whether the node exists and fails the constraints of the task that is to be placed.
+        is_excluded: bool,
+    },
+    /// The ID of a node on which a task that is not stateful has mounted the volume.
+    Hint(String),
+    /// The service is stateful and has replicas, but no home yet.
+    Pending,
+}
+
+/// Decides where a task may run. `neighbors` is called unless the task's own data settles it.
+pub(super) fn decide(facts: &Facts<'_>, neighbors: impl FnOnce() -> Vec<Neighbor>) -> Decision {
+    let affinity = facts.policy.affinity();
+    if affinity == Affinity::None || facts.policy.scale == Scale::Global {
+        return Decision::ANYWHERE;
+    }
+    if facts.policy.scale == Scale::Job {
+        return decide_for_job(facts, &neighbors());
+    }
+    let own = facts.homes();
+    if own.is_empty() {
+        return decide_without_home(facts, neighbors());
+    }
+    if let Some(pinned) = follow_pin(facts.pin, &own) {
+        return pinned;
+    }
+    let homes = own.iter().map(|(volume, copy)| Home::new(volume, copy));
+    if affinity == Affinity::Require {
+        return require_all(by_node(homes));
+    }
+    let older = facts.copies.iter().flat_map(|(volume, copies)| {
+        copies
+            .iter()
+            .skip(1)
+            .map(move |copy| Home::new(volume, copy))
+    });
+    let (followed, _) = follow(facts, neighbors());
+    Decision::Prefer(by_node(homes.chain(older).chain(followed)))
+}
+
+impl Facts<'_> {
+    fn current_copies(&self) -> impl Iterator<Item = (&str, &VolumeCopy)> {
+        let volumes = self.copies.iter();
+        volumes.filter_map(|(volume, copies)| Some((*volume, copies.first()?)))
+    }
+
+    /// Returns the copies that bind the task. A replica that has just become stateful, such as the
+    /// survivor of a scale-down, is bound to the node on which it last ran.
+    pub(super) fn homes(&self) -> Vec<(&str, &VolumeCopy)> {
+        let homes = Vec::from_iter(self.current_copies().filter(|(_, copy)| !copy.is_hint));
+        if homes.is_empty() && self.replica.is_stateful(self.policy) {
+            return self.current_copies().collect();
+        }
+        homes
+    }
+}
+
+/// Returns the move that a pin permits. It does not cover a home that was established after it.
+fn follow_pin(pin: Option<&VolumePin>, own: &[(&str, &VolumeCopy)]) -> Option<Decision> {
+    let pin = pin?;
+    let left = Vec::from_iter(own.iter().filter(|(_, copy)| copy.node_id != pin.node_id));
+    if left.is_empty() || left.iter().any(|(_, copy)| copy.since > pin.since) {
+        return None;
+    }
+    Some(Decision::Pinned {
+        node_id: pin.node_id.clone(),
+        leaves: by_node(left.iter().map(|(volume, copy)| Home::new(volume, copy))),
+    })
+}
+
+fn decide_without_home(facts: &Facts<'_>, neighbors: Vec<Neighbor>) -> Decision {
+    let (mut homes, hints) = follow(facts, neighbors);
+    let is_stateful = facts.replica.is_stateful(facts.policy);
+    let is_reader = facts.replica.writable.is_empty();
+    if homes.is_empty() || !(is_stateful || is_reader) {
+        let own = facts.current_copies().map(|(_, copy)| copy.node_id.clone());
+        let homes = homes.into_iter().map(|home| home.node_id);
+        let ties = own.chain(homes).chain(hints).collect();
+        return Decision::Anywhere { ties };
+    }
+    // Several readers may not fit on one node, so they wait only if their label asks for it.
+    let may_wait = is_stateful || facts.policy.is_single() || facts.policy.label.is_some();
+    if may_wait && facts.policy.affinity() == Affinity::Require {
+        Decision::Require(homes.swap_remove(0))
+    } else {
+        Decision::Prefer(homes)
+    }
+}
+
+/// Returns the homes of other services that a replica follows, best first, and the nodes that
+/// merely have its volumes.
+///
+/// Outside a stack, a volume that is mounted beside others is usually shared storage. And a service
+/// whose constraints exclude another's node only happens to use the same name.
+fn follow(facts: &Facts<'_>, neighbors: Vec<Neighbor>) -> (Vec<Home>, Vec<String>) {
+    let mounts_no_other = facts.replica.volumes().count() == 1;
+    let (mut current, mut former, mut hints) = (Vec::new(), Vec::new(), Vec::new());
+    for neighbor in neighbors {
+        let is_same_stack = neighbor.stack.is_some() && neighbor.stack == facts.policy.stack;
+        if !(mounts_no_other || is_same_stack || neighbor.service == facts.replica.service) {
+            continue;
+        }
+        match neighbor.data {
+            NeighborData::Home {
+                is_excluded: true, ..
+            }
+            | NeighborData::Pending => {}
+            NeighborData::Home { home, .. }
+                if facts.pin.is_some_and(|pin| pin.node_id != home.node_id) => {}
+            NeighborData::Home {
+                home,
+                is_current: true,
+                ..
+            } => current.push(home),
+            NeighborData::Home { home, .. } => former.push(home),
+            NeighborData::Hint(node_id) => hints.push(node_id),
+        }
+    }
+    (by_node(current.into_iter().chain(former)), hints)
+}
+
+/// A job that ran on an empty volume would report success, so it waits unless its own spec says
+/// otherwise. A constraint that just happens to match one node, such as `node.role==manager`,
+/// chooses among the homes but does not lead away from all of them.
+fn decide_for_job(facts: &Facts<'_>, neighbors: &[Neighbor]) -> Decision {
+    if facts.replica.names_node() {
+        return Decision::ANYWHERE;
+    }
+    let (mut current, mut former, mut ties) = (Vec::new(), Vec::new(), Vec::new());
+    for neighbor in neighbors {
+        match &neighbor.data {
+            NeighborData::Home {
+                home,
+                is_current: true,
+                ..
+            } => current.push(home.clone()),
+            NeighborData::Home { home, .. } => former.push(home.clone()),
+            NeighborData::Hint(node_id) => ties.push(node_id.clone()),
+            NeighborData::Pending => {
+                return Decision::AwaitHome {
+                    service: neighbor.service.clone(),
+                    volume: neighbor.volume.clone(),
+                };
+            }
+        }
+    }
+    let mut homes = by_node(if current.is_empty() { former } else { current });
+    if homes.is_empty() {
+        return Decision::Anywhere { ties };
+    }
+    if facts.policy.label == Some(Affinity::Prefer) {
+        return Decision::Prefer(homes);
+    }
+    if let Some(pin) = facts.pin
+        && let Some(chosen) = homes.iter().position(|home| home.node_id == pin.node_id)
+    {
+        return Decision::Require(homes.swap_remove(chosen));
+    }
+    require_all(homes)
+}
+
+fn require_all(homes: Vec<Home>) -> Decision {
+    match <[Home; 1]>::try_from(homes) {
+        Ok([home]) => Decision::Require(home),
+        Err(homes) => Decision::Conflict(homes),
+    }
+}
+
+/// Merges the homes on each node, keeping their order.
+pub(crate) fn by_node(homes: impl IntoIterator<Item = Home>) -> Vec<Home> {
+    let mut merged: Vec<Home> = Vec::new();
+    for mut home in homes {
+        match merged
+            .iter_mut()
+            .find(|other| other.node_id == home.node_id)
+        {
+            Some(same) => {
+                home.volumes.retain(|volume| !same.volumes.contains(volume));
+                same.volumes.append(&mut home.volumes);
+            }
+            None => merged.push(home),
+        }
+    }
+    merged
+}
+
+/// Formats homes as in "volume a on node n1 and volume b on node n2".
+pub(crate) fn list(homes: &[Home]) -> String {
+    let mut texts = Vec::from_iter(homes.iter().take(LISTED_HOMES_MAX).map(Home::to_string));
+    if homes.len() > LISTED_HOMES_MAX {
+        texts.push(format!("{} more", homes.len() - LISTED_HOMES_MAX));
+    }
+    texts.join(" and ")
+}
+
+impl fmt::Display for Home {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let plural = if self.volumes.len() == 1 { "" } else { "s" };
+        let volumes = self.volumes.join(", ");
+        write!(f, "volume{plural} {volumes} on node {}", self.hostname)
+    }
+}
+
+/// A predicate whose subject is the task.
+impl fmt::Display for Decision {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Decision::Anywhere { .. } => write!(f, "is not bound to a node by its volumes"),
+            Decision::Require(home) => write!(f, "requires {home}"),
+            Decision::Prefer(homes) => write!(f, "prefers {}", list(homes)),
+            Decision::Pinned { leaves, .. } => {
+                write!(
+                    f,
+                    "is pinned to another node, and leaves {} behind",
+                    list(leaves)
+                )
+            }
+            Decision::Conflict(homes) => {
+                write!(f, "requires {}, but can run on only one node", list(homes))
+            }
+            Decision::AwaitHome { service, volume } => {
+                write!(
+                    f,
+                    "requires volume {volume} of service {service}, which has not started"
+                )
+            }
+        }
+    }
+}

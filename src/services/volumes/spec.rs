@@ -1,0 +1,345 @@
+//! The volumes that tie a task to a node, and the label that says how strongly.
+
+use std::collections::BTreeMap;
+
+use crate::api::constraint::Constraint;
+use crate::api::labels::AFFINITY_LABEL;
+use crate::api::naming::STACK_LABEL;
+use crate::api::task;
+use crate::api::template::{Context, Expander};
+use crate::api::types::mount::Type as MountType;
+use crate::api::types::service_spec::Mode;
+use crate::api::types::{Annotations, Cluster, Mount, Service, ServiceSpec, Task, TaskSpec};
+
+/// Maximum number of volumes that are tracked per task. Writable ones come first.
+const VOLUMES_PER_TASK_MAX: usize = 16;
+
+/// A volume's name is the name of a directory on its node.
+const NAME_BYTES_MAX: usize = 255;
+
+/// The strength of the tie between a task and the node that holds its volumes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, strum_macros::EnumString)]
+#[strum(serialize_all = "lowercase")]
+pub enum Affinity {
+    /// Return to the node if it is eligible; otherwise move, and report the data left behind. This
+    /// applies to a cluster that stores no setting.
+    #[default]
+    Prefer,
+    /// Wait for the node.
+    Require,
+    /// Ignore volumes, as SwarmKit does.
+    None,
+}
+
+impl Affinity {
+    /// Returns the default that the cluster stores.
+    pub fn of_cluster(cluster: &Cluster) -> Option<Affinity> {
+        Affinity::of_labels(&cluster.spec().annotations().labels)
+    }
+
+    /// Returns the value of the service's label, or else that of its containers.
+    pub fn labelled(spec: &ServiceSpec) -> Option<Affinity> {
+        Affinity::of_labels(&spec.annotations().labels)
+            .or_else(|| Affinity::of_labels(&spec.task().container().labels))
+    }
+
+    /// Returns the affinity that applies to a service.
+    pub fn effective(spec: &ServiceSpec, cluster: &Cluster) -> Affinity {
+        Policy::new(spec, cluster).affinity()
+    }
+
+    fn of_labels(labels: &BTreeMap<String, String>) -> Option<Affinity> {
+        labels.get(AFFINITY_LABEL)?.parse().ok()
+    }
+}
+
+/// The mode of a service, as far as it matters for volumes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Scale {
+    Replicas(u64),
+    /// A replicated job.
+    Job,
+    /// A global service or job, whose tasks never change nodes.
+    Global,
+}
+
+/// The settings of a service that apply to all of its tasks, whichever spec they have.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Policy {
+    pub scale: Scale,
+    pub label: Option<Affinity>,
+    pub cluster_default: Option<Affinity>,
+    pub stack: Option<String>,
+}
+
+impl Policy {
+    pub(crate) fn new(spec: &ServiceSpec, cluster: &Cluster) -> Policy {
+        let stack = spec.annotations().labels.get(STACK_LABEL);
+        let stack = stack.filter(|name| (1..=NAME_BYTES_MAX).contains(&name.len()));
+        Policy {
+            scale: match &spec.mode {
+                Some(Mode::Replicated(mode)) => Scale::Replicas(mode.replicas),
+                Some(Mode::ReplicatedJob(_)) => Scale::Job,
+                _ => Scale::Global,
+            },
+            label: Affinity::labelled(spec),
+            cluster_default: Affinity::of_cluster(cluster),
+            stack: stack.cloned(),
+        }
+    }
+
+    pub(crate) fn affinity(&self) -> Affinity {
+        self.label.or(self.cluster_default).unwrap_or_default()
+    }
+
+    /// Returns true if the nodes on which the service writes to volumes are recorded.
+    pub(crate) fn is_recorded(&self) -> bool {
+        matches!(self.scale, Scale::Replicas(_)) && self.affinity() != Affinity::None
+    }
+
+    pub(crate) fn is_single(&self) -> bool {
+        self.scale == Scale::Replicas(1)
+    }
+}
+
+/// The local volumes that the task of one slot mounts, with templates expanded.
+#[derive(Debug, Clone)]
+pub(crate) struct Replica {
+    /// The service's name, which a new deployment keeps.
+    pub service: String,
+    pub slot: u64,
+    pub writable: Vec<String>,
+    pub read_only: Vec<String>,
+    /// Whether the name of a writable volume depends on the slot.
+    pub has_slot_volume: bool,
+    pub constraints: Vec<String>,
+}
+
+impl Replica {
+    /// Returns `None` for a global task, and for one without local volumes.
+    pub(crate) fn of_task(task: &Task) -> Option<Replica> {
+        if task.slot == 0 && task.job_iteration.is_none() {
+            return None;
+        }
+        Replica::new(
+            &task.service_id,
+            task.service_annotations(),
+            task.spec(),
+            task.slot,
+        )
+    }
+
+    /// Returns the replica that the service's current spec would have in `slot`.
+    pub(crate) fn of_service(service: &Service, slot: u64) -> Option<Replica> {
+        Replica::of_spec(&service.id, service.spec(), slot)
+    }
+
+    pub(crate) fn of_spec(service_id: &str, spec: &ServiceSpec, slot: u64) -> Option<Replica> {
+        Replica::new(service_id, spec.annotations(), spec.task(), slot)
+    }
+
+    fn new(service_id: &str, service: &Annotations, spec: &TaskSpec, slot: u64) -> Option<Replica> {
+        let mounts = spec.container().mounts.iter();
+        let mut mounts: Vec<&Mount> = mounts.filter(|mount| is_local_volume(mount)).collect();
+        if mounts.is_empty() {
+            return None;
+        }
+        mounts.sort_by_key(|mount| mount.readonly);
+        mounts.truncate(VOLUMES_PER_TASK_MAX);
+        let names = expand(&mounts, service_id, service, slot);
+        let names_of_next_slot = expand(&mounts, service_id, service, slot.wrapping_add(1));
+        let mut replica = Replica {
+            service: service.name.clone(),
+            slot,
+            writable: Vec::new(),
+            read_only: Vec::new(),
+            has_slot_volume: false,
+            constraints: spec.placement().constraints.clone(),
+        };
+        for ((mount, name), next) in mounts.iter().zip(names).zip(names_of_next_slot) {
+            let Some(name) = name.filter(|name| replica.volumes().all(|seen| seen != name)) else {
+                continue;
+            };
+            if mount.readonly {
+                replica.read_only.push(name);
+            } else {
+                replica.has_slot_volume |= next.as_ref() != Some(&name);
+                replica.writable.push(name);
+            }
+        }
+        let has_volumes = replica.volumes().next().is_some();
+        has_volumes.then_some(replica)
+    }
+
+    pub(crate) fn volumes(&self) -> impl Iterator<Item = &String> {
+        self.writable.iter().chain(&self.read_only)
+    }
+
+    pub(crate) fn writes(&self, volume: &str) -> bool {
+        self.writable.iter().any(|name| name == volume)
+    }
+
+    /// Returns true if the replica gets a home. One that has a home keeps it at every scale.
+    pub(crate) fn is_stateful(&self, policy: &Policy) -> bool {
+        policy.is_recorded()
+            && !self.writable.is_empty()
+            && (policy.is_single() || self.has_slot_volume || policy.label.is_some())
+    }
+
+    /// Returns true if a constraint names a node by its ID or hostname.
+    pub(crate) fn names_node(&self) -> bool {
+        any_names_node(&self.constraints)
+    }
+}
+
+/// Returns true if the service's spec makes its tasks stateful.
+pub fn is_stateful(service: &Service, cluster: &Cluster) -> bool {
+    let replica = Replica::of_service(service, 1);
+    replica.is_some_and(|replica| replica.is_stateful(&Policy::new(service.spec(), cluster)))
+}
+
+/// Returns true if the service's tasks return to the nodes that hold their volumes, if only in a
+/// tie.
+pub fn has_affinity(service: &Service, cluster: &Cluster) -> bool {
+    task::is_replicated(service)
+        && Affinity::effective(service.spec(), cluster) != Affinity::None
+        && Replica::of_service(service, 1).is_some_and(|replica| !replica.writable.is_empty())
+}
+
+/// Returns true if a constraint names a node by its ID or hostname.
+pub fn names_node(spec: &TaskSpec) -> bool {
+    any_names_node(&spec.placement().constraints)
+}
+
+fn any_names_node(constraints: &[String]) -> bool {
+    let mut parsed = constraints.iter().flat_map(|text| Constraint::parse(text));
+    parsed.any(|constraint| constraint.names_node())
+}
+
+/// Returns the names of the writable local volumes of a replicated service's task.
+pub fn local_volumes(task: &Task) -> Vec<String> {
+    let replica = Replica::of_task(task).filter(|_| task.job_iteration.is_none());
+    replica.map(|replica| replica.writable).unwrap_or_default()
+}
+
+/// Returns the name of each mount's volume. A name that depends on the node or on the task's ID is
+/// `None`, because a replacement would not use it.
+fn expand(
+    mounts: &[&Mount],
+    service_id: &str,
+    service: &Annotations,
+    slot: u64,
+) -> Vec<Option<String>> {
+    let sources = mounts.iter().map(|mount| &mount.source);
+    if sources.clone().all(|source| is_valid_name(source)) {
+        return sources.cloned().map(Some).collect();
+    }
+    // No volume can have this character in its name.
+    let varying = || "?".to_owned();
+    let context = Context {
+        service_id: service_id.to_owned(),
+        service_name: service.name.clone(),
+        service_labels: service.labels.clone(),
+        task_slot: slot.to_string(),
+        task_id: varying(),
+        task_name: varying(),
+        node_id: varying(),
+        node_hostname: varying(),
+        node_os: varying(),
+        node_architecture: varying(),
+    };
+    let mut expander = Expander::new(&context);
+    let names = sources.map(|source| expander.expand(source).ok().flatten());
+    names
+        .map(|name| name.filter(|name| is_valid_name(name)))
+        .collect()
+}
+
+/// Returns true for a named volume of the `local` driver. A volume with driver options does not
+/// count, because it is usually a network file system.
+fn is_local_volume(mount: &Mount) -> bool {
+    let driver = mount.volume_options().driver_config();
+    mount.r#type == MountType::Volume as i32
+        && !mount.source.is_empty()
+        && matches!(driver.name.as_str(), "" | "local")
+        && driver.options.is_empty()
+}
+
+/// Returns true if an Engine could create the volume. Such a name is safe in a shell command.
+fn is_valid_name(name: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
+    (1..=NAME_BYTES_MAX).contains(&name.len()) && name.chars().all(is_allowed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::types::task_spec::Runtime;
+    use crate::api::types::{ContainerSpec, Version};
+
+    /// Returns replica 3 of the service `db`, which mounts one volume.
+    fn task(source: &str, change: impl FnOnce(&mut Mount)) -> Task {
+        let mut mount = Mount {
+            r#type: MountType::Volume as i32,
+            source: source.to_owned(),
+            ..Default::default()
+        };
+        change(&mut mount);
+        let mut task = Task {
+            slot: 3,
+            ..Default::default()
+        };
+        task.service_annotations.get_or_insert_default().name = "db".into();
+        task.spec.get_or_insert_default().runtime = Some(Runtime::Container(ContainerSpec {
+            mounts: vec![mount],
+            ..Default::default()
+        }));
+        task
+    }
+
+    #[test]
+    fn only_names_that_a_replacement_would_use_count() {
+        let names = |source: &str| local_volumes(&task(source, |_| {}));
+        assert_eq!(names("App_data.1"), ["App_data.1"]);
+        assert_eq!(names("{{.Service.Name}}-{{.Task.Slot}}"), ["db-3"]);
+        let too_long = "a".repeat(256);
+        for source in [
+            "",
+            "a{{.Task.ID}}",
+            "a{{.Task.Name}}",
+            "a{{.Node.Hostname}}",
+            "{{",
+            "a;reboot",
+            too_long.as_str(),
+        ] {
+            assert!(names(source).is_empty(), "{source}");
+        }
+    }
+
+    #[test]
+    fn only_writable_local_volumes_of_replicas_count() {
+        let with_driver = |name: &str, option: Option<&str>| {
+            task("data", |mount| {
+                let options = mount.volume_options.get_or_insert_default();
+                let driver = options.driver_config.get_or_insert_default();
+                driver.name = name.to_owned();
+                let option = option.map(|value| ("type".to_owned(), value.to_owned()));
+                driver.options.extend(option);
+            })
+        };
+        assert_eq!(local_volumes(&with_driver("local", None)), ["data"]);
+        let (mut global, mut job) = (task("data", |_| {}), task("data", |_| {}));
+        global.slot = 0;
+        job.job_iteration = Some(Version::default());
+        for other in [
+            with_driver("local", Some("nfs")),
+            with_driver("ceph", None),
+            task("data", |mount| mount.readonly = true),
+            task("data", |mount| mount.r#type = MountType::Bind as i32),
+            global,
+            job,
+        ] {
+            assert!(local_volumes(&other).is_empty(), "{other:?}");
+        }
+    }
+}

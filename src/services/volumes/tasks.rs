@@ -1,0 +1,358 @@
+//! The checks and record edits that accompany the changes of a task.
+//!
+//! They run in the task's own transaction, so no leader change or stale model can separate a start
+//! from the record of its home. Records are written first: an observer that sees the task has then
+//! seen them.
+
+use super::decision::{Decision, Facts, decide};
+use super::pin;
+use super::spec::{Affinity, Policy, Replica};
+use super::stored::{self, Source};
+use crate::api::admin::{LocalVolume, VolumeCopy, VolumePin};
+use crate::api::labels::RELEASED_LABEL;
+use crate::api::naming::node_display_name;
+use crate::api::task::{self, FAILED, REJECTED, RUNNING, SHUTDOWN};
+use crate::api::types::{Node, Service, Task, TaskState, TaskStatus};
+use crate::storage::{By, StoreError, Tx};
+
+/// Number of copies above which a record takes only homes that no other record holds. A volume that
+/// every service mounts beside its own would otherwise outgrow a log entry.
+const CROWDED_COPIES: usize = 32;
+
+/// The `since` of a home that was found in use. It precedes every pin.
+const SINCE_UNKNOWN: u64 = 1;
+
+/// The beginning of an Engine's error for a container whose process it could not create.
+const START_ERROR_PREFIX: &str = "starting container failed";
+
+/// The tie between a task and its node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Binding {
+    /// The task is not stateful.
+    Free,
+    /// The task is stateful, but a replacement may run elsewhere.
+    Preferred,
+    /// A replacement could run only on the same node.
+    Required,
+    /// The task must be replaced, because its home is no longer on its node.
+    Misplaced,
+}
+
+/// Returns true if the task's home was released or given to another node.
+pub(crate) fn is_released(task: &Task) -> bool {
+    task.annotations().labels.contains_key(RELEASED_LABEL)
+}
+
+/// Returns true if an agent has been told to start the task, and neither side has ended it.
+pub(crate) fn is_started(task: &Task) -> bool {
+    task::is_placed(task)
+        && task.desired_state >= RUNNING
+        && task::is_runnable(task)
+        && !task::is_terminal(task)
+}
+
+pub(crate) fn binding(source: &impl Source, task: &Task) -> Result<Binding, StoreError> {
+    if is_released(task) {
+        return Ok(Binding::Misplaced);
+    }
+    let Some(slot) = Slot::read(source, task)? else {
+        return Ok(Binding::Free);
+    };
+    let decision = slot.decide();
+    let is_prepared = task.desired_state < RUNNING;
+    if task::is_placed(task) && !decision.allows(&task.node_id) {
+        return Ok(if is_prepared {
+            Binding::Misplaced
+        } else {
+            Binding::Preferred
+        });
+    }
+    Ok(match decision {
+        Decision::Require(_) | Decision::Conflict(_) => Binding::Required,
+        Decision::Anywhere { .. } if !slot.replica.is_stateful(&slot.policy) => Binding::Free,
+        // The task runs, and its home is about to be recorded.
+        Decision::Anywhere { .. }
+            if is_started(task) && slot.policy.affinity() == Affinity::Require =>
+        {
+            Binding::Required
+        }
+        _ => Binding::Preferred,
+    })
+}
+
+/// The answer to a change of a task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    Proceed,
+    /// The change would start the task without its data.
+    Refuse,
+}
+
+/// Checks a manager's change of a task, and records the home that it establishes.
+pub(crate) fn before_edit(tx: &mut Tx, old: &Task, new: &Task) -> Result<Verdict, StoreError> {
+    if !is_started(old) && is_started(new) {
+        return before_start(tx, new);
+    }
+    // The update that makes a task stateful may also stop it, before the scheduler has adopted it.
+    if new.desired_state == SHUTDOWN {
+        adopt(tx, old)?;
+    }
+    Ok(Verdict::Proceed)
+}
+
+fn before_start(tx: &mut Tx, task: &Task) -> Result<Verdict, StoreError> {
+    let Some(slot) = Slot::read(&*tx, task)? else {
+        let is_ownerless = writer(task).is_some() && !tx.exists::<Service>(&task.service_id)?;
+        return Ok(if is_ownerless {
+            Verdict::Refuse
+        } else {
+            Verdict::Proceed
+        });
+    };
+    let decision = slot.decide();
+    if is_released(task) || !decision.allows(&task.node_id) {
+        return Ok(Verdict::Refuse);
+    }
+    let is_pinned = matches!(decision, Decision::Pinned { .. });
+    slot.record(tx, task, Use::Start { is_pinned })?;
+    Ok(Verdict::Proceed)
+}
+
+/// Makes the node of a task that is already running its home: after a migration or an upgrade, or
+/// when it has become stateful. While two tasks of a slot run, the records stay as they are.
+pub(super) fn adopt(tx: &mut Tx, task: &Task) -> Result<(), StoreError> {
+    if !is_started(task) || is_released(task) {
+        return Ok(());
+    }
+    let Some(slot) = Slot::read(&*tx, task)? else {
+        return Ok(());
+    };
+    if is_recorded(&slot.facts(), &task.node_id) {
+        return Ok(());
+    }
+    let in_slot = tx.find::<Task>(By::Slot {
+        service_id: task.service_id.clone(),
+        slot: task.slot,
+    })?;
+    let is_rival = |other: &Task| is_started(other) && other.node_id != task.node_id;
+    if in_slot.iter().any(|other| is_rival(other)) && !slot.facts().homes().is_empty() {
+        return Ok(());
+    }
+    slot.record(tx, task, Use::Running)
+}
+
+/// Returns true if the records need no change for a task that runs on the node. Some of its volumes
+/// may have none, because they were released or are crowded.
+pub(super) fn is_recorded(facts: &Facts<'_>, node_id: &str) -> bool {
+    let is_stateful = facts.replica.is_stateful(facts.policy);
+    let mut current = facts
+        .copies
+        .iter()
+        .filter_map(|(_, copies)| copies.first())
+        .peekable();
+    current.peek().is_some()
+        && current
+            .all(|copy| copy.node_id == node_id && copy.since > 0 && !(copy.is_hint && is_stateful))
+}
+
+/// Drops the home that a task established, if its agent's report proves that it never started. Any
+/// other failure proves nothing: a container that never becomes healthy can still write.
+pub(crate) fn before_report(
+    tx: &mut Tx,
+    task: &Task,
+    report: &TaskStatus,
+) -> Result<(), StoreError> {
+    let state = task::observed_state(task);
+    let never_started = match report.state {
+        REJECTED => state < TaskState::Starting as i32,
+        FAILED => state < RUNNING && report.err.starts_with(START_ERROR_PREFIX),
+        _ => false,
+    };
+    if !never_started {
+        return Ok(());
+    }
+    let Some(replica) = writer(task) else {
+        return Ok(());
+    };
+    for name in &replica.writable {
+        let mut volume = stored::get(&*tx, name, task.slot)?;
+        let mut copies = stored::copies_of(&volume, &replica.service);
+        let Some(position) = copies.iter().position(|copy| copy.first_task_id == task.id) else {
+            continue;
+        };
+        let mut copy = copies.remove(position);
+        if copy.has_older_data {
+            copy.first_task_id.clear();
+            copies.push(copy);
+        }
+        stored::set_copies(&mut volume, &replica.service, copies);
+        stored::put(tx, &volume)?;
+    }
+    Ok(())
+}
+
+/// Marks a task for replacement if none of its volumes is recorded on its node any longer. The mark
+/// also keeps the task from being adopted.
+pub(crate) fn release_if_homeless(tx: &mut Tx, task: &Task) -> Result<(), StoreError> {
+    let Some(slot) = Slot::read(&*tx, task)? else {
+        return Ok(());
+    };
+    let has_home = slot
+        .facts()
+        .homes()
+        .iter()
+        .any(|(_, copy)| copy.node_id == task.node_id);
+    if !has_home && !is_released(task) {
+        let mut task = task.clone();
+        let labels = &mut task.annotations.get_or_insert_default().labels;
+        labels.insert(RELEASED_LABEL.to_owned(), true.to_string());
+        tx.update(task)?;
+    }
+    Ok(())
+}
+
+/// Returns the replica of a task that is not a job's and writes to local volumes.
+fn writer(task: &Task) -> Option<Replica> {
+    Replica::of_task(task)
+        .filter(|replica| task.job_iteration.is_none() && !replica.writable.is_empty())
+}
+
+/// The occasion on which a task's node is recorded.
+#[derive(Clone, Copy)]
+enum Use {
+    Start { is_pinned: bool },
+    Running,
+}
+
+/// The stored state of the slot of a task that writes to local volumes.
+struct Slot {
+    replica: Replica,
+    policy: Policy,
+    volumes: Vec<LocalVolume>,
+    pin: Option<VolumePin>,
+}
+
+impl Slot {
+    /// Returns `None` if nothing is recorded for such a task.
+    fn read(source: &impl Source, task: &Task) -> Result<Option<Slot>, StoreError> {
+        let Some(replica) = writer(task) else {
+            return Ok(None);
+        };
+        let Some(service) = source.get::<Service>(&task.service_id)? else {
+            return Ok(None);
+        };
+        let policy = stored::policy(source, &service)?;
+        if !policy.is_recorded() {
+            return Ok(None);
+        }
+        let volumes = replica
+            .writable
+            .iter()
+            .map(|name| stored::get(source, name, task.slot));
+        let volumes = volumes.collect::<Result<Vec<_>, _>>()?;
+        let mut slot = Slot {
+            replica,
+            policy,
+            volumes,
+            pin: None,
+        };
+        if !slot.replica.constraints.is_empty()
+            && let Some(pin) = pin::get(source, &slot.replica.service)?
+            && let Some(node) = source.get::<Node>(&pin.node_id)?
+            && pin::applies(&pin, &slot.replica, &node)
+        {
+            slot.pin = Some(pin);
+        }
+        Ok(Some(slot))
+    }
+
+    fn facts(&self) -> Facts<'_> {
+        let service = &self.replica.service;
+        let volumes = self.volumes.iter();
+        let copies =
+            volumes.map(|volume| (volume.name.as_str(), stored::copies_of(volume, service)));
+        Facts {
+            replica: &self.replica,
+            policy: &self.policy,
+            copies: copies.collect(),
+            pin: self.pin.as_ref(),
+        }
+    }
+
+    /// Decides by the task's own data alone.
+    fn decide(&self) -> Decision {
+        decide(&self.facts(), Vec::new)
+    }
+
+    /// Returns true if the task's node is to be a home, not a hint.
+    fn gets_home(&self, tx: &Tx, task: &Task) -> Result<bool, StoreError> {
+        if self.facts().homes().iter().any(|(_, copy)| !copy.is_hint) {
+            return Ok(true);
+        }
+        if !self.replica.is_stateful(&self.policy) {
+            return Ok(false);
+        }
+        if self.replica.has_slot_volume || self.policy.label.is_some() {
+            return Ok(true);
+        }
+        // In a scale-down to one replica, only the survivor gets a home.
+        let tasks = tx.find::<Task>(By::ServiceId(task.service_id.clone()))?;
+        Ok(tasks
+            .iter()
+            .all(|other| other.slot == task.slot || !task::is_runnable(other)))
+    }
+
+    /// Makes the copies on the task's node the current ones.
+    fn record(mut self, tx: &mut Tx, task: &Task, occasion: Use) -> Result<(), StoreError> {
+        let node = tx.get::<Node>(&task.node_id)?;
+        let new = VolumeCopy {
+            service: self.replica.service.clone(),
+            node_id: task.node_id.clone(),
+            hostname: node.as_deref().map(node_display_name).unwrap_or_default(),
+            stack: self.policy.stack.clone().unwrap_or_default(),
+            is_hint: !self.gets_home(tx, task)?,
+            since: tx.stamp().version.max(SINCE_UNKNOWN),
+            first_task_id: task.id.clone(),
+            ..VolumeCopy::default()
+        };
+        self.volumes.sort_by_key(|volume| volume.copies.len());
+        for (position, volume) in self.volumes.iter_mut().enumerate() {
+            let copies = stored::copies_of(volume, &new.service);
+            let is_optional = copies.is_empty() && (new.is_hint || position > 0);
+            if is_optional && volume.copies.len() >= CROWDED_COPIES {
+                continue;
+            }
+            let copies = with_current(copies, new.clone(), occasion);
+            if stored::set_copies(volume, &new.service, copies) {
+                stored::put(tx, volume)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns a service's copies after it has used the volume on the node of `new`.
+fn with_current(
+    mut copies: Vec<VolumeCopy>,
+    mut new: VolumeCopy,
+    occasion: Use,
+) -> Vec<VolumeCopy> {
+    let position = copies.iter().position(|copy| copy.node_id == new.node_id);
+    match occasion {
+        Use::Start { is_pinned } if position != Some(0) => {
+            new.has_older_data = position.is_some();
+            if let Some(left) = copies.first_mut() {
+                left.left_by_pin = is_pinned;
+                left.is_hint &= new.is_hint;
+            }
+        }
+        // Another task may have written here, so this one's failure must not drop the copy.
+        _ => {
+            new.first_task_id.clear();
+            new.since = position.map_or(0, |at| copies[at].since).max(SINCE_UNKNOWN);
+        }
+    }
+    copies.retain(|copy| !copy.is_hint);
+    copies.insert(0, new);
+    copies
+}
