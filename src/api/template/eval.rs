@@ -5,13 +5,31 @@ use std::sync::Arc;
 
 use serde_json::Value as Json;
 
-use super::parse::{Branch, Node, Operand, Pipeline, Term};
-use super::{EXPANDED_BYTES_MAX, Expander, STEP_WORK, TemplateError, WORK_MAX};
+use super::parse::{Branch, Node, Operand, Pipeline, Template, Term};
+use super::{EXPANDED_BYTES_MAX, Expander, NESTING_MAX, STEP_WORK, TemplateError, WORK_MAX};
+
+/// The name under which an Engine parses a template, and by which it can call itself.
+const ROOT_NAME: &str = "expansion";
+/// The most that a number or a boolean prints.
+const SCALAR_BYTES: usize = 64;
+/// The most that a struct prints, besides the service's labels.
+const STRUCT_BYTES: usize = 1024;
+/// The most bytes that quoting or escaping makes of one.
+const ESCAPED_BYTES: usize = 6;
 
 enum EvalError {
+    /// An error that Go reports too.
     Invalid(String),
-    /// The template may be valid but uses an unsupported construct.
-    Unsupported,
+    /// A limit on work or size is exceeded, or may be.
+    Excessive(String),
+}
+
+/// The way in which a list of nodes has ended.
+#[derive(Clone, Copy, PartialEq)]
+enum Flow {
+    Finished,
+    Break,
+    Continue,
 }
 
 type EvalResult<T> = Result<T, EvalError>;
@@ -26,6 +44,8 @@ enum Value {
     Struct(StructKind),
     /// A part of a JSON document that no variant above covers: an array, object, null or float.
     Json(Json),
+    /// A value that is not computed, and prints at most this many bytes.
+    Unknown(usize),
 }
 
 impl From<&Json> for Value {
@@ -50,23 +70,34 @@ enum StructKind {
 }
 
 /// Expands a parsed template with `.` set to `document` if given, or else to the expander's
-/// context. Returns `None` if the template uses an unsupported construct.
+/// context. Returns `None` if the output depends on a [`Value::Unknown`].
 pub(super) fn run(
-    nodes: &[Node],
+    template: &Template,
     expander: &mut Expander<'_>,
     document: Option<&Json>,
 ) -> Result<Option<String>, TemplateError> {
     let root = document.map_or(Value::Struct(StructKind::Root), Value::from);
     let mut evaluation = Evaluation {
+        template,
         expander,
         variables: vec![(String::new(), root.clone())],
-        output: String::new(),
+        depth: 0,
+        output: Some(String::new()),
+        output_bytes: 0,
     };
-    match evaluation.eval_nodes(nodes, &root) {
-        Ok(()) => Ok(Some(evaluation.output)),
-        Err(EvalError::Unsupported) => Ok(None),
-        Err(EvalError::Invalid(reason)) => Err(TemplateError(reason)),
+    let root_definition = template.definitions.get(ROOT_NAME);
+    for nodes in root_definition.into_iter().chain([&template.nodes]) {
+        if let Err(EvalError::Invalid(reason) | EvalError::Excessive(reason)) =
+            evaluation.eval_nodes(nodes, &root)
+        {
+            return Err(TemplateError(reason));
+        }
     }
+    Ok(evaluation.output)
+}
+
+fn excessive<T>(reason: impl Into<String>) -> EvalResult<T> {
+    Err(EvalError::Excessive(reason.into()))
 }
 
 fn invalid<T>(reason: impl Into<String>) -> EvalResult<T> {
@@ -76,44 +107,94 @@ fn invalid<T>(reason: impl Into<String>) -> EvalResult<T> {
 /// Rejects an output or intermediate string of more than [`EXPANDED_BYTES_MAX`] bytes.
 fn check_size(bytes: usize) -> EvalResult<()> {
     if bytes > EXPANDED_BYTES_MAX {
-        return invalid(format!("expands to more than {EXPANDED_BYTES_MAX} bytes"));
+        return excessive(format!("expands to more than {EXPANDED_BYTES_MAX} bytes"));
     }
     Ok(())
 }
 
 struct Evaluation<'e, 'c> {
+    template: &'e Template,
     expander: &'e mut Expander<'c>,
     /// Variables in scope, innermost last; the root variable `$` has an empty name.
     variables: Vec<(String, Value)>,
-    output: String,
+    /// Number of enclosing blocks and template calls.
+    depth: usize,
+    /// `None` once it depends on an unknown value.
+    output: Option<String>,
+    /// An upper bound on the size of the output.
+    output_bytes: usize,
 }
 
 impl Evaluation<'_, '_> {
-    fn eval_nodes(&mut self, nodes: &[Node], dot: &Value) -> EvalResult<()> {
-        for node in nodes {
-            self.charge(STEP_WORK)?;
-            match node {
-                Node::Text(text) => self.write(text)?,
-                Node::Action(pipeline) => {
-                    let value = self.eval_pipeline(pipeline, dot)?;
-                    if pipeline.variables.is_empty() {
-                        self.write(&format_value(&value)?)?;
-                    }
+    fn eval_nodes(&mut self, nodes: &[Node], dot: &Value) -> EvalResult<Flow> {
+        if self.depth > NESTING_MAX {
+            return excessive(format!("nested deeper than {NESTING_MAX} levels"));
+        }
+        let outer_variable_count = self.variables.len();
+        self.depth += 1;
+        let mut results = nodes.iter().map(|node| self.eval_node(node, dot));
+        let early_end = results.find(|result| !matches!(result, Ok(Flow::Finished)));
+        self.depth -= 1;
+        self.variables.truncate(outer_variable_count);
+        early_end.unwrap_or(Ok(Flow::Finished))
+    }
+
+    fn eval_node(&mut self, node: &Node, dot: &Value) -> EvalResult<Flow> {
+        self.charge(STEP_WORK)?;
+        match node {
+            Node::Text(text) => self.write(&Value::Str(text.clone()))?,
+            Node::Action(pipeline) => {
+                let value = self.eval_pipeline(pipeline, dot)?;
+                if pipeline.variables.is_empty() {
+                    self.write(&value)?;
                 }
-                Node::If(branch) => self.eval_branch(branch, dot, /* rebinds_dot */ false)?,
-                Node::With(branch) => self.eval_branch(branch, dot, /* rebinds_dot */ true)?,
-                Node::Range(branch) => self.eval_range(branch, dot)?,
-                Node::Unsupported => return Err(EvalError::Unsupported),
+            }
+            Node::Call(name, argument) => self.eval_call(name, argument.as_ref(), dot)?,
+            Node::Break => return Ok(Flow::Break),
+            Node::Continue => return Ok(Flow::Continue),
+            Node::If(branch) | Node::With(branch) | Node::Range(branch) => {
+                let outer_variable_count = self.variables.len();
+                let value = self.eval_pipeline(&branch.pipeline, dot)?;
+                let flow = match node {
+                    Node::If(_) => self.eval_branch(branch, &value, dot, dot),
+                    Node::With(_) => self.eval_branch(branch, &value, &value, dot),
+                    _ => self.eval_range(branch, &value, dot),
+                };
+                self.variables.truncate(outer_variable_count);
+                return flow;
             }
         }
-        Ok(())
+        Ok(Flow::Finished)
+    }
+
+    fn eval_call(
+        &mut self,
+        name: &str,
+        argument: Option<&Pipeline>,
+        dot: &Value,
+    ) -> EvalResult<()> {
+        let template = self.template;
+        let body = match template.definitions.get(name) {
+            _ if name == ROOT_NAME => return excessive("the template calls itself"),
+            Some(body) => body,
+            None => return invalid(format!("template {name:?} not defined")),
+        };
+        let dot = match argument {
+            Some(pipeline) => self.eval_pipeline(pipeline, dot)?,
+            None => Value::Nil,
+        };
+        let variables = vec![(String::new(), dot.clone())];
+        let outer_variables = std::mem::replace(&mut self.variables, variables);
+        let result = self.eval_nodes(body, &dot);
+        self.variables = outer_variables;
+        result.map(drop)
     }
 
     /// Deducts `bytes` from the expander's work budget ([`WORK_MAX`]), or fails if it is used up.
     fn charge(&mut self, bytes: usize) -> EvalResult<()> {
         let Some(work_left) = self.expander.work_left.checked_sub(bytes) else {
             self.expander.work_left = 0;
-            return invalid(format!(
+            return excessive(format!(
                 "the templates of one spec need more than {WORK_MAX} bytes of work"
             ));
         };
@@ -121,50 +202,96 @@ impl Evaluation<'_, '_> {
         Ok(())
     }
 
-    fn write(&mut self, text: &str) -> EvalResult<()> {
-        check_size(self.output.len() + text.len())?;
-        self.output.push_str(text);
-        self.charge(text.len())
+    fn write(&mut self, value: &Value) -> EvalResult<()> {
+        let bytes = if is_printable(value) {
+            let text = format_value(value);
+            if let Some(output) = &mut self.output {
+                output.push_str(&text);
+            }
+            text.len()
+        } else {
+            self.output = None;
+            self.printed_bytes(value)
+        };
+        self.output_bytes += bytes;
+        check_size(self.output_bytes)?;
+        self.charge(bytes)
     }
 
-    /// Evaluates an `if` or, with `rebinds_dot`, a `with`.
-    fn eval_branch(&mut self, branch: &Branch, dot: &Value, rebinds_dot: bool) -> EvalResult<()> {
-        let outer_variable_count = self.variables.len();
-        let value = self.eval_pipeline(&branch.pipeline, dot)?;
-        match (is_true(&value), rebinds_dot) {
-            (true, true) => self.eval_nodes(&branch.then, &value)?,
-            (true, false) => self.eval_nodes(&branch.then, dot)?,
-            (false, _) => self.eval_nodes(&branch.otherwise, dot)?,
+    /// Returns an upper bound on the size of a value when printed.
+    fn printed_bytes(&self, value: &Value) -> usize {
+        match value {
+            Value::Unknown(bytes) => *bytes,
+            Value::Str(text) => text.len(),
+            Value::Map(_) | Value::Struct(_) => STRUCT_BYTES + self.expander.label_bytes,
+            Value::Json(_) => format_value(value).len(),
+            Value::Nil | Value::Bool(_) | Value::Int(_) => SCALAR_BYTES,
         }
-        self.variables.truncate(outer_variable_count);
+    }
+
+    /// Evaluates the bodies of an `if` or a `with`. An unknown condition costs as much as both.
+    fn eval_branch(
+        &mut self,
+        branch: &Branch,
+        condition: &Value,
+        then_dot: &Value,
+        dot: &Value,
+    ) -> EvalResult<Flow> {
+        match truth(condition) {
+            Some(true) => self.eval_nodes(&branch.then, then_dot),
+            Some(false) => self.eval_nodes(&branch.otherwise, dot),
+            None => {
+                self.eval_perhaps(&branch.then, then_dot)?;
+                self.eval_perhaps(&branch.otherwise, dot)?;
+                Ok(Flow::Finished)
+            }
+        }
+    }
+
+    /// Charges for nodes that an Engine may or may not evaluate. Their errors do not count, and the
+    /// variables that they assign become unknown.
+    fn eval_perhaps(&mut self, nodes: &[Node], dot: &Value) -> EvalResult<()> {
+        self.output = None;
+        let before = self.variables.clone();
+        if let Err(EvalError::Excessive(reason)) = self.eval_nodes(nodes, dot) {
+            return excessive(reason);
+        }
+        let mut after = std::mem::take(&mut self.variables);
+        for ((_, old), (_, new)) in before.iter().zip(&mut after) {
+            let bytes = self.printed_bytes(old).max(self.printed_bytes(new));
+            self.charge(STEP_WORK + bytes)?;
+            if old != new {
+                *new = Value::Unknown(bytes);
+            }
+        }
+        self.variables = after;
         Ok(())
     }
 
-    fn eval_range(&mut self, branch: &Branch, dot: &Value) -> EvalResult<()> {
-        let outer_variable_count = self.variables.len();
-        let value = self.eval_pipeline(&branch.pipeline, dot)?;
+    fn eval_range(&mut self, branch: &Branch, over: &Value, dot: &Value) -> EvalResult<Flow> {
         let text = |text: &String| Value::Str(text.clone());
-        let entries: Vec<(Value, Value)> = match value {
+        let entries: Box<dyn Iterator<Item = (Value, Value)> + '_> = match over {
             Value::Map(map) => {
-                self.charge(map.iter().map(|(k, v)| k.len() + v.len() + STEP_WORK).sum())?;
-                map.iter().map(|(k, v)| (text(k), text(v))).collect()
+                self.charge(self.expander.label_bytes)?;
+                Box::new(map.iter().map(|(k, v)| (text(k), text(v))))
             }
             Value::Json(Json::Object(map)) => {
-                map.iter().map(|(k, v)| (text(k), v.into())).collect()
+                Box::new(map.iter().map(|(k, v)| (text(k), Value::from(v))))
             }
-            Value::Json(Json::Array(list)) => (0..)
-                .map(Value::Int)
-                .zip(list.iter().map(Value::from))
-                .collect(),
-            Value::Json(Json::Null) => Vec::new(),
-            // Not an error, because newer Docker Engines can range over integers.
-            Value::Int(_) => return Err(EvalError::Unsupported),
-            other => return invalid(format!("range can't iterate over a {}", type_name(&other))),
+            Value::Json(Json::Array(list)) => {
+                Box::new((0..).map(Value::Int).zip(list.iter().map(Value::from)))
+            }
+            Value::Json(Json::Null) | Value::Nil => Box::new(std::iter::empty()),
+            Value::Int(count) => Box::new((0..*count).map(|n| (Value::Int(n), Value::Int(n)))),
+            Value::Unknown(_) => return excessive("cannot tell how often a range repeats"),
+            other => return invalid(format!("range can't iterate over a {}", type_name(other))),
         };
-        if entries.is_empty() {
-            self.eval_nodes(&branch.otherwise, dot)?;
+        let mut entries = entries.peekable();
+        if entries.peek().is_none() {
+            return self.eval_nodes(&branch.otherwise, dot);
         }
         for (key, value) in entries {
+            self.charge(STEP_WORK)?;
             // `range $v := ...` binds the value, and `range $k, $v := ...` also the key.
             if let [key_name, _] = &branch.pipeline.variables[..] {
                 self.set_variable(key_name, key);
@@ -172,12 +299,11 @@ impl Evaluation<'_, '_> {
             if let Some(value_name) = branch.pipeline.variables.last() {
                 self.set_variable(value_name, value.clone());
             }
-            let variable_count = self.variables.len();
-            self.eval_nodes(&branch.then, &value)?;
-            self.variables.truncate(variable_count);
+            if self.eval_nodes(&branch.then, &value)? == Flow::Break {
+                break;
+            }
         }
-        self.variables.truncate(outer_variable_count);
-        Ok(())
+        Ok(Flow::Finished)
     }
 
     /// Evaluates a pipeline and assigns the result to its variables.
@@ -212,7 +338,7 @@ impl Evaluation<'_, '_> {
         piped: Option<Value>,
     ) -> EvalResult<Value> {
         let Some((first, arguments)) = command.split_first() else {
-            return Err(EvalError::Unsupported);
+            return invalid("empty command");
         };
         if let Term::Function(name) = &first.term {
             let value = self.call(name, arguments, dot, piped)?;
@@ -237,7 +363,7 @@ impl Evaluation<'_, '_> {
             Term::Int(value) => Value::Int(*value),
             Term::Bool(value) => Value::Bool(*value),
             Term::Nil => Value::Nil,
-            Term::OtherConstant => return Err(EvalError::Unsupported),
+            Term::OtherConstant => Value::Unknown(SCALAR_BYTES),
             Term::Nested(pipeline) => self.eval_pipeline(pipeline, dot)?,
         };
         self.eval_fields(term, &operand.fields)
@@ -252,8 +378,8 @@ impl Evaluation<'_, '_> {
         let value = fields
             .iter()
             .try_fold(term, |value, field| self.eval_field(&value, field))?;
-        if let Value::Str(text) = &value {
-            self.charge(text.len())?;
+        if let Value::Str(_) | Value::Unknown(_) = &value {
+            self.charge(self.printed_bytes(&value))?;
         }
         Ok(value)
     }
@@ -262,6 +388,7 @@ impl Evaluation<'_, '_> {
         let context = self.expander.context;
         let text = |text: &String| Ok(Value::Str(text.clone()));
         match (value, field) {
+            (Value::Unknown(_), _) => Ok(value.clone()),
             (Value::Json(json), key) => Ok(Value::from(&json[key])),
             (Value::Map(map), key) => match map.get(key) {
                 Some(value) => text(value),
@@ -301,6 +428,7 @@ impl Evaluation<'_, '_> {
         dot: &Value,
         piped: Option<Value>,
     ) -> EvalResult<Value> {
+        self.charge(STEP_WORK)?;
         if matches!(name, "and" | "or") {
             return self.short_circuit(name == "and", arguments, dot, piped);
         }
@@ -309,7 +437,72 @@ impl Evaluation<'_, '_> {
             values.push(self.eval_operand(argument, dot)?);
         }
         values.extend(piped);
-        call_builtin(name, &values)
+        let Some(bytes) = self.unknown_result_bytes(name, &values) else {
+            return call_builtin(name, &values);
+        };
+        check_size(bytes)?;
+        Ok(Value::Unknown(bytes))
+    }
+
+    /// Returns an upper bound on the size of a call's result, unless [`call_builtin`] computes it.
+    fn unknown_result_bytes(&self, name: &str, values: &[Value]) -> Option<usize> {
+        let sizes = || values.iter().map(|value| self.printed_bytes(value) + 1);
+        let total = || sizes().fold(0, usize::saturating_add);
+        let has_unknown = values
+            .iter()
+            .any(|value| matches!(value, Value::Unknown(_)));
+        let is_computable = values.iter().all(is_printable);
+        match (name, values) {
+            ("printf", [Value::Str(format), arguments @ ..]) => {
+                Some(self.printf_bytes(format, arguments))
+            }
+            // An unknown format may ask for any width.
+            ("printf", [Value::Unknown(_), ..]) => Some(usize::MAX),
+            ("html" | "js" | "urlquery", _) => Some(total().saturating_mul(ESCAPED_BYTES)),
+            ("slice", [text, ..]) => Some(self.printed_bytes(text)),
+            ("index", [Value::Str(_), _]) => Some(SCALAR_BYTES),
+            ("eq" | "ne", _) if !is_computable => Some(SCALAR_BYTES),
+            ("print" | "println" | "json", _) if !is_computable => Some(total()),
+            ("join", [separator, ..]) if has_unknown => {
+                let separators = self.printed_bytes(separator).saturating_mul(values.len());
+                Some(total().saturating_add(separators))
+            }
+            _ => has_unknown.then(total),
+        }
+    }
+
+    /// Returns an upper bound on the size of a result of `printf`.
+    fn printf_bytes(&self, format: &str, arguments: &[Value]) -> usize {
+        let mut argument_bytes = SCALAR_BYTES;
+        // A width applies to each element of a map or struct, and `*` takes it from an argument.
+        let mut elements = 1;
+        let mut star_width = 0;
+        for argument in arguments {
+            argument_bytes += self.printed_bytes(argument);
+            match argument {
+                Value::Map(_) | Value::Struct(_) => elements = self.printed_bytes(argument),
+                Value::Int(width) => star_width = star_width.max(width.unsigned_abs() as usize),
+                Value::Unknown(_) => star_width = usize::MAX,
+                _ => {}
+            }
+        }
+        let mut bytes = format.len() + argument_bytes;
+        for directive in format.split('%').skip(1) {
+            let flags = directive
+                .split(char::is_alphabetic)
+                .next()
+                .unwrap_or_default();
+            let numbers = flags.split(|c: char| !c.is_ascii_digit());
+            let widths = numbers.filter_map(|number| number.parse::<usize>().ok());
+            let stars = flags.matches('*').map(|_| star_width);
+            let padding = widths.chain(stars).fold(0, usize::saturating_add);
+            bytes = bytes.saturating_add(padding.saturating_mul(elements));
+            // Only a directive with an index, or a quoting one, adds to its argument's size.
+            if !directive.starts_with(['s', 'd', 'v']) {
+                bytes = bytes.saturating_add(argument_bytes.saturating_mul(ESCAPED_BYTES));
+            }
+        }
+        bytes
     }
 
     /// Returns the first false argument of `and` or the first true one of `or`, or else the last.
@@ -321,16 +514,25 @@ impl Evaluation<'_, '_> {
         piped: Option<Value>,
     ) -> EvalResult<Value> {
         let mut last = None;
+        // The size of the largest unknown argument, any of which may be the result.
+        let mut unknown_bytes = None;
+        let mut deciding = None;
         for argument in arguments {
             let value = self.eval_operand(argument, dot)?;
-            if is_true(&value) != is_and {
-                return Ok(value);
+            match truth(&value) {
+                Some(is_true) if is_true != is_and => {
+                    deciding = Some(value);
+                    break;
+                }
+                Some(_) => {}
+                None => unknown_bytes = unknown_bytes.max(Some(self.printed_bytes(&value))),
             }
             last = Some(value);
         }
-        match piped.or(last) {
-            Some(value) => Ok(value),
-            None => invalid("wrong number of arguments: want at least 1, got 0"),
+        match (deciding.or(piped).or(last), unknown_bytes) {
+            (Some(value), None) => Ok(value),
+            (Some(value), Some(bytes)) => Ok(Value::Unknown(self.printed_bytes(&value).max(bytes))),
+            (None, _) => invalid("wrong number of arguments: want at least 1, got 0"),
         }
     }
 }
@@ -352,18 +554,18 @@ fn call_builtin(name: &str, values: &[Value]) -> EvalResult<Value> {
     match (name, values) {
         ("json", [Value::Json(json)]) => Ok(Value::Str(json.to_string())),
         ("json", [Value::Str(text)]) => Ok(Value::Str(Json::from(text.as_str()).to_string())),
-        ("json", [other]) => format_value(other).map(Value::Str),
+        ("json", [other]) => Ok(Value::Str(format_value(other))),
         ("lower", [Value::Str(text)]) => Ok(Value::Str(text.to_lowercase())),
         ("upper", [Value::Str(text)]) => Ok(Value::Str(text.to_uppercase())),
-        ("len", [Value::Json(json)]) => Ok(length(format_elements(json)?.len())),
+        ("len", [Value::Json(json)]) => Ok(length(format_elements(json).len())),
         ("join", [Value::Json(json), Value::Str(separator)]) => {
-            Ok(Value::Str(format_elements(json)?.join(separator)))
+            Ok(Value::Str(format_elements(json).join(separator)))
         }
         ("index", [Value::Json(json), Value::Str(key)]) => Ok(Value::from(&json[key])),
         ("index", [Value::Json(json), Value::Int(index)]) => {
             Ok(Value::from(&json[*index as usize]))
         }
-        ("not", [value]) => Ok(Value::Bool(!is_true(value))),
+        ("not", [value]) => Ok(Value::Bool(truth(value) == Some(false))),
         ("len", [Value::Str(text)]) => Ok(length(text.len())),
         ("len", [Value::Map(map)]) => Ok(length(map.len())),
         ("len", [other]) => invalid(format!("len of a {}", type_name(other))),
@@ -388,20 +590,20 @@ fn call_builtin(name: &str, values: &[Value]) -> EvalResult<Value> {
         ("not" | "len" | "eq" | "ne" | "lt" | "le" | "gt" | "ge", _) | ("index", []) => invalid(
             format!("wrong number of arguments for {name}: {}", values.len()),
         ),
-        _ => Err(EvalError::Unsupported),
+        _ => invalid(format!("wrong arguments for {name}")),
     }
 }
 
 /// Formats each element of an array, or each member of an object as `key:value`.
-fn format_elements(json: &Json) -> EvalResult<Vec<String>> {
+fn format_elements(json: &Json) -> Vec<String> {
     let text = |value: &Json| format_value(&value.into());
     match json {
         Json::Array(list) => list.iter().map(text).collect(),
         Json::Object(map) => map
             .iter()
-            .map(|(key, value)| Ok(format!("{key}:{}", text(value)?)))
+            .map(|(key, value)| format!("{key}:{}", text(value)))
             .collect(),
-        _ => Ok(Vec::new()),
+        _ => Vec::new(),
     }
 }
 
@@ -427,7 +629,7 @@ fn print(values: &[Value], is_println: bool) -> EvalResult<Value> {
         if index > 0 && (is_println || !(is_str(&values[index - 1]) || is_str(value))) {
             text.push(' ');
         }
-        text.push_str(&format_value(value)?);
+        text.push_str(&format_value(value));
         check_size(text.len())?;
     }
     if is_println {
@@ -441,8 +643,6 @@ fn equal(left: &Value, right: &Value) -> EvalResult<bool> {
         (Value::Str(_), Value::Str(_))
         | (Value::Int(_), Value::Int(_))
         | (Value::Bool(_), Value::Bool(_)) => Ok(left == right),
-        (Value::Map(_) | Value::Struct(_) | Value::Nil, _)
-        | (_, Value::Map(_) | Value::Struct(_) | Value::Nil) => Err(EvalError::Unsupported),
         _ => invalid("incompatible types for comparison"),
     }
 }
@@ -458,8 +658,10 @@ fn less(left: &Value, right: &Value) -> EvalResult<bool> {
     }
 }
 
-fn is_true(value: &Value) -> bool {
-    match value {
+/// Returns whether a value counts as true, if that is known.
+fn truth(value: &Value) -> Option<bool> {
+    Some(match value {
+        Value::Unknown(_) => return None,
         Value::Nil => false,
         Value::Bool(value) => *value,
         Value::Int(value) => *value != 0,
@@ -468,31 +670,36 @@ fn is_true(value: &Value) -> bool {
         Value::Struct(_) => true,
         Value::Json(Json::Array(list)) => !list.is_empty(),
         Value::Json(json) => !json.is_null(),
-    }
+    })
 }
 
-fn format_value(value: &Value) -> EvalResult<String> {
+/// Returns whether [`format_value`] prints a value as Go does.
+fn is_printable(value: &Value) -> bool {
+    !matches!(value, Value::Struct(_) | Value::Nil | Value::Unknown(_))
+}
+
+fn format_value(value: &Value) -> String {
     match value {
-        Value::Str(text) => Ok(text.clone()),
-        Value::Int(value) => Ok(value.to_string()),
-        Value::Bool(value) => Ok(value.to_string()),
+        Value::Str(text) => text.clone(),
+        Value::Int(value) => value.to_string(),
+        Value::Bool(value) => value.to_string(),
         Value::Map(map) => {
             let entries: Vec<String> = map.iter().map(|(k, v)| format!("{k}:{v}")).collect();
-            Ok(format!("map[{}]", entries.join(" ")))
+            format!("map[{}]", entries.join(" "))
         }
-        Value::Json(Json::Null) => Ok("<no value>".into()),
-        Value::Json(list @ Json::Array(_)) => Ok(format!("[{}]", format_elements(list)?.join(" "))),
-        Value::Json(map @ Json::Object(_)) => {
-            Ok(format!("map[{}]", format_elements(map)?.join(" ")))
+        Value::Json(Json::Null) | Value::Struct(_) | Value::Nil | Value::Unknown(_) => {
+            "<no value>".into()
         }
-        Value::Json(number) => Ok(number.to_string()),
-        Value::Struct(_) | Value::Nil => Err(EvalError::Unsupported),
+        Value::Json(list @ Json::Array(_)) => format!("[{}]", format_elements(list).join(" ")),
+        Value::Json(map @ Json::Object(_)) => format!("map[{}]", format_elements(map).join(" ")),
+        Value::Json(number) => number.to_string(),
     }
 }
 
 fn type_name(value: &Value) -> &'static str {
     match value {
         Value::Nil => "nil value",
+        Value::Unknown(_) => "value",
         Value::Bool(_) => "boolean",
         Value::Int(_) => "number",
         Value::Str(_) => "string",

@@ -28,7 +28,7 @@ pub(super) enum Token {
     Word(String),
     Str(String),
     Int(i64),
-    /// A floating-point, imaginary or character constant, which `eval` does not support.
+    /// A floating-point, imaginary or character constant, whose value `eval` does not compute.
     OtherConstant,
     Declare, // `:=`
     Assign,  // `=`

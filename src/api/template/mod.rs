@@ -4,15 +4,18 @@
 //! Managers validate a spec by expanding it with placeholders; Engines expand it for each task.
 //! [`Expander`] expands a string and [`map_fields`] rewrites a container spec's templated fields.
 //!
-//! Only a subset of the language is evaluated. Expansion returns `Ok(None)` for a well-formed
-//! template that uses an unsupported construct. A manager accepts such a template, since a Docker
-//! Engine implements the whole language.
+//! Templates are untrusted input, and an Engine evaluates them without limits. So all control flow
+//! is followed here, with limits on nesting depth, output size and total work. Of some values, such
+//! as the result of `printf`, only an upper bound on the size is computed. Expansion then returns
+//! `Ok(None)`, and a manager accepts the template.
 //!
-//! Templates are untrusted input, so nesting depth, output size and total work are limited.
+//! The cost for a real task can still differ from that for the placeholders. [`plain`] recognizes
+//! the templates for which it cannot.
 
 mod eval;
 mod lex;
 mod parse;
+pub(crate) mod plain;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -84,35 +87,39 @@ pub(crate) struct Expander<'a> {
     context: &'a Context,
     /// The context's service labels, shared so that evaluation does not copy them.
     labels: Arc<BTreeMap<String, String>>,
+    /// The size of `labels` when printed.
+    label_bytes: usize,
     /// The unspent part of [`WORK_MAX`].
     work_left: usize,
 }
 
 impl<'a> Expander<'a> {
     pub(crate) fn new(context: &'a Context) -> Expander<'a> {
+        let labels = context.service_labels.iter();
         Expander {
             context,
+            label_bytes: labels.map(|(key, value)| key.len() + value.len() + 2).sum(),
             labels: Arc::new(context.service_labels.clone()),
             work_left: WORK_MAX,
         }
     }
 
-    /// Expands a template. Returns `None` if it is well-formed but uses an unsupported construct.
+    /// Expands a template. Returns `None` if it is within the limits, but its output is unknown.
     pub(crate) fn expand(&mut self, text: &str) -> Result<Option<String>, TemplateError> {
         if !text.contains(lex::LEFT_DELIMITER) {
             return Ok(Some(text.to_owned()));
         }
-        let nodes = parse::parse(text, &[])?;
-        eval::run(&nodes, self, None)
+        let template = parse::parse(text, &[])?;
+        eval::run(&template, self, None)
     }
 }
 
 /// Expands a `--format` template for a JSON document, with the Docker CLI's functions `json`,
 /// `join`, `lower` and `upper`. A missing key is false and prints as `<no value>`.
 pub fn render(text: &str, document: &serde_json::Value) -> Result<String, TemplateError> {
-    let nodes = parse::parse(text, &["json", "lower", "upper"])?;
+    let template = parse::parse(text, &["json", "lower", "upper"])?;
     let context = Context::default();
-    eval::run(&nodes, &mut Expander::new(&context), Some(document))?
+    eval::run(&template, &mut Expander::new(&context), Some(document))?
         .ok_or_else(|| TemplateError("unsupported construct; use the docker CLI".into()))
 }
 

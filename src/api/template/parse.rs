@@ -1,6 +1,8 @@
 //! The template parser. Reports static errors: unknown functions and variables, misplaced keywords
 //! and incomplete actions.
 
+use std::collections::BTreeMap;
+
 use super::lex::{self, Piece, Token};
 use super::{NESTING_MAX, TemplateError, VARIABLES_MAX};
 
@@ -12,8 +14,17 @@ pub(super) enum Node {
     If(Branch),
     With(Branch),
     Range(Branch),
-    /// Well-formed, but not implemented by `eval`.
-    Unsupported,
+    Break,
+    Continue,
+    /// A `template` or `block` action: the name of a definition, and its value of `.`.
+    Call(String, Option<Pipeline>),
+}
+
+/// A parsed template.
+pub(super) struct Template {
+    pub nodes: Vec<Node>,
+    /// The bodies of its `define` and `block` actions, by name.
+    pub definitions: BTreeMap<String, Vec<Node>>,
 }
 
 /// The condition and bodies of an `if`, `with` or `range`.
@@ -56,7 +67,7 @@ pub(super) enum Term {
     Nested(Box<Pipeline>),
 }
 
-/// Built-in functions. `eval` implements a subset.
+/// Built-in functions.
 const FUNCTIONS: [&str; 20] = [
     "and", "call", "eq", "ge", "gt", "html", "index", "join", "js", "le", "len", "lt", "ne", "not",
     "or", "print", "printf", "println", "slice", "urlquery",
@@ -67,16 +78,20 @@ const KEYWORDS: [&str; 10] = [
 ];
 
 /// Parses a template, which may call `custom_functions` as well as the built-ins.
-pub(super) fn parse(template: &str, custom_functions: &[&str]) -> Result<Vec<Node>, TemplateError> {
+pub(super) fn parse(template: &str, custom_functions: &[&str]) -> Result<Template, TemplateError> {
     let mut parser = Parser {
         custom_functions,
         pieces: lex::split(template)?.into_iter(),
         variables: vec![String::new()],
+        definitions: BTreeMap::new(),
         range_depth: 0,
         depth: 0,
     };
     match parser.node_list()? {
-        (nodes, Terminator::EndOfInput) => Ok(nodes),
+        (nodes, Terminator::EndOfInput) => Ok(Template {
+            nodes,
+            definitions: parser.definitions,
+        }),
         (_, Terminator::End) => Err(error("unexpected {{end}}")),
         (_, Terminator::Else(_)) => Err(error("unexpected {{else}}")),
     }
@@ -91,6 +106,7 @@ struct Parser<'m> {
     pieces: std::vec::IntoIter<Piece>,
     /// Names of the variables in scope, the root variable `$` (empty name) first.
     variables: Vec<String>,
+    definitions: BTreeMap<String, Vec<Node>>,
     /// Number of enclosing `range` blocks.
     range_depth: usize,
     /// Number of enclosing blocks and parentheses.
@@ -127,6 +143,12 @@ impl Parser<'_> {
                     action.skip();
                     return Ok((nodes, Terminator::Else(action.rest())));
                 }
+                Some("define") => {
+                    action.skip();
+                    let name = action.expect_name("define")?;
+                    action.expect_finished("define")?;
+                    self.definition("define", name)?;
+                }
                 _ => nodes.push(self.action(action)?),
             }
         }
@@ -143,31 +165,40 @@ impl Parser<'_> {
             "break" | "continue" if self.range_depth == 0 => {
                 Err(error(format!("{{{{{keyword}}}}} outside {{{{range}}}}")))
             }
-            "break" | "continue" => action.expect_finished(&keyword).map(|()| Node::Unsupported),
-            "template" => {
-                action.expect_name(&keyword)?;
-                if !action.is_finished() {
-                    self.pipeline(&mut action, &keyword)?;
-                }
-                Ok(Node::Unsupported)
-            }
-            _ => self.named_block(&keyword, action),
+            "break" => action.expect_finished(&keyword).map(|()| Node::Break),
+            "continue" => action.expect_finished(&keyword).map(|()| Node::Continue),
+            _ => self.call(&keyword, action),
         }
     }
 
-    /// Parses `define` or `block`.
-    fn named_block(&mut self, keyword: &str, mut action: Action) -> Result<Node, TemplateError> {
-        action.expect_name(keyword)?;
-        if keyword == "block" {
-            self.pipeline(&mut action, keyword)?;
-        } else {
-            action.expect_finished(keyword)?;
+    /// Parses `template` or `block`.
+    fn call(&mut self, keyword: &str, mut action: Action) -> Result<Node, TemplateError> {
+        let name = action.expect_name(keyword)?;
+        if keyword == "template" && action.is_finished() {
+            return Ok(Node::Call(name, None));
         }
+        let argument = self.pipeline(&mut action, keyword)?;
+        if keyword == "block" {
+            self.definition(keyword, name.clone())?;
+        }
+        Ok(Node::Call(name, Some(argument)))
+    }
+
+    /// Parses the body of `define` or `block`, which sees no outer variable or loop.
+    fn definition(&mut self, keyword: &str, name: String) -> Result<(), TemplateError> {
         self.enter_nested()?;
-        let (_, end) = self.node_list()?;
+        let outer_variables = std::mem::replace(&mut self.variables, vec![String::new()]);
+        let outer_range_depth = std::mem::take(&mut self.range_depth);
+        let (body, end) = self.node_list()?;
+        self.variables = outer_variables;
+        self.range_depth = outer_range_depth;
         self.depth -= 1;
         match end {
-            Terminator::End => Ok(Node::Unsupported),
+            Terminator::End => {
+                // Go allows several definitions of a name if all but one are empty.
+                self.definitions.entry(name).or_default().extend(body);
+                Ok(())
+            }
             Terminator::EndOfInput => Err(error(format!("unclosed {{{{{keyword}}}}}"))),
             Terminator::Else(_) => Err(error("unexpected {{else}}")),
         }
@@ -422,12 +453,13 @@ impl Action {
     }
 
     /// Consumes the quoted name after `template`, `define` or `block`.
-    fn expect_name(&mut self, keyword: &str) -> Result<(), TemplateError> {
+    fn expect_name(&mut self, keyword: &str) -> Result<String, TemplateError> {
         self.skip_spaces();
         match self.peek() {
-            Some(Token::Str(_)) => {
+            Some(Token::Str(name)) => {
+                let name = name.clone();
                 self.skip();
-                Ok(())
+                Ok(name)
             }
             _ => Err(error(format!("expected a quoted name after {keyword}"))),
         }

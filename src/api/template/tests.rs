@@ -26,6 +26,11 @@ fn expand(text: &str) -> Result<Option<String>, TemplateError> {
 fn valid_templates_expand() {
     for (template, expanded) in [
         ("", ""),
+        ("{{range 3}}{{.}}{{end}}{{range 0}}{{else}}x{{end}}", "012x"),
+        ("{{range 1000000000000}}a{{break}}b{{end}}", "a"),
+        ("{{range 2}}a{{if 1}}{{continue}}{{end}}b{{end}}", "aa"),
+        ("{{block \"x\" .Task}}{{$.Slot}}{{end}}", "10"),
+        ("{{template \"x\" 1}}{{define \"x\"}}{{.}}{{end}}", "1"),
         ("plain }} text", "plain }} text"),
         ("{{.Service.Name}}-{{.Task.Slot}}", "serviceName-10"),
         ("{{.Task.Name}}", "serviceName.10.taskID"),
@@ -152,17 +157,16 @@ fn invalid_templates_report_the_cause() {
 }
 
 #[test]
-fn unsupported_constructs_return_none() {
+fn uncomputed_output_is_none() {
     for template in [
         "{{printf \"%05d\" 7}}",
         "{{1.5}}{{'a'}}",
         "{{.Service}}",
-        "{{define \"x\"}}never used{{end}}",
-        "{{block \"x\" .}}{{end}}",
-        "{{define \"x\"}}{{end}}{{template \"x\" .}}",
-        "{{range .Service.Labels}}{{break}}{{end}}",
-        "{{html .Task.ID}}",
-        "{{range 3}}{{end}}",
+        "{{html .Task.ID}}{{js .Task.ID}}{{urlquery .Task.ID}}",
+        "{{slice .Task.Name 0 3 | printf \"%s-%s\" .Node.ID | len}}",
+        "{{if eq (printf \"%s\" .Task.Slot) \"0\"}}{{.Nothing}}{{end}}",
+        "{{index .Service.Labels (printf \"zone%s\" .Task.Slot)}}",
+        "{{or (slice .Task.ID 1) \"none\"}}",
     ] {
         assert_eq!(expand(template), Ok(None), "{template}");
     }
@@ -171,6 +175,57 @@ fn unsupported_constructs_return_none() {
         expand("{{if false}}{{.Nothing}}{{end}}x"),
         Ok(Some("x".to_owned()))
     );
+}
+
+#[test]
+fn no_construct_hides_excessive_work() {
+    for template in [
+        "LOOP",
+        r#"{{printf "%d" 1}}{{1.5}}{{.Service}}LOOP"#,
+        r#"{{if html "a"}}{{.Nothing}}{{else}}LOOP{{end}}"#,
+        r#"{{block "x" .}}LOOP{{end}}"#,
+        r#"{{define "expansion"}}LOOP{{end}}"#,
+        r#"{{define "x"}}{{template "x"}}{{template "x"}}{{end}}{{template "x"}}"#,
+        r#"{{$n := 1000000000000}}{{if js ""}}{{$n = 1}}{{end}}{{range $n}}{{end}}"#,
+        r#"{{range len (printf "%999999d" 1)}}{{end}}"#,
+        r#"{{printf "%999999d%999999d" 1 1}}"#,
+        r#"{{printf "%*d%*d" 999999 1 999999 1}}"#,
+        r#"{{$x := "ab"}}{{range 40}}{{$x = printf "%[1]s%[1]s" $x}}{{end}}"#,
+    ] {
+        let template = template.replace("LOOP", "{{range 1000000000000}}{{end}}");
+        let TemplateError(reason) = expand(&template).expect_err(&template);
+        let limits = ["more than", "nested deeper", "how often"];
+        assert!(
+            limits.iter().any(|limit| reason.contains(limit)),
+            "{template}: {reason}"
+        );
+    }
+}
+
+#[test]
+fn plain_templates_have_only_fields_and_lookups() {
+    for template in [
+        "text }} {{.Task.Slot}}{{- .Node.ID -}}{{/* note */}}",
+        r#"{{"{{"}}{{ index .Service.Labels "a.b" }}{{.Service.Labels.a}}"#,
+        r#"{{secret "a"}}{{ config `b` }}{{env "C"}}{{.ImageName}}"#,
+    ] {
+        assert!(plain::is_plain(template), "{template}");
+    }
+    for template in [
+        "{{range 9}}{{end}}",
+        "{{.}}",
+        "{{.Service.Labels}}",
+        "{{.Service.Labels.a|js}}",
+        "{{.Task.ID",
+        r#"{{"a" | printf "%999999s"}}"#,
+        r#"{{"}}" | printf "%999999s"}}"#,
+        r#"{{"\"}}" | printf "%999999s"}}"#,
+        r#"{{/*/}}{{"*/}}{{range 9}}"}}"#,
+        r#"{{secret "\x61"}}"#,
+        r#"{{template "x"}}"#,
+    ] {
+        assert!(!plain::is_plain(template), "{template}");
+    }
 }
 
 #[test]
