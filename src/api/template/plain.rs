@@ -40,20 +40,20 @@ pub(crate) enum Reference<'a> {
     Config(&'a str),
 }
 
-/// Yields the reference of each action, or the text of an action that is not plain.
-pub(crate) fn references(mut text: &str) -> impl Iterator<Item = Result<Reference<'_>, &str>> {
+/// Yields the reference of each action, or `None` for one that is not plain.
+pub(crate) fn references(mut text: &str) -> impl Iterator<Item = Option<Reference<'_>>> {
     std::iter::from_fn(move || {
         let (_, opened) = std::mem::take(&mut text).split_once("{{")?;
         let Some((action, rest)) = opened.split_once("}}") else {
-            return Some(Err(opened));
+            return Some(None);
         };
         text = rest;
-        Some(parse(action).ok_or(action))
+        Some(parse(action))
     })
 }
 
 pub(crate) fn is_plain(text: &str) -> bool {
-    references(text).all(|reference| reference.is_ok())
+    references(text).all(|reference| reference.is_some())
 }
 
 /// Parses an action. One with `}}` in a string or comment arrives cut short, and is not plain.

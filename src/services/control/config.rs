@@ -21,7 +21,7 @@ impl ControlService {
         &self,
         request: CreateConfigRequest,
     ) -> ControlResult<Response<CreateConfigResponse>> {
-        let spec = present(request.spec)?;
+        let spec = self.admit(request.spec).await?;
         check_spec(&spec)?;
 
         let config = Config {
@@ -52,7 +52,7 @@ impl ControlService {
         let version = present(request.config_version)?;
         let requested = Config {
             id: request.config_id,
-            spec: Some(present(request.spec)?),
+            spec: Some(self.admit(request.spec).await?),
             ..Default::default()
         };
         let update = move |tx: &mut Tx| versions::update(tx, requested, version, is_rotation);
@@ -65,7 +65,9 @@ impl ControlService {
         &self,
         request: RemoveConfigRequest,
     ) -> ControlResult<Response<RemoveConfigResponse>> {
-        let prepare = versions::prepare_removal::<Config>;
+        let candidates = self.rollback_candidates().await?;
+        let prepare =
+            |tx: &mut Tx, config: &Config| versions::prepare_removal(tx, config, candidates);
         self.remove_object(request.config_id, prepare).await?;
         Ok(Response::new(RemoveConfigResponse {}))
     }

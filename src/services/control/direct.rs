@@ -25,7 +25,8 @@ impl DirectReader {
 
     /// Starts a paged list. Returns `None` in the same cases as [`DirectReader::read`].
     pub(crate) async fn pages<R: Scan>(&self, request: Request<R>) -> Option<Pages<R::Object>> {
-        self.read(|service| list::paged(service.clone(), request).err_into())
+        let service = self.service.acting_for(&request).ok()?;
+        self.read(|_| list::paged(service, request).err_into())
             .await
     }
 

@@ -34,18 +34,20 @@ pub(super) fn load_root_ca(cluster: &Cluster) -> ControlResult<RootCa> {
 
 /// Returns the services that use the secret, config or network `id`, or that would use it if their
 /// unfinished update were rolled back. `by_reference` is the matching `By::Referenced*` variant.
+/// Only `rollback_candidates` are examined for the second case.
 pub(super) fn services_using(
     tx: &Tx,
     by_reference: fn(String) -> By,
     id: &str,
+    rollback_candidates: &[Arc<Service>],
 ) -> ControlResult<Vec<Arc<Service>>> {
     let mut users = tx.find::<Service>(by_reference(id.to_owned()))?;
-    for service in tx.find::<Service>(By::All)? {
+    for service in rollback_candidates {
         if references(service.previous_spec(), id)
             && !references(service.spec(), id)
-            && updater::may_roll_back(tx, &service)?
+            && updater::may_roll_back(tx, service)?
         {
-            users.push(service);
+            users.push(service.clone());
         }
     }
     Ok(users)
@@ -53,6 +55,11 @@ pub(super) fn services_using(
 
 /// Returns whether `spec` refers to the secret, config or network `id`.
 fn references(spec: &ServiceSpec, id: &str) -> bool {
-    network::attachments(spec).any(|attachment| attachment.target == id)
-        || task::data_references(spec.task()).any(|data| data == id)
+    referenced_ids(spec).any(|referenced| referenced == id)
+}
+
+/// Yields the IDs of the secrets, configs and networks of a spec.
+pub(super) fn referenced_ids(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
+    let networks = network::attachments(spec).map(|attachment| attachment.target.as_str());
+    networks.chain(task::data_references(spec.task()).map(String::as_str))
 }

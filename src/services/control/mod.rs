@@ -53,6 +53,7 @@ use crate::api::types::{
 };
 use crate::identity::SecurityConfig;
 use crate::identity::auth::actor;
+use crate::runtime::blocking;
 use crate::services::allocator::Allocator;
 use crate::services::history::record;
 use crate::storage::{By, ProposeError, ReadTx, Store, StoreObject, Tx};
@@ -121,10 +122,13 @@ pub struct ControlService {
     options: ControlOptions,
     /// Held while a List request reads the store.
     scan_permits: Arc<Semaphore>,
+    /// The `scan_permits` of the roles `view` and `deploy`, so that no other client waits for them.
+    limited_scan_permits: Arc<Semaphore>,
     /// Held for as long as a paged list is open, including while it waits for its client.
     paged_list_permits: Arc<Semaphore>,
     allocator: Allocator,
     ports: service::ports::PortIndex,
+    stacks: access::SharedIndex,
     /// The client of the request being served; see [`ControlService::acting_for`].
     actor: Arc<Actor>,
     /// Whether that request restores objects from the history.
@@ -143,6 +147,8 @@ impl ControlService {
             scan_permits: Arc::new(Semaphore::new(options.scans_max)),
             paged_list_permits: Arc::new(Semaphore::new(list::PAGED_LISTS_MAX)),
             ports: service::ports::PortIndex::new(store.clone()),
+            limited_scan_permits: Arc::new(Semaphore::new(list::LIMITED_SCANS_MAX)),
+            stacks: access::SharedIndex::default(),
             actor: Arc::default(),
             is_restoring: false,
             store,
@@ -173,15 +179,42 @@ impl ControlService {
 
     /// Returns a service whose transactions run in the name of the request's actor.
     fn acting_for<T>(&self, request: &Request<T>) -> Result<ControlService, Status> {
-        Ok(ControlService {
-            actor: Arc::new(actor::of(request)?),
-            ..self.clone()
-        })
+        let mut control = self.clone();
+        control.actor = Arc::new(actor::of(request)?);
+        if control.actor.scope.is_some() {
+            control.scan_permits = self.limited_scan_permits.clone();
+        }
+        Ok(control)
     }
 
-    /// Converts a handler's result, and logs the refusal of a request that is not a read.
+    /// Returns the spec of a request, unless it is missing or exceeds a bound of the actor's role.
+    async fn admit<S: access::Spec>(&self, spec: Option<S>) -> ControlResult<S> {
+        let spec = present(spec)?;
+        let Some(scope) = self.actor.scope.clone() else {
+            return Ok(spec);
+        };
+        let store = self.store.clone();
+        blocking(move || {
+            scope.check_bounds(&spec)?;
+            store.view(|view| spec.check_references(&scope, view))?;
+            Ok(spec)
+        })
+        .await
+    }
+
+    /// Selects the services that [`lookup::services_using`] must examine for a rollback.
+    async fn rollback_candidates(&self) -> ControlResult<By> {
+        if self.actor.scope.is_none() {
+            return Ok(By::All);
+        }
+        Ok(self.stacks.turn(&self.store).await?.rollback_candidates())
+    }
+
+    /// Converts a handler's result, and logs the refusal of a request that is not a read. The
+    /// listener of a limited role logs its refusals itself, at a limited rate.
     fn finish<R>(&self, method: &str, result: ControlResult<R>) -> Result<R, Status> {
         if let Err(error) = &result
+            && self.actor.scope.is_none()
             && !method.starts_with("get_")
             && !method.starts_with("list_")
         {
@@ -276,12 +309,18 @@ impl ControlService {
         &self,
         f: impl FnOnce(&mut Tx) -> ControlResult<R> + Send,
     ) -> ControlResult<R> {
+        let mut limits = None;
+        if let Some(scope) = &self.actor.scope {
+            let managers = self.members.members().unwrap_or_default();
+            limits = Some((scope, self.stacks.turn(&self.store).await?, managers));
+        }
         let run = |tx: &mut Tx| -> ControlResult<R> {
             let result = f(tx)?;
-            if let Some(scope) = &self.actor.scope {
-                access::authorize(scope, tx)?;
+            if let Some((scope, index, managers)) = &mut limits {
+                access::authorize(scope, tx, index, managers)?;
             }
             let changes = tx.changed();
+            access::record_volumes_with_options(tx, &changes)?;
             if self.is_recording(tx)? {
                 record(tx, &self.author(), &changes)?;
             }

@@ -10,9 +10,7 @@ use tonic::{Request, Response};
 
 use super::list::filter::{NameFilters, first_or_all, labels_match};
 use super::list::{Emit, Scan};
-use super::{
-    ControlError, ControlResult, ControlService, fetch, fetch_for_update, present, required,
-};
+use super::{ControlError, ControlResult, ControlService, fetch, fetch_for_update, required};
 use crate::api::admin::SubnetStatus;
 use crate::api::network::{
     self, INGRESS_NAME, OVERLAY_DRIVER, PREDEFINED_LABEL, STATUS_REQUEST_TYPE, STATUS_TYPE,
@@ -34,7 +32,7 @@ impl ControlService {
         &self,
         request: CreateNetworkRequest,
     ) -> ControlResult<Response<CreateNetworkResponse>> {
-        let spec = present(request.spec)?;
+        let spec = self.admit(request.spec).await?;
         validate_spec(&spec)?;
         let host_subnets = self.members.host_subnets(&self.security).await;
         self.allocator.set_host_subnets(host_subnets);
@@ -68,9 +66,10 @@ impl ControlService {
         request: RemoveNetworkRequest,
     ) -> ControlResult<Response<RemoveNetworkResponse>> {
         required(&request.network_id)?;
+        let candidates = self.rollback_candidates().await?;
         let remove = move |tx: &mut Tx| -> ControlResult<()> {
             let network = fetch_for_update::<Network>(tx, &request.network_id)?;
-            check_removable(tx, &network)?;
+            check_removable(tx, &network, candidates)?;
             Ok(remove_network(tx, &network)?)
         };
         self.update(remove).await?;
@@ -186,7 +185,7 @@ pub(super) fn create(tx: &mut Tx, network: Network) -> ControlResult<Arc<Network
     Ok(tx.create(network)?)
 }
 
-fn check_removable(tx: &Tx, network: &Network) -> ControlResult<()> {
+fn check_removable(tx: &Tx, network: &Network, rollback_candidates: By) -> ControlResult<()> {
     let (id, name) = (&network.id, network::name(network));
     if network::is_predefined(network) {
         return Err(ControlError::precondition(format!(
@@ -206,7 +205,9 @@ fn check_removable(tx: &Tx, network: &Network) -> ControlResult<()> {
     let in_use = |kind: &str, user_id: &str| {
         ControlError::precondition(format!("network {id} is in use by {kind} {user_id}"))
     };
-    if let Some(service) = super::lookup::services_using(tx, By::ReferencedNetwork, id)?.first() {
+    let candidates = tx.find(rollback_candidates)?;
+    let users = super::lookup::services_using(tx, By::ReferencedNetwork, id, &candidates)?;
+    if let Some(service) = users.first() {
         return Err(in_use("service", &service.id));
     }
     for task in tx.find::<Task>(By::ReferencedNetwork(id.clone()))? {

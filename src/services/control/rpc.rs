@@ -28,7 +28,8 @@ macro_rules! control_service {
                 &self,
                 request: Request<$list_request>,
             ) -> Result<Response<$list_response>, Status> {
-                Ok(super::list::unpaged(self, request).await?)
+                let control = self.acting_for(&request)?;
+                Ok(super::list::unpaged(&control, request).await?)
             })+
             $(async fn $meta(
                 &self,

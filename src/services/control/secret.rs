@@ -20,7 +20,7 @@ impl ControlService {
         &self,
         request: CreateSecretRequest,
     ) -> ControlResult<Response<CreateSecretResponse>> {
-        let spec = present(request.spec)?;
+        let spec = self.admit(request.spec).await?;
         check_spec(&spec)?;
         if let Some(driver) = &spec.driver
             && let Err(error) = SecretDrivers::default().resolve(&driver.name)
@@ -64,7 +64,7 @@ impl ControlService {
             id: request.secret_id,
             spec: Some(SecretSpec {
                 driver: None,
-                ..present(request.spec)?
+                ..self.admit(request.spec).await?
             }),
             ..Default::default()
         };
@@ -78,8 +78,9 @@ impl ControlService {
         &self,
         request: RemoveSecretRequest,
     ) -> ControlResult<Response<RemoveSecretResponse>> {
+        let candidates = self.rollback_candidates().await?;
         let check_unused = |tx: &mut Tx, secret: &Secret| {
-            versions::prepare_removal(tx, secret)?;
+            versions::prepare_removal(tx, secret, candidates)?;
             reject_used_by_volume(tx, &secret.id, &secret.spec().annotations().name)
         };
         self.remove_object(request.secret_id, check_unused).await?;

@@ -322,10 +322,12 @@ impl Reader<'_> {
             By::IdPrefix(prefix) => self.row_ids(table, prefix),
             By::Or(selectors) => {
                 let mut ids = Vec::new();
+                let mut seen = HashSet::new();
                 for selector in selectors {
-                    ids.extend(self.ids(table, selector)?);
+                    let selected = self.ids(table, selector)?.into_iter();
+                    ids.extend(selected.filter(|id| seen.insert(id.clone())));
                 }
-                Ok(dedup_ids(ids))
+                Ok(ids)
             }
             By::Name(_) if table.has_unique_names() => {
                 Ok(self.unique_owner(&prefix()?)?.into_iter().collect())

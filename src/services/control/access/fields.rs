@@ -1,145 +1,307 @@
-//! The settings that the role `deploy` may use, judged by the spec alone.
+//! The fields that the role `deploy` may set, and the bound of each.
 //!
-//! Each function returns the first forbidden setting, described for an error message.
+//! A check takes linear time. Its error describes the first offending field, to follow "may not use".
 
-use prost_reflect::{DynamicMessage, ReflectMessage as _, Value};
+use std::collections::HashMap;
+use std::sync::LazyLock;
 
-use crate::api::naming::is_host_image;
-use crate::api::network::{IPAM_DRIVER, OVERLAY_DRIVER};
-use crate::api::types::*;
+use prost_reflect::{DynamicMessage, FieldDescriptor, ReflectMessage as _, Value};
+
 use crate::api::unknown::DESCRIPTORS;
+use Bound::*;
 
-/// The fields that may be set, by message. All others must have their zero value.
-pub(super) const ALLOWED: &str = "
-    Annotations: name labels indices
-    BoolValue: value
-    ConfigReference: config_id config_name file
-    ConfigSpec: annotations data templating
-    ContainerSpec: image labels command args hostname env dir user groups privileges init tty
-    ContainerSpec: open_stdin read_only stop_signal mounts stop_grace_period pull_options secrets
-    ContainerSpec: configs hosts dns_config healthcheck isolation pidsLimit sysctls capability_drop
-    ContainerSpec: ulimits oom_score_adj
-    DiscreteGenericResource: kind value
-    DNSConfig: nameservers search options
-    Driver: name options
-    Duration: seconds nanos
-    EndpointSpec: mode ports
-    FileTarget: name uid gid mode
-    GenericResource: named_resource_spec discrete_resource_spec
-    HealthConfig: test interval timeout retries start_period start_interval
-    IndexEntry: key val
-    Int64Value: value
-    IPAMConfig: family subnet range gateway reserved
-    IPAMOptions: driver configs
-    Mount: type source target readonly consistency volume_options tmpfs_options
-    NamedGenericResource: kind value
-    NetworkAttachmentConfig: target aliases
-    NetworkSpec: annotations driver_config ipv6_enabled internal ipam attachable
-    Placement: constraints preferences platforms max_replicas
-    PlacementPreference: spread
-    Platform: architecture os
-    PortConfig: name protocol target_port published_port publish_mode
-    Privileges: selinux_context seccomp apparmor no_new_privileges
-    PullOptions: registry_auth
-    ReplicatedJob: max_concurrent total_completions
-    ReplicatedService: replicas
-    ResourceRequirements: limits reservations swap_bytes memory_swappiness
-    Resources: nano_cpus memory_bytes generic
-    RestartPolicy: condition delay max_attempts window
-    SecretReference: secret_id secret_name file
-    SecretSpec: annotations data templating
-    ServiceSpec: annotations task replicated global replicated_job global_job update rollback
-    ServiceSpec: networks endpoint
-    SpreadOver: spread_descriptor
-    TaskSpec: container resources restart placement log_driver networks force_update
-    TmpfsOptions: size_bytes mode options
-    Ulimit: name soft hard
-    UpdateConfig: parallelism delay failure_action monitor max_failure_ratio order
-    VolumeOptions: nocopy labels driver_config subpath";
-
-/// Other log drivers make the Engine connect to an address or socket of the client's choice.
-const LOG_DRIVERS: &str = "json-file local none";
-const LOG_OPTIONS: &str = "max-size max-file compress mode max-buffer-size tag labels env";
-/// In particular no VXLAN IDs, which could be those of another network.
-const OVERLAY_OPTIONS: &str = "encrypted com.docker.network.driver.mtu";
-
-fn lists(list: &str, word: &str) -> bool {
-    list.split(' ').any(|listed| listed == word)
+/// The values that a field may have. All limits are inclusive.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Bound {
+    /// A boolean, or a declared value of an enum.
+    Choice,
+    Range(i64, i64),
+    /// A string or data of this size.
+    Bytes(usize),
+    /// A message, whose fields have their own entries.
+    Message,
+    /// The number of items, and the bound of each.
+    List(usize, &'static Bound),
+    /// The number of entries, and the bound of each value. Keys have [`NAME_BYTES`].
+    Map(usize, &'static Bound),
 }
 
-pub(super) fn is_allowed(message: &str, field: &str) -> bool {
-    let mut rows = ALLOWED
-        .lines()
-        .filter_map(|row| row.trim().split_once(": "));
-    rows.any(|(name, fields)| name == message && lists(fields, field))
+pub(super) const KIB: usize = 1024;
+pub(super) const NAME_BYTES: usize = 255;
+
+const WORD: Bound = Bytes(64);
+const NAME: Bound = Bytes(NAME_BYTES);
+const PATH: Bound = Bytes(4 * KIB);
+/// Enough for a script or a certificate chain.
+const TEXT: Bound = Bytes(32 * KIB);
+const LABELS: Bound = Map(256, &Bytes(8 * KIB));
+const TASKS: Bound = Range(0, 1000);
+const COUNT: Bound = Range(0, 1_000_000_000);
+/// An amount of a resource, small enough to be added up. -1 means unlimited.
+const AMOUNT: Bound = Range(-1, 1 << 48);
+const PORT: Bound = Range(0, 65_535);
+const FILE_MODE: Bound = Range(0, 0o7777);
+
+/// The allow-list: message, field and bound. All other fields must have their zero value.
+pub(super) const ALLOWED: &[(&str, &str, Bound)] = &[
+    ("Annotations", "name", NAME),
+    ("Annotations", "labels", LABELS),
+    ("Annotations", "indices", List(8, &Message)),
+    ("BoolValue", "value", Choice),
+    ("ConfigReference", "config_id", NAME),
+    ("ConfigReference", "config_name", NAME),
+    ("ConfigReference", "file", Message),
+    ("ConfigSpec", "annotations", Message),
+    ("ConfigSpec", "data", Bytes(1000 * KIB - 1)),
+    ("ConfigSpec", "templating", Message),
+    ("ContainerSpec", "image", Bytes(KIB)),
+    ("ContainerSpec", "labels", LABELS),
+    ("ContainerSpec", "command", List(256, &TEXT)),
+    ("ContainerSpec", "args", List(256, &TEXT)),
+    ("ContainerSpec", "hostname", NAME),
+    ("ContainerSpec", "env", List(1024, &TEXT)),
+    ("ContainerSpec", "dir", PATH),
+    ("ContainerSpec", "user", NAME),
+    ("ContainerSpec", "groups", List(64, &NAME)),
+    ("ContainerSpec", "privileges", Message),
+    ("ContainerSpec", "init", Message),
+    ("ContainerSpec", "tty", Choice),
+    ("ContainerSpec", "open_stdin", Choice),
+    ("ContainerSpec", "read_only", Choice),
+    ("ContainerSpec", "stop_signal", WORD),
+    ("ContainerSpec", "mounts", List(64, &Message)),
+    ("ContainerSpec", "stop_grace_period", Message),
+    ("ContainerSpec", "pull_options", Message),
+    ("ContainerSpec", "secrets", List(128, &Message)),
+    ("ContainerSpec", "configs", List(128, &Message)),
+    ("ContainerSpec", "hosts", List(256, &Bytes(KIB))),
+    ("ContainerSpec", "dns_config", Message),
+    ("ContainerSpec", "healthcheck", Message),
+    ("ContainerSpec", "isolation", Choice),
+    ("ContainerSpec", "pidsLimit", AMOUNT),
+    ("ContainerSpec", "sysctls", Map(64, &NAME)),
+    ("ContainerSpec", "capability_drop", List(64, &WORD)),
+    ("ContainerSpec", "ulimits", List(16, &Message)),
+    ("ContainerSpec", "oom_score_adj", Range(0, 1000)),
+    ("DiscreteGenericResource", "kind", WORD),
+    ("DiscreteGenericResource", "value", COUNT),
+    ("DNSConfig", "nameservers", List(16, &WORD)),
+    ("DNSConfig", "search", List(32, &NAME)),
+    ("DNSConfig", "options", List(16, &WORD)),
+    ("Driver", "name", WORD),
+    ("Driver", "options", Map(16, &Bytes(KIB))),
+    ("Duration", "seconds", Range(0, 366 * 24 * 3600)),
+    ("Duration", "nanos", Range(0, 999_999_999)),
+    ("EndpointSpec", "mode", Choice),
+    ("EndpointSpec", "ports", List(256, &Message)),
+    ("FileTarget", "name", PATH),
+    ("FileTarget", "uid", WORD),
+    ("FileTarget", "gid", WORD),
+    ("FileTarget", "mode", FILE_MODE),
+    ("GenericResource", "named_resource_spec", Message),
+    ("GenericResource", "discrete_resource_spec", Message),
+    ("HealthConfig", "test", List(64, &TEXT)),
+    ("HealthConfig", "interval", Message),
+    ("HealthConfig", "timeout", Message),
+    ("HealthConfig", "retries", COUNT),
+    ("HealthConfig", "start_period", Message),
+    ("HealthConfig", "start_interval", Message),
+    ("IndexEntry", "key", NAME),
+    ("IndexEntry", "val", NAME),
+    ("Int64Value", "value", AMOUNT),
+    ("IPAMConfig", "family", Choice),
+    ("IPAMConfig", "subnet", WORD),
+    ("IPAMConfig", "range", WORD),
+    ("IPAMConfig", "gateway", WORD),
+    ("IPAMConfig", "reserved", Map(16, &WORD)),
+    ("IPAMOptions", "driver", Message),
+    ("IPAMOptions", "configs", List(8, &Message)),
+    ("Mount", "type", Choice),
+    ("Mount", "source", NAME),
+    ("Mount", "target", PATH),
+    ("Mount", "readonly", Choice),
+    ("Mount", "consistency", Choice),
+    ("Mount", "volume_options", Message),
+    ("Mount", "tmpfs_options", Message),
+    ("NamedGenericResource", "kind", WORD),
+    ("NamedGenericResource", "value", NAME),
+    ("NetworkAttachmentConfig", "target", NAME),
+    ("NetworkAttachmentConfig", "aliases", List(32, &NAME)),
+    ("NetworkSpec", "annotations", Message),
+    ("NetworkSpec", "driver_config", Message),
+    ("NetworkSpec", "ipv6_enabled", Choice),
+    ("NetworkSpec", "internal", Choice),
+    ("NetworkSpec", "ipam", Message),
+    ("NetworkSpec", "attachable", Choice),
+    ("Placement", "constraints", List(32, &Bytes(KIB))),
+    ("Placement", "preferences", List(8, &Message)),
+    ("Placement", "platforms", List(64, &Message)),
+    ("Placement", "max_replicas", COUNT),
+    ("PlacementPreference", "spread", Message),
+    ("Platform", "architecture", WORD),
+    ("Platform", "os", WORD),
+    ("PortConfig", "name", WORD),
+    ("PortConfig", "protocol", Choice),
+    ("PortConfig", "target_port", PORT),
+    ("PortConfig", "published_port", PORT),
+    ("PortConfig", "publish_mode", Choice),
+    ("Privileges", "selinux_context", Message),
+    ("Privileges", "seccomp", Message),
+    ("Privileges", "apparmor", Message),
+    ("Privileges", "no_new_privileges", Choice),
+    ("PullOptions", "registry_auth", Bytes(16 * KIB)),
+    ("ReplicatedJob", "max_concurrent", TASKS),
+    ("ReplicatedJob", "total_completions", TASKS),
+    ("ReplicatedService", "replicas", TASKS),
+    ("ResourceRequirements", "limits", Message),
+    ("ResourceRequirements", "reservations", Message),
+    ("ResourceRequirements", "swap_bytes", Message),
+    ("ResourceRequirements", "memory_swappiness", Message),
+    ("Resources", "nano_cpus", AMOUNT),
+    ("Resources", "memory_bytes", AMOUNT),
+    ("Resources", "generic", List(16, &Message)),
+    ("RestartPolicy", "condition", Choice),
+    ("RestartPolicy", "delay", Message),
+    ("RestartPolicy", "max_attempts", COUNT),
+    ("RestartPolicy", "window", Message),
+    ("SecretReference", "secret_id", NAME),
+    ("SecretReference", "secret_name", NAME),
+    ("SecretReference", "file", Message),
+    ("SecretSpec", "annotations", Message),
+    ("SecretSpec", "data", Bytes(500 * KIB - 1)),
+    ("SecretSpec", "templating", Message),
+    ("ServiceSpec", "annotations", Message),
+    ("ServiceSpec", "task", Message),
+    ("ServiceSpec", "replicated", Message),
+    ("ServiceSpec", "global", Message),
+    ("ServiceSpec", "replicated_job", Message),
+    ("ServiceSpec", "global_job", Message),
+    ("ServiceSpec", "update", Message),
+    ("ServiceSpec", "rollback", Message),
+    ("ServiceSpec", "networks", List(32, &Message)),
+    ("ServiceSpec", "endpoint", Message),
+    ("SpreadOver", "spread_descriptor", NAME),
+    ("TaskSpec", "container", Message),
+    ("TaskSpec", "resources", Message),
+    ("TaskSpec", "restart", Message),
+    ("TaskSpec", "placement", Message),
+    ("TaskSpec", "log_driver", Message),
+    ("TaskSpec", "networks", List(32, &Message)),
+    ("TaskSpec", "force_update", Range(0, 1 << 62)),
+    ("TmpfsOptions", "size_bytes", AMOUNT),
+    ("TmpfsOptions", "mode", FILE_MODE),
+    ("TmpfsOptions", "options", NAME),
+    ("Ulimit", "name", WORD),
+    ("Ulimit", "soft", AMOUNT),
+    ("Ulimit", "hard", AMOUNT),
+    ("UpdateConfig", "parallelism", COUNT),
+    ("UpdateConfig", "delay", Message),
+    ("UpdateConfig", "failure_action", Choice),
+    ("UpdateConfig", "monitor", Message),
+    ("UpdateConfig", "max_failure_ratio", Range(0, 1)),
+    ("UpdateConfig", "order", Choice),
+    ("VolumeOptions", "nocopy", Choice),
+    ("VolumeOptions", "labels", LABELS),
+    ("VolumeOptions", "driver_config", Message),
+    ("VolumeOptions", "subpath", PATH),
+];
+
+/// Returns the bound of a field, or `None` if it is forbidden.
+pub(super) fn bound(message: &str, field: &str) -> Option<Bound> {
+    static BY_MESSAGE: LazyLock<HashMap<&str, HashMap<&str, Bound>>> = LazyLock::new(|| {
+        let mut messages: HashMap<&str, HashMap<&str, Bound>> = HashMap::new();
+        for &(message, field, bound) in ALLOWED {
+            messages.entry(message).or_default().insert(field, bound);
+        }
+        messages
+    });
+    BY_MESSAGE.get(message)?.get(field).copied()
 }
 
-/// Checks the fields of `spec`.
-pub(super) fn check<M: prost::Name>(spec: &M) -> Result<(), String> {
-    let descriptor = DESCRIPTORS.get_message_by_name(&M::full_name());
-    let bytes = spec.encode_to_vec();
-    let message = descriptor.and_then(|d| DynamicMessage::decode(d, bytes.as_slice()).ok());
-    check_message(&message.ok_or(M::NAME)?)
+/// Checks that `spec` sets only listed fields.
+pub(super) fn check_listed(spec: &impl prost::Name) -> Result<(), String> {
+    walk(&reflect(spec)?, |_, _, _| Ok(()))
 }
 
-fn check_message(message: &DynamicMessage) -> Result<(), String> {
+/// Checks that `spec` sets only listed fields, and those within their bounds.
+pub(super) fn check_bounds(spec: &impl prost::Name) -> Result<(), String> {
+    walk(&reflect(spec)?, check_value)
+}
+
+fn reflect<M: prost::Name>(spec: &M) -> Result<DynamicMessage, &'static str> {
+    let descriptor = DESCRIPTORS
+        .get_message_by_name(&M::full_name())
+        .ok_or(M::NAME)?;
+    DynamicMessage::decode(descriptor, spec.encode_to_vec().as_slice()).map_err(|_| M::NAME)
+}
+
+type CheckValue = fn(&FieldDescriptor, &Value, Bound) -> Result<(), String>;
+
+/// Calls `check` for each field that is set, at any depth. Fails on one that is not listed.
+fn walk(message: &DynamicMessage, check: CheckValue) -> Result<(), String> {
     let descriptor = message.descriptor();
     for (field, value) in message.fields() {
-        if !is_allowed(descriptor.name(), field.name()) {
-            return Err(format!("{}.{}", descriptor.name(), field.name()));
-        }
+        let name = || format!("{}.{}", descriptor.name(), field.name());
+        let bound = bound(descriptor.name(), field.name()).ok_or_else(name)?;
+        check(&field, value, bound).map_err(|excess| format!("{} with {excess}", name()))?;
         let items = value.as_list().unwrap_or(std::slice::from_ref(value));
-        let mut messages = items.iter().filter_map(Value::as_message);
-        messages.try_for_each(check_message)?;
+        for inner in items.iter().filter_map(Value::as_message) {
+            walk(inner, check)?;
+        }
     }
     Ok(())
 }
 
-pub(super) fn check_service(spec: &ServiceSpec) -> Result<(), String> {
-    let container = spec.task().container();
-    for mount in &container.mounts {
-        let kind = mount.r#type();
-        if !matches!(kind, mount::Type::Volume | mount::Type::Tmpfs) {
-            return Err(format!("{} mounts", kind.as_str_name().to_lowercase()));
+fn check_value(field: &FieldDescriptor, value: &Value, bound: Bound) -> Result<(), String> {
+    match (bound, value) {
+        (Choice, Value::Bool(_)) | (Message, Value::Message(_)) => Ok(()),
+        (Choice, Value::EnumNumber(number)) => {
+            let declared = field.kind().as_enum().and_then(|e| e.get_value(*number));
+            declared
+                .map(drop)
+                .ok_or_else(|| format!("the unknown value {number}"))
         }
-        // The options of the local driver can bind any path of the host.
-        let driver = mount.volume_options().driver_config();
-        check_driver("volume", driver, "local", "")?;
-        let subpath = &mount.volume_options().subpath;
-        if subpath.split('/').any(|part| part == "..") {
-            return Err(format!("the subpath {subpath}"));
+        (Range(min, max), Value::I32(n)) => check_range(i64::from(*n), min, max),
+        (Range(min, max), Value::U32(n)) => check_range(i64::from(*n), min, max),
+        (Range(min, max), Value::I64(n)) => check_range(*n, min, max),
+        (Range(min, max), Value::U64(n)) => check_range(i128::from(*n), min.into(), max.into()),
+        (Range(min, max), Value::F32(n)) => check_range(*n, min as f32, max as f32),
+        (Bytes(max), Value::String(text)) => check_count(text.len(), "bytes", max),
+        (Bytes(max), Value::Bytes(data)) => check_count(data.len(), "bytes", max),
+        (List(max, each), Value::List(items)) => {
+            check_count(items.len(), "items", max)?;
+            items
+                .iter()
+                .try_for_each(|item| check_value(field, item, *each))
         }
+        (Map(max, each), Value::Map(entries)) => {
+            check_count(entries.len(), "entries", max)?;
+            for (key, value) in entries {
+                check_count(
+                    key.as_str().map_or(0, str::len),
+                    "bytes in a key",
+                    NAME_BYTES,
+                )?;
+                check_value(field, value, *each)?;
+            }
+            Ok(())
+        }
+        _ => Err("a value of this type".into()),
     }
-    if is_host_image(&container.image) {
-        return Err(format!("the image {}", container.image));
-    }
-    // A runtime makes a path of the name, which must not lead out of /proc/sys/net.
-    let is_network = |name: &str| name.starts_with("net.") && !name.contains('/');
-    if let Some(name) = container.sysctls.keys().find(|name| !is_network(name)) {
-        return Err(format!("the sysctl {name}"));
-    }
-    if container.oom_score_adj < 0 {
-        return Err("a negative ContainerSpec.oom_score_adj".into());
-    }
-    check_driver("log", spec.task().log_driver(), LOG_DRIVERS, LOG_OPTIONS)?;
-    check(spec)
 }
 
-pub(super) fn check_network(spec: &NetworkSpec) -> Result<(), String> {
-    let driver = spec.driver_config();
-    check_driver("network", driver, OVERLAY_DRIVER, OVERLAY_OPTIONS)?;
-    check_driver("IPAM", spec.ipam().driver(), IPAM_DRIVER, "")?;
-    check(spec)
+fn check_range<N: PartialOrd + std::fmt::Display>(number: N, min: N, max: N) -> Result<(), String> {
+    if min <= number && number <= max {
+        return Ok(());
+    }
+    Err(format!(
+        "the value {number}: the limits are {min} and {max}"
+    ))
 }
 
-/// Allows the default driver and those in `names`, with the keys in `options`.
-fn check_driver(kind: &str, driver: &Driver, names: &str, options: &str) -> Result<(), String> {
-    if !driver.name.is_empty() && !lists(names, &driver.name) {
-        return Err(format!("the {kind} driver {}", driver.name));
+pub(super) fn check_count(count: usize, unit: &str, max: usize) -> Result<(), String> {
+    if count > max {
+        return Err(format!("{count} {unit}: the limit is {max}"));
     }
-    let mut keys = driver.options.keys();
-    match keys.find(|key| key.is_empty() || !lists(options, key)) {
-        Some(key) => Err(format!("the {kind} driver option {key}")),
-        None => Ok(()),
-    }
+    Ok(())
 }

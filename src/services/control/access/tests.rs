@@ -1,44 +1,357 @@
 //! `tests/cluster/api/access.rs` has the attacks that come through the Docker API.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MapKey, Value};
 use tonic::Request;
 
+use super::fields::{ALLOWED, Bound, NAME_BYTES};
 use super::*;
 use crate::api::admin::Actor;
+use crate::api::types::*;
 use crate::api::unknown::DESCRIPTORS;
-use crate::services::control::tests::{Control, Fixture, status_text};
+use crate::raft::MemberView;
+use crate::services::control::tests::{
+    Control, Fixture, container_mut, default_cluster, labelled, port, replicated_spec, status_text,
+    task_mut,
+};
 
-/// The fields that `deploy` may not set. With [`fields::ALLOWED`], this covers every spec field.
-const FORBIDDEN: &str = "
-    AppArmorOpts.mode ConfigReference.runtime ContainerSpec.capability_add
-    Mount.bind_options NetworkAttachmentConfig.addresses
-    NetworkAttachmentConfig.driver_attachment_opts NetworkSpec.ingress NetworkSpec.network
-    Privileges.credential_spec SELinuxContext.disable SELinuxContext.level SELinuxContext.role
-    SELinuxContext.type SELinuxContext.user SeccompOpts.mode SeccompOpts.profile SecretSpec.driver
-    TaskSpec.attachment TaskSpec.generic TaskSpec.resource_references";
+/// The fields that `deploy` may not set. With [`ALLOWED`], this covers every spec field.
+const FORBIDDEN: &[&str] = &[
+    "AppArmorOpts.mode",
+    "ConfigReference.runtime",
+    "ContainerSpec.capability_add",
+    "Mount.bind_options",
+    "NetworkAttachmentConfig.addresses",
+    "NetworkAttachmentConfig.driver_attachment_opts",
+    "NetworkSpec.ingress",
+    "NetworkSpec.network",
+    "Privileges.credential_spec",
+    "SELinuxContext.disable",
+    "SELinuxContext.level",
+    "SELinuxContext.role",
+    "SELinuxContext.type",
+    "SELinuxContext.user",
+    "SeccompOpts.mode",
+    "SeccompOpts.profile",
+    "SecretSpec.driver",
+    "TaskSpec.attachment",
+    "TaskSpec.generic",
+    "TaskSpec.resource_references",
+];
+
+/// Returns a path from a spec to each field that allowed fields lead to, by `MESSAGE.FIELD`.
+fn paths() -> BTreeMap<String, Vec<FieldDescriptor>> {
+    let roots = ["Service", "Secret", "Config", "Network"];
+    let root = |name| DESCRIPTORS.get_message_by_name(&format!("docker.swarmkit.v1.{name}Spec"));
+    let mut queue = VecDeque::from(roots.map(|name| (root(name).unwrap(), Vec::new())));
+    let mut paths = BTreeMap::new();
+    while let Some((message, parents)) = queue.pop_front() {
+        for field in message.fields() {
+            let mut path = parents.clone();
+            path.push(field.clone());
+            if let Kind::Message(inner) = field.kind()
+                && !field.is_map()
+                && fields::bound(message.name(), field.name()).is_some()
+            {
+                queue.push_front((inner, path.clone()));
+            }
+            paths
+                .entry(format!("{}.{}", message.name(), field.name()))
+                .or_insert(path);
+        }
+    }
+    paths
+}
 
 #[test]
 fn every_spec_field_has_a_decision() {
-    let roots = ["Service", "Network", "Secret", "Config"];
-    let root = |name| DESCRIPTORS.get_message_by_name(&format!("docker.swarmkit.v1.{name}Spec"));
-    let mut queue = Vec::from(roots.map(|name| root(name).unwrap()));
-    let (mut allowed, mut forbidden) = (BTreeSet::new(), BTreeSet::new());
-    while let Some(message) = queue.pop() {
-        for field in message.fields() {
-            let name = format!("{}.{}", message.name(), field.name());
-            if !fields::is_allowed(message.name(), field.name()) {
-                forbidden.insert(name);
-            } else if allowed.insert(name) && !field.is_map() {
-                queue.extend(field.kind().as_message().cloned());
+    let mut undecided = paths();
+    for (message, field, _) in ALLOWED {
+        let name = format!("{message}.{field}");
+        assert!(undecided.remove(&name).is_some(), "{name} does not exist");
+    }
+    let undecided = BTreeSet::from_iter(undecided.keys().map(String::as_str));
+    assert_eq!(undecided, BTreeSet::from_iter(FORBIDDEN.iter().copied()));
+}
+
+/// Returns values that exceed `bound` by `excess`, one for each way of exceeding it.
+fn values(kind: &Kind, bound: Bound, excess: usize) -> Vec<Value> {
+    let number = |number: i64| match kind {
+        Kind::Int32 => Value::I32(number as i32),
+        Kind::Uint32 => Value::U32(number as u32),
+        Kind::Uint64 => Value::U64(number as u64),
+        Kind::Float => Value::F32(number as f32),
+        _ => Value::I64(number),
+    };
+    match (bound, kind) {
+        (Bound::Choice, Kind::Enum(declared)) => {
+            let last = declared.values().map(|value| value.number()).max().unwrap();
+            vec![Value::EnumNumber(last + excess as i32)]
+        }
+        (Bound::Choice | Bound::Message, _) if excess > 0 => Vec::new(),
+        (Bound::Choice, _) => vec![Value::Bool(true)],
+        (Bound::Message, _) => vec![Value::default_value(kind)],
+        (Bound::Range(min, max), _) => {
+            vec![number(min - excess as i64), number(max + excess as i64)]
+        }
+        (Bound::Bytes(max), Kind::Bytes) => vec![Value::Bytes(vec![b'x'; max + excess].into())],
+        (Bound::Bytes(max), _) => vec![Value::String("x".repeat(max + excess))],
+        (Bound::List(max, each), _) => {
+            let mut lists = vec![vec![Value::default_value(kind); max + excess]];
+            lists.extend(
+                values(kind, *each, excess)
+                    .into_iter()
+                    .map(|item| vec![item]),
+            );
+            lists.into_iter().map(Value::List).collect()
+        }
+        (Bound::Map(max, each), _) => {
+            let entry = |key: String| (MapKey::String(key), Value::String(String::new()));
+            let long_value = values(&Kind::String, *each, excess).remove(0);
+            vec![
+                Value::Map((0..max + excess).map(|n| entry(n.to_string())).collect()),
+                Value::Map([entry("x".repeat(NAME_BYTES + excess))].into()),
+                Value::Map([(MapKey::String("x".into()), long_value)].into()),
+            ]
+        }
+    }
+}
+
+/// Returns a spec that has only `value`, at the end of `path`.
+fn spec_with(path: &[FieldDescriptor], mut value: Value) -> DynamicMessage {
+    let (field, rest) = path.split_first().unwrap();
+    if !rest.is_empty() {
+        value = Value::Message(spec_with(rest, value));
+        if field.is_list() {
+            value = Value::List(vec![value]);
+        }
+    }
+    let mut message = DynamicMessage::new(field.parent_message().clone());
+    message.set_field(field, value);
+    message
+}
+
+/// Calls a create RPC as the client of the stack `app`, and returns the status text.
+macro_rules! create {
+    ($fixture:expr, $rpc:ident($request:ident), $spec:expr) => {{
+        let request = from_client(&["app"], $request { spec: Some($spec) });
+        status_text(&Control::$rpc(&$fixture.control, request).await)
+    }};
+}
+
+/// These specs are incomplete, so one that is within its bounds gets as far as the validation.
+#[tokio::test]
+async fn every_field_is_admitted_at_its_bound_and_refused_beyond_it() {
+    let (fixture, paths) = (Fixture::new(), paths());
+    for &(message, field, bound) in ALLOWED {
+        let name = format!("{message}.{field}");
+        let path = &paths[&name];
+        let refusal = format!("PermissionDenied: role deploy may not use {name} with ");
+        for (excess, expected) in [(0, "InvalidArgument: "), (1, refusal.as_str())] {
+            for value in values(&path.last().unwrap().kind(), bound, excess) {
+                let spec = spec_with(path, value);
+                let status = match path[0].parent_message().name() {
+                    "ServiceSpec" => deploy(&fixture, spec.transcode_to().unwrap()).await,
+                    "SecretSpec" => create!(
+                        fixture,
+                        create_secret(CreateSecretRequest),
+                        spec.transcode_to().unwrap()
+                    ),
+                    "ConfigSpec" => create!(
+                        fixture,
+                        create_config(CreateConfigRequest),
+                        spec.transcode_to().unwrap()
+                    ),
+                    _ => create!(
+                        fixture,
+                        create_network(CreateNetworkRequest),
+                        spec.transcode_to().unwrap()
+                    ),
+                };
+                assert!(status.starts_with(expected), "{name} + {excess}: {status}");
             }
         }
     }
-    let expected = FORBIDDEN.split_whitespace().map(str::to_owned);
-    assert_eq!(forbidden, BTreeSet::from_iter(expected));
-    let words = fields::ALLOWED.split_whitespace();
-    let listed = words.filter(|word| !word.ends_with(':')).count();
-    assert_eq!(allowed.len(), listed, "a listed field does not exist");
+}
+
+async fn deploy(fixture: &Fixture, spec: ServiceSpec) -> String {
+    create!(fixture, create_service(CreateServiceRequest), spec)
+}
+
+fn service(name: &str, edit: impl FnOnce(&mut ServiceSpec)) -> ServiceSpec {
+    let mut spec = replicated_spec(name);
+    spec.annotations = labelled(name, &[(STACK_LABEL, "app")]);
+    edit(&mut spec);
+    spec
+}
+
+#[track_caller]
+fn assert_refused(status: &str, reason: &str) {
+    assert!(
+        status.starts_with("PermissionDenied") && status.contains(reason),
+        "{status}"
+    );
+}
+
+#[tokio::test]
+async fn lookups_cannot_multiply_a_large_value() {
+    let fixture = Fixture::new();
+    let repeats_label = service("app_a", |spec| {
+        let large = "x".repeat(8000);
+        spec.annotations = labelled("app_a", &[(STACK_LABEL, "app"), ("a", &large)]);
+        container_mut(spec).env = vec!["A={{.Service.Labels.a}}".into(); 20];
+    });
+    assert_refused(
+        &deploy(&fixture, repeats_label).await,
+        "bytes of expanded templates",
+    );
+
+    for (name, lookups) in [("app_few", 10), ("app_many", 1000)] {
+        let spec = ConfigSpec {
+            annotations: labelled(name, &[(STACK_LABEL, "app")]),
+            data: r#"{{config "self"}}"#.repeat(lookups).into(),
+            templating: Some(Driver::default()),
+        };
+        fixture
+            .put([Config {
+                id: name.into(),
+                spec: Some(spec),
+                ..Default::default()
+            }])
+            .await;
+    }
+    let mounting = |name: &str| {
+        let file = FileTarget {
+            name: "self".into(),
+            ..Default::default()
+        };
+        let reference = ConfigReference {
+            config_id: name.into(),
+            config_name: name.into(),
+            target: Some(config_reference::Target::File(file)),
+        };
+        service(name, |spec| container_mut(spec).configs.push(reference))
+    };
+    assert_eq!(deploy(&fixture, mounting("app_few")).await, "OK");
+    assert_refused(&deploy(&fixture, mounting("app_many")).await, "in one task");
+}
+
+#[tokio::test]
+async fn concurrent_writes_cannot_exceed_the_totals_of_a_stack() {
+    let fixture = Fixture::new();
+    let large = |number: usize| {
+        let mode = service_spec::Mode::Replicated(ReplicatedService { replicas: 1000 });
+        service(&format!("app_{number}"), |spec| spec.mode = Some(mode))
+    };
+    let writes = (0..8).map(|number| deploy(&fixture, large(number)));
+    futures::future::join_all(writes).await;
+    let services = fixture.all::<Service>();
+    assert_eq!(services.len(), 5);
+    assert_refused(
+        &deploy(&fixture, large(8)).await,
+        "6000 tasks in stack app: the limit is 5000",
+    );
+
+    let service_id = services[0].id.clone();
+    let remove = from_client(&["app"], RemoveServiceRequest { service_id });
+    Control::remove_service(&fixture.control, remove)
+        .await
+        .unwrap();
+    assert_eq!(deploy(&fixture, large(8)).await, "OK");
+}
+
+#[tokio::test]
+async fn configured_ports_of_the_cluster_are_reserved() {
+    let fixture = Fixture::new();
+    fixture
+        .put([Cluster {
+            vxlanudp_port: 7789,
+            ..default_cluster()
+        }])
+        .await;
+    let manager = MemberView {
+        node_id: "m1".into(),
+        addr: "[fd00::1]:4242".into(),
+        ..Default::default()
+    };
+    *fixture.group.members.lock() = Some(vec![manager]);
+    let publishing = |number| {
+        let ports = vec![port(number, port_config::PublishMode::Host)];
+        service("app_a", |spec| {
+            spec.endpoint.get_or_insert_default().ports = ports
+        })
+    };
+    for number in [7789, 4242] {
+        assert_refused(
+            &deploy(&fixture, publishing(number)).await,
+            "reserved for the hosts",
+        );
+    }
+    assert_eq!(deploy(&fixture, publishing(4243)).await, "OK");
+}
+
+/// The service is stored as an earlier release did, and the index is loaded only after its removal.
+#[tokio::test]
+async fn volume_with_options_is_remembered_beyond_its_service() {
+    let mounting = |source: &str, options: &[&str]| {
+        let mut mount = Mount {
+            source: source.into(),
+            target: "/data".into(),
+            ..Default::default()
+        };
+        mount.set_type(mount::Type::Volume);
+        let volume = mount.volume_options.get_or_insert_default();
+        let options = options.iter().map(|key| (key.to_string(), "/".to_owned()));
+        volume.driver_config.get_or_insert_default().options = options.collect();
+        service("app_db", |spec| container_mut(spec).mounts.push(mount))
+    };
+    for source in [
+        "app_db1",
+        "{{ .Service.Name }}{{.Task.Slot}}",
+        "{{print .Service.Name 1}}",
+    ] {
+        let fixture = Fixture::new();
+        let spec = Some(mounting(source, &["device"]));
+        fixture
+            .put([Service {
+                id: "s".into(),
+                spec,
+                ..Default::default()
+            }])
+            .await;
+        let remove = Request::new(RemoveServiceRequest {
+            service_id: "s".into(),
+        });
+        Control::remove_service(&fixture.control, remove)
+            .await
+            .unwrap();
+        for name in ["app_db1", "app_db{{.Task.Slot}}"] {
+            assert_refused(
+                &deploy(&fixture, mounting(name, &[])).await,
+                "mounted with driver options",
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn service_beyond_a_bound_can_be_brought_within_it() {
+    let fixture = Fixture::new();
+    let constraints = vec!["node.role==worker".to_owned(); 100];
+    let large = service("app_a", |spec| {
+        task_mut(spec).placement.get_or_insert_default().constraints = constraints
+    });
+    let stored = fixture.create(large).await;
+    let update = UpdateServiceRequest {
+        service_version: stored.meta().version,
+        service_id: stored.id,
+        spec: Some(service("app_a", |_| {})),
+        ..Default::default()
+    };
+    Control::update_service(&fixture.control, from_client(&["app"], update))
+        .await
+        .unwrap();
 }
 
 fn of_stack(stack: &str) -> Option<Annotations> {

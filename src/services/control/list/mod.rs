@@ -24,6 +24,8 @@ use crate::storage::{ReadTx, StoreError};
 /// Maximum number of open paged lists, each of which holds a thread. Further requests wait,
 /// unless their result fits into one page.
 pub(super) const PAGED_LISTS_MAX: usize = 64;
+/// Maximum number of scans at once for all clients with a limited role.
+pub(super) const LIMITED_SCANS_MAX: usize = 2;
 /// The estimated memory size at which a page is full. A page can exceed this by one object.
 const PAGE_BYTES: usize = 1 << 20;
 /// Time limit for a client to accept a page, and for a request to get a paged-list permit.
@@ -45,7 +47,8 @@ pub(crate) trait Scan: ListRequest {
 
 /// Adds the List RPC of `R` to `routes`. It responds with pages to clients that request them.
 pub(super) fn route<R: Scan>(routes: Routes, control: &ControlService) -> Routes {
-    let handler = |control, request: Request<R>| async move {
+    let handler = |control: ControlService, request: Request<R>| async move {
+        let control = control.acting_for(&request)?;
         if request.metadata().contains_key(METADATA_PAGED) {
             let response = paged(control, request).await?;
             Ok(response.map(|pages| pages.map_ok(R::response).boxed()))

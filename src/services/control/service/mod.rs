@@ -15,7 +15,7 @@ use super::list::{Emit, Scan};
 use super::network::{check_not_being_removed, has_ingress};
 use super::validate::{affinity, limits, service};
 use super::versions::base_name;
-use super::{ControlService, fetch, present, required};
+use super::{ControlService, fetch, required};
 use crate::api::naming::runtime_name;
 use crate::api::network::{attachments, is_ingress, needs_ingress};
 use crate::api::types::*;
@@ -32,8 +32,8 @@ impl ControlService {
         &self,
         request: CreateServiceRequest,
     ) -> ControlResult<Response<CreateServiceResponse>> {
-        let spec = present(request.spec)?;
-        service::check(&spec)?;
+        let spec = self.admit(request.spec).await?;
+        let spec = service::checked(spec).await?;
         let id = ids::new_id();
         affinity::check(&id, &spec, None)?;
         let control = self.clone();

@@ -41,8 +41,8 @@ impl ControlService {
     ) -> ControlResult<Response<UpdateServiceResponse>> {
         required(&request.service_id)?;
         let version = present(request.service_version)?;
-        let spec = present(request.spec)?;
-        service::check(&spec)?;
+        let spec = self.admit(request.spec).await?;
+        let spec = service::checked(spec).await?;
         let rollback = known_enum::<Rollback>("rollback", request.rollback)?;
         let change = ServiceUpdate {
             id: request.service_id,

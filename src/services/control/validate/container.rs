@@ -97,8 +97,8 @@ fn check_target<'a>(
     Ok(())
 }
 
-/// Expands templates, using placeholders for task-specific values. A template that uses a construct
-/// which only Docker Engines support is left unchanged.
+/// Expands templates, using placeholders for task-specific values. A template whose output only a
+/// Docker Engine can compute is left unchanged.
 fn expand(container: &ContainerSpec, service: &Annotations) -> ControlResult<ContainerSpec> {
     let context = Context::placeholder(&service.name, service.labels.clone());
     let mut expander = Expander::new(&context);

@@ -9,7 +9,8 @@ use prost::Message as _;
 use super::{container, labels};
 use crate::api::network::is_ingress_port;
 use crate::api::types::*;
-use crate::api::{constraint, generic, validate};
+use crate::api::{constraint, generic, template, validate};
+use crate::runtime::blocking;
 use crate::services::control::error::{ControlError, ControlResult};
 use crate::services::control::known_enum;
 use crate::storage::store::proposal::MAX_REQUEST_BYTES;
@@ -31,6 +32,24 @@ const BUILT_IN_KINDS: [&str; 2] = ["container", "attachment"];
 const SPEC_BYTES_MAX: usize = MAX_REQUEST_BYTES / 2 - (64 << 10);
 
 const PORT_MAX: u32 = u16::MAX as u32;
+
+/// The size up to which a spec with only plain templates is checked within a millisecond.
+const SMALL_SPEC_BYTES: usize = 4096;
+
+/// Returns `spec` if it passes [`check`], which runs on the blocking pool if it can take long.
+pub(crate) async fn checked(spec: ServiceSpec) -> ControlResult<ServiceSpec> {
+    let is_quick = spec.encoded_len() <= SMALL_SPEC_BYTES && has_only_plain_templates(&spec);
+    let run = move || check(&spec).map(|()| spec);
+    if is_quick { run() } else { blocking(run).await }
+}
+
+fn has_only_plain_templates(spec: &ServiceSpec) -> bool {
+    let mut container = spec.task().container().clone();
+    let visited = template::map_fields(&mut container, |_, text| {
+        template::plain::is_plain(text).then(String::new).ok_or(())
+    });
+    visited.is_ok()
+}
 
 pub(crate) fn check(spec: &ServiceSpec) -> ControlResult<()> {
     let (annotations, task) = (spec.annotations(), spec.task());

@@ -138,14 +138,19 @@ fn retire<T: Versioned>(tx: &mut Tx, mut object: T, successor: &T) -> ControlRes
 }
 
 /// Prepares the removal of `object` by deleting its old versions. Fails if a service uses any.
-pub(super) fn prepare_removal<T: Versioned>(tx: &mut Tx, object: &T) -> ControlResult<()> {
+pub(super) fn prepare_removal<T: Versioned>(
+    tx: &mut Tx,
+    object: &T,
+    rollback_candidates: By,
+) -> ControlResult<()> {
     let (kind, name) = (T::TABLE.name(), object.name().unwrap_or_default());
     let (index, value) = (VERSION_OF_LABEL.to_owned(), name.to_string());
     let mut old_versions = tx.find::<T>(By::Custom { index, value })?;
     old_versions.retain(|old| label(&**old, VERSION_OF_LABEL) == Some(&*name));
-    let mut users = services_using(tx, T::REFERENCED_BY, object.id())?;
+    let candidates = tx.find(rollback_candidates)?;
+    let mut users = services_using(tx, T::REFERENCED_BY, object.id(), &candidates)?;
     for old in &old_versions {
-        users.extend(services_using(tx, T::REFERENCED_BY, old.id())?);
+        users.extend(services_using(tx, T::REFERENCED_BY, old.id(), &candidates)?);
         tx.delete::<T>(old.id())?;
     }
     if users.is_empty() {
