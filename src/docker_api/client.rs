@@ -45,7 +45,7 @@ impl Interceptor for AddMetadata {
 macro_rules! read {
     ($client:ident.$rpc:ident($request:ident)) => {
         if let Some(reader) = $client.reader.upgrade()
-            && let direct = pair::merged(Request::new($request.clone()))
+            && let direct = $client.request($request.clone())
             && let Some(response) = reader.read(|service| Control::$rpc(service, direct)).await
         {
             Ok(response)
@@ -115,6 +115,16 @@ impl Client {
         })
     }
 
+    /// Builds a read request, for a call in-process or by gRPC. Only a limited actor matters to it.
+    fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = pair::merged(Request::new(message));
+        if self.scope().is_some() {
+            actor::pass_on(&self.actor, request.metadata_mut());
+            request.extensions_mut().insert(Actor::clone(&self.actor));
+        }
+        request
+    }
+
     /// Returns the channel, for gRPC services other than Control.
     pub(crate) fn channel(&self) -> Channel {
         self.channel.clone()
@@ -171,16 +181,11 @@ impl Client {
 
     async fn unredacted_pages<R: Scan>(&self, request: R) -> Result<Pages<R::Object>> {
         if let Some(reader) = self.reader.upgrade()
-            && let Some(pages) = reader
-                .pages(pair::merged(Request::new(request.clone())))
-                .await
+            && let Some(pages) = reader.pages(self.request(request.clone())).await
         {
             return Ok(pages);
         }
-        let pages = Box::pin(list::pages(
-            &self.channel,
-            pair::merged(Request::new(request)),
-        ));
+        let pages = Box::pin(list::pages(&self.channel, self.request(request)));
         Ok(pages.await?.into_inner())
     }
 

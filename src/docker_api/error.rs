@@ -82,6 +82,10 @@ impl IntoResponse for Error {
     fn into_response(self) -> Response {
         let body = format!("{}\n", serde_json::json!({ "message": self.message }));
         // The Go client compares the entire header value, so it must not have a charset.
-        (self.status, [(CONTENT_TYPE, "application/json")], body).into_response()
+        let headers = [(CONTENT_TYPE, "application/json")];
+        let mut response = (self.status, headers, body).into_response();
+        // For the log of a limited listener.
+        response.extensions_mut().insert(self);
+        response
     }
 }

@@ -12,8 +12,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::codec::{Decoder, FramedRead};
 use tokio_util::io::StreamReader;
 
-/// Length at which an unfinished line is left to the HTTP parser, which rejects it.
-const LINE_BYTES_MAX: usize = 1 << 20;
+/// Length at which an unfinished line is left to the HTTP parser, which rejects a longer target.
+const LINE_BYTES_MAX: usize = 64 << 10;
 const BODY_READ_BYTES: usize = 64 << 10;
 /// A body length that no connection reaches.
 const UNKNOWN_LENGTH: u64 = u64::MAX;

@@ -2,10 +2,17 @@
 
 use std::collections::BTreeMap;
 
+use regex::bytes::{Regex, RegexBuilder};
 use serde_json::Value;
 
 use super::error::{Error, Result};
 use super::request::Call;
+use crate::runtime::blocking;
+
+/// Maximum number of regular expressions in one filter.
+const REGEXES_MAX: usize = 128;
+/// Maximum size of one compiled regular expression, and of its cache.
+const REGEX_BYTES_MAX: usize = 32 << 10;
 
 /// Filter values by key. The values of a key are alternatives, except that all labels must match.
 #[derive(Default)]
@@ -41,6 +48,11 @@ impl Filters {
             filters.0.insert(key, values);
         }
         Ok(filters)
+    }
+
+    /// Yields each key with its values.
+    pub(crate) fn entries(&self) -> impl Iterator<Item = (&String, &Vec<String>)> {
+        self.0.iter()
     }
 
     pub(crate) fn get(&self, key: &str) -> &[String] {
@@ -99,5 +111,89 @@ impl Filters {
             .iter()
             .map(|value| parse(value).ok_or_else(|| invalid(value)))
             .collect()
+    }
+}
+
+/// The values of a filter that are unanchored regular expressions.
+#[derive(Default)]
+pub(crate) struct Patterns {
+    /// The values without operators, and the invalid ones.
+    literals: Vec<String>,
+    regexes: Vec<Regex>,
+}
+
+impl Patterns {
+    /// Compiles the values of `key`. Fails with status 400 if they are too many or too complex.
+    pub(crate) async fn compile(filters: &Filters, key: &'static str) -> Result<Patterns> {
+        let values = filters.get(key).to_vec();
+        if values.is_empty() {
+            return Ok(Patterns::default());
+        }
+        blocking(move || Patterns::new(values))
+            .await
+            .ok_or_else(|| {
+                Error::invalid(format!(
+                    "invalid filter '{key}': the limit is {REGEXES_MAX} regular expressions, which \
+                 compile to {REGEX_BYTES_MAX} bytes each"
+                ))
+            })
+    }
+
+    fn new(values: Vec<String>) -> Option<Patterns> {
+        let is_literal = |value: &String| {
+            value
+                .chars()
+                .all(|c| c.is_alphanumeric() || "_-".contains(c))
+        };
+        let (mut literals, expressions): (Vec<_>, Vec<_>) =
+            values.into_iter().partition(is_literal);
+        if expressions.len() > REGEXES_MAX {
+            return None;
+        }
+        let mut regexes = Vec::new();
+        for expression in expressions {
+            // As in Go, `\w` is ASCII. Its Unicode class is a thousand times as large.
+            let compiled = RegexBuilder::new(&expression)
+                .unicode(false)
+                .size_limit(REGEX_BYTES_MAX)
+                .dfa_size_limit(REGEX_BYTES_MAX)
+                .build();
+            match compiled {
+                Ok(regex) => regexes.push(regex),
+                Err(regex::Error::CompiledTooBig(_)) => return None,
+                Err(_) => literals.push(expression),
+            }
+        }
+        Some(Patterns { literals, regexes })
+    }
+
+    /// Returns whether there are no patterns, or one of them matches.
+    pub(crate) fn matches(&self, text: &str) -> bool {
+        (self.literals.is_empty() && self.regexes.is_empty())
+            || self
+                .literals
+                .iter()
+                .any(|literal| text.contains(literal.as_str()))
+            || self
+                .regexes
+                .iter()
+                .any(|regex| regex.is_match(text.as_bytes()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn patterns_are_bounded_in_number_and_size() {
+        let compile = |pattern: &str, count| Patterns::new(vec![pattern.to_owned(); count]);
+        let long_words = compile(r"\w{200}", 100).unwrap();
+        assert!(long_words.matches(&"a".repeat(200)) && !long_words.matches("a"));
+        assert!(compile("^app_.*t$", 1).unwrap().matches("app_net"));
+        assert!(compile("p_n", 1000).unwrap().matches("app_net"));
+        assert!(!compile("(", 1).unwrap().matches("app_net"));
+        assert!(compile(r"(\w{200}){200}", 1).is_none());
+        assert!(compile("a.", REGEXES_MAX + 1).is_none());
     }
 }

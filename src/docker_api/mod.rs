@@ -34,7 +34,7 @@ use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 pub use error::{Error, Result};
-pub(crate) use listener::Listener;
+pub(crate) use listener::{Capacity, Listener};
 pub use listener::{ListenAddress, ListenerSetting, TlsFiles};
 pub use models::{NetworkResource, ToJson, container_of, mode_name};
 pub use request::ApiVersion;

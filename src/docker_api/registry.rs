@@ -87,8 +87,7 @@ impl Repository {
         if let Some(request) = token_request(&client, &ping.map_err(internal_error)?, name)
             && !matches!(auth, RegistryAuth::Bearer(_))
         {
-            let token_response: Value =
-                serde_json::from_slice(&send(request, &auth).await?).map_err(internal_error)?;
+            let token_response: Value = parse(&send(request, &auth).await?)?;
             let token = token_response["token"]
                 .as_str()
                 .or(token_response["access_token"].as_str());
@@ -179,7 +178,7 @@ async fn describe(repository: &Repository, reference: &ImageRef) -> Result<Value
             "registry returned a manifest with digest {digest}"
         )));
     }
-    let document: Value = serde_json::from_slice(&bytes).map_err(internal_error)?;
+    let document: Value = parse(&bytes)?;
     let (default_type, platforms) = if let Some(entries) = document["manifests"].as_array() {
         let platforms = entries.iter().filter_map(|e| platform(&e["platform"]));
         (OCI_INDEX, platforms.collect())
@@ -194,13 +193,19 @@ async fn describe(repository: &Repository, reference: &ImageRef) -> Result<Value
     }))
 }
 
+/// Parses the response of a registry, which the client has chosen.
+fn parse(json: &[u8]) -> Result<Value> {
+    super::request::check_json_size(json)?;
+    serde_json::from_slice(json).map_err(internal_error)
+}
+
 /// Reads the platform of a single-platform image from its config blob.
 async fn config_platform(repository: &Repository, config: &Value) -> Option<Value> {
     let blob = repository
         .get("blobs", config["digest"].as_str()?)
         .await
         .ok()?;
-    platform(&serde_json::from_slice(&blob).ok()?)
+    platform(&parse(&blob).ok()?)
 }
 
 /// Extracts the platform fields from a JSON object, if it has any.

@@ -1,8 +1,10 @@
 //! Request parsing: API version, path, query and JSON body.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::time::Duration;
 
+use axum::body::Body;
 use axum::extract::Request;
 use bytes::Bytes;
 use http::{HeaderMap, Method, StatusCode};
@@ -56,9 +58,53 @@ impl fmt::Display for ApiVersion {
 
 /// Returns the API version of a request, and its percent-decoded path without the version prefix.
 pub(crate) fn decode_path(uri: &http::Uri) -> (ApiVersion, String) {
-    let (version, path) = ApiVersion::split_path(uri.path());
-    let path = percent_encoding::percent_decode_str(path).decode_utf8_lossy();
-    (version, path.into_owned())
+    let path = full_path(uri);
+    let (version, path) = ApiVersion::split_path(&path);
+    (version, path.to_owned())
+}
+
+/// Returns the percent-decoded path. An Engine decodes the version prefix too before it routes.
+pub(crate) fn full_path(uri: &http::Uri) -> Cow<'_, str> {
+    percent_encoding::percent_decode_str(uri.path()).decode_utf8_lossy()
+}
+
+/// Reads a request body. Fails if it is too large or arrives too slowly.
+pub(crate) async fn read_bytes(body: Body, bytes_max: usize) -> Result<Bytes> {
+    match tokio::time::timeout(BODY_TIMEOUT, axum::body::to_bytes(body, bytes_max)).await {
+        Ok(Ok(bytes)) => Ok(bytes),
+        Ok(Err(error)) => Err(Error::invalid(format!(
+            "cannot read request body: {error} (the limit is {bytes_max} bytes)"
+        ))),
+        Err(_) => Err(Error::new(
+            StatusCode::REQUEST_TIMEOUT,
+            "timed out reading request body",
+        )),
+    }
+}
+
+/// Fails if untrusted JSON has so many values that it would take over about 10 MB once parsed.
+pub(crate) fn check_json_size(json: &[u8]) -> Result<()> {
+    const CONTAINERS_MAX: usize = 8192;
+    const VALUES_MAX: usize = 32_768;
+    let (mut containers, mut values) = (0, 1);
+    let mut is_in_string = false;
+    let mut bytes = json.iter();
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'"' => is_in_string = !is_in_string,
+            b'\\' => _ = bytes.next(),
+            b'{' | b'[' if !is_in_string => containers += 1,
+            b',' if !is_in_string => values += 1,
+            _ => {}
+        }
+    }
+    if containers > CONTAINERS_MAX || values > VALUES_MAX {
+        return Err(Error::invalid(format!(
+            "the JSON has {values} values in {containers} arrays and objects: the limits are \
+             {VALUES_MAX} and {CONTAINERS_MAX}"
+        )));
+    }
+    Ok(())
 }
 
 /// A request that has been read completely.
@@ -76,15 +122,7 @@ impl Call {
     /// Reads a request. Fails if its body is too large or arrives too slowly.
     pub(crate) async fn read(request: Request) -> Result<Call> {
         let (head, body) = request.into_parts();
-        let body = tokio::time::timeout(BODY_TIMEOUT, axum::body::to_bytes(body, MAX_BODY_BYTES))
-            .await
-            .map_err(|_| {
-                Error::new(
-                    StatusCode::REQUEST_TIMEOUT,
-                    "timed out reading request body",
-                )
-            })?
-            .map_err(|error| Error::invalid(format!("cannot read request body: {error}")))?;
+        let body = read_bytes(body, MAX_BODY_BYTES).await?;
         let (version, path) = decode_path(&head.uri);
         let query = head.uri.query().unwrap_or_default();
         Ok(Call {

@@ -476,7 +476,7 @@ impl Evaluation<'_, '_> {
         let mut argument_bytes = SCALAR_BYTES;
         // A width applies to each element of a map or struct, and `*` takes it from an argument.
         let mut elements = 1;
-        let mut star_width = 0;
+        let mut star_width: usize = 0;
         for argument in arguments {
             argument_bytes += self.printed_bytes(argument);
             match argument {
@@ -515,7 +515,7 @@ impl Evaluation<'_, '_> {
     ) -> EvalResult<Value> {
         let mut last = None;
         // The size of the largest unknown argument, any of which may be the result.
-        let mut unknown_bytes = None;
+        let mut unknown_bytes: Option<usize> = None;
         let mut deciding = None;
         for argument in arguments {
             let value = self.eval_operand(argument, dot)?;

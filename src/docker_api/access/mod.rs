@@ -1,75 +1,74 @@
 //! The routes of the roles `view` and `deploy`; see `docs/access.md`.
 //!
-//! A listener with one of these roles serves only the routes that [`rule`] lists. It passes on a
-//! request that it has rebuilt from the parsed one, so no later parser can read it differently.
-//! [`super::redact`] then limits what the manager shows, and the Control service what it stores.
+//! A listener with one of these roles serves only the routes that [`Route::of`] lists. [`rebuild`]
+//! bounds each request and [`load`] their number. [`engine`] and [`super::redact`] then limit what
+//! is shown, and the Control service what is stored.
 
+mod engine;
+mod load;
+mod rebuild;
 #[cfg(test)]
 mod tests;
 
-use std::future::ready;
+use std::sync::Arc;
 
 use axum::Router;
-use axum::body::Body;
 use axum::extract::Request;
-use axum::response::Response;
-use futures::StreamExt as _;
-use http::Method;
-use http::request::Parts;
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use serde_json::Value;
+use axum::response::{IntoResponse as _, Response};
+use http::{Method, StatusCode};
+use tokio::sync::OwnedSemaphorePermit;
 use tower::ServiceExt as _;
+use tracing::Instrument as _;
 
 use super::error::{Error, Result};
-use super::proxy::{decode, event_lines};
-use super::redact::blank_env;
-use super::request::{ApiVersion, decode_path};
+use super::proxy::decode;
+use super::request::decode_path;
 use super::routes::response::json;
 use crate::api::admin::Scope;
+use crate::identity::auth::audit::Audit;
 use crate::identity::origin::Origin;
+use load::{Places, WriteRate};
 
-/// The request headers that are passed on. Without `Upgrade`, no connection is upgraded.
-const HEADERS: [&str; 2] = ["content-type", "x-registry-auth"];
-const ESCAPED_IN_PATH: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'_');
-
-/// The members of an Engine's containers, images, volumes and plugins that are shown.
-const ENGINE_FIELDS: &str = "
-    Id Name Names Created CreatedAt Labels Driver Platform Os Architecture Enabled
-    Image ImageID Ports Status RestartCount Mounts NetworkSettings SizeRw SizeRootFs
-    State.Status State.Running State.Paused State.Restarting State.OOMKilled State.Dead State.Pid
-    State.ExitCode State.StartedAt State.FinishedAt State.Health.Status State.Health.FailingStreak
-    Config.Hostname Config.Domainname Config.User Config.Image Config.Labels Config.ExposedPorts
-    Config.Tty Config.Env HostConfig.NetworkMode HostConfig.PortBindings HostConfig.RestartPolicy
-    RepoTags RepoDigests ParentId Size SharedSize VirtualSize Containers Scope Mountpoint
-    Volumes.Name Volumes.Driver Volumes.Labels Volumes.Scope Volumes.Mountpoint Volumes.CreatedAt";
-
-/// The terms on which a route is served.
+/// A kind of route that a limited role may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Rule {
-    View,
-    /// As `View`, with only the [`ENGINE_FIELDS`] in the response.
-    EngineObjects,
-    /// As `View`, without the events of `exec`, which quote its command.
+enum Route {
+    Read,
+    /// A read of the Engine's containers, images, volumes or plugins.
+    EngineRead,
     Events,
-    /// Only for the role `deploy`.
-    Deploy,
+    Logs,
+    Registry,
+    Write,
 }
 
-/// Returns the rule for a route, or `None` if only `admin` may use it.
-fn rule(method: &str, segments: &[&str]) -> Option<Rule> {
-    Some(match (method, segments) {
-        ("GET" | "HEAD", ["_ping"]) | ("GET", ["version" | "info" | "swarm"]) => Rule::View,
-        ("GET", [kind] | [kind, _]) if ["nodes", "tasks"].contains(kind) => Rule::View,
-        ("GET", [kind] | [kind, _]) if is_stack_object(kind) => Rule::View,
-        ("GET", ["events"]) => Rule::Events,
-        ("GET", ["containers", "json"] | ["containers", _, "json"])
-        | ("GET", ["images" | "plugins", .., "json"])
-        | ("GET", ["plugins" | "volumes"] | ["volumes", _]) => Rule::EngineObjects,
-        ("GET", ["services" | "tasks", _, "logs"] | ["distribution", .., "json"])
-        | ("POST", ["services" | "secrets" | "configs", _, "update"]) => Rule::Deploy,
-        ("POST", [kind, "create"]) | ("DELETE", [kind, _]) if is_stack_object(kind) => Rule::Deploy,
-        _ => return None,
-    })
+impl Route {
+    /// Returns `None` if only `admin` may use the route.
+    fn of(method: &Method, path: &str) -> Option<Route> {
+        let segments: Vec<&str> = path.split('/').skip(1).collect();
+        Some(match (method.as_str(), segments.as_slice()) {
+            ("GET" | "HEAD", ["_ping"]) | ("GET", ["version" | "info" | "swarm"]) => Route::Read,
+            ("GET", ["nodes" | "tasks"] | ["nodes" | "tasks", _]) => Route::Read,
+            ("GET", [kind] | [kind, _]) if is_stack_object(kind) => Route::Read,
+            ("GET", ["events"]) => Route::Events,
+            ("GET", ["containers", "json"] | ["containers", _, "json"])
+            | ("GET", ["images" | "plugins", .., "json"])
+            | ("GET", ["plugins" | "volumes"] | ["volumes", _]) => Route::EngineRead,
+            ("GET", ["services" | "tasks", _, "logs"]) => Route::Logs,
+            ("GET", ["distribution", .., "json"]) => Route::Registry,
+            ("POST", ["services" | "secrets" | "configs", _, "update"]) => Route::Write,
+            ("POST", [kind, "create"]) | ("DELETE", [kind, _]) if is_stack_object(kind) => {
+                Route::Write
+            }
+            _ => return None,
+        })
+    }
+
+    fn is_granted(self, scope: &Scope) -> bool {
+        match self {
+            Route::Read | Route::EngineRead | Route::Events => true,
+            Route::Logs | Route::Registry | Route::Write => !scope.stacks.is_empty(),
+        }
+    }
 }
 
 fn is_stack_object(kind: &str) -> bool {
@@ -78,89 +77,146 @@ fn is_stack_object(kind: &str) -> bool {
 
 /// Returns a router that serves the part of `router` that `scope` allows.
 pub(super) fn restrict(router: Router, scope: Scope) -> Router {
-    Router::new().fallback(move |request: Request| serve(router.clone(), scope.clone(), request))
+    let listener = Arc::new(Restricted {
+        router,
+        scope,
+        reads: Places::new("reads", 4),
+        writes: Places::new("writes", 2),
+        registry_queries: Places::new("registry queries", 2),
+        event_streams: Places::new("event streams", 64),
+        log_streams: Places::new("log streams", 16),
+        write_rate: WriteRate::new(),
+        read_audit: Audit::default(),
+        write_audit: Audit::default(),
+    });
+    Router::new().fallback(move |request: Request| listener.clone().serve(request))
 }
 
-async fn serve(router: Router, scope: Scope, request: Request) -> Result<Response> {
-    let (mut head, body) = request.into_parts();
-    let (_, path) = decode_path(&head.uri);
-    let segments: Vec<&str> = path.split('/').skip(1).collect();
-    let mut origin = head.extensions.remove::<Origin>().unwrap_or_default();
-    let (role, method) = (scope.role(), head.method.as_str());
-    let is_granted = |rule: &Rule| *rule != Rule::Deploy || !scope.stacks.is_empty();
-    let Some(rule) = rule(method, &segments).filter(is_granted) else {
-        let (user, listener) = (&origin.actor.user, &origin.actor.listener);
-        tracing::info!(target: "audit", method, path, user, listener, "request refused");
-        let message = format!("role {role} may not use {method} {path}");
-        return Err(Error::forbidden(message));
-    };
-    origin.actor.scope = Some(scope);
-    origin.may_delegate = false;
-    let mut request = rebuild(&head, body)?;
-    request.extensions_mut().insert(origin);
-    let Ok(response) = router.oneshot(request).await;
-    Ok(match rule {
-        Rule::EngineObjects => {
-            let mut objects = decode(response).await?;
-            keep_engine_fields(&mut objects, "");
-            json(&objects)
-        }
-        Rule::Events if response.status().is_success() => response.map(without_exec_events),
-        _ => response,
-    })
+/// The state of one limited listener.
+struct Restricted {
+    router: Router,
+    scope: Scope,
+    reads: Places,
+    writes: Places,
+    registry_queries: Places,
+    event_streams: Places,
+    log_streams: Places,
+    write_rate: WriteRate,
+    read_audit: Audit,
+    /// Separate, so that a flood of refused reads hides no refused write.
+    write_audit: Audit,
 }
 
-/// Returns the request with a canonical path, only the [`HEADERS`], and a body only for `POST`.
-fn rebuild(head: &Parts, body: Body) -> Result<Request> {
-    let (version, path) = decode_path(&head.uri);
-    let mut uri = utf8_percent_encode(&path, ESCAPED_IN_PATH).to_string();
-    // An Engine takes a path without a version for its own newest, and may reject ours.
-    if ApiVersion::split_path(head.uri.path()).1 != head.uri.path() {
-        uri = format!("/v{version}{uri}");
-    }
-    if let Some(query) = head.uri.query() {
-        uri = format!("{uri}?{query}");
-    }
-    let mut request = http::Request::builder().method(&head.method).uri(uri);
-    for name in HEADERS {
-        if let Some(value) = head.headers.get(name) {
-            request = request.header(name, value);
-        }
-    }
-    let body = (head.method == Method::POST).then_some(body);
-    let request = request.body(body.unwrap_or_default());
-    request.map_err(|error| Error::invalid(format!("invalid request: {error}")))
-}
-
-/// Removes all but the [`ENGINE_FIELDS`] from `value`, whose members' paths begin with `prefix`.
-fn keep_engine_fields(value: &mut Value, prefix: &str) {
-    for item in value.as_array_mut().into_iter().flatten() {
-        keep_engine_fields(item, prefix);
-    }
-    let Some(members) = value.as_object_mut() else {
-        return;
-    };
-    members.retain(|key, member| {
-        let (path, nested) = (format!("{prefix}{key}"), format!("{prefix}{key}."));
-        let mut fields = ENGINE_FIELDS.split_ascii_whitespace();
-        if fields.clone().any(|field| field.starts_with(&nested)) {
-            keep_engine_fields(member, &nested);
-            return true;
-        }
-        for entry in member.as_array_mut().into_iter().flatten() {
-            if let ("Env", Value::String(variable)) = (key.as_str(), entry) {
-                blank_env(variable);
+impl Restricted {
+    async fn serve(self: Arc<Self>, request: Request) -> Response {
+        let attempt = Attempt::of(&request);
+        let (route, place) = match self.admit(&attempt).await {
+            Ok(admitted) => admitted,
+            Err(error) => return self.logged(&attempt, Err(error)),
+        };
+        // A client that hangs up must not free its place while the manager still works for it.
+        let work = async move {
+            let result = self.forward(route, request).await;
+            let response = self.logged(&attempt, result);
+            match route {
+                Route::Events | Route::Logs => load::hold_while_open(response, place),
+                _ => load::hold_until_read(response, place),
             }
+        };
+        let response = tokio::spawn(work.in_current_span()).await;
+        response
+            .map_err(|_| Error::internal("the request was interrupted"))
+            .into_response()
+    }
+
+    /// Checks the route, and waits for a place among the requests of its kind.
+    async fn admit(&self, attempt: &Attempt) -> Result<(Route, OwnedSemaphorePermit)> {
+        let Attempt { method, path, .. } = attempt;
+        let Some(route) = Route::of(method, path).filter(|route| route.is_granted(&self.scope))
+        else {
+            let role = self.scope.role();
+            return Err(Error::forbidden(format!(
+                "role {role} may not use {method} {path:.100}"
+            )));
+        };
+        let places = match route {
+            Route::Read | Route::EngineRead => &self.reads,
+            Route::Events => &self.event_streams,
+            Route::Logs => &self.log_streams,
+            Route::Registry => &self.registry_queries,
+            Route::Write => &self.writes,
+        };
+        Ok((route, places.take().await?))
+    }
+
+    async fn forward(&self, route: Route, request: Request) -> Result<Response> {
+        let (mut head, body) = request.into_parts();
+        let mut origin = head.extensions.remove::<Origin>().unwrap_or_default();
+        origin.actor.scope = Some(self.scope.clone());
+        origin.may_delegate = false;
+        let mut request = rebuild::head(&head)?;
+        request.extensions_mut().insert(origin);
+        if route == Route::Write {
+            let body = rebuild::body(body).await?;
+            self.write_rate.admit(body.len()).await;
+            *request.body_mut() = body.into();
         }
-        fields.any(|field| field == path)
-    });
+        let respond = async {
+            let Ok(response) = self.router.clone().oneshot(request).await;
+            match route {
+                Route::EngineRead => decode(response).await.map(|mut objects| {
+                    engine::ENGINE_FIELDS.apply(&mut objects);
+                    json(&objects)
+                }),
+                Route::Events if response.status().is_success() => {
+                    Ok(response.map(engine::shown_events))
+                }
+                _ => Ok(response),
+            }
+        };
+        let response = tokio::time::timeout(load::RESPONSE_TIMEOUT, respond).await;
+        response.map_err(|_| Error::unavailable("the Docker Engine does not respond"))?
+    }
+
+    /// Returns the response, and logs it if it is a refusal or a failed write.
+    fn logged(&self, attempt: &Attempt, result: Result<Response>) -> Response {
+        let response = result.into_response();
+        let Some(Error { status, message }) = response.extensions().get::<Error>() else {
+            return response;
+        };
+        let audit = match *status {
+            _ if !attempt.method.is_safe() => &self.write_audit,
+            StatusCode::FORBIDDEN | StatusCode::TOO_MANY_REQUESTS => &self.read_audit,
+            _ => return response,
+        };
+        let (user, listener) = (&attempt.origin.actor.user, &attempt.origin.actor.listener);
+        let method = format!("{:.10}", attempt.method.as_str());
+        let path = format!("{:.100}", attempt.path);
+        let error = format!("{message:.250}");
+        if let Some(suppressed) = audit.admit((user, &method, &path, &error)) {
+            tracing::info!(target: "audit", method, path, user, listener, error, suppressed, "request refused");
+        }
+        response
+    }
 }
 
-fn without_exec_events(body: Body) -> Body {
-    let shown = event_lines(body).filter(|line| {
-        let event: Value = serde_json::from_str(line).unwrap_or_default();
-        let action = event["Action"].as_str();
-        ready(action.is_some_and(|action| !action.starts_with("exec_")))
-    });
-    Body::from_stream(shown.map(|line| Ok::<_, Error>(line + "\n")))
+/// The facts about a request that outlive it, for the log.
+struct Attempt {
+    method: Method,
+    path: String,
+    origin: Origin,
+}
+
+impl Attempt {
+    fn of(request: &Request) -> Attempt {
+        Attempt {
+            method: request.method().clone(),
+            path: decode_path(request.uri()).1,
+            origin: request
+                .extensions()
+                .get::<Origin>()
+                .cloned()
+                .unwrap_or_default(),
+        }
+    }
 }

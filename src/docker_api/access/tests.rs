@@ -5,11 +5,13 @@ use std::collections::BTreeSet;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
+use axum::response::Response;
 use prost_reflect::{DynamicMessage, Kind, MapKey, MessageDescriptor};
 use regex::Regex;
 use serde_json::{Value, json};
 use tower::ServiceExt as _;
 
+use super::{engine, load};
 use crate::api::admin::Scope;
 use crate::api::labels::NOTE_LABEL;
 use crate::api::types::{Cluster, Config, Secret, Service, Task, TaskState};
@@ -88,8 +90,7 @@ async fn every_route_and_method_has_the_listed_decision_in_every_spelling() {
                 format!("http://host/v+01.99{path}"),
                 format!("/v1.99{path}"),
             ),
-            // An Engine would decode this version into further segments.
-            (format!("/v1.41.%2Fexec%2Fx{path}"), format!("/v1.41{path}")),
+            (format!("/%761%2e41{path}"), format!("/v1.41{path}")),
         ];
         for (method, role) in METHODS
             .into_iter()
@@ -122,7 +123,7 @@ async fn disguised_paths_are_forbidden() {
         "/info/../containers/x/export",
         "/containers/x%2Fexport%3F/json",
         "/containers/x/export%3F/json",
-        "/%761.41/info",
+        "/v1.41.%2Fexec%2Fx/info",
         "/v1.41/v1.41/info",
         "/services/x%2Flogs",
         "/swarm/",
@@ -241,4 +242,93 @@ fn errors_that_may_quote_a_spec_are_hidden() {
     let mut service = Service::default();
     service.update_status.get_or_insert_default().message = "update paused; bad A=b".into();
     assert_eq!(redacted(service).update_status().message, "update paused");
+}
+
+#[tokio::test]
+async fn filters_are_bounded_on_every_route() {
+    for route in ["/networks", "/containers/json", "/tasks", "/events"] {
+        for (value, count, is_allowed) in [
+            ("web", 256, true),
+            ("web", 257, false),
+            ("^web.*", 8, true),
+            ("^web.*", 9, false),
+            (r"\w{200}", 1, false),
+            (r"\pL", 1, false),
+            ("x".repeat(513).as_str(), 1, false),
+        ] {
+            let filters = json!({ "name": vec![value; count] }).to_string();
+            let filters: String = form_urlencoded::byte_serialize(filters.as_bytes()).collect();
+            match echo("view", "GET", &format!("{route}?filters={filters}")).await {
+                Ok(_) => assert!(is_allowed, "{route} {value} {count}"),
+                Err(error) => assert!(
+                    !is_allowed && error.message.starts_with("filter 'name'"),
+                    "{error}"
+                ),
+            }
+        }
+    }
+}
+
+/// Returns a `deploy` listener that answers every request with `bytes` bytes.
+fn listener(bytes: usize) -> Router {
+    let handler = move || async move { "x".repeat(bytes) };
+    access::restrict(Router::new().fallback(handler), scope("deploy"))
+}
+
+async fn send(listener: &Router, method: &str, uri: &str, body: String) -> Response {
+    let request = Request::builder().method(method).uri(uri);
+    let Ok(response) = listener
+        .clone()
+        .oneshot(request.body(Body::from(body)).unwrap())
+        .await;
+    response
+}
+
+#[tokio::test(start_paused = true)]
+async fn unread_responses_keep_their_places_until_they_time_out() {
+    let listener = listener(100_000);
+    let get = |uri: &'static str| send(&listener, "GET", uri, String::new());
+    let read = |response: Response| axum::body::to_bytes(response.into_body(), usize::MAX);
+    let mut unread = Vec::new();
+    for (uri, places) in [("/tasks", 4), ("/events", 64), ("/tasks/x/logs", 16)] {
+        for _ in 0..places {
+            unread.push(get(uri).await);
+        }
+        assert!(unread.iter().all(|response| response.status() == 200));
+        assert_eq!(get(uri).await.status(), 429, "{uri}");
+    }
+    tokio::time::sleep(load::RESPONSE_TIMEOUT).await;
+    assert_eq!(read(get("/tasks").await).await.unwrap().len(), 100_000);
+    assert!(read(unread.remove(0)).await.is_err());
+    assert_eq!(get("/events").await.status(), 429);
+    drop(unread);
+    assert_eq!(get("/events").await.status(), 200);
+}
+
+#[tokio::test(start_paused = true)]
+async fn writes_are_bounded_in_size_and_rate() {
+    let listener = listener(0);
+    let post = |body: String| send(&listener, "POST", "/configs/create", body);
+    for body in [" ".repeat(2 << 20), "[{}".repeat(5000), "0,".repeat(40_000)] {
+        assert_eq!(post(body).await.status(), 400);
+    }
+    let started = tokio::time::Instant::now();
+    for _ in 0..10 {
+        let text = format!(r#""\"{}""#, "{,".repeat(1 << 19));
+        assert_eq!(post(text).await.status(), 200);
+    }
+    assert_eq!(started.elapsed().as_secs(), 4);
+}
+
+#[test]
+fn containers_show_no_commands_values_or_internal_labels() {
+    let labels = json!({ "a": "b", "swarmmanager.last-error": "exec: x" });
+    let config = json!({ "Labels": labels, "Env": ["A=b"], "Cmd": ["x"] });
+    let mut containers = json!([{ "Command": "x", "Labels": labels, "Config": config }]);
+    engine::ENGINE_FIELDS.apply(&mut containers);
+    let config = json!({ "Labels": { "a": "b" }, "Env": ["A="] });
+    assert_eq!(
+        containers,
+        json!([{ "Labels": { "a": "b" }, "Config": config }])
+    );
 }

@@ -19,8 +19,10 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
+use tokio::runtime::{Handle, Runtime};
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -30,6 +32,7 @@ pub use tls::TlsFiles;
 
 use super::routes::response::with_version_headers;
 use super::{escape, metrics};
+use crate::identity::auth::audit::warn_limited;
 use crate::identity::files::{PUBLIC_DIR_MODE, ensure_dir};
 use crate::identity::origin::Origin;
 use crate::services::server::control_socket::{ControlSocket, ControlSocketError};
@@ -37,8 +40,8 @@ use crate::storage::dir::files::parent_of;
 
 /// Maximum open connections. Further clients wait in the listen backlog.
 const MAX_CONNECTIONS: usize = 8192;
-/// Bounds the request head, and the buffer of a streamed body.
-const MAX_BUFFER_BYTES: usize = 1 << 20;
+const TOO_MANY_CONNECTIONS: &[u8] = b"HTTP/1.1 429 Too Many Requests\r\nConnection: close\r\n\r\n\
+    too many connections to this listener\n";
 /// Time after which a connection that has sent no complete request head is closed. It exceeds the
 /// clients' own idle timeouts, so that clients close first. Streamed responses and upgraded
 /// connections are not affected.
@@ -50,13 +53,34 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 const DRAIN_DELAY: Duration = Duration::from_secs(1);
 
 /// The routes of a listener, and the state that its connections share.
-#[derive(Clone, Default)]
 struct Server {
+    name: String,
     router: Router,
     /// Closes each connection after its current request.
     draining: CancellationToken,
     /// Runs the upgraded connections. Handlers find it in the extensions of a request.
     tunnels: TaskTracker,
+    /// Counts only identified clients, so that TLS handshakes cannot use it up.
+    connections: Semaphore,
+    buffer_bytes: usize,
+    runtime: Handle,
+}
+
+impl Server {
+    fn new(name: String, router: Router, capacity: &Capacity) -> Arc<Server> {
+        Arc::new(Server {
+            name,
+            router,
+            draining: CancellationToken::new(),
+            tunnels: TaskTracker::new(),
+            connections: Semaphore::new(capacity.connections),
+            buffer_bytes: capacity.buffer_bytes,
+            runtime: match &capacity.runtime {
+                Some(runtime) => runtime.handle().clone(),
+                None => Handle::current(),
+            },
+        })
+    }
 }
 
 /// A listening socket. Its file is never removed: if a container mounts the path while it is
@@ -97,24 +121,23 @@ impl Listener {
     }
 
     /// Serves HTTP/1.1 until the future is dropped. `name` is the listener's name in the history.
-    pub(crate) async fn serve(self, name: String, router: Router) -> Infallible {
-        let server = Server {
-            router,
-            ..Server::default()
-        };
-        self.accept_all(&name, &server, &mut JoinSet::new()).await
+    pub(crate) async fn serve(
+        self,
+        name: String,
+        router: Router,
+        capacity: Capacity,
+    ) -> Infallible {
+        let server = Server::new(name, router, &capacity);
+        self.accept_all(&server, &mut JoinSet::new()).await
     }
 
     /// Like [`Listener::serve`], until `stop` completes. If systemd holds the socket, leaves new
     /// clients to the next process, and lets open requests and streams finish.
     pub(crate) async fn serve_until(self, name: String, router: Router, stop: impl Future) {
-        let server = Server {
-            router,
-            ..Server::default()
-        };
+        let server = Server::new(name, router, &Capacity::FULL);
         let mut connections = JoinSet::new();
         tokio::select! {
-            never = self.accept_all(&name, &server, &mut connections) => match never {},
+            never = self.accept_all(&server, &mut connections) => match never {},
             _ = stop => {}
         }
         let Socket::Inherited(socket) = self.0 else {
@@ -134,32 +157,28 @@ impl Listener {
         }
     }
 
-    async fn accept_all(
-        &self,
-        name: &str,
-        server: &Server,
-        connections: &mut JoinSet<()>,
-    ) -> Infallible {
+    async fn accept_all(&self, server: &Arc<Server>, connections: &mut JoinSet<()>) -> Infallible {
         loop {
             tokio::select! {
                 Some(_) = connections.join_next() => {}
-                served = self.accept(name, server), if connections.len() < MAX_CONNECTIONS => {
-                    connections.spawn(served);
+                served = self.accept(server), if connections.len() < MAX_CONNECTIONS => {
+                    connections.spawn_on(served, &server.runtime);
                 }
             }
         }
     }
 
     /// Waits for a connection, and returns the future that serves it.
-    async fn accept(&self, name: &str, server: &Server) -> BoxFuture<'static, ()> {
-        let unix = |stream| serve_peer(stream, name.to_owned(), server.clone()).boxed();
+    async fn accept(&self, server: &Arc<Server>) -> BoxFuture<'static, ()> {
+        let unix = |stream| serve_peer(stream, server.clone()).boxed();
         loop {
             let accepted = match &self.0 {
                 Socket::Bound(socket) => socket.accept().await.map(unix),
                 Socket::Inherited(socket) => socket.accept().await.map(|(stream, _)| unix(stream)),
-                Socket::Tls(socket, acceptor) => socket.accept().await.map(|(stream, _)| {
-                    serve_tls(stream, acceptor.clone(), name.to_owned(), server.clone()).boxed()
-                }),
+                Socket::Tls(socket, acceptor) => socket
+                    .accept()
+                    .await
+                    .map(|(stream, _)| serve_tls(stream, acceptor.clone(), server.clone()).boxed()),
             };
             match accepted {
                 Ok(served) => return served,
@@ -170,19 +189,64 @@ impl Listener {
     }
 }
 
-async fn serve_peer(stream: UnixStream, listener: String, server: Server) {
-    match Origin::of_peer(&stream, &listener).await {
-        Ok(origin) => serve_connection(stream, origin, server).await,
+/// The share of the process that the clients of one listener get.
+pub(crate) struct Capacity {
+    connections: usize,
+    /// Bounds the request head, and the buffer of a streamed body.
+    buffer_bytes: usize,
+    /// The runtime of the connections, if it is not the caller's.
+    runtime: Option<Runtime>,
+}
+
+impl Capacity {
+    /// The capacity for the role `admin`.
+    pub(crate) const FULL: Capacity = Capacity {
+        connections: MAX_CONNECTIONS,
+        buffer_bytes: 1 << 20,
+        runtime: None,
+    };
+
+    /// Returns the capacity for a limited role. It has a thread of its own, so that parsing its
+    /// requests and encoding its responses delays no heartbeat and no other listener.
+    pub(crate) fn limited() -> io::Result<Capacity> {
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .max_blocking_threads(16)
+            .thread_name("limited-api")
+            .enable_all()
+            .build()?;
+        Ok(Capacity {
+            connections: 256,
+            buffer_bytes: 32 << 10,
+            runtime: Some(runtime),
+        })
+    }
+}
+
+impl Drop for Capacity {
+    fn drop(&mut self) {
+        // Dropping a runtime blocks, which is not allowed within another.
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+async fn serve_peer(stream: UnixStream, server: Arc<Server>) {
+    match Origin::of_peer(&stream, &server.name).await {
+        // Boxed, so that a connection which never gets this far stays small.
+        Ok(origin) => Box::pin(serve_connection(stream, origin, server)).await,
         Err(error) => tracing::warn!(%error, "cannot identify Docker API client"),
     }
 }
 
-async fn serve_tls(stream: TcpStream, tls: Arc<tls::Acceptor>, listener: String, server: Server) {
+async fn serve_tls(stream: TcpStream, tls: Arc<tls::Acceptor>, server: Arc<Server>) {
+    let listener = server.name.clone();
     match tls.accept(stream).await {
         Ok((stream, user)) => {
             let mut origin = Origin::default();
             (origin.actor.user, origin.actor.listener) = (user, listener);
-            serve_connection(stream, origin, server).await;
+            Box::pin(serve_connection(stream, origin, server)).await;
         }
         // Any host can cause this, so it must not fill the log.
         Err(error) => tracing::debug!(%error, listener, "Docker API handshake failed"),
@@ -190,15 +254,20 @@ async fn serve_tls(stream: TcpStream, tls: Arc<tls::Acceptor>, listener: String,
 }
 
 async fn serve_connection(
-    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    mut stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     origin: Origin,
-    server: Server,
+    server: Arc<Server>,
 ) {
-    let Server {
-        router,
-        draining,
-        tunnels,
-    } = server;
+    let Ok(_counted) = server.connections.try_acquire() else {
+        warn_limited!(
+            &server.name,
+            listener = server.name,
+            "too many Docker API connections"
+        );
+        let _ = tokio::time::timeout(ACCEPT_BACKOFF, stream.write_all(TOO_MANY_CONNECTIONS)).await;
+        return;
+    };
+    let (router, tunnels) = (server.router.clone(), server.tunnels.clone());
     let service = service_fn(move |mut request: http::Request<Incoming>| {
         request.extensions_mut().insert(origin.clone());
         request.extensions_mut().insert(tunnels.clone());
@@ -208,12 +277,12 @@ async fn serve_connection(
         .timer(TokioTimer::new())
         .header_read_timeout(IDLE_TIMEOUT)
         .title_case_headers(true)
-        .max_buf_size(MAX_BUFFER_BYTES)
+        .max_buf_size(server.buffer_bytes)
         .serve_connection(TokioIo::new(escape::request_lines(stream)), service);
     let mut connection = pin!(connection.with_upgrades());
     let result = tokio::select! {
         result = connection.as_mut() => result,
-        () = draining.cancelled() => {
+        () = server.draining.cancelled() => {
             connection.as_mut().graceful_shutdown();
             connection.await
         }
@@ -225,7 +294,7 @@ async fn serve_connection(
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::io::AsyncReadExt as _;
 
     use super::*;
 
@@ -246,10 +315,7 @@ mod tests {
             tokio::spawn(serve_connection(
                 server,
                 Origin::default(),
-                Server {
-                    router: Router::new().fallback(slow),
-                    ..Server::default()
-                },
+                Server::new(String::new(), Router::new().fallback(slow), &Capacity::FULL),
             ));
             client.write_all(request.as_bytes()).await.unwrap();
             let mut response = String::new();

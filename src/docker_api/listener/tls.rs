@@ -5,7 +5,6 @@
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::Context as _;
 use parking_lot::Mutex;
@@ -19,9 +18,10 @@ use tokio_rustls::server::TlsStream;
 
 use crate::identity::pki::cert::Certificate;
 use crate::identity::tls::connect::enable_keepalive;
-use crate::runtime::blocking;
-
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+use crate::runtime::{blocking, processors};
+use crate::services::server::accept::{HANDSHAKE_TIMEOUT, acquire, handshake_quota};
+use crate::services::server::quota::{Holder, Quota};
+use crate::services::server::turn::{Admission, in_turns};
 
 /// The files of a TLS listener.
 #[derive(Clone, Debug, PartialEq)]
@@ -72,11 +72,13 @@ fn certificates(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, pem::Error>
     CertificateDer::pem_slice_iter(text).collect()
 }
 
-/// The server side of TLS handshakes.
+/// The server side of TLS handshakes, with the limits of the remote port on their number and rate.
 pub(super) struct Acceptor {
     files: TlsFiles,
     /// The contents that were last read, and the configuration from the last valid ones.
     loaded: Mutex<(Contents, Arc<ServerConfig>)>,
+    handshakes: Arc<Quota>,
+    admission: Admission,
 }
 
 impl Acceptor {
@@ -85,7 +87,12 @@ impl Acceptor {
         let contents = files.read();
         let config = files.server_config(&contents)?;
         let loaded = Mutex::new((contents, config));
-        Ok(Acceptor { files, loaded })
+        Ok(Acceptor {
+            files,
+            loaded,
+            handshakes: handshake_quota(),
+            admission: Admission::new(processors()),
+        })
     }
 
     /// Completes a handshake, and returns the stream with the common name of the client.
@@ -93,13 +100,21 @@ impl Acceptor {
         self: Arc<Self>,
         stream: TcpStream,
     ) -> io::Result<(TlsStream<TcpStream>, String)> {
+        let client = Holder::address(stream.peer_addr()?.ip());
+        let permit = acquire(&self.handshakes, Some(&client))?;
+        let turns = permit.turns().unwrap_or_default();
         stream.set_nodelay(true)?;
         enable_keepalive(&stream)?;
         let handshake = async {
+            // The work begins with the client's first message.
+            stream.peek(&mut [0]).await?;
+            if !self.admission.admit(&turns).await {
+                return Err(io::Error::other("too many handshakes are waiting"));
+            }
             let config = blocking(move || self.reload()).await;
-            TlsAcceptor::from(config).accept(stream).await
+            in_turns(Some(turns), TlsAcceptor::from(config).accept(stream)).await
         };
-        let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await??;
+        let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, Box::pin(handshake)).await??;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let leaf = chain.first().ok_or(io::ErrorKind::PermissionDenied)?;
         let leaf = Certificate::from_der(leaf).map_err(io::Error::other)?;

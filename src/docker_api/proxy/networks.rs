@@ -19,6 +19,8 @@ use crate::docker_api::{Error, Result};
 
 /// The length of a network ID that the Engine has generated. Swarm IDs are shorter.
 const LOCAL_ID_LEN: usize = 64;
+/// Maximum number of networks in one list of a service spec that the Engine is asked about.
+const LOCAL_LOOKUPS_MAX: usize = 64;
 
 /// Serves `/networks/{rest}`.
 pub(crate) async fn route(backends: &Backends, rest: &str, request: Request) -> Result<Response> {
@@ -53,7 +55,7 @@ pub(crate) async fn resolve_local_targets(
         .json()?;
     for path in ["/TaskTemplate/Networks", "/Networks"] {
         let attachments = spec.pointer_mut(path).and_then(Value::as_array_mut);
-        for attachment in attachments.into_iter().flatten() {
+        for attachment in attachments.into_iter().flatten().take(LOCAL_LOOKUPS_MAX) {
             let Some(Value::String(target)) = attachment.get_mut("Target") else {
                 continue;
             };

@@ -84,6 +84,9 @@ mod tests {
         for (method, uri, expected) in [
             ("GET", "/v1.41/services/web/logs", Route::Swarm),
             ("GET", "/%73ecrets", Route::Swarm),
+            ("GET", "/%761.41/nodes", Route::Swarm),
+            ("GET", "/v1%2e41/nodes", Route::Swarm),
+            ("GET", "/v1.41%2Fnodes", Route::Swarm),
             ("POST", "/services/create", Route::ServiceWrite),
             ("POST", "/v1.41/exec/services/start", Route::Engine),
             ("GET", "/servicesx", Route::Engine),

@@ -2,24 +2,25 @@
 //! has none. On such a node, the handlers get no `client`.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 
 use axum::response::Response;
 use futures::TryStreamExt as _;
 use http::StatusCode;
-use regex::Regex;
 use serde_json::json;
 use tonic::{Code, Status};
 
-use super::response::{array, created, json, no_content, retain};
+use super::response::{array, created, json, no_content};
 use crate::api::list::ListRequest as _;
 use crate::api::network::{attachments, is_ingress, is_predefined, status_request};
 use crate::api::time;
 use crate::api::types::*;
 use crate::docker_api::client::Client;
 use crate::docker_api::error::{Error, Result};
-use crate::docker_api::filters::Filters;
+use crate::docker_api::filters::{Filters, Patterns};
 use crate::docker_api::models::{Input, NetworkResource, network_driver, read_body};
 use crate::docker_api::request::{Call, parse_unix_time};
+use crate::runtime::blocking;
 
 /// Docker's built-in drivers whose networks do not span nodes.
 const LOCAL_DRIVERS: [&str; 5] = ["bridge", "host", "null", "macvlan", "ipvlan"];
@@ -47,7 +48,8 @@ pub(crate) async fn list(client: Option<Client>, call: &Call) -> Result<Response
     let Some(client) = client else {
         return Ok(json(&json!([])));
     };
-    let (id_matches, name_matches) = (matcher(filters.get("id")), matcher(filters.get("name")));
+    let ids = Patterns::compile(&filters, "id").await?;
+    let names = Patterns::compile(&filters, "name").await?;
     let mut used_network_ids = HashSet::new();
     if wants_dangling.is_some() {
         let mut pages = client.pages(ListServicesRequest::default()).await?;
@@ -58,11 +60,11 @@ pub(crate) async fn list(client: Option<Client>, call: &Call) -> Result<Response
         }
     }
     let pages = client.pages(ListNetworksRequest::default()).await?;
-    let pages = retain(pages, move |network| {
+    let is_listed = Arc::new(move |network: &Network| {
         let Annotations { name, labels, .. } = network.spec().annotations();
         !is_predefined(network)
-            && id_matches(&network.id)
-            && name_matches(name)
+            && ids.matches(&network.id)
+            && names.matches(name)
             && filters.labels_match("label", labels)
             && filters.allows("driver", &network_driver(network).name)
             && filters.allows("scope", "swarm")
@@ -70,23 +72,16 @@ pub(crate) async fn list(client: Option<Client>, call: &Call) -> Result<Response
             && wants_dangling != Some(is_ingress(network) || used_network_ids.contains(&network.id))
     });
     let version = call.version;
-    let to_model = move |network| NetworkResource(network, version);
-    array(pages.map_ok(move |page| page.into_iter().map(to_model).collect())).await
-}
-
-/// Returns a predicate that accepts text equal to a pattern, or matching it as an unanchored
-/// regular expression. Without patterns, it accepts any text.
-fn matcher(patterns: &[String]) -> impl Fn(&str) -> bool + use<> {
-    let patterns = patterns.to_vec();
-    let regexes: Vec<Regex> = patterns
-        .iter()
-        .filter_map(|pattern| Regex::new(pattern).ok())
-        .collect();
-    move |text| {
-        patterns.is_empty()
-            || patterns.iter().any(|pattern| pattern == text)
-            || regexes.iter().any(|regex| regex.is_match(text))
-    }
+    let pages = pages.and_then(move |page| {
+        let is_listed = is_listed.clone();
+        blocking(move || {
+            let listed = page.into_iter().filter(|network| is_listed(network));
+            Ok(Vec::from_iter(
+                listed.map(|network| NetworkResource(network, version)),
+            ))
+        })
+    });
+    array(pages).await
 }
 
 pub(crate) async fn inspect(

@@ -133,6 +133,11 @@ pub(crate) async fn remove(client: Client, reference: &str) -> Result<Response> 
 /// Decodes the request's spec and replaces network names with IDs.
 async fn read_spec(client: &Client, call: &Call) -> Result<ServiceSpec> {
     let mut spec: ServiceSpec = decode_body(call)?;
+    // The leader checks this too, but only after the lookups below.
+    if let Some(scope) = client.scope() {
+        let checked = scope.check_bounds(&spec);
+        checked.map_err(|error| Error::forbidden(error.to_string()))?;
+    }
     let task_networks = &mut spec.task.get_or_insert_default().networks;
     for attachment in task_networks.iter_mut().chain(&mut spec.networks) {
         attachment.target = match client.network(&attachment.target).await {

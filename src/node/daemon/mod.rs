@@ -42,7 +42,7 @@ use crate::api::types::node_spec::Availability;
 use crate::docker_api::lifecycle::{Command, Lifecycle, Outcome, Reply};
 use crate::docker_api::proxy::{self, Upstream};
 use crate::docker_api::{
-    Api, Error, ListenAddress, Listener, ListenerSetting, LocalNode, NodeState,
+    Api, Capacity, Error, ListenAddress, Listener, ListenerSetting, LocalNode, NodeState,
 };
 use crate::identity::UnlockKey;
 use crate::identity::enroll::join::JoinError;
@@ -192,7 +192,14 @@ impl Daemon {
             let listener = listen(socket, engine.iter().map(Upstream::socket))
                 .with_context(|| format!("cannot serve the Docker API at {address}"))?;
             let api = api.get_or_insert_with(|| Api::new(status.subscribe(), lifecycle.clone()));
-            let server = listener.serve(name, Api::clone(api).router(engine.clone(), scope));
+            let capacity = match scope {
+                Some(_) => {
+                    Capacity::limited().context("cannot start a thread for the Docker API")?
+                }
+                None => Capacity::FULL,
+            };
+            let router = Api::clone(api).router(engine.clone(), scope);
+            let server = listener.serve(name, router, capacity);
             api_servers.push(AbortOnDropHandle::new(tokio::spawn(server)));
             api_paths.extend(address.path().map(Path::to_owned));
         }

@@ -206,10 +206,10 @@ pub(crate) fn incoming(
     let acceptor = Arc::new(Acceptor {
         security,
         close_all,
-        handshakes_by_address: Quota::new(HANDSHAKES_MAX, HANDSHAKES_PER_ADDRESS),
+        handshakes_by_address: handshake_quota(),
         admission: Admission::new(processors()),
         manager_addresses: Mutex::new(LruCache::new(MANAGER_ADDRESSES_MAX)),
-        manager_handshakes: Quota::new(HANDSHAKES_MAX, HANDSHAKES_PER_ADDRESS),
+        manager_handshakes: handshake_quota(),
         managers: Quota::new(MANAGER.total, MANAGER.per_client),
         workers: Quota::new(WORKER.total, WORKER.per_client),
         anonymous: Quota::new(ANONYMOUS.total, ANONYMOUS.per_client),
@@ -346,7 +346,13 @@ impl Acceptor {
     }
 }
 
-fn acquire(quota: &Arc<Quota>, holder: Option<&Holder>) -> io::Result<Permit> {
+/// Returns a limit on concurrent handshakes, in total and by address.
+pub(crate) fn handshake_quota() -> Arc<Quota> {
+    Quota::new(HANDSHAKES_MAX, HANDSHAKES_PER_ADDRESS)
+}
+
+/// Counts a connection against a quota, or records its refusal.
+pub(crate) fn acquire(quota: &Arc<Quota>, holder: Option<&Holder>) -> io::Result<Permit> {
     const REASON: &str = "too many open connections";
     quota.try_acquire(holder.cloned(), 1).ok_or_else(|| {
         if let Some(holder) = holder {

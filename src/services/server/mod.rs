@@ -25,7 +25,7 @@ pub(crate) mod quota;
 pub(crate) mod streaming;
 #[cfg(test)]
 mod tests;
-mod turn;
+pub(crate) mod turn;
 
 use std::pin::pin;
 use std::sync::Arc;

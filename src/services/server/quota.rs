@@ -148,7 +148,7 @@ pub(crate) struct Permit {
 
 impl Permit {
     /// Returns the queue that all permits of this holder share. The permit must not be empty.
-    pub(super) fn turns(&self) -> Option<Turns> {
+    pub(crate) fn turns(&self) -> Option<Turns> {
         let holder = self.holder.clone()?;
         let mut usage = self.quota.usage.lock();
         Some(usage.turns.entry(holder).or_default().clone())

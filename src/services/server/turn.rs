@@ -36,7 +36,7 @@ pub(crate) struct Turns {
 }
 
 /// Runs `future`, and waits for a turn before each poll. With `None` it does not wait.
-pub(super) async fn in_turns<F: Future + Unpin>(turns: Option<Turns>, mut future: F) -> F::Output {
+pub(crate) async fn in_turns<F: Future + Unpin>(turns: Option<Turns>, mut future: F) -> F::Output {
     let Some(turns) = turns else {
         return future.await;
     };
@@ -54,14 +54,14 @@ pub(super) async fn in_turns<F: Future + Unpin>(turns: Option<Turns>, mut future
 
 /// A first-come, first-served token bucket for new clients. A task returns each token, so the rate
 /// falls when the runtime is overloaded.
-pub(super) struct Admission {
+pub(crate) struct Admission {
     tokens: Arc<Semaphore>,
     /// Limits the tokens that return in one period.
     refills: Arc<Semaphore>,
 }
 
 impl Admission {
-    pub(super) fn new(processors: usize) -> Admission {
+    pub(crate) fn new(processors: usize) -> Admission {
         Admission {
             tokens: Arc::new(Semaphore::new(ADMISSION_BURST_PER_PROCESSOR * processors)),
             refills: Arc::new(Semaphore::new(ADMISSIONS_PER_PROCESSOR * processors)),
@@ -70,7 +70,7 @@ impl Admission {
 
     /// Waits until the client may start, and returns false if that takes too long. A client has one
     /// place in the queue at a time.
-    pub(super) async fn admit(&self, turns: &Turns) -> bool {
+    pub(crate) async fn admit(&self, turns: &Turns) -> bool {
         let token = async {
             let _turn = turns.admissions.lock().await;
             self.tokens.clone().acquire_owned().await
