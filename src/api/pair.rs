@@ -31,6 +31,8 @@ const SWARMD_KEY: &str = "swarmmanager.pair.swarmd";
 const ROLE_KEY: &str = "swarmmanager.pair.role";
 const JOIN_ADDR_KEY: &str = "swarmmanager.pair.join-addr";
 const LOCAL_ADDR_KEY: &str = "swarmmanager.pair.local-addr";
+/// Not part of the pair record, because it outlives the pair.
+const RETIRED_KEYS_KEY: &str = "swarmmanager.retired-keys";
 
 /// Adds [`METADATA_MERGE`] to a request.
 pub fn merged<T>(mut request: tonic::Request<T>) -> tonic::Request<T> {
@@ -154,9 +156,43 @@ pub fn unlink(node: &mut Node) {
     }
 }
 
-/// Replaces the pair record in a client-supplied spec with the stored one.
+/// Replaces the pair record and the retired keys in a client-supplied spec with the stored ones.
 pub(crate) fn preserve_record(stored: &Node, spec: &mut NodeSpec) {
     set_record(spec, record_entries(stored).cloned());
+    set_retired_keys(spec, retired_keys(stored));
+}
+
+/// The keys that an Engine had while its host was an autolocked manager.
+#[derive(Debug, Default)]
+pub(crate) struct RetiredKeys {
+    /// The start of the last one's certificate, in Unix seconds. All earlier ones are retired too.
+    pub not_before: i64,
+    /// The hash of the last one, whose successor may have the same start.
+    pub fingerprint: String,
+}
+
+pub(crate) fn retired_keys(engine: &Node) -> Option<RetiredKeys> {
+    let mut entries = engine.spec().annotations().indices.iter();
+    let entry = entries.find(|entry| entry.key == RETIRED_KEYS_KEY)?;
+    let (not_before, fingerprint) = entry.val.split_once(' ')?;
+    Some(RetiredKeys {
+        not_before: not_before.parse().ok()?,
+        fingerprint: fingerprint.to_owned(),
+    })
+}
+
+pub(crate) fn set_retired_keys(spec: &mut NodeSpec, retired: Option<RetiredKeys>) {
+    if let Some(annotations) = &mut spec.annotations {
+        annotations
+            .indices
+            .retain(|entry| entry.key != RETIRED_KEYS_KEY);
+    }
+    if let Some(retired) = retired {
+        let value = format!("{} {}", retired.not_before, retired.fingerprint);
+        // The pair record goes last, so equal specs have their entries in the same order.
+        let indices = &mut spec.annotations.get_or_insert_default().indices;
+        indices.insert(0, entry(RETIRED_KEYS_KEY, &value));
+    }
 }
 
 fn record_entries(node: &Node) -> impl Iterator<Item = &IndexEntry> {

@@ -31,6 +31,7 @@ use crate::runtime::TaskSet;
 use crate::services::admin::reclaim;
 use crate::services::bootstrap::BootstrapConfig;
 use crate::services::control::{DirectReader, removed_node_predicate};
+use crate::services::engine_key;
 use crate::services::monitor::http::Listeners;
 use crate::services::server::control_socket::ControlSocket;
 use crate::services::server::health::{self, HealthService};
@@ -103,8 +104,15 @@ impl Manager {
             reclaim::run(store.clone(), stop)
         });
 
+        let (nodes, own_id) = (
+            store.clone(),
+            config.security.current().node_id().to_owned(),
+        );
         let authorizer = Arc::new(
             Authorizer::new(config.security.clone(), removed_node_predicate(&store))
+                .with_path_check(move |method, caller, connection| {
+                    engine_key::check_path(&nodes, &own_id, method, caller, connection)
+                })
                 .with_epoch(directory.epoch().id),
         );
         let host = services.collector.host.clone();

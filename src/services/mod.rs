@@ -15,6 +15,7 @@ pub(crate) mod bootstrap;
 pub mod ca;
 pub mod control;
 pub(crate) mod dispatcher;
+pub(crate) mod engine_key;
 pub mod explain;
 pub(crate) mod gossip;
 pub mod history;

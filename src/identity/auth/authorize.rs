@@ -35,10 +35,14 @@ use crate::identity::tls::connect::Connection;
 /// A check of whether a node ID was removed from the cluster. An error fails the request.
 type RemovalCheck = dyn Fn(&str) -> Result<bool, Status> + Send + Sync;
 
+/// A check of the way by which a call of a gRPC method has come. An error fails the request.
+type PathCheck = dyn Fn(&str, &Caller, &Connection) -> Result<(), Status> + Send + Sync;
+
 /// The authorization policy of a manager.
 pub struct Authorizer {
     security: Arc<SecurityConfig>,
     is_removed: Box<RemovalCheck>,
+    check_path: Box<PathCheck>,
     audit: Audit,
     /// This manager's recovery epoch: an ID of its raft group that each forced recovery replaces.
     epoch: u64,
@@ -53,6 +57,7 @@ impl Authorizer {
         Authorizer {
             security,
             is_removed: Box::new(is_removed),
+            check_path: Box::new(|_, _, _| Ok(())),
             audit: Audit::default(),
             epoch: 0,
         }
@@ -63,6 +68,18 @@ impl Authorizer {
     #[must_use]
     pub(crate) fn with_epoch(self, epoch: u64) -> Authorizer {
         Authorizer { epoch, ..self }
+    }
+
+    /// Sets a check that every call of an identified remote caller must also pass.
+    #[must_use]
+    pub(crate) fn with_path_check(
+        self,
+        check: impl Fn(&str, &Caller, &Connection) -> Result<(), Status> + Send + Sync + 'static,
+    ) -> Authorizer {
+        Authorizer {
+            check_path: Box::new(check),
+            ..self
+        }
     }
 
     fn authorize_and_audit(
@@ -104,7 +121,8 @@ impl Authorizer {
             Err(status) if method.insecure && status.code() != Code::Unavailable => {
                 Ok(self.anonymous(connection, headers))
             }
-            result => result,
+            Err(status) => Err(status),
+            Ok(caller) => (self.check_path)(path, &caller, connection).map(|()| caller),
         }
     }
 

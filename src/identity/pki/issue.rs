@@ -46,7 +46,7 @@ const ROOT_LIFETIME: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
 /// How long before its creation a root becomes valid, to tolerate clock skew.
 const ROOT_BACKDATE: Duration = Duration::from_secs(5 * 60);
 /// How long before its creation a node certificate becomes valid.
-const LEAF_BACKDATE: Duration = Duration::from_secs(60 * 60);
+pub(crate) const LEAF_BACKDATE: Duration = Duration::from_secs(60 * 60);
 
 const SERIAL_BYTES: usize = 20;
 

@@ -46,9 +46,7 @@ pub enum DispatcherError {
     Busy(String),
     #[error("manager addresses are not known yet; try again")]
     ManagersUnknown,
-    #[error(
-        "autolock is on, so only the manager of this host may serve it; run `docker swarm unlock`"
-    )]
+    #[error("{}", crate::services::engine_key::NOT_LOCAL)]
     NotLocal,
     #[error("store error: {0}")]
     Store(#[from] StoreError),

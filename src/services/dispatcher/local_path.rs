@@ -3,15 +3,15 @@
 //! That manager's advertised address may be translated, filtered or out of date, so the Engine is
 //! given a local address instead. It stores the list and so finds the manager after any reboot.
 //!
-//! With autolock, this path is the only one. The Engine's key is not encrypted on disk, so without
-//! that rule a locked host, or a copy of its disk, would get the tasks and secrets of a manager.
+//! With autolock, this path is the only one; see [`engine_key`].
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::api::pair;
-use crate::api::types::{Node, NodeRole, Peer, WeightedPeer};
+use crate::api::types::{Node, Peer, WeightedPeer, issuance_status};
 use crate::identity::Caller;
+use crate::services::engine_key;
 
 /// Extra time before an Engine that is turned away is marked down, in which an operator can unlock
 /// a restarted manager.
@@ -25,7 +25,7 @@ const REMOTE_WEIGHT: i64 = 5;
 
 /// The local path of one Engine.
 pub(crate) struct LocalPath<'a> {
-    engine_id: &'a str,
+    engine: &'a Node,
     pub manager_id: &'a str,
     /// `None` until the manager has reported it.
     addr: Option<SocketAddr>,
@@ -34,21 +34,22 @@ pub(crate) struct LocalPath<'a> {
 impl LocalPath<'_> {
     /// Returns the path of `node`, if it is an Engine that is paired with a manager.
     pub(crate) fn of(node: &Node) -> Option<LocalPath<'_>> {
-        let is_manager = pair::effective_role(node) == NodeRole::Manager as i32;
         Some(LocalPath {
-            engine_id: &node.id,
-            manager_id: pair::hidden_swarmd_id(node).filter(|_| is_manager)?,
+            engine: node,
+            manager_id: engine_key::manager_of(node)?,
             addr: pair::local_addr(node),
         })
     }
 
     /// Returns whether a call that has reached the leader `leader_id` took this path.
     pub(crate) fn carries(&self, caller: &Caller, leader_id: &str) -> bool {
-        let is_local = |from: SocketAddr| {
-            from.ip().is_loopback() || self.addr.is_some_and(|addr| addr.ip() == from.ip())
-        };
-        caller.forwarded_by.as_deref().unwrap_or(leader_id) == self.manager_id
-            && caller.remote_addr.is_some_and(is_local)
+        engine_key::is_local_call(self.engine, caller, leader_id)
+    }
+
+    /// Returns whether the Engine has been asked to renew its certificate, and can take this path.
+    pub(crate) fn is_needed_for_renewal(&self) -> bool {
+        let state = self.engine.certificate().status().state();
+        state == issuance_status::State::Rotate && self.addr.is_some()
     }
 
     /// Replaces the advertised address of the Engine's manager with the local one. The new entry
@@ -63,7 +64,7 @@ impl LocalPath<'_> {
         }
         managers.push(WeightedPeer {
             peer: Some(Peer {
-                node_id: self.engine_id.to_owned(),
+                node_id: self.engine.id.clone(),
                 addr: addr.to_string(),
             }),
             weight: super::MANAGER_WEIGHT,

@@ -45,16 +45,6 @@ impl ActiveTerm {
         self.registry.lock().session(&caller.node_id, id)
     }
 
-    /// Returns whether autolock forbids the path that a call has taken; see `local_path`.
-    fn must_use_local_path(&self, caller: &Caller) -> Result<bool, DispatcherError> {
-        if !self.cluster_info.borrow().autolock {
-            return Ok(false);
-        }
-        let node = self.store.view(|tx| tx.get::<Node>(&caller.node_id))?;
-        let path = node.as_deref().and_then(LocalPath::of);
-        Ok(path.is_some_and(|path| !path.carries(caller, &self.node_id)))
-    }
-
     /// Validates status updates. Skips those without a status or for a deleted task, so that the
     /// agent does not retry them forever. A task of another node fails the whole request. Also skips
     /// those that are already stored: an agent reports on all its tasks in every new session.
@@ -150,12 +140,6 @@ impl DispatcherApi for Dispatcher {
         let period = active.jittered_period();
         let deadline = active.heartbeat_deadline(period);
         let session_id = &request.get_ref().session_id;
-        // The session may predate autolock, or the pairing.
-        if active.must_use_local_path(&caller)? {
-            active.session(&caller, session_id)?;
-            active.with_registry(|registry| registry.disconnect(&caller.node_id, deadline));
-            return Err(DispatcherError::NotLocal.into());
-        }
         active.with_registry(|registry| -> Result<(), DispatcherError> {
             // A node that has missed a heartbeat is *late*, and shown as disconnected until now.
             if let Some(late_node) = registry.heartbeat(&caller.node_id, session_id, deadline)? {

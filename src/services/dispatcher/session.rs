@@ -126,6 +126,10 @@ impl SessionStream {
     fn message(&self) -> SessionMessage {
         let mut managers = self.managers.clone();
         if let Some(path) = LocalPath::of(&self.node) {
+            // An Engine renews with any listed manager, and backs off for long if that one refuses.
+            if self.cluster.autolock && path.is_needed_for_renewal() {
+                managers.clear();
+            }
             path.apply(&mut managers);
         }
         let mut node = Node::clone(&self.node);

@@ -11,10 +11,11 @@
 //! removal to a successor. A role is written only if it is still desired. Blocked
 //! changes are retried with backoff up to [`RETRY_DELAY_MAX`]. Certificates are issued elsewhere.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
@@ -24,6 +25,7 @@ use crate::api::pair;
 use crate::api::types::{Node, NodeRole};
 use crate::raft::RaftError;
 use crate::runtime::Backoff;
+use crate::services::engine_key::{self, Replacement};
 use crate::services::members::{self, Group};
 use crate::storage::{
     Action, By, EventBatch, Interest, ReadTx, RecvError, Store, StoreError, Table, Tx,
@@ -43,6 +45,7 @@ pub(crate) fn role_manager(group: Arc<dyn Group>) -> Arc<dyn LeaderService> {
         group: group.clone(),
         queue: BTreeMap::new(),
         backoffs: BTreeMap::new(),
+        rekeyed: Arc::default(),
     })
 }
 
@@ -53,12 +56,36 @@ struct RoleReconciler {
     queue: BTreeMap<String, Instant>,
     /// Retry backoff of blocked nodes.
     backoffs: BTreeMap<String, Backoff>,
+    /// The nodes whose Engine has got a new key during their current demotion.
+    rekeyed: Arc<Mutex<BTreeSet<String>>>,
 }
 
 /// The IDs of the nodes to reconcile in one pass.
 struct Pass {
     group: Arc<dyn Group>,
     nodes: Vec<String>,
+    rekeyed: Arc<Mutex<BTreeSet<String>>>,
+}
+
+impl Pass {
+    /// Has the Engine of a manager that is being demoted replace its key, once per demotion.
+    async fn replace_engine_key(
+        &self,
+        store: &Store,
+        node: &Node,
+    ) -> Result<Replacement, StoreError> {
+        if self.rekeyed.lock().contains(&node.id) {
+            return Ok(Replacement::Done);
+        }
+        let members = self.group.members().unwrap_or_default();
+        let is_reachable =
+            members::of_node(&members, &node.id).is_some_and(|member| member.reachable);
+        let outcome = engine_key::replace(store, node, is_reachable).await?;
+        if outcome == Replacement::Done {
+            self.rekeyed.lock().insert(node.id.clone());
+        }
+        Ok(outcome)
+    }
 }
 
 impl Reconciler for RoleReconciler {
@@ -74,6 +101,7 @@ impl Reconciler for RoleReconciler {
 
     fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
         self.queue.clear();
+        self.rekeyed.lock().clear();
         for node in view.find::<Node>(By::All)? {
             if pending_role(&node).is_some() {
                 self.queue.insert(node.id.clone(), now.instant);
@@ -100,6 +128,7 @@ impl Reconciler for RoleReconciler {
                 self.queue.entry(node.id.clone()).or_insert(now.instant);
             } else {
                 self.queue.remove(&node.id);
+                self.rekeyed.lock().remove(&node.id);
             }
         }
     }
@@ -121,18 +150,30 @@ impl Reconciler for RoleReconciler {
         Some(Pass {
             group: self.group.clone(),
             nodes,
+            rekeyed: self.rekeyed.clone(),
         })
     }
 
-    async fn perform(store: Store, pass: Pass) -> Result<Vec<String>, StoreError> {
+    async fn perform(store: Store, mut pass: Pass) -> Result<Vec<String>, StoreError> {
         let mut retry = Vec::new();
-        for id in pass.nodes {
+        for id in std::mem::take(&mut pass.nodes) {
             let node = store.view(|view| view.get::<Node>(&id))?;
             let node = node.as_deref();
             // A deleted node's raft member is removed, as in a demotion.
             let Some(role) = node.map_or(Some(NodeRole::Worker), desired_role) else {
                 continue;
             };
+            if let Some(node) = node.filter(|node| pending_role(node) == Some(NodeRole::Worker))
+                && pass.replace_engine_key(&store, node).await? == Replacement::Pending
+                && !pass.group.is_demotion_forced(&id)
+            {
+                warn!(
+                    node_id = id,
+                    "demotion deferred: the host's Engine has no new key yet"
+                );
+                retry.push(id);
+                continue;
+            }
             if role == NodeRole::Worker && !prepare_demotion(&store, &*pass.group, &id, node).await
             {
                 retry.push(id);

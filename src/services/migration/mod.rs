@@ -19,6 +19,7 @@ use tonic::{Request, Response, Status};
 
 use super::control::{ControlResult, check_engine_promotion};
 use super::dispatcher::Dispatcher;
+use super::engine_key::{self, Replacement};
 use super::history;
 use super::leader::{LeaderService, Ready, Term};
 use super::members::find_engine_manager;
@@ -178,6 +179,26 @@ impl MigrationService {
         Ok(())
     }
 
+    /// Has the paired Engines replace their keys, with which a copy of an autolocked disk could get a
+    /// manager's certificate after the promotion.
+    async fn replace_engine_keys(&self) -> Result<(), Status> {
+        const IS_REACHABLE: bool = true;
+        let managers = self.nodes_with_role(NodeRole::Manager)?;
+        let replacements = managers
+            .iter()
+            .map(|node| engine_key::replace(&self.store, node, IS_REACHABLE));
+        let outcomes = futures::future::join_all(Vec::from_iter(replacements)).await;
+        for (manager, outcome) in managers.iter().zip(outcomes) {
+            if outcome.map_err(store_status)? != Replacement::Done {
+                return Err(Status::unavailable(format!(
+                    "the Engine of {} has not replaced its key; check that the host is up and unlocked",
+                    node_name(manager)
+                )));
+            }
+        }
+        Ok(())
+    }
+
     /// Drains each `swarmd` manager and promotes its paired Engine, if it has one.
     fn promote(&self, tx: &mut Tx) -> ControlResult<()> {
         for node in tx.find::<Node>(By::Role(NodeRole::Manager))? {
@@ -256,6 +277,7 @@ impl Migration for MigrationService {
         let _guard = self.begin_role_change()?;
         // An Engine would hold the history in memory. Nothing is dropped if `promote` must refuse.
         if self.allow_engine_managers {
+            self.replace_engine_keys().await?;
             history::erase_all(&self.store)
                 .await
                 .map_err(store_status)?;

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::api::pair;
-use crate::api::types::NodeRole;
+use crate::api::types::{NodeRole, issuance_status};
 
 const LOCAL: &str = "127.0.0.1:2378";
 
@@ -109,23 +109,18 @@ async fn engine_that_waits_for_an_unlock_is_down_only_after_two_minutes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn autolock_ends_an_earlier_session_through_another_manager() {
-    let harness = paired(Host::Answers, false).await;
-    let session_id = connect(&harness, "10.0.0.7", None).await.session_id;
-    let heartbeat = || {
-        let session_id = session_id.clone();
-        let request = request_from("e2", HeartbeatRequest { session_id });
-        harness.dispatcher.heartbeat(request)
+async fn autolocked_engine_is_told_to_renew_with_its_own_manager() {
+    let harness = paired(Host::Answers, true).await;
+    let rotate = |node: &mut Node| {
+        let status = &mut node.certificate.get_or_insert_default().status;
+        status
+            .get_or_insert_default()
+            .set_state(issuance_status::State::Rotate);
     };
-    heartbeat().await.unwrap();
-    let enable = |cluster: &mut Cluster| {
-        let config = &mut cluster.spec.get_or_insert_default().encryption_config;
-        config.get_or_insert_default().auto_lock_managers = true;
-    };
-    harness.change(CLUSTER, enable).await;
-    tokio::time::sleep(seconds(1)).await;
-    assert_eq!(heartbeat().await.unwrap_err().code(), Code::Unavailable);
-    assert_status(heartbeat().await, Code::InvalidArgument, "session invalid");
+    harness.change("e2", rotate).await;
+    let managers = connect(&harness, "127.0.0.1", Some("m2")).await.managers;
+    let addresses = Vec::from_iter(managers.iter().map(|manager| &manager.peer().addr));
+    assert_eq!(addresses, [LOCAL]);
 }
 
 /// An Engine moves a manager's weight halfway towards the listed one with each message, and towards
