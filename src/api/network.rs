@@ -9,7 +9,8 @@ use prost_types::Any;
 use super::admin::NetworkStatus;
 use super::types::port_config::PublishMode;
 use super::types::{
-    EndpointSpec, Network, NetworkAttachmentConfig, PortConfig, Service, ServiceSpec,
+    Annotations, EndpointSpec, Network, NetworkAttachmentConfig, NetworkSpec, Node, PortConfig,
+    Service, ServiceSpec,
 };
 use super::validate::Invalid;
 
@@ -146,6 +147,31 @@ pub(crate) fn is_predefined(network: &Network) -> bool {
 /// required, because Engines crash on an attachment whose network lacks either.
 pub fn is_allocated(network: &Network) -> bool {
     network.driver_state.is_some() && network.ipam().driver.is_some()
+}
+
+/// Reduces the networks in a node's attachments to their ID, name and drivers, and returns whether
+/// that has changed any. Full copies could make the node too large to update. An Engine creates only
+/// the ingress network from its node, and all others from their tasks.
+pub(crate) fn trim_attachments(node: &mut Node) -> bool {
+    let bytes = node.encoded_len();
+    let networks = node.attachments.iter_mut().flat_map(|a| &mut a.network);
+    for network in networks.filter(|network| !is_ingress(network)) {
+        let annotations = Some(Annotations {
+            name: name(network).to_owned(),
+            ..Default::default()
+        });
+        network.meta = None;
+        network.spec = Some(NetworkSpec {
+            annotations,
+            ..Default::default()
+        });
+        let ipam = network.ipam.get_or_insert_default();
+        ipam.configs.clear();
+        for driver in network.driver_state.iter_mut().chain(&mut ipam.driver) {
+            driver.options.clear();
+        }
+    }
+    node.encoded_len() != bytes
 }
 
 /// Returns the networks in a service's task spec, and those in the deprecated field.

@@ -316,6 +316,23 @@ pub(crate) fn own_delay(task: &Task) -> Option<Duration> {
     labels::duration(task.annotations(), DELAY_LABEL)
 }
 
+/// Returns a task as its node may see it. An Engine puts a task's labels on its container, and the
+/// manager's own can quote a failed command.
+pub(crate) fn without_internal_labels(mut task: Arc<Task>) -> Arc<Task> {
+    if task
+        .annotations()
+        .labels
+        .keys()
+        .any(|key| labels::is_internal(key))
+    {
+        let annotations = Arc::make_mut(&mut task).annotations.get_or_insert_default();
+        annotations
+            .labels
+            .retain(|key, _| !labels::is_internal(key));
+    }
+    task
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -285,7 +285,7 @@ mod tests {
                 .issuer
                 .cert_and_key("e2", Role::Worker)
                 .certificate_pem
-                .to_vec();
+                .clone();
             let certificate = CertificateDer::from_pem_slice(&pem).unwrap();
             self.edit_engine(|engine| engine.certificate.get_or_insert_default().certificate = pem)
                 .await;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use prost_types::Timestamp;
 
+use crate::api::network::trim_attachments;
 use crate::api::task::{self, COMPLETE, NEW, PENDING, RUNNING};
 use crate::api::types::{
     Endpoint, EndpointSpec, Network, NetworkAttachment, NetworkAttachmentConfig, Node, Service,
@@ -194,6 +195,7 @@ impl Update {
                     .retain(|attachment| keep.contains(&attachment_key(attachment)));
                 node.attachments
                     .extend(add.iter().map(Attachment::to_proto));
+                trim_attachments(&mut node);
                 tx.update(node)?;
             }
             Update::Service {

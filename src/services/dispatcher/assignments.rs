@@ -26,7 +26,7 @@ use super::feed::{Feed, FeedSender, feed};
 use super::registry::session::OpenStream;
 use super::settings::ASSIGNMENT_EVENTS_MAX;
 use crate::api::presence;
-use crate::api::task::{is_completed_job_task, is_runnable, is_terminal};
+use crate::api::task::{is_completed_job_task, is_runnable, is_terminal, without_internal_labels};
 use crate::api::types::assignment::Item;
 use crate::api::types::assignment_change::AssignmentAction;
 use crate::api::types::assignments_message::Type as MessageType;
@@ -108,7 +108,7 @@ impl AssignmentSet {
         if state < TaskState::Assigned as i32 {
             return Ok(false);
         }
-        let encoded = task.encode_to_vec();
+        let encoded = without_internal_labels(task.clone()).encode_to_vec();
         let fingerprint = fingerprint(&encoded);
         let needs_dependencies = state <= TaskState::Running as i32;
         let (id, sent) = self.tasks.remove_entry(task.id.as_str()).unzip();

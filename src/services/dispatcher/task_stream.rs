@@ -16,6 +16,7 @@ use super::feed::{Feed, FeedSender, feed};
 use super::registry::session::OpenStream;
 use super::settings::ASSIGNMENT_EVENTS_MAX;
 use crate::api::presence;
+use crate::api::task::without_internal_labels;
 use crate::api::types::{Task, TaskState, TasksMessage};
 use crate::storage::{Action, By, Change, Interest, RecvError, Subscription};
 
@@ -67,7 +68,8 @@ impl TaskStream {
             .iter()
             .map(|task| (task.id.clone(), fingerprint(&task.encode_to_vec())))
             .collect();
-        let mut tasks = Vec::from_iter(tasks.into_iter().map(Arc::unwrap_or_clone));
+        let tasks = tasks.into_iter().map(without_internal_labels);
+        let mut tasks = Vec::from_iter(tasks.map(Arc::unwrap_or_clone));
         tasks.iter_mut().for_each(presence::fill_task);
         Ok(TasksMessage { tasks })
     }

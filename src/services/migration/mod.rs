@@ -184,10 +184,11 @@ impl MigrationService {
     async fn replace_engine_keys(&self) -> Result<(), Status> {
         const IS_REACHABLE: bool = true;
         let managers = self.nodes_with_role(NodeRole::Manager)?;
-        let replacements = managers
-            .iter()
-            .map(|node| engine_key::replace(&self.store, node, IS_REACHABLE));
-        let outcomes = futures::future::join_all(Vec::from_iter(replacements)).await;
+        let mut replacements = Vec::new();
+        for manager in &managers {
+            replacements.push(engine_key::replace(&self.store, manager, IS_REACHABLE));
+        }
+        let outcomes = futures::future::join_all(replacements).await;
         for (manager, outcome) in managers.iter().zip(outcomes) {
             if outcome.map_err(store_status)? != Replacement::Done {
                 return Err(Status::unavailable(format!(

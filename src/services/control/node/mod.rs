@@ -27,6 +27,7 @@ use super::{
     set_version,
 };
 use crate::api::naming::{is_desired_manager, is_docker_engine, node_name};
+use crate::api::network::trim_attachments;
 use crate::api::types::*;
 use crate::api::{labels, pair};
 use crate::identity::Caller;
@@ -119,6 +120,7 @@ impl ControlService {
                 set_version(&mut node, version);
             }
             node.spec = Some(spec);
+            trim_attachments(&mut node);
             Ok(tx.update(node)?)
         };
         let result = self.update(update).await;
@@ -335,8 +337,9 @@ pub(super) fn remove(
         )));
     }
     // The log entry of a deletion holds the whole object, and Docker Engine managers store
-    // descriptions of any size.
-    if node.description.as_mut().is_some_and(truncate_description) {
+    // descriptions and attachments of any size.
+    let is_trimmed = trim_attachments(&mut node);
+    if node.description.as_mut().is_some_and(truncate_description) || is_trimmed {
         tx.update(node.clone())?;
     }
     let mut cluster = default_cluster(tx)?;

@@ -119,6 +119,31 @@ async fn node_that_docker_stored_without_limits_is_removed() {
 }
 
 #[tokio::test]
+async fn node_with_large_networks_is_drained_and_removed() {
+    let env = Fixture::new();
+    env.put([largest_cluster()]).await;
+    let mut network = small_network();
+    network.spec.get_or_insert_default().annotations =
+        labelled("net", &[("a", &"x".repeat(60_000))]);
+    let attachment = NetworkAttachment {
+        network: Some(network),
+        ..Default::default()
+    };
+    let attached = |id| Node {
+        attachments: vec![attachment.clone(); 26],
+        ..node(id, Worker, Ready)
+    };
+    env.put(["w1", "w2"].map(attached)).await;
+    let stored = env.get::<Node>("w1").unwrap();
+    assert_eq!(
+        update(&env, &stored, |spec| spec.set_availability(Drain)).await,
+        "OK"
+    );
+    assert!(env.get::<Node>("w1").unwrap().encoded_len() < 4096);
+    assert_eq!(remove(&env, "w2").await, "OK");
+}
+
+#[tokio::test]
 async fn node_cannot_make_its_drain_or_demotion_conflict() {
     let env = Fixture::new();
     let (mut swarmd, mut engine) = (node("m2", Manager, Ready), node("e2", Worker, Ready));
