@@ -8,6 +8,7 @@ mod access;
 mod attachments;
 mod bench;
 mod compare;
+mod confinement;
 mod docker_cli;
 mod everyday;
 mod failover;

@@ -139,3 +139,33 @@ impl Acceptor {
         loaded.1.clone()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::{TcpListener, TcpSocket};
+
+    use super::*;
+    use crate::identity::testutil::openssl_ok;
+
+    #[tokio::test]
+    async fn one_address_has_a_limited_number_of_handshakes() {
+        let dir = tempfile::tempdir().unwrap();
+        let request = "req -x509 -nodes -newkey ed25519 -subj /CN=a -keyout key -out cert";
+        openssl_ok(dir.path(), &Vec::from_iter(request.split(' ')));
+        let [cacert, cert, key] = ["cert", "cert", "key"].map(|name| dir.path().join(name));
+        let acceptor = Arc::new(Acceptor::new(TlsFiles { cacert, cert, key }).unwrap());
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut silent = Vec::new();
+        for from in ["127.0.0.1:0"; 140].into_iter().chain(["127.0.0.2:0"]) {
+            let client = TcpSocket::new_v4().unwrap();
+            client.bind(from.parse().unwrap()).unwrap();
+            let client = client.connect(listener.local_addr().unwrap()).await;
+            let (stream, _) = listener.accept().await.unwrap();
+            let mut handshake = Box::pin(acceptor.clone().accept(stream));
+            if futures::poll!(&mut handshake).is_pending() {
+                silent.push((client, handshake));
+            }
+        }
+        assert_eq!(silent.len(), 128 + 1);
+    }
+}

@@ -16,6 +16,7 @@ const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/docker-api
 
 static NAME: LazyLock<Regex> = LazyLock::new(|| Regex::new(r"\$([a-z_]+):([a-zA-Z_]+)").unwrap());
 static PATH: LazyLock<Regex> = LazyLock::new(|| Regex::new("@(/[a-z]+/[a-z_]+)").unwrap());
+static REPEAT: LazyLock<Regex> = LazyLock::new(|| Regex::new(r#"\$([0-9]+)\*("[^"]*")"#).unwrap());
 static ID: LazyLock<Regex> = LazyLock::new(|| Regex::new("[0-9a-z]{25}").unwrap());
 
 /// A client of the sockets `admin`, `deploy` and `view` in a directory.
@@ -52,6 +53,9 @@ impl goldenscript::Runner for Client {
         let line = line.replace("$TASK", r#""TaskTemplate":{"ContainerSpec":{"Image":"a:1""#);
         let line = PATH.replace_all(&line, |found: &regex::Captures| {
             self.inspect(&found[1])["ID"].as_str().unwrap().to_owned()
+        });
+        let line = REPEAT.replace_all(&line, |found: &regex::Captures| {
+            vec![&found[2]; found[1].parse().unwrap()].join(",")
         });
         let (request, pointer) = line.split_once(" | ").unwrap_or((&*line, ""));
         let words: Vec<&str> = request.splitn(4, ' ').chain([""]).collect();
@@ -101,6 +105,25 @@ fn deploy_listener_gives_up_neither_a_host_nor_another_stack() {
         }
     });
     goldenscript::run(&mut client, SCRIPT).unwrap();
+
+    // Refusals are logged briefly and at a limited rate, and a flood of them hides no refused write.
+    for number in 0..500 {
+        let path = format!("/flood{number}/{}", "x".repeat(2000));
+        assert_eq!(client.send("deploy", "GET", &path, "").0, 403);
+    }
+    assert_eq!(
+        client.send("deploy", "DELETE", "/services/shop_api", "").0,
+        403
+    );
+    follower.wait_line("/services/shop_api");
+    let flood = Vec::from_iter(
+        follower
+            .read_log()
+            .iter()
+            .filter(|line| line.contains("/flood")),
+    );
+    assert!((1..=400).contains(&flood.len()), "{} lines", flood.len());
+    assert!(flood.iter().all(|line| line.len() < 800), "{}", flood[0]);
 }
 
 #[test]

@@ -7,5 +7,6 @@ pub mod expired;
 pub mod flood;
 pub mod random_credential_rotations;
 pub mod rejections;
-pub mod root_rotation;
+pub mod roles;
+mod root_rotation;
 pub mod secrecy;

@@ -124,6 +124,21 @@ async fn empty_set_is_followed_by_changes() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn internal_labels_do_not_reach_a_node() {
+    let harness = Harness::leading(Settings::default(), ONE_NODE).await;
+    let mut restarted = task("t1", "n1", TaskState::Assigned);
+    let failures = crate::api::failures::Failures {
+        count: 1,
+        error: "exec: secret command".into(),
+    };
+    failures.record(&mut restarted);
+    harness.create(restarted).await;
+    let (first, ..) = harness.open_assignments().await;
+    assert_eq!(changes(&first), ["+t1"]);
+    assert!(!format!("{first:?}").contains("swarmmanager."), "{first:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn node_with_long_history_receives_its_live_task() {
     let harness = Harness::leading(Settings::default(), ONE_NODE).await;
     for number in 0..scaled(10_000) {

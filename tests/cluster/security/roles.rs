@@ -1,0 +1,15 @@
+//! The benchmark of the limited roles, on the binaries that the tests use.
+
+#[path = "../../../benches/roles/scenario.rs"]
+mod scenario;
+
+mod slow {
+    use super::*;
+    use crate::harness::swarmd::Swarmd;
+
+    #[test]
+    fn manager_outlasts_the_worst_of_view_and_deploy() {
+        let outcome = scenario::run(Swarmd::prepare(&[]));
+        assert!(outcome.growth_mb <= scenario::GROWTH_MB_MAX);
+    }
+}
