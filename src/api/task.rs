@@ -45,13 +45,21 @@ pub fn is_terminal(task: &Task) -> bool {
     observed_state(task) > RUNNING
 }
 
-/// Status message of an evicted task, as in SwarmKit.
+/// Status message with which SwarmKit and release 0.2 mark an evicted task as REJECTED.
 pub(crate) const EVICTED_MESSAGE: &str = "task rejected by constraint enforcer";
 
-/// Returns true if the constraint enforcer evicted the task because it no longer fits its node. An
-/// eviction does not count as a failure.
+/// Status error of an evicted task, as in SwarmKit.
+const EVICTED_ERROR: &str = "assigned node no longer meets constraints";
+
+/// Stop reason of an evicted task.
+const EVICTED_REASON: &str = "constraint";
+
+/// Returns true if the task was evicted because it no longer fits its node. An eviction does not
+/// count as a failure.
 pub(crate) fn was_evicted(task: &Task) -> bool {
-    observed_state(task) == REJECTED && task.status().message == EVICTED_MESSAGE
+    let reason = task.annotations().labels.get(labels::STOP_REASON_LABEL);
+    reason.is_some_and(|reason| reason == EVICTED_REASON)
+        || (observed_state(task) == REJECTED && task.status().message == EVICTED_MESSAGE)
 }
 
 pub fn reservations(task: &Task) -> &Resources {
@@ -71,7 +79,7 @@ pub fn is_runnable(task: &Task) -> bool {
     task.desired_state <= COMPLETE
 }
 
-/// Returns true if the task failed or was rejected, even by an eviction.
+/// Returns true if the task failed or was rejected.
 pub fn has_failed(task: &Task) -> bool {
     matches!(observed_state(task), FAILED | REJECTED)
 }
@@ -87,9 +95,21 @@ pub(crate) fn needs_repair(task: &Task, must_leave_node: bool) -> bool {
     is_runnable(task) && !is_completed_job_task(task) && (is_terminal(task) || must_leave_node)
 }
 
-/// Returns true if no agent runs the task: it has terminated or was never assigned.
-pub fn is_inactive(task: &Task) -> bool {
+/// Returns true if the task's agent has reported its end, or it was never assigned.
+///
+/// A down node, a timer or the removal of its service says nothing about a container. The only
+/// terminal state that a manager gives an assigned task is ORPHANED: when its node is removed or,
+/// unless the task [`writes_to_mount`], has been down for a day.
+pub fn has_stopped(task: &Task) -> bool {
     is_terminal(task) || observed_state(task) < ASSIGNED
+}
+
+/// Returns true if the task can write to a named volume or a bind mount, which a successor on its
+/// node would share. While that node exists, such a task is neither orphaned nor deleted until it
+/// [`has_stopped`]: an agent does not report on a task that is no longer assigned to it.
+pub(crate) fn writes_to_mount(task: &Task) -> bool {
+    let mut mounts = task.spec().container().mounts.iter();
+    mounts.any(|mount| !mount.readonly && !mount.source.is_empty())
 }
 
 /// Returns true if the task is running, or may have started without the manager knowing yet. A task
@@ -98,7 +118,7 @@ pub(crate) fn may_be_running(task: &Task, node: Option<&Node>) -> bool {
     if is_runnable(task) {
         return task.desired_state > READY && !is_terminal(task);
     }
-    !is_inactive(task) && node.is_some_and(|node| !is_down(node))
+    !has_stopped(task) && node.is_some_and(|node| !is_down(node))
 }
 
 /// Returns true if the scheduler has assigned the task. A global task has a node ID before that.
@@ -162,6 +182,9 @@ pub(crate) fn with_status(task: &Task, mut status: TaskStatus) -> Task {
         && status.state == RUNNING
     {
         status.err.clone_from(note);
+    }
+    if status.state == SHUTDOWN && was_evicted(&task) {
+        status.err = EVICTED_ERROR.to_owned();
     }
     task.status = Some(status);
     task
@@ -252,7 +275,7 @@ pub(crate) fn is_down_drained_or_removed(node: Option<&Node>) -> bool {
 
 /// Returns true if the task's node is down, drained or removed, or if the node disconnected before
 /// it accepted the task.
-pub(crate) fn must_leave(task: &Task, node: Option<&Node>) -> bool {
+pub(crate) fn has_lost_node(task: &Task, node: Option<&Node>) -> bool {
     is_down_drained_or_removed(node) || is_unaccepted_on_disconnected_node(task, node)
 }
 

@@ -172,7 +172,7 @@ impl Services {
             }),
             Arc::new(self.logs.clone()),
             Arc::new(self.dispatcher.clone()),
-            control_loop(|term| Enforcer::new(&term.node_id)),
+            control_loop(|_| Enforcer::default()),
         ]
     }
 

@@ -22,7 +22,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Deletes a network, or marks it if a node that is up has not stopped all of its tasks.
 pub(crate) fn remove_network(tx: &mut Tx, network: &Network) -> Result<(), StoreError> {
     for task in tx.find::<Task>(By::ReferencedNetwork(network.id.clone()))? {
-        if !task::is_inactive(&task)
+        if !task::has_stopped(&task)
             && let Some(node) = tx.get::<Node>(&task.node_id)?
             && !task::is_down(&node)
         {

@@ -10,7 +10,10 @@ use super::list::filter::{NameFilters, Values, enum_matches, first_or_all, label
 use super::list::{Emit, Scan};
 use super::{ControlService, fetch_for_update, required};
 use crate::api::naming::{STACK_LABEL, runtime_name, task_name};
+use crate::api::task::{REMOVE, has_stopped, writes_to_mount};
 use crate::api::types::*;
+use crate::services::orchestrator::lifecycle;
+use crate::services::orchestrator::stop::StopReason;
 use crate::services::orchestrator::updater::is_outdated;
 use crate::storage::{By, ReadTx, Tx};
 
@@ -34,7 +37,11 @@ impl ControlService {
             let remove = |tx: &mut Tx| -> ControlResult<(Task, bool)> {
                 let task = fetch_for_update::<Task>(tx, id)?;
                 let has_service = tx.get::<Service>(&task.service_id)?.is_some();
-                tx.delete::<Task>(id)?;
+                if writes_to_mount(&task) && !has_stopped(&task) {
+                    lifecycle::raise_desired(tx, id, REMOVE, &StopReason::TaskRemoved)?;
+                } else {
+                    tx.delete::<Task>(id)?;
+                }
                 Ok((task, has_service))
             };
             let (task, has_service) = control.transact(remove).await?;

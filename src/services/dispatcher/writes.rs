@@ -211,12 +211,10 @@ pub(crate) fn updated_task(
     Some(task::with_status(task, status))
 }
 
-/// Returns the task in state `ORPHANED`, or `None` unless it is on the node and between `ASSIGNED`
-/// and `RUNNING`.
+/// Returns the task in state `ORPHANED`, or `None` if it is not on the node, has stopped, or must
+/// stay until its agent reports on it.
 pub(crate) fn orphaned_task(task: &Task, node_id: &str) -> Option<Task> {
-    let active =
-        (TaskState::Assigned as i32..=TaskState::Running as i32).contains(&task.status().state);
-    if task.node_id != node_id || !active {
+    if task.node_id != node_id || task::has_stopped(task) || task::writes_to_mount(task) {
         return None;
     }
     let mut task = task.clone();
@@ -227,6 +225,8 @@ pub(crate) fn orphaned_task(task: &Task, node_id: &str) -> Option<Task> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::types::task_spec::Runtime;
+    use crate::api::types::{ContainerSpec, Mount};
 
     fn node() -> Node {
         Node {
@@ -407,5 +407,21 @@ mod tests {
             }
         }
         assert_eq!(orphaned_task(&task(TaskState::Running), "n2"), None);
+    }
+
+    #[test]
+    fn task_that_writes_to_a_mount_is_not_orphaned() {
+        for readonly in [false, true] {
+            let mut task = task(TaskState::Running);
+            task.spec.get_or_insert_default().runtime = Some(Runtime::Container(ContainerSpec {
+                mounts: vec![Mount {
+                    source: "/srv/data".to_owned(),
+                    readonly,
+                    ..Mount::default()
+                }],
+                ..ContainerSpec::default()
+            }));
+            assert_eq!(orphaned_task(&task, "n1").is_some(), readonly);
+        }
     }
 }

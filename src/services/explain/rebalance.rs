@@ -21,6 +21,7 @@ use crate::services::leader::reconcile::update_in_batches;
 use crate::services::orchestrator::history::has_exited;
 use crate::services::orchestrator::lifecycle::{SlotKey, TaskFactory};
 use crate::services::orchestrator::rebalance;
+use crate::services::orchestrator::slots::is_move_in_progress;
 use crate::services::orchestrator::slots::moved_task_id;
 use crate::services::orchestrator::updater::has_unfinished_update;
 use crate::services::scheduler::rebalance::MovableTasks;
@@ -314,7 +315,7 @@ fn collect_movable(
     let mut moves_in_progress = running.saturating_sub(task::replicas(&service));
     for id in not_running_ids.iter().take(MOVES_PER_PLAN_MAX) {
         let task = context.view.get::<Task>(id)?;
-        moves_in_progress += u64::from(task.is_some_and(|task| rebalance::is_in_progress(&task)));
+        moves_in_progress += u64::from(task.is_some_and(|task| is_move_in_progress(&task)));
     }
     let example = match tasks_by_node.values().flatten().next() {
         Some(id) => context.view.get::<Task>(id)?,

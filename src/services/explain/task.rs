@@ -14,8 +14,8 @@ use crate::services::allocator;
 use crate::services::control::ControlResult;
 use crate::services::orchestrator::history::has_exited;
 use crate::services::orchestrator::lifecycle::SlotKey;
+use crate::services::orchestrator::predecessors;
 use crate::services::orchestrator::stop::{StopReason, reason_of};
-use crate::services::scheduler::requirements::rejection::Reason;
 use crate::storage::By;
 
 /// Time that a starting task may stay in one state before the user is pointed to the node's log.
@@ -193,27 +193,6 @@ fn explain_scheduling(
     };
     if survey.suitable == 0 {
         explanation.help = text::suggestions(&survey.rejections, spec);
-        let lacks_capacity = survey.rejections.iter().any(|rejected| {
-            matches!(
-                rejected.reason,
-                Reason::HostPort(_) | Reason::MaxReplicas(_) | Reason::Resources(_)
-            )
-        });
-        // In a start-first update, the task may need what its own predecessor is using.
-        let is_running =
-            |other: &Arc<Task>| task::is_runnable(other) && task::observed_state(other) == RUNNING;
-        if lacks_capacity
-            && let Some(old) = other_tasks_in_slot(context, task)?
-                .into_iter()
-                .find(is_running)
-        {
-            let help = format!(
-                "its predecessor {} keeps the ports and resources until this task runs; use \
-                 --update-order stop-first",
-                old.id
-            );
-            explanation.help.insert(0, help);
-        }
     }
     Ok(())
 }
@@ -224,10 +203,11 @@ fn explain_start_delay(
     explanation: &mut TaskExplanation,
 ) -> ControlResult<()> {
     let mut predecessor = None;
-    for other in other_tasks_in_slot(context, task)? {
-        let node = context.view.get::<Node>(&other.node_id)?;
-        if !task::is_runnable(&other) && task::may_be_running(&other, node.as_deref()) {
-            predecessor = node.map(|node| (other, node));
+    if let Some(service) = context.view.get::<Service>(&task.service_id)? {
+        let awaited = predecessors::awaited(context.view, &service, task)?;
+        if let Some(old) = awaited.into_iter().find(|old| !task::is_runnable(old)) {
+            let node = context.view.get::<Node>(&old.node_id)?;
+            predecessor = node.map(|node| (old, node));
         }
     }
     let delay = task::start_delay(task);
@@ -292,7 +272,7 @@ fn explain_unreachable(node: Option<&Node>, explanation: &mut TaskExplanation) {
 }
 
 fn explain_stopping(task: &Task, node: Option<&Node>, explanation: &mut TaskExplanation) {
-    explanation.summary = if task::is_inactive(task) {
+    explanation.summary = if task::has_stopped(task) {
         "stopped before it was assigned; waiting to be deleted".to_owned()
     } else if node.is_some_and(is_ready) {
         format!("node {} is stopping it", explanation.node_name)

@@ -11,7 +11,8 @@
 //!
 //! Tasks are replaced by [`restart`] when they terminate or lose their node, by the [`updater`]
 //! when the spec changes, and by [`rebalance`] on request. A replacement is created with desired
-//! state READY, and is called *prepared* until [`start`] lets it run.
+//! state READY, and is called *prepared* until [`start`] lets it run, once its [`predecessors`]
+//! have stopped.
 //!
 //! The [`enforcer`] evicts tasks that no longer fit their node; the [`reaper`] deletes old tasks.
 //!
@@ -26,6 +27,7 @@ pub mod jobs;
 pub mod lifecycle;
 mod mode;
 mod pass;
+pub(crate) mod predecessors;
 pub mod reaper;
 pub(crate) mod rebalance;
 mod reconciler;

@@ -7,6 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::sync::Arc;
 
+use prost_types::Timestamp;
+
 use super::history::RestartHistory;
 use super::lifecycle::TaskFactory;
 use super::restart::{RestartContext, restart};
@@ -49,7 +51,7 @@ pub(crate) trait ServiceMode: Debug + Default + Send + Sync + 'static {
         restart(tx, task, service, context)
     }
 
-    /// Handles changed nodes. By default, queues those of their tasks that need repair.
+    /// Handles changed nodes. By default, queues those of their tasks that may need repair.
     fn reconcile_nodes(
         store: &Store,
         pass: &mut Pass<Self>,
@@ -59,7 +61,7 @@ pub(crate) trait ServiceMode: Debug + Default + Send + Sync + 'static {
             for node_id in nodes {
                 let (node, tasks) = read_node_and_tasks(store, node_id).await?;
                 for task in tasks {
-                    if task::needs_repair(&task, task::must_leave(&task, node.as_deref())) {
+                    if task::needs_repair(&task, task::has_lost_node(&task, node.as_deref())) {
                         pass.pending.tasks.insert(task.id.clone());
                     }
                 }
@@ -113,6 +115,8 @@ pub(crate) struct Pass<M> {
     /// Result: tasks whose start must be tried later.
     pub delayed_starts: Vec<DelayedStart>,
     pub history: RestartHistory,
+    /// Input: the nodes that were down until recently, and the times at which they returned.
+    pub returned_nodes: BTreeMap<String, Timestamp>,
     pub mode: M,
     /// Input: the steps of rolling updates that are due.
     pub update_steps: Vec<PlannedStep>,

@@ -6,17 +6,18 @@
 //! are counted as replicas. Each change is its own transaction within a batch, and rereads the task
 //! and service it depends on.
 
-use tracing::{debug, info};
+use tracing::debug;
 
 use super::lifecycle::{self, TaskFactory};
 use super::mode::{Pass, ServiceMode};
 use super::restart::RestartContext;
-use super::start::{self, DelayedStart};
+use super::start::{self, DelayedStart, StartOutcome};
 use super::stop::StopReason;
 use super::{rebalance, updater};
 use crate::api::task::{self, REMOVE};
 use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::{read, skip_object_error, update_items};
+use crate::services::volumes::tasks::{Binding, binding};
 use crate::storage::{Batch, By, ReadTx, Store, StoreError, Tx};
 
 /// Maximum number of tasks created per service and pass, so that a large service does not delay the
@@ -80,12 +81,7 @@ async fn remove_ownerless_tasks<M: ServiceMode>(
         let ids = read(store, move |view| task_ids(view, by)).await?;
         let action = "remove a task of a removed service";
         update_items(&mut batch, action, &ids, |tx, id| {
-            match tx.get::<Task>(id)? {
-                Some(task) if task::is_inactive(&task) => tx.delete::<Task>(id),
-                _ => {
-                    lifecycle::raise_desired(tx, id, REMOVE, &StopReason::ServiceRemoved).map(drop)
-                }
-            }
+            remove_with_service(tx, id)
         })
         .await?;
         pass.history.forget(service_id);
@@ -94,7 +90,10 @@ async fn remove_ownerless_tasks<M: ServiceMode>(
     let ids: Vec<&String> = pass.pending.ownerless_tasks.iter().collect();
     let action = "remove a task without a service";
     update_items(&mut batch, action, &ids, |tx, id| {
-        remove_if_ownerless(tx, id)
+        match tx.get::<Task>(id)? {
+            Some(task) if !tx.exists::<Service>(&task.service_id)? => remove_with_service(tx, id),
+            _ => Ok(()),
+        }
     })
     .await?;
     batch.commit().await
@@ -107,18 +106,22 @@ async fn start_tasks<M>(
     pass: &mut Pass<M>,
 ) -> Result<Vec<DelayedStart>, StoreError> {
     let mut batch = store.batch();
-    let now = pass.factory.now;
     let ids: Vec<&String> = pass.due_starts.iter().map(|due| &due.task_id).collect();
-    let blocked = update_items(&mut batch, "start a task", &ids, |tx, id| {
-        start::try_start(tx, id, now)
+    let outcomes = update_items(&mut batch, "start a task", &ids, |tx, id| {
+        start::try_start(tx, id)
     })
     .await?;
     batch.commit().await?;
-    let to_repair = pass.due_starts.iter().filter(|due| due.needs_repair);
-    pass.pending
-        .tasks
-        .extend(to_repair.map(|due| due.task_id.clone()));
-    Ok(blocked.into_iter().flatten().flatten().collect())
+    let mut blocked = Vec::new();
+    for (due, outcome) in pass.due_starts.iter().zip(outcomes) {
+        if due.needs_repair || matches!(outcome, Some(StartOutcome::Refused)) {
+            pass.pending.tasks.insert(due.task_id.clone());
+        }
+        if let Some(StartOutcome::Blocked(start)) = outcome {
+            blocked.push(start);
+        }
+    }
+    Ok(blocked)
 }
 
 fn task_ids(view: &ReadTx, by: By) -> Result<Vec<String>, StoreError> {
@@ -127,22 +130,12 @@ fn task_ids(view: &ReadTx, by: By) -> Result<Vec<String>, StoreError> {
     Ok(ids)
 }
 
-/// Deletes a task whose service does not exist. A task that is still stopping is only marked for
-/// removal, so that it keeps its resources until the reaper deletes it. A task that was never told
-/// to stop is deleted at once, as in SwarmKit; its agent stops it when the assignment is removed.
-fn remove_if_ownerless(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
-    let Some(task) = tx.get::<Task>(id)? else {
-        return Ok(());
-    };
-    if tx.get::<Service>(&task.service_id)?.is_some() {
-        return Ok(());
-    }
-    if task::is_runnable(&task) || task::is_inactive(&task) {
-        let service = &task.service_id;
-        info!(task = id, service, "deleting a task whose service is gone");
-        tx.delete::<Task>(id)
-    } else {
-        lifecycle::raise_desired(tx, id, REMOVE, &StopReason::ServiceRemoved).map(|_| ())
+/// Deletes a task of a removed service if it has stopped. Any other is marked for removal, and keeps
+/// its resources until the reaper deletes it.
+fn remove_with_service(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
+    match tx.get::<Task>(id)? {
+        Some(task) if task::has_stopped(&task) => tx.delete::<Task>(id),
+        _ => lifecycle::raise_desired(tx, id, REMOVE, &StopReason::ServiceRemoved).map(drop),
     }
 }
 
@@ -153,6 +146,7 @@ async fn repair_tasks<M: ServiceMode>(
 ) -> Result<Vec<DelayedStart>, StoreError> {
     let mut context = RestartContext {
         history: &mut pass.history,
+        returned_nodes: &pass.returned_nodes,
         factory: &pass.factory,
     };
     let mut batch = store.batch();
@@ -178,14 +172,7 @@ fn repair_if_needed<M: ServiceMode>(
     if M::SUPPORTS_REBALANCE && rebalance::can_finish_move(&task) && rebalance::finish(tx, &task)? {
         return Ok(None);
     }
-    let must_leave_node = match task.node_id.as_str() {
-        "" => false,
-        // Unlike `must_leave`, this keeps an unaccepted task on a disconnected node, because a task
-        // that is bound to its node cannot run elsewhere.
-        id if M::NODE_BOUND => task::is_down_drained_or_removed(tx.get::<Node>(id)?.as_deref()),
-        id => task::must_leave(&task, tx.get::<Node>(id)?.as_deref()),
-    };
-    if !task::needs_repair(&task, must_leave_node) {
+    if !task::needs_repair(&task, must_leave_node::<M>(tx, &task)?) {
         return Ok(None);
     }
     let service = tx.get::<Service>(&task.service_id)?;
@@ -198,6 +185,31 @@ fn repair_if_needed<M: ServiceMode>(
         return lifecycle::raise_desired(tx, id, REMOVE, &StopReason::NextIteration).map(|_| None);
     }
     M::repair_task(tx, &task, &service, context)
+}
+
+/// Returns true if a task cannot stay on its node.
+///
+/// A task that requires its home stays while that node is unreachable. A replacement could run
+/// nowhere else, and would restart a container that may have kept running.
+fn must_leave_node<M: ServiceMode>(tx: &Tx, task: &Task) -> Result<bool, StoreError> {
+    if task.node_id.is_empty() {
+        return Ok(false);
+    }
+    let Some(node) = tx.get::<Node>(&task.node_id)? else {
+        return Ok(true);
+    };
+    if task::was_evicted(task) || task::is_drained(&node) {
+        return Ok(true);
+    }
+    // A global task stays on a disconnected node even if it has not been accepted.
+    if M::NODE_BOUND {
+        return Ok(task::is_down(&node));
+    }
+    Ok(match binding(tx, task)? {
+        Binding::Required => false,
+        Binding::Misplaced => true,
+        Binding::Free | Binding::Preferred => task::has_lost_node(task, Some(&node)),
+    })
 }
 
 /// Creates a task in each of the slots (replica numbers). Returns the slots that are now filled,

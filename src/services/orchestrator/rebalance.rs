@@ -61,11 +61,6 @@ pub(crate) fn begin(
     Ok(true)
 }
 
-/// Returns true if `task` is the new task of a move and is not running yet.
-pub(crate) fn is_in_progress(task: &Task) -> bool {
-    task::is_runnable(task) && task::observed_state(task) < RUNNING && moved_task_id(task).is_some()
-}
-
 /// Returns true if `task` is the new task of a move and is running, terminated or unschedulable.
 pub(crate) fn can_finish_move(task: &Task) -> bool {
     let state = task::observed_state(task);
@@ -91,7 +86,8 @@ pub(crate) fn finish(tx: &mut Tx, new: &Task) -> Result<bool, StoreError> {
         return Ok(false);
     };
     let node = tx.get::<Node>(&new.node_id)?;
-    let must_leave_node = !new.node_id.is_empty() && task::must_leave(new, node.as_deref());
+    let must_leave_node = task::was_evicted(new)
+        || (!new.node_id.is_empty() && task::has_lost_node(new, node.as_deref()));
     if task::observed_state(new) == RUNNING && !must_leave_node {
         lifecycle::raise_desired(tx, &old.id, SHUTDOWN, &StopReason::Rebalance)?;
     } else {
@@ -100,7 +96,7 @@ pub(crate) fn finish(tx: &mut Tx, new: &Task) -> Result<bool, StoreError> {
             _ => lifecycle::stop_reason(tx, new)?,
         };
         // A task that no agent is running is marked for removal instead of being shut down.
-        let desired = if task::is_inactive(new) {
+        let desired = if task::has_stopped(new) {
             REMOVE
         } else {
             SHUTDOWN

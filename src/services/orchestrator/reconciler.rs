@@ -4,10 +4,11 @@
 //! them in rounds called [passes](pass). Its [`ServiceMode`] decides how many tasks a service needs
 //! and how a task is *repaired*: stopped and replaced after it has terminated or lost its node.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use prost_types::Timestamp;
 use tokio::time::Instant;
 
 use super::history::RestartHistory;
@@ -17,9 +18,11 @@ use super::start::{DelayedStart, DelayedStarts};
 use super::updater::{UpdateResults, Updates};
 use super::{pass, rebalance, resume};
 use crate::api::task::{self, ASSIGNED, READY};
+use crate::api::time;
 use crate::api::types::{Cluster, Node, Service, Task, node_status};
 use crate::services::bootstrap::{DEFAULT_CLUSTER, default_cluster};
 use crate::services::leader::reconcile::{Now, Reconciler};
+use crate::services::volumes::tasks::is_released;
 use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, ReadTx, Store, StoreError, Table,
 };
@@ -28,12 +31,17 @@ use crate::storage::{
 /// would count as stalled. It is low in unit tests, so that they cover several passes.
 const NODES_PER_PASS: usize = if cfg!(test) { 8 } else { 128 };
 
+/// Time in which a node that was down reports the tasks that have ended meanwhile.
+const RETURN_REPORT_SECS: i64 = 30;
+
 /// The state of an orchestrator between passes.
 #[derive(Debug, Default)]
 pub(crate) struct Orchestrator<M> {
     ids: IdSource,
     cluster: Option<Arc<Cluster>>,
     tasks_allowed_by_node: HashMap<String, TasksAllowed>,
+    /// The nodes that were down until recently, and the times at which they returned.
+    returned_nodes: BTreeMap<String, Timestamp>,
     /// IDs of the services of this mode.
     services: HashSet<String>,
     delayed_starts: DelayedStarts,
@@ -54,13 +62,17 @@ enum TasksAllowed {
     All,
     /// Only tasks that the agent has accepted, because the node is missing heartbeats.
     Accepted,
+    /// Only tasks that require their home, because the node is down.
+    Required,
     None,
 }
 
 impl TasksAllowed {
     fn of(node: &Node) -> TasksAllowed {
-        if task::is_down_drained_or_removed(Some(node)) {
+        if task::is_drained(node) {
             TasksAllowed::None
+        } else if task::is_down(node) {
+            TasksAllowed::Required
         } else if task::is_disconnected(node) {
             TasksAllowed::Accepted
         } else {
@@ -87,7 +99,8 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
             .map(|node| (node.id.clone(), TasksAllowed::of(&node)))
             .collect();
         let unfinished = resume::find_unfinished_work::<M>(view, now, |task| {
-            self.needs_repair(task) || (M::SUPPORTS_REBALANCE && rebalance::can_finish_move(task))
+            self.may_need_repair(task)
+                || (M::SUPPORTS_REBALANCE && rebalance::can_finish_move(task))
         })?;
         self.history = unfinished.history;
         self.mode = M::default();
@@ -113,21 +126,37 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
                     self.delayed_starts
                         .retry_blocked_on(&service.id, now.instant);
                     self.observe_service(service, change.action);
+                    if let Some(old) = change.old::<Service>()
+                        && M::owns(service)
+                        && !old.spec().task().container().mounts.is_empty()
+                        && old.spec != service.spec
+                    {
+                        self.recheck_kept_tasks();
+                    }
                 }
                 AnyObject::Task(task) => {
                     if self.services.contains(&task.service_id) {
                         self.updates.observe_task(task, change.action, now);
                         self.observe_task(task, change.action, now);
-                    } else if change.action == Action::Remove {
+                    } else if change.action == Action::Remove || !task::is_runnable(task) {
+                        // A task of a removed service may be the predecessor of one of this mode.
+                        self.delayed_starts.retry_blocked_on(&task.id, now.instant);
                         self.delayed_starts.cancel(&task.id);
                     }
                 }
                 AnyObject::Node(node) => {
                     self.delayed_starts.retry_blocked_on(&node.id, now.instant);
-                    self.observe_node(node, change.old::<Node>().map(|old| &**old), change.action);
+                    let old = change.old::<Node>().map(|old| &**old);
+                    if change.action == Action::Remove {
+                        self.returned_nodes.remove(&node.id);
+                    } else if old.is_some_and(task::is_down) && !task::is_down(node) {
+                        self.returned_nodes.insert(node.id.clone(), now.wall);
+                    }
+                    self.observe_node(node, old, change.action);
                 }
                 AnyObject::Cluster(cluster) if is_default(cluster) => {
                     self.cluster = (change.action != Action::Remove).then(|| Arc::clone(cluster));
+                    self.recheck_kept_tasks();
                 }
                 _ => {}
             }
@@ -162,12 +191,15 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
         if due_starts.is_empty() && pending.is_empty() && !updates_due {
             return None;
         }
+        self.returned_nodes
+            .retain(|_, at| time::between(at, &now.wall).seconds < RETURN_REPORT_SECS);
         Some(Pass {
             pending,
             first_service_id: std::mem::take(&mut self.first_service_id),
             due_starts,
             delayed_starts: Vec::new(),
             history: std::mem::take(&mut self.history),
+            returned_nodes: self.returned_nodes.clone(),
             mode: std::mem::take(&mut self.mode),
             update_steps: self.updates.plan(now),
             update_results: UpdateResults::default(),
@@ -243,7 +275,7 @@ impl<M: ServiceMode> Orchestrator<M> {
             self.delayed_starts
                 .schedule(DelayedStart::after(&task.id, Duration::ZERO), now.instant);
         }
-        if self.needs_repair(task) {
+        if self.may_need_repair(task) {
             self.pending.tasks.insert(task.id.clone());
         }
         if M::SUPPORTS_REBALANCE && rebalance::can_finish_move(task) {
@@ -275,7 +307,7 @@ impl<M: ServiceMode> Orchestrator<M> {
             task::eligibility_changed(old, node)
         });
         let loses_tasks = match allowed {
-            TasksAllowed::None => true,
+            TasksAllowed::None | TasksAllowed::Required => true,
             TasksAllowed::Accepted => !M::NODE_BOUND && eligibility_changed,
             TasksAllowed::All => false,
         };
@@ -285,12 +317,26 @@ impl<M: ServiceMode> Orchestrator<M> {
         }
     }
 
-    /// Like [`task::needs_repair`], but uses the cached node states instead of reading the store.
-    fn needs_repair(&self, task: &Task) -> bool {
+    /// Queues the down nodes, after a change that may have ended the volume affinity of their tasks.
+    fn recheck_kept_tasks(&mut self) {
+        if M::NODE_BOUND || self.services.is_empty() {
+            return;
+        }
+        for (node_id, allowed) in &self.tasks_allowed_by_node {
+            if *allowed == TasksAllowed::Required {
+                self.pending.nodes.insert(node_id.clone());
+            }
+        }
+    }
+
+    /// Returns true if a pass should check the task. Uses the cached node states, and does not know
+    /// whether the task requires its home.
+    fn may_need_repair(&self, task: &Task) -> bool {
         let allowed = self.tasks_allowed_by_node.get(&task.node_id).copied();
         let must_leave_node = match allowed.unwrap_or(TasksAllowed::None) {
             _ if task.node_id.is_empty() => false,
-            TasksAllowed::None => true,
+            _ if task::was_evicted(task) || is_released(task) => true,
+            TasksAllowed::None | TasksAllowed::Required => true,
             TasksAllowed::Accepted => !M::NODE_BOUND && task::observed_state(task) == ASSIGNED,
             TasksAllowed::All => false,
         };

@@ -16,7 +16,7 @@ use super::reconciler::Orchestrator;
 use super::restart::keeps_slot;
 use super::slots::{self, Slots};
 use super::steady::SteadyCheck;
-use super::stop::StopReason;
+use super::stop::{StopReason, reason_of};
 use super::updater::is_in_progress;
 use crate::api::task::{self, REMOVE};
 use crate::api::types::{Service, Task};
@@ -54,7 +54,9 @@ impl ServiceMode for ReplicatedMode {
     /// Queues the service for reconciliation if a deleted task may have occupied one of its slots.
     fn queue_for_task(pending: &mut Pending, task: &Task, action: Action) {
         let occupied_slot = task::is_runnable(task) || task.desired_state == REMOVE;
-        if action == Action::Remove && occupied_slot {
+        let is_being_removed =
+            reason_of(task).is_some_and(|(code, _)| code == StopReason::TaskRemoved.code());
+        if (action == Action::Remove && occupied_slot) || is_being_removed {
             pending.services.insert(task.service_id.clone());
         }
     }
@@ -213,7 +215,7 @@ async fn clear_unused_slots(batch: &mut Batch, slots: &Slots) -> Result<(), Stor
     let action = "delete a task of an unused slot";
     update_items(batch, action, &ids, |tx, id| match tx.get::<Task>(id)? {
         Some(task) if task::is_runnable(&task) => Ok(()),
-        Some(task) if task::is_inactive(&task) && !task::has_failed(&task) => tx.delete::<Task>(id),
+        Some(task) if task::has_stopped(&task) && !task::has_failed(&task) => tx.delete::<Task>(id),
         _ => lifecycle::raise_desired(tx, id, REMOVE, &StopReason::Scale).map(drop),
     })
     .await?;

@@ -3,18 +3,24 @@
 //! The replacement takes the old task's slot (see [`SlotKey`]) and waits in the desired state READY
 //! until the restart delay has passed.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
+
+use prost_types::Timestamp;
 
 use super::history::{RestartHistory, has_exited};
 use super::lifecycle::{self, SlotKey, TaskFactory};
 use super::start::DelayedStart;
+use super::stop::StopReason;
 use super::updater::{self, is_outdated};
 use crate::api::failures::Failures;
 use crate::api::labels::{self, DELAY_LABEL, DELAY_MAX_LABEL};
 use crate::api::task::{self, COMPLETE, READY, RUNNING, SHUTDOWN};
 use crate::api::time;
+use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::{Node, Service, Task};
 use crate::services::dispatcher::settings::{GRACE_PERIODS_MIN, heartbeat_period};
+use crate::services::volumes::tasks::{Binding, binding};
 use crate::storage::{StoreError, Tx};
 
 /// Minimum delay that the backoff doubles. Without it, a zero delay would never grow.
@@ -26,6 +32,8 @@ const STABLE_LIFETIME: Duration = Duration::from_secs(600);
 /// The inputs of a restart that are not in the store.
 pub(crate) struct RestartContext<'a> {
     pub history: &'a mut RestartHistory,
+    /// The nodes that were down until recently, and the times at which they returned.
+    pub returned_nodes: &'a BTreeMap<String, Timestamp>,
     pub factory: &'a TaskFactory,
 }
 
@@ -42,7 +50,13 @@ pub(crate) fn restart(
     if !task::is_runnable(task) {
         return Ok(None);
     }
-    let reason = lifecycle::stop_reason(tx, task)?;
+    let binding = binding(&*tx, task)?;
+    let is_misplaced = matches!(binding, Binding::Misplaced) && !task::is_terminal(task);
+    let reason = if is_misplaced {
+        StopReason::Volume
+    } else {
+        lifecycle::stop_reason(tx, task)?
+    };
     lifecycle::raise_desired(tx, &task.id, SHUTDOWN, &reason)?;
 
     let node = tx.get::<Node>(&task.node_id)?;
@@ -53,8 +67,20 @@ pub(crate) fn restart(
     if has_successor(tx, service, &key)? {
         return Ok(None);
     }
+    // A task that was kept on a down node and has not survived is treated like one that was replaced
+    // when the node went down. Its exit code, which is 0 after a clean reboot, does not count.
+    let returned_at = context.returned_nodes.get(&task.node_id);
+    let ended_with_node = matches!(binding, Binding::Required)
+        && has_exited(task)
+        && returned_at.is_some_and(|at| task::creation_key(task) < Some(time::timestamp_nanos(at)));
     let history = &mut context.history;
-    if !is_unaccepted && !history.should_restart(task, &key) {
+    let policy_allows = if ended_with_node {
+        task::restart_condition(task) != RestartCondition::None
+    } else {
+        history.should_restart(task, &key)
+    };
+    let counts_as_exit = has_exited(task) && !ended_with_node;
+    if !is_unaccepted && !is_misplaced && !policy_allows {
         return Ok(None);
     }
     let mut replacement = context.factory.new_task(service, key.slot, &key.node_id);
@@ -68,7 +94,7 @@ pub(crate) fn restart(
     }
     // Carry the count of consecutive failures over to the replacement, unless it has a new spec.
     let has_same_spec = !is_outdated(service, task, node.as_deref());
-    if has_exited(task) && has_same_spec {
+    if counts_as_exit && has_same_spec {
         let mut failures = Failures::up_to_and_including(task);
         if lifetime(task) >= STABLE_LIFETIME {
             failures.count = 1;
@@ -90,7 +116,7 @@ pub(crate) fn restart(
     } else {
         own_delay.unwrap_or_else(|| task::restart_delay(task))
     };
-    if has_exited(task) {
+    if counts_as_exit {
         history.record(&replacement, key, context.factory.now);
     }
     Ok(Some(DelayedStart::after(&replacement.id, delay)))

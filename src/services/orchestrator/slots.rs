@@ -118,6 +118,11 @@ pub(crate) fn moved_task_id(task: &Task) -> Option<&String> {
     task.annotations.as_ref()?.labels.get(MOVED_TASK_LABEL)
 }
 
+/// Returns true if `task` is the new task of a rebalance move and is not running yet.
+pub(crate) fn is_move_in_progress(task: &Task) -> bool {
+    task::is_runnable(task) && task::observed_state(task) < RUNNING && moved_task_id(task).is_some()
+}
+
 /// If a slot's tasks are the old and the new task of a rebalance move, returns only the old one.
 /// Otherwise returns them all.
 pub(crate) fn without_move_target(tasks: Vec<Arc<Task>>) -> Vec<Arc<Task>> {

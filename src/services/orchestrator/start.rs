@@ -1,14 +1,9 @@
 //! Starting prepared tasks.
 //!
 //! A replacement is *prepared*: stored with desired state READY, so that its agent can pull the
-//! image. It is started only by [`try_start`], which checks the other tasks of the same replica
-//! (its *slot*) in the same transaction. That check provides the stop-first guarantee for updates,
-//! restarts, drains and scaling alike: a task does not start while another task of its slot may be
-//! running on a node that is up. There is no timeout, since the agent kills a task after its grace
-//! period and an unresponsive node is marked down.
-//!
-//! Until it is marked down, a node that misses heartbeats counts as up. Even the tasks that such a
-//! node has not accepted block their slots, since it may have started them but not reported it.
+//! image. It is started only by [`try_start`], which checks its [`predecessors`] in the same
+//! transaction. That provides the stop-first guarantee for updates, restarts, drains, evictions
+//! and scaling alike.
 //!
 //! [`DelayedStarts`] decides when to try. Its size is bounded by the number of prepared tasks.
 
@@ -19,14 +14,10 @@ use std::time::Duration;
 use prost_types::Timestamp;
 use tokio::time::Instant;
 
-use super::eligibility::NodeRequirements;
-use super::lifecycle::{self, SlotKey};
-use super::rebalance;
-use super::updater::{self, is_start_first};
-use crate::api::task::{self, READY, was_evicted};
-use crate::api::types::{Node, Service, Task};
-use crate::api::{defaults, time};
-use crate::storage::{By, StoreError, Tx};
+use super::{lifecycle, predecessors, updater};
+use crate::api::task::{self, READY};
+use crate::api::types::{Service, Task};
+use crate::storage::{StoreError, Tx};
 
 /// Upper bound of a delay, which keeps deadlines within the range of the clock.
 const DELAY_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
@@ -55,25 +46,55 @@ impl DelayedStart {
     }
 }
 
-/// Starts a task if it is still prepared, and returns `None`. If another task of its slot blocks
-/// the start, returns when to try again.
-pub(crate) fn try_start(
-    tx: &mut Tx,
-    id: &str,
-    now: Timestamp,
-) -> Result<Option<DelayedStart>, StoreError> {
+/// The result of [`try_start`].
+#[derive(Debug)]
+pub(crate) enum StartOutcome {
+    /// The task has been started, or is no longer prepared.
+    Done,
+    /// The task waits for a predecessor.
+    Blocked(DelayedStart),
+    /// The task must not start on its node, and needs to be replaced.
+    Refused,
+}
+
+/// Starts a task if it is still prepared and waits for no predecessor.
+pub(crate) fn try_start(tx: &mut Tx, id: &str) -> Result<StartOutcome, StoreError> {
     let task = tx.get::<Task>(id)?;
     let Some(task) = task.filter(|task| task.desired_state <= READY) else {
-        return Ok(None);
+        return Ok(StartOutcome::Done);
     };
-    if let Some(service) = tx.get::<Service>(&task.service_id)? {
-        let slot = SlotKey::of(&task, &service).tasks(|by| tx.find::<Task>(by))?;
-        if let Some(until) = blocked_until(tx, &service, &task, &slot, now)? {
-            let task_id = task.id.clone();
-            return Ok(Some(DelayedStart { task_id, until }));
-        }
+    let Some(service) = tx.get::<Service>(&task.service_id)? else {
+        return Ok(StartOutcome::Done);
+    };
+    if task::was_evicted(&task) {
+        return Ok(StartOutcome::Refused);
     }
-    lifecycle::start_now(tx, id).map(|_| None)
+    let mut blockers = predecessors::awaited(&*tx, &service, &task)?;
+    if blockers.is_empty() {
+        return Ok(match lifecycle::start_now(tx, id)? {
+            lifecycle::EditOutcome::Written => StartOutcome::Done,
+            _ => StartOutcome::Refused,
+        });
+    }
+    // The wait may end when the task gets a node.
+    if task.node_id.is_empty() {
+        blockers.push(task);
+    }
+    Ok(StartOutcome::Blocked(DelayedStart {
+        task_id: id.to_owned(),
+        until: StartCondition::Changed(blockers),
+    }))
+}
+
+/// Tries to start a task in the transaction that assigns it, if it replaces one on a down node and
+/// has no delay left. The orchestrator would do so a moment later, but an Engine pauses for a
+/// second when a task changes while it is being prepared.
+pub(crate) fn try_start_on_assignment(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
+    let task = tx.get::<Task>(id)?;
+    if task.is_some_and(|task| task::own_delay(&task) == Some(Duration::ZERO)) {
+        try_start(tx, id)?;
+    }
+    Ok(())
 }
 
 /// Stores a new task, unless its `slot` is occupied by a runnable task (for a job, one of the
@@ -91,70 +112,11 @@ pub(crate) fn create(
     if slot.iter().any(is_occupant) || task::is_idle(service) {
         return Ok(());
     }
-    if blocked_until(tx, service, &task, slot, now)?.is_some() {
+    if !predecessors::awaited_given_slot(&*tx, service, &task, slot)?.is_empty() {
         task.desired_state = READY;
     }
     updater::begin_if_tasks_were_pending(tx, service, now)?;
     tx.create(task).map(|_| ())
-}
-
-/// Returns what `task` must wait for because of the other tasks in its `slot`, if anything.
-fn blocked_until(
-    tx: &Tx,
-    service: &Service,
-    task: &Task,
-    slot: &[Arc<Task>],
-    now: Timestamp,
-) -> Result<Option<StartCondition>, StoreError> {
-    if updater::changes_resolution_mode(service) && updater::is_in_progress(service) {
-        let requirements = NodeRequirements::of(service);
-        for other in tx.find::<Task>(By::ServiceId(service.id.clone()))? {
-            if other.endpoint().spec().mode == task.endpoint().spec().mode {
-                continue;
-            }
-            let node = tx.get::<Node>(&other.node_id)?;
-            let node = node.as_deref();
-            // A restart can precede the update's first step. The update may skip a paused node.
-            let will_stop = !task::is_runnable(&other)
-                || (updater::is_outdated(service, &other, node)
-                    && node.is_some_and(|node| requirements.can_create_on(node)));
-            if will_stop && task::may_be_running(&other, node) {
-                return Ok(Some(StartCondition::Changed(vec![other])));
-            }
-        }
-    }
-    let mut running = Vec::new();
-    let mut eviction_grace = Duration::ZERO;
-    for other in slot {
-        if other.id == task.id || other.job_iteration != task.job_iteration {
-            continue;
-        }
-        eviction_grace = eviction_grace.max(remaining_eviction_grace(other, now));
-        if task::may_be_running(other, tx.get::<Node>(&other.node_id)?.as_deref()) {
-            running.push(Arc::clone(other));
-        }
-    }
-    // With the update order start-first, one other task may be running. That does not apply to the
-    // new task of a rebalance move: it gets here only if the move itself is stop-first.
-    let may_overlap = is_start_first(service) && !rebalance::is_in_progress(task);
-    if running.len() > usize::from(may_overlap) {
-        return Ok(Some(StartCondition::Changed(running)));
-    }
-    let must_wait = !may_overlap && !eviction_grace.is_zero();
-    Ok(must_wait.then_some(StartCondition::Elapsed(eviction_grace)))
-}
-
-/// Returns how much longer an evicted container may take to stop. The constraint enforcer marks an
-/// evicted task REJECTED while its container still runs. That state is final, so the agent's report
-/// of the actual stop is never stored, and the whole stop grace period has to be waited out.
-fn remaining_eviction_grace(task: &Task, now: Timestamp) -> Duration {
-    let has_container = task.status().runtime_status.is_some();
-    if !was_evicted(task) || !has_container {
-        return Duration::ZERO;
-    }
-    let grace = task.spec().container().stop_grace_period;
-    time::to_std_or_zero(Some(&grace.unwrap_or(defaults::STOP_GRACE_PERIOD)))
-        .saturating_sub(task::time_in_state(task, now))
 }
 
 /// A task whose start should be tried now.
@@ -296,7 +258,6 @@ impl DelayedStarts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::types::task_status::RuntimeStatus;
 
     const SECOND: Duration = Duration::from_secs(1);
 
@@ -385,22 +346,5 @@ mod tests {
         // An extreme delay must not overflow the clock.
         delays.schedule(DelayedStart::after("never", Duration::MAX), now);
         assert!(delays.next_due().is_some());
-    }
-
-    #[test]
-    fn evicted_container_gets_its_grace_period() {
-        let at = |seconds| Timestamp { seconds, nanos: 0 };
-        let mut task = Task::default();
-        let status = task.status.get_or_insert_default();
-        status.state = task::REJECTED;
-        status.message = task::EVICTED_MESSAGE.to_owned();
-        status.applied_at = Some(at(100));
-        // A task without a container has nothing to stop.
-        assert_eq!(remaining_eviction_grace(&task, at(104)), Duration::ZERO);
-        task.status.get_or_insert_default().runtime_status =
-            Some(RuntimeStatus::Container(Default::default()));
-        // Four seconds of the default 10 s grace period have passed.
-        assert_eq!(remaining_eviction_grace(&task, at(104)), 6 * SECOND);
-        assert_eq!(remaining_eviction_grace(&task, at(111)), Duration::ZERO);
     }
 }

@@ -1,7 +1,8 @@
 //! The reasons for stopping a task.
 //!
 //! The reason is stored in the task's labels, so it appears in `inspect` and in watch events. Only
-//! the first reason is kept.
+//! the first reason is kept. It is recorded with the desired state, except that the enforcer
+//! records [`StopReason::Constraint`] beforehand.
 
 use crate::api::labels::{STOP_DETAIL_LABEL, STOP_REASON_LABEL};
 use crate::api::types::Task;
@@ -20,6 +21,10 @@ pub(crate) enum StopReason {
     Surplus,
     /// The task is moving to another node.
     Rebalance,
+    /// The home of its volumes has changed.
+    Volume,
+    /// A client removed the task itself.
+    TaskRemoved,
     /// The task ended by itself, or could not be run.
     #[strum(serialize = "ended")]
     Terminated,
@@ -50,6 +55,8 @@ impl StopReason {
             StopReason::NextIteration => "its job was restarted".to_owned(),
             StopReason::Surplus => "another task has its slot".to_owned(),
             StopReason::Rebalance => "it was moved to another node".to_owned(),
+            StopReason::Volume => "its volumes were released or are on another node".to_owned(),
+            StopReason::TaskRemoved => "it was removed".to_owned(),
             StopReason::Terminated => "it terminated".to_owned(),
             StopReason::NodeDown(outage) => format!("node {outage}"),
             StopReason::NodeDrained(node) => format!("node {node} is drained"),

@@ -14,6 +14,7 @@ use crate::api::task::{self, ASSIGNED, PENDING, SHUTDOWN};
 use crate::api::types::{GenericResource, Node, Task, TaskStatus};
 use crate::services::leader::reconcile::update_in_batches;
 use crate::services::orchestrator::lifecycle::{self, EditOutcome};
+use crate::services::orchestrator::start;
 use crate::storage::{Store, StoreError, Tx};
 
 const ASSIGNED_MESSAGE: &str = "scheduler assigned task to node";
@@ -115,6 +116,7 @@ fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<CommitResul
     if node.is_some_and(|node| placement.requirements.static_rejection(&node).is_none())
         && let EditOutcome::Written = edit_pending(tx, id, current_node_id, assign)?
     {
+        start::try_start_on_assignment(tx, id)?;
         return Ok(CommitResult::Done);
     }
     Ok(CommitResult::Rejected(tx.get::<Task>(id)?))

@@ -21,6 +21,7 @@
 pub mod commit;
 mod debounce;
 mod failures;
+pub(crate) mod fit;
 mod nodes;
 mod order;
 mod pass;

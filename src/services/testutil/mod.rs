@@ -256,7 +256,7 @@ impl World {
                     &store,
                     now,
                 ),
-                "enforcer" => ReconcilerDriver::start(Enforcer::new("leader"), &store, now),
+                "enforcer" => ReconcilerDriver::start(Enforcer::default(), &store, now),
                 "reaper" => ReconcilerDriver::start(Reaper::default(), &store, now),
                 "replicated" => ReconcilerDriver::start(
                     ReplicatedOrchestrator::new(IdSource(next_id)),

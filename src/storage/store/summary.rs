@@ -42,6 +42,8 @@ pub(crate) struct Summary {
     /// Services whose tasks carry too many service names to track. Every prefix lookup checks them.
     names_overflowed: OrdSet<Id>,
     service_tasks: OrdMap<Id, Arc<ServiceTasks>>,
+    /// The removed services that still have tasks.
+    removed_services: OrdSet<Id>,
     task_totals: TaskCounts,
     counts: TableCounts,
     /// Sorted. Filled on first use, and shared by later states until a node goes down or a down
@@ -93,6 +95,11 @@ impl Summary {
             .unwrap_or_default()
     }
 
+    /// Returns the IDs of the removed services that still have tasks.
+    pub(crate) fn removed_service_ids(&self) -> impl Iterator<Item = &str> {
+        self.removed_services.iter().map(|id| &**id)
+    }
+
     /// Applies a change and marks the affected records dirty.
     pub(crate) fn apply(&mut self, change: &TxChange, dirty: &mut DirtyRecords) {
         let (table, action) = (change.table(), change.change.action);
@@ -121,6 +128,14 @@ impl Summary {
         self.apply_names(change, dirty);
         if table == Table::Task {
             self.apply_task(&change.change, dirty);
+        }
+        if let AnyObject::Service(service) = &change.change.object {
+            let id = service.id.as_str();
+            if action == Action::Remove && self.service_tasks.contains_key(id) {
+                self.removed_services.insert(Id::from(id));
+            } else {
+                self.removed_services.remove(id);
+            }
         }
     }
 
@@ -223,6 +238,7 @@ impl Summary {
                     .remove(&(Id::from(name.as_str()), id.clone()));
             }
             self.names_overflowed.remove(&id);
+            self.removed_services.remove(&id);
         } else {
             if edited.names.len() != name_count || edited.names_overflowed {
                 self.index_names(&id, edited);
@@ -280,12 +296,16 @@ impl Summary {
             counts: records::read_table_counts(view)?,
             ..Summary::default()
         };
+        let mut service_ids = BTreeSet::new();
         for table in Table::ALL {
             records::each_name_record(view, table, |id, names| {
                 if table.has_unique_names() {
                     summary.id_filter.add(&keys::row(table, id));
                 }
                 let owner = Id::from(id);
+                if table == Table::Service {
+                    service_ids.insert(owner.clone());
+                }
                 for key in names {
                     summary.names.insert(key, owner.clone());
                 }
@@ -295,6 +315,9 @@ impl Summary {
             let id = Id::from(id);
             summary.task_totals.add_all(&tasks.counts);
             summary.index_names(&id, &tasks);
+            if !id.is_empty() && !service_ids.contains(&id) {
+                summary.removed_services.insert(id.clone());
+            }
             summary.service_tasks.insert(id, Arc::new(tasks));
         })?;
         Ok(summary)

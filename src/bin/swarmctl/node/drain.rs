@@ -19,7 +19,7 @@ use swarm_manager::api::admin::RebalanceRequest;
 use swarm_manager::api::failures::{self, Failures};
 use swarm_manager::api::naming::short_task_name;
 use swarm_manager::api::task::{
-    is_completed_job_task, is_down, is_drained, is_inactive, is_runnable, is_terminal,
+    has_stopped, is_completed_job_task, is_down, is_drained, is_runnable, is_terminal,
     monitor_period, slot_order_key,
 };
 use swarm_manager::api::types::node_spec::Availability;
@@ -219,7 +219,7 @@ fn is_serving(task: &Task) -> bool {
 
 /// Returns the node's service tasks that have not terminated.
 async fn tasks_on_node(context: &mut Context, node_id: &str) -> anyhow::Result<Vec<Task>> {
-    let is_active = |task: &Task| !task.service_id.is_empty() && !is_inactive(task);
+    let is_active = |task: &Task| !task.service_id.is_empty() && !has_stopped(task);
     resolve::tasks_where(context, resolve::node_filter(node_id), is_active).await
 }
 

@@ -97,9 +97,9 @@ impl Evictor {
     }
 }
 
-/// Returns true if the task has neither terminated nor been told to stop.
+/// Returns true if the task has not terminated, been told to stop or been evicted.
 pub(super) fn is_evictable(task: &Task) -> bool {
-    task::is_runnable(task) && task::observed_state(task) < COMPLETE
+    task::is_runnable(task) && task::observed_state(task) < COMPLETE && !task::was_evicted(task)
 }
 
 /// Subtracts the task's reservation from `available`. Returns `false` and changes nothing if it

@@ -1,7 +1,8 @@
 //! The constraint enforcer, which evicts a task if its node no longer meets its requirements.
 //!
-//! When the labels, role or capacity of an active node change, tasks that no longer fit are marked
-//! REJECTED, and their orchestrator replaces them. The enforcer never changes a desired state.
+//! When the labels, role or capacity of an active node change, tasks that no longer fit get a stop
+//! reason. Their orchestrator then tells them to stop and replaces them, in one transaction. The
+//! enforcer changes no state: only an agent can tell that a container has stopped.
 
 mod eviction;
 #[cfg(test)]
@@ -9,12 +10,12 @@ mod tests;
 
 use std::collections::BTreeSet;
 
-use prost_types::Timestamp;
 use tokio::time::Instant;
 use tracing::info;
 
 use super::lifecycle;
-use crate::api::task::{self, REJECTED};
+use super::stop::StopReason;
+use crate::api::task;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::{Node, Task};
 use crate::services::leader::reconcile::{Now, Reconciler, read, update_in_batches};
@@ -23,41 +24,20 @@ use crate::storage::{
 };
 use eviction::{Evictor, is_evictable};
 
-/// Status error of an evicted task, as in SwarmKit.
-const EVICTED_ERROR: &str = "assigned node no longer meets constraints";
-
 /// Number of nodes checked per store view.
 const NODES_PER_VIEW: usize = 64;
 
 /// The enforcer's state between passes. A pass checks all nodes that changed since the last one.
 #[derive(Debug, Default)]
 pub(crate) struct Enforcer {
-    /// This manager's node ID, recorded in the status of evicted tasks.
-    applied_by: String,
     changed_nodes: BTreeSet<String>,
     /// The time of the next pass, or `None` if no node has changed.
     due: Option<Instant>,
 }
 
-/// The input of one pass.
-pub(crate) struct Pass {
-    nodes: Vec<String>,
-    applied_by: String,
-    now: Timestamp,
-}
-
-impl Enforcer {
-    /// Creates an enforcer for the manager whose node ID is `applied_by`.
-    pub(crate) fn new(applied_by: &str) -> Enforcer {
-        Enforcer {
-            applied_by: applied_by.to_owned(),
-            ..Enforcer::default()
-        }
-    }
-}
-
 impl Reconciler for Enforcer {
-    type Work = Pass;
+    /// The IDs of the nodes to check.
+    type Work = Vec<String>;
     type Outcome = ();
     const NAME: &'static str = "constraint-enforcer";
 
@@ -89,17 +69,13 @@ impl Reconciler for Enforcer {
         self.due
     }
 
-    fn plan(&mut self, now: Now) -> Option<Pass> {
+    fn plan(&mut self, _now: Now) -> Option<Vec<String>> {
         self.due.take()?;
-        Some(Pass {
-            nodes: Vec::from_iter(std::mem::take(&mut self.changed_nodes)),
-            applied_by: self.applied_by.clone(),
-            now: now.wall,
-        })
+        Some(Vec::from_iter(std::mem::take(&mut self.changed_nodes)))
     }
 
-    async fn perform(store: Store, pass: Pass) -> Result<(), StoreError> {
-        for nodes in pass.nodes.chunks(NODES_PER_VIEW) {
+    async fn perform(store: Store, node_ids: Vec<String>) -> Result<(), StoreError> {
+        for nodes in node_ids.chunks(NODES_PER_VIEW) {
             let nodes = nodes.to_vec();
             let tasks_to_evict = read(&store, move |view| {
                 // An evictor caches constraints. Use a new one per view, so that they are as recent
@@ -123,8 +99,8 @@ impl Reconciler for Enforcer {
                 count = tasks_to_evict.len(),
                 "evicting tasks whose nodes no longer meet their requirements"
             );
-            update_in_batches(&store, tasks_to_evict, "reject a task", |tx, id| {
-                reject(tx, id, &pass)
+            update_in_batches(&store, tasks_to_evict, "evict a task", |tx, id| {
+                evict(tx, id)
             })
             .await?;
         }
@@ -132,19 +108,13 @@ impl Reconciler for Enforcer {
     }
 }
 
-/// Marks a task as rejected, unless it has terminated or is already shutting down.
-fn reject(tx: &mut Tx, id: &str, pass: &Pass) -> Result<(), StoreError> {
+/// Marks a task as evicted, unless it has terminated or is already shutting down.
+fn evict(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
     lifecycle::edit(tx, id, |task: &mut Task| {
         if !is_evictable(task) {
             return false;
         }
-        let status = task.status.get_or_insert_default();
-        status.state = REJECTED;
-        status.message = task::EVICTED_MESSAGE.to_owned();
-        status.err = EVICTED_ERROR.to_owned();
-        status.timestamp = Some(pass.now);
-        status.applied_at = Some(pass.now);
-        status.applied_by.clone_from(&pass.applied_by);
+        StopReason::Constraint(task.node_id.clone()).record(task);
         true
     })
     .map(|_| ())

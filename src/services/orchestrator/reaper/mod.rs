@@ -5,7 +5,8 @@
 //! history limit. Deletions are collected and then made together in a *pass*.
 //!
 //! Tasks of a removed service are deleted even on down nodes, because an agent that reconnects
-//! stops the tasks that are no longer assigned to it. When scaling down removes a slot, its failed
+//! stops the tasks that are no longer assigned to it. It does not report that, so those that
+//! [write to a mount](task::writes_to_mount) stay. When scaling down removes a slot, its failed
 //! tasks are retained for a while for diagnosis.
 
 #[cfg(test)]
@@ -21,7 +22,7 @@ use tracing::debug;
 use super::history::RestartHistory;
 use super::lifecycle::{self, SlotKey};
 use crate::api::labels::{self, FAILED_TASK_RETENTION_LABEL};
-use crate::api::task::{self, ASSIGNED, COMPLETE, ORPHANED, REMOVE};
+use crate::api::task::{self, ORPHANED, REMOVE};
 use crate::api::types::{Cluster, Node, Service, Task, TaskState};
 use crate::services::bootstrap::default_cluster;
 use crate::services::leader::reconcile::{Now, Reconciler, read, update_items};
@@ -301,9 +302,7 @@ impl Reaper {
 /// Returns true if the task is marked for removal and no agent runs it, or if it has terminated and
 /// never belonged to a service.
 fn is_ready_for_deletion(task: &Task) -> bool {
-    let state = task::observed_state(task);
-    let on_agent = (ASSIGNED..COMPLETE).contains(&state);
-    let removed = task.desired_state == REMOVE && !on_agent;
+    let removed = task.desired_state == REMOVE && task::has_stopped(task);
     // A task without a service is a network attachment, which has no history to keep.
     removed || (task::is_terminal(task) && task.service_id.is_empty())
 }
@@ -377,7 +376,7 @@ fn overfull_slots(view: &ReadTx, history_limit: i64) -> Result<BTreeSet<SlotKey>
 }
 
 /// Deletes a task if it [`is_ready_for_deletion`], or if it is marked for removal, its service is
-/// gone and its node is down or removed. If a failed task is kept for diagnosis instead, returns
+/// gone and no report on it is awaited. If a failed task is kept for diagnosis instead, returns
 /// how much longer to keep it.
 fn delete_or_retain(tx: &mut Tx, id: &str, pass: &Pass) -> Result<Option<Duration>, StoreError> {
     let Some(task) = tx.get::<Task>(id)? else {
@@ -391,8 +390,9 @@ fn delete_or_retain(tx: &mut Tx, id: &str, pass: &Pass) -> Result<Option<Duratio
         }
     } else {
         let node = tx.get::<Node>(&task.node_id)?;
-        let node_is_up = node.is_some_and(|node| !task::is_down(&node));
-        if has_service || node_is_up || task.desired_state != REMOVE {
+        let awaits_report =
+            node.is_some_and(|node| !task::is_down(&node) || task::writes_to_mount(&task));
+        if has_service || awaits_report || task.desired_state != REMOVE {
             return Ok(None);
         }
     }
@@ -504,6 +504,5 @@ fn plan_slot(
 
 /// Returns true if the task has terminated or will never run.
 fn is_finished(task: &Task) -> bool {
-    let never_runs = task::observed_state(task) < ASSIGNED && !task::is_runnable(task);
-    task::is_terminal(task) || never_runs
+    task::is_terminal(task) || (task::has_stopped(task) && !task::is_runnable(task))
 }

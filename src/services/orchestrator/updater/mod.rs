@@ -23,6 +23,7 @@
 //! - Each step rereads its slot, so an update can be interrupted anywhere.
 //! - A task event never causes a scan of the service's tasks.
 
+mod make_room;
 mod metrics;
 mod monitor;
 mod outdated;
@@ -35,6 +36,7 @@ mod survey;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
+use std::time::Duration;
 
 use prost_types::Timestamp;
 use tokio::time::Instant;
@@ -241,6 +243,9 @@ impl Updates {
                 match (step, outcome) {
                     (_, Some(Outcome::Superseded)) => run.supersede(),
                     (Step::Status(change), _) => run.status_written(&change),
+                    (Step::MakeRoom { task_id }, Some(Outcome::NextRoomCheck(Some(delay)))) => {
+                        run.schedule_room_check(task_id, now.instant + delay)
+                    }
                     (step, Some(Outcome::Slot(progress))) => {
                         run.step_done(step, Some(&progress), now.instant)
                     }
@@ -335,6 +340,8 @@ pub(crate) struct UpdateResults {
 enum Outcome {
     StatusWritten,
     Slot(Progress),
+    /// The time after which to repeat a [`Step::MakeRoom`], if at all.
+    NextRoomCheck(Option<Duration>),
     /// The service has changed or gone since the run began.
     Superseded,
 }
@@ -392,6 +399,9 @@ fn perform(
         }
         Step::FollowRestart(slot) => {
             slot::follow_restart(tx, &service, slot, start_first).map(Outcome::Slot)
+        }
+        Step::MakeRoom { task_id } => {
+            make_room::check(tx, &service, task_id, factory.now).map(Outcome::NextRoomCheck)
         }
         Step::Status(change) => {
             write_status(tx, &service, change, factory.now).map(|()| Outcome::StatusWritten)

@@ -7,6 +7,7 @@ use crate::api::types::update_config::{FailureAction, UpdateOrder};
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, UpdateConfig};
 use crate::api::{defaults, time};
+use crate::services::volumes::spec::Affinity;
 
 /// The update or rollback configuration of a service, with defaults filled in.
 #[derive(Debug, Clone, PartialEq)]
@@ -65,6 +66,10 @@ fn config(service: &Service) -> UpdateConfig {
     let mut config = config.unwrap_or_else(defaults::update_config);
     if changes_resolution_mode(service) {
         config.parallelism = 0;
+        config.set_order(UpdateOrder::StopFirst);
+    }
+    // Two tasks of the slot would write to the same volume.
+    if Affinity::labelled(service.spec()) == Some(Affinity::Require) {
         config.set_order(UpdateOrder::StopFirst);
     }
     config

@@ -171,7 +171,7 @@ fn replace(
 }
 
 /// Stops `tasks`. With `spare_one`, spares the oldest one that is running.
-fn shut_down(
+pub(super) fn shut_down(
     tx: &mut Tx,
     service: &Service,
     tasks: &[Arc<Task>],

@@ -11,6 +11,10 @@ use crate::api::types::Service;
 use crate::api::types::update_status::UpdateState;
 use crate::storage::{By, StoreError, Tx};
 
+/// The end of the message of a start-first update in which a slot had to stop first.
+const STOP_FIRST_NOTE: &str =
+    "; old tasks stopped first where new ones needed their host ports, resources or replica limit";
+
 /// A transition of the update status.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum StatusChange {
@@ -91,6 +95,9 @@ impl StatusChange {
                     1 => format!("{message}; 1 task failed"),
                     _ => format!("{message}; {failures} tasks failed"),
                 };
+                if has_stop_first_note(before) {
+                    status.message.push_str(STOP_FIRST_NOTE);
+                }
                 status.completed_at = Some(now);
             }
             StatusChange::PauseOnWriteError => {
@@ -121,6 +128,22 @@ impl StatusChange {
         }
         Ok(Some(service))
     }
+}
+
+/// Returns the service with a status that says that a slot has stopped first, or `None` if it says
+/// so already or the update has ended.
+pub(super) fn with_stop_first_note(service: &Service) -> Option<Service> {
+    if !policy::is_in_progress(service) || has_stop_first_note(service) {
+        return None;
+    }
+    let mut service = service.clone();
+    let status = service.update_status.as_mut()?;
+    status.message.push_str(STOP_FIRST_NOTE);
+    Some(service)
+}
+
+fn has_stop_first_note(service: &Service) -> bool {
+    service.update_status().message.ends_with(STOP_FIRST_NOTE)
 }
 
 /// Returns the reason why the previous spec cannot be restored, if there is one.
