@@ -56,6 +56,8 @@ pub(crate) struct StartedMember {
     pub fence: StoredFence,
     /// Whether the member has yet to catch up after a join.
     pub joined: bool,
+    /// Whether the member has resumed in a group that had no leader, as after a power cut.
+    pub found_no_leader: bool,
 }
 
 /// The open raft data.
@@ -181,7 +183,10 @@ async fn choose_and_start(
         log_ignored_bootstrap_flags(config);
     }
     ballast::reserve(dir);
-    let started = launch(config, data, &peers).await?;
+    let mut started = launch(config, data, &peers).await?;
+    if let (StartMode::Resume, RaftData::Intact(log)) = (&mode, condition) {
+        started.found_no_leader = !peers.iter().any(|peer| peer.has_leader(&log));
+    }
     if is_forced {
         await_leadership(&started.member).await?;
     }
@@ -517,6 +522,7 @@ async fn launch(
         directory,
         fence: stored,
         joined,
+        found_no_leader: false,
     })
 }
 

@@ -13,10 +13,10 @@ use super::recovery::monitor::has_leader;
 use super::startup::StartedMember;
 use crate::api::types::resource_allocator_server::ResourceAllocatorServer;
 use crate::api::types::{Node, Peer, WeightedPeer};
-use crate::raft::Handle;
 use crate::raft::membership::Members;
 use crate::raft::transport::handshake::{self, Capabilities};
 use crate::raft::transport::server::{PeerService, RaftRpc, SecureDialBack};
+use crate::raft::{Handle, Leadership};
 use crate::runtime::TaskSet;
 use crate::services::admin::AdminService;
 use crate::services::admin::backups::{BackupParts, Backups};
@@ -29,7 +29,7 @@ use crate::services::control::{
     ControlOptions, ControlService, VersionGc, remove_stale_nodes, sweep_orphans,
 };
 use crate::services::dispatcher::MANAGER_WEIGHT;
-use crate::services::dispatcher::{Dispatcher, Settings};
+use crate::services::dispatcher::{ColdStart, Dispatcher, Settings};
 use crate::services::explain::Explainer;
 use crate::services::gossip::Rendezvous;
 use crate::services::history;
@@ -99,7 +99,12 @@ impl Services {
         let admin = start_admin(config, started, started_at, tasks);
         let scheduler = SchedulerView::default();
         let allocator = Allocator::default();
-        let dispatcher = Dispatcher::new(Settings::default(), managers);
+        let settings = Settings::default();
+        if started.found_no_leader {
+            let election = record_first_election(member.clone(), settings.cold_start.clone());
+            tasks.spawn_abortable("cold start", election);
+        }
+        let dispatcher = Dispatcher::new(settings, managers);
         let options = ControlOptions {
             allow_engine_managers: config.allow_engine_managers,
             ..ControlOptions::default()
@@ -333,4 +338,13 @@ fn watch_managers(
         }
     });
     receiver
+}
+
+/// Waits until the group has a leader, from when the nodes' time to boot is counted.
+async fn record_first_election(member: Handle, cold_start: ColdStart) {
+    let mut leadership = member.leadership();
+    let is_elected = |state: &Leadership| !matches!(state, Leadership::Follower { leader: None });
+    if leadership.wait_for(is_elected).await.is_ok() {
+        cold_start.begin(tokio::time::Instant::now(), member.status().last);
+    }
 }

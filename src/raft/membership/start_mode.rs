@@ -83,7 +83,7 @@ impl PeerReport {
 
     /// Returns whether the peer has a leader. A follower that still names the starting member has
     /// not noticed the restart yet.
-    fn has_leader(&self, log: &LocalLog) -> bool {
+    pub(crate) fn has_leader(&self, log: &LocalLog) -> bool {
         self.leader
             .is_some_and(|leader| leader != log.raft_id || leader == self.raft_id)
     }

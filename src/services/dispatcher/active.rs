@@ -20,12 +20,11 @@ use tracing::{info, warn};
 
 use super::batching::Pacer;
 use super::counters::Counters;
-use super::local_path::UNLOCK_GRACE;
+use super::deadline::{NodeFacts, Since, deadline};
 use super::registry::{Expiry, MESSAGE_LATE, Registry};
 use super::settings::{
-    AGENT_TIMEOUT, GRACE_PERIODS, GRACE_PERIODS_AFTER_ELECTION, GRACE_PERIODS_MIN,
-    NODE_CHANGES_MAX, PeriodInUse, RECONNECT_TIME, REVISIONS_MAX, Settings, WRITE_PERIOD,
-    grace_from_label, heartbeat_period, jittered_period, registration_time,
+    AGENT_TIMEOUT, GRACE_PERIODS, NODE_CHANGES_MAX, PeriodInUse, REVISIONS_MAX, Settings,
+    WRITE_PERIOD, grace_from_label, heartbeat_period, jittered_period, registration_time,
 };
 use super::writer::Writer;
 use super::writes::NodeUpdate;
@@ -97,8 +96,10 @@ pub(crate) struct ActiveTerm {
     pub cancel: CancellationToken,
     /// Tracks streams, registrations and pending calls.
     pub tracker: TaskTracker,
-    /// A node that misses its heartbeat deadline gets until this time; see `extra_grace`.
-    pub grace_until: Mutex<Instant>,
+    /// The end of the time in which a migration makes nodes reconnect.
+    pub migration_until: Mutex<Option<Instant>>,
+    /// The nodes that have registered with an earlier leader since this manager's cold start.
+    booted_nodes: HashSet<String>,
     /// The end of the rush of registrations at the start of the term. Until then, calls may time
     /// out, so no heartbeat counts as missed.
     busy_until: Instant,
@@ -122,6 +123,10 @@ impl ActiveTerm {
         let cluster = cluster.with_context(|| format!("cluster {} not found", term.cluster_id))?;
         let registry = Arc::new(Mutex::new(Registry::default()));
         let writer = Writer::new(term, Arc::clone(&registry), settings.queued_reports_max);
+        let booted = nodes
+            .iter()
+            .filter(|node| settings.cold_start.has_registered(node));
+        let booted_nodes = booted.map(|node| node.id.clone()).collect();
         let active = ActiveTerm {
             store: term.store.clone(),
             assignment_load_permits: Arc::new(Semaphore::new(processors().div_ceil(2))),
@@ -137,7 +142,8 @@ impl ActiveTerm {
             counters,
             cancel: term.cancel.child_token(),
             tracker: TaskTracker::new(),
-            grace_until: Mutex::new(Instant::now()),
+            migration_until: Mutex::default(),
+            booted_nodes,
             busy_until: Instant::now() + registration_time(&term.store),
             node_id: term.node_id.clone(),
             cluster_id: term.cluster_id.clone(),
@@ -166,7 +172,7 @@ impl ActiveTerm {
 
         let serve = async {
             self.mark_nodes_unknown(nodes).await;
-            let deadline = Instant::now() + self.reconnect_grace();
+            let deadline = self.reconnect_deadline();
             self.registry.lock().extend_deadlines(deadline);
             start_serving();
             tokio::try_join!(self.run_timers(), self.watch_manager_hosts()).map(drop)
@@ -196,14 +202,14 @@ impl ActiveTerm {
 
     /// Returns the deadline for a node that just sent a heartbeat, if the next is due in `period`.
     pub(crate) fn heartbeat_deadline(&self, period: Duration) -> Instant {
-        Instant::now().max(self.busy_until) + period * GRACE_PERIODS
+        let since = Since::Heartbeat(Instant::now().max(self.busy_until));
+        deadline(&NodeFacts::ordinary(since, period)).0
     }
 
-    /// Returns how long nodes may take to register again after they all lost their sessions.
-    fn reconnect_grace(&self) -> Duration {
-        let period = self.jittered_period();
-        let base = (period * GRACE_PERIODS_AFTER_ELECTION).max(period + RECONNECT_TIME);
-        base + registration_time(&self.store)
+    /// Returns the deadline for registering again, if all nodes have just lost their sessions.
+    fn reconnect_deadline(&self) -> Instant {
+        let since = Since::NewLeader(Instant::now() + registration_time(&self.store));
+        deadline(&NodeFacts::ordinary(since, self.jittered_period())).0
     }
 
     /// Calls `work` with the registry locked, and wakes the timer if the next deadline moved
@@ -218,14 +224,14 @@ impl ActiveTerm {
     }
 
     fn fill_registry(&self, nodes: &[Arc<Node>]) {
-        let grace = self.reconnect_grace();
+        let deadline = self.reconnect_deadline();
         let now = Instant::now();
         self.with_registry(|registry| {
             for node in nodes {
                 if is_down(node) {
                     registry.add_down(&node.id, now + self.time_until_orphaning(node));
                 } else {
-                    registry.add_unknown(&node.id, now + grace);
+                    registry.add_unknown(&node.id, deadline);
                 }
             }
         });
@@ -330,7 +336,7 @@ impl ActiveTerm {
                 let deadline = if overslept < AGENT_TIMEOUT {
                     self.heartbeat_deadline(period)
                 } else {
-                    Instant::now() + self.reconnect_grace()
+                    self.reconnect_deadline()
                 };
                 self.registry.lock().extend_deadlines(deadline);
             }
@@ -366,30 +372,27 @@ impl ActiveTerm {
         self.writer.update_node(Arc::clone(node_id), update);
     }
 
-    /// Returns how much longer to wait for a node that has reached its deadline: its `own_grace`,
-    /// but at least `RECONNECT_TIME` if the follower that forwards its calls has failed. Capped at
-    /// `orphan_tasks_after`.
-    fn extra_grace(&self, registry: &Registry, node_id: &str) -> Duration {
-        let mut grace = self.own_grace(registry, node_id);
-        let window = self.jittered_period() * GRACE_PERIODS;
-        if registry.has_lost_forwarder(node_id, Instant::now(), window) {
-            grace = grace.max(RECONNECT_TIME);
+    /// Collects the facts that may extend a node's deadline. They are read only once it has passed.
+    fn facts(&self, registry: &Registry, node_id: &str, since: Since) -> NodeFacts {
+        let period = self.cluster_info.borrow().heartbeat_period;
+        let node = self.store.view(|tx| tx.get::<Node>(node_id)).ok().flatten();
+        let labelled_grace = node.as_deref().map(grace_from_label).unwrap_or_default();
+        let may_be_booting = registry.is_absent(node_id) && !self.booted_nodes.contains(node_id);
+        let window = period * GRACE_PERIODS;
+        NodeFacts {
+            since,
+            period,
+            has_lost_forwarder: registry.has_lost_forwarder(node_id, Instant::now(), window),
+            is_host_silent: false,
+            was_turned_away: registry.was_turned_away(node_id),
+            labelled_grace: labelled_grace.min(self.settings.orphan_tasks_after),
+            migration_until: *self.migration_until.lock(),
+            cold_start_at: self
+                .settings
+                .cold_start
+                .elected_at()
+                .filter(|_| may_be_booting),
         }
-        grace.min(self.settings.orphan_tasks_after)
-    }
-
-    /// Returns the longest of a node's `heartbeat-grace` label, `UNLOCK_GRACE` if it waits for its
-    /// own manager, and the time left until `grace_until`.
-    fn own_grace(&self, registry: &Registry, node_id: &str) -> Duration {
-        let now = Instant::now();
-        let mut grace = self.grace_until.lock().saturating_duration_since(now);
-        if let Ok(Some(node)) = self.store.view(|tx| tx.get::<Node>(node_id)) {
-            grace = grace.max(grace_from_label(&node));
-        }
-        if registry.was_turned_away(node_id) {
-            grace = grace.max(UNLOCK_GRACE);
-        }
-        grace
     }
 
     /// Ends the grace of paired Engines whose hosts have failed.
@@ -397,31 +400,37 @@ impl ActiveTerm {
     /// A node gets extra time after an election or the failure of a follower, because it may be
     /// looking for another manager. An Engine that has died with its manager is not.
     async fn watch_manager_hosts(&self) -> anyhow::Result<()> {
-        let period = self.cluster_info.borrow().heartbeat_period;
-        // By then, an Engine has given up its heartbeat to the previous leader.
-        let wait = (period * GRACE_PERIODS_MIN).max(period + AGENT_TIMEOUT);
-        let expected_at = Instant::now() + wait + registration_time(&self.store);
+        let serving_at = Instant::now() + registration_time(&self.store);
         loop {
             tokio::time::sleep(self.jittered_period() / 10).await;
-            let is_expected = Instant::now() >= expected_at;
             let managers = self.managers.borrow().clone();
             let peers = managers.iter().map(WeightedPeer::peer);
-            join_all(peers.map(|manager| self.check_host(manager, is_expected))).await;
+            join_all(peers.map(|manager| self.check_host(manager, serving_at))).await;
         }
     }
 
     /// Makes the Engine of `manager` expire if both miss their heartbeats and their host is silent.
-    /// `is_expected` is true once the Engine should have registered with this leader.
-    async fn check_host(&self, manager: &Peer, is_expected: bool) {
+    /// `serving_at` is the time from which this leader could have served the Engine.
+    async fn check_host(&self, manager: &Peer, serving_at: Instant) {
         let node = self.store.view(|tx| tx.get::<Node>(&manager.node_id));
         let node = node.ok().flatten();
         let Some(engine_id) = node.as_deref().and_then(pair::engine_id) else {
             return;
         };
         let is_suspect = |registry: &Registry| {
-            registry.is_missing(&manager.node_id)
-                && registry.is_overdue(engine_id, is_expected)
-                && self.own_grace(registry, engine_id).is_zero()
+            let now = Instant::now();
+            let since = if registry.is_overdue(engine_id) {
+                Since::Overdue(now)
+            } else if registry.is_absent(engine_id) {
+                Since::NewLeader(serving_at)
+            } else {
+                return false;
+            };
+            let if_silent = NodeFacts {
+                is_host_silent: true,
+                ..self.facts(registry, engine_id, since)
+            };
+            registry.is_missing(&manager.node_id) && deadline(&if_silent).0 <= now
         };
         let should_probe = is_suspect(&self.registry.lock());
         if should_probe && (self.settings.is_host_silent)(manager.addr.clone()).await {
@@ -439,8 +448,10 @@ impl ActiveTerm {
     fn handle_deadlines(&self) {
         let expiries = self.with_registry(|registry| {
             let now = Instant::now();
-            let grace = |registry: &Registry, node_id: &str| self.extra_grace(registry, node_id);
-            for node_id in registry.grant_extra_grace(now, grace) {
+            let extended = |registry: &Registry, node_id: &str| {
+                deadline(&self.facts(registry, node_id, Since::Overdue(now)))
+            };
+            for node_id in registry.grant_extra_grace(now, extended) {
                 self.queue_node_state(&node_id, NodeState::Disconnected, MESSAGE_LATE);
             }
             let expiries = registry.expire(now, self.settings.orphan_tasks_after);

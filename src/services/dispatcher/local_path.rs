@@ -13,9 +13,6 @@ use crate::api::types::{Node, Peer, WeightedPeer, issuance_status};
 use crate::identity::Caller;
 use crate::services::engine_key;
 
-/// Extra time before an Engine that is turned away is marked down, in which an operator can unlock
-/// a restarted manager.
-pub(crate) const UNLOCK_GRACE: Duration = Duration::from_secs(120);
 /// Delay before an Engine is turned away. It retries at once, because it has received a message.
 pub(crate) const REDIRECT_DELAY: Duration = Duration::from_secs(1);
 /// The weight of the managers on other hosts. The Engine prefers its own, but one message must

@@ -23,6 +23,7 @@ mod active;
 pub(super) mod assignments;
 mod batching;
 mod counters;
+mod deadline;
 mod driver_secrets;
 mod error;
 mod feed;
@@ -57,7 +58,7 @@ use counters::Counters;
 use error::DispatcherError;
 
 pub(crate) use error::FOREIGN_TASK;
-pub(crate) use settings::Settings;
+pub(crate) use settings::{ColdStart, Settings};
 
 /// The weight of each manager in session messages. Agents choose a manager at random in proportion
 /// to its weight, so all are equally likely.
@@ -128,7 +129,7 @@ impl Dispatcher {
     /// to another manager. Applies only to the current term.
     pub(crate) fn expect_reconnects(&self, grace: Duration) {
         if let Ok(active) = self.active() {
-            *active.grace_until.lock() = Instant::now() + grace;
+            *active.migration_until.lock() = Some(Instant::now() + grace);
         }
     }
 

@@ -1,5 +1,6 @@
 //! Dispatcher limits and heartbeat periods.
 
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -7,10 +8,10 @@ use tokio::time::Instant;
 
 use crate::api::labels::{self, HEARTBEAT_GRACE_LABEL};
 use crate::api::time;
-use crate::api::types::{Cluster, Node};
+use crate::api::types::{Cluster, Node, node_status};
 use crate::identity::tls::connect::is_host_silent;
 use crate::services::secret_driver::SecretDrivers;
-use crate::storage::{Store, Table};
+use crate::storage::{Store, StoreObject as _, Table};
 
 pub(crate) const DEFAULT_HEARTBEAT_PERIOD: Duration = Duration::from_secs(5);
 
@@ -53,8 +54,6 @@ pub(crate) const WRITE_PERIOD: Duration = Duration::from_secs(60);
 
 /// Number of heartbeat periods without a heartbeat after which a node is marked down.
 pub(crate) const GRACE_PERIODS: u32 = 3;
-/// Replaces [`GRACE_PERIODS`] for a node that has not registered since leadership changed.
-pub(crate) const GRACE_PERIODS_AFTER_ELECTION: u32 = 6;
 /// The fewest periods for which any node has been silent when it is marked down.
 pub(crate) const GRACE_PERIODS_MIN: u32 = 2;
 
@@ -83,6 +82,7 @@ pub(crate) struct Settings {
     pub secret_drivers: SecretDrivers,
     /// Probes the host of a manager's address; see [`is_host_silent`].
     pub is_host_silent: fn(String) -> BoxFuture<'static, bool>,
+    pub cold_start: ColdStart,
 }
 
 impl Default for Settings {
@@ -93,7 +93,36 @@ impl Default for Settings {
             queued_reports_max: 40_000,
             secret_drivers: SecretDrivers::default(),
             is_host_silent: |addr| Box::pin(is_host_silent(addr, HOST_PROBE_TIME)),
+            cold_start: ColdStart::default(),
         }
+    }
+}
+
+/// The first election seen by a manager that found no leader when it started. Clones share it.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ColdStart(Arc<OnceLock<Election>>);
+
+#[derive(Debug)]
+struct Election {
+    at: Instant,
+    last_index: u64,
+}
+
+impl ColdStart {
+    /// Records the time of an election and the last log index then. Only the first call counts.
+    pub(crate) fn begin(&self, at: Instant, last_index: u64) {
+        self.0.get_or_init(|| Election { at, last_index });
+    }
+
+    pub(super) fn elected_at(&self) -> Option<Instant> {
+        self.0.get().map(|election| election.at)
+    }
+
+    /// Returns true if the stored node shows that it has registered with a leader since the
+    /// election. Every leader first marks all nodes as unknown.
+    pub(super) fn has_registered(&self, node: &Node) -> bool {
+        let is_newer = |election: &Election| node.version() > election.last_index;
+        node.status().state() != node_status::State::Unknown && self.0.get().is_some_and(is_newer)
     }
 }
 

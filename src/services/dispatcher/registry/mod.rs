@@ -19,6 +19,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use self::session::{EndReason, LiveSession, SessionRecord};
+use super::deadline::Reason;
 use super::error::DispatcherError;
 use super::settings::RATE_LIMIT_COUNT;
 
@@ -356,13 +357,17 @@ impl Registry {
         entry.is_some_and(|entry| entry.is_late || !entry.is_connected())
     }
 
-    /// Returns whether a node is in its extra grace period or, if `is_expected`, has not tried to
-    /// register with this leader.
-    pub(crate) fn is_overdue(&self, node_id: &str, is_expected: bool) -> bool {
+    /// Returns whether a node is in its extra grace period.
+    pub(crate) fn is_overdue(&self, node_id: &str) -> bool {
+        let entry = self.entries.get(node_id);
+        entry.is_some_and(|entry| entry.grace_granted && entry.is_late)
+    }
+
+    /// Returns whether a node is expected to register with this leader, and has not tried to.
+    pub(crate) fn is_absent(&self, node_id: &str) -> bool {
         self.entries.get(node_id).is_some_and(|entry| {
             let has_called = entry.last_admitted_at.is_some() || !entry.history.is_empty();
-            let is_absent = matches!(entry.presence, Presence::Unknown) && !has_called;
-            (entry.grace_granted && entry.is_late) || (is_expected && is_absent)
+            matches!(entry.presence, Presence::Unknown) && !has_called
         })
     }
 
@@ -374,12 +379,12 @@ impl Registry {
         }
     }
 
-    /// Postpones each deadline that has passed by the node's `extra_grace`, at most once between
-    /// two heartbeats. Marks the nodes whose deadline was postponed as late and returns them.
-    pub(crate) fn grant_extra_grace(
+    /// Postpones each deadline that has passed to the node's `extended` one, at most once between two
+    /// heartbeats. Marks these nodes as late and returns them, except those that may be booting.
+    pub(super) fn grant_extra_grace(
         &mut self,
         now: Instant,
-        extra_grace: impl Fn(&Registry, &str) -> Duration,
+        extended: impl Fn(&Registry, &str) -> (Instant, Reason),
     ) -> Vec<Arc<str>> {
         let mut postponed_nodes = Vec::new();
         for node_id in self.deadlines.nodes_due_by(now) {
@@ -389,12 +394,14 @@ impl Registry {
             if !awaits_heartbeat || entry.grace_granted {
                 continue;
             }
-            let grace = extra_grace(self, &node_id);
-            if !grace.is_zero()
-                && let Some(entry) = self.entries.get_mut(&node_id)
-            {
+            let (deadline, reason) = extended(self, &node_id);
+            if deadline <= now {
+                continue;
+            }
+            let entry = ensure_entry(&mut self.entries, &node_id);
+            self.deadlines.set(entry, Some(deadline));
+            if reason != Reason::ColdStart {
                 (entry.grace_granted, entry.is_late) = (true, true);
-                self.deadlines.set(entry, Some(now + grace));
                 postponed_nodes.push(node_id);
             }
         }

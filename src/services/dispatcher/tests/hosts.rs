@@ -100,3 +100,37 @@ async fn longer_period_applies_to_a_silent_host() {
     harness.lead().await;
     assert_down_after(&harness, 123..130).await;
 }
+
+fn begin_cold_start(harness: &Harness) {
+    let cold_start = &harness.dispatcher.settings.cold_start;
+    cold_start.begin(tokio::time::Instant::now(), harness.store.applied());
+}
+
+#[tokio::test(start_paused = true)]
+async fn cold_start_gives_every_host_two_minutes_to_boot() {
+    for host in [Host::Silent, Host::Answers] {
+        let mut harness = paired(host, false).await;
+        begin_cold_start(&harness);
+        tokio::time::sleep(seconds(60)).await;
+        assert_eq!(harness.node_status("e2").0, NodeState::Unknown);
+        harness.step_down().await;
+        harness.lead().await;
+        assert_down_after(&harness, 59..61).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_that_has_registered_since_a_cold_start_has_the_ordinary_deadlines() {
+    for (has_new_leader, expected) in [(false, 13..17), (true, 13..14)] {
+        let mut harness = paired(Host::Silent, false).await;
+        begin_cold_start(&harness);
+        let _worker = harness.register("worker").await;
+        connect(&harness, "10.0.0.2", None).await;
+        if has_new_leader {
+            harness.step_down().await;
+            harness.lead().await;
+        }
+        assert_down_after(&harness, expected).await;
+        assert_eq!(harness.node_status("m2").0, NodeState::Unknown);
+    }
+}
