@@ -22,7 +22,7 @@ mod join_tokens;
 mod list;
 mod lookup;
 mod network;
-mod node;
+pub(super) mod node;
 mod resource;
 mod rpc;
 mod secret;

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use super::eligibility::NodeRequirements;
 use super::lifecycle::SlotKey;
 use super::{slots, updater};
-use crate::api::task::{self, ASSIGNED, RUNNING};
+use crate::api::task::{self, ASSIGNED, ORPHANED, RUNNING};
 use crate::api::types::{Node, Service, Task};
 use crate::services::volumes::spec::local_volumes;
 use crate::storage::{By, Source, StoreError};
@@ -73,12 +73,20 @@ fn may_run_beside(
     predecessor: &Task,
     task: &Task,
 ) -> Result<bool, StoreError> {
+    let is_orphaned = task::observed_state(predecessor) == ORPHANED;
+    if task::has_stopped(predecessor) && !task::is_runnable(predecessor) && !is_orphaned {
+        return Ok(false);
+    }
     let node = source.get::<Node>(&predecessor.node_id)?;
     let may_share_node = task.node_id.is_empty() || task.node_id == predecessor.node_id;
-    if may_share_node && !task::is_runnable(predecessor) {
-        return Ok(node.is_some() && !task::has_stopped(predecessor));
+    if task::is_runnable(predecessor) || !may_share_node {
+        return Ok(task::may_be_running(predecessor, node.as_deref()));
     }
-    Ok(task::may_be_running(predecessor, node.as_deref()))
+    Ok(match node {
+        Some(_) => !is_orphaned,
+        // The node may be restored before `task` gets another one.
+        None => task.node_id.is_empty() && task::writes_to_mount(predecessor),
+    })
 }
 
 /// Returns the predecessors of `task` outside its slot: tasks of removed services, and the replicas

@@ -4,6 +4,7 @@ mod large_update;
 mod leader_change;
 mod many_tasks;
 mod node_recovery;
+mod predecessors;
 mod rebalance;
 mod schedules;
 pub(super) mod script;

@@ -6,7 +6,7 @@
 //! node and the Docker Engine on its host as one node with the Engine's ID ([`pairs`]).
 
 pub(super) mod gc;
-pub(super) mod orphans;
+pub(crate) mod orphans;
 mod pairs;
 pub(super) mod removed;
 mod volumes;

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use prost::Message;
 
-use crate::api::time;
 use crate::api::types::{Node, Task, TaskState, TaskStatus};
+use crate::api::{task, time};
 use crate::runtime::blocking;
 use crate::services::control::error::{ControlError, ControlResult};
 use crate::storage::{By, ProposeError, ReadTx, Store, StoreError, Tx};
@@ -83,6 +83,32 @@ pub(super) async fn orphan_with_retries(store: &Store, node_id: &str) -> Control
             result => return result,
         }
     }
+}
+
+/// Takes back the orphaning of a restored node's tasks that write to a mount, as far as they fit
+/// into the log entry. A removed Engine keeps its containers running, so their successors must wait
+/// for its reports. This is the only case in which an observed state decreases.
+pub(crate) fn await_reports_again(tx: &mut Tx, node_id: &str) -> Result<(), StoreError> {
+    let mut tasks = tx.find::<Task>(By::NodeId(node_id.to_owned()))?;
+    tasks
+        .retain(|task| task.status().state() == TaskState::Orphaned && task::writes_to_mount(task));
+    for task in tasks.iter().take(INLINE_TASKS_MAX) {
+        if tx.request_bytes() + task.encoded_len() > INLINE_BYTES_MAX {
+            break;
+        }
+        tx.update(Task {
+            status: Some(TaskStatus {
+                timestamp: Some(time::now()),
+                state: TaskState::Running as i32,
+                message: "node was restored; waiting for its report".into(),
+                ..Default::default()
+            }),
+            // Its addresses may have been given to other tasks.
+            networks: Vec::new(),
+            ..Task::clone(task)
+        })?;
+    }
+    Ok(())
 }
 
 /// Returns whether the task has not been reported as terminal.

@@ -372,6 +372,7 @@ fn restore(tx: &mut Tx, id: &str, clock: &Clock) -> ControlResult<RemovedNode> {
     tx.update(cluster)?;
     records::delete::<StoredRemovedNode>(tx, id)?;
     tx.create(node)?;
+    super::orphans::await_reports_again(tx, id)?;
     Ok(removed)
 }
 
