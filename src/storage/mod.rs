@@ -56,7 +56,7 @@ pub use store::apply::{CommittedEntry, Payload};
 pub use store::batch::BATCH_CHANGES_MAX;
 pub(crate) use store::history::{ResumeError, ResumedWatch};
 pub(crate) use store::proposal::{Position, Proposal, Proposer};
-pub(crate) use store::{Batch, ReadTx, Tx};
+pub(crate) use store::{Batch, ReadTx, Source, Tx};
 pub use tables::{Action, AnyObject, By, StoreObject, Table};
 pub use watch::{Change, Subscription};
 pub(crate) use watch::{EventBatch, Interest, RecvError};

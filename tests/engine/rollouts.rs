@@ -72,7 +72,7 @@ fn rollouts_are_safe_and_report_their_state() {
     };
     cluster.engine.join(&cluster.manager);
     failed_rollback_pauses_and_shows_the_crash_loop(&cluster);
-    start_first_names_the_predecessor_that_holds_its_port(&cluster);
+    start_first_stops_the_predecessor_that_holds_its_port(&cluster);
     unhealthy_container_that_exits_cleanly_is_explained(&cluster);
 }
 
@@ -99,12 +99,11 @@ fn failed_rollback_pauses_and_shows_the_crash_loop(cluster: &Cluster) {
     cluster.ctl("service rm api");
 }
 
-fn start_first_names_the_predecessor_that_holds_its_port(cluster: &Cluster) {
+fn start_first_stops_the_predecessor_that_holds_its_port(cluster: &Cluster) {
     let flags = "--stop-grace-period 0s -p mode=host,target=80,published=8080";
     cluster.create_and_wait("port", flags, SLEEP);
-    cluster.ctl("service update -d --force --update-order start-first port");
-    cluster.wait_output("service explain port", "use --update-order stop-first");
-    cluster.ctl("service update --update-order stop-first --update-monitor 1ms port");
+    cluster.ctl("service update --force --update-order start-first --update-monitor 1ms port");
+    cluster.wait_output("service explain port", "old tasks stopped first");
     cluster.ctl("service rm port");
 }
 

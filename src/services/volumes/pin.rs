@@ -6,13 +6,13 @@
 use std::collections::BTreeSet;
 
 use super::spec::Replica;
-use super::stored::{Source, record_id};
+use super::stored::record_id;
 use crate::api::admin::VolumePin;
 use crate::api::constraint::{matches_all, parse_all};
 use crate::api::pair;
 use crate::api::types::{Node, Resource, Service, ServiceSpec};
 use crate::services::records::{self, Record};
-use crate::storage::{By, StoreError, Tx};
+use crate::storage::{By, Source, StoreError, Tx};
 
 impl Record for VolumePin {
     const KIND: &'static str = "swarmmanager.volume-pin";

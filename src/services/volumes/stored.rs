@@ -1,7 +1,6 @@
 //! The stored [`LocalVolume`] records.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use ring::digest::{SHA256, digest};
 
@@ -11,7 +10,7 @@ use crate::api::ids::{ID_LEN, to_base36};
 use crate::api::types::{Cluster, IndexEntry, Resource, Service};
 use crate::services::bootstrap::DEFAULT_CLUSTER;
 use crate::services::records::{self, Record};
-use crate::storage::{By, ReadTx, StoreError, StoreObject, Tx};
+use crate::storage::{By, ReadTx, Source, StoreError, Tx};
 
 /// Maximum number of one service's copies in a record. The newest and the very first are kept.
 const COPIES_PER_SERVICE_MAX: usize = 8;
@@ -33,32 +32,6 @@ impl Record for LocalVolume {
         let services = services(self).into_iter();
         let services = services.map(|service| entry(SERVICE_INDEX, service));
         services.chain([entry(NAME_INDEX, &self.name)]).collect()
-    }
-}
-
-/// A view or a transaction.
-pub(crate) trait Source {
-    fn get<T: StoreObject>(&self, id: &str) -> Result<Option<Arc<T>>, StoreError>;
-    fn find<T: StoreObject>(&self, by: By) -> Result<Vec<Arc<T>>, StoreError>;
-}
-
-impl Source for Tx {
-    fn get<T: StoreObject>(&self, id: &str) -> Result<Option<Arc<T>>, StoreError> {
-        Tx::get(self, id)
-    }
-
-    fn find<T: StoreObject>(&self, by: By) -> Result<Vec<Arc<T>>, StoreError> {
-        Tx::find(self, by)
-    }
-}
-
-impl Source for ReadTx {
-    fn get<T: StoreObject>(&self, id: &str) -> Result<Option<Arc<T>>, StoreError> {
-        ReadTx::get(self, id)
-    }
-
-    fn find<T: StoreObject>(&self, by: By) -> Result<Vec<Arc<T>>, StoreError> {
-        ReadTx::find(self, by)
     }
 }
 

@@ -7,13 +7,13 @@
 use super::decision::{Decision, Facts, decide};
 use super::pin;
 use super::spec::{Affinity, Policy, Replica};
-use super::stored::{self, Source};
+use super::stored;
 use crate::api::admin::{LocalVolume, VolumeCopy, VolumePin};
 use crate::api::labels::RELEASED_LABEL;
 use crate::api::naming::node_display_name;
 use crate::api::task::{self, FAILED, REJECTED, RUNNING, SHUTDOWN};
 use crate::api::types::{Node, Service, Task, TaskState, TaskStatus};
-use crate::storage::{By, StoreError, Tx};
+use crate::storage::{By, Source, StoreError, Tx};
 
 /// Number of copies above which a record takes only homes that no other record holds. A volume that
 /// every service mounts beside its own would otherwise outgrow a log entry.

@@ -16,6 +16,7 @@ mod overlay;
 mod pipeline;
 pub mod proposal;
 pub(super) mod read;
+mod source;
 pub(crate) mod summary;
 mod tx;
 mod view;
@@ -46,6 +47,7 @@ use read::State;
 use tx::{Mode, ReplayError, Stamp};
 
 pub(crate) use batch::Batch;
+pub(crate) use source::Source;
 pub(crate) use tx::Tx;
 pub use view::ReadTx;
 

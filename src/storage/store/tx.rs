@@ -14,6 +14,7 @@ use prost_types::Timestamp;
 use super::overlay::{Overlay, TxChange};
 use super::proposal::{self, REQUEST_ID_BYTES};
 use super::read::{Reader, State};
+use super::source::Source;
 use crate::api::naming::lower;
 use crate::api::types::{Resource, Version};
 use crate::storage::tables::counts::TaskCounts;
@@ -63,6 +64,24 @@ pub(super) struct Savepoint {
     changes: usize,
     /// The encoded size of the request until then.
     pub bytes: usize,
+}
+
+impl Source for Tx {
+    fn get<T: StoreObject>(&self, id: &str) -> Result<Option<Arc<T>>, StoreError> {
+        Tx::get(self, id)
+    }
+
+    fn find<T: StoreObject>(&self, by: By) -> Result<Vec<Arc<T>>, StoreError> {
+        Tx::find(self, by)
+    }
+
+    fn task_counts(&self, service_id: &str) -> TaskCounts {
+        self.applied_task_counts(service_id)
+    }
+
+    fn removed_service_ids(&self) -> impl Iterator<Item = &str> {
+        self.state.summary.removed_service_ids()
+    }
 }
 
 impl Tx {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::overlay::Overlay;
 use super::read::{Halt, Reader, State};
+use super::source::Source;
 use super::summary::RunningOnDownNodes;
 use crate::api::task::is_down;
 use crate::api::types::{Node, Task, TaskState};
@@ -18,6 +19,24 @@ pub struct ReadTx {
     state: Arc<State>,
     /// Always empty, because a view shows only applied changes.
     overlay: Overlay,
+}
+
+impl Source for ReadTx {
+    fn get<T: StoreObject>(&self, id: &str) -> Result<Option<Arc<T>>, StoreError> {
+        ReadTx::get(self, id)
+    }
+
+    fn find<T: StoreObject>(&self, by: By) -> Result<Vec<Arc<T>>, StoreError> {
+        ReadTx::find(self, by)
+    }
+
+    fn task_counts(&self, service_id: &str) -> TaskCounts {
+        self.task_counts_of_service(service_id)
+    }
+
+    fn removed_service_ids(&self) -> impl Iterator<Item = &str> {
+        self.state.summary.removed_service_ids()
+    }
 }
 
 impl ReadTx {

@@ -172,7 +172,7 @@ impl Managers {
             control_loop(|_| JobTimer::default()),
             control_loop(|_| VersionGc::default()),
             Arc::new(dispatcher),
-            control_loop(|term| Enforcer::new(&term.node_id)),
+            control_loop(|_| Enforcer::default()),
         ]
     }
 
