@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use swarm_manager::api::admin::LocalVolume;
+use swarm_manager::api::admin::{LocalVolume, VolumePin};
 use swarm_manager::api::pair;
 use swarm_manager::api::time::rfc3339_secs;
 use swarm_manager::api::types::Resource;
@@ -50,6 +50,17 @@ pub fn summarize(object: &AnyObject) -> Option<(RecordKind, ObjectLine)> {
             Some((RecordKind::History, history_line(resource)?))
         }
         AnyObject::Resource(resource) => {
+            if let Some(pin) = read::<VolumePin>(resource) {
+                let line = ObjectLine {
+                    name: format!("constraints/{}", pin.service),
+                    detail: match pin.node_id.as_str() {
+                        "" => "not pinned".to_owned(),
+                        node_id => format!("pinned to {node_id}"),
+                    },
+                    ..line(object)
+                };
+                return Some((RecordKind::LocalVolume, line));
+            }
             let volume: LocalVolume = read(resource)?;
             let line = ObjectLine {
                 name: format!("{}/{}", volume.name, volume.slot),

@@ -81,7 +81,7 @@ pub(crate) fn by_keep_priority(occupied: &BTreeMap<u64, Vec<Arc<Task>>>) -> Vec<
 }
 
 /// Returns the order of [`by_keep_priority`], except that the slots with a home come first, lowest
-/// first. Scaling up fills them in the same order, so the slots that ran last are those that return.
+/// first. Scaling up fills them in the same order, so the slots that ran last return.
 pub(crate) fn homes_first(mut slots: Vec<u64>, data: &BTreeMap<u64, SlotData>) -> Vec<u64> {
     slots.sort_by_key(|slot| match data.get(slot) {
         Some(SlotData::Home | SlotData::RetiredHome) => *slot,

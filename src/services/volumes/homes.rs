@@ -547,7 +547,7 @@ impl Homes {
         neighbors
     }
 
-    /// Returns the names of the services that use or have used a volume, without visiting each slot.
+    /// Returns the names of a volume's present and former users, without visiting each slot.
     fn services_using(&self, volume: &str) -> BTreeSet<&str> {
         let writers = self.writers.get(volume).into_iter().flatten();
         let mut services: BTreeSet<&str> = writers.map(String::as_str).collect();

@@ -80,8 +80,8 @@ pub(super) async fn transfer(
     })
 }
 
-/// Returns the names and slots of the records that have a matching copy. They are sorted by slot, so
-/// that the volumes of a replica tend to change together.
+/// Returns the names and slots of the records that have a matching copy. They are sorted by slot,
+/// so that the volumes of a replica tend to change together.
 async fn find(
     control: &ControlService,
     matches: impl Fn(&LocalVolume, &VolumeCopy) -> bool + Send + 'static,
