@@ -3,6 +3,7 @@
 
 use super::calls::LastObjects;
 use std::collections::BTreeMap;
+use swarm_manager::api::labels::AFFINITY_LABEL;
 use swarm_manager::api::types::list_service_statuses_response::ServiceStatus;
 use swarm_manager::api::types::*;
 
@@ -127,7 +128,9 @@ pub fn clusters(clusters: Vec<Cluster>, objects: &mut LastObjects) -> String {
         let (before, after) = (tokens(&objects.cluster), tokens(cluster));
         objects.cluster = cluster.clone();
         let spec = cluster.spec.clone().unwrap_or_default();
-        let annotations = spec.annotations.unwrap_or_default();
+        let mut annotations = spec.annotations.unwrap_or_default();
+        // Only swarmd gives a new cluster this label.
+        annotations.labels.remove(AFFINITY_LABEL);
         let ca_config = spec.ca_config.unwrap_or_default();
         let root_ca = cluster.root_ca.clone().unwrap_or_default();
         format!(
