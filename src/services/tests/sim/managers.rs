@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::{Model, Rule, SharedModel, Trace};
@@ -19,7 +19,7 @@ use crate::identity::testutil::TestCluster;
 use crate::services::allocator::Allocator;
 use crate::services::bootstrap::{BootstrapConfig, ensure_initial_objects};
 use crate::services::control::{ControlOptions, ControlService, VersionGc, sweep_orphans};
-use crate::services::dispatcher::{Dispatcher, MANAGER_WEIGHT, Settings};
+use crate::services::dispatcher::{ColdStart, Dispatcher, MANAGER_WEIGHT, Settings};
 use crate::services::leader::reconcile::{Now, Reconciler as _, control_loop};
 use crate::services::leader::{LeaderService, Term, TermEnd, background, run_term};
 use crate::services::orchestrator::enforcer::Enforcer;
@@ -91,7 +91,7 @@ impl Managers {
             commit_time: watch::Sender::new(Duration::from_millis(2)),
             model,
             scheduler: SchedulerView::default(),
-            dispatcher: watch::Sender::new(new_dispatcher(&peers)),
+            dispatcher: watch::Sender::new(new_dispatcher(&peers, ColdStart::default())),
             peers,
             raft_term: 1,
             leader: None,
@@ -115,7 +115,10 @@ impl Managers {
     pub(super) async fn restart(&mut self, outage: Duration) {
         self.kill_leader().await;
         sleep(outage).await;
-        self.dispatcher.send_replace(new_dispatcher(&self.peers));
+        let cold_start = ColdStart::default();
+        cold_start.begin(Instant::now(), self.store.applied());
+        self.dispatcher
+            .send_replace(new_dispatcher(&self.peers, cold_start));
         self.elect();
     }
 
@@ -200,9 +203,10 @@ impl Managers {
     }
 }
 
-fn new_dispatcher(peers: &watch::Sender<Vec<WeightedPeer>>) -> Dispatcher {
+fn new_dispatcher(peers: &watch::Sender<Vec<WeightedPeer>>, cold_start: ColdStart) -> Dispatcher {
     let settings = Settings {
         orphan_tasks_after: ORPHAN_TASKS_AFTER,
+        cold_start,
         ..Settings::default()
     };
     Dispatcher::new(settings, peers.subscribe())

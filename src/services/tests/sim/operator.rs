@@ -211,7 +211,7 @@ impl Operator<'_> {
     pub(super) async fn release(self, volume: &str, node_id: Option<&str>) -> Result<()> {
         let request = request(ReleaseVolumeRequest {
             name: volume.to_owned(),
-            ..Default::default()
+            node_id: node_id.unwrap_or_default().to_owned(),
         });
         Nodes::release_volume(&self.0.managers.control, request).await?;
         self.0.model.lock().oracle.consent(Consent::Release {

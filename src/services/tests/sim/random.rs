@@ -71,7 +71,7 @@ const EVENTS: [&str; 31] = [
     "{|unplug $node|power-off $node}; remove-node $node then {|restore-node $node}",
     "destroy $node; wait {1s|25s}; {|remove-node $node}; join $new {|hostname=$node} then {|replace-node $node $new}",
     "join $new",
-    "release {data|assets|shard1|shard2}",
+    "release {data|assets|shard1|shard2} {|node=$node}",
     "unplug $node; wait 25s; release {data|assets|shard1} then plug-in $node",
     "take-port $node 5432",
     "resize $node {0|1|2}",
@@ -234,7 +234,10 @@ fn selected_seeds() -> Option<Range<u64>> {
 fn run_seeds(seeds: impl Iterator<Item = u64>) {
     let mut failures = Vec::new();
     for seed in seeds {
-        if let Err(violation) = run(&Generator::generate(seed)) {
+        let script = Generator::generate(seed);
+        if std::env::var_os("SWARM_TEST_PRINT").is_some() {
+            println!("seed {seed}: {}", script.join("; "));
+        } else if let Err(violation) = run(&script) {
             println!("seed {seed}: {violation}");
             failures.push((seed, violation.rule));
         }
@@ -262,10 +265,10 @@ mod counted {
     use super::super::operator::Operator;
     use super::*;
     use crate::api::types::update_status::UpdateState;
-    use crate::services::testutil::scaled;
+    use crate::scale::{scaled, short_or_full};
 
     fn seeds() -> Range<u64> {
-        selected_seeds().unwrap_or(0..scaled(2_000) as u64)
+        selected_seeds().unwrap_or(0..short_or_full(200, 10_000))
     }
 
     #[test]

@@ -1,23 +1,29 @@
-//! The check of the end state: once faults end, every service returns to full scale.
+//! The check of the end state: once faults end, every service returns to full scale, or doctor
+//! names it and the first remedy works. If the only copy of its data is gone, the last one does.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::host::{BAD_IMAGES, Host, Phase, Power};
+use super::doctor::{self, constraints_mut};
+use super::host::{BAD_IMAGES, Host, Phase, Power, task_name};
 use super::operator::{Operator, container_mut};
 use super::oracle::{is_current, is_wanted, meets_constraints, replicas};
 use super::{Model, REACTION_TIME, Rule, Simulation, live_containers};
 use crate::api::types::node_spec::Availability;
 use crate::api::types::update_status::UpdateState;
-use crate::api::types::{Service, Task, TaskState};
+use crate::api::types::{Node, Service, Task, TaskState};
 
 /// Number of times that the check waits for [`REACTION_TIME`] before it gives up.
-const ROUNDS_MAX: usize = 60;
+const ROUNDS_MAX: usize = 80;
+
+/// Number of rounds without progress after which the operator asks doctor.
+const PATIENCE: usize = 4;
 
 /// Ends all faults and checks that the services recover, that a new leader finds nothing to do, and
 /// that a further update reaches every slot. Returns the remedies that were needed.
 pub(super) async fn check(sim: &mut Simulation) -> String {
-    end_faults(sim).await;
-    converge(sim).await;
+    end_faults(sim);
+    let mut remedies = converge(sim).await;
     if sim.verdict().is_ok() {
         check_new_leader(sim).await;
         for service in Operator(sim).services() {
@@ -29,18 +35,18 @@ pub(super) async fn check(sim: &mut Simulation) -> String {
                     .expect("update the service");
             }
         }
-        converge(sim).await;
+        remedies += &converge(sim).await;
     }
     let report = sim.managers.store.check().expect("check the store");
     if !report.is_clean() {
         sim.violate(Rule::MatchesStore, format!("{:?}", report.faults));
     }
-    String::new()
+    remedies
 }
 
 /// Repairs the hosts that still exist. Writes nothing to the store: that would wake the leader
 /// loops, and could hide that they have missed an event.
-async fn end_faults(sim: &Simulation) {
+fn end_faults(sim: &Simulation) {
     for host in sim.model.lock().hosts.values_mut() {
         host.boot();
         host.plug_in();
@@ -62,17 +68,84 @@ async fn fix_images(operator: Operator<'_>) {
     }
 }
 
-async fn converge(sim: &Simulation) {
-    let mut shortfalls = Vec::new();
+/// Waits until all services are as specified. Returns the remedies that were needed.
+async fn converge(sim: &mut Simulation) -> String {
+    let mut remedies = String::new();
+    let mut stuck_rounds: BTreeMap<(String, String), usize> = BTreeMap::new();
     for _ in 0..ROUNDS_MAX {
         fix_images(Operator(sim)).await;
         sim.wait(REACTION_TIME).await;
-        shortfalls = find_shortfalls(&sim.model.lock());
-        if shortfalls.is_empty() {
-            return;
+        let shortfalls = find_shortfalls(&sim.model.lock());
+        if shortfalls.is_empty() || sim.verdict().is_err() {
+            return remedies;
+        }
+        stuck_rounds.retain(|shortfall, _| shortfalls.contains(shortfall));
+        for shortfall in shortfalls {
+            let name = shortfall.0.clone();
+            let rounds = stuck_rounds.entry(shortfall).or_default();
+            *rounds += 1;
+            if rounds.is_multiple_of(PATIENCE) {
+                match treat(sim, &name).await {
+                    Ok(remedy) => remedies += &remedy,
+                    Err(status) => sim.violate(
+                        Rule::Recovers,
+                        format!("the remedy for {name} failed: {}", status.message()),
+                    ),
+                }
+            }
         }
     }
-    sim.violate(Rule::Recovers, format!("{shortfalls:?}"));
+    sim.violate(Rule::Recovers, format!("{:?}", stuck_rounds.keys()));
+    remedies
+}
+
+/// Acts on doctor's findings about a service, if there are any. Returns the remedy.
+async fn treat(sim: &mut Simulation, name: &str) -> tonic::Result<String> {
+    let findings = doctor::consult(sim, name);
+    if let Some(problem) = findings
+        .iter()
+        .find(|problem| problem.finding.check == "volume_unavailable")
+    {
+        return doctor::follow(sim, problem).await;
+    }
+    // The advice for a task that no node can take is text: to add a node or relax the constraints.
+    let Some(problem) = findings.iter().find(|problem| problem.remedies.is_empty()) else {
+        return Ok(String::new());
+    };
+    let service = Operator(sim).service(name)?;
+    if has_room(&service, &sim.model.lock()) {
+        return Ok(String::new());
+    }
+    let remedy = if service.spec().task().placement().constraints.is_empty() {
+        let id = format!("spare{}", sim.model.lock().hosts.len());
+        sim.join(&id, &id).await;
+        "add a node"
+    } else {
+        Operator(sim)
+            .update(name, |spec| constraints_mut(spec).clear())
+            .await?;
+        "remove the constraints"
+    };
+    sim.log(remedy);
+    Ok(format!("{}: {remedy}\n", problem.finding.check))
+}
+
+fn eligible_nodes<'a>(service: &'a Service, model: &'a Model) -> impl Iterator<Item = &'a Node> {
+    let nodes = model.oracle.facts.nodes.values().map(|node| &**node);
+    nodes.filter(move |node| {
+        model.hosts[&node.id].power == Power::On
+            && node.spec().availability() == Availability::Active
+            && meets_constraints(node, service)
+    })
+}
+
+/// Returns true if a host could run one more task of the service.
+fn has_room(service: &Service, model: &Model) -> bool {
+    eligible_nodes(service, model).any(|node| {
+        let mut containers = model.hosts[&node.id].live_containers();
+        let has_host_port = service.spec().endpoint.is_some();
+        !(has_host_port && containers.any(|it| it.task.service_id == service.id))
+    })
 }
 
 /// Returns the name of each service that is not as specified, with the difference.
@@ -127,12 +200,7 @@ fn shortfall(service: &Service, model: &Model) -> Option<String> {
     let containers: Vec<_> = live_containers(&model.hosts)
         .filter(|it| it.task.service_id == service.id && counts(&it.task.node_id))
         .collect();
-    let eligible_nodes = facts.nodes.values().filter(|node| {
-        model.hosts[&node.id].power == Power::On
-            && node.spec().availability() == Availability::Active
-            && meets_constraints(node, service)
-    });
-    let desired = replicas(service).unwrap_or(eligible_nodes.count() as u64);
+    let desired = replicas(service).unwrap_or(eligible_nodes(service, model).count() as u64);
     if containers.len() as u64 != desired || containers.iter().any(|it| it.phase != Phase::Running)
     {
         return Some(format!("has {} of {desired} containers", containers.len()));
@@ -149,6 +217,8 @@ fn shortfall(service: &Service, model: &Model) -> Option<String> {
 
 /// Checks that the leader has left no work undone, which its successor would find.
 async fn check_new_leader(sim: &mut Simulation) {
+    // The reaper may leave the trimming of a slot's history to its next pass.
+    let is_history = |task: &Task| task.desired_state == TaskState::Shutdown as i32;
     let states = |sim: &Simulation| -> Vec<(String, i32)> {
         let model = sim.model.lock();
         let tasks = model
@@ -156,9 +226,9 @@ async fn check_new_leader(sim: &mut Simulation) {
             .facts
             .tasks
             .values()
-            .filter(|task| task.job_iteration.is_none());
+            .filter(|task| task.job_iteration.is_none() && !is_history(task));
         tasks
-            .map(|task| (super::host::task_name(task), task.desired_state))
+            .map(|task| (task_name(task), task.desired_state))
             .collect()
     };
     sim.wait(REACTION_TIME).await;

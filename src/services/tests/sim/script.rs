@@ -4,7 +4,9 @@
 //! |---|---|
 //! | `cluster [hosts=3] [history=N] [commit=TIME]` | adds the hosts `n1`, `n2`, … |
 //! | `wait TIME` | lets time pass |
-//! | `show` | prints the processes on the hosts, and the tasks that wait |
+//! | `show [SERVICE]` | prints the processes on the hosts, and the tasks that wait |
+//! | `count [SERVICE]` | prints the number of processes on each host |
+//! | `doctor SERVICE` | follows doctor's advice |
 //! | `check` | ends all faults and checks the end state; see [`super::recovery`] |
 //! | `deploy SERVICE [KEY=VALUE...]` | creates or updates a service; see [`configure`] |
 //! | `update SERVICE [KEY=VALUE...]` | updates a service |
@@ -36,7 +38,7 @@ use tonic::Status;
 use super::host::{Host, SLOT_TEMPLATE, service_name, volume_mounts};
 use super::operator::{Operator, container_mut};
 use super::oracle::{AFFINITY, is_wanted};
-use super::{Rule, Simulation, Violation, live_containers, recovery};
+use super::{Rule, Simulation, Violation, doctor, live_containers, recovery};
 use crate::api::admin::{HistoryPoint, RestoreHistoryRequest};
 use crate::api::naming::STACK_LABEL;
 use crate::api::time;
@@ -129,7 +131,15 @@ fn option<'a>(args: &mut ArgumentConsumer<'a>, key: &str) -> Option<&'a str> {
 async fn run_command(sim: &mut Simulation, command: &Command) -> ScriptResult<String> {
     let args = &mut command.consume_args();
     match command.name.as_str() {
-        "show" => return Ok(show(sim)),
+        "show" => return Ok(show(sim, word(args).ok())),
+        "count" => return Ok(count(sim, word(args).ok())),
+        "doctor" => {
+            let mut output = String::new();
+            for problem in doctor::consult(sim, word(args)?) {
+                output += &doctor::follow(sim, &problem).await?;
+            }
+            return Ok(output);
+        }
         "check" => return Ok(recovery::check(sim).await),
         "wait" => sim.wait(parse_duration(word(args)?)?).await,
         "cluster" => set_up(sim, args).await?,
@@ -397,7 +407,7 @@ fn configure(service: &mut Service, argument: &Argument) -> ScriptResult<()> {
 
 /// Lists each process with the number of tasks that have written to its volumes, and each task that
 /// has no node with the reason.
-fn show(sim: &Simulation) -> String {
+fn show(sim: &Simulation, service: Option<&str>) -> String {
     let model = sim.model.lock();
     let replica = |task: &Task| format!("{}.{}", service_name(task), task.slot);
     let mut lines = Vec::new();
@@ -426,11 +436,26 @@ fn show(sim: &Simulation) -> String {
             lines.push(format!("{} waits: {}", replica(task), task.status().err));
         }
     }
+    lines.retain(|line| service.is_none() || line.split('.').next() == service);
     if lines.is_empty() {
         return "nothing runs".to_owned();
     }
     lines.sort();
     lines.join("\n")
+}
+
+fn count(sim: &Simulation, service: Option<&str>) -> String {
+    let mut counts = Vec::new();
+    for (id, host) in &sim.model.lock().hosts {
+        let names = host
+            .live_containers()
+            .map(|container| service_name(&container.task));
+        let count = names
+            .filter(|name| service.is_none_or(|service| service == *name))
+            .count();
+        counts.push(format!("{id}={count}"));
+    }
+    counts.join(" ")
 }
 
 /// Runs every file in `scripts`. Set `UPDATE_GOLDENFILES=1` to regenerate the expected output.

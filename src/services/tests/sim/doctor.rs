@@ -1,0 +1,145 @@
+//! An operator who follows doctor's advice.
+
+use tonic::{Result, Status};
+
+use super::Simulation;
+use super::host::Power;
+use super::operator::Operator;
+use super::oracle::AFFINITY;
+use crate::api::time;
+use crate::api::types::ServiceSpec;
+use crate::api::types::node_spec::Availability;
+use crate::services::monitor::{Problem, diagnose_store};
+use crate::services::remedy::Remedy;
+
+/// Returns doctor's findings about a service.
+pub(super) fn consult(sim: &Simulation, service: &str) -> Vec<Problem> {
+    let store = &sim.managers.store;
+    let mut problems = store.view(|view| diagnose_store(view, time::now().seconds));
+    problems.retain(|problem| problem.finding.subject == service);
+    for Problem { finding, .. } in &problems {
+        sim.log(format!("doctor: {}: {}", finding.check, finding.message));
+    }
+    problems
+}
+
+/// Runs the first remedy or, if the data is gone, the last. Returns the text of that remedy.
+pub(super) async fn follow(sim: &Simulation, problem: &Problem) -> Result<String> {
+    let remedy = match problem.remedies.as_slice() {
+        [] => return Err(Status::internal("there is no remedy")),
+        [Remedy::ReleaseVolumes { .. }, ..] => {
+            return Err(Status::internal("the first remedy gives up data"));
+        }
+        [.., last @ Remedy::ReleaseVolumes { node, .. }] if is_destroyed(sim, &node.id) => last,
+        [first, ..] => first,
+    };
+    sim.log(remedy);
+    run(sim, remedy).await?;
+    Ok(format!("{}: {remedy}\n", problem.finding.check))
+}
+
+fn is_destroyed(sim: &Simulation, node_id: &str) -> bool {
+    sim.model.lock().host(node_id).power == Power::Destroyed
+}
+
+async fn run(sim: &Simulation, remedy: &Remedy) -> Result<()> {
+    let operator = Operator(sim);
+    match remedy {
+        Remedy::StartNode { node } => start(sim, &node.id),
+        Remedy::RestoreNode { node } => {
+            operator.restore_node(&node.id).await?;
+            start(sim, &node.id);
+        }
+        Remedy::ActivateNode { node } => {
+            operator
+                .update_node(&node.id, |spec| spec.set_availability(Availability::Active))
+                .await?;
+        }
+        Remedy::ReplaceNode {
+            old,
+            new: Some(new),
+        } => {
+            let volumes: Vec<String> = sim
+                .model
+                .lock()
+                .host(&old.id)
+                .volumes
+                .keys()
+                .cloned()
+                .collect();
+            copy(sim, &volumes, &old.id, &new.id);
+            operator.replace_node(&old.id, &new.id).await?;
+        }
+        Remedy::Pin {
+            service,
+            node,
+            unmet,
+        } => {
+            let pin = |spec: &mut ServiceSpec| {
+                constraints_mut(spec).retain(|constraint| !unmet.contains(constraint));
+                constraints_mut(spec).push(format!("node.id=={}", node.id));
+            };
+            operator.update(service, pin).await?;
+        }
+        Remedy::RemoveConstraints {
+            service,
+            constraints,
+        } => {
+            let remove = |spec: &mut ServiceSpec| {
+                constraints_mut(spec).retain(|it| !constraints.contains(it))
+            };
+            operator.update(service, remove).await?;
+        }
+        Remedy::CopyVolumes { volumes, from, to } => {
+            copy(sim, volumes, &from.id, &to.id);
+            for volume in volumes {
+                operator.release(volume, Some(&from.id)).await?;
+            }
+        }
+        Remedy::Require { service } => {
+            let add_label = |spec: &mut ServiceSpec| {
+                let labels = &mut spec.annotations.get_or_insert_default().labels;
+                labels.insert(AFFINITY.to_owned(), "require".to_owned());
+            };
+            operator.update(service, add_label).await?;
+        }
+        Remedy::ReleaseVolumes { volumes, node } => {
+            for volume in volumes {
+                operator.release(volume, Some(&node.id)).await?;
+            }
+        }
+        // The cause is a fault that has ended, or a service with a finding of its own.
+        Remedy::Explain { .. } => {}
+        _ => return Err(Status::unimplemented(format!("cannot simulate: {remedy}"))),
+    }
+    Ok(())
+}
+
+pub(super) fn constraints_mut(spec: &mut ServiceSpec) -> &mut Vec<String> {
+    let task = spec.task.get_or_insert_default();
+    &mut task.placement.get_or_insert_default().constraints
+}
+
+fn start(sim: &Simulation, node_id: &str) {
+    let mut model = sim.model.lock();
+    model.host(node_id).boot();
+    model.host(node_id).plug_in();
+}
+
+fn copy(sim: &Simulation, volumes: &[String], from: &str, to: &str) {
+    let mut model = sim.model.lock();
+    for volume in volumes {
+        let rows = model
+            .host(from)
+            .volumes
+            .get(volume)
+            .cloned()
+            .unwrap_or_default();
+        model
+            .host(to)
+            .volumes
+            .entry(volume.clone())
+            .or_default()
+            .extend(rows);
+    }
+}
