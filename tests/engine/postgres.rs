@@ -1,0 +1,256 @@
+//! PostgreSQL on three pairs, without a label or constraint, while a client writes to it and a
+//! scheduled job dumps it.
+
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
+
+use tempfile::TempDir;
+
+use crate::harness::lan::Lan;
+use crate::harness::machine::{Machine, Setup};
+use crate::harness::postgres::{self, Client, Writer};
+use crate::harness::{TIMEOUT, assert_contains, cleanup, engine_available, wait_for};
+
+const STACK: &str = r#"
+version: "3.8"
+services:
+  db:
+    image: postgres-test:1
+    user: postgres
+    command: [sh, -e, /shared/server]
+    volumes: ["data:/data", "$PWD:/shared"]
+    networks: [host]
+    deploy:
+      restart_policy: {delay: 0s}
+      update_config: {monitor: 1ms}
+networks:
+  host: {external: true}
+volumes:
+  data:
+"#;
+
+/// Like the official image, initializes an empty volume. Reports a second server on the directory,
+/// which PostgreSQL cannot detect across containers.
+const SERVER: &str = "
+exec 9>/data/lock
+flock -n 9 || echo overlap >>/shared/overlaps
+if [ ! -e /data/pg ]; then
+    initdb --no-sync --auth trust /data/pg
+    echo 'host all all all trust' >>/data/pg/pg_hba.conf
+fi
+exec postgres -D /data/pg -k /data -h 0.0.0.0";
+
+/// Reports the number of rows of each successful dump. Like `tar`, succeeds on an empty volume.
+const DUMP: &str = r#"
+if [ -e /data/pg ]; then dump=$(pg_dump -h /data --inserts postgres); fi
+echo "$dump" | grep INSERT | wc -l >>/shared/dumps"#;
+
+/// CLI 20.10 has no jobs in stack files.
+const CREATE_DUMP_JOB: &str = "docker service create -d --no-resolve-image --name shop_dump \
+    --label com.docker.stack.namespace=shop --label 'swarmmanager.schedule=*/5 * * * * *' \
+    --mode replicated-job --restart-condition none --network host --user postgres \
+    --mount src=shop_data,dst=/data,ro --mount type=bind,src=$PWD,dst=/shared \
+    postgres-test:1 sh -e /shared/dump";
+
+const CONTAINER: &str = "docker ps -q -f name=shop_db";
+const HEALTHY_MANAGERS: &str = "docker node ls | grep -cE 'Ready +Active +(Leader|Reachable)'";
+
+/// The index of the machine that has the data.
+const HOME: usize = 0;
+
+struct Shop {
+    writer: Writer,
+    machines: [Machine; 3],
+    /// A directory that all containers mount.
+    shared: TempDir,
+}
+
+impl Shop {
+    fn deploy() -> Shop {
+        let shared = cleanup::directory_on_disk();
+        std::fs::set_permissions(&shared, Permissions::from_mode(0o777)).unwrap();
+        for (name, text) in [("stack.yml", STACK), ("server", SERVER), ("dump", DUMP)] {
+            std::fs::write(shared.path().join(name), text).unwrap();
+        }
+        let tar = postgres::write_tar(shared.path());
+
+        let lan = Lan::new();
+        let machines = [(); 3].map(|()| Machine::start(&lan, Setup::Pair));
+        machines[0].sh("docker swarm init --task-history-limit 2");
+        for machine in &machines[1..] {
+            machine.join(&machines[0], "manager");
+        }
+        for machine in &machines {
+            machine.sh(&format!("docker import {} postgres-test:1", tar.display()));
+        }
+        machines[0].wait_output(HEALTHY_MANAGERS, "3");
+
+        let addresses = machines.each_ref().map(|each| each.host.ip.to_string());
+        let writer = Writer::start(Client {
+            host: lan.add_host(),
+            servers: addresses.join(","),
+        });
+        let mut shop = Shop {
+            writer,
+            machines,
+            shared,
+        };
+        shop.sh(0, "docker stack deploy --resolve-image never -c stack.yml shop");
+        shop.writer.assert_no_row_is_lost();
+        let runs_db = |machine: &Machine| !machine.sh(CONTAINER).is_empty();
+        let home = shop.machines.iter().position(runs_db).unwrap();
+        shop.machines.swap(HOME, home);
+        shop.sh(0, CREATE_DUMP_JOB);
+        shop.verify("the deploy");
+        shop
+    }
+
+    /// Runs a script in the shared directory of a machine.
+    #[track_caller]
+    fn sh(&self, index: usize, script: &str) -> String {
+        let dir = self.shared.path().display();
+        self.machines[index].sh(&format!("cd {dir}; export PWD; {script}"))
+    }
+
+    fn report(&self, name: &str) -> Vec<String> {
+        let text = std::fs::read_to_string(self.shared.path().join(name)).unwrap_or_default();
+        text.lines().map(str::to_owned).collect()
+    }
+
+    /// Waits for a new write and a dump that includes it, and checks everything so far.
+    fn verify(&self, event: &str) {
+        println!("verifying after {event}");
+        let rows = self.writer.assert_no_row_is_lost();
+        wait_for("a dump has all rows", TIMEOUT, || {
+            let dumps = self.report("dumps");
+            assert!(dumps.iter().all(|rows| rows != "0"), "{dumps:?}");
+            match dumps.last() {
+                Some(dumped) if dumped.parse::<usize>().unwrap() >= rows => Ok(()),
+                _ => Err(self.machines[HOME].try_sh("docker stack ps --no-trunc shop")?),
+            }
+        });
+        assert!(self.report("overlaps").is_empty());
+        for machine in &self.machines {
+            machine.wait_output(HEALTHY_MANAGERS, "3");
+        }
+    }
+
+    fn wait_until_down(&self, index: usize) {
+        let name = &self.machines[index].host.name;
+        let state = format!("docker node inspect -f {{{{.Status.State}}}} {name}");
+        self.machines[(index + 1) % 3].wait_output(&state, "down");
+    }
+
+    /// Waits until doctor and `explain` say that the database waits for its home.
+    fn assert_wait_is_explained(&self) {
+        let text = format!("volume shop_data on node {}", self.machines[HOME].host.name);
+        for command in ["swarmctl doctor", "swarmctl service explain shop_db"] {
+            let script = format!("{command} | tee /dev/stderr | grep -q '{text}'");
+            self.machines[1].wait_output(&script, "");
+        }
+    }
+
+    fn boot(&mut self, index: usize) {
+        let machine = &mut self.machines[index];
+        machine.boot_at(machine.host.ip);
+    }
+
+    /// Reboots a host, slowly enough that it is marked down.
+    fn reboot(&mut self, index: usize) {
+        self.machines[index].power_off();
+        self.wait_until_down(index);
+        if index == HOME {
+            self.assert_wait_is_explained();
+        }
+        self.boot(index);
+        self.verify("a reboot");
+    }
+
+    fn unplug(&self) {
+        let home = &self.machines[HOME];
+        let container = home.sh(CONTAINER);
+        home.host.unplug();
+        self.wait_until_down(HOME);
+        self.assert_wait_is_explained();
+        home.host.plug_in();
+        self.verify("a lost link");
+        assert_eq!(home.sh(CONTAINER), container);
+    }
+
+    /// Cuts the power of all hosts. The home boots after the others have elected a leader.
+    fn cut_power(&mut self) {
+        self.machines.iter_mut().for_each(Machine::power_off);
+        self.boot(1);
+        self.boot(2);
+        self.machines[1].wait_output(HEALTHY_MANAGERS, "2");
+        self.boot(HOME);
+        self.verify("a power cut");
+    }
+
+    fn drain_and_activate(&self) {
+        let name = &self.machines[HOME].host.name;
+        let output = self.sh(1, &format!("swarmctl node drain {name} 2>&1"));
+        assert_contains(&output, "shop_data");
+        self.machines[HOME].wait_output(CONTAINER, "");
+        self.assert_wait_is_explained();
+        self.sh(1, &format!("docker node update --availability active {name}"));
+        self.verify("a drain");
+    }
+
+    /// Runs a script that replaces the database's container.
+    fn replace_with(&self, script: &str) {
+        let container = self.sh(HOME, CONTAINER);
+        self.sh(1, script);
+        self.machines[HOME].wait_output(&format!("docker ps -q -f id={container}"), "");
+        self.verify(script);
+    }
+
+    /// Runs the commands of the guide's recipe, each on the host of its prompt.
+    fn move_as_documented(&mut self) {
+        let guide = include_str!("../../docs/stacks.md");
+        let (_, recipe) = guide.split_once("### Move a database").unwrap();
+        let (recipe, _) = recipe.split_once("\n#").unwrap();
+        let prompts = ["worker-1", "worker-2", "manager"];
+        for (prompt, command) in recipe.lines().filter_map(|line| line.trim().split_once("$ ")) {
+            let index = prompts.iter().position(|each| *each == prompt).unwrap();
+            let command = command
+                .replace("worker-1", &self.machines[0].host.name)
+                .replace("worker-2", &self.machines[1].host.name)
+                .replace("busybox", "$IMAGE");
+            self.sh(index, &command);
+        }
+        self.machines.swap(HOME, 1);
+        self.verify("a move");
+        assert_ne!(self.sh(HOME, CONTAINER), "");
+        self.machines[HOME].wait_output("swarmctl doctor | sed -n /volume_/p", "");
+    }
+}
+
+#[test]
+fn rows_survive_a_reboot_a_drain_an_update_and_an_undone_removal() {
+    if !engine_available() {
+        return;
+    }
+    let mut shop = Shop::deploy();
+    shop.reboot(HOME);
+    shop.drain_and_activate();
+    shop.replace_with("docker service update -d --no-resolve-image --env-add A=1 shop_db");
+    shop.replace_with("docker stack rm shop; swarmctl history restore --stack shop");
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn rows_survive_a_lost_link_a_power_cut_a_move_and_other_reboots() {
+        if !engine_available() {
+            return;
+        }
+        let mut shop = Shop::deploy();
+        shop.unplug();
+        shop.cut_power();
+        shop.move_as_documented();
+        shop.reboot(1);
+        shop.reboot(2);
+    }
+}

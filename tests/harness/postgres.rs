@@ -1,0 +1,135 @@
+//! A container image made of the machine's PostgreSQL, and a client that keeps writing to it.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::{Arc, Mutex};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use super::lan::Host;
+use super::{TIMEOUT, image, stdout, wait_for};
+
+const WRITE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Adds the server, its libraries and its user to the busybox image `$TAR`. `$BIN` has the programs.
+const EXTEND_IMAGE: &str = r#"
+mkdir -p root/bin root/etc root/data
+programs="$BIN/postgres $BIN/initdb $BIN/pg_dump /usr/bin/flock"
+version=$(basename "${BIN%/bin}")
+cp -rL --parents $programs $(ldd $programs | grep -o '\s/[^ ]*' | sort -u) \
+    "${BIN%/bin}"/lib/plpgsql.so "${BIN%/bin}"/lib/dict_snowball.so /usr/share/zoneinfo/UTC root
+cp -r --parents /usr/share/postgresql/$version root
+ln -s $BIN/postgres $BIN/initdb $BIN/pg_dump root/bin
+echo postgres:x:999:999::/data:/bin/sh >root/etc/passwd
+chown 999:999 root/data
+tar --numeric-owner -C root -rf "$TAR" ."#;
+
+/// Returns the directory of the programs of Debian's PostgreSQL.
+fn bin_dir() -> PathBuf {
+    let versions = std::fs::read_dir("/usr/lib/postgresql").into_iter().flatten();
+    let mut dirs = versions.flatten().map(|entry| entry.path().join("bin"));
+    let server = dirs.find(|dir| dir.join("initdb").exists());
+    server.expect("PostgreSQL is missing; run `scripts/deps test`")
+}
+
+/// Writes a root file system with PostgreSQL into `dir`. The user `postgres` owns its `/data`.
+pub fn write_tar(dir: &Path) -> PathBuf {
+    let tar = image::write_tar(dir);
+    let output = Command::new("sh")
+        .args(["-ec", EXTEND_IMAGE])
+        .current_dir(dir)
+        .env("BIN", bin_dir())
+        .env("TAR", &tar)
+        .output();
+    stdout(output.expect("sh starts")).expect("the image is built");
+    tar
+}
+
+/// A client that uses the first of several servers that answers.
+#[derive(Clone)]
+pub struct Client {
+    pub host: Host,
+    /// The servers' addresses, separated by commas.
+    pub servers: String,
+}
+
+impl Client {
+    fn query(&self, sql: &str) -> Result<String, String> {
+        let mut psql = self.host.command("timeout");
+        psql.arg("20")
+            .arg(bin_dir().join("psql"))
+            .args(["-XAtq", "-U", "postgres", "-h", &self.servers, "-c", sql])
+            .env("PGCONNECT_TIMEOUT", "2");
+        stdout(psql.output().expect("psql starts"))
+    }
+
+    /// Inserts a row. Like most applications, creates its table if the database is empty.
+    fn insert(&self, id: u32) -> Result<String, String> {
+        self.query(&format!(
+            "create table if not exists orders (id int); insert into orders values ({id})"
+        ))
+    }
+}
+
+/// A thread that inserts rows until it is dropped.
+pub struct Writer {
+    client: Client,
+    acknowledged: Arc<Mutex<BTreeSet<u32>>>,
+    stop: mpsc::Sender<()>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Writer {
+    pub fn start(client: Client) -> Writer {
+        let acknowledged = Arc::new(Mutex::new(BTreeSet::new()));
+        let (stop, stopped) = mpsc::channel();
+        let thread = std::thread::spawn({
+            let (client, acknowledged) = (client.clone(), acknowledged.clone());
+            move || {
+                let mut id = 0;
+                while stopped.recv_timeout(WRITE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                    id += 1;
+                    if client.insert(id).is_ok() {
+                        acknowledged.lock().unwrap().insert(id);
+                    }
+                }
+            }
+        });
+        Writer {
+            client,
+            acknowledged,
+            stop,
+            thread: Some(thread),
+        }
+    }
+
+    /// Waits until the database takes a write, and asserts that it has every acknowledged row.
+    /// Returns their number.
+    #[track_caller]
+    pub fn assert_no_row_is_lost(&self) -> usize {
+        let before = self.acknowledged.lock().unwrap().len();
+        wait_for("the database takes writes", 2 * TIMEOUT, || {
+            let acknowledged = self.acknowledged.lock().unwrap().clone();
+            let rows = self.client.query("select id from orders")?;
+            let stored = BTreeSet::from_iter(rows.lines().map(|id| id.parse().unwrap()));
+            let lost = &acknowledged - &stored;
+            assert!(lost.is_empty(), "acknowledged rows are lost: {lost:?}");
+            if acknowledged.len() > before {
+                Ok(acknowledged.len())
+            } else {
+                Err("no new row".to_owned())
+            }
+        })
+    }
+}
+
+impl Drop for Writer {
+    fn drop(&mut self) {
+        let _ = self.stop.send(());
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join();
+        }
+    }
+}
