@@ -97,7 +97,22 @@ groups:
       - alert: SwarmVolumeLeftBehind
         expr: max by (job, severity, subject) (swarm_doctor_finding{check="volume_left_behind"})
         annotations:
-          summary: A task left the data of volume {{ $labels.subject }} on another node
+          summary: A task of {{ $labels.subject }} left its data on another node
+      - alert: SwarmVolumeUnavailable
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="volume_unavailable"})
+        for: 15s
+        annotations:
+          summary: A task of {{ $labels.subject }} waits for the node that has its data
+      - alert: SwarmVolumeShared
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="volume_shared"})
+        for: 1m
+        annotations:
+          summary: Updates of {{ $labels.subject }} run two tasks on one volume
+      - alert: SwarmVolumeUnprotected
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="volume_unprotected"})
+        for: 1h
+        annotations:
+          summary: Tasks may start without their data ({{ $labels.subject }})
       - alert: SwarmCrashLoop
         expr: max by (job, severity, subject) (swarm_doctor_finding{check="crash_loop"})
         for: 1m

@@ -23,6 +23,7 @@ mod modes;
 mod overlay;
 mod pair;
 mod pair_lifecycle;
+mod postgres;
 mod redeploy;
 mod roles;
 mod rollouts;

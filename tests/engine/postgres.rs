@@ -95,7 +95,10 @@ impl Shop {
             machines,
             shared,
         };
-        shop.sh(0, "docker stack deploy --resolve-image never -c stack.yml shop");
+        shop.sh(
+            0,
+            "docker stack deploy --resolve-image never -c stack.yml shop",
+        );
         shop.writer.assert_no_row_is_lost();
         let runs_db = |machine: &Machine| !machine.sh(CONTAINER).is_empty();
         let home = shop.machines.iter().position(runs_db).unwrap();
@@ -193,7 +196,10 @@ impl Shop {
         assert_contains(&output, "shop_data");
         self.machines[HOME].wait_output(CONTAINER, "");
         self.assert_wait_is_explained();
-        self.sh(1, &format!("docker node update --availability active {name}"));
+        self.sh(
+            1,
+            &format!("docker node update --availability active {name}"),
+        );
         self.verify("a drain");
     }
 
@@ -211,7 +217,10 @@ impl Shop {
         let (_, recipe) = guide.split_once("### Move a database").unwrap();
         let (recipe, _) = recipe.split_once("\n#").unwrap();
         let prompts = ["worker-1", "worker-2", "manager"];
-        for (prompt, command) in recipe.lines().filter_map(|line| line.trim().split_once("$ ")) {
+        for (prompt, command) in recipe
+            .lines()
+            .filter_map(|line| line.trim().split_once("$ "))
+        {
             let index = prompts.iter().position(|each| *each == prompt).unwrap();
             let command = command
                 .replace("worker-1", &self.machines[0].host.name)

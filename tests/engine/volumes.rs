@@ -1,5 +1,7 @@
 //! Volume affinity with real volumes, on the pair `host1` and the workers that join it.
 
+use std::time::Duration;
+
 use crate::harness::lan::Lan;
 use crate::harness::machine::{Machine, Setup};
 use crate::harness::{assert_contains, engine_available};
@@ -35,7 +37,6 @@ volumes:
 
 /// Prints the number of starts that the local container of `db` has found in the volume.
 const STARTS: &str = "docker logs $(docker ps -q -f name=shop_db)";
-const UPDATE_STATE: &str = "docker service inspect -f {{.UpdateStatus.State}} shop_db";
 const NODE_STATES: &str = "docker node ls --format '{{.Status}}' | xargs";
 
 fn deploy(manager: &Machine, affinity: &str) {
@@ -69,61 +70,89 @@ fn start(lan: &Lan, affinity: &str) -> [Machine; 3] {
     [manager, home, other]
 }
 
-#[test]
-#[ignore = "slow; run by make test-compat"]
-fn file_survives_updates_a_new_deploy_and_a_rebalance() {
-    if !engine_available() {
-        return;
-    }
-    let lan = Lan::new();
-    let [manager, home, _other] = start(&lan, "prefer");
-    for starts in 2..=21 {
-        manager.sh("docker service update -d --force --no-resolve-image shop_db");
-        home.wait_output(STARTS, &starts.to_string());
-        // Storing this state would conflict with the next update.
-        manager.wait_output(UPDATE_STATE, "completed");
+mod slow {
+    use super::*;
+
+    /// With `prefer`, a drain takes `db` from its data, and doctor's first command returns it.
+    #[test]
+    fn first_remedy_returns_a_task_to_its_data() {
+        if !engine_available() {
+            return;
+        }
+        let lan = Lan::new();
+        let [manager, home, _other] = start(&lan, "prefer");
+        manager.sh("docker stack rm shop");
+        deploy(&manager, "prefer");
+        home.wait_output(STARTS, "2");
+        wait_for_both_services(&home);
+        let output = manager.sh("swarmctl service rebalance 2>&1");
+        assert_contains(&output, "skipping shop_db: the data in its local volumes");
+
+        let name = &home.host.name;
+        manager.sh(&format!(
+            "swarmctl node drain --wait {name}; swarmctl node activate {name}"
+        ));
+        let finding = "swarmctl doctor | grep -A1 'CRITICAL volume_left_behind'";
+        manager.wait_output(&format!("{finding} | grep -c constraint-add"), "1");
+        manager.sh(&manager.sh(&format!("{finding} | cut -sd'`' -f2")));
+        home.wait_output(STARTS, "3");
+        manager.wait_output("swarmctl doctor", "");
     }
 
-    manager.sh("docker stack rm shop");
-    home.wait_output("docker ps -q", "");
-    deploy(&manager, "prefer");
-    home.wait_output(STARTS, "22");
-    wait_for_both_services(&home);
+    /// The task ignores SIGTERM, and appends its ID to a file until it is killed.
+    #[test]
+    fn pinned_task_with_a_bind_mount_is_replaced_without_overlap() {
+        if !engine_available() {
+            return;
+        }
+        let lan = Lan::new();
+        let [manager, home, _other] = start(&lan, "require");
+        let (name, dir) = (&home.host.name, manager.sh("dirname $STATE"));
+        manager.sh(&format!(
+            "docker service create -d --no-resolve-image --name log --network host \
+         --constraint node.hostname=={name} --mount type=bind,src={dir},dst=/d \
+         --stop-grace-period 8s --restart-delay 0s --env 'ID={{{{.Task.ID}}}}' \
+         $IMAGE sh -c 'while echo $ID >>/d/writers; do sleep 0.2; done'"
+        ));
+        let turns = format!("uniq {dir}/writers | wc -l");
+        manager.wait_output(&turns, "1");
 
-    let new_node = Machine::start(&lan, Setup::Engine);
-    new_node.join(&manager, "worker");
-    manager.wait_output(NODE_STATES, "Ready Ready Ready Ready");
-    let output = manager.sh("swarmctl service rebalance 2>&1");
-    assert_contains(&output, "skipping shop_db: the data in its local volumes");
-    assert_eq!(home.sh(STARTS), "22");
-}
-
-/// While the node is down, `db` waits for it, and `exporter` moves and says so.
-#[test]
-#[ignore = "slow; run by make test-compat"]
-fn required_volume_survives_a_long_reboot() {
-    if !engine_available() {
-        return;
+        home.host.unplug();
+        manager.wait_output("docker node ls | grep -c Down", "1");
+        home.host.plug_in();
+        manager.wait_output(&format!("sort -u {dir}/writers | wc -l"), "2");
+        home.wait_output("docker ps -q -f name=log | wc -l", "1");
+        assert_eq!(manager.sh(&turns), "2");
+        assert_eq!(home.sh(STARTS), "1");
     }
-    let lan = Lan::new();
-    let [manager, mut home, _other] = start(&lan, "require");
-    let (name, ip) = (home.host.name.clone(), home.host.ip);
-    home.power_off();
-    let waiting = format!("waiting for volume shop_data on node {name}");
-    let left = format!("left the data of volume shop_data on node {name}");
-    for (command, text) in [
-        ("docker service ps --no-trunc shop_db", &waiting),
-        ("docker service ps --no-trunc shop_exporter", &left),
-        ("swarmctl doctor", &left),
-    ] {
-        manager.wait_output(&format!("{command} | grep -o '{text}' | uniq"), text);
-    }
-    let explanation = manager.sh("swarmctl task explain shop_db.1");
-    assert_contains(&explanation, "2 without the data of volume shop_data");
 
-    home.boot_at(ip);
-    home.wait_output(STARTS, "2");
-    manager.sh("swarmctl volume release shop_data");
-    let count_copies = "swarmctl volume ls | grep -o 'current\\|left behind' | xargs";
-    manager.wait_output(count_copies, "current current");
+    #[test]
+    fn replicas_stay_spread_when_a_manager_boots_late_after_a_power_cut() {
+        /// Longer than every deadline of a node outside a cold start.
+        const BOOT_DELAY: Duration = Duration::from_secs(60);
+        const WEB: &str = "docker ps -q -f name=web | wc -l";
+        if !engine_available() {
+            return;
+        }
+        let lan = Lan::new();
+        let mut machines = [(); 3].map(|()| Machine::start(&lan, Setup::Pair));
+        machines[0].sh("docker swarm init");
+        deploy(&machines[0], "require");
+        machines[0].wait_output(STARTS, "1");
+        for machine in &machines[1..] {
+            machine.join(&machines[0], "manager");
+        }
+        machines[0].wait_output(NODE_STATES, "Ready Ready Ready");
+        machines[0].wait_output("swarmctl cluster status | grep -c '3 of 3 reachable'", "1");
+        machines[0].create_service("web", "--replicas 6 --network host");
+        machines.iter().for_each(|each| each.wait_output(WEB, "2"));
+
+        machines.iter_mut().for_each(Machine::power_off);
+        let boot = |machine: &mut Machine| machine.boot_at(machine.host.ip);
+        machines[1..].iter_mut().for_each(boot);
+        std::thread::sleep(BOOT_DELAY);
+        boot(&mut machines[0]);
+        machines[0].wait_output(STARTS, "2");
+        machines.iter().for_each(|each| each.wait_output(WEB, "2"));
+    }
 }

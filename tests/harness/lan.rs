@@ -130,6 +130,17 @@ impl Host {
         }
     }
 
+    /// Takes the host off the network. Its processes run on.
+    pub fn unplug(&self) {
+        self.switch
+            .run(&format!("ip link set {} nomaster", self.name));
+    }
+
+    pub fn plug_in(&self) {
+        self.switch
+            .run(&format!("ip link set {} master lan", self.name));
+    }
+
     /// Unplugs the host, so that its peers see no connection close, and then kills its processes
     /// and their containers.
     pub fn power_off(&self) {

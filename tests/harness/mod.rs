@@ -15,6 +15,7 @@ pub mod members;
 pub mod mounts;
 pub mod network;
 pub mod pair;
+pub mod postgres;
 pub mod process;
 pub mod recipe;
 #[path = "../../src/testutil/scale.rs"]

@@ -28,7 +28,9 @@ tar --numeric-owner -C root -rf "$TAR" ."#;
 
 /// Returns the directory of the programs of Debian's PostgreSQL.
 fn bin_dir() -> PathBuf {
-    let versions = std::fs::read_dir("/usr/lib/postgresql").into_iter().flatten();
+    let versions = std::fs::read_dir("/usr/lib/postgresql")
+        .into_iter()
+        .flatten();
     let mut dirs = versions.flatten().map(|entry| entry.path().join("bin"));
     let server = dirs.find(|dir| dir.join("initdb").exists());
     server.expect("PostgreSQL is missing; run `scripts/deps test`")

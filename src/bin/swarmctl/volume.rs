@@ -1,6 +1,6 @@
 //! `swarmctl volume`: the records of which nodes hold local volumes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::bail;
 
@@ -106,6 +106,33 @@ async fn release(
         print_line(name)?;
     }
     Ok(())
+}
+
+/// Returns the names of the volumes that have their home on a node, by the name of their service
+/// and their slot.
+pub async fn homes_on(
+    context: &mut Context,
+    node_id: &str,
+) -> anyhow::Result<BTreeMap<(String, u64), Vec<String>>> {
+    let response = match context
+        .nodes
+        .list_local_volumes(ListLocalVolumesRequest {})
+        .await
+    {
+        // An Engine leads, which keeps no homes.
+        Err(status) if status.code() == tonic::Code::Unimplemented => return Ok(BTreeMap::new()),
+        response => response?.into_inner(),
+    };
+    let mut homes: BTreeMap<_, Vec<String>> = BTreeMap::new();
+    for volume in response.volumes {
+        for copy in volume.copies {
+            if copy.node_id == node_id && !copy.is_hint && !copy.left_behind {
+                let names = homes.entry((copy.service, volume.slot)).or_default();
+                names.push(volume.name.clone());
+            }
+        }
+    }
+    Ok(homes)
 }
 
 /// Returns the IDs of the nodes, existing or removed, that hold volumes and have this ID or name.

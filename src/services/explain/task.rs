@@ -12,10 +12,13 @@ use crate::api::types::{Network, Node, Service, Task, TaskState, node_status};
 use crate::api::{naming, time};
 use crate::services::allocator;
 use crate::services::control::ControlResult;
+use crate::services::diagnosis::Diagnosis;
 use crate::services::orchestrator::history::has_exited;
 use crate::services::orchestrator::lifecycle::SlotKey;
 use crate::services::orchestrator::predecessors;
 use crate::services::orchestrator::stop::{StopReason, reason_of};
+use crate::services::remedy::Remedy;
+use crate::services::volumes::decision::Decision;
 use crate::storage::By;
 
 /// Time that a starting task may stay in one state before the user is pointed to the node's log.
@@ -103,6 +106,9 @@ pub(super) fn explain(context: &ExplainContext<'_>, task: &Task) -> ControlResul
         Stage::Stopping => explain_stopping(task, node, &mut explanation),
         Stage::Ended => explain_ended(context, task, &mut explanation)?,
     }
+    if !matches!(stage, Stage::Stopping | Stage::Ended) {
+        explain_volumes(context, task, &mut explanation)?;
+    }
     if let Some(failures) = Failures::of_predecessors_until_running(task) {
         explanation.summary += &format!("; {failures}");
         let help = format!("swarmctl service logs {}", task.service_id);
@@ -118,6 +124,38 @@ pub(super) fn explain(context: &ExplainContext<'_>, task: &Task) -> ControlResul
         explanation.summary += &format!("; stopped because {detail}");
     }
     Ok(explanation)
+}
+
+/// Adds what the task's volumes mean for its placement.
+fn explain_volumes(
+    context: &ExplainContext<'_>,
+    task: &Task,
+    explanation: &mut TaskExplanation,
+) -> ControlResult<()> {
+    let Some(service) = context.view.get::<Service>(&task.service_id)? else {
+        return Ok(());
+    };
+    let scheduler = context.scheduler;
+    let wait = scheduler.with_homes(|homes| Diagnosis::of_wait_for_data(homes, &service, task));
+    let Some(wait) = wait else {
+        let decision = scheduler.decide(task);
+        if !matches!(decision, Decision::Anywhere { .. }) {
+            explanation.summary += &format!("; it {decision}");
+        }
+        return Ok(());
+    };
+    explanation.summary = format!("{}; {}", wait.text, explanation.summary);
+    // The general advice, such as to remove a down node, applies only where a remedy refers to it.
+    let mut general = std::mem::take(&mut explanation.help);
+    for remedy in &wait.remedies {
+        match remedy {
+            Remedy::Explain { service: name } if *name == service.spec().annotations().name => {
+                explanation.help.append(&mut general);
+            }
+            _ => explanation.help.push(remedy.to_string()),
+        }
+    }
+    Ok(())
 }
 
 fn explain_allocation(

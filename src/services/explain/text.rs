@@ -6,6 +6,7 @@ use crate::api::admin::{RejectedNode, RejectionReport, Shortage as ShortageInfo}
 use crate::api::constraint::unknown_key_warning;
 use crate::api::naming::node_display_name;
 use crate::api::types::TaskSpec;
+use crate::services::remedy::shell_quote;
 use crate::services::scheduler::requirements::rejection::{Reason, Resource, Shortage};
 use crate::services::scheduler::survey::{ExampleNode, RejectionGroup};
 
@@ -104,17 +105,15 @@ pub(crate) fn reason(group: &RejectionGroup, spec: &TaskSpec) -> String {
     }
 }
 
-/// Suggests how to make the rejected nodes suitable.
-fn suggestion(group: &RejectionGroup, spec: &TaskSpec) -> String {
+/// Suggests how to make the rejected nodes suitable. Nodes without the task's data must not be.
+fn suggestion(group: &RejectionGroup, spec: &TaskSpec) -> Option<String> {
     let names = group.examples.iter().take(SUGGESTED_NODES_MAX);
     let names: Vec<String> = names
         .map(|example| node_display_name(&example.node))
         .collect();
     let first = names.first().map_or("NODE", String::as_str);
-    match &group.reason {
-        Reason::Volume(name) => {
-            format!("if that data is lost or not needed: swarmctl volume release {name}")
-        }
+    Some(match &group.reason {
+        Reason::Volume(_) => return None,
         Reason::Down | Reason::Unreachable => format!("restart {}", names.join(", ")),
         Reason::Drained | Reason::Paused => format!("swarmctl node activate {first}"),
         Reason::NoProcessExecutor => {
@@ -154,16 +153,7 @@ fn suggestion(group: &RejectionGroup, spec: &TaskSpec) -> String {
         Reason::MaxReplicas(_) => {
             "add a node, or raise the limit (--replicas-max-per-node)".to_owned()
         }
-    }
-}
-
-fn shell_quote(text: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.,:/@%+=".contains(c);
-    if text.chars().all(is_plain) {
-        text.to_owned()
-    } else {
-        format!("'{}'", text.replace('\'', r"'\''"))
-    }
+    })
 }
 
 /// Lists the node count per reason, such as `3 with less than 2 GiB of memory free, 1 drained`.
@@ -182,7 +172,9 @@ pub(crate) fn reasons(groups: &[RejectionGroup], spec: &TaskSpec) -> String {
 /// Returns one suggestion per reason.
 pub(crate) fn suggestions(groups: &[RejectionGroup], spec: &TaskSpec) -> Vec<String> {
     let reasons = groups.iter().take(REASONS_MAX);
-    reasons.map(|group| suggestion(group, spec)).collect()
+    reasons
+        .filter_map(|group| suggestion(group, spec))
+        .collect()
 }
 
 /// Converts the reasons to their API form.

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::facts::{Facts, Manager};
-use super::workload::{REASON_ADDRESSES, ServiceFacts, age_secs};
+use super::workload::{REASON_ADDRESSES, ServiceFacts, Workload, age_secs};
 use crate::api::admin::{Fault, Finding, MemberStatus, StatusResponse, Validity};
 use crate::api::failures::{self, CRASH_LOOP_FAILURES};
 use crate::api::naming::short_task_name;
@@ -19,7 +19,8 @@ use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State;
 use crate::api::types::update_status::UpdateState;
 use crate::raft::{QuorumStatus, Voter, check_removal};
-use crate::storage::dir::remedy::Remedy;
+use crate::services::remedy::{self, Remedy};
+use crate::storage::dir::remedy::Remedy as StorageRemedy;
 
 pub(super) const WARNING: &str = "warning";
 pub(super) const CRITICAL: &str = "critical";
@@ -55,6 +56,9 @@ const PERIODIC_DELAY_SECS: i64 = MINUTE;
 /// Maximum findings listed per check. The rest are counted in one additional finding.
 const FINDINGS_PER_CHECK_MAX: usize = 20;
 
+/// The version prefixes of the releases whose leaders do not keep stateful tasks with their data.
+const RELEASES_WITHOUT_HOMES: [&str; 2] = ["0.1.", "0.2."];
+
 /// The subject of findings about no particular object.
 const CLUSTER: &str = "cluster";
 
@@ -70,7 +74,9 @@ pub(super) fn evaluate(facts: &Facts) -> Vec<Finding> {
     checks.certificates();
     checks.nodes();
     checks.addresses();
-    checks.volumes();
+    checks.older_managers();
+    let problems = data_problems(&facts.workload).into_iter();
+    checks.findings.extend(problems.map(Problem::into_finding));
     for service in facts.workload.services.values() {
         checks.failures(service);
         checks.pending(service);
@@ -80,24 +86,123 @@ pub(super) fn evaluate(facts: &Facts) -> Vec<Finding> {
     checks.finish()
 }
 
+/// A finding whose remedies are still values.
+#[derive(Debug, Clone)]
+pub(crate) struct Problem {
+    pub finding: Finding,
+    pub remedies: Vec<Remedy>,
+}
+
+impl Problem {
+    fn into_finding(self) -> Finding {
+        Finding {
+            fix: remedy::alternatives(&self.remedies),
+            ..self.finding
+        }
+    }
+}
+
+/// Returns the problems of the services in `view` at `now`, in Unix seconds. Only those about data
+/// have remedies.
+#[cfg(test)]
+pub(crate) fn diagnose_store(view: &crate::storage::ReadTx, now: i64) -> Vec<Problem> {
+    let facts = Facts {
+        workload: Workload::read(view, now).unwrap().into(),
+        ..Facts::default()
+    };
+    let known = data_problems(&facts.workload);
+    let problems = evaluate(&facts).into_iter().map(|finding| {
+        let same = known
+            .iter()
+            .find(|it| it.finding.message == finding.message);
+        let remedies = same.map(|it| it.remedies.clone()).unwrap_or_default();
+        Problem { finding, remedies }
+    });
+    problems.collect()
+}
+
+/// Returns the problems with the data of services.
+fn data_problems(workload: &Workload) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    let mut add = |check: &str, severity: &str, subject: &str, message, remedies| {
+        let finding = Finding {
+            check: check.to_owned(),
+            severity: severity.to_owned(),
+            subject: subject.to_owned(),
+            message,
+            ..Finding::default()
+        };
+        problems.push(Problem { finding, remedies });
+    };
+    for service in workload.services.values() {
+        let name = service.name();
+        for wait in service.data.waits.values() {
+            let diagnosis = &wait.diagnosis;
+            if !diagnosis.may_pass || workload.now.saturating_sub(wait.since) > PENDING_SECS_MAX {
+                let message = format!("task {} {}", wait.task, diagnosis.text);
+                add(
+                    "volume_unavailable",
+                    CRITICAL,
+                    name,
+                    message,
+                    diagnosis.remedies.clone(),
+                );
+            }
+        }
+        for (slot, diagnosis) in &service.data.left {
+            let message = format!("task {name}.{slot} {}", diagnosis.text);
+            add(
+                "volume_left_behind",
+                CRITICAL,
+                name,
+                message,
+                diagnosis.remedies.clone(),
+            );
+        }
+        if service.data.overlaps_in_updates {
+            let message = format!(
+                "service {name} updates start-first, so two tasks will share its volume, which \
+                 corrupts a database"
+            );
+            let service = name.to_owned();
+            add(
+                "volume_shared",
+                WARNING,
+                name,
+                message,
+                vec![Remedy::Require { service }],
+            );
+        }
+    }
+    let services = workload.services.values();
+    let names = format_names(services.filter(|service| service.data.is_unprotected));
+    if !names.is_empty() {
+        let message =
+            format!("these services start on an empty volume if their node is down: {names}");
+        add(
+            "volume_unprotected",
+            WARNING,
+            CLUSTER,
+            message,
+            vec![Remedy::RequireByDefault],
+        );
+    }
+    problems
+}
+
 /// Returns a note, which is no problem by itself, if services mount the unrestricted Docker socket.
 pub(super) fn note_socket_mounts(facts: &Facts) -> Option<Finding> {
     let services = facts.workload.services.values().filter(|facts| {
         let mut mounts = facts.service.spec().task().container().mounts.iter();
         mounts.any(|mount| mount.source.ends_with("/run/docker.sock"))
     });
-    let mut names: Vec<&str> = services.map(ServiceFacts::name).collect();
-    names.sort_unstable();
-    if names.len() > FINDINGS_PER_CHECK_MAX {
-        names.splice(FINDINGS_PER_CHECK_MAX.., ["and others"]);
-    }
+    let names = format_names(services);
     (!names.is_empty()).then(|| Finding {
         check: "docker_socket".to_owned(),
         severity: "note".to_owned(),
         subject: CLUSTER.to_owned(),
         message: format!(
-            "these services mount the Docker socket, which makes them root even with :ro: {}",
-            names.join(", ")
+            "these services mount the Docker socket, which makes them root even with :ro: {names}"
         ),
         fix: "if one only reads from a manager, mount `/run/swarmd-view` read-only instead, and \
               point it at `/run/swarmd-view/docker.sock`"
@@ -217,7 +322,7 @@ impl Checks<'_> {
     }
 
     /// Spells out a remedy for this manager's host.
-    fn advice(&self, remedy: Remedy<'_>) -> String {
+    fn advice(&self, remedy: StorageRemedy<'_>) -> String {
         let status = &self.facts.local.status;
         remedy.advice_for(Path::new(&status.state_dir), status.systemd_unit)
     }
@@ -256,7 +361,7 @@ impl Checks<'_> {
             return;
         };
         let addr = &other.addr;
-        let rejoin = self.advice(Remedy::Rejoin(Some(addr)));
+        let rejoin = self.advice(StorageRemedy::Rejoin(Some(addr)));
         let (cause, fix) = if other.left_behind {
             (
                 format!("a forced recovery left the manager at {addr} behind"),
@@ -321,7 +426,10 @@ impl Checks<'_> {
                 let fix = if member.raft_id == raft.raft_id
                     && (is_damage("rolled back") || is_damage("corrupt"))
                 {
-                    format!("if that lasts, {}", self.advice(Remedy::Rejoin(None)))
+                    format!(
+                        "if that lasts, {}",
+                        self.advice(StorageRemedy::Rejoin(None))
+                    )
                 } else {
                     format!(
                         "repair the manager at {addr}; `journalctl -u swarmd` there has the details"
@@ -412,7 +520,7 @@ impl Checks<'_> {
                 format!("the majority differs from {}", diverged.join(", ")),
                 format!(
                     "on one diverged manager at a time: {}",
-                    self.advice(Remedy::Rejoin(None))
+                    self.advice(StorageRemedy::Rejoin(None))
                 ),
             )
         };
@@ -597,19 +705,30 @@ impl Checks<'_> {
         }
     }
 
-    fn volumes(&mut self) {
-        let workload = &self.facts.workload;
-        for volume in &workload.left_volumes {
-            for copy in volume.copies.iter().filter(|copy| copy.left_behind) {
-                let node = workload.nodes.get(&copy.node_id);
-                let (name, node) = (&volume.name, node.map_or(&copy.node_id, |node| &node.name));
-                let task = format!("{}.{}", copy.service, volume.slot);
-                let message = format!("task {task} left the data of volume {name} on node {node}");
-                let fix = format!(
-                    "move the task back or copy the data, then `swarmctl volume release {name}`"
-                );
-                self.add("volume_left_behind", WARNING, name, message, fix);
-            }
+    /// Reports the managers that, as the leader, would not keep tasks with their data.
+    fn older_managers(&mut self) {
+        let facts = self.facts;
+        let mut services = facts.workload.services.values();
+        if !services.any(|service| service.data.is_stateful) {
+            return;
+        }
+        for member in &facts.raft_status().members {
+            let is_older = member.version != facts.local.status.version
+                && RELEASES_WITHOUT_HOMES
+                    .iter()
+                    .any(|release| member.version.starts_with(release));
+            let fix = if member.engine {
+                "finish the migration with `swarmctl migrate run`"
+            } else if is_older {
+                "upgrade the package `swarmd` there"
+            } else {
+                continue;
+            };
+            let name = &member.name;
+            let message = format!(
+                "if manager {name} leads, a task may start without its data or beside its predecessor"
+            );
+            self.add("volume_unprotected", WARNING, name, message, fix);
         }
     }
 
@@ -680,7 +799,7 @@ impl Checks<'_> {
 
     fn pending(&mut self, service: &ServiceFacts) {
         let name = service.name();
-        for (reason, pending) in &service.pending {
+        for (reason, pending) in service.other_pending() {
             let cause = if pending.error.is_empty() {
                 *reason
             } else {
@@ -759,6 +878,16 @@ fn expiry(validity: Option<Validity>, now: i64) -> Option<(&'static str, String)
         )),
         _ => None,
     }
+}
+
+/// Lists the names of services, up to a limit.
+fn format_names<'a>(services: impl Iterator<Item = &'a ServiceFacts>) -> String {
+    let mut names: Vec<&str> = services.map(ServiceFacts::name).collect();
+    names.sort_unstable();
+    if names.len() > FINDINGS_PER_CHECK_MAX {
+        names.splice(FINDINGS_PER_CHECK_MAX.., ["and others"]);
+    }
+    names.join(", ")
 }
 
 fn format_task_count(count: u64) -> String {

@@ -6,11 +6,13 @@
 //! costs nothing while unused and works during an outage.
 //!
 //! - `facts`, `workload`: the state of the managers and a summary of the store, respectively.
+//! - `data`: the part of that summary about local volumes.
 //! - `checks`: the pure function from facts to findings.
 //! - `gauges`, `page`, `http`: the output formats and their servers.
 
 mod cache;
 mod checks;
+mod data;
 mod facts;
 mod gauges;
 pub(crate) mod http;
@@ -44,6 +46,8 @@ use crate::storage::{By, StoreError};
 use cache::Cache;
 pub use checks::evaluate_status;
 pub(crate) use checks::explain_no_leader;
+#[cfg(test)]
+pub(crate) use checks::{Problem, diagnose_store};
 use facts::Facts;
 use workload::Workload;
 

@@ -1,7 +1,8 @@
 //! A summary of the nodes, services and tasks in one store view.
 //!
-//! To keep the scan cheap, a service's tasks are decoded only if it is an unfinished job, or has an
-//! unfinished update or tasks that are starting or have exited. Each `now` is in Unix seconds.
+//! To keep the scan cheap, a service's tasks are decoded only if it is an unfinished job, or has
+//! local volumes, an unfinished update or tasks that are starting or have exited.
+//! Each `now` is in Unix seconds.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +11,8 @@ use std::time::Duration;
 use ipnet::Ipv4Net;
 use prost_types::Timestamp;
 
-use crate::api::admin::{LocalVolume, ScheduleState};
+use super::data::DataFacts;
+use crate::api::admin::ScheduleState;
 use crate::api::network::DEFAULT_ADDRESS_POOL;
 use crate::api::task::{self, COMPLETE, FAILED, NEW, REJECTED, REMOVE, RUNNING};
 use crate::api::types::node_spec::Availability;
@@ -23,7 +25,7 @@ use crate::services::bootstrap::default_cluster;
 use crate::services::orchestrator::jobs::schedule;
 use crate::services::progress::{Nodes, Progress, TaskScan};
 use crate::services::scheduler::requirements::{self, PENDING_REASONS};
-use crate::services::volumes::stored;
+use crate::services::volumes::homes::Homes;
 use crate::storage::tables::counts::TaskCounts;
 use crate::storage::{By, ReadTx, StoreError};
 
@@ -39,6 +41,8 @@ pub(super) const REASON_ADDRESSES: &str = "addresses";
 const REASON_ALLOCATION: &str = "allocation";
 /// The pending reason for tasks that have not been processed yet.
 const REASON_QUEUED: &str = "queued";
+/// The pending reason for tasks that wait for their data.
+const REASON_VOLUME: &str = "volume";
 /// The pending reason for tasks that find no ready node.
 const REASON_NO_NODE: &str = "no_node";
 
@@ -55,8 +59,6 @@ pub(super) struct Workload {
     pub pool_size: u64,
     /// The number of addresses in the subnets taken from those pools.
     pub pool_used: u64,
-    /// The volumes whose data a task has left behind on a node.
-    pub left_volumes: Vec<LocalVolume>,
 }
 
 #[derive(Default)]
@@ -80,11 +82,18 @@ pub(super) struct ServiceFacts {
     pub pending: BTreeMap<&'static str, Pending>,
     /// Empty unless the service is a scheduled job.
     pub schedule: ScheduleState,
+    pub data: DataFacts,
 }
 
 impl ServiceFacts {
     pub(crate) fn name(&self) -> &str {
         &self.service.spec().annotations().name
+    }
+
+    /// Returns the pending tasks by reason, except those that [`DataFacts::waits`] explains.
+    pub(super) fn other_pending(&self) -> impl Iterator<Item = (&&'static str, &Pending)> {
+        let pending = self.pending.iter();
+        pending.filter(|(reason, _)| **reason != REASON_VOLUME || self.data.waits.is_empty())
     }
 
     /// Returns the state of an unfinished update or rollback.
@@ -122,9 +131,22 @@ impl Workload {
         }
         workload.read_pending(view, now)?;
         workload.read_cluster(view)?;
-        let is_left = |volume: &LocalVolume| volume.copies.iter().any(|copy| copy.left_behind);
-        workload.left_volumes = stored::list(view, is_left)?;
+        workload.read_data(view)?;
         Ok(workload)
+    }
+
+    fn read_data(&mut self, view: &ReadTx) -> Result<(), StoreError> {
+        let homes = Homes::read(view)?;
+        let cluster = default_cluster(view)?.unwrap_or_default();
+        for facts in self.services.values_mut() {
+            facts.data = DataFacts::read(view, &homes, &cluster, &facts.service, facts.progress)?;
+        }
+        for left in homes.left_behind() {
+            if let Some(facts) = self.services.get_mut(&left.service_id) {
+                facts.data.add_left(&homes, &facts.service, &left);
+            }
+        }
+        Ok(())
     }
 
     fn read_pending(&mut self, view: &ReadTx, now: i64) -> Result<(), StoreError> {

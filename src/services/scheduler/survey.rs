@@ -20,6 +20,7 @@ use super::state::State;
 use super::volumes::{Target, target};
 use crate::api::types::{Node, Service, Task};
 use crate::services::volumes::decision::Decision;
+use crate::services::volumes::homes::Homes;
 
 /// Maximum example nodes per reason.
 pub(crate) const EXAMPLES_MAX: usize = 5;
@@ -82,6 +83,11 @@ impl SchedulerView {
     /// Decides where a task, or its replacement, may run because of its volumes.
     pub(crate) fn decide(&self, task: &Task) -> Decision {
         self.state().lock().volumes.decide(task)
+    }
+
+    /// Runs a query on the index of homes, under the scheduler's lock.
+    pub(crate) fn with_homes<R>(&self, query: impl FnOnce(&Homes) -> R) -> R {
+        query(&self.state().lock().volumes)
     }
 
     /// Evaluates all nodes, or only `preassigned_node` if it is given. Returns `None` if no model

@@ -9,6 +9,7 @@ use crate::api::task;
 use crate::api::template::{Context, Expander};
 use crate::api::types::mount::Type as MountType;
 use crate::api::types::service_spec::Mode;
+use crate::api::types::update_config::UpdateOrder;
 use crate::api::types::{Annotations, Cluster, Mount, Service, ServiceSpec, Task, TaskSpec};
 
 /// Maximum number of volumes that are tracked per task. Writable ones come first.
@@ -196,6 +197,21 @@ impl Replica {
 pub fn is_stateful(service: &Service, cluster: &Cluster) -> bool {
     let replica = Replica::of_service(service, 1);
     replica.is_some_and(|replica| replica.is_stateful(&Policy::new(service.spec(), cluster)))
+}
+
+/// Returns true if the service is stateful, and no label, constraint or default of the cluster says
+/// whether its tasks may leave their data.
+pub fn lacks_setting(service: &Service, cluster: &Cluster) -> bool {
+    Affinity::of_cluster(cluster).is_none()
+        && Affinity::labelled(service.spec()).is_none()
+        && is_stateful(service, cluster)
+        && !names_node(service.spec().task())
+}
+
+/// Returns true if an update or a rollback starts a task before it stops the old one.
+pub(crate) fn updates_start_first(spec: &ServiceSpec) -> bool {
+    let orders = [spec.update().order(), spec.rollback().order()];
+    orders.contains(&UpdateOrder::StartFirst) && Affinity::labelled(spec) != Some(Affinity::Require)
 }
 
 /// Returns true if the service's tasks return to the nodes that hold their volumes, if only in a

@@ -13,7 +13,7 @@ use swarm_manager::api::task::{data_references, is_down, schedule};
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::port_config::Protocol;
 use swarm_manager::api::types::{Cluster, Node, Service};
-use swarm_manager::services::volumes::spec::has_affinity;
+use swarm_manager::services::volumes::spec::{has_affinity, lacks_setting};
 
 use super::steps::{Direction, State, is_manager, is_swarmd, is_unreachable, raft_addr};
 
@@ -187,6 +187,13 @@ fn check_to_swarmd(findings: &mut Findings, state: &State, inventory: &Inventory
         inventory.tcp_listeners.clone(),
         "Remove each listener from the Engine, and add it as printed to `listen-docker-api` in \
          /etc/swarmd/swarmd.toml. Its clients need certificates. Run this check on every manager.",
+    );
+    findings.add(
+        Severity::Note,
+        "services have data on one node, and start empty on another if it is down",
+        inventory.service_names(|service| lacks_setting(service, &inventory.cluster)),
+        "To have them wait instead, run `swarmctl cluster update --volume-affinity require` after \
+         the migration.",
     );
     let managers = node_names(state, is_manager);
     let has_no_margin = managers.len() < 3;

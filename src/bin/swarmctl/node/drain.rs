@@ -17,14 +17,15 @@ use crate::resolve;
 use crate::service::rebalance;
 use swarm_manager::api::admin::RebalanceRequest;
 use swarm_manager::api::failures::{self, Failures};
-use swarm_manager::api::naming::short_task_name;
+use swarm_manager::api::naming::{node_display_name, short_task_name};
 use swarm_manager::api::task::{
     has_stopped, is_completed_job_task, is_down, is_drained, is_runnable, is_terminal,
     monitor_period, slot_order_key,
 };
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::*;
-use swarm_manager::services::volumes::spec::local_volumes;
+use swarm_manager::cli::output::sanitize;
+use swarm_manager::services::volumes::spec::{Affinity, local_volumes};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -51,13 +52,9 @@ pub struct DrainArgs {
 
 pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
     let node = resolve::node(context, &args.node).await?;
-    let initial_tasks = tasks_on_node(context, &node.id).await?;
-    for task in initial_tasks.iter().filter(|task| is_runnable(task)) {
-        for volume in local_volumes(task) {
-            let task = short_task_name(task);
-            eprintln!("Warning: {task} uses volume {volume}, whose data stays on this node.");
-        }
-    }
+    let mut initial_tasks = tasks_on_node(context, &node.id).await?;
+    let staying = report_volumes(context, &node, &initial_tasks).await?;
+    initial_tasks.retain(|task| !staying.contains(&replica_of(task)));
     if !args.wait && !args.start_first {
         return set_availability(context, &node.id, Availability::Drain).await;
     }
@@ -81,7 +78,8 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
         if is_down(&resolve::node(context, &node.id).await?) {
             remaining.retain(is_runnable);
         }
-        let replacements = pending_replacements(context, &service_ids, &node.id).await?;
+        let mut replacements = pending_replacements(context, &service_ids, &node.id).await?;
+        replacements.retain(|task| !staying.contains(&replica_of(task)));
         let blockers = blockers(&remaining, &replacements);
         // A stopping task and its starting replacement are one move, so take the larger count.
         let in_progress = remaining.len().max(replacements.len());
@@ -104,6 +102,44 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Says what the drain means for each task that has data on the node. Returns the replicas that
+/// will wait for the node instead of moving.
+async fn report_volumes(
+    context: &mut Context,
+    node: &Node,
+    tasks: &[Task],
+) -> anyhow::Result<BTreeSet<(String, u64)>> {
+    let homes = crate::volume::homes_on(context, &node.id).await?;
+    let cluster = resolve::clusters(context).await?.pop().unwrap_or_default();
+    let services = resolve::services(context).await?;
+    let requiring: BTreeSet<&String> = services
+        .iter()
+        .filter(|service| Affinity::effective(service.spec(), &cluster) == Affinity::Require)
+        .map(|service| &service.id)
+        .collect();
+    let node_name = node_display_name(node);
+    let mut staying = BTreeSet::new();
+    for task in tasks.iter().filter(|task| is_runnable(task)) {
+        let replica = replica_of(task);
+        let effect = if requiring.contains(&task.service_id) && homes.contains_key(&replica) {
+            staying.insert(replica);
+            "It stops, and waits until the node is active again"
+        } else {
+            "It moves without that data"
+        };
+        for volume in local_volumes(task) {
+            let (task, node) = (short_task_name(task), sanitize(&node_name));
+            eprintln!("Warning: {task} uses volume {volume} on node {node}. {effect}.");
+        }
+    }
+    Ok(staying)
+}
+
+/// Returns the name of a task's service, and its slot.
+fn replica_of(task: &Task) -> (String, u64) {
+    (task.service_annotations().name.clone(), task.slot)
 }
 
 /// Pauses the node and moves its replicas start-first. If this is interrupted, the moves in

@@ -3,7 +3,7 @@
 //! The managers keep a record of each removed node, in order to reject its certificate. `restore`
 //! recreates the node from that record.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 
 use anyhow::bail;
 
@@ -19,7 +19,8 @@ use swarm_manager::api::pair;
 use swarm_manager::api::time;
 use swarm_manager::api::types::{NodeRole, RemoveNodeRequest, node_status};
 use swarm_manager::cells;
-use swarm_manager::cli::output::{Format, Row, print_line, print_rows};
+use swarm_manager::cli::output::{Format, Row, print_line, print_rows, sanitize};
+use swarm_manager::services::remedy::{self, NodeRef, Remedy};
 
 #[derive(clap::Args)]
 pub struct ReplaceArgs {
@@ -74,6 +75,7 @@ pub async fn remove(
 ) -> anyhow::Result<()> {
     for name in references {
         let node = resolve::node(context, name).await?;
+        let homes = crate::volume::homes_on(context, &node.id).await?;
         // Demote a manager first, unless we are connected to it: that would close our socket.
         if force
             && node.manager_status.is_some()
@@ -90,8 +92,34 @@ pub async fn remove(
             .remove_node(resolve::merged(request))
             .await?;
         print_line(&node.id)?;
+        warn_of_homes(
+            NodeRef::from(&node),
+            homes.into_values().flatten().collect(),
+        );
     }
     Ok(())
+}
+
+/// Says what becomes of the volumes of a node that was just removed.
+fn warn_of_homes(node: NodeRef, volumes: BTreeSet<String>) {
+    if volumes.is_empty() {
+        return;
+    }
+    let volumes = Vec::from_iter(volumes);
+    let warning = format!(
+        "node {} has the data of {}, and tasks that require it keep waiting",
+        node.name,
+        volumes.join(", ")
+    );
+    let fix = remedy::alternatives(&[
+        Remedy::RestoreNode { node: node.clone() },
+        Remedy::ReplaceNode {
+            old: node.clone(),
+            new: None,
+        },
+        Remedy::ReleaseVolumes { volumes, node },
+    ]);
+    eprintln!("Warning: {}\n  Fix: {}", sanitize(&warning), sanitize(&fix));
 }
 
 async fn removed_nodes(context: &mut Context) -> anyhow::Result<Vec<RemovedNode>> {

@@ -7,13 +7,12 @@ use std::sync::Arc;
 use tonic::Response;
 
 use crate::api::labels::{AFFINITY_LABEL, VERSION_OF_LABEL};
-use crate::api::types::update_config::UpdateOrder;
 use crate::api::types::{Node, Secret, Service, ServiceSpec};
 use crate::api::{pair, warnings};
 use crate::runtime::blocking;
 use crate::services::volumes::decision::{Decision, by_node, list};
 use crate::services::volumes::homes::Homes;
-use crate::services::volumes::spec::{Affinity, Policy, Replica, Scale};
+use crate::services::volumes::spec::{Affinity, Policy, Replica, Scale, updates_start_first};
 use crate::services::volumes::stored;
 use crate::storage::{By, ReadTx, Store, StoreError, StoreObject as _};
 
@@ -61,9 +60,7 @@ fn collect(
     };
     let (name, volumes) = (&replica.service, replica.writable.join(", "));
     if replica.is_stateful(&policy) {
-        if service.spec().update().order() == UpdateOrder::StartFirst
-            && policy.label != Some(Affinity::Require)
-        {
+        if updates_start_first(service.spec()) {
             texts.push(format!(
                 "service {name} updates start-first, so two tasks will share volume {volumes}, \
                  which corrupts a database; to stop first, add the label {AFFINITY_LABEL}=require"

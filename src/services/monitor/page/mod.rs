@@ -151,9 +151,15 @@ fn backup_json(manager: &Manager) -> Option<Value> {
 }
 
 fn service_json(service: &ServiceFacts) -> Value {
-    let pending = service.pending.iter().map(|(reason, pending)| {
+    let pending = service.other_pending().map(|(reason, pending)| {
         json!({ "reason": reason, "count": pending.count, "error": pending.error })
     });
+    let waits =
+        service.data.waits.iter().map(
+            |(text, wait)| json!({ "label": format!("{} waiting", wait.count), "text": text }),
+        );
+    let left = service.data.left.iter();
+    let left = left.map(|(_, left)| json!({ "label": "without its data", "text": left.text }));
     let rollout = service.rollout().map(|state| {
         json!({ "state": state.as_str_name().to_lowercase(), "updated": service.scan.updated })
     });
@@ -164,6 +170,7 @@ fn service_json(service: &ServiceFacts) -> Value {
         "desired": service.progress.desired,
         "running": service.progress.running,
         "pending": Value::from_iter(pending),
+        "data": Value::from_iter(waits.chain(left)),
         "rollout": rollout,
     })
 }

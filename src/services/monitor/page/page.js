@@ -102,7 +102,8 @@ function renderManager({ name, address, role, lag, diskFree, backup }) {
   return row([name, note(address)], badge([role, role]), lag ?? '–', disk, lastBackup);
 }
 
-const urgency = (service) => (service.rollout ? 2 : Number(service.running < service.desired));
+const isDegraded = ({ running, desired, data }) => running < desired || data.length > 0;
+const urgency = (service) => (service.rollout ? 2 : Number(isDegraded(service)));
 
 // Returns a row for each stack, followed by its services if it is selected, has a problem or is
 // the only one. Services without a stack come last.
@@ -112,7 +113,7 @@ function serviceRows(services) {
   const rank = ({ name, members }) => (name ? urgency(members[0]) : -1);
   return sorted(stacks, rank).flatMap(({ name, members }) => {
     if (!name && stacks.length === 1) return members;
-    const short = sum(members, (service) => service.running < service.desired);
+    const short = sum(members, isDegraded);
     const [running, desired] = ['running', 'desired'].map((key) => sum(members, (s) => s[key]));
     const open = !name || stacks.length === 1 || name === selected('stack');
     const heading = { name, size: members.length, short, running, desired };
@@ -126,8 +127,8 @@ function renderStack({ name, size, short, running, desired }) {
   return Object.assign(row(title, `${running} / ${desired}`, badge(status)), { className: 'stack' });
 }
 
-function renderService({ id, stack, name, running, desired, rollout, pending }) {
-  const status = [];
+function renderService({ id, stack, name, running, desired, rollout, pending, data }) {
+  const status = data.flatMap(({ label, text }) => [badge(['critical', label]), note(text)]);
   if (rollout) {
     const bar = Object.assign(el('progress', ''), { max: desired || 1, value: rollout.updated });
     const progress = el('span', 'muted', `${rollout.updated} of ${desired}`);
@@ -207,7 +208,7 @@ function showHealth(state) {
 function show(status) {
   const { cluster, term, servedBy, version, findings } = status;
   const about = `cluster ${cluster} · term ${term} · seen from ${servedBy} · swarmd ${version}`;
-  // The tasks of a down node keep their last reported state, but have been replaced.
+  // The tasks of a down node keep their last reported state, which says nothing about the present.
   const current = (node) => (node.state === 'down' ? { ...node, tasks: [], total: 0 } : node);
   nodes = sorted(status.nodes.map(current), (node) => node.state === 'down');
   document.body.classList.toggle('stale', status.stale);

@@ -1,0 +1,91 @@
+//! The tasks that are apart from their data, and the settings that put data at risk.
+
+use std::collections::BTreeMap;
+
+use crate::api::naming::short_task_name;
+use crate::api::types::{Cluster, Service, Task};
+use crate::services::diagnosis::Diagnosis;
+use crate::services::progress::{Progress, is_active};
+use crate::services::volumes::homes::{Homes, LeftData};
+use crate::services::volumes::spec::{self, Replica};
+use crate::storage::{By, ReadTx, StoreError};
+
+/// Maximum number of diagnoses of one kind that are kept for a service.
+const DIAGNOSES_MAX: usize = 5;
+
+/// The state of one service's data.
+#[derive(Default)]
+pub(super) struct DataFacts {
+    /// The tasks that wait for their data, by the text of their diagnosis.
+    pub waits: BTreeMap<String, Wait>,
+    /// The slots that have left data behind although no operator asked for it.
+    pub left: Vec<(u64, Diagnosis)>,
+    pub is_stateful: bool,
+    /// Whether an update runs two stateful tasks on one volume.
+    pub overlaps_in_updates: bool,
+    /// Whether a stateful task may leave its data only because the cluster has no default affinity.
+    pub is_unprotected: bool,
+}
+
+/// The tasks that wait for the same reason.
+pub(super) struct Wait {
+    pub diagnosis: Diagnosis,
+    pub count: u64,
+    /// The name of one task, and its creation time in Unix seconds.
+    pub task: String,
+    pub since: i64,
+}
+
+impl DataFacts {
+    pub(super) fn read(
+        view: &ReadTx,
+        homes: &Homes,
+        cluster: &Cluster,
+        service: &Service,
+        progress: Progress,
+    ) -> Result<DataFacts, StoreError> {
+        if Replica::of_service(service, 1).is_none() {
+            return Ok(DataFacts::default());
+        }
+        let is_stateful = spec::is_stateful(service, cluster);
+        let mut facts = DataFacts {
+            is_stateful,
+            overlaps_in_updates: is_stateful && spec::updates_start_first(service.spec()),
+            is_unprotected: homes.nodes().len() > 1 && spec::lacks_setting(service, cluster),
+            ..DataFacts::default()
+        };
+        if progress.running < progress.active {
+            view.each::<Task>(By::ServiceId(service.id.clone()), |task| {
+                if is_active(task, service)
+                    && let Some(diagnosis) = Diagnosis::of_wait_for_data(homes, service, task)
+                {
+                    facts.add_wait(task, diagnosis);
+                }
+            })?;
+        }
+        Ok(facts)
+    }
+
+    fn add_wait(&mut self, task: &Task, diagnosis: Diagnosis) {
+        let wait = self
+            .waits
+            .entry(diagnosis.text.clone())
+            .or_insert_with(|| Wait {
+                diagnosis,
+                count: 0,
+                task: short_task_name(task),
+                since: task.meta().created_at.unwrap_or_default().seconds,
+            });
+        wait.count += 1;
+        if self.waits.len() > DIAGNOSES_MAX {
+            self.waits.pop_last();
+        }
+    }
+
+    pub(super) fn add_left(&mut self, homes: &Homes, service: &Service, left: &LeftData) {
+        if !left.by_pin && self.left.len() < DIAGNOSES_MAX {
+            self.left
+                .push((left.slot, Diagnosis::of_left_data(homes, service, left)));
+        }
+    }
+}

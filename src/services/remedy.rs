@@ -1,0 +1,173 @@
+//! The remedies that doctor, `explain` and `swarmctl` print for problems with the users' data.
+//!
+//! They are values, so that tests can run them. In a list, the first never gives up data, and one
+//! that does comes last. Commands name nodes by ID, because a node chooses its own hostname and
+//! could inject shell syntax through it.
+
+use std::fmt;
+
+use crate::api::labels::AFFINITY_LABEL;
+use crate::api::naming::node_display_name;
+use crate::api::types::Node;
+
+/// A node, which may have been removed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeRef {
+    pub id: String,
+    pub name: String,
+}
+
+impl From<&Node> for NodeRef {
+    fn from(node: &Node) -> NodeRef {
+        NodeRef {
+            id: node.id.clone(),
+            name: node_display_name(node),
+        }
+    }
+}
+
+/// An act of an operator. `Display` gives the instruction, with commands in backticks. Services are
+/// given by name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Remedy {
+    StartNode {
+        node: NodeRef,
+    },
+    ActivateNode {
+        node: NodeRef,
+    },
+    /// Undo the removal of a node, and start it.
+    RestoreNode {
+        node: NodeRef,
+    },
+    /// Declare that the volumes of `old` are on another node, which may not have joined yet.
+    ReplaceNode {
+        old: NodeRef,
+        new: Option<NodeRef>,
+    },
+    /// Move a service to a node, removing the constraints that the node does not meet.
+    Pin {
+        service: String,
+        node: NodeRef,
+        unmet: Vec<String>,
+    },
+    RemoveConstraints {
+        service: String,
+        constraints: Vec<String>,
+    },
+    /// Bring data to a task that cannot be moved to it.
+    CopyVolumes {
+        volumes: Vec<String>,
+        from: NodeRef,
+        to: NodeRef,
+    },
+    /// Give a service the volume affinity `require`.
+    Require {
+        service: String,
+    },
+    RequireByDefault,
+    Explain {
+        service: String,
+    },
+    /// Give up the data of volumes on a node.
+    ReleaseVolumes {
+        volumes: Vec<String>,
+        node: NodeRef,
+    },
+}
+
+impl fmt::Display for Remedy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Remedy::StartNode { node } => write!(f, "start or reconnect node {}", node.name),
+            Remedy::ActivateNode { node } => write!(f, "run `swarmctl node activate {}`", node.id),
+            Remedy::RestoreNode {
+                node: NodeRef { id, name },
+            } => {
+                write!(f, "run `swarmctl node restore {id}` and start node {name}")
+            }
+            Remedy::ReplaceNode {
+                old,
+                new: Some(new),
+            } => write!(
+                f,
+                "if the new node {} has the disk of the old one, run `swarmctl node replace {} {}`",
+                new.name, old.id, new.id
+            ),
+            Remedy::ReplaceNode { old, new: None } => write!(
+                f,
+                "once another node has all volumes of node {}, run `swarmctl node replace {} NODE`",
+                old.name, old.id
+            ),
+            Remedy::Pin {
+                service,
+                node: NodeRef { id, name },
+                unmet,
+            } => write!(
+                f,
+                "to use the data on node {name}, run `swarmctl service update \
+                 {}--constraint-add node.id=={id} {service}`",
+                removal_flags(unmet)
+            ),
+            Remedy::RemoveConstraints {
+                service,
+                constraints,
+            } => {
+                let flags = removal_flags(constraints);
+                write!(f, "run `swarmctl service update {flags}{service}`")
+            }
+            Remedy::CopyVolumes { volumes, from, to } => write!(
+                f,
+                "while no task uses it, copy the data from node {} to node {}, then run `swarmctl \
+                 volume release --node {} {}`",
+                from.name,
+                to.name,
+                from.id,
+                volumes.join(" ")
+            ),
+            Remedy::Require { service } => write!(
+                f,
+                "run `swarmctl service update --label-add {AFFINITY_LABEL}=require {service}`, and \
+                 add that label to its stack file"
+            ),
+            Remedy::RequireByDefault => {
+                write!(f, "run `swarmctl cluster update --volume-affinity require`")
+            }
+            Remedy::Explain { service } => {
+                write!(
+                    f,
+                    "remove the cause that `swarmctl service explain {service}` shows"
+                )
+            }
+            Remedy::ReleaseVolumes {
+                volumes,
+                node: NodeRef { id, name },
+            } => write!(
+                f,
+                "to go on without the data on node {name}, which is then lost to the service, run \
+                 `swarmctl volume release --node {id} {}`",
+                volumes.join(" ")
+            ),
+        }
+    }
+}
+
+/// Formats remedies of which the operator chooses one.
+pub fn alternatives(remedies: &[Remedy]) -> String {
+    Vec::from_iter(remedies.iter().map(Remedy::to_string)).join("; or ")
+}
+
+fn removal_flags(constraints: &[String]) -> String {
+    let flag = |constraint: &String| format!("--constraint-rm {} ", shell_quote(constraint));
+    constraints.iter().map(flag).collect()
+}
+
+/// Quotes `text` as one word of a POSIX shell, if it needs that.
+pub(crate) fn shell_quote(text: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.,:/@%+=".contains(c);
+    if text.chars().all(is_plain) {
+        text.to_owned()
+    } else {
+        format!("'{}'", text.replace('\'', r"'\''"))
+    }
+}
