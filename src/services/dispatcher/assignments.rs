@@ -701,9 +701,9 @@ mod tests {
             AssignmentAction::Remove => '-',
         };
         let (kind, id, has_only_id) = match item {
-            Item::Task(task) => ("task", &task.id, task.spec.is_none()),
-            Item::Secret(secret) => ("secret", &secret.id, secret.spec.is_none()),
-            Item::Config(config) => ("config", &config.id, config.spec.is_none()),
+            Item::Task(task) => ("task", &task.id, task.spec().runtime.is_none()),
+            Item::Secret(secret) => ("secret", &secret.id, secret.spec().data.is_empty()),
+            Item::Config(config) => ("config", &config.id, config.spec().data.is_empty()),
             Item::Volume(volume) => ("volume", &volume.id, false),
         };
         assert!(

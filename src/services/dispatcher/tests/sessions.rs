@@ -198,7 +198,9 @@ async fn first_message_is_complete() {
         .unwrap();
     let message = next(&mut feed).await;
     let node = message.node.unwrap();
-    assert_eq!(node, *harness.get::<Node>("n1"));
+    let mut stored = Node::clone(&harness.get("n1"));
+    crate::api::presence::fill_node(&mut stored);
+    assert_eq!(node, stored);
     assert_eq!(node.status.unwrap().addr, "10.0.0.7");
     assert_eq!(message.managers, [manager(LEADER, "10.0.0.1:2377")]);
     assert_eq!(message.root_ca, b"the root");
@@ -220,7 +222,7 @@ async fn each_change_sends_complete_message() {
     harness
         .change::<Node>("n1", |node| node.vxlanudp_port = 4789)
         .await;
-    expected.node = Some(Node::clone(&harness.get("n1")));
+    crate::api::presence::fill_node(expected.node.insert(Node::clone(&harness.get("n1"))));
     assert_eq!(next(&mut feed).await, expected);
 
     harness
