@@ -37,6 +37,8 @@ pub enum DbError {
     MissingRecord { path: String, record: String },
     #[error("the database {0} has lost some writes, but holds later ones; {ADVICE_CORRUPT}")]
     LostWrites(String),
+    #[error("the database file {0} is corrupt: its last records are missing or unreadable")]
+    TruncatedManifest(String),
     #[error("the database file {path} is corrupt: {reason}")]
     CorruptTable { path: String, reason: String },
     #[error(
@@ -61,6 +63,7 @@ impl DbError {
             DbError::Sealed { .. }
             | DbError::MissingRecord { .. }
             | DbError::LostWrites(_)
+            | DbError::TruncatedManifest(_)
             | DbError::CorruptTable { .. } => FailureKind::Corruption,
             DbError::UnsupportedVersion { .. } | DbError::Files(_) => FailureKind::Inaccessible,
         }

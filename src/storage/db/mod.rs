@@ -18,6 +18,7 @@
 pub(super) mod active;
 mod error;
 mod lease;
+pub(super) mod manifest;
 mod options;
 pub(super) mod record_file;
 pub(super) mod repair;
@@ -167,6 +168,9 @@ enum OpenMode {
     Create,
     ReadWrite,
     ReadOnly,
+    /// Writable, but never compacted. A repair only guesses the order of the table files, so a
+    /// compaction could drop a deletion that is still needed.
+    Repaired,
 }
 
 /// The settings that are chosen when a database is created and stored in its `meta` records.
@@ -263,6 +267,9 @@ impl Db {
         let settings = |db: &DB| Settings::read(db, path, ring);
         let db = Db::open_in(OpenMode::ReadWrite, path, options, settings)?;
         *db.last_batch.lock() = db.check_batches()?;
+        if let Err(error) = manifest::record_length(path) {
+            tracing::warn!(%error, "cannot record the length of the database's manifest");
+        }
         db.write_salt_file()?;
         Ok(db)
     }
@@ -288,7 +295,7 @@ impl Db {
             }
             settings => settings,
         };
-        let db = Db::open_in(OpenMode::ReadWrite, path, &DbOptions::default(), settings)?;
+        let db = Db::open_in(OpenMode::Repaired, path, &DbOptions::default(), settings)?;
         if db.applied().is_err() {
             let mut changes = db.changes();
             changes.put_record(meta::APPLIED, &LogPosition::default())?;
@@ -329,7 +336,7 @@ impl Db {
         let is_writable = mode != OpenMode::ReadOnly;
         let lease = is_writable.then(|| PathLease::acquire(path)).flatten();
         let cache = Cache::new_lru_cache(options.block_cache_bytes);
-        let families = family_descriptors(options, &cache);
+        let families = family_descriptors(options, &cache, mode != OpenMode::Repaired);
         let mut db_options = database_options(options);
         let is_new = mode == OpenMode::Create;
         if is_new {
@@ -362,6 +369,9 @@ impl Db {
 
     /// Returns the number of the last write batch. Fails if earlier batches have been lost.
     pub(super) fn check_batches(&self) -> Result<u64, DbError> {
+        if let Some(file) = manifest::find_truncated(&self.path) {
+            return Err(DbError::TruncatedManifest(file.display().to_string()));
+        }
         let mut options = ReadOptions::default();
         options.set_iterate_range(PrefixRange(meta::BATCH));
         let family = self.family(ColumnFamily::Meta);

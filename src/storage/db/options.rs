@@ -71,14 +71,18 @@ const WRITE_BACK_BYTES: u64 = 512 << 10;
 pub(super) fn family_descriptors(
     options: &DbOptions,
     cache: &Cache,
+    auto_compact: bool,
 ) -> Vec<ColumnFamilyDescriptor> {
-    let mut descriptors = vec![ColumnFamilyDescriptor::new(
+    let describe = |name: &str, family: ColumnFamily| {
+        let mut options = family_options(family, options, cache);
+        options.set_disable_auto_compactions(!auto_compact);
+        ColumnFamilyDescriptor::new(name, options)
+    };
+    let mut descriptors = vec![describe(
         rocksdb::DEFAULT_COLUMN_FAMILY_NAME,
-        family_options(ColumnFamily::Meta, options, cache),
+        ColumnFamily::Meta,
     )];
-    descriptors.extend(ColumnFamily::ALL.map(|family| {
-        ColumnFamilyDescriptor::new(family.name(), family_options(family, options, cache))
-    }));
+    descriptors.extend(ColumnFamily::ALL.map(|family| describe(family.name(), family)));
     descriptors
 }
 

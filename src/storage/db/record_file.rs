@@ -6,7 +6,7 @@
 
 use std::fs::File;
 use std::io::{self, Read};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 const BLOCK_BYTES: usize = 32 << 10;
 const HEADER_BYTES: usize = 7;
@@ -26,21 +26,6 @@ pub(crate) struct RecordReport {
     pub corruptions: Vec<u64>,
     /// The offset of an unreadable region with nothing readable after it.
     pub torn_tail: Option<u64>,
-}
-
-/// Returns the manifest that the file `CURRENT` of a database names.
-pub(crate) fn current_manifest(database: &Path) -> io::Result<PathBuf> {
-    let text = std::fs::read_to_string(database.join("CURRENT"))?;
-    let digits = text
-        .strip_prefix("MANIFEST-")
-        .and_then(|rest| rest.strip_suffix('\n'));
-    if digits.is_none_or(|digits| digits.parse::<u64>().is_err()) {
-        return Err(io::Error::new(
-            io::ErrorKind::InvalidData,
-            "invalid manifest name",
-        ));
-    }
-    Ok(database.join(text.trim_end()))
 }
 
 /// Appends one write to the content of a file.

@@ -38,15 +38,6 @@ const BATCH_PUT: u8 = 5;
 /// Such a value has passed no checksum, so its reader must authenticate it.
 pub(crate) type FamilyOfKey = fn(&[u8]) -> Option<ColumnFamily>;
 
-/// Returns `CURRENT` or the manifest of the database at `path`, if that is missing or corrupt.
-pub(crate) fn damaged_manifest(path: &Path) -> Option<PathBuf> {
-    let Ok(manifest) = record_file::current_manifest(path) else {
-        return Some(path.join("CURRENT"));
-    };
-    let is_intact = record_file::verify(&manifest).is_ok_and(|report| report.is_intact());
-    (!is_intact).then_some(manifest)
-}
-
 /// Builds a repaired copy of the database `source` in the new directory `copy`, and returns the
 /// corrupt table files and WALs. The copy links to the intact table files.
 pub(crate) fn repair_copy(
@@ -110,7 +101,8 @@ fn add_family_tables(copy: &Path, first_number: u64) -> Result<(), DbError> {
         let mut options = database_options(&DbOptions::default());
         options.create_if_missing(true);
         options.create_missing_column_families(true);
-        let families = family_descriptors(&DbOptions::default(), &Cache::new_lru_cache(1 << 20));
+        let families =
+            family_descriptors(&DbOptions::default(), &Cache::new_lru_cache(1 << 20), false);
         let db = DB::open_cf_descriptors(&options, &path, families)?;
         for family in ColumnFamily::ALL {
             if let Some(handle) = db.cf_handle(family.name()) {
@@ -185,7 +177,8 @@ impl<'a> TableEntry<'a> {
             (TABLE_PUT, false) => (BATCH_PUT, vec![key, self.value]),
             _ => return None,
         };
-        let mut batch = sequence.to_le_bytes().to_vec();
+        // The oldest entries have the number 0, with which a memtable would count as empty.
+        let mut batch = sequence.max(1).to_le_bytes().to_vec();
         let entry_count = 1_u32;
         batch.extend(entry_count.to_le_bytes());
         // Families are numbered in the order of their creation, after RocksDB's default one.

@@ -13,7 +13,7 @@ use std::{fs, io};
 use serde::Serialize;
 
 use crate::storage::db::{
-    ColumnFamily, Db, DbError, TableFile, View, meta, record_file, table_file,
+    ColumnFamily, Db, DbError, TableFile, View, manifest, meta, record_file, table_file,
 };
 use crate::storage::dir::files::{children, total_file_bytes};
 use crate::storage::dir::state_dir::{StateDir, StateDirError};
@@ -301,7 +301,7 @@ fn verify_wals(
 
 /// Verifies RocksDB's current manifest. A torn tail is a fault here, because it loses SST files.
 fn verify_manifest(path: &Path, report: &mut Verification) -> io::Result<()> {
-    let manifest = match record_file::current_manifest(path) {
+    let manifest = match manifest::current(path) {
         Ok(manifest) => manifest,
         Err(error) => {
             report.add_fault(Part::Manifest, &path.join("CURRENT"), None, error);

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use super::{OpenError, active_database, missing_database_error, read_watermark, unused_databases};
 use crate::storage::crypto::seal::DekRing;
-use crate::storage::db::repair::{damaged_manifest, repair_copy};
-use crate::storage::db::{ColumnFamily, Db, DbError, DbOptions};
+use crate::storage::db::repair::repair_copy;
+use crate::storage::db::{ColumnFamily, Db, DbError, DbOptions, manifest};
 use crate::storage::dir::state_dir::StateDir;
 use crate::storage::failure::FailureKind;
 use crate::storage::tables::rows;
@@ -31,7 +31,7 @@ pub(crate) fn open(
     faults: &mut Vec<String>,
 ) -> Result<(Arc<Db>, Condition), OpenError> {
     let path = find_database(dir, ring, faults)?;
-    let manifest = damaged_manifest(&path);
+    let manifest = manifest::find_damaged(&path);
     let open_verified = || -> Result<_, DbError> {
         let db = Db::open_read_only(&path, ring, &DbOptions::default())?;
         db.verify_tables()?;

@@ -477,8 +477,8 @@ fn report_doubts(
         let is_indexed = indexed.remove(object.id()).is_some();
         if row.index < current_from {
             unconfirmed += 1;
-            if has_names && !is_indexed {
-                let name = object.name().unwrap_or_default();
+            let name = object.name().unwrap_or_default();
+            if has_names && !is_indexed && !name.is_empty() {
                 unindexed.push(format!("{} ({})", name.escape_debug(), object.id()));
             }
         }

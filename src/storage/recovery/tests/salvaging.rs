@@ -271,9 +271,8 @@ fn each_file_flipped_before_the_first_flush() {
 fn truncated_manifest_serves_no_wrong_data_and_costs_no_file() {
     let template = TempDir::new().unwrap();
     let expected = create_template(template.path(), 3);
-    let manifest = |path: &Path| {
-        crate::storage::db::record_file::current_manifest(&path.join("raft/db/1")).unwrap()
-    };
+    let manifest =
+        |path: &Path| crate::storage::db::manifest::current(&path.join("raft/db/1")).unwrap();
     let content = fs::read(manifest(template.path())).unwrap();
     for length in (0..content.len()).step_by(37) {
         let case = format!("{length} of {} bytes", content.len());

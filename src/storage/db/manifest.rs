@@ -1,0 +1,72 @@
+//! Checks of RocksDB's manifest, which lists the files of a database.
+//!
+//! RocksDB takes a truncated manifest for that of an earlier state. Usually it then misses a WAL.
+//! But when it opens a database, it lists each family's new table file separately, and deletes a WAL
+//! that it does not track. A cut between those records would lose the rows of some families, but not
+//! the applied index. So the file `OPENED` holds the length of the manifest after each opening.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::record_file;
+use crate::storage::dir::files;
+use crate::storage::dir::state_dir::FILE_MODE;
+
+const LENGTH_FILE: &str = "OPENED";
+
+/// Returns the manifest that the file `CURRENT` of a database names.
+pub(crate) fn current(database: &Path) -> io::Result<PathBuf> {
+    let text = fs::read_to_string(database.join("CURRENT"))?;
+    let digits = text
+        .strip_prefix("MANIFEST-")
+        .and_then(|rest| rest.strip_suffix('\n'));
+    if digits.is_none_or(|digits| digits.parse::<u64>().is_err()) {
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "invalid manifest name",
+        ));
+    }
+    Ok(database.join(text.trim_end()))
+}
+
+/// Durably records the length of the manifest of a database that was just opened.
+pub(super) fn record_length(database: &Path) -> io::Result<()> {
+    let manifest = current(database)?;
+    let file = File::open(&manifest)?;
+    let length = file.metadata()?.len();
+    // A compaction may just have appended to it.
+    file.sync_data()?;
+    let text = length_text(&manifest, length);
+    files::replace(&database.join(LENGTH_FILE), text.as_bytes(), FILE_MODE)
+}
+
+/// Returns the length with a checksum, which also binds it to this manifest.
+fn length_text(manifest: &Path, length: u64) -> String {
+    let name = manifest.file_name().unwrap_or_default().display();
+    let checksum = crc32fast::hash(format!("{name} {length}").as_bytes());
+    format!("{length} {checksum:08x}\n")
+}
+
+/// Returns the manifest if its readable part is known to have been longer.
+pub(super) fn find_truncated(database: &Path) -> Option<PathBuf> {
+    let manifest = current(database).ok()?;
+    let text = fs::read_to_string(database.join(LENGTH_FILE)).ok()?;
+    let length: u64 = text.split_once(' ')?.0.parse().ok()?;
+    // RocksDB may take a corrupt record for the end too.
+    let report = record_file::verify(&manifest).ok()?;
+    let first_error = report.corruptions.first().copied().or(report.torn_tail);
+    let is_shorter = first_error.unwrap_or(report.bytes) < length;
+    (is_shorter && text == length_text(&manifest, length)).then_some(manifest)
+}
+
+/// Returns `CURRENT` or the manifest, if that is missing, corrupt or truncated.
+pub(crate) fn find_damaged(database: &Path) -> Option<PathBuf> {
+    let Ok(manifest) = current(database) else {
+        return Some(database.join("CURRENT"));
+    };
+    if !record_file::verify(&manifest).is_ok_and(|report| report.is_intact()) {
+        return Some(manifest);
+    }
+    find_truncated(database)
+}
