@@ -64,6 +64,16 @@ groups:
         for: 2m
         annotations:
           summary: Manager {{ $labels.subject }} cannot pair with its Docker Engine
+      - alert: SwarmBackupUnprotected
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="backup_unprotected"})
+        for: 5m
+        annotations:
+          summary: A backup on {{ $labels.subject }} predates autolock
+      - alert: SwarmPluginBypassed
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="plugin_bypassed"})
+        for: 5m
+        annotations:
+          summary: Swarm commands on {{ $labels.subject }} bypass an authorization plugin
       - alert: SwarmStaleSocket
         expr: max by (job, severity, subject) (swarm_doctor_finding{check="stale_socket"})
         for: 5m

@@ -338,7 +338,8 @@ migration() {
     says "The Engine is in a swarm" swarmd-pair enable --force
     docker swarm join --token "$token" --listen-addr 0.0.0.0:2378 192.0.2.1 >/dev/null
     prints "2 of 2 reachable" swarmctl cluster status
-    swarmctl doctor 2>&1 | fails grep .
+    prints "plugins of its Engine: allow" fails swarmctl doctor
+    [ "$(fails swarmctl doctor | grep -cE 'WARNING|CRITICAL')" = 1 ]
 }
 
 old_pair() {

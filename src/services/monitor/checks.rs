@@ -9,9 +9,12 @@ use std::path::Path;
 
 use super::facts::{Facts, Manager};
 use super::workload::{REASON_ADDRESSES, ServiceFacts, Workload, age_secs};
-use crate::api::admin::{Fault, Finding, MemberStatus, StatusResponse, Validity};
+use crate::api::admin::{
+    Fault, Finding, KeepReason, MemberStatus, SplitBrainPeer, StatusResponse, Validity,
+};
 use crate::api::failures::{self, CRASH_LOOP_FAILURES};
 use crate::api::naming::short_task_name;
+use crate::api::pair::stale_mount_command;
 use crate::api::task::has_failed;
 use crate::api::time::rfc3339_secs;
 use crate::api::types::TaskState;
@@ -20,7 +23,8 @@ use crate::api::types::node_status::State;
 use crate::api::types::update_status::UpdateState;
 use crate::raft::{QuorumStatus, Voter, check_removal};
 use crate::services::remedy::{self, Remedy};
-use crate::storage::dir::remedy::Remedy as StorageRemedy;
+use crate::storage::dir::files::parent_of;
+use crate::storage::dir::remedy::{Remedy as StorageRemedy, shell_word};
 
 pub(super) const WARNING: &str = "warning";
 pub(super) const CRITICAL: &str = "critical";
@@ -357,34 +361,94 @@ impl Checks<'_> {
         let others = facts
             .managers()
             .flat_map(|manager| &manager.status.split_brain);
-        let Some(other) = others.min_by_key(|other| other.left_behind) else {
-            return;
-        };
-        let addr = &other.addr;
-        let rejoin = self.advice(StorageRemedy::Rejoin(Some(addr)));
-        let (cause, fix) = if other.left_behind {
-            (
-                format!("a forced recovery left the manager at {addr} behind"),
-                format!("`swarmctl cluster status` on the manager at {addr} shows how to rejoin"),
-            )
-        } else if facts.local.status.fenced {
-            (
-                format!("this manager is fenced, because the cluster was recovered at {addr}"),
-                rejoin,
-            )
-        } else {
-            (
-                format!("a forced recovery left a separate copy of this cluster at {addr}"),
-                format!("to discard this side, on each of its managers: {rejoin}"),
-            )
+        let other = others.min_by_key(|other| other.left_behind);
+        let (cause, fix) = match other {
+            _ if facts.local.status.fenced => self.fenced(other.filter(|other| !other.left_behind)),
+            None => return,
+            // A manager that was left behind has no part in this side's quorum.
+            Some(SplitBrainPeer {
+                addr,
+                left_behind: true,
+                ..
+            }) => {
+                let message =
+                    format!("split brain: a forced recovery left the manager at {addr} behind");
+                let fix = format!(
+                    "`swarmctl cluster status` on the manager at {addr} shows how to rejoin"
+                );
+                self.add("split_brain", CRITICAL, CLUSTER, message, fix);
+                return;
+            }
+            Some(other) => self.two_sides(other),
         };
         let message = format!("split brain: {cause}");
-        // A manager that was left behind has no part in this side's quorum.
-        if other.left_behind {
-            self.add("split_brain", CRITICAL, CLUSTER, message, fix);
-        } else {
-            self.add_obstacle("split_brain", CRITICAL, CLUSTER, message, fix);
+        self.add_obstacle("split_brain", CRITICAL, CLUSTER, message, fix);
+    }
+
+    /// Returns the cause of this manager's fence, and both ways out.
+    fn fenced(&self, successor: Option<&SplitBrainPeer>) -> (String, String) {
+        let recover = "or, to keep this data and lose the writes made there, stop the managers of \
+                       that side for good and run `swarmctl cluster recover` here";
+        let Some(successor) = successor else {
+            return (
+                "this manager is fenced, because its file safety/fence is damaged".to_owned(),
+                format!("start the other managers, including any that was recovered; {recover}"),
+            );
+        };
+        let addr = &successor.addr;
+        let mut cause =
+            format!("this manager is fenced, because the cluster was recovered at {addr}");
+        let mut rejoin = self.advice(StorageRemedy::Rejoin(Some(addr)));
+        if successor.unreachable {
+            cause += ", which does not respond now";
+            rejoin = format!("start that manager, and then, {rejoin}");
         }
+        let writes = self.last_writes(successor);
+        (
+            format!("{cause} ({writes})"),
+            format!("{rejoin}; {recover}"),
+        )
+    }
+
+    /// Describes a split brain in which this side is not fenced, and names the side to keep.
+    fn two_sides(&self, other: &SplitBrainPeer) -> (String, String) {
+        let (addr, writes) = (&other.addr, self.last_writes(other));
+        let cause =
+            format!("a forced recovery left a separate copy of this cluster at {addr} ({writes})");
+        let rejoin = self.advice(StorageRemedy::Rejoin(Some(addr)));
+        let discard = format!(
+            "to move the writes of this side to quarantine, on each of its managers: {rejoin}"
+        );
+        let reason = match other.keep_reason() {
+            KeepReason::Original => "the other is a backup that was started as a copy",
+            KeepReason::Leader => "only it has a leader",
+            KeepReason::Recovered => "it was recovered from the other",
+            KeepReason::EpochId => "both were recovered, and its epoch ID breaks the tie",
+            KeepReason::Unknown => {
+                let fix = format!(
+                    "that side has removed this node, so see `swarmctl cluster status` there; {discard}"
+                );
+                return (cause, fix);
+            }
+        };
+        let fix = if other.keep {
+            format!("keep the side at {addr}, because {reason}; {discard}")
+        } else {
+            format!(
+                "keep this side, because {reason}; `swarmctl cluster status` on the manager at \
+                 {addr} shows how to rejoin"
+            )
+        };
+        (cause, fix)
+    }
+
+    fn last_writes(&self, other: &SplitBrainPeer) -> String {
+        let [here, there] = [
+            self.facts.local.status.last_write_unix_s,
+            other.last_write_unix_s,
+        ]
+        .map(|time| time.map_or_else(|| "unknown".to_owned(), rfc3339_secs));
+        format!("last write here: {here}, there: {there}")
     }
 
     fn member(&mut self, member: &MemberStatus) {
@@ -580,9 +644,18 @@ impl Checks<'_> {
             let fix = "remove that cause there; `journalctl -u swarmd` shows each new attempt";
             self.add("pairing_failed", CRITICAL, name, message, fix);
         }
+        if !manager.host.bypassed_plugins.is_empty() {
+            let plugins = manager.host.bypassed_plugins.join(", ");
+            let message = format!(
+                "swarm commands on {name} bypass the authorization plugins of its Engine: {plugins}"
+            );
+            let fix = "keep restricted users from its Docker socket, and give them a \
+                       `listen-docker-api` socket with a role; then remove the plugins";
+            self.add("plugin_bypassed", WARNING, name, message, fix);
+        }
         for container in &manager.host.stale_mounts {
             let message = format!("container {container} on {name} mounts a former Docker socket");
-            let fix = "`docker restart` it there, or `docker service update --force` its service";
+            let fix = format!("run `{}` there", stale_mount_command(container));
             self.add("stale_socket", WARNING, name, message, fix);
         }
     }
@@ -599,6 +672,22 @@ impl Checks<'_> {
                 backups.error
             );
             self.add("backup_failed", WARNING, name, message, fix);
+        }
+        for path in backups
+            .unprotected
+            .iter()
+            .filter(|_| manager.status.autolock)
+        {
+            let message = format!(
+                "backup {path} on {name} predates autolock, and gives away every secret of its time"
+            );
+            let directory = shell_word(&parent_of(Path::new(path)).to_string_lossy());
+            let fix = format!(
+                "run `swarmctl backup create --dir {directory}` there; then move the old backup to \
+                 a safe place, or give it up with `rm -r {}`",
+                shell_word(path)
+            );
+            self.add("backup_unprotected", WARNING, name, message, fix);
         }
         if backups.outdated {
             let message = format!(

@@ -140,7 +140,7 @@ impl Gauges {
         self.set(
             "swarm_raft_split_brain",
             "1 if a manager of this cluster runs in another epoch",
-            !status.split_brain.is_empty(),
+            status.fenced || !status.split_brain.is_empty(),
         )?;
         self.set(
             "swarm_manager_states_differ",

@@ -512,6 +512,30 @@ async fn failing_task_changes_exactly_two_gauges() {
 }
 
 #[test]
+fn task_with_a_stale_socket_is_replaced_not_restarted() {
+    let mut facts = healthy();
+    let task = format!("web.1.{}", crate::api::ids::new_id());
+    facts.local.host.stale_mounts = vec![task, "a.b.c".into()];
+    let found = checks::evaluate(&facts);
+    assert_eq!(
+        found[0].fix,
+        "run `docker service update --force web` there"
+    );
+    assert_eq!(found[1].fix, "run `docker restart a.b.c` there");
+}
+
+#[test]
+fn bypassed_protection_is_reported() {
+    let found = findings(|facts| {
+        facts.local.host.bypassed_plugins.push("opa".into());
+        facts.local.status.autolock = true;
+        let backups = facts.local.status.backups.get_or_insert_default();
+        backups.unprotected.push("/backups/old".into());
+    });
+    assert_eq!(found, "warning plugin_bypassed, warning backup_unprotected");
+}
+
+#[test]
 fn problems_of_a_host_are_reported() {
     let found = findings(|facts| {
         facts.local.host.pairing_error = "it is stopped".into();

@@ -203,6 +203,32 @@ fn doctor_reports_low_disk_of_another_manager() {
 }
 
 #[test]
+fn doctor_names_a_backup_from_before_autolock() {
+    let mut node = start(&[]);
+    let old = crate::recovery::mistakes::back_up(&node);
+    node.kill();
+    node.start_and_wait_ready();
+    wait_no_findings(&node);
+    let output = node.ctl_output(&["cluster", "update", "--autolock=true"]);
+    let warning = String::from_utf8_lossy(&output.stderr);
+    assert!(warning.contains(old.to_str().unwrap()), "{warning}");
+    enable_autolock(std::slice::from_ref(&node));
+
+    let findings = wait_findings(&node, EXIT_WARNING, &["backup_unprotected"]);
+    let socket = [("SWARM_SOCKET", node.socket().display().to_string())];
+    for command in findings[0]["fix"]
+        .as_str()
+        .unwrap()
+        .split('`')
+        .skip(1)
+        .step_by(2)
+    {
+        let _jobs = crate::harness::recipe::run(command, node.dir.path(), &socket);
+    }
+    wait_no_findings(&node);
+}
+
+#[test]
 fn doctor_reports_stale_backup() {
     let dir = tempfile::tempdir().unwrap();
     let (backups, moved) = (dir.path().join("backups"), dir.path().join("moved"));
