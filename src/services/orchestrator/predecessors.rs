@@ -4,7 +4,8 @@
 //! good and writes to the same data, as when a service is removed and created again. A task waits
 //! until each of them [has stopped](task::has_stopped), with two exceptions:
 //!
-//! - With the update order start-first, one other task of the slot may be running.
+//! - With the update order start-first, one other task of the slot may be running, unless it has
+//!   been told to stop and writes to the same files.
 //! - A predecessor on a down node does not delay a task that is assigned to another node. Whether a
 //!   task may leave its data is the scheduler's decision.
 //!
@@ -55,7 +56,7 @@ pub(super) fn awaited_given_slot(
     }
     // The new task of a rebalance move is only prepared if the move itself is stop-first.
     let may_overlap = updater::is_start_first(service) && !slots::is_move_in_progress(task);
-    if may_overlap && awaited.len() == 1 {
+    if may_overlap && matches!(awaited.as_slice(), [only] if is_overlap_useful(only, task)) {
         awaited.clear();
     }
     for other in retired_writers(source, service, task)? {
@@ -64,6 +65,16 @@ pub(super) fn awaited_given_slot(
         }
     }
     Ok(awaited)
+}
+
+/// Returns false if a start-first task would share its files with a predecessor that no longer
+/// serves. That is not known until the task has a node.
+fn is_overlap_useful(predecessor: &Task, task: &Task) -> bool {
+    if !share_data(predecessor, task) {
+        return true;
+    }
+    !task.node_id.is_empty()
+        && (task.node_id != predecessor.node_id || task::is_runnable(predecessor))
 }
 
 /// Returns true if `predecessor` may be running on a node that is up, or on the one that `task` has

@@ -92,6 +92,14 @@ fn successor_on_the_same_node_waits_for_the_report() {
     for (settings, change) in [
         ("constraint=\"node.id==n1\"", "advance 1s"),
         ("volume=data", "update db force=1"),
+        (
+            "volume=data update.order=start-first",
+            "node n1 drain; node n1 active",
+        ),
+        (
+            "volume=data update.order=start-first max-replicas=1",
+            "update db force=1; node n1 ready; advance 30s",
+        ),
         ("volume=data", "node n1 drain; node n1 active"),
         ("volume=data", "update db replicas=0; update db replicas=1"),
     ] {
@@ -252,7 +260,7 @@ fn start_first_keeps_a_predecessor_whose_end_would_not_help() {
     run(&mut world, "update db memory=100");
     assert_live(
         &mut world,
-        &["db.1a RUNNING/RUNNING n1", "db.1b PENDING/RUNNING"],
+        &["db.1a RUNNING/RUNNING n1", "db.1b PENDING/READY"],
     );
     run(&mut world, "node n1 memory=100; advance 30s");
     assert_live(&mut world, &["db.1b RUNNING/RUNNING n1"]);

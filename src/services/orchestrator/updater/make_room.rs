@@ -8,11 +8,12 @@ use std::time::Duration;
 use prost_types::Timestamp;
 
 use super::{slot, status};
-use crate::api::task::{self, ASSIGNED, COMPLETE, PENDING, RUNNING};
+use crate::api::task::{self, ASSIGNED, COMPLETE, PENDING, READY, RUNNING};
 use crate::api::types::{Service, Task};
 use crate::api::{defaults, time};
 use crate::services::orchestrator::lifecycle::SlotKey;
 use crate::services::scheduler::fit::needs_place_of;
+use crate::services::volumes::tasks::{Binding, binding};
 use crate::storage::{StoreError, Tx};
 
 /// Time from the creation of a new task to its first check, and the least between two checks.
@@ -45,7 +46,7 @@ pub(super) fn check(
         return Ok(Some(CHECK_INTERVAL_MIN));
     }
     let is_unschedulable = task::observed_state(&new) == PENDING && !new.status().err.is_empty();
-    if !is_unschedulable || !needs_place_of(tx, &new, old)? {
+    if !is_unschedulable || !needs_place_of(tx, &new, old)? || !may_use_node_of(tx, &new, old)? {
         return Ok(Some(waited.clamp(CHECK_INTERVAL_MIN, CHECK_INTERVAL_MAX)));
     }
     slot::shut_down(tx, service, &others, /* spare_one */ false)?;
@@ -65,4 +66,13 @@ fn may_get_room_elsewhere(tx: &Tx, old: &Task, waited: Duration) -> bool {
     old.slot != 0
         && waited < grace.saturating_add(STOP_MARGIN)
         && tx.applied_task_counts(&old.service_id).sum(is_stopping) > 0
+}
+
+/// Returns false if the volumes of `new` keep it from the node of `old`.
+fn may_use_node_of(tx: &Tx, new: &Task, old: &Task) -> Result<bool, StoreError> {
+    let mut placed = new.clone();
+    placed.node_id.clone_from(&old.node_id);
+    placed.desired_state = READY;
+    placed.status.get_or_insert_default().state = ASSIGNED;
+    Ok(binding(tx, &placed)? != Binding::Misplaced)
 }
