@@ -7,6 +7,7 @@ use crate::api::types::task_spec::Runtime;
 use crate::api::types::{Mount, Service};
 use crate::services::control::node::orphans;
 use crate::services::testutil::{World, format_states, objects};
+use crate::storage::{ReadTx, Source};
 
 /// Runs commands of the golden scripts, separated by semicolons, and then lets ten seconds pass.
 fn run(world: &mut World, commands: &str) {
@@ -169,6 +170,18 @@ fn service_that_is_created_again_waits_for_the_removed_one() {
             ("again", RUNNING)
         );
     }
+}
+
+#[test]
+fn removed_services_with_tasks_are_known_after_a_restart() {
+    let mut world = with_db("volume=data");
+    run(&mut world, "service web; service old");
+    run(&mut world, "remove-service old");
+    run(&mut world, "node n1 down; remove-service db; stop");
+    let removed = |view: &ReadTx| Vec::from_iter(view.removed_service_ids().map(String::from));
+    assert_eq!(world.store.view(removed), ["db"]);
+    drop(world.trace_events);
+    assert_eq!(world.store.reopen().view(removed), ["db"]);
 }
 
 #[test]

@@ -170,6 +170,20 @@ async fn tasks_with_or_without_a_service_can_be_removed() {
     assert_eq!(remove("t2").await, "OK");
     assert_eq!(remove("t2").await, "NotFound: task t2 not found");
     assert!(env.all::<Task>().is_empty());
+
+    // A task that writes to a mount stays until its agent has reported its end.
+    let mut writer = task("t3", &id, "n1", TaskState::Running);
+    writer.spec.get_or_insert_default().runtime =
+        Some(task_spec::Runtime::Container(ContainerSpec {
+            mounts: vec![Mount {
+                source: "/srv/data".into(),
+                ..Default::default()
+            }],
+            ..Default::default()
+        }));
+    env.put([writer]).await;
+    assert_eq!(remove("t3").await, "OK");
+    assert_eq!(env.all::<Task>()[0].desired_state(), TaskState::Remove);
 }
 
 #[tokio::test]
