@@ -265,41 +265,6 @@ fn oversized_input_is_rejected() {
 }
 
 #[test]
-fn mutated_packets_never_panic() {
-    let mut sim = Sim::new(3);
-    sim.deliver_overlay_event(wire::EVENT_JOIN, 5);
-    let now = sim.now;
-    let member = sim.host(1);
-    let state = Message::PushPull(member.state()).encode();
-    let mut corpus = vec![wire::compress(&state).unwrap(), state];
-    (0..10).for_each(|tick| member.tick(now + TICK * tick));
-    corpus.extend(member.take_packets().into_iter().map(|(_, packet)| packet));
-    let mut rng = StdRng::seed_from_u64(0);
-    for mut packet in corpus.iter().cycle().take(scaled(1_000_000)).cloned() {
-        for _ in 0..rng.random_range(1..4) {
-            let at = rng.random_range(0..packet.len());
-            packet[at] = rng.random();
-        }
-        packet.truncate(rng.random_range(0..4 * packet.len()));
-        for message in wire::decode_packet(&packet).unwrap_or_default() {
-            match message {
-                Message::PushPull(state) => member.merge(state, now),
-                message => member.receive(addr(2), message, now),
-            }
-        }
-        member.take_packets();
-    }
-    // Whatever the member has received, its packets must fit memberlist's 1400-byte UDP limit.
-    member.tick(now + Duration::from_secs(60));
-    assert!(
-        member
-            .take_packets()
-            .iter()
-            .all(|(_, packet)| packet.len() < 1400)
-    );
-}
-
-#[test]
 fn small_input_cannot_decode_to_many_objects() {
     // Each part is a ping without fields: type 0 and an empty MessagePack map.
     let pings = wire::compound(&vec![b"\0\x80".to_vec(); 255]);
@@ -377,4 +342,43 @@ fn fuzz_gossip() {
         let state = Message::PushPull(member.state());
         assert_eq!(wire::decode_frame(&state.encode()), Ok(Some(state)));
     });
+}
+
+mod counted {
+    use super::*;
+
+    #[test]
+    fn mutated_packets_never_panic() {
+        let mut sim = Sim::new(3);
+        sim.deliver_overlay_event(wire::EVENT_JOIN, 5);
+        let now = sim.now;
+        let member = sim.host(1);
+        let state = Message::PushPull(member.state()).encode();
+        let mut corpus = vec![wire::compress(&state).unwrap(), state];
+        (0..10).for_each(|tick| member.tick(now + TICK * tick));
+        corpus.extend(member.take_packets().into_iter().map(|(_, packet)| packet));
+        let mut rng = StdRng::seed_from_u64(0);
+        for mut packet in corpus.iter().cycle().take(scaled(1_000_000)).cloned() {
+            for _ in 0..rng.random_range(1..4) {
+                let at = rng.random_range(0..packet.len());
+                packet[at] = rng.random();
+            }
+            packet.truncate(rng.random_range(0..4 * packet.len()));
+            for message in wire::decode_packet(&packet).unwrap_or_default() {
+                match message {
+                    Message::PushPull(state) => member.merge(state, now),
+                    message => member.receive(addr(2), message, now),
+                }
+            }
+            member.take_packets();
+        }
+        // Whatever the member has received, its packets must fit memberlist's 1400-byte UDP limit.
+        member.tick(now + Duration::from_secs(60));
+        assert!(
+            member
+                .take_packets()
+                .iter()
+                .all(|(_, packet)| packet.len() < 1400)
+        );
+    }
 }

@@ -119,85 +119,6 @@ fn long_pass_leaves_services_to_later_passes() {
     assert_eq!(fixture.tasks(By::All).len(), 2 * JOBS);
 }
 
-#[test]
-fn job_cost_per_task_is_constant() {
-    let total = scaled(100_000).max(1_000);
-    let mut fixture = Fixture::new(JobOrchestrator::default());
-    let mut job = with_mode(
-        "job".to_owned(),
-        Mode::ReplicatedJob(ReplicatedJob {
-            max_concurrent: 100,
-            total_completions: total as u64,
-        }),
-    );
-    job.job_status = Some(JobStatus::default());
-    fixture.put(vec![job]);
-    // In each round, the orchestrator creates up to 100 tasks and the test completes them.
-    let mut reads_per_round = Vec::new();
-    loop {
-        let mut events = fixture.store.watch(&[Interest::Table(Table::Task)]);
-        let before = fixture.store.object_reads();
-        fixture.settle();
-        let mut running = Vec::new();
-        while let Some(batch) = events.try_recv().unwrap() {
-            let tasks = batch
-                .changes
-                .iter()
-                .filter_map(|change| change.get::<Task>());
-            running.extend(tasks.map(|task| Task::clone(task)));
-        }
-        if running.is_empty() {
-            break;
-        }
-        assert!(running.len() <= 100, "{} run at a time", running.len());
-        for task in &mut running {
-            task.status.get_or_insert_default().state = COMPLETE;
-        }
-        fixture.put(running);
-        reads_per_round.push(fixture.store.object_reads() - before);
-    }
-    let complete = fixture
-        .store
-        .view(|view| view.task_counts_of_service("job").total());
-    assert_eq!(complete, total as u64);
-    assert_eq!(reads_per_round.len(), total.div_ceil(100));
-    // The first round has no completions to process, so the second is the baseline.
-    assert!(
-        reads_per_round
-            .iter()
-            .all(|reads| *reads < reads_per_round[1] * 2),
-        "objects read per round: {reads_per_round:?}"
-    );
-}
-
-/// Few services on many nodes, and many services on few nodes.
-#[test]
-fn global_services_get_one_task_per_node_at_scale() {
-    for (services, nodes) in [(1, scaled(1_000)), (scaled(1_000), 10)] {
-        let mut fixture = Fixture::new(GlobalOrchestrator::default());
-        fixture.put(
-            (0..nodes)
-                .map(|number| node(&format!("n{number}")))
-                .collect(),
-        );
-        let started = Instant::now();
-        let global = |number| with_mode(format!("s{number}"), Mode::Global(GlobalService {}));
-        fixture.put((0..services).map(global).collect());
-        fixture.settle();
-        println!(
-            "{services} services on {nodes} nodes: {:?}",
-            started.elapsed()
-        );
-        let started = Instant::now();
-        fixture.put(vec![node("additional")]);
-        fixture.settle();
-        println!("one additional node: {:?}", started.elapsed());
-        let tasks = fixture.tasks(By::All);
-        assert_eq!(tasks.len(), services * (nodes + 1));
-        assert!(tasks.iter().all(|task| task::observed_state(task) == NEW));
-    }
-}
-
 const HISTORY_LIMIT: usize = 5;
 
 /// Runs a task that always fails, and returns the largest number of tasks in the store.
@@ -226,21 +147,104 @@ fn peak_tasks_in_crash_loop(restart_delay: Duration, restarts: usize) -> usize {
     counts.max().unwrap()
 }
 
-#[test]
-fn crash_loop_history_is_bounded() {
-    let peak = peak_tasks_in_crash_loop(Duration::from_secs(1), scaled(3_600));
-    // The margin is for tasks created since the reaper last deleted old tasks.
-    assert!(peak <= HISTORY_LIMIT + 2, "{peak} tasks");
-}
+mod counted {
+    use super::*;
 
-/// Several restarts happen between two passes of the reaper. The dispatcher may send every stored
-/// task to the node, so the bound on tasks also bounds the node's assignments.
-#[test]
-fn fast_crash_loop_history_is_bounded() {
-    let peak = peak_tasks_in_crash_loop(Duration::from_millis(40), scaled(2_000));
-    // The reaper collects changes for 250 ms, which is about six restarts; 10 leaves a margin.
-    assert!(
-        (HISTORY_LIMIT..=HISTORY_LIMIT + 10).contains(&peak),
-        "{peak} tasks"
-    );
+    #[test]
+    fn job_cost_per_task_is_constant() {
+        let total = scaled(100_000).max(1_000);
+        let mut fixture = Fixture::new(JobOrchestrator::default());
+        let mut job = with_mode(
+            "job".to_owned(),
+            Mode::ReplicatedJob(ReplicatedJob {
+                max_concurrent: 100,
+                total_completions: total as u64,
+            }),
+        );
+        job.job_status = Some(JobStatus::default());
+        fixture.put(vec![job]);
+        // In each round, the orchestrator creates up to 100 tasks and the test completes them.
+        let mut reads_per_round = Vec::new();
+        loop {
+            let mut events = fixture.store.watch(&[Interest::Table(Table::Task)]);
+            let before = fixture.store.object_reads();
+            fixture.settle();
+            let mut running = Vec::new();
+            while let Some(batch) = events.try_recv().unwrap() {
+                let tasks = batch
+                    .changes
+                    .iter()
+                    .filter_map(|change| change.get::<Task>());
+                running.extend(tasks.map(|task| Task::clone(task)));
+            }
+            if running.is_empty() {
+                break;
+            }
+            assert!(running.len() <= 100, "{} run at a time", running.len());
+            for task in &mut running {
+                task.status.get_or_insert_default().state = COMPLETE;
+            }
+            fixture.put(running);
+            reads_per_round.push(fixture.store.object_reads() - before);
+        }
+        let complete = fixture
+            .store
+            .view(|view| view.task_counts_of_service("job").total());
+        assert_eq!(complete, total as u64);
+        assert_eq!(reads_per_round.len(), total.div_ceil(100));
+        // The first round has no completions to process, so the second is the baseline.
+        assert!(
+            reads_per_round
+                .iter()
+                .all(|reads| *reads < reads_per_round[1] * 2),
+            "objects read per round: {reads_per_round:?}"
+        );
+    }
+
+    /// Few services on many nodes, and many services on few nodes.
+    #[test]
+    fn global_services_get_one_task_per_node_at_scale() {
+        for (services, nodes) in [(1, scaled(1_000)), (scaled(1_000), 10)] {
+            let mut fixture = Fixture::new(GlobalOrchestrator::default());
+            fixture.put(
+                (0..nodes)
+                    .map(|number| node(&format!("n{number}")))
+                    .collect(),
+            );
+            let started = Instant::now();
+            let global = |number| with_mode(format!("s{number}"), Mode::Global(GlobalService {}));
+            fixture.put((0..services).map(global).collect());
+            fixture.settle();
+            println!(
+                "{services} services on {nodes} nodes: {:?}",
+                started.elapsed()
+            );
+            let started = Instant::now();
+            fixture.put(vec![node("additional")]);
+            fixture.settle();
+            println!("one additional node: {:?}", started.elapsed());
+            let tasks = fixture.tasks(By::All);
+            assert_eq!(tasks.len(), services * (nodes + 1));
+            assert!(tasks.iter().all(|task| task::observed_state(task) == NEW));
+        }
+    }
+
+    #[test]
+    fn crash_loop_history_is_bounded() {
+        let peak = peak_tasks_in_crash_loop(Duration::from_secs(1), scaled(3_600));
+        // The margin is for tasks created since the reaper last deleted old tasks.
+        assert!(peak <= HISTORY_LIMIT + 2, "{peak} tasks");
+    }
+
+    /// Several restarts happen between two passes of the reaper. The dispatcher may send every
+    /// stored task to the node, so the bound on tasks also bounds the node's assignments.
+    #[test]
+    fn fast_crash_loop_history_is_bounded() {
+        let peak = peak_tasks_in_crash_loop(Duration::from_millis(40), scaled(2_000));
+        // The reaper collects changes for 250 ms, which is about six restarts; 10 leaves a margin.
+        assert!(
+            (HISTORY_LIMIT..=HISTORY_LIMIT + 10).contains(&peak),
+            "{peak} tasks"
+        );
+    }
 }

@@ -206,49 +206,6 @@ fn rollback_reason_outlives_the_failed_tasks() {
     );
 }
 
-/// The task reserves the node's only CPU and exits immediately, so each restart can be scheduled
-/// only if its predecessor has released the CPU.
-#[test]
-fn terminated_tasks_release_resources() {
-    const CPU: i64 = 1_000_000_000;
-    let mut service = replicated(1);
-    service.spec.get_or_insert_default().task = Some(TaskSpec {
-        runtime: Some(Runtime::Container(ContainerSpec {
-            image: "crashes".to_owned(),
-            ..ContainerSpec::default()
-        })),
-        resources: Some(ResourceRequirements {
-            reservations: Some(Resources {
-                nano_cpus: CPU,
-                ..Resources::default()
-            }),
-            ..ResourceRequirements::default()
-        }),
-        restart: Some(RestartPolicy {
-            condition: RestartCondition::Any as i32,
-            delay: Some(time::from_std(SECOND)),
-            ..RestartPolicy::default()
-        }),
-        ..TaskSpec::default()
-    });
-    let mut world = start_world(&[], service);
-    let mut node = node("n1");
-    let description = node.description.get_or_insert_default();
-    description.resources.get_or_insert_default().nano_cpus = CPU;
-    world.put(node);
-    let cycles = scaled(1_000);
-    let duration = SECOND * u32::try_from(cycles).expect("the count fits in u32") * 2;
-    world.advance(duration);
-    let created = crate::services::testutil::NEXT_TASK_ID.get();
-    assert!(created > cycles, "{created} tasks in {duration:?}");
-    // End the crash loop. The last task must be the only one that reserves the CPU.
-    world.agents = Agents::Silent;
-    world.advance(10 * SECOND);
-    let counts = world.scheduler.counts();
-    // `cpus` is the unreserved amount.
-    assert!(counts[0].starts_with("n1 known=true cpus=0 "), "{counts:?}");
-}
-
 /// Returns a service of one replica whose restart delay grows from `delay` to `delay_max`.
 fn with_backoff(delay: Duration, delay_max: &str) -> Service {
     let mut service = replicated(1);
@@ -669,4 +626,51 @@ fn tasks_leave_more_failed_nodes_than_one_pass_reads() {
     }
     world.advance(10 * SECOND);
     assert_eq!(running_on(&world, "survivor"), 11);
+}
+
+mod counted {
+    use super::*;
+
+    /// The task reserves the node's only CPU and exits immediately, so each restart can be
+    /// scheduled only if its predecessor has released the CPU.
+    #[test]
+    fn terminated_tasks_release_resources() {
+        const CPU: i64 = 1_000_000_000;
+        let mut service = replicated(1);
+        service.spec.get_or_insert_default().task = Some(TaskSpec {
+            runtime: Some(Runtime::Container(ContainerSpec {
+                image: "crashes".to_owned(),
+                ..ContainerSpec::default()
+            })),
+            resources: Some(ResourceRequirements {
+                reservations: Some(Resources {
+                    nano_cpus: CPU,
+                    ..Resources::default()
+                }),
+                ..ResourceRequirements::default()
+            }),
+            restart: Some(RestartPolicy {
+                condition: RestartCondition::Any as i32,
+                delay: Some(time::from_std(SECOND)),
+                ..RestartPolicy::default()
+            }),
+            ..TaskSpec::default()
+        });
+        let mut world = start_world(&[], service);
+        let mut node = node("n1");
+        let description = node.description.get_or_insert_default();
+        description.resources.get_or_insert_default().nano_cpus = CPU;
+        world.put(node);
+        let cycles = scaled(1_000);
+        let duration = SECOND * u32::try_from(cycles).expect("the count fits in u32") * 2;
+        world.advance(duration);
+        let created = crate::services::testutil::NEXT_TASK_ID.get();
+        assert!(created > cycles, "{created} tasks in {duration:?}");
+        // End the crash loop. The last task must be the only one that reserves the CPU.
+        world.agents = Agents::Silent;
+        world.advance(10 * SECOND);
+        let counts = world.scheduler.counts();
+        // `cpus` is the unreserved amount.
+        assert!(counts[0].starts_with("n1 known=true cpus=0 "), "{counts:?}");
+    }
 }

@@ -63,70 +63,6 @@ fn random_command(rng: &mut StdRng, step: usize) -> String {
     }
 }
 
-/// Races object changes and leader changes against planned writes. The harness checks for leaks
-/// and duplicates. If the allocator failed to wake a waiting object, a new leader would allocate
-/// that object, so a `restart` of an idle allocator must allocate nothing.
-#[test]
-fn random_interleavings_preserve_invariants() {
-    let mut rng = StdRng::seed_from_u64(1);
-    let mut harness = Harness::new();
-    harness.run("cluster 29 10.0.0.0/24; restart; network ingress ingress subnet=10.9.0.0/28");
-    for step in 0..scaled(10_000) {
-        let pass = harness.plan();
-        harness.execute(&random_command(&mut rng, step));
-        if rng.random_bool(0.02) {
-            harness.execute("restart");
-        } else if let Some(pass) = pass {
-            harness.perform(pass);
-        }
-        if step.is_multiple_of(25) {
-            harness.run_until_idle();
-            // Only the errors of unallocated (`NEW`) tasks may change.
-            let changes = harness.run("restart");
-            assert!(
-                changes.lines().all(|line| line.contains("NEW")),
-                "step {step}:\n{changes}"
-            );
-        }
-    }
-}
-
-#[test]
-fn leader_change_writes_nothing() {
-    let mut harness = Harness::new();
-    harness.execute("network ingress ingress; node n0; node n1");
-    for i in 0..scaled(200) {
-        let endpoint = ["", "dnsrr", "port=0/80 port=90/90/host port=0/81"][i % 3];
-        let network = format!("net{}", i / 4);
-        // With descending IDs, a new leader loads the unallocated objects first. It must not give
-        // them addresses or ports that the objects loaded later already hold.
-        let s = format!("s{}", 999 - i);
-        harness.run(&format!(
-            "network {network}; service {s} net={network} {endpoint}; task {s}.1; task {s}.2; \
-             restart"
-        ));
-        harness.run(&format!("assign {s}.1 n{}", i % 2));
-        let applied = harness.store.applied();
-        harness.run("restart");
-        assert_eq!(harness.store.applied(), applied);
-    }
-}
-
-#[test]
-fn redeploying_a_stack_leaks_nothing() {
-    let mut harness = Harness::new();
-    harness.run("network ingress ingress subnet=10.9.0.0/29; node n");
-    let initial_usage = harness.execute("usage ingress");
-    for i in 0..scaled(2000) {
-        let deploy = format!("network net{i}; service web net=net{i} port=0/80; task web.1");
-        assert!(harness.run(&deploy).contains("PENDING"));
-        harness.run(&format!("assign web.1 n; service web net=net{i}"));
-        harness.run(&format!("rm service web; rm network net{i}"));
-        harness.run("rm task web.1");
-        assert_eq!(harness.execute("usage ingress"), initial_usage);
-    }
-}
-
 #[test]
 fn dynamic_ports_run_out_per_protocol() {
     let mut harness = Harness::new();
@@ -318,4 +254,72 @@ fn node_with_many_attachments_gets_new_ones_in_batches() {
     let pass = harness.plan().unwrap();
     harness.perform(pass);
     assert_eq!(attachments(&harness), 103);
+}
+
+mod counted {
+    use super::*;
+
+    /// Races object changes and leader changes against planned writes. The harness checks for leaks
+    /// and duplicates. If the allocator failed to wake a waiting object, a new leader would
+    /// allocate that object, so a `restart` of an idle allocator must allocate nothing.
+    #[test]
+    fn random_interleavings_preserve_invariants() {
+        let mut rng = StdRng::seed_from_u64(1);
+        let mut harness = Harness::new();
+        harness.run("cluster 29 10.0.0.0/24; restart; network ingress ingress subnet=10.9.0.0/28");
+        for step in 0..scaled(10_000) {
+            let pass = harness.plan();
+            harness.execute(&random_command(&mut rng, step));
+            if rng.random_bool(0.02) {
+                harness.execute("restart");
+            } else if let Some(pass) = pass {
+                harness.perform(pass);
+            }
+            if step.is_multiple_of(25) {
+                harness.run_until_idle();
+                // Only the errors of unallocated (`NEW`) tasks may change.
+                let changes = harness.run("restart");
+                assert!(
+                    changes.lines().all(|line| line.contains("NEW")),
+                    "step {step}:\n{changes}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn leader_change_writes_nothing() {
+        let mut harness = Harness::new();
+        harness.execute("network ingress ingress; node n0; node n1");
+        for i in 0..scaled(200) {
+            let endpoint = ["", "dnsrr", "port=0/80 port=90/90/host port=0/81"][i % 3];
+            let network = format!("net{}", i / 4);
+            // With descending IDs, a new leader loads the unallocated objects first. It must not
+            // give them addresses or ports that the objects loaded later already hold.
+            let s = format!("s{}", 999 - i);
+            harness.run(&format!(
+                "network {network}; service {s} net={network} {endpoint}; task {s}.1; task {s}.2; \
+                 restart"
+            ));
+            harness.run(&format!("assign {s}.1 n{}", i % 2));
+            let applied = harness.store.applied();
+            harness.run("restart");
+            assert_eq!(harness.store.applied(), applied);
+        }
+    }
+
+    #[test]
+    fn redeploying_a_stack_leaks_nothing() {
+        let mut harness = Harness::new();
+        harness.run("network ingress ingress subnet=10.9.0.0/29; node n");
+        let initial_usage = harness.execute("usage ingress");
+        for i in 0..scaled(2000) {
+            let deploy = format!("network net{i}; service web net=net{i} port=0/80; task web.1");
+            assert!(harness.run(&deploy).contains("PENDING"));
+            harness.run(&format!("assign web.1 n; service web net=net{i}"));
+            harness.run(&format!("rm service web; rm network net{i}"));
+            harness.run("rm task web.1");
+            assert_eq!(harness.execute("usage ingress"), initial_usage);
+        }
+    }
 }

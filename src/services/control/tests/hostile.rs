@@ -98,15 +98,6 @@ async fn remove_largest_pair(shape: (usize, usize), task_count: usize) {
     }
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(crate::services::testutil::scaled(30) as u32))]
-
-    #[test]
-    fn node_with_the_largest_state_is_removed(shape in list_shapes(), task_count in 0..220usize) {
-        runtime().block_on(remove_largest_pair(shape, task_count));
-    }
-}
-
 #[tokio::test]
 async fn node_that_docker_stored_without_limits_is_removed() {
     let env = Fixture::new();
@@ -342,4 +333,17 @@ fn fuzz_grpc_control() {
             _ => call!(ResourceAllocator::attach_network),
         }
     });
+}
+
+mod counted {
+    use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(crate::scale::scaled(30) as u32))]
+
+        #[test]
+        fn node_with_the_largest_state_is_removed(shape in list_shapes(), task_count in 0..220usize) {
+            runtime().block_on(remove_largest_pair(shape, task_count));
+        }
+    }
 }

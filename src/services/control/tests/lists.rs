@@ -531,23 +531,27 @@ async fn small_list_does_not_wait_for_large_ones() {
     assert_eq!(pages.into_inner().try_concat().await.unwrap().len(), 1);
 }
 
-/// Under `make soak`, which uses the full count, the list is 100 MB in size.
-#[tokio::test]
-async fn large_services_are_listed_with_and_without_pages() {
-    let env = Fixture::new();
-    let count = crate::services::testutil::scaled(5_000);
-    for number in 0..count {
-        let mut spec = replicated_spec(&format!("s{number}"));
-        container_mut(&mut spec).args = vec!["x".repeat(20_000)];
-        env.create(spec).await;
+mod counted {
+    use super::*;
+
+    /// Under `make soak`, which uses the full count, the list is 100 MB in size.
+    #[tokio::test]
+    async fn large_services_are_listed_with_and_without_pages() {
+        let env = Fixture::new();
+        let count = crate::services::testutil::scaled(5_000);
+        for number in 0..count {
+            let mut spec = replicated_spec(&format!("s{number}"));
+            container_mut(&mut spec).args = vec!["x".repeat(20_000)];
+            env.create(spec).await;
+        }
+        let request = || Request::new(ListServicesRequest::default());
+        assert_eq!(
+            ok(env.control.list_services(request()).await)
+                .services
+                .len(),
+            count
+        );
+        let pages = list::paged(env.control.clone(), request()).await.unwrap();
+        assert_eq!(pages.into_inner().try_concat().await.unwrap().len(), count);
     }
-    let request = || Request::new(ListServicesRequest::default());
-    assert_eq!(
-        ok(env.control.list_services(request()).await)
-            .services
-            .len(),
-        count
-    );
-    let pages = list::paged(env.control.clone(), request()).await.unwrap();
-    assert_eq!(pages.into_inner().try_concat().await.unwrap().len(), count);
 }

@@ -513,27 +513,6 @@ async fn excess_revocations_are_stored_outside_the_cluster_object() {
     }
 }
 
-/// Together, the tasks are several times the size limit of a raft entry.
-#[tokio::test]
-async fn removal_orphans_many_tasks_in_batches() {
-    let env = Fixture::new();
-    env.put([default_cluster()]).await;
-    env.put([node("n1", Worker, Down)]).await;
-    let tasks = scaled(20_000).max(1_000);
-    env.put((0..tasks).map(|n| {
-        let mut task = task(&format!("t{n}"), "s1", "n1", TaskState::Running);
-        task.annotations
-            .get_or_insert_default()
-            .labels
-            .insert("padding".into(), "x".repeat(5_000));
-        task
-    }))
-    .await;
-    assert_eq!(remove(&env, "n1", false).await, "OK");
-    assert!(env.all::<Task>().iter().all(|task| is_orphaned(task)));
-    assert_eq!(env.all::<Task>().len(), tasks);
-}
-
 // The client cannot retry, because the node is already removed.
 #[tokio::test(start_paused = true)]
 async fn orphaning_is_retried_after_transient_errors() {
@@ -585,4 +564,29 @@ async fn sweep_orphans_tasks_of_missing_nodes() {
         .map(|task| task.id.clone())
         .collect();
     assert_eq!(orphaned, ["lost"]);
+}
+
+mod counted {
+    use super::*;
+
+    /// Together, the tasks are several times the size limit of a raft entry.
+    #[tokio::test]
+    async fn removal_orphans_many_tasks_in_batches() {
+        let env = Fixture::new();
+        env.put([default_cluster()]).await;
+        env.put([node("n1", Worker, Down)]).await;
+        let tasks = scaled(20_000).max(1_000);
+        env.put((0..tasks).map(|n| {
+            let mut task = task(&format!("t{n}"), "s1", "n1", TaskState::Running);
+            task.annotations
+                .get_or_insert_default()
+                .labels
+                .insert("padding".into(), "x".repeat(5_000));
+            task
+        }))
+        .await;
+        assert_eq!(remove(&env, "n1", false).await, "OK");
+        assert!(env.all::<Task>().iter().all(|task| is_orphaned(task)));
+        assert_eq!(env.all::<Task>().len(), tasks);
+    }
 }

@@ -139,19 +139,6 @@ async fn internal_labels_do_not_reach_a_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn node_with_long_history_receives_its_live_task() {
-    let harness = Harness::leading(Settings::default(), ONE_NODE).await;
-    for number in 0..scaled(10_000) {
-        let mut failed = task(&format!("failed{number}"), "n1", TaskState::Failed);
-        failed.set_desired_state(TaskState::Shutdown);
-        harness.create(failed).await;
-    }
-    harness.create(task("live", "n1", TaskState::Running)).await;
-    let (first, ..) = harness.open_assignments().await;
-    assert!(changes(&first).contains(&"+live".to_owned()));
-}
-
-#[tokio::test(start_paused = true)]
 async fn large_set_reaches_an_old_engine_in_small_messages() {
     let harness = Harness::leading(Settings::default(), ONE_NODE).await;
     harness
@@ -454,5 +441,22 @@ async fn driver_secrets_are_fetched_shared_and_released() {
         }
         harness.delete::<Task>("t1").await;
         assert_eq!(changes(&next(&mut stream).await).join(" "), released);
+    }
+}
+
+mod counted {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn node_with_long_history_receives_its_live_task() {
+        let harness = Harness::leading(Settings::default(), ONE_NODE).await;
+        for number in 0..scaled(10_000) {
+            let mut failed = task(&format!("failed{number}"), "n1", TaskState::Failed);
+            failed.set_desired_state(TaskState::Shutdown);
+            harness.create(failed).await;
+        }
+        harness.create(task("live", "n1", TaskState::Running)).await;
+        let (first, ..) = harness.open_assignments().await;
+        assert!(changes(&first).contains(&"+live".to_owned()));
     }
 }

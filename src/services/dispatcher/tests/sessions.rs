@@ -130,18 +130,6 @@ async fn unknown_node_is_rejected() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn single_registration_is_written_promptly() {
-    let harness = Harness::leading(without_rate_limit(), ONE_NODE).await;
-    for _ in 0..scaled(1000) {
-        let start = Instant::now();
-        harness.register("n1").await;
-        // Twice the maximum batching delay.
-        assert!(start.elapsed() <= millis(200), "{:?}", start.elapsed());
-        tokio::time::sleep(seconds(1)).await;
-    }
-}
-
-#[tokio::test(start_paused = true)]
 async fn concurrent_registrations_share_writes() {
     let ids: Vec<String> = (0..200).map(|number| format!("n{number}")).collect();
     let nodes: Vec<(&str, NodeState)> = ids
@@ -160,33 +148,6 @@ async fn concurrent_registrations_share_writes() {
         harness.log_entry_count() - before <= 4,
         "200 registrations should share a few log entries"
     );
-}
-
-#[tokio::test(start_paused = true)]
-async fn large_cluster_registers_after_leader_change() {
-    let count = scaled(10_000);
-    let ids: Vec<String> = (0..count).map(|number| format!("n{number}")).collect();
-    let nodes: Vec<(&str, NodeState)> = ids
-        .iter()
-        .map(|id| (id.as_str(), NodeState::Ready))
-        .collect();
-    let mut harness = Harness::new(Settings::default(), &nodes).await;
-    let start = Instant::now();
-    harness.lead().await;
-    let sessions = futures::future::join_all(ids.iter().map(|id| harness.register(id))).await;
-    let reconnects = sessions
-        .iter()
-        .zip(&ids)
-        .map(async |((session_id, _), id)| {
-            harness.heartbeat(id, session_id).await.unwrap();
-            let mut assignments = harness.assignments(id, session_id).await.unwrap();
-            next(&mut assignments).await;
-            assignments
-        });
-    let assignments = futures::future::join_all(reconnects).await;
-    assert!(start.elapsed() <= seconds(15), "{:?}", start.elapsed());
-    assert_eq!(assignments.len(), count);
-    assert_eq!(harness.dispatcher.registered_count(), Some(count));
 }
 
 #[tokio::test(start_paused = true)]
@@ -482,4 +443,47 @@ async fn node_that_gets_no_turn_to_register_is_not_marked_down() {
     assert_eq!(harness.node_status("n1").0, NodeState::Unknown);
     drop(all_turns);
     harness.register("n1").await;
+}
+
+mod counted {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn single_registration_is_written_promptly() {
+        let harness = Harness::leading(without_rate_limit(), ONE_NODE).await;
+        for _ in 0..scaled(1000) {
+            let start = Instant::now();
+            harness.register("n1").await;
+            // Twice the maximum batching delay.
+            assert!(start.elapsed() <= millis(200), "{:?}", start.elapsed());
+            tokio::time::sleep(seconds(1)).await;
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn large_cluster_registers_after_leader_change() {
+        let count = scaled(10_000);
+        let ids: Vec<String> = (0..count).map(|number| format!("n{number}")).collect();
+        let nodes: Vec<(&str, NodeState)> = ids
+            .iter()
+            .map(|id| (id.as_str(), NodeState::Ready))
+            .collect();
+        let mut harness = Harness::new(Settings::default(), &nodes).await;
+        let start = Instant::now();
+        harness.lead().await;
+        let sessions = futures::future::join_all(ids.iter().map(|id| harness.register(id))).await;
+        let reconnects = sessions
+            .iter()
+            .zip(&ids)
+            .map(async |((session_id, _), id)| {
+                harness.heartbeat(id, session_id).await.unwrap();
+                let mut assignments = harness.assignments(id, session_id).await.unwrap();
+                next(&mut assignments).await;
+                assignments
+            });
+        let assignments = futures::future::join_all(reconnects).await;
+        assert!(start.elapsed() <= seconds(15), "{:?}", start.elapsed());
+        assert_eq!(assignments.len(), count);
+        assert_eq!(harness.dispatcher.registered_count(), Some(count));
+    }
 }

@@ -265,36 +265,40 @@ fn spread_counts_existing_tasks_per_branch() {
     );
 }
 
-#[test]
-fn large_clusters_are_filled_evenly() {
-    let nodes = crate::scale::scaled(10_000);
-    let tasks = nodes * 10;
-    let all_tasks = (0..tasks).map(|number| {
-        task(
-            &format!("t{number:07}"),
-            &format!("service{}", number % 20),
-            1,
-            &[],
-        )
-    });
-    let all_nodes = (0..nodes)
-        .map(|number| node(&format!("n{number:05}"), 1_000, &[]))
-        .collect();
-    let mut state = state(all_nodes, all_tasks.collect());
-    let mut placed = Vec::new();
-    loop {
-        let (decisions, next_pass_at) = state.pass(tokio::time::Instant::now());
-        placed.extend(summarize(&decisions).0);
-        if next_pass_at.is_none() {
-            break;
+mod counted {
+    use super::*;
+
+    #[test]
+    fn large_clusters_are_filled_evenly() {
+        let nodes = crate::scale::scaled(10_000);
+        let tasks = nodes * 10;
+        let all_tasks = (0..tasks).map(|number| {
+            task(
+                &format!("t{number:07}"),
+                &format!("service{}", number % 20),
+                1,
+                &[],
+            )
+        });
+        let all_nodes = (0..nodes)
+            .map(|number| node(&format!("n{number:05}"), 1_000, &[]))
+            .collect();
+        let mut state = state(all_nodes, all_tasks.collect());
+        let mut placed = Vec::new();
+        loop {
+            let (decisions, next_pass_at) = state.pass(tokio::time::Instant::now());
+            placed.extend(summarize(&decisions).0);
+            if next_pass_at.is_none() {
+                break;
+            }
         }
+        assert_eq!(placed.len(), tasks);
+        let counts = count_per_node(&placed);
+        assert_eq!(counts.len(), nodes);
+        assert!(counts.values().all(|count| *count == 10));
+        let index = state.nodes.find("n00000").expect("the node exists");
+        let info = state.nodes.info(index).expect("the node is tracked");
+        // Ten tasks reserve one each of the node's 1,000 CPUs.
+        assert_eq!(info.nano_cpus_left(), i128::from(990 * CPU));
     }
-    assert_eq!(placed.len(), tasks);
-    let counts = count_per_node(&placed);
-    assert_eq!(counts.len(), nodes);
-    assert!(counts.values().all(|count| *count == 10));
-    let index = state.nodes.find("n00000").expect("the node exists");
-    let info = state.nodes.info(index).expect("the node is tracked");
-    // Ten tasks reserve one each of the node's 1,000 CPUs.
-    assert_eq!(info.nano_cpus_left(), i128::from(990 * CPU));
 }

@@ -341,41 +341,45 @@ fn reserved_and_total_cpu(store: &FakeStore) -> BTreeMap<String, (i64, i64)> {
     nodes
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig { max_shrink_iters: 100, ..ProptestConfig::with_cases(1) })]
+mod counted {
+    use super::*;
 
-    /// Nodes are resized during a long history. Free CPU must equal capacity minus reservations,
-    /// and a node without enough of it must receive no further reservations.
-    #[test]
-    fn nodes_are_never_overcommitted(
-        steps in prop::collection::vec(step(), crate::services::testutil::scaled(10_000))
-    ) {
-        let now = Instant::now();
-        let mut store = FakeStore::default();
-        let mut state = State::default();
-        observe_services(&mut state);
-        for (number, step) in steps.iter().enumerate() {
-            store.apply(step, &mut state, now);
-            // Check after every tenth step, so that undelivered changes accumulate in between.
-            if number % 10 != 9 {
-                continue;
+    proptest! {
+        #![proptest_config(ProptestConfig { max_shrink_iters: 100, ..ProptestConfig::with_cases(1) })]
+
+        /// Nodes are resized during a long history. Free CPU must equal capacity minus
+        /// reservations, and a node without enough of it must receive no further reservations.
+        #[test]
+        fn nodes_are_never_overcommitted(
+            steps in prop::collection::vec(step(), crate::scale::scaled(10_000))
+        ) {
+            let now = Instant::now();
+            let mut store = FakeStore::default();
+            let mut state = State::default();
+            observe_services(&mut state);
+            for (number, step) in steps.iter().enumerate() {
+                store.apply(step, &mut state, now);
+                // Check after every tenth step, so that undelivered changes accumulate in between.
+                if number % 10 != 9 {
+                    continue;
+                }
+                store.deliver(usize::MAX, &mut state, now);
+                let before = reserved_and_total_cpu(&store);
+                store.apply(&Step::Pass, &mut state, now);
+                store.deliver(usize::MAX, &mut state, now);
+                for (id, (reserved, capacity)) in reserved_and_total_cpu(&store) {
+                    let index = state.nodes.find(&id).expect("the scheduler knows the node");
+                    let free = state.nodes.info(index).map(|info| info.nano_cpus_left());
+                    prop_assert_eq!(free, Some(i128::from(capacity) - i128::from(reserved)));
+                    let reservations_grew =
+                        before.get(&id).is_some_and(|(before, _)| *before < reserved);
+                    prop_assert!(
+                        !reservations_grew || reserved <= capacity,
+                        "{} has {} but reserves {}", id, capacity, reserved
+                    );
+                }
+                store.drop_terminal_tasks();
             }
-            store.deliver(usize::MAX, &mut state, now);
-            let before = reserved_and_total_cpu(&store);
-            store.apply(&Step::Pass, &mut state, now);
-            store.deliver(usize::MAX, &mut state, now);
-            for (id, (reserved, capacity)) in reserved_and_total_cpu(&store) {
-                let index = state.nodes.find(&id).expect("the scheduler knows the node");
-                let free = state.nodes.info(index).map(|info| info.nano_cpus_left());
-                prop_assert_eq!(free, Some(i128::from(capacity) - i128::from(reserved)));
-                let reservations_grew =
-                    before.get(&id).is_some_and(|(before, _)| *before < reserved);
-                prop_assert!(
-                    !reservations_grew || reserved <= capacity,
-                    "{} has {} but reserves {}", id, capacity, reserved
-                );
-            }
-            store.drop_terminal_tasks();
         }
     }
 }
