@@ -157,7 +157,16 @@ impl Machine {
 
     /// Joins the swarm of `manager` as a `worker` or a `manager`.
     pub fn join(&self, manager: &Machine, role: &str) {
-        self.sh(&manager.sh(&format!("docker swarm join-token {role} | grep -e --token")));
+        let join = manager.sh(&format!("docker swarm join-token {role} | grep -e --token"));
+        if let Err(error) = self.try_sh(&join) {
+            // The command waits for only 20 s, which a loaded machine can exceed.
+            assert_contains(&error, "will continue in the background");
+            self.wait_output(
+                "docker -H $ENGINE info -f {{.Swarm.LocalNodeState}}",
+                "active",
+            );
+            self.wait_output("docker info -f {{.Swarm.LocalNodeState}}", "active");
+        }
     }
 
     /// Creates a service that sleeps, and that stops and restarts without delay.
