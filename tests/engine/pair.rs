@@ -8,7 +8,7 @@ use crate::harness::engine::IMAGE;
 use crate::harness::engine_available;
 use crate::harness::lan::Lan;
 use crate::harness::machine::{Machine, Setup};
-use crate::harness::pair::{api_socket, shell};
+use crate::harness::pair::{api_socket, shell, spawn};
 
 // Shell commands whose output the tests check.
 const PRINT_NODE_ID: &str = "docker info -f {{.Swarm.NodeID}}";
@@ -192,7 +192,7 @@ fn pairing_completes_after_a_crash() {
     pair.try_sh(&join).unwrap_err();
     pair.swarmd().wait_exit();
 
-    crate::harness::pair::spawn(pair.swarmd());
+    spawn(pair.swarmd());
     pair.wait_output(
         &format!("{LIST_NODES} --filter role=manager | cut -d: -f1,2"),
         "host1:Active\nhost2:Active",
@@ -208,9 +208,12 @@ fn mounted_socket_works_after_a_restart() {
     if !engine_available() {
         return;
     }
-    let mut pair = Machine::prepare(&Lan::new(), Setup::Pair);
+    // The proxy starts first, so that it does not inherit the listener and keep it open.
+    let mut pair = Machine::start(&Lan::new(), Setup::Pair);
+    pair.swarmd().kill();
     // The containers mount the manager's own socket, as on a host without the proxy.
     let socket = api_socket(pair.swarmd());
+    std::fs::remove_file(&socket).unwrap();
     let listener = UnixListener::bind(&socket).unwrap();
     // Let swarmd inherit the socket, as with systemd's socket activation.
     rustix::io::fcntl_setfd(&listener, rustix::io::FdFlags::empty()).unwrap();
@@ -221,7 +224,7 @@ fn mounted_socket_works_after_a_restart() {
             listener.as_raw_fd().to_string(),
         ),
     ];
-    pair.start_pair();
+    spawn(pair.swarmd());
     pair.sh("docker swarm init");
     pair.create_service(
         "client",
