@@ -115,6 +115,10 @@ impl Homes {
         Ok(homes)
     }
 
+    pub(crate) fn nodes(&self) -> &BTreeMap<String, Arc<Node>> {
+        &self.nodes
+    }
+
     /// Reads the cluster's settings and all records.
     pub(crate) fn read_records(view: &ReadTx) -> Result<Homes, StoreError> {
         let mut homes = Homes::default();
