@@ -63,7 +63,7 @@ pub fn node_name(node: &Node) -> String {
 /// Returns a node's name for messages. A node chooses its own hostname, and operators paste the
 /// commands that messages suggest. The ID is therefore returned unless the name is one short word
 /// that neither a shell nor a command reads as something else.
-pub(crate) fn node_display_name(node: &Node) -> String {
+pub fn node_display_name(node: &Node) -> String {
     const BYTES_MAX: usize = 255;
     let name = node_name(node);
     let is_word = name.starts_with(char::is_alphanumeric)
