@@ -89,6 +89,11 @@ groups:
         for: 30s
         annotations:
           summary: Node {{ $labels.subject }} is down
+      - alert: SwarmNodeStuck
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="node_stuck"})
+        for: 1m
+        annotations:
+          summary: Node {{ $labels.subject }} accepts no tasks
       - alert: SwarmAddressesLow
         expr: max by (job, severity, subject) (swarm_doctor_finding{check="addresses_low"})
         for: 5m

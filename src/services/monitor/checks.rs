@@ -55,6 +55,8 @@ const PENDING_SECS_MAX: i64 = 30;
 /// Time allowed for an update's new task to start, including the image pull and stopping the
 /// previous task.
 const STARTING_SECS_MAX: i64 = 5 * MINUTE;
+/// Time in which a ready node must accept a task, which it does before it pulls the image.
+const UNACCEPTED_SECS_MAX: i64 = 2 * MINUTE;
 /// With at least this restart delay, successful exits count as periodic runs, not a crash loop.
 const PERIODIC_DELAY_SECS: i64 = MINUTE;
 /// Maximum findings listed per check. The rest are counted in one additional finding.
@@ -77,6 +79,7 @@ pub(super) fn evaluate(facts: &Facts) -> Vec<Finding> {
     }
     checks.certificates();
     checks.nodes();
+    checks.stuck_nodes();
     checks.addresses();
     checks.older_managers();
     let problems = data_problems(&facts.workload).into_iter();
@@ -763,6 +766,32 @@ impl Checks<'_> {
                 ),
             };
             self.add("node_down", WARNING, &node.name, message, fix);
+        }
+    }
+
+    /// Reports nodes that send heartbeats but take no tasks, like an Engine in an endless template.
+    fn stuck_nodes(&mut self) {
+        let facts = self.facts;
+        if facts.raft_status().leader_raft_id == 0 {
+            return;
+        }
+        for (id, node) in &facts.workload.nodes {
+            if let Some((assigned_at, task)) = &node.unaccepted
+                && node.state == State::Ready
+                && facts.workload.now.saturating_sub(*assigned_at) > UNACCEPTED_SECS_MAX
+            {
+                let message = format!(
+                    "node {} is ready, but has not accepted task {} since {}",
+                    node.name,
+                    short_task_name(task),
+                    rfc3339_secs(*assigned_at)
+                );
+                let fix = format!(
+                    "correct any endless template in the services of `docker node ps {id}`, then \
+                     run `systemctl restart docker` there, which stops its containers"
+                );
+                self.add("node_stuck", WARNING, &node.name, message, fix);
+            }
         }
     }
 

@@ -414,6 +414,28 @@ fn facts_at(store: &Store, now: i64) -> Facts {
 }
 
 #[tokio::test]
+async fn ready_node_that_accepts_no_task_is_named() {
+    use crate::api::types::{Node, node_status};
+
+    let test_store = store_with_service().await;
+    let (store, now) = (test_store.store(), time::now().seconds);
+    let mut node = Node {
+        id: "n1".into(),
+        ..Default::default()
+    };
+    node.status
+        .get_or_insert_default()
+        .set_state(node_status::State::Ready);
+    store.update(|tx| tx.create(node)).await.unwrap();
+    let mut task = Arc::unwrap_or_clone(add_task(&store, TaskState::Assigned, now).await);
+    task.node_id = "n1".into();
+    store.update(|tx| tx.update(task)).await.unwrap();
+    let is_stuck_at =
+        |time| findings(|facts| *facts = facts_at(&store, time)).contains("node_stuck");
+    assert_eq!([now, now + DAY].map(is_stuck_at), [false, true]);
+}
+
+#[tokio::test]
 async fn crash_loop_starts_at_three_failures_and_ends_with_a_stable_task() {
     let test_store = store_with_service().await;
     let (store, now) = (test_store.store(), time::now().seconds + DAY);

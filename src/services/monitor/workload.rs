@@ -70,6 +70,8 @@ pub(super) struct NodeFacts {
     pub swarmd_id: Option<String>,
     /// Whether the host has the manager role, as a raft member or not.
     pub is_manager: bool,
+    /// The earliest assigned task that the node has not reported on, with its time of assignment.
+    pub unaccepted: Option<(i64, Arc<Task>)>,
 }
 
 #[derive(Default)]
@@ -129,6 +131,7 @@ impl Workload {
             let facts = service_facts(view, service, &nodes, now)?;
             workload.services.insert(service.id.clone(), facts);
         }
+        workload.read_unaccepted(view)?;
         workload.read_pending(view, now)?;
         workload.read_cluster(view)?;
         workload.read_data(view)?;
@@ -158,6 +161,20 @@ impl Workload {
                 if pending.count == 1 || age_secs(task, now) > pending.age_secs {
                     pending.age_secs = age_secs(task, now);
                     pending.error = truncate(&task.status().err);
+                }
+            }
+        })
+    }
+
+    fn read_unaccepted(&mut self, view: &ReadTx) -> Result<(), StoreError> {
+        let is_unaccepted = |_, observed| observed == task::ASSIGNED;
+        view.each_task_in_states(is_unaccepted, |task| {
+            if let Some(node) = self.nodes.get_mut(&task.node_id) {
+                let time = task.status().timestamp.or(task.meta().created_at);
+                let assigned_at = time.unwrap_or_default().seconds;
+                let earliest = node.unaccepted.as_ref();
+                if earliest.is_none_or(|(earliest, _)| assigned_at < *earliest) {
+                    node.unaccepted = Some((assigned_at, task.clone()));
                 }
             }
         })
@@ -195,6 +212,7 @@ fn node_facts(node: &Node) -> NodeFacts {
         availability: node.spec().availability(),
         swarmd_id: pair::hidden_swarmd_id(node).map(str::to_owned),
         is_manager: pair::effective_role(node) == NodeRole::Manager as i32,
+        unaccepted: None,
     }
 }
 
