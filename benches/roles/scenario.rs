@@ -162,7 +162,12 @@ fn largest_service(client: &Client, number: usize) -> u16 {
 }
 
 fn most_replicas(client: &Client, number: usize) -> u16 {
-    client.create_and_remove("services", &service("app", number, 1000))
+    let spec = service("app", number, 1000);
+    let status = client.create("services", &spec);
+    // This leaves the orchestrator time to create the tasks.
+    client.filter("tasks", "app", 1);
+    client.remove("services", &spec);
+    status
 }
 
 /// Repeats an attack until `end`, and returns how often it got each status.
@@ -173,6 +178,10 @@ fn repeat(client: &Client, attack: Attack, end: Instant) -> BTreeMap<u16, usize>
             .entry(attack(client, rand::random::<u32>() as usize))
             .or_default() += 1;
     }
+    assert!(
+        statuses.keys().any(|status| *status != 0),
+        "the attack was never answered"
+    );
     statuses
 }
 
@@ -227,7 +236,7 @@ pub fn run(mut manager: Swarmd) -> Outcome {
     let before_mb = memory_mb(pid, "RssAnon");
     let _stalled = ["view", "deploy"].map(|role| {
         [
-            client(role).stall("/events?since=1", 200),
+            client(role).stall("/events", 200),
             client(role).stall("/tasks", 2),
         ]
     });
