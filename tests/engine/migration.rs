@@ -40,6 +40,11 @@ fn migrate(managers: &mut [Machine], worker: &Machine) {
 
 #[test]
 fn migration_and_revert_restart_no_container() {
+    migrate_and_revert("true");
+}
+
+/// Runs the script `in_between` on the manager before the revert.
+fn migrate_and_revert(in_between: &str) {
     if !engine_available() {
         return;
     }
@@ -56,6 +61,7 @@ fn migration_and_revert_restart_no_container() {
     );
     manager.wait_output(NODES, "host1:Ready host2:Ready");
     manager.sh("echo kept | docker config create migrated -");
+    manager.sh(in_between);
 
     let socket = manager.engine.control_socket();
     let output = manager.sh(&format!(
@@ -76,6 +82,11 @@ fn migration_and_revert_restart_no_container() {
 
 mod slow {
     use super::*;
+
+    #[test]
+    fn revert_with_autolock_restarts_no_container() {
+        migrate_and_revert("docker swarm update --autolock");
+    }
 
     #[test]
     fn backup_brings_back_a_migrated_cluster_that_lost_all_managers() {

@@ -134,7 +134,7 @@ impl Listener {
     /// Like [`Listener::serve`], until `stop` completes. If systemd holds the socket, leaves new
     /// clients to the next process, and lets open requests and streams finish.
     pub(crate) async fn serve_until(self, name: String, router: Router, stop: impl Future) {
-        let server = Server::new(name, router, &Capacity::FULL);
+        let server = Server::new(name, router, &Capacity::full());
         let mut connections = JoinSet::new();
         tokio::select! {
             never = self.accept_all(&server, &mut connections) => match never {},
@@ -199,12 +199,14 @@ pub(crate) struct Capacity {
 }
 
 impl Capacity {
-    /// The capacity for the role `admin`.
-    pub(crate) const FULL: Capacity = Capacity {
-        connections: MAX_CONNECTIONS,
-        buffer_bytes: 1 << 20,
-        runtime: None,
-    };
+    /// Returns the capacity for the role `admin`.
+    pub(crate) fn full() -> Capacity {
+        Capacity {
+            connections: MAX_CONNECTIONS,
+            buffer_bytes: 1 << 20,
+            runtime: None,
+        }
+    }
 
     /// Returns the capacity for a limited role. It has a thread of its own, so that parsing its
     /// requests and encoding its responses delays no heartbeat and no other listener.
@@ -315,7 +317,11 @@ mod tests {
             tokio::spawn(serve_connection(
                 server,
                 Origin::default(),
-                Server::new(String::new(), Router::new().fallback(slow), &Capacity::FULL),
+                Server::new(
+                    String::new(),
+                    Router::new().fallback(slow),
+                    &Capacity::full(),
+                ),
             ));
             client.write_all(request.as_bytes()).await.unwrap();
             let mut response = String::new();

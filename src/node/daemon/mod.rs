@@ -196,7 +196,7 @@ impl Daemon {
                 Some(_) => {
                     Capacity::limited().context("cannot start a thread for the Docker API")?
                 }
-                None => Capacity::FULL,
+                None => Capacity::full(),
             };
             let router = Api::clone(api).router(engine.clone(), scope);
             let server = listener.serve(name, router, capacity);
