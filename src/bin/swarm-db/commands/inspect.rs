@@ -86,7 +86,7 @@ fn print_text(
         fields.push(("Epoch", format!("{epoch:x}")));
     }
     match &report.database {
-        Part::Read(db) => fields.extend(db_summary(db)),
+        Part::Read(db) => fields.extend(db_summary(db, &report.state_dir)),
         Part::Unreadable(reason) => fields.push(("Database", format!("unreadable: {reason}"))),
     }
     if let Some(docker) = &inspection.docker {
@@ -139,7 +139,7 @@ fn print_objects(
     writeln!(out, "\n{}", kind.name())?;
     let mut list = List::new(out, Format::Table, kind.columns())?;
     let listing = list_objects(inspection, kind, limit, |line| {
-        list.add(&abbreviate(line), |line| kind.cells(line))
+        list.add(&abbreviate(kind, line), |line| kind.cells(line))
     })?;
     list.end()?;
     for reason in &listing.errors {
@@ -158,9 +158,11 @@ fn print_objects(
 }
 
 /// Leaves out the parts of a name that other columns show, such as the ID in the name of a task.
-fn abbreviate(line: &ObjectLine) -> ObjectLine {
+fn abbreviate(kind: Kind, line: &ObjectLine) -> ObjectLine {
     let mut line = line.clone();
-    if let Some(name) = line.name.strip_suffix(&format!(".{}", line.id)) {
+    if let Kind::Objects(Table::Task | Table::Resource) = kind
+        && let Some(name) = line.name.strip_suffix(&format!(".{}", line.id))
+    {
         line.name = if name == line.detail { "" } else { name }.to_owned();
     }
     line
@@ -261,12 +263,14 @@ fn log_summary(log: &LogReport) -> Vec<(&'static str, String)> {
     fields
 }
 
-fn db_summary(db: &DbReport) -> Vec<(&'static str, String)> {
+fn db_summary(db: &DbReport, state_dir: &str) -> Vec<(&'static str, String)> {
     let removed: Vec<String> = db.removed.iter().map(|id| format_raft_id(*id)).collect();
     let applied = format!("{} (term {})", db.applied, db.applied_term);
+    let path = Path::new(&db.path);
+    let path = path.strip_prefix(state_dir).unwrap_or(path).display();
     let database = format!(
-        "{}, layout {}, created by release {}, {} bytes",
-        db.path, db.layout, db.created_by, db.bytes
+        "{path}, layout {}, created by release {}, {} bytes",
+        db.layout, db.created_by, db.bytes
     );
     let mut fields = vec![("Applied", applied), ("Database", database)];
     if !removed.is_empty() {
