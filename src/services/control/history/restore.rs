@@ -16,10 +16,10 @@ use crate::services::control::service::ports::PortClaim;
 use crate::services::control::service::update::ServiceUpdate;
 use crate::services::control::versions::{self, Versioned};
 use crate::services::control::{
-    ControlError, ControlResult, ControlService, create_named, network, service, validate,
+    ControlError, ControlResult, ControlService, create_named, fetch_for_update, network, service,
+    validate,
 };
 use crate::services::history::{query, stack_of};
-use crate::services::orchestrator::updater::records::delete_history;
 use crate::storage::{AnyObject, By, ReadTx, StoreError, StoreObject, Tx};
 
 /// The kinds that can be restored, in an order in which each follows those that it refers to.
@@ -185,9 +185,10 @@ impl Step {
     /// Brings the object into the desired state.
     fn run(&self, tx: &mut Tx) -> ControlResult<Action> {
         match self {
-            Step::Prune(service) => {
-                delete_history(tx, &service.id)?;
-                tx.delete::<Service>(&service.id)?;
+            Step::Prune(added) => {
+                let stored = fetch_for_update::<Service>(tx, &added.id)?;
+                service::prepare_removal(tx, &stored)?;
+                tx.delete::<Service>(&added.id)?;
                 Ok(Action::Remove)
             }
             Step::Restore(target) => target.restore(tx),

@@ -68,14 +68,17 @@ impl ControlService {
         &self,
         request: RemoveServiceRequest,
     ) -> ControlResult<Response<RemoveServiceResponse>> {
-        let cleanup = |tx: &mut Tx, service: &Service| {
-            pin::record_removal(tx, service)?;
-            Ok(delete_history(tx, &service.id)?)
-        };
-        self.remove_object(request.service_id, cleanup).await?;
+        self.remove_object(request.service_id, prepare_removal)
+            .await?;
         self.ports.apply_events();
         Ok(Response::new(RemoveServiceResponse {}))
     }
+}
+
+/// Updates the records of a service that the transaction is about to delete.
+pub(super) fn prepare_removal(tx: &mut Tx, service: &Service) -> ControlResult<()> {
+    pin::record_removal(tx, service)?;
+    Ok(delete_history(tx, &service.id)?)
 }
 
 impl Scan for ListServicesRequest {
