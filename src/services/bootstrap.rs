@@ -18,7 +18,7 @@ use crate::identity::enroll::token::TokenError;
 use crate::identity::keys::ca_key::CaKeyError;
 use crate::identity::pki::root_ca::DEFAULT_NODE_LIFETIME;
 use crate::identity::{CaPassphrases, Credentials, JoinToken, UnlockKey};
-use crate::services::keys::{kek_rotation, network};
+use crate::services::keys::network;
 use crate::storage::{By, ReadTx, Store, StoreError, Tx};
 
 /// Name of the one cluster object.
@@ -107,7 +107,7 @@ impl BootstrapConfig {
             default_address_pool: pools.map(ToString::to_string).collect(),
             subnet_size: self.network.prefix_len(),
             vxlanudp_port: self.network.data_path_port,
-            unlock_keys: Vec::from_iter(unlock_key.map(kek_rotation::unlock_key_entry)),
+            unlock_keys: Vec::from_iter(unlock_key.map(UnlockKey::cluster_entry)),
             ..Default::default()
         };
         network::ensure_network_keys(&mut cluster);
@@ -256,6 +256,7 @@ mod tests {
     use super::*;
     use crate::api::roles::Role;
     use crate::identity::testutil::TestCluster;
+    use crate::services::keys::kek_rotation;
     use crate::storage::By;
     use crate::storage::testutil::TestStore;
 

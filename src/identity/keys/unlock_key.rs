@@ -9,7 +9,11 @@ use std::fmt;
 use data_encoding::BASE64_NOPAD;
 use zeroize::Zeroizing;
 
+use crate::api::types::EncryptionKey;
 use crate::identity::pki::private_key::fill_random;
+
+/// Subsystem of the manager entry in `Cluster.unlock_keys`. Other entries are left untouched.
+pub(crate) const SUBSYSTEM: &str = "swarm-manager";
 
 const PREFIX: &str = "SWMKEY-1-";
 /// Length of a new key.
@@ -88,6 +92,15 @@ impl UnlockKey {
 
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
+    }
+
+    /// Builds this key's entry in `Cluster.unlock_keys`.
+    pub(crate) fn cluster_entry(&self) -> EncryptionKey {
+        EncryptionKey {
+            subsystem: SUBSYSTEM.to_owned(),
+            key: self.as_bytes().to_vec(),
+            ..Default::default()
+        }
     }
 }
 

@@ -15,10 +15,10 @@ use tokio::time::Instant;
 
 use super::dek_rotation::DekRotator;
 use crate::api::roles::Role;
-use crate::api::types::{Cluster, EncryptionKey};
+use crate::api::types::Cluster;
 use crate::identity::enroll::renewal::RenewalTrigger;
 use crate::identity::keys::key_file::{KekChange, KeyFileError};
-use crate::identity::keys::unlock_key::UnlockKeyError;
+use crate::identity::keys::unlock_key::{SUBSYSTEM, UnlockKeyError};
 use crate::identity::{Kek, SecurityConfig, UnlockKey};
 use crate::runtime::{blocking, sleep_until};
 use crate::storage::{Interest, RecvError, Store, StoreObject, Table};
@@ -98,18 +98,6 @@ impl Autolock {
     }
 }
 
-/// Subsystem of the manager entry in `Cluster.unlock_keys`. Other entries are left untouched.
-const SUBSYSTEM: &str = "swarm-manager";
-
-/// Builds the `Cluster.unlock_keys` entry for `key`.
-pub(crate) fn unlock_key_entry(key: &UnlockKey) -> EncryptionKey {
-    EncryptionKey {
-        subsystem: SUBSYSTEM.to_owned(),
-        key: key.as_bytes().to_vec(),
-        ..Default::default()
-    }
-}
-
 pub(crate) fn autolock_enabled(cluster: &Cluster) -> bool {
     cluster.spec().encryption_config().auto_lock_managers
 }
@@ -131,7 +119,7 @@ pub(crate) fn update_unlock_key(cluster: &mut Cluster, rotate: bool) -> Result<(
     }
     entries.retain(|entry| entry.subsystem != SUBSYSTEM);
     if autolock_enabled {
-        entries.push(unlock_key_entry(&UnlockKey::generate()?));
+        entries.push(UnlockKey::generate()?.cluster_entry());
     }
     Ok(())
 }
