@@ -43,7 +43,7 @@ fn migration_and_revert_restart_no_container() {
     migrate_and_revert("true");
 }
 
-/// Runs the script `in_between` on the manager before the revert.
+/// Runs the script `in_between` on the manager before the revert. It prints flags for `swarm-db`.
 fn migrate_and_revert(in_between: &str) {
     if !engine_available() {
         return;
@@ -61,7 +61,7 @@ fn migrate_and_revert(in_between: &str) {
     );
     manager.wait_output(NODES, "host1:Ready host2:Ready");
     manager.sh("echo kept | docker config create migrated -");
-    manager.sh(in_between);
+    let flags = manager.sh(in_between);
 
     let socket = manager.engine.control_socket();
     let output = manager.sh(&format!(
@@ -69,7 +69,9 @@ fn migrate_and_revert(in_between: &str) {
         socket.display()
     ));
     assert_contains(&output, "Docker keeps no history of changes");
-    let history = manager.sh("swarm-db history $(ls -d $STATE-backups/backup-* | tail -n 1)");
+    let history = manager.sh(&format!(
+        "swarm-db history {flags} $(ls -d $STATE-backups/backup-* | tail -n 1)"
+    ));
     assert_contains(&history, "config/migrated");
     let on_engine = |script: &str| format!("export DOCKER_HOST=$ENGINE; {script}");
     manager.wait_output(
@@ -85,7 +87,10 @@ mod slow {
 
     #[test]
     fn revert_with_autolock_restarts_no_container() {
-        migrate_and_revert("docker swarm update --autolock");
+        migrate_and_revert(
+            "docker swarm update --autolock >/dev/null
+             echo --unlock-key $(docker swarm unlock-key -q)",
+        );
     }
 
     #[test]

@@ -34,8 +34,10 @@ mod validate;
 mod versions;
 mod volume;
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tonic::metadata::MetadataValue;
@@ -122,8 +124,8 @@ pub struct ControlService {
     options: ControlOptions,
     /// Held while a List request reads the store.
     scan_permits: Arc<Semaphore>,
-    /// The `scan_permits` of the roles `view` and `deploy`, so that no other client waits for them.
-    limited_scan_permits: Arc<Semaphore>,
+    /// The `scan_permits` of each limited listener by its name, so that no other client waits for them.
+    limited_scan_permits: Arc<Mutex<HashMap<String, Arc<Semaphore>>>>,
     /// Held for as long as a paged list is open, including while it waits for its client.
     paged_list_permits: Arc<Semaphore>,
     allocator: Allocator,
@@ -147,7 +149,7 @@ impl ControlService {
             scan_permits: Arc::new(Semaphore::new(options.scans_max)),
             paged_list_permits: Arc::new(Semaphore::new(list::PAGED_LISTS_MAX)),
             ports: service::ports::PortIndex::new(store.clone()),
-            limited_scan_permits: Arc::new(Semaphore::new(list::LIMITED_SCANS_MAX)),
+            limited_scan_permits: Arc::default(),
             stacks: access::SharedIndex::default(),
             actor: Arc::default(),
             is_restoring: false,
@@ -182,7 +184,11 @@ impl ControlService {
         let mut control = self.clone();
         control.actor = Arc::new(actor::of(request)?);
         if control.actor.scope.is_some() {
-            control.scan_permits = self.limited_scan_permits.clone();
+            let mut listeners = self.limited_scan_permits.lock();
+            let permits = listeners.entry(control.actor.listener.clone());
+            let permits =
+                permits.or_insert_with(|| Arc::new(Semaphore::new(list::LIMITED_SCANS_MAX)));
+            control.scan_permits = Arc::clone(permits);
         }
         Ok(control)
     }

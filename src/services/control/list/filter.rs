@@ -7,8 +7,9 @@
 //!
 //! A *selector* is a [`By`]: the store query that finds the candidates for a filter.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
+use crate::api::naming::lower;
 use crate::services::control::error::{ControlError, ControlResult};
 use crate::storage::By;
 
@@ -52,7 +53,28 @@ impl<'a> Values<'a> {
 
     /// Returns a selector for objects that match any of the values, or `None` without values.
     pub(crate) fn selector(&self, by: impl Fn(String) -> By) -> Option<By> {
-        any_of(self.values.iter().cloned().map(by))
+        let mut seen = HashSet::new();
+        let distinct = self.values.iter().filter(|value| seen.insert(*value));
+        any_of(distinct.cloned().map(by))
+    }
+
+    /// Returns a selector for name prefixes that finds no object twice, however they overlap.
+    fn name_prefix_selector(&self) -> Option<By> {
+        let prefixes = || self.values.iter().map(|prefix| lower(prefix));
+        let mut shortest: BTreeSet<String> = BTreeSet::new();
+        for prefix in BTreeSet::from_iter(prefixes()) {
+            if shortest
+                .last()
+                .is_none_or(|last| !prefix.starts_with(last.as_str()))
+            {
+                shortest.insert(prefix);
+            }
+        }
+        any_of(
+            prefixes()
+                .filter(|prefix| shortest.remove(prefix))
+                .map(By::NamePrefix),
+        )
     }
 }
 
@@ -122,7 +144,7 @@ impl<'a> NameFilters<'a> {
     pub(crate) fn selectors(&self) -> [Option<By>; 3] {
         [
             self.names.selector(By::Name),
-            self.name_prefixes.selector(By::NamePrefix),
+            self.name_prefixes.name_prefix_selector(),
             self.id_prefixes.selector(By::IdPrefix),
         ]
     }
@@ -130,5 +152,27 @@ impl<'a> NameFilters<'a> {
     /// Returns a selector for the union of the filters, or for all objects if none is set.
     pub(crate) fn union(&self) -> By {
         any_of(self.selectors().into_iter().flatten()).unwrap_or(By::All)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn overlapping_values_cost_one_lookup() {
+        let values = ["web", "app_", "APP", "app", "web"].map(str::to_owned);
+        let values = Values::new(&values).unwrap();
+        let any = |by: fn(String) -> By, values: &[&str]| {
+            any_of(values.iter().map(|value| by(value.to_string())))
+        };
+        assert_eq!(
+            values.name_prefix_selector(),
+            any(By::NamePrefix, &["web", "app"])
+        );
+        assert_eq!(
+            values.selector(By::NodeId),
+            any(By::NodeId, &["web", "app_", "APP", "app"])
+        );
     }
 }

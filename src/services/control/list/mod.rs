@@ -24,7 +24,7 @@ use crate::storage::{ReadTx, StoreError};
 /// Maximum number of open paged lists, each of which holds a thread. Further requests wait,
 /// unless their result fits into one page.
 pub(super) const PAGED_LISTS_MAX: usize = 64;
-/// Maximum number of scans at once for all clients with a limited role.
+/// Maximum number of scans at once for one listener with a limited role.
 pub(super) const LIMITED_SCANS_MAX: usize = 2;
 /// The estimated memory size at which a page is full. A page can exceed this by one object.
 const PAGE_BYTES: usize = 1 << 20;
