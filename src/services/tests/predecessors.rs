@@ -199,6 +199,7 @@ fn next_run_of_a_job_waits_for_one_that_writes_to_its_volume() {
 #[test]
 fn restored_node_must_report_the_end_of_its_tasks() {
     let mut world = with_db("volume=data");
+    run(&mut world, "cluster history=0; default-affinity require");
     run(
         &mut world,
         "agents never-stop; node n1 down; remove-node n1",

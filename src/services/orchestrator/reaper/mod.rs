@@ -437,6 +437,11 @@ fn plan_slots<'a>(
         let limit = if node_removed { 0 } else { limit };
         let last = tasks.iter().max_by_key(|task| task::creation_key(task));
         let last_id = last.map(|task| task.id.clone());
+        let orphans = if node_removed {
+            Vec::new()
+        } else {
+            awaited_orphans(&tasks)
+        };
         // Keep a job's completed tasks and its last attempt. Also keep a terminated task that must
         // not be restarted: without it, the slot would be filled again.
         let must_keep = |task: &Task| {
@@ -446,11 +451,27 @@ fn plan_slots<'a>(
                 task::is_terminal(task) && !may_restart
             };
             task::is_completed_job_task(task)
+                || orphans.contains(&task.id)
                 || (is_last && (task.job_iteration.is_some() || occupies_slot()))
         };
         plans.push((slot, plan_slot(tasks, limit, must_keep)));
     }
     Ok(plans)
+}
+
+/// Returns the IDs of a slot's orphaned tasks that a successor must wait for if their node is
+/// restored: those that write to a mount, until a later task has been assigned to another node.
+fn awaited_orphans(tasks: &[Arc<Task>]) -> Vec<String> {
+    let placed = tasks.iter().filter(|task| task::is_placed(task));
+    let Some(last) = placed.max_by_key(|task| task::creation_key(task)) else {
+        return Vec::new();
+    };
+    let orphans = tasks.iter().filter(|task| {
+        task.node_id == last.node_id
+            && task::observed_state(task) == ORPHANED
+            && task::writes_to_mount(task)
+    });
+    orphans.map(|task| task.id.clone()).collect()
 }
 
 /// Returns the tasks of each of `slots`, in the same order.
