@@ -41,7 +41,7 @@ const ATTACKS: &[(&str, &str, Attack)] = &[
         c.send("GET", "/services?status=1", "").0
     }),
     ("view", "refused routes", |c, n| {
-        c.send("GET", &format!("/{n:030000}"), "").0
+        c.send("GET", &format!("/{n:015000}"), "").0
     }),
     ("deploy", "full lists", |c, _| c.send("GET", "/tasks", "").0),
     ("deploy", "20,000 aliases", many_aliases),
@@ -107,7 +107,7 @@ impl Client {
     fn stall(&self, path: &str, count: usize) -> Vec<UnixStream> {
         let open = |_| {
             let mut stream = UnixStream::connect(&self.0).unwrap();
-            let head = format!("GET {path} HTTP/1.1\r\nPadding: {:030000}\r\n\r\n", 0);
+            let head = format!("GET {path} HTTP/1.1\r\nPadding: {:015000}\r\n\r\n", 0);
             stream.write_all(head.as_bytes()).unwrap();
             stream
         };
@@ -236,7 +236,7 @@ pub fn run(mut manager: Swarmd) -> Outcome {
     let before_mb = memory_mb(pid, "RssAnon");
     let _stalled = ["view", "deploy"].map(|role| {
         [
-            client(role).stall("/events", 200),
+            client(role).stall("/events", 100),
             client(role).stall("/tasks", 2),
         ]
     });

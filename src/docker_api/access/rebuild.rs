@@ -17,7 +17,7 @@ const HEADERS: [&str; 2] = ["content-type", "x-registry-auth"];
 const ESCAPED_IN_PATH: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'_');
 
 const PATH_BYTES_MAX: usize = 1024;
-const QUERY_BYTES_MAX: usize = 16 << 10;
+const QUERY_BYTES_MAX: usize = 12 << 10;
 /// Large enough for the largest config in base64.
 const BODY_BYTES_MAX: usize = 1536 << 10;
 /// Maximum number of values of one filter. Clients list the tasks of many services at once.

@@ -218,8 +218,8 @@ impl Capacity {
             .enable_all()
             .build()?;
         Ok(Capacity {
-            connections: 256,
-            buffer_bytes: 32 << 10,
+            connections: 128,
+            buffer_bytes: 16 << 10,
             runtime: Some(runtime),
         })
     }
