@@ -32,7 +32,7 @@ const ATTACKS: &[(&str, &str, Attack)] = &[
         c.filter("networks", r"\w{200}", 100)
     }),
     ("view", "largest patterns", |c, _| {
-        c.filter("networks", &r"\w?".repeat(170), 8)
+        c.filter("networks", &r"\w?".repeat(150), 8)
     }),
     ("view", "overlapping filters", |c, _| {
         c.filter("tasks", "app", 256)
