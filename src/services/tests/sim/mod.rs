@@ -9,9 +9,9 @@
 //!
 //! | Variable | Test | Effect |
 //! |---|---|---|
-//! | `SWARM_TEST_SEED=7` or `0..500` | `sim::random` | runs these seeds |
-//! | `SWARM_TEST_PRINT=1` | `sim::random` | prints their scripts instead |
-//! | `SWARM_TEST_SCRIPT=FILE` | `sim::script` | runs the commands in a file, and prints the trace |
+//! | `SWARM_TEST_SEED=7` or `0..500` | `rules_hold` | runs these seeds |
+//! | `SWARM_TEST_PRINT=1` | `rules_hold` | prints their scripts instead |
+//! | `SWARM_TEST_SCRIPT=FILE` | `services::tests::sim::script` | runs a file, and prints the trace |
 //!
 //! A new event is a command in [`script`] and an entry in the table of [`random`]. A new invariant
 //! is a [`Rule`], and a check in the [`oracle`].

@@ -102,7 +102,8 @@ impl Data {
         hosts: &Hosts,
         trace: &mut Trace,
     ) {
-        let is_exempt = |job: &Revision| job.pin.is_some() || !job.requires_data();
+        let is_exempt =
+            |job: &Revision| job.pin.is_some() || job.names_host() || !job.requires_data();
         if facts.revisions_of(task).iter().any(is_exempt) {
             return;
         }

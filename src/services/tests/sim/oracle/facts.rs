@@ -54,6 +54,12 @@ impl Revision {
             }
     }
 
+    pub(super) fn names_host(&self) -> bool {
+        constraints(&self.service)
+            .iter()
+            .any(|constraint| constraint.starts_with("node.hostname=="))
+    }
+
     pub(super) fn has_start_first(&self) -> bool {
         let spec = self.service.spec();
         [spec.update().order(), spec.rollback().order()].contains(&UpdateOrder::StartFirst)
@@ -71,6 +77,11 @@ pub(crate) struct Facts {
     pub tasks: BTreeMap<String, Arc<Task>>,
     /// The IDs of the tasks that an operator has deleted.
     pub deleted_tasks: BTreeSet<String>,
+    /// The IDs of the tasks that have been orphaned.
+    pub(super) orphaned: BTreeSet<String>,
+    /// The IDs of the tasks that were deleted with their service or slot, or after their slot had
+    /// gone to another node.
+    pub(super) superseded: BTreeSet<String>,
     /// By service name, oldest first.
     revisions: BTreeMap<String, Vec<Revision>>,
     /// By task ID, also for tasks that are gone.
@@ -104,6 +115,15 @@ impl Facts {
         self.is_lost(node_id) || self.returned.get(node_id).is_some_and(|at| *at >= since)
     }
 
+    fn has_waiting_successor(&self, task: &Task) -> bool {
+        self.services
+            .get(service_name(task))
+            .is_some_and(|service| service.id == task.service_id)
+            && self.tasks.values().any(|other| {
+                share_slot(task, other) && is_wanted(other) && other.node_id.is_empty()
+            })
+    }
+
     fn is_lost(&self, node_id: &str) -> bool {
         self.nodes
             .get(node_id)
@@ -126,6 +146,11 @@ impl Facts {
                 (AnyObject::Task(task), Action::Remove) => {
                     trace.log(format_args!("  task {} deleted", task_name(task)));
                     self.tasks.remove(&task.id);
+                    if task.desired_state == TaskState::Remove as i32
+                        || !self.has_waiting_successor(task)
+                    {
+                        self.superseded.insert(task.id.clone());
+                    }
                 }
                 (AnyObject::Task(task), _) => {
                     let (name, states) = (task_name(task), format_states(task));
@@ -136,6 +161,9 @@ impl Facts {
                     ));
                     self.created.entry(task.id.clone()).or_insert(self.now);
                     self.tasks.insert(task.id.clone(), task.clone());
+                    if task.status().state() == TaskState::Orphaned {
+                        self.orphaned.insert(task.id.clone());
+                    }
                 }
                 _ => {}
             }

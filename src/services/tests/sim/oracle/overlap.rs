@@ -56,12 +56,26 @@ fn must_exclude(a: &Task, b: &Task, facts: &Facts) -> bool {
     if a.node_id != b.node_id && facts.was_lost(&older.node_id, facts.created(older)) {
         return false;
     }
+    if is_given_up(older, facts) {
+        return false;
+    }
     if share_state(older, newer, facts) {
         let is_single = |revision: &Revision| replicas(&revision.service) <= Some(1);
         return share_slot(a, b) || facts.revisions_of(older).iter().all(is_single);
     }
-    let was_removed = facts.removed.get(&older.node_id) > Some(&facts.created(older));
-    a.service_id == b.service_id && share_slot(a, b) && !was_removed
+    a.service_id == b.service_id && share_slot(a, b)
+}
+
+/// Returns true if the managers no longer have to wait for a task, even on its own node.
+///
+/// The removal of a node ends the wait. Restoring it resumes the wait only for a stateful task whose
+/// slot has been waiting for that node all along. A long outage ends it for a task without files.
+fn is_given_up(task: &Task, facts: &Facts) -> bool {
+    if facts.removed.get(&task.node_id) > Some(&facts.created(task)) {
+        return !share_state(task, task, facts) || facts.superseded.contains(&task.id);
+    }
+    let mut mounts = task.spec().container().mounts.iter();
+    facts.orphaned.contains(&task.id) && mounts.all(|mount| mount.readonly)
 }
 
 /// Returns true if a volume has made both tasks stateful for as long as they have existed.
