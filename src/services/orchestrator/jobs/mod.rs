@@ -39,6 +39,8 @@ pub(crate) type JobOrchestrator = Orchestrator<JobMode>;
 #[derive(Debug, Default)]
 pub(crate) struct JobMode {
     progress: HashMap<String, JobProgress>,
+    /// The spec version of each scheduled job for which [`delete_outdated_pending`] has run.
+    checked_specs: HashMap<String, u64>,
 }
 
 impl ServiceMode for JobMode {
@@ -61,6 +63,7 @@ impl ServiceMode for JobMode {
 
     fn forget(&mut self, service_id: &str) {
         self.progress.remove(service_id);
+        self.checked_specs.remove(service_id);
     }
 
     async fn reconcile(
@@ -80,6 +83,15 @@ impl ServiceMode for JobMode {
         if task::is_idle(&service) {
             return Ok(());
         }
+        let spec_version = service.spec_version.unwrap_or_default().index;
+        if task::schedule(&service).is_some()
+            && pass.mode.checked_specs.get(service_id) != Some(&spec_version)
+        {
+            delete_outdated_pending(store, &service).await?;
+            pass.mode
+                .checked_specs
+                .insert(service.id.clone(), spec_version);
+        }
         let iteration = task::iteration(&service).unwrap_or_default().index;
         let mut progress = match cached.filter(|progress| progress.iteration() == iteration) {
             Some(mut progress) => {
@@ -92,6 +104,36 @@ impl ServiceMode for JobMode {
         pass.mode.progress.insert(service.id.clone(), progress);
         Ok(())
     }
+}
+
+/// Deletes the tasks of a scheduled job that wait for a node under an earlier spec, so that their
+/// slots are filled again. An update starts no new run, so they could block the schedule for good.
+async fn delete_outdated_pending(store: &Store, service: &Arc<Service>) -> Result<(), StoreError> {
+    let job = Arc::clone(service);
+    let task_ids = read(store, move |view| {
+        let mut task_ids = Vec::new();
+        view.each::<Task>(By::ServiceId(job.id.clone()), |task| {
+            if task::is_runnable(task)
+                && task.node_id.is_empty()
+                && task.spec() != job.spec().task()
+            {
+                task_ids.push(task.id.clone());
+            }
+        })?;
+        Ok(task_ids)
+    });
+    let task_ids = task_ids.await?;
+    update_in_batches(
+        store,
+        task_ids,
+        "delete an outdated task",
+        |tx, id| match tx.get::<Task>(id)? {
+            Some(task) if task.node_id.is_empty() => tx.delete::<Task>(id),
+            _ => Ok(()),
+        },
+    )
+    .await?;
+    Ok(())
 }
 
 /// Loads the progress of the current iteration, and marks expired tasks for removal.
