@@ -139,6 +139,7 @@ impl Model {
         if hosts[id].power != Power::On {
             return None;
         }
+        oracle.observe_hosts(hosts);
         while let Some(started) = hosts.get_mut(id)?.step(trace) {
             oracle.judge_start(&started, hosts, trace);
         }

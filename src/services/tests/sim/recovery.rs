@@ -113,6 +113,13 @@ async fn treat(sim: &mut Simulation, name: &str) -> tonic::Result<String> {
         return Ok(String::new());
     };
     let service = Operator(sim).service(name)?;
+    let paused = paused_node_of_pending_task(&service, &sim.model.lock());
+    if let Some(id) = paused {
+        Operator(sim)
+            .update_node(&id, |spec| spec.set_availability(Availability::Active))
+            .await?;
+        return Ok(format!("{}: activate {id}\n", problem.finding.check));
+    }
     if has_room(&service, &sim.model.lock()) {
         return Ok(String::new());
     }
@@ -128,6 +135,18 @@ async fn treat(sim: &mut Simulation, name: &str) -> tonic::Result<String> {
     };
     sim.log(remedy);
     Ok(format!("{}: {remedy}\n", problem.finding.check))
+}
+
+/// Returns a node that was paused between the creation and the assignment of a global task.
+fn paused_node_of_pending_task(service: &Service, model: &Model) -> Option<String> {
+    let facts = &model.oracle.facts;
+    facts
+        .tasks
+        .values()
+        .filter(|task| task.service_id == service.id && task.status().state() == TaskState::Pending)
+        .filter_map(|task| facts.nodes.get(&task.node_id))
+        .find(|node| node.spec().availability() == Availability::Pause)
+        .map(|node| node.id.clone())
 }
 
 fn eligible_nodes<'a>(service: &'a Service, model: &'a Model) -> impl Iterator<Item = &'a Node> {

@@ -198,7 +198,7 @@ impl Data {
         let owner = Owner::of(task, mount);
         let writer = facts.created(task);
         let old = self.claims.get(&owner);
-        if old.is_some_and(|old| old.writer > writer) {
+        if old.is_some_and(|old| old.writer > writer && !outlives(task, old, facts)) {
             // The task has been replaced while its host was cut off.
             return;
         }
@@ -221,6 +221,20 @@ impl Data {
             arrived: old.map_or(facts.now, |old| old.arrived),
         };
         self.claims.insert(owner, claim);
+    }
+
+    /// Returns each claim to the old task of a start-first update whose new task was withdrawn. The
+    /// old one has never stopped writing.
+    pub(super) fn let_survivors_write(&mut self, facts: &Facts, hosts: &mut Hosts) {
+        let tasks: Vec<Arc<Task>> = live_containers(hosts).map(|it| it.task.clone()).collect();
+        for task in &tasks {
+            for mount in volume_mounts(task.spec(), task.slot) {
+                let claim = self.claims.get(&Owner::of(task, &mount));
+                if claim.is_some_and(|claim| outlives(task, claim, facts)) {
+                    self.write(task, &mount, facts.created(task), facts, hosts);
+                }
+            }
+        }
     }
 
     /// Lets the services that are at full scale write again. That ends earlier consents, and covers
@@ -299,6 +313,12 @@ impl Data {
             }
         }
     }
+}
+
+/// Returns true if `task` is to run on, and the newer task that made `claim` is not.
+fn outlives(task: &Task, claim: &Claim, facts: &Facts) -> bool {
+    let is_to_run = |id: &str| facts.tasks.get(id).is_some_and(|task| is_wanted(task));
+    claim.writer > facts.created(task) && is_to_run(&task.id) && !is_to_run(&claim.row)
 }
 
 /// Returns a service's tasks if each replica has one, and hosts and managers agree that it runs.

@@ -47,6 +47,11 @@ impl Oracle {
         overlap::judge_start(task, &self.facts, hosts, trace);
     }
 
+    /// Notes that containers may have ended.
+    pub(super) fn observe_hosts(&mut self, hosts: &mut Hosts) {
+        self.data.let_survivors_write(&self.facts, hosts);
+    }
+
     /// Judges the running containers, some time after the last request.
     pub(super) fn judge_steady_state(&mut self, hosts: &mut Hosts, trace: &mut Trace) {
         self.data.judge_steady_state(&self.facts, hosts, trace);

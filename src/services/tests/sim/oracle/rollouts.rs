@@ -74,12 +74,17 @@ impl Rollouts {
             let has_passed = |(other, run): &(Arc<Task>, Duration)| {
                 share_slot(task, other) && is_current(other, service) && *run >= monitor
             };
+            // A change of the constraints that leaves a task in place has nothing to monitor.
+            let was_kept = task.spec().placement != service.spec().task().placement;
             if !is_current(task, service) {
                 trace.violate(
                     Rule::CompletesWhenDone,
                     format!("{} is outdated", task_name(task)),
                 );
-            } else if run_time(task) < monitor && !self.past_runs.iter().any(has_passed) {
+            } else if !was_kept
+                && run_time(task) < monitor
+                && !self.past_runs.iter().any(has_passed)
+            {
                 trace.violate(
                     Rule::CompletesWhenDone,
                     format!("{} has not run for {monitor:?}", task_name(task)),
