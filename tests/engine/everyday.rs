@@ -249,7 +249,9 @@ mod counted {
                 let service = request(&machine.socket(), &format!("GET /services/s{n}"), "", "");
                 let (_, version) = service.split_once(r#""Index":"#).unwrap();
                 let (version, _) = version.split_once('}').unwrap();
-                let update = format!("POST /services/s{n}/update?version={version}");
+                // dockerode repeats the spec in the query.
+                let query = format!("TaskTemplate={}&version={version}", "x".repeat(70_000));
+                let update = format!("POST /services/s{n}/update?{query}");
                 let response = request(&machine.socket(), &update, "", &spec("b"));
                 response.contains(" 200 ").then_some(()).ok_or(response)
             });
