@@ -3,7 +3,7 @@
 use crate::harness::engine::{Engine, IMAGE};
 use crate::harness::lan::Lan;
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{engine_available, scaled};
+use crate::harness::{TIMEOUT, engine_available, scaled, wait_for};
 
 mod counted {
     use super::*;
@@ -40,5 +40,17 @@ mod counted {
                 "999\n1000\n"
             );
         }
+
+        // The Engine sends the logs of its four containers at once.
+        for _ in 0..3 {
+            manager.ctl(&["service", "update", "--force", "web"]);
+        }
+        let times = wait_for("each task has written its lines", TIMEOUT, || {
+            let logs = manager.ctl(&["service", "logs", "--tail=2", "--raw", "-t", "web"]);
+            let times = logs.lines().filter_map(|line| line.split(' ').next());
+            let times = Vec::from_iter(times.map(|time| humantime::parse_rfc3339(time).unwrap()));
+            (times.len() == 8).then_some(times).ok_or(logs)
+        });
+        assert!(times.is_sorted(), "{times:?}");
     }
 }

@@ -12,6 +12,7 @@
 //! [`LogReader`] then subscribes again.
 
 mod broker;
+mod order;
 mod positions;
 mod reader;
 mod subscription;

@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
+use super::order::{self, Batches};
 use super::positions::Positions;
 use crate::api::time;
 use crate::api::types::logs_client::LogsClient;
@@ -17,9 +19,33 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// How long to retry subscribing before the reader fails.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// A reader of the logs of tasks, which it merges by time.
+pub struct LogReader(Batches);
+
+impl LogReader {
+    /// Creates a reader on a manager's control socket. It subscribes on the first read.
+    pub fn new(
+        channel: Channel,
+        selector: LogSelector,
+        options: LogSubscriptionOptions,
+    ) -> LogReader {
+        let follow = options.follow;
+        let subscriber = Subscriber::new(channel, selector, options);
+        let batches = stream::try_unfold(subscriber, |mut subscriber| async {
+            Ok(subscriber.next().await?.map(|batch| (batch, subscriber)))
+        });
+        LogReader(order::by_time(batches.boxed(), follow))
+    }
+
+    /// Returns the next batch of lines, or `None` at the end of the logs.
+    pub async fn next(&mut self) -> Result<Option<Vec<LogMessage>>, Status> {
+        self.0.try_next().await
+    }
+}
+
 /// A log subscription that is reopened when the leader changes. Lines that were delivered before
 /// the change are recognised by their timestamps and skipped.
-pub struct LogReader {
+struct Subscriber {
     client: LogsClient<Channel>,
     selector: LogSelector,
     options: LogSubscriptionOptions,
@@ -34,14 +60,9 @@ pub struct LogReader {
     stream_id: u64,
 }
 
-impl LogReader {
-    /// Creates a reader on a manager's control socket. It subscribes on the first read.
-    pub fn new(
-        channel: Channel,
-        selector: LogSelector,
-        options: LogSubscriptionOptions,
-    ) -> LogReader {
-        LogReader {
+impl Subscriber {
+    fn new(channel: Channel, selector: LogSelector, options: LogSubscriptionOptions) -> Subscriber {
+        Subscriber {
             client: LogsClient::new(channel),
             selector,
             options,
@@ -53,8 +74,7 @@ impl LogReader {
         }
     }
 
-    /// Returns the next batch of lines, or `None` at the end of the logs.
-    pub async fn next(&mut self) -> Result<Option<Vec<LogMessage>>, Status> {
+    async fn next(&mut self) -> Result<Option<Vec<LogMessage>>, Status> {
         loop {
             let Some(stream) = &mut self.stream else {
                 self.stream = Some(self.subscribe().await?);
