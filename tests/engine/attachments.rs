@@ -27,8 +27,15 @@ fn worker_uses_attachable_and_predefined_networks() {
     docker(&format!(
         "run -d --name fixed --network open --ip 10.60.0.77 {IMAGE} sleep 1000"
     ));
-    let ping = docker(&format!("run --rm --network open {IMAGE} ping -c 1 fixed"));
-    assert!(ping.contains("from 10.60.0.77"), "{ping}");
+    // A node's availability concerns only the tasks of services.
+    let node_id = docker("info -f {{.Swarm.NodeID}}");
+    for availability in ["drain", "active"] {
+        ctl(&format!(
+            "node update --availability {availability} {node_id}"
+        ));
+        let ping = docker(&format!("run --rm --network open {IMAGE} ping -c 1 fixed"));
+        assert!(ping.contains("from 10.60.0.77"), "{ping}");
+    }
     let output = engine.docker_output(&["run", "--rm", "--network", "closed", IMAGE, "true"]);
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(error.contains("not manually attachable"), "{error}");

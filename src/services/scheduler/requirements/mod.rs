@@ -23,6 +23,7 @@ use crate::api::types::generic_resource::Resource;
 use crate::api::types::mount::Type as MountType;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::placement_preference::Preference;
+use crate::api::types::task_spec::Runtime;
 use crate::api::types::{GenericResource, Node, Placement, Platform, Task, TaskSpec, node_status};
 use crate::services::orchestrator::eligibility::{has_executor, is_process};
 
@@ -141,6 +142,8 @@ pub struct Requirements {
     pub volume: Option<(String, Option<String>)>,
     /// Whether the task needs the process executor.
     is_process: bool,
+    /// Whether the task attaches a standalone container, which a drain or pause does not concern.
+    is_attachment: bool,
     plugins: Vec<Plugin>,
     constraints: Vec<Constraint>,
     /// The acceptable platforms, with architecture aliases resolved. Empty means any.
@@ -171,6 +174,7 @@ impl Requirements {
             spread: spread_labels(placement),
             volume: None,
             is_process: is_process(spec),
+            is_attachment: matches!(spec.runtime, Some(Runtime::Attachment(_))),
             plugins: required_plugins(task, spec),
             constraints: parse_all(&placement.constraints).unwrap_or_default(),
             platforms: placement.platforms.iter().map(normalized).collect(),
@@ -234,7 +238,7 @@ impl Requirements {
                 .volume
                 .as_ref()
                 .is_none_or(|(_, id)| id.as_ref() == Some(&node.id)),
-            Filter::Ready => is_ready_and_active(node),
+            Filter::Ready => is_ready(node) && (is_active(node) || self.is_attachment),
             Filter::Executor => has_executor(node, self.is_process),
             Filter::Plugin => self.plugins.iter().all(|plugin| has_plugin(node, plugin)),
             Filter::Constraint => matches_all(&self.constraints, node),
@@ -282,9 +286,12 @@ fn first_failing_filter(passes: impl Fn(Filter) -> bool) -> Option<Filter> {
     filters.find(|filter| !passes(*filter))
 }
 
-fn is_ready_and_active(node: &Node) -> bool {
+fn is_ready(node: &Node) -> bool {
     node.status().state() == node_status::State::Ready
-        && node.spec().availability == Availability::Active as i32
+}
+
+fn is_active(node: &Node) -> bool {
+    node.spec().availability == Availability::Active as i32
 }
 
 /// Sums generic resource reservations of the same kind, so that each can be checked independently.

@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::api::types::port_config::PublishMode;
-use crate::api::types::task_spec::Runtime;
 use crate::api::types::{
     ContainerSpec, Driver, Endpoint, Mount, PlacementPreference, PluginDescription, PortConfig,
     SpreadOver, mount,
@@ -48,6 +47,20 @@ fn node_with_plugins(plugins: &[(&str, &str)]) -> Node {
 
 fn rejecting_filter(task: &Task, node: &Node) -> Option<Filter> {
     Requirements::of(task).static_rejection(node)
+}
+
+#[test]
+fn container_attaches_on_a_drained_or_paused_node() {
+    let mut attachment = Task::default();
+    attachment.spec.get_or_insert_default().runtime = Some(Runtime::Attachment(Default::default()));
+    for availability in [Availability::Drain, Availability::Pause] {
+        let mut node = objects::node("n");
+        let spec = node.spec.get_or_insert_default();
+        spec.set_availability(availability);
+        assert_eq!(rejecting_filter(&attachment, &node), None);
+        let task = task_with_container(ContainerSpec::default());
+        assert_eq!(rejecting_filter(&task, &node), Some(Filter::Ready));
+    }
 }
 
 #[test]
