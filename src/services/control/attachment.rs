@@ -23,6 +23,9 @@ use crate::storage::{By, Tx};
 
 /// Maximum number of attachments per node, which bounds what one worker can add to the store.
 pub(super) const NODE_ATTACHMENTS_MAX: usize = 1000;
+/// Number of addresses that a worker may hold in a network of any size. A small one may serve only
+/// the containers of that worker.
+const WORKER_ADDRESSES_MIN: usize = 128;
 
 #[tonic::async_trait]
 impl ResourceAllocator for ControlService {
@@ -98,7 +101,7 @@ fn attach(tx: &mut Tx, node_id: String, request: AttachNetworkRequest) -> Contro
 }
 
 /// Limits the number of a node's attachments, and a worker's to half of the addresses that an
-/// overlay network assigns automatically.
+/// overlay network assigns automatically, or [`WORKER_ADDRESSES_MIN`] if that is more.
 fn check_limits(
     tx: &Tx,
     node_id: &str,
@@ -140,8 +143,8 @@ fn check_limits(
     let size = ranges.iter().map(size_of).reduce(usize::saturating_add);
     // A network that is not allocated yet is assumed to have the default size.
     let size = size.unwrap_or(1 << (32 - network::DEFAULT_SUBNET_SIZE));
-    if uses_ranges(requested) && held >= size.div_ceil(2) {
-        let remedy = ", which hold half of the network's addresses; use a larger subnet";
+    if uses_ranges(requested) && held >= size.div_ceil(2).max(WORKER_ADDRESSES_MIN) {
+        let remedy = ", which hold half of the network's addresses or more; use a larger subnet";
         return exhausted(held, remedy);
     }
     Ok(())

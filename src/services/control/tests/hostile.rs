@@ -202,8 +202,17 @@ fn attach_request(addresses: &[&str]) -> AttachNetworkRequest {
 
 #[tokio::test]
 async fn worker_takes_at_most_half_of_a_network() {
+    check_address_limit("10.0.0.0/23", 256).await;
+    // It may fill a small one.
+    check_address_limit("10.0.0.0/28", 128).await;
+}
+
+async fn check_address_limit(range: &str, limit: usize) {
     let env = Fixture::new();
-    env.put([small_network()]).await;
+    let mut network = small_network();
+    let config = &mut network.ipam.get_or_insert_default().configs[0];
+    (config.subnet, config.range) = ("10.0.0.0/16".into(), range.into());
+    env.put([network]).await;
     env.put([node("m1", Manager, Ready)]).await;
     env.put(["w1", "w2"].map(|id| node(id, Worker, Ready)))
         .await;
@@ -212,7 +221,7 @@ async fn worker_takes_at_most_half_of_a_network() {
         status_text(&env.control.attach_network(request).await)
     };
     for node_id in ["w1", "m1"] {
-        for _ in 0..8 {
+        for _ in 0..limit {
             assert_eq!(attach(node_id, &[]).await, "OK");
         }
     }
@@ -221,7 +230,7 @@ async fn worker_takes_at_most_half_of_a_network() {
         assert!(result.starts_with("ResourceExhausted"), "{result}");
     }
     // An address outside the range, another worker and a manager are not affected.
-    assert_eq!(attach("w1", &["10.0.0.99"]).await, "OK");
+    assert_eq!(attach("w1", &["10.0.9.9"]).await, "OK");
     assert_eq!(attach("w2", &[]).await, "OK");
     assert_eq!(attach("m1", &[]).await, "OK");
 }
