@@ -9,7 +9,7 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 
-use rustix::process::{Resource, Rlimit};
+use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process_group};
 
 /// The original `RLIMIT_NOFILE`, if it has been raised.
 static ORIGINAL_NOFILE_LIMIT: OnceLock<Rlimit> = OnceLock::new();
@@ -48,6 +48,29 @@ pub(crate) fn command(program: &str) -> Command {
         command.pre_exec(setup);
     }
     command
+}
+
+/// Returns a command that runs an operator's script, with the environment of this process.
+pub(crate) fn shell(script: &str) -> tokio::process::Command {
+    let mut shell = command("/bin/sh");
+    // Our own variables hold join tokens, unlock keys and passphrases.
+    let env =
+        std::env::vars_os().filter(|(name, _)| !name.as_encoded_bytes().starts_with(b"SWARM_"));
+    shell.args(["-c", script]).envs(env);
+    shell.into()
+}
+
+/// A child that is killed on drop, with the processes that it has started.
+pub(crate) struct ProcessGroup(pub tokio::process::Child);
+
+impl Drop for ProcessGroup {
+    fn drop(&mut self) {
+        // There is no ID once the child has been waited for.
+        let pid = self.0.id().and_then(|id| Pid::from_raw(id.cast_signed()));
+        if let Some(pid) = pid {
+            let _ = kill_process_group(pid, Signal::KILL);
+        }
+    }
 }
 
 fn close_on_exec_above_stdio() -> io::Result<()> {
