@@ -180,6 +180,7 @@ async fn add_records(dir: &Path) {
         allow_engine_managers: false,
         gossip: false,
         backups: Default::default(),
+        notifier: None,
         keys: Default::default(),
         executor: Executor::None,
     };

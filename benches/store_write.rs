@@ -293,6 +293,7 @@ fn start_manager(
         allow_engine_managers: false,
         gossip: false,
         backups: Default::default(),
+        notifier: None,
         keys: Default::default(),
         executor: Executor::None,
     };

@@ -49,6 +49,11 @@ groups:
         for: 5m
         annotations:
           summary: The last backup of {{ $labels.subject }} failed
+      - alert: SwarmNotifyFailed
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="notify_failed"})
+        for: 5m
+        annotations:
+          summary: Manager {{ $labels.subject }} cannot send notifications
       - alert: SwarmBackupStale
         expr: max by (job, severity, subject) (swarm_doctor_finding{check="backup_stale"})
         for: 5m

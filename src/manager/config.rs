@@ -12,6 +12,7 @@ use crate::api::types::node_spec::Availability;
 use crate::identity::SecurityConfig;
 use crate::identity::enroll::renewal::RenewalTrigger;
 use crate::services::admin::backups::BackupOptions;
+use crate::services::monitor::notify::Notifier;
 use crate::services::server::Listener;
 use crate::storage::dir::state_dir::StateDir;
 
@@ -48,6 +49,8 @@ pub struct ManagerConfig {
     pub managers: Vec<String>,
     /// The backup schedule.
     pub backups: BackupOptions,
+    /// `None` if notifications have no receiver.
+    pub notifier: Option<Arc<Notifier>>,
     /// Whether a new cluster locks its managers.
     pub autolock: bool,
     /// Whether the raft group may have Docker Engine managers.

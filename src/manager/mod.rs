@@ -100,6 +100,7 @@ impl Manager {
         slow_tasks.spawn("monitoring", |stop| {
             monitoring.serve(services.collector.clone(), stop)
         });
+        slow_tasks.spawn_abortable("notifications", services.collector.clone().notify());
         slow_tasks.spawn("space reclamation", |stop| {
             reclaim::run(store.clone(), stop)
         });

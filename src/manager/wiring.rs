@@ -111,12 +111,15 @@ impl Services {
         };
         let group = Arc::new(member.clone());
         Services {
-            collector: Collector::running(FactSources {
-                admin: admin.clone(),
-                security: security.clone(),
-                allocator: allocator.clone(),
-                dispatcher: dispatcher.clone(),
-            }),
+            collector: Collector::running(
+                FactSources {
+                    admin: admin.clone(),
+                    security: security.clone(),
+                    allocator: allocator.clone(),
+                    dispatcher: dispatcher.clone(),
+                },
+                config.notifier.clone(),
+            ),
             admin,
             ca: CaService::new(store.clone(), security.clone()),
             control: ControlService::new(store.clone(), security.clone(), group, options)

@@ -10,6 +10,7 @@ use crate::api::network::NetworkConfig;
 use crate::api::types::node_spec::Availability;
 use crate::identity::{CaPassphrases, KeyHandover, UnlockKey};
 use crate::services::admin::backups::BackupOptions;
+use crate::services::monitor::notify::Notifier;
 
 /// The configuration of a node.
 #[derive(Clone)]
@@ -49,6 +50,8 @@ pub struct NodeConfig {
     /// Enables the gossip rendezvous, through which Docker Engines find each other.
     pub gossip: bool,
     pub backups: BackupOptions,
+    /// `None` if notifications have no receiver.
+    pub notifier: Option<Arc<Notifier>>,
     /// Key-encryption settings.
     pub keys: NodeKeys,
     pub executor: Executor,

@@ -122,6 +122,7 @@ pub(super) struct LockedServer {
     keys: mpsc::Receiver<UnlockKey>,
     control: InterimServer,
     monitoring: JoinHandle<()>,
+    notifications: JoinHandle<Option<()>>,
     remote: JoinHandle<Option<()>>,
 }
 
@@ -132,7 +133,7 @@ impl LockedServer {
         dir: &StateDir,
     ) -> Result<LockedServer, NodeError> {
         let (sender, keys) = mpsc::channel(1);
-        let collector = Collector::locked(static_status(dir.path()));
+        let collector = Collector::locked(static_status(dir.path()), config.notifier.clone());
         let routes = routes(LockedAdmin {
             dir: dir.path().to_owned(),
             started: Instant::now(),
@@ -146,6 +147,8 @@ impl LockedServer {
                 .clone()
                 .run_until_cancelled_owned(refuse_peers(remote, NotServing::Locked)),
         );
+        let notify = collector.clone().notify();
+        let notifications = tokio::spawn(cancel.clone().run_until_cancelled_owned(notify));
         let monitoring = tokio::spawn(async move {
             match binding.await {
                 Ok(listeners) => listeners.serve(collector, cancel).await,
@@ -161,6 +164,7 @@ impl LockedServer {
             keys,
             control,
             monitoring,
+            notifications,
             remote,
         })
     }
@@ -174,6 +178,7 @@ impl LockedServer {
     pub(crate) async fn stop(self) {
         self.control.stop().await;
         let _ = self.monitoring.await;
+        let _ = self.notifications.await;
         let _ = self.remote.await;
     }
 }

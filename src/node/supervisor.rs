@@ -204,6 +204,7 @@ impl Supervisor {
             allow_engine_managers: config.allow_engine_managers,
             gossip: config.gossip,
             backups: config.backups.clone(),
+            notifier: config.notifier.clone(),
             autolock: config.keys.autolock,
             renew: self.renew.clone(),
             stop: self.cancel.clone(),

@@ -1,4 +1,4 @@
-//! Undoing `docker stack rm` on three pairs.
+//! Undoing `docker stack rm` on three pairs, and their notifications.
 
 use crate::harness::lan::Lan;
 use crate::harness::machine::{Machine, Setup};
@@ -37,7 +37,15 @@ fn removed_stack_names_its_user_and_comes_back_after_a_failover() {
         return;
     }
     let lan = Lan::new();
-    let [mut leader, second, third] = [(); 3].map(|()| Machine::start(&lan, Setup::Pair));
+    let inbox = tempfile::NamedTempFile::new().unwrap();
+    let inbox = inbox.path().display().to_string();
+    let [mut leader, second, mut third] = [(); 3].map(|()| {
+        let mut machine = Machine::prepare(&lan, Setup::Pair);
+        let receiver = format!("--notify-command=cat >> {inbox}");
+        machine.swarmd().flags.push(receiver);
+        machine.start_pair();
+        machine
+    });
     leader.sh("docker swarm init");
     second.join(&leader, "manager");
     third.join(&leader, "manager");
@@ -75,4 +83,15 @@ fn removed_stack_names_its_user_and_comes_back_after_a_failover() {
     assert_contains(&plan, "create  secret   shop_key");
     second.wait_output(SECRET, "needle-value");
     assert_eq!(second.sh(SPECS), specs);
+
+    // Each wait is limited to a minute.
+    second.sh(
+        "docker service update -d --update-failure-action rollback --entrypoint /missing shop_web",
+    );
+    let rollbacks = format!("grep -c 'ROLLBACK: the update of service shop_web' {inbox}");
+    second.wait_output(&rollbacks, "1");
+    third.power_off();
+    let sender = format!("grep 'CRITICAL quorum_lost' {inbox} | tail -1 | jq -r .manager");
+    second.wait_output(&sender, "host2");
+    assert_eq!(second.sh(&rollbacks), "1");
 }

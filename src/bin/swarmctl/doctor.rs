@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::context::Context;
 use swarm_manager::api::admin::monitoring_client::MonitoringClient;
-use swarm_manager::api::admin::{DiagnoseRequest, Finding};
+use swarm_manager::api::admin::{DiagnoseRequest, Finding, NotifyTestRequest};
 use swarm_manager::cli::output::{Format, print_json, print_text, sanitize};
 
 pub const HELP: &str = "\
@@ -15,16 +15,28 @@ Works on any manager, even without a quorum.
 
 Exit codes:
   0  no findings, or only notes
-  1  the manager could not be reached
+  1  the manager could not be reached, or --notify-test failed
   4  warnings
   5  critical findings";
 
 const EXIT_WARNING: i32 = 4;
 const EXIT_CRITICAL: i32 = 5;
 
+#[derive(clap::Args)]
+pub struct Args {
+    /// Check nothing, but send a test notification from this manager
+    #[arg(long)]
+    notify_test: bool,
+}
+
 /// Prints the findings. If there are any, exits with the code of the most severe one.
-pub async fn run(context: &Context) -> anyhow::Result<()> {
+pub async fn run(context: &Context, args: &Args) -> anyhow::Result<()> {
     let mut client = MonitoringClient::new(context.channel.clone());
+    if args.notify_test {
+        client.notify_test(NotifyTestRequest {}).await?;
+        eprintln!("Sent a test notification.");
+        return Ok(());
+    }
     let response = client.diagnose(DiagnoseRequest {}).await?.into_inner();
     let findings = response.findings;
     if context.format == Format::Json {

@@ -79,7 +79,7 @@ enum Command {
     Cluster(cluster::Command),
     /// Check the cluster for problems and print how to fix them
     #[command(after_help = doctor::HELP)]
-    Doctor,
+    Doctor(doctor::Args),
     /// Root CA: show, rotate
     #[command(subcommand)]
     Ca(cluster::ca::Command),
@@ -232,7 +232,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
     let context = &mut Context::connect(cli.socket, format, template, cli.no_resolve).await?;
     match cli.command {
         Command::Cluster(command) => cluster::run(context, command).await,
-        Command::Doctor => doctor::run(context).await,
+        Command::Doctor(args) => doctor::run(context, &args).await,
         Command::Ca(command) => cluster::ca::run(context, command).await,
         Command::Token(command) => cluster::token::run(context, command).await,
         Command::Node(command) => node::run(context, command).await,

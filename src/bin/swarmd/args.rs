@@ -209,6 +209,14 @@ pub struct NodeFlags {
     /// Loopback address for the read-only status page, such as 127.0.0.1:9324
     #[arg(long, value_parser = loopback_address)]
     pub listen_ui: Option<std::net::SocketAddr>,
+    /// Webhook, such as Slack's, that gets findings and automatic rollbacks as JSON. Set it in the
+    /// configuration file, because every user can read a command line
+    // A string, because clap would quote an invalid value with its token.
+    #[arg(long, value_name = "URL", help_heading = "Notifications")]
+    pub notify_url: Option<String>,
+    /// Shell command that gets the same JSON on standard input
+    #[arg(long, value_name = "COMMAND", help_heading = "Notifications")]
+    pub notify_command: Option<String>,
     /// How swarmd itself runs tasks, for development and tests; Docker Engines run the containers
     #[arg(long, value_enum, default_value_t)]
     pub executor: Executor,

@@ -13,6 +13,7 @@ use swarm_manager::node::addresses::{advertise, all_addresses, parse_socket_addr
 use swarm_manager::node::daemon::{ApiSocket, DaemonConfig};
 use swarm_manager::node::{NodeConfig, NodeKeys};
 use swarm_manager::services::admin::backups::{BackupOptions, read_passphrase};
+use swarm_manager::services::monitor::notify::{Notifier, Receivers};
 
 /// The shortest `--backup-interval`, apart from 0, which disables the schedule.
 const BACKUP_INTERVAL_MIN: Duration = Duration::from_secs(1);
@@ -86,17 +87,25 @@ pub fn validate_flags(flags: &NodeFlags, backups: &BackupFlags) -> anyhow::Resul
     if !interval.is_zero() && interval < BACKUP_INTERVAL_MIN {
         bail!("--backup-interval must be 0s or at least {BACKUP_INTERVAL_MIN:?}");
     }
+    receivers(flags)?;
     flags.network.config().map(drop)
+}
+
+fn receivers(flags: &NodeFlags) -> anyhow::Result<Receivers> {
+    Receivers::parse(flags.notify_url.as_deref(), flags.notify_command.as_deref())
 }
 
 /// Builds the node's configuration. The caller must fill in `backups` and `keys`.
 pub fn node_config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
     // The paired Engine is a node too and reports the plain hostname; keep the two names distinct.
     let system = rustix::system::uname();
+    let system_name = system.nodename().to_string_lossy();
     let paired_hostname = flags
         .pair_engine
         .is_some()
-        .then(|| format!("{}-swarmd", system.nodename().to_string_lossy()));
+        .then(|| format!("{system_name}-swarmd"));
+    let host = flags.hostname.as_deref().unwrap_or(&system_name);
+    let notifier = Notifier::new(host.to_owned(), receivers(&flags)?);
     let control_group = flags.control_group.as_deref().map(group_id).transpose()?;
     let listen_remote = parse_socket_addr("--listen-addr", &flags.listen_addr)?;
     if let Some(address) = &flags.advertise_addr {
@@ -123,6 +132,7 @@ pub fn node_config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
         allow_engine_managers: flags.allow_engine_managers,
         gossip: flags.gossip == GossipMode::Auto && flags.pair_engine.is_none(),
         backups: BackupOptions::default(),
+        notifier,
         keys: NodeKeys::default(),
     })
 }

@@ -60,7 +60,7 @@ const UNACCEPTED_SECS_MAX: i64 = 2 * MINUTE;
 /// With at least this restart delay, successful exits count as periodic runs, not a crash loop.
 const PERIODIC_DELAY_SECS: i64 = MINUTE;
 /// Maximum findings listed per check. The rest are counted in one additional finding.
-const FINDINGS_PER_CHECK_MAX: usize = 20;
+pub(super) const FINDINGS_PER_CHECK_MAX: usize = 20;
 
 /// The version prefixes of the releases whose leaders do not keep stateful tasks with their data.
 const RELEASES_WITHOUT_HOMES: [&str; 2] = ["0.1.", "0.2."];
@@ -76,6 +76,7 @@ pub(super) fn evaluate(facts: &Facts) -> Vec<Finding> {
         checks.disk(manager);
         checks.host(manager);
         checks.backups(manager);
+        checks.notifications(manager);
     }
     checks.certificates();
     checks.nodes();
@@ -708,6 +709,23 @@ impl Checks<'_> {
                 format!("manager {name} has had no backup for {age} (due every {interval})");
             self.add("backup_stale", WARNING, name, message, fix);
         }
+    }
+
+    fn notifications(&mut self, manager: &Manager) {
+        let name = self.facts.node_name(&manager.status.node_id);
+        let (cause, action) = match &manager.notify {
+            Some(notify) if !notify.errors.is_empty() => {
+                (notify.errors.join("; "), "repair the receiver")
+            }
+            None if self.facts.managers().any(|other| other.notify.is_some()) => (
+                "only other managers have a receiver".to_owned(),
+                "copy their notify settings to its /etc/swarmd/swarmd.toml and reload swarmd",
+            ),
+            _ => return,
+        };
+        let message = format!("manager {name} cannot send notifications: {cause}");
+        let fix = format!("{action}, then run `swarmctl doctor --notify-test` there");
+        self.add("notify_failed", WARNING, name, message, fix);
     }
 
     fn certificates(&mut self) {

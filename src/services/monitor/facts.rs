@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use super::workload::Workload;
 use crate::api::admin::{
-    ConsistencyReport, HostFacts, ManagerFacts, MemberStatus, NetworkUsage, StatusResponse,
-    Validity,
+    ConsistencyReport, HostFacts, ManagerFacts, MemberStatus, NetworkUsage, NotifyStatus,
+    StatusResponse, Validity,
 };
+use crate::raft::QuorumStatus;
 use crate::services::admin::consistency::Comparison;
 
 /// The state of the cluster as seen by one manager.
@@ -34,6 +35,8 @@ pub(super) struct Manager {
     pub networks: Vec<NetworkUsage>,
     pub services_sharing_addresses: Vec<String>,
     pub host: HostFacts,
+    /// `None` if it has no receiver of notifications.
+    pub notify: Option<NotifyStatus>,
 }
 
 impl From<ManagerFacts> for Manager {
@@ -47,6 +50,7 @@ impl From<ManagerFacts> for Manager {
             networks: facts.networks,
             services_sharing_addresses: facts.services_sharing_addresses,
             host: facts.host.unwrap_or_default(),
+            notify: facts.notify,
         }
     }
 }
@@ -87,6 +91,12 @@ impl Facts {
     /// Returns the leader's view of the raft group if it is known, or else the local one.
     pub(crate) fn raft_status(&self) -> &StatusResponse {
         &self.leader().unwrap_or(&self.local).status
+    }
+
+    /// Returns whether a leader has a quorum. If not, the store no longer follows the cluster.
+    pub(crate) fn has_quorum(&self) -> bool {
+        let raft = self.raft_status();
+        raft.leader_raft_id != 0 && QuorumStatus::from(raft).has_quorum()
     }
 
     /// Returns the number of committed entries that `member`, from [`Facts::raft_status`], lacks.

@@ -9,6 +9,7 @@
 //! - `data`: the part of that summary about local volumes.
 //! - `checks`: the pure function from facts to findings.
 //! - `gauges`, `page`, `http`: the output formats and their servers.
+//! - `notify`: messages about findings. Only with a receiver are facts collected periodically.
 
 mod cache;
 mod checks;
@@ -16,6 +17,7 @@ mod data;
 mod facts;
 mod gauges;
 pub(crate) mod http;
+pub mod notify;
 mod page;
 #[cfg(test)]
 mod tests;
@@ -35,7 +37,7 @@ use crate::api::admin::monitoring_client::MonitoringClient;
 use crate::api::admin::monitoring_server::{Monitoring, MonitoringServer};
 use crate::api::admin::{
     DescribeRequest, DiagnoseRequest, DiagnoseResponse, HostFacts, ManagerFacts, NetworkUsage,
-    StatusResponse, Validity,
+    NotifyTestRequest, NotifyTestResponse, StatusResponse, Validity,
 };
 use crate::api::types::Network;
 use crate::api::{network, time};
@@ -49,6 +51,7 @@ pub(crate) use checks::explain_no_leader;
 #[cfg(test)]
 pub(crate) use checks::{Problem, diagnose_store};
 use facts::Facts;
+use notify::Notifier;
 use workload::Workload;
 
 /// The longest that an unresponsive manager delays a diagnosis.
@@ -65,6 +68,7 @@ pub(crate) struct FactSources {
 /// The collector of facts, and the `Monitoring` gRPC service.
 pub(crate) struct Collector {
     state: State,
+    notifier: Option<Arc<Notifier>>,
     /// Set by the node, which owns the pairing.
     pub host: Arc<Mutex<HostFacts>>,
     manager_facts: Cache<ManagerFacts>,
@@ -81,18 +85,22 @@ enum State {
 }
 
 impl Collector {
-    pub(crate) fn running(sources: FactSources) -> Arc<Collector> {
-        Collector::new(State::Running(Arc::new(sources)))
+    pub(crate) fn running(sources: FactSources, notifier: Option<Arc<Notifier>>) -> Arc<Collector> {
+        Collector::new(State::Running(Arc::new(sources)), notifier)
     }
 
     /// Creates the collector of a manager that waits for its unlock key.
-    pub(crate) fn locked(status: StatusResponse) -> Arc<Collector> {
-        Collector::new(State::Locked(Box::new(status)))
+    pub(crate) fn locked(
+        status: StatusResponse,
+        notifier: Option<Arc<Notifier>>,
+    ) -> Arc<Collector> {
+        Collector::new(State::Locked(Box::new(status)), notifier)
     }
 
-    fn new(state: State) -> Arc<Collector> {
+    fn new(state: State, notifier: Option<Arc<Notifier>>) -> Arc<Collector> {
         Arc::new(Collector {
             state,
+            notifier,
             host: Arc::default(),
             manager_facts: Cache::new(),
             workload: Cache::new(),
@@ -105,6 +113,13 @@ impl Collector {
         MonitoringServer::from_arc(self.clone())
     }
 
+    /// Sends notifications until the future is dropped, if there is a receiver.
+    pub(crate) async fn notify(self: Arc<Self>) {
+        if let Some(notifier) = &self.notifier {
+            notifier.run(&self).await;
+        }
+    }
+
     fn sources(&self) -> Option<Arc<FactSources>> {
         match &self.state {
             State::Running(sources) => Some(sources.clone()),
@@ -113,7 +128,7 @@ impl Collector {
     }
 
     async fn manager_facts(&self) -> ManagerFacts {
-        match &self.state {
+        let facts = match &self.state {
             State::Running(sources) => {
                 let sources = sources.clone();
                 let mut facts = self.manager_facts.get(move || sources.describe()).await;
@@ -125,7 +140,9 @@ impl Collector {
                 unix_seconds: time::now().seconds,
                 ..Default::default()
             },
-        }
+        };
+        let notify = self.notifier.as_deref().map(Notifier::status);
+        ManagerFacts { notify, ..facts }
     }
 
     /// Collects the facts that need no other manager.
@@ -202,6 +219,7 @@ impl FactSources {
             }),
             networks: Vec::from_iter(networks.filter_map(|network| self.ipv4_usage(network))),
             host: None,
+            notify: None,
             services_sharing_addresses: self
                 .allocator
                 .services_sharing_addresses(&self.admin.store),
@@ -255,5 +273,19 @@ impl Monitoring for Collector {
             findings,
             unchecked_managers: unchecked.map(|member| member.name.clone()).collect(),
         }))
+    }
+
+    async fn notify_test(
+        &self,
+        _: Request<NotifyTestRequest>,
+    ) -> Result<Response<NotifyTestResponse>, Status> {
+        let notifier = self.notifier.as_ref().ok_or_else(|| {
+            Status::failed_precondition(
+                "cannot send a notification: this manager has no receiver; set notify-url or \
+                 notify-command in /etc/swarmd/swarmd.toml, then run `systemctl reload swarmd`",
+            )
+        })?;
+        notifier.test().await?;
+        Ok(Response::new(NotifyTestResponse {}))
     }
 }

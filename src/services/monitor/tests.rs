@@ -12,7 +12,7 @@ use super::workload::{NodeFacts, ServiceFacts, Workload};
 use super::{checks, page};
 use crate::api::admin::{
     BackupSchedule, ConsistencyReport, Fault, MemberStateHash, MemberStatus, NetworkUsage,
-    StatusResponse, Validity,
+    NotifyStatus, StatusResponse, Validity,
 };
 use crate::api::failures::Failures;
 use crate::api::time;
@@ -24,7 +24,7 @@ use crate::storage::testutil::TestStore;
 const DAY: i64 = 86_400;
 
 /// Returns the facts of the leader of three managers, on day 10 of a 100-day certificate.
-fn healthy() -> Facts {
+pub(super) fn healthy() -> Facts {
     let mut facts = Facts::default();
     facts.local.now = 10 * DAY;
     facts.local.disk_free_bytes = Some(1 << 30);
@@ -83,7 +83,7 @@ fn election_is_not_a_lost_quorum() {
 }
 
 /// Returns the status of `m1` after it has lost contact with both other managers.
-fn without_quorum() -> StatusResponse {
+pub(super) fn without_quorum() -> StatusResponse {
     let mut status = healthy().local.status;
     (status.is_leader, status.leader_raft_id) = (false, 0);
     for member in &mut status.members[1..] {
@@ -253,6 +253,26 @@ fn backup_is_stale_after_two_intervals() {
         ],
         ["warning backup_stale"; 2]
     );
+}
+
+#[test]
+fn manager_that_cannot_notify_is_reported() {
+    // Arguments: the errors of this manager's receivers and of a peer's, if they have any.
+    let findings_with = |local: Option<&[&str]>, peer: Option<&[&str]>| {
+        let status = |errors: &[&str]| NotifyStatus {
+            errors: errors.iter().map(|error| error.to_string()).collect(),
+        };
+        findings(|facts| {
+            facts.local.notify = local.map(status);
+            facts.peers.push(Default::default());
+            facts.peers[0].notify = peer.map(status);
+        })
+    };
+    let (works, fails) = (Some(&[][..]), Some(&["refused"][..]));
+    assert_eq!(findings_with(None, None), "");
+    assert_eq!(findings_with(works, works), "");
+    assert_eq!(findings_with(works, fails), "warning notify_failed");
+    assert_eq!(findings_with(None, works), "warning notify_failed");
 }
 
 #[test]

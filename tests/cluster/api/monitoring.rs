@@ -1,8 +1,8 @@
 //! `swarmctl doctor`, the metrics and the status page, under injected faults.
 
 use std::collections::BTreeSet;
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{TcpListener, TcpStream};
 
 use serde_json::Value;
 use swarm_manager::api::types::ListServiceStatusesRequest;
@@ -10,7 +10,7 @@ use swarm_manager::api::types::ListServiceStatusesRequest;
 use crate::harness::members::{PROCESS_EXECUTOR, id_of, kill_together, wait_converged};
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{DAY_SECS, TIMEOUT, free_port, wait_for};
+use crate::harness::{DAY_SECS, TIMEOUT, assert_contains, failure_stderr, free_port, wait_for};
 use crate::security::autolock::{enable_autolock, write_unlock_key};
 
 /// The exit codes of `swarmctl doctor`.
@@ -389,6 +389,72 @@ fn doctor_reports_blocked_update() {
     wait_findings(&node, EXIT_WARNING, &["update_blocked", "tasks_pending"]);
     ctl(&node, "service rollback -d web");
     wait_no_findings(&node);
+}
+
+/// Accepts a request, answers it with status 200, and returns it.
+fn receive_webhook(listener: &TcpListener) -> String {
+    let (mut stream, _) = wait_for("a notification", TIMEOUT, || {
+        listener.accept().map_err(|error| error.to_string())
+    });
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+    let mut request = String::new();
+    for line in lines {
+        request += &format!("{line}\n");
+        if line.starts_with('{') {
+            break;
+        }
+    }
+    // The manager may have given up on this connection.
+    let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
+    request
+}
+
+#[test]
+fn webhook_that_was_down_hears_of_a_rollback_and_no_credential_leaks() {
+    let malformed = Swarmd::prepare(&["--notify-url=htps://chat.example/TOKEN"]);
+    let output = malformed.command().output().unwrap();
+    assert_eq!(output.status.code(), Some(2));
+    let error = failure_stderr(&output);
+    assert!(
+        error.contains("https://") && !error.contains("TOKEN"),
+        "{error}"
+    );
+
+    let address = format!("127.0.0.1:{}", free_port());
+    let url = format!("--notify-url=http://{address}/hooks/TOKEN");
+    let mut node = start(&[PROCESS_EXECUTOR[0], &url, "--log-level=debug"]);
+    ctl(
+        &node,
+        "service create --name web --env KEY=hunter2 --update-monitor 1ms \
+         --update-failure-action rollback host sleep 1000",
+    );
+    // The task's error quotes the program, and thus a value of its environment.
+    ctl(&node, "service update -d --entrypoint=/hunter2 web");
+    let findings = wait_findings(&node, EXIT_WARNING, &["notify_failed"]);
+    let refusal = failure_stderr(&node.ctl_output(&["doctor", "--notify-test"]));
+    assert_contains(&refusal, "Connection refused");
+
+    let listener = TcpListener::bind(address).unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let rollback = receive_webhook(&listener);
+    assert_contains(&rollback, "POST /hooks/TOKEN HTTP/1.1\n");
+    assert_contains(&rollback, "content-type: application/json\n");
+    let body = rollback.lines().last().unwrap();
+    let message: Value = serde_json::from_str(body).unwrap();
+    assert_contains(
+        message["text"].as_str().unwrap(),
+        "ROLLBACK: the update of service web",
+    );
+    std::thread::scope(|scope| {
+        scope.spawn(|| while !receive_webhook(&listener).contains("TEST:") {});
+        ctl(&node, "doctor --notify-test");
+    });
+
+    node.stop();
+    assert!(!body.contains("hunter2"), "{body}");
+    let texts = format!("{body} {findings:?} {refusal} {:?}", node.read_log());
+    assert!(!texts.contains("TOKEN"), "{texts}");
 }
 
 #[test]

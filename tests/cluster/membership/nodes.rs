@@ -94,6 +94,7 @@ async fn start_workers(manager: &Swarmd, count: usize, dir: &std::path::Path) ->
             allow_engine_managers: false,
             gossip: false,
             backups: Default::default(),
+            notifier: None,
             keys: Default::default(),
             executor: Executor::None,
         })

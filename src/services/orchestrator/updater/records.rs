@@ -24,6 +24,9 @@ impl Record for StoredUpdates {
 /// Number of updates kept per service.
 const UPDATES_MAX: usize = 10;
 
+/// The outcome of an update that has failed and is rolled back automatically.
+pub(crate) const ROLLED_BACK: &str = "rolled back";
+
 /// Appends the outcome of an update. `before` and `after` are the service before and after the
 /// status change that ends the update.
 pub(crate) fn append(
@@ -87,7 +90,7 @@ fn new_record(before: &Service, after: &Service, now: Timestamp) -> UpdateRecord
             Some(UpdateState::Completed) => "completed",
             Some(UpdateState::Paused) => "paused",
             // The update ends when its rollback starts. The rollback gets a record of its own.
-            Some(UpdateState::RollbackStarted) => "rolled back",
+            Some(UpdateState::RollbackStarted) => ROLLED_BACK,
             Some(UpdateState::RollbackPaused) => "rollback paused",
             Some(UpdateState::RollbackCompleted) => "rollback completed",
             Some(UpdateState::Unknown | UpdateState::Updating) | None => "",

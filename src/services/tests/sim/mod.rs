@@ -20,6 +20,7 @@ mod agent;
 mod doctor;
 mod host;
 mod managers;
+mod notifications;
 mod operator;
 mod oracle;
 mod random;

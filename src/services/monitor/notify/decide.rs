@@ -1,0 +1,226 @@
+//! The decision of what to send: a pure state machine from observations to events.
+//!
+//! A finding is identified by its check and subject. It is *open* from its announcement until the
+//! same manager has sent its end, or has left it to another leader. Managers share no state, so a
+//! new leader repeats once what is still wrong, and the rollbacks of the last [`HANDOVER`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::event::{Event, Rollback};
+use crate::api::admin::Finding;
+use crate::services::leader::reconcile::Now;
+use crate::services::monitor::checks::{CRITICAL, FINDINGS_PER_CHECK_MAX};
+
+/// Time for which a finding must last. An election or the restart of a manager takes less.
+const ANNOUNCE_AFTER: Duration = Duration::from_secs(15);
+/// Time for which an open finding must be absent. It grows by [`CLEAR_FACTOR`] each time that the
+/// finding returns, up to [`CLEAR_AFTER_MAX`].
+const CLEAR_AFTER: Duration = Duration::from_secs(60);
+const CLEAR_FACTOR: u32 = 5;
+const CLEAR_AFTER_MAX: Duration = Duration::from_secs(25 * 60);
+/// Time of absence after which a finding no longer counts as returning.
+const FORGET_AFTER: Duration = Duration::from_secs(3600);
+/// Time in which a leader is taken to have sent a finding or a rollback.
+const HANDOVER: Duration = Duration::from_secs(60);
+/// Maximum findings that are tracked. Further ones wait until others have ended.
+pub(super) const TRACKED_MAX: usize = 4096;
+
+/// The part that a manager has in sending.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Role {
+    Leader,
+    /// Sends only the end of its own open findings.
+    Follower,
+    /// Sends findings, because no leader may be left to do so.
+    WithoutQuorum,
+}
+
+/// One manager's view of the cluster at one time.
+#[derive(Debug, Clone)]
+pub(crate) struct Observation {
+    pub role: Role,
+    /// Critical ones first.
+    pub findings: Vec<Finding>,
+    /// The names of the managers that did not respond, and whose findings are thus missing.
+    pub unchecked: Vec<String>,
+    /// Whether any finding may be missing, for lack of a leader or a readable store.
+    pub is_partial: bool,
+    /// For the leader, those from [`Decider::rollbacks_since`] on.
+    pub rollbacks: Vec<Rollback>,
+}
+
+impl Observation {
+    /// Returns an observation of a cluster without problems.
+    pub(crate) fn new(role: Role) -> Observation {
+        Observation {
+            role,
+            findings: Vec::new(),
+            unchecked: Vec::new(),
+            is_partial: false,
+            rollbacks: Vec::new(),
+        }
+    }
+
+    /// Returns whether a finding may exist although it is not listed.
+    fn may_hide(&self, finding: &Finding) -> bool {
+        let of_same_check = self.findings.iter().filter(|it| it.check == finding.check);
+        self.is_partial
+            || self.unchecked.contains(&finding.subject)
+            || of_same_check.count() > FINDINGS_PER_CHECK_MAX
+    }
+}
+
+/// The recent past of one finding.
+struct Tracked {
+    /// The start of its current occurrence, which gaps of less than [`CLEAR_AFTER`] do not end.
+    first_seen: Instant,
+    last_seen: Instant,
+    /// The finding as it was announced, while it is open.
+    open: Option<Finding>,
+    clear_after: Duration,
+}
+
+impl Tracked {
+    fn new(now: Instant) -> Tracked {
+        Tracked {
+            first_seen: now,
+            last_seen: now,
+            open: None,
+            clear_after: CLEAR_AFTER,
+        }
+    }
+
+    /// Notes that the finding is present. Returns it if it has lasted and is new, or now critical.
+    fn see(&mut self, finding: &Finding, now: Instant) -> Option<Event> {
+        if self.open.is_none() && now - self.last_seen >= CLEAR_AFTER {
+            self.first_seen = now;
+        }
+        self.last_seen = now;
+        let is_news = match &self.open {
+            None => now - self.first_seen >= ANNOUNCE_AFTER,
+            Some(open) => finding.severity == CRITICAL && open.severity != CRITICAL,
+        };
+        is_news.then(|| Event::Appeared(self.open.insert(finding.clone()).clone()))
+    }
+
+    /// Ends an open finding that has been absent for long enough.
+    fn clear(&mut self, now: Instant) -> Option<Event> {
+        if now - self.last_seen < self.clear_after {
+            return None;
+        }
+        let finding = self.open.take()?;
+        self.clear_after = CLEAR_AFTER_MAX.min(self.clear_after * CLEAR_FACTOR);
+        Some(Event::Cleared(finding))
+    }
+}
+
+/// One manager's memory of what it has seen and sent.
+pub(crate) struct Decider {
+    /// By check and subject.
+    tracked: BTreeMap<(String, String), Tracked>,
+    following_since: Option<Instant>,
+    /// In Unix seconds. Earlier rollbacks have been sent, by this manager or another.
+    rollbacks_since: i64,
+    /// The later ones that this manager has sent.
+    sent_rollbacks: BTreeSet<Rollback>,
+}
+
+impl Decider {
+    pub(crate) fn new(now: Now) -> Decider {
+        Decider {
+            tracked: BTreeMap::new(),
+            following_since: None,
+            rollbacks_since: handover_start(now),
+            sent_rollbacks: BTreeSet::new(),
+        }
+    }
+
+    /// Returns false if a follower has no use for findings.
+    pub(super) fn has_open_findings(&self) -> bool {
+        self.tracked.values().any(|tracked| tracked.open.is_some())
+    }
+
+    /// Returns the time of the earliest rollback that may have to be sent, in Unix seconds.
+    pub(crate) fn rollbacks_since(&self) -> i64 {
+        self.rollbacks_since
+    }
+
+    /// Returns the events to send.
+    pub(crate) fn step(&mut self, observation: Observation, now: Now) -> Vec<Event> {
+        let mut events = Vec::new();
+        if observation.role == Role::Follower {
+            self.follow(&observation, now.instant);
+        } else {
+            events = self.announce(&observation, now.instant);
+        }
+        events.extend(self.clear(&observation, now.instant));
+        if observation.role != Role::WithoutQuorum {
+            events.extend(self.new_rollbacks(observation.rollbacks, now));
+        }
+        events
+    }
+
+    fn announce(&mut self, observation: &Observation, now: Instant) -> Vec<Event> {
+        self.following_since = None;
+        let mut events = Vec::new();
+        for finding in &observation.findings {
+            let key = key(finding);
+            if self.tracked.len() < TRACKED_MAX || self.tracked.contains_key(&key) {
+                let tracked = self.tracked.entry(key).or_insert_with(|| Tracked::new(now));
+                events.extend(tracked.see(finding, now));
+            }
+        }
+        events
+    }
+
+    /// Keeps the findings that are present open, until the leader has announced them too. Their
+    /// end is then the leader's to send.
+    fn follow(&mut self, observation: &Observation, now: Instant) {
+        let is_handed_over = now - *self.following_since.get_or_insert(now) >= HANDOVER;
+        for key in observation.findings.iter().map(key) {
+            if is_handed_over {
+                self.tracked.remove(&key);
+            } else if let Some(tracked) = self.tracked.get_mut(&key) {
+                tracked.last_seen = now;
+            }
+        }
+    }
+
+    fn clear(&mut self, observation: &Observation, now: Instant) -> Vec<Event> {
+        let mut events = Vec::new();
+        for tracked in self.tracked.values_mut() {
+            let open = tracked.open.as_ref();
+            if open.is_some_and(|finding| observation.may_hide(finding)) {
+                tracked.last_seen = now;
+            }
+            events.extend(tracked.clear(now));
+        }
+        let forget_after = if self.tracked.len() < TRACKED_MAX {
+            FORGET_AFTER
+        } else {
+            CLEAR_AFTER
+        };
+        self.tracked
+            .retain(|_, tracked| tracked.open.is_some() || now - tracked.last_seen < forget_after);
+        events
+    }
+
+    fn new_rollbacks(&mut self, mut rollbacks: Vec<Rollback>, now: Now) -> Vec<Event> {
+        rollbacks.retain(|rollback| self.sent_rollbacks.insert(rollback.clone()));
+        let since = handover_start(now);
+        self.rollbacks_since = since;
+        self.sent_rollbacks.retain(|sent| sent.time >= since);
+        rollbacks.into_iter().map(Event::RolledBack).collect()
+    }
+}
+
+fn key(finding: &Finding) -> (String, String) {
+    (finding.check.clone(), finding.subject.clone())
+}
+
+fn handover_start(now: Now) -> i64 {
+    now.wall.seconds.saturating_sub_unsigned(HANDOVER.as_secs())
+}

@@ -1,0 +1,148 @@
+//! Notifications of findings and automatic rollbacks; see `docs/monitoring.md`.
+//!
+//! A manager with a receiver observes the cluster every [`POLL_INTERVAL`]. The pure [`Decider`]
+//! turns the observations into events, and an [`Outbox`] per receiver delivers them. Nothing is
+//! written to the store and nothing waits for a delivery, so notifications work without a quorum
+//! and a receiver delays nothing.
+
+pub(crate) mod decide;
+pub(crate) mod event;
+mod outbox;
+mod receiver;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use parking_lot::Mutex;
+use tonic::Status;
+
+use super::facts::Facts;
+use super::{Collector, checks};
+use crate::api::admin::NotifyStatus;
+use crate::api::time;
+use crate::runtime::blocking;
+use crate::services::leader::reconcile::Now;
+use decide::{Decider, Observation, Role};
+use event::{Event, Rollback};
+use outbox::Outbox;
+pub use receiver::Receivers;
+
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Maximum events in one message, which keeps it below the size that chat services take.
+const EVENTS_PER_MESSAGE_MAX: usize = 20;
+
+/// The notifications of one process. They outlast an unlock and a restart of its manager.
+pub struct Notifier {
+    /// The name of this host in messages.
+    host: String,
+    decider: Mutex<Decider>,
+    outboxes: Vec<Outbox>,
+}
+
+impl Notifier {
+    /// Returns `None` if there is no receiver.
+    pub fn new(host: String, receivers: Receivers) -> Option<Arc<Notifier>> {
+        let outboxes = Vec::from_iter(receivers.0.into_iter().map(Outbox::new));
+        if outboxes.is_empty() {
+            return None;
+        }
+        Some(Arc::new(Notifier {
+            host,
+            decider: Mutex::new(Decider::new(Now::system())),
+            outboxes,
+        }))
+    }
+
+    pub(super) fn status(&self) -> NotifyStatus {
+        NotifyStatus {
+            errors: self.outboxes.iter().filter_map(Outbox::error).collect(),
+        }
+    }
+
+    /// Sends a test message to each receiver, once and ahead of the queue.
+    pub(super) async fn test(&self) -> Result<(), Status> {
+        let message = event::message(&self.host, time::now().seconds, &[Event::Test]);
+        let results = join_all(self.outboxes.iter().map(|outbox| outbox.send(&message))).await;
+        let errors = Vec::from_iter(results.into_iter().filter_map(Result::err));
+        if errors.is_empty() {
+            return Ok(());
+        }
+        Err(Status::failed_precondition(format!(
+            "cannot send a notification: {}",
+            errors.join("; ")
+        )))
+    }
+
+    /// Observes and delivers until the future is dropped.
+    pub(super) async fn run(&self, collector: &Collector) {
+        let deliveries = join_all(self.outboxes.iter().map(Outbox::run));
+        tokio::join!(self.poll(collector), deliveries);
+    }
+
+    async fn poll(&self, collector: &Collector) {
+        loop {
+            let observation = self.observe(collector).await;
+            let now = Now::system();
+            let events = self.decider.lock().step(observation, now);
+            for events in events.chunks(EVENTS_PER_MESSAGE_MAX) {
+                let message: Arc<str> = event::message(&self.host, now.wall.seconds, events).into();
+                for outbox in &self.outboxes {
+                    outbox.push(message.clone());
+                }
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn observe(&self, collector: &Collector) -> Observation {
+        // Most followers have nothing to do, and are spared the scan of the store.
+        let local = Facts::from(collector.manager_facts().await.status.unwrap_or_default());
+        if role(&local) == Role::Follower && !self.decider.lock().has_open_findings() {
+            return Observation::new(Role::Follower);
+        }
+        let mut observation = observe_findings(collector.cluster_facts().await);
+        if observation.role == Role::Leader
+            && let Some(sources) = collector.sources()
+        {
+            let since = self.decider.lock().rollbacks_since();
+            let read = move || sources.admin.store.view(|view| Rollback::read(view, since));
+            // A read error is ignored here, because the workload scan reports it.
+            observation.rollbacks = blocking(read).await.unwrap_or_default();
+        }
+        observation
+    }
+}
+
+fn role(facts: &Facts) -> Role {
+    if !facts.has_quorum() {
+        Role::WithoutQuorum
+    } else if facts.local.status.is_leader {
+        Role::Leader
+    } else {
+        Role::Follower
+    }
+}
+
+/// Returns an observation without rollbacks.
+fn observe_findings(mut facts: Facts) -> Observation {
+    let role = role(&facts);
+    if role == Role::WithoutQuorum {
+        // The store stands still, so its tasks would seem to be stuck.
+        facts.workload = Arc::default();
+    }
+    let members = facts.raft_status().members.iter();
+    let unchecked =
+        members.filter(|member| !member.engine && facts.manager(&member.node_id).is_none());
+    Observation {
+        findings: checks::evaluate(&facts),
+        unchecked: unchecked.map(|member| member.name.clone()).collect(),
+        is_partial: role == Role::WithoutQuorum
+            || facts.leader().is_none()
+            || facts.store_error.is_some(),
+        ..Observation::new(role)
+    }
+}

@@ -1,0 +1,87 @@
+//! The queue of messages for one receiver. They are delivered in order, and at least once unless
+//! the queue overflows or the process ends.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::receiver::Receiver;
+use crate::runtime::Backoff;
+
+/// Maximum queued messages. A further one displaces the oldest.
+pub(super) const MESSAGES_MAX: usize = 100;
+pub(super) const SEND_TIMEOUT: Duration = Duration::from_secs(15);
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
+pub(super) const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
+
+pub(super) struct Outbox {
+    receiver: Box<dyn Receiver>,
+    queue: Mutex<VecDeque<Arc<str>>>,
+    pushed: Notify,
+    /// The reason why the last attempt failed, if it did.
+    error: Mutex<Option<String>>,
+}
+
+impl Outbox {
+    pub(super) fn new(receiver: Box<dyn Receiver>) -> Outbox {
+        Outbox {
+            receiver,
+            queue: Mutex::default(),
+            pushed: Notify::new(),
+            error: Mutex::default(),
+        }
+    }
+
+    pub(super) fn error(&self) -> Option<String> {
+        self.error.lock().clone()
+    }
+
+    pub(super) fn push(&self, message: Arc<str>) {
+        let mut queue = self.queue.lock();
+        if queue.len() == MESSAGES_MAX {
+            queue.pop_front();
+            let receiver = self.receiver.flag();
+            tracing::warn!(receiver, "dropping the oldest notification");
+        }
+        queue.push_back(message);
+        self.pushed.notify_one();
+    }
+
+    /// Delivers the queue until the future is dropped.
+    pub(super) async fn run(&self) {
+        let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
+        loop {
+            let Some(message) = self.queue.lock().front().cloned() else {
+                self.pushed.notified().await;
+                continue;
+            };
+            if self.send(&message).await.is_ok() {
+                // The message may have been displaced meanwhile.
+                let is_other = |queued: &Arc<str>| !Arc::ptr_eq(queued, &message);
+                self.queue.lock().retain(is_other);
+                backoff.reset();
+            } else {
+                tokio::time::sleep(backoff.next_delay()).await;
+            }
+        }
+    }
+
+    /// Makes one attempt, and records its result.
+    pub(super) async fn send(&self, message: &str) -> Result<(), String> {
+        let flag = self.receiver.flag();
+        let result = match tokio::time::timeout(SEND_TIMEOUT, self.receiver.send(message)).await {
+            Ok(result) => result.map_err(|error| format!("{flag}: {error:#}")),
+            Err(_) => Err(format!("{flag}: timed out after {SEND_TIMEOUT:?}")),
+        };
+        let previous = std::mem::replace(&mut *self.error.lock(), result.clone().err());
+        if let Err(error) = &result
+            && previous.as_ref() != Some(error)
+        {
+            tracing::warn!(error, "cannot send notification");
+        }
+        result
+    }
+}

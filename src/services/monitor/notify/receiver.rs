@@ -1,0 +1,121 @@
+//! The receivers of notifications.
+//!
+//! A webhook's URL is its credential, and a command may contain one. Neither appears in an error,
+//! and the types have no `Debug`. What a receiver answers or prints may repeat it, and is dropped.
+
+use std::process::Stdio;
+
+use anyhow::{Context as _, bail, ensure};
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use http::header::CONTENT_TYPE;
+use reqwest::{Client, Url, redirect};
+use tokio::io::AsyncWriteExt as _;
+
+use crate::runtime::blocking;
+use crate::spawn::{self, ProcessGroup};
+
+pub(super) trait Receiver: Send + Sync {
+    /// Returns the flag that sets this receiver, which is its name in errors.
+    fn flag(&self) -> &'static str;
+
+    /// Delivers a JSON document. Dropping the future ends the attempt.
+    fn send<'a>(&'a self, message: &'a str) -> BoxFuture<'a, anyhow::Result<()>>;
+}
+
+/// The validated values of `--notify-url` and `--notify-command`.
+pub struct Receivers(pub(super) Vec<Box<dyn Receiver>>);
+
+impl Receivers {
+    pub fn parse(url: Option<&str>, command: Option<&str>) -> anyhow::Result<Receivers> {
+        let mut receivers: Vec<Box<dyn Receiver>> = Vec::new();
+        if let Some(url) = url {
+            let webhook = Webhook::parse(url).context("invalid --notify-url")?;
+            receivers.push(Box::new(webhook));
+        }
+        if let Some(script) = command {
+            ensure!(!script.trim().is_empty(), "--notify-command is empty");
+            receivers.push(Box::new(Script(script.to_owned())));
+        }
+        Ok(Receivers(receivers))
+    }
+}
+
+struct Webhook(Url);
+
+impl Webhook {
+    /// Parses a URL. Refuses the mistakes that the URL parser would repair by guessing.
+    fn parse(text: &str) -> anyhow::Result<Webhook> {
+        let Some(("http" | "https", rest)) = text.split_once("://") else {
+            bail!("it must begin with https:// or http://");
+        };
+        ensure!(!rest.starts_with('/'), "it has no host");
+        ensure!(
+            !rest.contains(|c: char| c.is_whitespace() || c.is_control() || c == '\\'),
+            "it contains a space, a backslash or a control character"
+        );
+        let url = Url::parse(text)?;
+        url.as_str().parse::<http::Uri>()?;
+        Ok(Webhook(url))
+    }
+
+    async fn post(&self, message: &str) -> anyhow::Result<()> {
+        // Fails only if a provider is already installed.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        // A redirect would drop the body, and pass on the URL as the referrer.
+        let mut builder = Client::builder().redirect(redirect::Policy::none());
+        if self.0.scheme() == "http" {
+            // The host may have no root certificates.
+            builder = builder.tls_certs_only([]);
+        }
+        // Building a client reads the system's root certificates from disk.
+        let client = blocking(|| builder.user_agent("swarmd").build()).await?;
+        let request = client
+            .post(self.0.clone())
+            .header(CONTENT_TYPE, "application/json")
+            .body(message.to_owned());
+        let response = request.send().await.map_err(reqwest::Error::without_url)?;
+        let status = response.status();
+        ensure!(status.is_success(), "the response has status {status}");
+        Ok(())
+    }
+}
+
+impl Receiver for Webhook {
+    fn flag(&self) -> &'static str {
+        "--notify-url"
+    }
+
+    fn send<'a>(&'a self, message: &'a str) -> BoxFuture<'a, anyhow::Result<()>> {
+        self.post(message).boxed()
+    }
+}
+
+/// A shell command.
+struct Script(String);
+
+impl Script {
+    async fn run(&self, message: &str) -> anyhow::Result<()> {
+        let mut command = spawn::shell(&self.0);
+        command.stdin(Stdio::piped());
+        command.stdout(Stdio::null()).stderr(Stdio::null());
+        let mut shell = ProcessGroup(command.spawn()?);
+        if let Some(mut input) = shell.0.stdin.take() {
+            // A command need not read its input, so only its exit status counts.
+            let _ = input.write_all(message.as_bytes()).await;
+        }
+        let status = shell.0.wait().await?;
+        ensure!(status.success(), "{status}");
+        Ok(())
+    }
+}
+
+impl Receiver for Script {
+    fn flag(&self) -> &'static str {
+        "--notify-command"
+    }
+
+    fn send<'a>(&'a self, message: &'a str) -> BoxFuture<'a, anyhow::Result<()>> {
+        self.run(message).boxed()
+    }
+}

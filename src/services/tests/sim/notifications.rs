@@ -1,0 +1,115 @@
+//! Notifications about a simulated cluster, whose leadership moves among three managers.
+
+use std::time::Duration;
+
+use prost_types::Timestamp;
+use tokio::time::Instant;
+
+use super::script::ScriptRunner;
+use crate::services::leader::reconcile::Now;
+use crate::services::monitor::diagnose_store;
+use crate::services::monitor::notify::POLL_INTERVAL;
+use crate::services::monitor::notify::decide::{Decider, Observation, Role};
+use crate::services::monitor::notify::event::{Event, Rollback};
+use crate::services::testutil::START_UNIX_SECS;
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+struct Cluster {
+    runner: ScriptRunner,
+    started: Instant,
+    deciders: Vec<Decider>,
+    leader: usize,
+}
+
+impl Cluster {
+    fn new() -> Cluster {
+        let runner = ScriptRunner::new();
+        let mut cluster = Cluster {
+            started: runner.now(),
+            runner,
+            deciders: Vec::new(),
+            leader: 0,
+        };
+        let now = cluster.now();
+        cluster.deciders.resize_with(3, || Decider::new(now));
+        cluster.run("cluster");
+        cluster
+    }
+
+    fn now(&self) -> Now {
+        let instant = self.runner.now();
+        let seconds = START_UNIX_SECS + (instant - self.started).as_secs() as i64;
+        let wall = Timestamp { seconds, nanos: 0 };
+        Now { instant, wall }
+    }
+
+    fn run(&mut self, commands: &str) {
+        self.runner.execute(commands).unwrap();
+    }
+
+    fn fail_over(&mut self) {
+        self.run("fail-over 2s");
+        self.leader = (self.leader + 1) % self.deciders.len();
+    }
+
+    /// Lets time pass, and returns what the managers send.
+    fn listen(&mut self, duration: Duration) -> Vec<String> {
+        let mut events = Vec::new();
+        for _ in 0..duration.as_secs() / POLL_INTERVAL.as_secs() {
+            self.run(&format!("wait {}s", POLL_INTERVAL.as_secs()));
+            let (now, store) = (self.now(), &self.runner.sim.managers.store);
+            let mut observation = Observation::new(Role::Follower);
+            let problems = store.view(|view| diagnose_store(view, now.wall.seconds));
+            observation.findings = problems.into_iter().map(|it| it.finding).collect();
+            for (index, decider) in self.deciders.iter_mut().enumerate() {
+                let mut observation = observation.clone();
+                if index == self.leader {
+                    let read = store.view(|view| Rollback::read(view, decider.rollbacks_since()));
+                    (observation.role, observation.rollbacks) = (Role::Leader, read.unwrap());
+                }
+                events.extend(decider.step(observation, now));
+            }
+        }
+        let describe = |event| match event {
+            Event::Appeared(finding) => format!("{} {}", finding.check, finding.subject),
+            Event::Cleared(finding) => format!("cleared {} {}", finding.check, finding.subject),
+            Event::RolledBack(rollback) => format!("rollback of {}", rollback.image),
+            Event::Test => unreachable!(),
+        };
+        events.into_iter().map(describe).collect()
+    }
+}
+
+#[test]
+fn crash_loop_is_sent_once_per_leader_and_cleared_once() {
+    let mut cluster = Cluster::new();
+    cluster.run("deploy web image=crashes");
+    assert_eq!(cluster.listen(60 * MINUTE), ["crash_loop web"]);
+    for _ in 0..4 {
+        cluster.fail_over();
+        assert_eq!(cluster.listen(3 * MINUTE), ["crash_loop web"]);
+    }
+    cluster.run("update web image=fixed");
+    assert_eq!(cluster.listen(10 * MINUTE), ["cleared crash_loop web"]);
+}
+
+#[test]
+fn each_automatic_rollback_is_sent_and_no_other() {
+    let mut cluster = Cluster::new();
+    cluster.run("deploy web failure=rollback\nwait 30s\nupdate web image=second\nwait 30s");
+    cluster.run("rollback web");
+    assert!(cluster.listen(2 * MINUTE).is_empty());
+
+    // The next deploy replaces the update status before any manager has looked.
+    cluster.run("update web image=missing\nwait 30s\nupdate web image=unhealthy");
+    let expected = ["rollback of missing", "rollback of unhealthy"];
+    assert_eq!(cluster.listen(3 * MINUTE), expected);
+
+    // The leader that rolled back is lost before it has sent anything.
+    cluster.run("update web image=missing\nwait 10s");
+    cluster.fail_over();
+    assert_eq!(cluster.listen(3 * MINUTE), ["rollback of missing"]);
+    cluster.fail_over();
+    assert!(cluster.listen(MINUTE).is_empty());
+}
