@@ -115,7 +115,11 @@ def check_workload(page):
     crashes = "--container-label-add sim.run=1s --container-label-add sim.exit=3"
     ctl(f"service update -d --image mailer:2 {crashes} shop_mailer")
     ctl("service update -d --image web:2 --container-label-add sim.start=8s shop_web")
+    schedule = "--mode replicated-job --label swarmmanager.schedule=@daily"
+    ctl(f"{create} blog_dump {blog} {schedule} dump:1")
     expect(page.locator("#services")).to_contain_text("updating")
+    expect(page.locator("#services tr", has_text="shop_search").locator(".critical")).to_have_text("down")
+    expect(page.locator("#health .critical")).to_contain_text("down")
     expect(page.locator("#services")).to_contain_text("insufficient resources")
     expect(page.locator("#findings")).to_contain_text("swarmctl service logs shop_mailer")
     expect(page.locator("#findings")).to_contain_text("swarmctl service explain shop_search")
@@ -128,6 +132,7 @@ def check_service_detail(page):
     expect(services).not_to_contain_text("blog_api")
     services.get_by_role("link", name="blog", exact=True).click()
     expect(services).to_contain_text("blog_api")
+    expect(services).to_contain_text("has not run yet · next run")
 
     services.get_by_role("link", name="shop", exact=True).click()
     services.get_by_role("link", name="shop_search").click()
@@ -138,6 +143,7 @@ def check_service_detail(page):
     expect(page.locator("#summary")).to_contain_text("2525 → 25/tcp")
     expect(page.locator("#changes tr")).to_have_count(2)
     expect(page.locator("#changes tr").first).to_contain_text("root@manager-1")
+    expect(page.locator("#changes tr").first).to_contain_text("image mailer:2")
     document = urlopen(f"http://127.0.0.2:9324/services/{page.url.split('id=')[1]}").read()
     assert b"mailer:2" in document and b"hunter2" not in document, document
     if path := os.environ.get("SCREENSHOT"):

@@ -492,7 +492,7 @@ async fn crash_loop_starts_at_three_failures_and_ends_with_a_stable_task() {
 }
 
 #[tokio::test]
-async fn nodes_show_current_tasks_and_the_detail_puts_failures_first() {
+async fn nodes_show_current_tasks_and_the_detail_puts_them_before_failures() {
     let test_store = store_with_service().await;
     let store = test_store.store();
     let mut failed = Task::clone(&*add_task(&store, TaskState::Failed, 1).await);
@@ -508,10 +508,40 @@ async fn nodes_show_current_tasks_and_the_detail_puts_failures_first() {
     }
     let detail = |id: &str| store.view(|view| page::service::detail(view, id)).unwrap();
     let web = detail("web");
-    assert_eq!(web["tasks"][0]["error"], "invalid variable PASSWORD=•••");
-    assert_eq!(web["tasks"].as_array().unwrap().len(), 100);
+    assert_eq!(web["tasks"][0]["state"], "running");
+    assert_eq!(web["tasks"][50]["error"], "invalid variable PASSWORD=•••");
+    assert_eq!(web["tasks"].as_array().unwrap().len(), 51);
     assert_eq!(web["total"], 101);
     assert!(detail("missing").is_null());
+}
+
+#[tokio::test]
+async fn page_shows_a_service_without_a_task_as_down_and_a_job_with_its_runs() {
+    let test_store = store_with_service().await;
+    let store = test_store.store();
+    let row = || page::status(&facts_at(&store, 100), &Default::default())["services"][0].take();
+    add_task(&store, TaskState::Failed, 1).await;
+    assert_eq!(row()["down"], true);
+    let running = add_task(&store, TaskState::Running, 2).await;
+    assert_eq!(row()["down"], false);
+    assert!(row()["job"].is_null());
+
+    let stored = store.view(|view| view.get::<Service>("web")).unwrap();
+    let mut job = Arc::unwrap_or_clone(stored.unwrap());
+    let spec = job.spec.get_or_insert_default();
+    spec.mode = Some(service_spec::Mode::ReplicatedJob(ReplicatedJob {
+        max_concurrent: 1,
+        total_completions: 1,
+    }));
+    let labels = &mut spec.annotations.get_or_insert_default().labels;
+    labels.insert("swarmmanager.schedule".into(), "@daily".into());
+    let (seconds, nanos) = (7, 0);
+    job.job_status.get_or_insert_default().last_execution = Some(Timestamp { seconds, nanos });
+    store.update(|tx| tx.update(job)).await.unwrap();
+    let deleted = store.update(|tx| tx.delete::<Task>(&running.id)).await;
+    deleted.unwrap();
+    let runs = serde_json::json!({ "last": 7, "failed": false, "next": DAY });
+    assert_eq!((&row()["job"], &row()["down"]), (&runs, &false.into()));
 }
 
 #[test]

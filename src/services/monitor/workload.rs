@@ -22,7 +22,7 @@ use crate::api::types::{Network, Node, NodeRole, Service, Task};
 use crate::api::{naming, pair};
 use crate::services::allocator;
 use crate::services::bootstrap::default_cluster;
-use crate::services::orchestrator::jobs::schedule;
+use crate::services::orchestrator::jobs::{cron, schedule};
 use crate::services::progress::{Nodes, Progress, TaskScan};
 use crate::services::scheduler::requirements::{self, PENDING_REASONS};
 use crate::services::volumes::homes::Homes;
@@ -84,6 +84,7 @@ pub(super) struct ServiceFacts {
     pub pending: BTreeMap<&'static str, Pending>,
     /// Empty unless the service is a scheduled job.
     pub schedule: ScheduleState,
+    pub next_run: Option<i64>,
     pub data: DataFacts,
 }
 
@@ -96,6 +97,12 @@ impl ServiceFacts {
     pub(super) fn other_pending(&self) -> impl Iterator<Item = (&&'static str, &Pending)> {
         let pending = self.pending.iter();
         pending.filter(|(reason, _)| **reason != REASON_VOLUME || self.data.waits.is_empty())
+    }
+
+    /// Returns whether the service should have running tasks, and has none. Jobs have none between
+    /// their tasks.
+    pub(super) fn is_down(&self) -> bool {
+        !task::is_job(&self.service) && self.progress.desired > 0 && self.progress.running == 0
     }
 
     /// Returns the state of an unfinished update or rollback.
@@ -228,6 +235,7 @@ fn service_facts(
     };
     if task::schedule(service).is_some() {
         facts.schedule = schedule::read_state(view, &service.id)?.unwrap_or_default();
+        facts.next_run = cron::next_run(service, now);
     }
     let counts = view.task_counts_of_service(&service.id);
     let is_job = task::is_job(service);

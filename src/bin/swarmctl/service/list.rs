@@ -14,7 +14,7 @@ use swarm_manager::api::{task, time};
 use swarm_manager::cli::output::Row;
 use swarm_manager::docker_api::{container_of, mode_name};
 use swarm_manager::services::control::METADATA_PROGRESS;
-use swarm_manager::services::orchestrator::jobs::cron::Schedule;
+use swarm_manager::services::orchestrator::jobs::cron;
 
 #[derive(serde::Serialize)]
 struct ServiceRow<'a> {
@@ -103,9 +103,8 @@ fn row<'a>(service: Service, status: &ServiceStatus, args: &'a ListArgs) -> Serv
         UpdateState::RollbackPaused => "rollback paused",
         UpdateState::RollbackCompleted => "rolled back",
     };
-    let schedule = task::schedule(&service).and_then(|text| Schedule::parse(text).ok());
-    let last_run = schedule.as_ref().and(service.job_status().last_execution);
-    let next_run = schedule.and_then(|schedule| schedule.next_after(time::now().seconds));
+    let last_run = task::schedule(&service).and(service.job_status().last_execution);
+    let next_run = cron::next_run(&service, time::now().seconds);
     let mut spec = service.spec.unwrap_or_default();
     let annotations = spec.annotations.take().unwrap_or_default();
     let ports = service.endpoint.unwrap_or_default().ports;

@@ -111,8 +111,7 @@ pub(super) fn status(facts: &Facts, tasks_by_node: &TasksByNode) -> Value {
         "version": local.version,
         "term": raft.term,
         "quorum": QuorumStatus::from(raft),
-        // Without a leader, this manager's copy of the store no longer follows the cluster.
-        "stale": raft.leader_raft_id == 0 || !QuorumStatus::from(raft).has_quorum(),
+        "stale": !facts.has_quorum(),
         "findings": Value::from_iter(findings),
         "managers": Value::from_iter(managers),
         "services": Value::from_iter(facts.workload.services.values().map(service_json)),
@@ -163,12 +162,21 @@ fn service_json(service: &ServiceFacts) -> Value {
     let rollout = service.rollout().map(|state| {
         json!({ "state": state.as_str_name().to_lowercase(), "updated": service.scan.updated })
     });
+    let job = service.service.job_status.as_ref().map(|job| {
+        json!({
+            "last": job.last_execution.map(|time| time.seconds),
+            "failed": !service.schedule.failure.is_empty(),
+            "next": service.next_run,
+        })
+    });
     json!({
         "id": service.service.id,
         "name": service.name(),
         "stack": service.service.spec().annotations().labels.get(STACK_LABEL),
         "desired": service.progress.desired,
         "running": service.progress.running,
+        "down": service.is_down(),
+        "job": job,
         "pending": Value::from_iter(pending),
         "data": Value::from_iter(waits.chain(left)),
         "rollout": rollout,

@@ -65,9 +65,11 @@ function update(id, items, render) {
   });
 }
 
-function health(findings) {
+function health({ findings, services }) {
   const critical = findings.filter((finding) => finding.severity === 'critical').length;
   if (critical) return ['critical', plural(critical, 'critical problem')];
+  const down = sum(services, (service) => service.down);
+  if (down) return ['critical', `${plural(down, 'service')} down`];
   return findings.length ? ['warning', plural(findings.length, 'warning')] : ['good', 'healthy'];
 }
 
@@ -103,7 +105,11 @@ function renderManager({ name, address, role, lag, diskFree, backup }) {
 }
 
 const isDegraded = ({ running, desired, data }) => running < desired || data.length > 0;
-const urgency = (service) => (service.rollout ? 2 : Number(isDegraded(service)));
+
+function urgency(service) {
+  if (service.down) return 3;
+  return service.rollout ? 2 : Number(isDegraded(service) || Boolean(service.job?.failed));
+}
 
 // Returns a row for each stack, followed by its services if it is selected, has a problem or is
 // the only one. Services without a stack come last.
@@ -114,21 +120,31 @@ function serviceRows(services) {
   return sorted(stacks, rank).flatMap(({ name, members }) => {
     if (!name && stacks.length === 1) return members;
     const short = sum(members, isDegraded);
-    const [running, desired] = ['running', 'desired'].map((key) => sum(members, (s) => s[key]));
+    const total = (key) => sum(members, (service) => service[key]);
+    const [running, desired, down] = ['running', 'desired', 'down'].map(total);
     const open = !name || stacks.length === 1 || name === selected('stack');
-    const heading = { name, size: members.length, short, running, desired };
+    const heading = { name, size: members.length, short, down, running, desired };
     return [heading, ...members.filter((service) => open || urgency(service))];
   });
 }
 
-function renderStack({ name, size, short, running, desired }) {
+function renderStack({ name, size, short, down, running, desired }) {
   const title = name ? link(name, { stack: name }) : 'No stack';
-  const status = short ? ['warning', `${short} of ${size} degraded`] : ['good', 'running'];
+  let status = short ? ['warning', `${short} of ${size} degraded`] : ['good', 'running'];
+  if (down) status = ['critical', `${down} of ${size} down`];
   return Object.assign(row(title, `${running} / ${desired}`, badge(status)), { className: 'stack' });
 }
 
-function renderService({ id, stack, name, running, desired, rollout, pending, data }) {
-  const status = data.flatMap(({ label, text }) => [badge(['critical', label]), note(text)]);
+function renderRuns({ last, next }) {
+  const runs = [last ? `last run ${formatTime(last)}` : 'has not run yet'];
+  if (next) runs.push(`next run ${formatTime(next)}`);
+  return note(runs.join(' · '));
+}
+
+function renderService({ id, stack, name, running, desired, down, job, rollout, pending, data }) {
+  const status = down ? [badge(['critical', 'down'])] : [];
+  if (job?.failed) status.push(badge(['warning', 'last run failed']));
+  for (const { label, text } of data) status.push(badge(['critical', label]), note(text));
   if (rollout) {
     const bar = Object.assign(el('progress', ''), { max: desired || 1, value: rollout.updated });
     const progress = el('span', 'muted', `${rollout.updated} of ${desired}`);
@@ -141,6 +157,7 @@ function renderService({ id, stack, name, running, desired, rollout, pending, da
     const settled = desired ? ['good', 'running'] : ['muted', 'idle'];
     status.push(badge(running < desired ? ['warning', 'degraded'] : settled));
   }
+  if (job) status.push(renderRuns(job));
   return row(link(name, { stack: stack ?? '', id }), `${running} / ${desired}`, status);
 }
 
@@ -213,7 +230,7 @@ function show(status) {
   nodes = sorted(status.nodes.map(current), (node) => node.state === 'down');
   document.body.classList.toggle('stale', status.stale);
   document.getElementById('stale').hidden = !status.stale;
-  showHealth(health(findings));
+  showHealth(health(status));
   update('about', [about], note);
   update('totals', status.managers.length ? totals(status) : [], renderTotal);
   update('findings', findings, renderFinding);

@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
 
 use serde_json::{Value, json};
 
@@ -11,8 +12,8 @@ use crate::api::{failures, naming};
 use crate::services::history::query::{actor_text, records_of};
 use crate::storage::{By, ReadTx, StoreError};
 
-/// Maximum number of tasks sent. Waiting tasks come first, then failed and running ones.
-const TASKS_MAX: usize = 100;
+/// Maximum number of current tasks that are sent, and of ended ones.
+const TASKS_MAX: usize = 50;
 const CHANGES_MAX: usize = 10;
 
 /// Returns the content of `/services/ID`, which is `null` if there is no such service.
@@ -20,16 +21,7 @@ pub(crate) fn detail(view: &ReadTx, id: &str) -> Result<Value, StoreError> {
     let Some(service) = view.get::<Service>(id)? else {
         return Ok(Value::Null);
     };
-    let mut tasks = BTreeMap::new();
-    view.each::<Task>(By::ServiceId(id.to_owned()), |task| {
-        let is_waiting = task::is_runnable(task) && task::observed_state(task) < RUNNING;
-        let urgency = (is_waiting, task::has_failed(task), task::is_runnable(task));
-        let key = (urgency, task::creation_key(task), Reverse(task.id.clone()));
-        tasks.insert(key, task.clone());
-        if tasks.len() > TASKS_MAX {
-            tasks.pop_first();
-        }
-    })?;
+    let tasks = select_tasks(view, id)?;
     let ports = service.endpoint().ports.iter().map(|port| {
         let (protocol, mode) = (
             port.protocol().as_str_name(),
@@ -49,9 +41,31 @@ pub(crate) fn detail(view: &ReadTx, id: &str) -> Result<Value, StoreError> {
         "image": service.spec().task().container().image,
         "ports": Value::from_iter(ports),
         "total": view.task_counts_of_service(id).total(),
-        "tasks": Value::from_iter(tasks.values().rev().map(|task| task_json(task))),
+        "tasks": Value::from_iter(tasks.iter().map(|task| task_json(task))),
         "changes": Value::from_iter(changes),
     }))
+}
+
+/// Returns the waiting tasks, the running ones and the ended ones, each newest first. Beyond
+/// [`TASKS_MAX`], waiting and failed tasks are preferred.
+fn select_tasks(view: &ReadTx, service_id: &str) -> Result<Vec<Arc<Task>>, StoreError> {
+    let (mut current, mut ended) = (BTreeMap::new(), BTreeMap::new());
+    view.each::<Task>(By::ServiceId(service_id.to_owned()), |task| {
+        let state = task::observed_state(task);
+        let (tasks, is_notable) = if task::is_runnable(task) && state <= RUNNING {
+            (&mut current, state < RUNNING)
+        } else {
+            (&mut ended, task::has_failed(task))
+        };
+        let key = (is_notable, task::creation_key(task), task.id.clone());
+        tasks.insert(key, task.clone());
+        if tasks.len() > TASKS_MAX {
+            tasks.pop_first();
+        }
+    })?;
+    let mut ended = Vec::from_iter(ended.into_values());
+    ended.sort_by_key(|task| Reverse(task::creation_key(task)));
+    Ok(current.into_values().rev().chain(ended).collect())
 }
 
 fn task_json(task: &Task) -> Value {

@@ -5,11 +5,19 @@ use croner::parser::{CronParser, FixedTimeRule, Year};
 use jiff::Timestamp;
 use jiff::tz::{self, TimeZone};
 
+use crate::api::task;
+use crate::api::types::Service;
 use crate::api::validate::{Invalid, nearest};
 
 const ZONE_PREFIX: &str = "CRON_TZ=";
 
 const TEXT_BYTES_MAX: usize = 512;
+
+/// Returns the first time after `now` at which a service runs, if it is a scheduled job.
+pub fn next_run(service: &Service, now: i64) -> Option<i64> {
+    let schedule = Schedule::parse(task::schedule(service)?).ok()?;
+    schedule.next_after(now)
+}
 
 /// The times at which a job runs.
 ///
