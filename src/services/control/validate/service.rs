@@ -7,6 +7,7 @@ use std::collections::HashSet;
 use prost::Message as _;
 
 use super::{container, labels};
+use crate::api::labels::SCHEDULE_LABEL;
 use crate::api::network::is_ingress_port;
 use crate::api::types::*;
 use crate::api::{constraint, generic, template, validate};
@@ -33,12 +34,14 @@ const SPEC_BYTES_MAX: usize = MAX_REQUEST_BYTES / 2 - (64 << 10);
 
 const PORT_MAX: u32 = u16::MAX as u32;
 
-/// The size up to which a spec with only plain templates is checked within a millisecond.
+/// The size up to which a spec with plain templates and no schedule is checked in a millisecond.
 const SMALL_SPEC_BYTES: usize = 4096;
 
 /// Returns `spec` if it passes [`check`], which runs on the blocking pool if it can take long.
 pub(crate) async fn checked(spec: ServiceSpec) -> ControlResult<ServiceSpec> {
-    let is_quick = spec.encoded_len() <= SMALL_SPEC_BYTES && has_only_plain_templates(&spec);
+    let is_quick = spec.encoded_len() <= SMALL_SPEC_BYTES
+        && has_only_plain_templates(&spec)
+        && !spec.annotations().labels.contains_key(SCHEDULE_LABEL);
     let run = move || check(&spec).map(|()| spec);
     if is_quick { run() } else { blocking(run).await }
 }

@@ -13,6 +13,10 @@ const ZONE_PREFIX: &str = "CRON_TZ=";
 
 const TEXT_BYTES_MAX: usize = 512;
 
+/// A time 30 years before the end of every search. Dates and weekdays repeat within 28 years, so a
+/// search from here finds any schedule that occurs, in a hundredth of the steps from the present.
+const LAST_CYCLE: i64 = (croner::YEAR_UPPER_LIMIT as i64 - 30 - 1970) * 31_556_952;
+
 /// Returns the first time after `now` at which a service runs, if it is a scheduled job.
 pub fn next_run(service: &Service, now: i64) -> Option<i64> {
     let schedule = Schedule::parse(task::schedule(service)?).ok()?;
@@ -58,9 +62,18 @@ impl Schedule {
         Ok(Schedule { cron, zone })
     }
 
+    /// Returns whether a valid schedule has a field for seconds.
+    pub(crate) fn has_seconds(text: &str) -> bool {
+        let words = text.split_whitespace();
+        words.filter(|word| !word.starts_with(ZONE_PREFIX)).count() > 5
+    }
+
     /// Validates a schedule, which must have a time after `now`.
     pub(crate) fn check(text: &str, now: i64) -> Result<(), Invalid> {
-        let next = Schedule::parse(text)?.next_after(now);
+        let schedule = Schedule::parse(text)?;
+        let next = schedule
+            .next_after(LAST_CYCLE)
+            .and_then(|_| schedule.next_after(now));
         let never = || Invalid(format!("schedule {text:?} never occurs; check its date"));
         next.map(drop).ok_or_else(never)
     }
@@ -124,6 +137,7 @@ mod tests {
         assert_eq!(times("@daily", start, 1), ["11T00:00:00"]);
         let berlin = "CRON_TZ=Europe/Berlin 0 3 * * MON";
         assert_eq!(times(berlin, start, 1), ["13T02:00:00"]);
+        assert!(Schedule::check("0 0 * 2 MON#5", 1_700_000_000).is_ok());
         let seconds = times("*/10 * * * * *", start, 2);
         assert_eq!(seconds, ["10T12:00:10", "10T12:00:20"]);
     }
@@ -156,6 +170,8 @@ mod tests {
             ("CRON_TZ=Berlin @daily", "mean Europe/Berlin?"),
             ("CRON_TZ=../../etc/passwd @daily", "unknown time zone"),
             ("0 0 31 2 *", "never occurs"),
+            // Each second of this hour is skipped, and takes a step of the search.
+            ("CRON_TZ=Europe/Berlin * * 2 * 3 0L", "never occurs"),
             (&"1,".repeat(300), "longer than 512 bytes"),
         ] {
             let error = Schedule::check(text, 1_700_000_000).unwrap_err().0;
