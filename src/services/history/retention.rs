@@ -33,6 +33,9 @@ const ROWS_PER_SKIPPED_CHECK: u64 = 50_000;
 const SKIPPED_CHECKS_MAX: u64 = 29;
 /// The most edits that one scan collects, to bound its memory.
 const EDITS_MAX: usize = 50_000;
+/// The most times that one sweep evicts for the size limit. Under a steady flood every scan finds a
+/// new excess, so the sweep would never pause.
+const EVICTION_ROUNDS_MAX: usize = 3;
 /// The size of a row apart from its record: IDs, names, times and encryption.
 const ROW_OVERHEAD_BYTES: u64 = 350;
 
@@ -107,14 +110,18 @@ pub(crate) async fn sweep(
     now: i64,
 ) -> Result<Option<i64>, StoreError> {
     let mut cutoffs = Cutoffs::default();
+    let mut rounds = 0;
     loop {
         let survey = read(store, move |view| Survey::run(view, settings, now, cutoffs)).await?;
         let is_complete = survey.edits.len() < EDITS_MAX;
         apply(store, survey.edits, survey.horizons).await?;
         cutoffs = match survey.usage.cutoffs(settings.bytes, &survey.cutoffs) {
-            Some(raised) => raised,
-            None if is_complete => return Ok(survey.next_expiry),
-            None => survey.cutoffs,
+            Some(raised) if rounds < EVICTION_ROUNDS_MAX => {
+                rounds += 1;
+                raised
+            }
+            _ if is_complete => return Ok(survey.next_expiry),
+            _ => survey.cutoffs,
         };
     }
 }
