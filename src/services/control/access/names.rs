@@ -180,10 +180,6 @@ pub(crate) fn record_volumes_with_options(
     tx: &mut Tx,
     changes: &[Arc<Change>],
 ) -> Result<(), StoreError> {
-    // A leader in this state accepts only removals, and a new record would make them fail.
-    if tx.stamp().is_low_on_disk {
-        return Ok(());
-    }
     for change in changes {
         let versions = change
             .get::<Service>()
