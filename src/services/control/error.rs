@@ -17,6 +17,8 @@ use crate::storage::{ProposeError, StoreError};
 pub const METADATA_VERSION_GIVEN: &str = "swarm-version-given";
 /// Metadata of an `update out of sequence` error: the stored version.
 pub const METADATA_VERSION_STORED: &str = "swarm-version-stored";
+/// Metadata of an error that a limited client gets until its earlier work is done.
+pub(crate) const METADATA_THROTTLED: &str = "swarm-throttled";
 
 /// A failed Control request.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -38,6 +40,8 @@ pub(crate) enum ControlError {
     Unimplemented(String),
     #[error("{0}")]
     ResourceExhausted(String),
+    #[error("{0}; try again")]
+    Throttled(String),
     #[error("{0}")]
     Internal(String),
     #[error(transparent)]
@@ -93,7 +97,9 @@ impl ControlError {
             ControlError::FailedPrecondition(_) => Code::FailedPrecondition,
             ControlError::PermissionDenied(_) => Code::PermissionDenied,
             ControlError::Unimplemented(_) => Code::Unimplemented,
-            ControlError::ResourceExhausted(_) => Code::ResourceExhausted,
+            ControlError::ResourceExhausted(_) | ControlError::Throttled(_) => {
+                Code::ResourceExhausted
+            }
             ControlError::Internal(_) => Code::Internal,
             // Store errors that SwarmKit does not have get specific codes.
             ControlError::Store(error) => match error {
@@ -155,6 +161,10 @@ impl From<ControlError> for Status {
         if let ControlError::Store(StoreError::Propose(ProposeError::NotLeader)) = error {
             let metadata = status.metadata_mut();
             metadata.insert(METADATA_RETRY_SAFE, MetadataValue::from_static("true"));
+        }
+        if let ControlError::Throttled(_) = error {
+            let metadata = status.metadata_mut();
+            metadata.insert(METADATA_THROTTLED, MetadataValue::from_static("true"));
         }
         if let ControlError::Store(StoreError::SequenceConflict { given, stored }) = error {
             let metadata = status.metadata_mut();

@@ -34,10 +34,8 @@ mod validate;
 mod versions;
 mod volume;
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tonic::metadata::MetadataValue;
@@ -124,8 +122,7 @@ pub struct ControlService {
     options: ControlOptions,
     /// Held while a List request reads the store.
     scan_permits: Arc<Semaphore>,
-    /// The `scan_permits` of each limited listener by its name, so that no other client waits for them.
-    limited_scan_permits: Arc<Mutex<HashMap<String, Arc<Semaphore>>>>,
+    shares: access::Shares,
     /// Held for as long as a paged list is open, including while it waits for its client.
     paged_list_permits: Arc<Semaphore>,
     allocator: Allocator,
@@ -149,7 +146,7 @@ impl ControlService {
             scan_permits: Arc::new(Semaphore::new(options.scans_max)),
             paged_list_permits: Arc::new(Semaphore::new(list::PAGED_LISTS_MAX)),
             ports: service::ports::PortIndex::new(store.clone()),
-            limited_scan_permits: Arc::default(),
+            shares: access::Shares::default(),
             stacks: access::SharedIndex::default(),
             actor: Arc::default(),
             is_restoring: false,
@@ -184,11 +181,8 @@ impl ControlService {
         let mut control = self.clone();
         control.actor = Arc::new(actor::of(request)?);
         if control.actor.scope.is_some() {
-            let mut listeners = self.limited_scan_permits.lock();
-            let permits = listeners.entry(control.actor.listener.clone());
-            let permits =
-                permits.or_insert_with(|| Arc::new(Semaphore::new(list::LIMITED_SCANS_MAX)));
-            control.scan_permits = Arc::clone(permits);
+            let share = self.shares.of(&control.actor.listener);
+            control.scan_permits = Arc::clone(&share.scan_permits);
         }
         Ok(control)
     }
@@ -317,18 +311,23 @@ impl ControlService {
     ) -> ControlResult<R> {
         let mut limits = None;
         if let Some(scope) = &self.actor.scope {
+            let share = self.shares.of(&self.actor.listener);
+            share.wait_for_pace().await?;
             let managers = self.members.members().unwrap_or_default();
-            limits = Some((scope, self.stacks.turn(&self.store).await?, managers));
+            limits = Some((scope, share, self.stacks.turn(&self.store).await?, managers));
         }
         let run = |tx: &mut Tx| -> ControlResult<R> {
             let result = f(tx)?;
-            if let Some((scope, index, managers)) = &mut limits {
+            if let Some((scope, _, index, managers)) = &mut limits {
                 access::authorize(scope, tx, index, managers)?;
             }
             let changes = tx.changed();
             access::record_volumes_with_options(tx, &changes)?;
             if self.is_recording(tx)? {
                 record(tx, &self.author(), &changes)?;
+            }
+            if let Some((_, share, ..)) = &limits {
+                share.charge(tx);
             }
             Ok(result)
         };

@@ -328,6 +328,14 @@ impl Messages {
     }
 }
 
+/// Counts the items of all lists and maps in a message, at any depth.
+pub(crate) fn items_of<M: prost::Name>(message: &M) -> usize {
+    let descriptor = DESCRIPTORS.get_message_by_name(&M::full_name());
+    let count =
+        |descriptor| count_items(&descriptor, &message.encode_to_vec(), usize::MAX, DEPTH_MAX);
+    descriptor.and_then(count).unwrap_or_default()
+}
+
 /// Counts the items of all lists and maps in an encoded message, at any depth. Returns `None` if it
 /// is malformed or nested more than `depth` levels deep. Stops once the count exceeds `max`.
 fn count_items(

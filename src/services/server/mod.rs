@@ -18,7 +18,7 @@ pub(crate) mod control_socket;
 mod errors;
 mod handshake_error;
 pub(crate) mod health;
-mod limits;
+pub(super) mod limits;
 mod metrics;
 pub mod proxy;
 pub(crate) mod quota;

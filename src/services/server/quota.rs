@@ -93,6 +93,39 @@ impl RateLimiter {
     }
 }
 
+/// A limit on the average rate of one client's work, which delays the client instead of refusing it.
+pub(crate) struct Pace {
+    per_second: usize,
+    /// The time until which the earlier work has used up the rate.
+    used_until: Mutex<Instant>,
+}
+
+impl Pace {
+    /// The time whose work can be done at once after a pause.
+    const BURST: Duration = Duration::from_secs(16);
+
+    pub(crate) fn new(per_second: usize) -> Pace {
+        Pace {
+            per_second,
+            used_until: Mutex::new(Instant::now()),
+        }
+    }
+
+    pub(crate) fn charge(&self, amount: usize) {
+        let cost = Duration::from_secs_f64(amount as f64 / self.per_second as f64);
+        let mut used_until = self.used_until.lock();
+        *used_until = Instant::now().max(*used_until) + cost;
+    }
+
+    /// Waits until the work that has been charged so far is within the rate.
+    pub(crate) async fn wait(&self) {
+        let backlog = self.used_until.lock().duration_since(Instant::now());
+        if backlog > Pace::BURST {
+            tokio::time::sleep(backlog - Pace::BURST).await;
+        }
+    }
+}
+
 /// A fixed amount of a resource, of which each caller may hold a part. The last quarter is only for
 /// callers that hold little, so that a few greedy ones cannot starve the others.
 pub(crate) struct Quota {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::index::{self, Index};
 use super::names::{self, Namespace, Pattern, stack_of};
-use super::totals::{self, Total};
+use super::totals::{self, Tasks, Total};
 use super::{fields, settings};
 use crate::api::admin::Scope;
 use crate::api::naming::{STACK_LABEL, lower};
@@ -24,6 +24,8 @@ const SYSTEM_LABELS: &str = "com.docker.swarm.";
 /// The default ports of the Docker API, the managers, overlay traffic and gossip.
 const DEFAULT_CLUSTER_PORTS: [u32; 6] = [2375, 2376, 2377, 2378, 4789, 7946];
 const SLOT_TEMPLATE: &str = "{{.Task.Slot}}";
+/// Maximum number of services that mount one volume; see [`Total::VolumeMounts`].
+const VOLUME_USERS_MAX: usize = 64;
 
 /// Fails with `PermissionDenied` unless `scope` allows all the changes that `tx` has made.
 pub(crate) fn authorize(
@@ -127,7 +129,25 @@ impl Authorizer<'_> {
         let shared_networks = self.check_networks(spec)?;
         self.check_dns_names(spec, &old, &shared_networks)?;
         self.check_volumes(spec, &old)?;
-        self.check_ports(spec, &old)
+        self.check_ports(spec, &old)?;
+        self.check_stopping_tasks(spec)
+    }
+
+    /// Fails while the stack has more stopping tasks than it may run. A client can replace tasks far
+    /// faster than nodes stop them, so they would accumulate without bound.
+    fn check_stopping_tasks(&self, spec: &ServiceSpec) -> ControlResult<()> {
+        let Some(stack) = stack_of(spec.annotations()).filter(|_| Tasks::of(spec).count > 0) else {
+            return Ok(());
+        };
+        for (total, amount) in self.index.stopping_tasks(self.tx, stack) {
+            let (limit, unit) = total.limit();
+            if amount > limit {
+                return Err(ControlError::Throttled(format!(
+                    "stack {stack} has {amount} {unit} that have not stopped yet: the limit is {limit}"
+                )));
+            }
+        }
+        Ok(())
     }
 
     fn check_labels(&self, labels: &BTreeMap<String, String>) -> ControlResult<()> {
@@ -229,6 +249,11 @@ impl Authorizer<'_> {
             let pattern = Pattern::parse(&name.replace(SLOT_TEMPLATE, "*"));
             if !current.contains(&name) {
                 self.check_unused(&format!("volume {name}"), &Namespace::Volumes, &pattern)?;
+                if self.index.count_users(&Namespace::Volumes, &pattern) >= VOLUME_USERS_MAX {
+                    return Err(self.scope.deny(format!(
+                        "volume {name} in another service: the limit is {VOLUME_USERS_MAX} services"
+                    )));
+                }
             }
             let with_options =
                 self.index

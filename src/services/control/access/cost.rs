@@ -3,6 +3,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use ipnet::Ipv6Net;
+
 use super::fields::{self, KIB, NAME_BYTES, check_count};
 use crate::api::admin::Scope;
 use crate::api::template;
@@ -15,11 +17,22 @@ use crate::storage::ReadTx;
 const FILE_BYTES_MAX: usize = 8 * KIB * KIB;
 /// Maximum size of an expanded log tag, which an Engine stores with every line.
 const LOG_TAG_BYTES_MAX: usize = 4 * KIB;
+/// The maximum of each log option whose value costs an Engine. It tries the name of every possible
+/// file for each rotation and each reader, and holds the buffer in its own memory.
+const LOG_OPTIONS_MAX: [(&str, usize); 2] =
+    [("max-file", 1000), ("max-buffer-size", 64 * KIB * KIB)];
+/// The shortest prefix of an IPv6 subnet, which no other network can then use.
+const IPV6_PREFIX_MIN: u8 = 48;
 
 /// A spec that the role `deploy` can send.
 pub(crate) trait Spec: prost::Name + 'static {
     /// Maximum encoded size.
     const BYTES_MAX: usize;
+
+    /// Checks the amounts that are given as text.
+    fn check_amounts(&self) -> Result<(), String> {
+        Ok(())
+    }
 
     /// Checks that all templates are plain and have a small output.
     fn check_templates(&self) -> Result<(), String> {
@@ -37,12 +50,24 @@ pub(super) fn check<S: Spec>(spec: &S) -> Result<(), String> {
     fields::check_bounds(spec)?;
     let size = check_count(spec.encoded_len(), "bytes", S::BYTES_MAX);
     size.map_err(|excess| format!("a {} of {excess}", S::NAME))?;
+    spec.check_amounts()?;
     spec.check_templates()
 }
 
 impl Spec for NetworkSpec {
     /// Every attached task holds a copy.
     const BYTES_MAX: usize = 2 * KIB;
+
+    fn check_amounts(&self) -> Result<(), String> {
+        let configs = self.ipam().configs.iter();
+        let mut subnets = configs.filter_map(|config| config.subnet.parse::<Ipv6Net>().ok());
+        match subnets.find(|subnet| subnet.prefix_len() < IPV6_PREFIX_MIN) {
+            Some(subnet) => Err(format!(
+                "the subnet {subnet}: the limit is a /{IPV6_PREFIX_MIN}"
+            )),
+            None => Ok(()),
+        }
+    }
 }
 
 impl Spec for SecretSpec {
@@ -63,6 +88,19 @@ impl Spec for ConfigSpec {
 
 impl Spec for ServiceSpec {
     const BYTES_MAX: usize = 128 * KIB;
+
+    fn check_amounts(&self) -> Result<(), String> {
+        for (key, max) in LOG_OPTIONS_MAX {
+            if let Some(value) = self.task().log_driver().options.get(key)
+                && !parse_amount(value).is_some_and(|amount| amount <= max as f64)
+            {
+                return Err(format!(
+                    "the log option {key}={value:.64}: the limit is {max}"
+                ));
+            }
+        }
+        Ok(())
+    }
 
     fn check_templates(&self) -> Result<(), String> {
         let sizes = Sizes::of(self);
@@ -123,6 +161,15 @@ impl Spec for ServiceSpec {
         }
         Ok(())
     }
+}
+
+/// Parses a number with an optional binary unit, such as `4m` or `1.5 MiB`.
+fn parse_amount(text: &str) -> Option<f64> {
+    let number = text.trim_end_matches(char::is_alphabetic);
+    let unit = text[number.len()..].chars().next().unwrap_or('b');
+    let power = "bkmg".find(unit.to_ascii_lowercase())?;
+    let number: f64 = number.trim_end().parse().ok()?;
+    Some(number.abs() * (KIB as f64).powi(power as i32))
 }
 
 fn check_data(field: &str, data: &[u8], templating: Option<&Driver>) -> Result<(), String> {

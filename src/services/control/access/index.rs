@@ -12,8 +12,9 @@ use std::time::Duration;
 use tokio::sync::{Mutex, OwnedMappedMutexGuard, OwnedMutexGuard};
 
 use super::names::{self, Namespace, Pattern, stack_of};
-use super::totals::{self, Total};
+use super::totals::{self, Tasks, Total};
 use crate::api::admin::VolumesWithOptions;
+use crate::api::task::{COMPLETE, RUNNING};
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Config, Network, Resource, Secret, Service};
 use crate::runtime::blocking;
@@ -22,7 +23,7 @@ use crate::services::control::lookup::referenced_ids;
 use crate::services::records::{self, Record as _};
 use crate::storage::{
     Action, AnyObject, By, Change, Interest, ReadTx, RecvError, Store, StoreError, StoreObject,
-    Subscription, Table,
+    Subscription, Table, Tx,
 };
 
 const TURN_TIMEOUT: Duration = Duration::from_secs(15);
@@ -58,7 +59,7 @@ impl SharedIndex {
 }
 
 pub(super) fn busy() -> ControlError {
-    ControlError::ResourceExhausted("too many writes are in progress; try again".into())
+    ControlError::Throttled("too many writes are in progress".into())
 }
 
 /// Applies events until the manager stops, or drops the index if some are lost.
@@ -69,7 +70,10 @@ async fn follow(shared: Weak<Mutex<Option<Index>>>) {
             return;
         };
         let mut guard = shared.lock_owned().await;
-        let dropped = blocking(move || guard.take_if(|index| index.apply_events().is_err()));
+        let dropped = blocking(move || {
+            guard.iter_mut().for_each(Index::forget_removed);
+            guard.take_if(|index| index.apply_events().is_err())
+        });
         if dropped.await.is_some() {
             return;
         }
@@ -104,9 +108,14 @@ struct Taken {
 }
 
 pub(crate) struct Index {
+    store: Store,
     events: Subscription,
     taken: HashMap<Namespace, Taken>,
     totals: BTreeMap<(String, Total), i128>,
+    /// The size of each service's largest task so far, by stack and ID.
+    task_bytes: HashMap<String, HashMap<String, usize>>,
+    /// The stacks and IDs of the removed services that are still in `task_bytes`.
+    removed: BTreeSet<(String, String)>,
     /// The IDs of the services whose unfinished update has dropped a secret, config or network.
     dropping: BTreeSet<String>,
 }
@@ -122,7 +131,10 @@ impl Index {
         ];
         let (view, events) = store.view_and_watch(&tables.map(Interest::Table), ReadTx::clone);
         let mut index = Index {
+            store: store.clone(),
             events,
+            task_bytes: HashMap::new(),
+            removed: BTreeSet::new(),
             taken: HashMap::new(),
             totals: BTreeMap::new(),
             dropping: BTreeSet::new(),
@@ -162,6 +174,7 @@ impl Index {
         }
         match object {
             AnyObject::Service(service) => {
+                self.apply_tasks(sign, service);
                 for (namespace, pattern) in names::taken_by(service) {
                     self.apply_name(sign, &namespace, &pattern, object);
                 }
@@ -184,6 +197,48 @@ impl Index {
             }
             _ => {}
         }
+    }
+
+    fn apply_tasks(&mut self, sign: Sign, service: &Service) {
+        let Some(stack) = stack_of(service.spec().annotations()) else {
+            return;
+        };
+        let key = (stack.clone(), service.id.clone());
+        if sign == Sign::Subtract {
+            self.removed.insert(key);
+            return;
+        }
+        self.removed.remove(&key);
+        let services = self.task_bytes.entry(key.0).or_default();
+        let bytes = services.entry(key.1).or_default();
+        *bytes = Tasks::of(service.spec()).bytes_each.max(*bytes);
+    }
+
+    /// Forgets the removed services whose tasks are gone.
+    fn forget_removed(&mut self) {
+        let view = self.store.view(ReadTx::clone);
+        let has_no_tasks =
+            |(_, id): &(String, String)| view.task_counts_of_service(id).sum(|_, _| true) == 0;
+        for (stack, id) in self.removed.extract_if(.., has_no_tasks) {
+            if let Some(services) = self.task_bytes.get_mut(&stack) {
+                services.remove(&id);
+                if services.is_empty() {
+                    self.task_bytes.remove(&stack);
+                }
+            }
+        }
+    }
+
+    /// Returns the number and the size of a stack's tasks that were told to stop and have not yet.
+    pub(super) fn stopping_tasks(&self, tx: &Tx, stack: &str) -> [(Total, usize); 2] {
+        let is_stopping = |desired: i32, observed: i32| desired > COMPLETE && observed <= RUNNING;
+        let (mut count, mut bytes) = (0, 0);
+        for (id, bytes_each) in self.task_bytes.get(stack).into_iter().flatten() {
+            let tasks = tx.applied_task_counts(id).sum(is_stopping) as usize;
+            count += tasks;
+            bytes += tasks * bytes_each;
+        }
+        [(Total::Tasks, count), (Total::TaskBytes, bytes)]
     }
 
     fn apply_name(
@@ -217,14 +272,31 @@ impl Index {
     }
 
     /// Returns the stack and ID of an object whose name may equal `pattern`, among the stacks that
-    /// are `relevant`. A name that varies from its first character is taken to differ from all others.
+    /// are `relevant`.
     pub(super) fn find_user(
         &self,
         namespace: &Namespace,
         pattern: &Pattern,
         relevant: impl Fn(Option<&String>) -> bool,
     ) -> Option<(Option<&String>, &String)> {
-        let taken = self.taken.get(namespace)?;
+        let mut users = self.users(namespace, pattern).into_iter().flatten();
+        let (stack, ids) = users.find(|(stack, _)| relevant(stack.as_ref()))?;
+        Some((stack.as_ref(), ids.first()?))
+    }
+
+    /// Counts the objects whose names may equal `pattern`.
+    pub(super) fn count_users(&self, namespace: &Namespace, pattern: &Pattern) -> usize {
+        let users = self.users(namespace, pattern).into_iter();
+        let ids: HashSet<&String> = users.flat_map(Users::values).flatten().collect();
+        ids.len()
+    }
+
+    /// Returns the users of each name that may equal `pattern`. A name that varies from its first
+    /// character is taken to differ from all others.
+    fn users(&self, namespace: &Namespace, pattern: &Pattern) -> Vec<&Users> {
+        let Some(taken) = self.taken.get(namespace) else {
+            return Vec::new();
+        };
         let start = pattern.start();
         let beginnings = (1..=start.len()).filter_map(|end| start.get(..end));
         let mut matches =
@@ -240,11 +312,7 @@ impl Index {
                 }
             }
         }
-        let (stack, ids) = matches
-            .into_iter()
-            .flatten()
-            .find(|(stack, _)| relevant(stack.as_ref()))?;
-        Some((stack.as_ref(), ids.first()?))
+        matches
     }
 
     pub(super) fn total(&self, stack: &str, total: Total) -> i128 {

@@ -2,7 +2,7 @@
 //!
 //! A write passes two checks. [`cost`] bounds the spec of the request, before any other work and
 //! outside the writer lock. [`changes`] then judges what the transaction has changed, so it does not
-//! matter which request caused that, or how it named the objects.
+//! matter which request caused that, or how it named the objects. [`share`] paces the writes.
 
 mod changes;
 mod cost;
@@ -10,6 +10,7 @@ mod fields;
 mod index;
 mod names;
 mod settings;
+mod share;
 #[cfg(test)]
 mod tests;
 mod totals;
@@ -18,6 +19,7 @@ pub(super) use changes::authorize;
 pub(super) use cost::Spec;
 pub(super) use index::SharedIndex;
 pub(super) use names::record_volumes_with_options;
+pub(super) use share::Shares;
 
 use super::error::{ControlError, ControlResult};
 use crate::api::admin::Scope;

@@ -2,19 +2,23 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use futures::FutureExt as _;
 use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MapKey, Value};
 use tonic::Request;
 
 use super::fields::{ALLOWED, Bound, NAME_BYTES};
+use super::totals::Total;
 use super::*;
 use crate::api::admin::Actor;
+use crate::api::labels::SCHEDULE_LABEL;
 use crate::api::types::*;
 use crate::api::unknown::DESCRIPTORS;
 use crate::raft::MemberView;
 use crate::services::control::tests::{
     Control, Fixture, container_mut, default_cluster, labelled, port, replicated_spec, status_text,
-    task_mut,
+    task, task_mut,
 };
+use crate::storage::AnyObject;
 
 /// The fields that `deploy` may not set. With [`ALLOWED`], this covers every spec field.
 const FORBIDDEN: &[&str] = &[
@@ -240,10 +244,7 @@ async fn lookups_cannot_multiply_a_large_value() {
 #[tokio::test]
 async fn concurrent_writes_cannot_exceed_the_totals_of_a_stack() {
     let fixture = Fixture::new();
-    let large = |number: usize| {
-        let mode = service_spec::Mode::Replicated(ReplicatedService { replicas: 1000 });
-        service(&format!("app_{number}"), |spec| spec.mode = Some(mode))
-    };
+    let large = |number: usize| service(&format!("app_{number}"), |spec| scale(spec, 1000));
     let writes = (0..8).map(|number| deploy(&fixture, large(number)));
     futures::future::join_all(writes).await;
     let services = fixture.all::<Service>();
@@ -259,6 +260,182 @@ async fn concurrent_writes_cannot_exceed_the_totals_of_a_stack() {
         .await
         .unwrap();
     assert_eq!(deploy(&fixture, large(8)).await, "OK");
+}
+
+fn scale(spec: &mut ServiceSpec, replicas: u64) {
+    spec.mode = Some(service_spec::Mode::Replicated(ReplicatedService {
+        replicas,
+    }));
+}
+
+fn mount_volumes(spec: &mut ServiceSpec, count: usize) {
+    let mount = |number| Mount {
+        r#type: mount::Type::Volume.into(),
+        source: format!("app_{number}"),
+        target: format!("/{number}"),
+        ..Default::default()
+    };
+    container_mut(spec).mounts = (0..count).map(mount).collect();
+}
+
+async fn redeploy(fixture: &Fixture, spec: ServiceSpec) -> String {
+    let mut services = fixture.all::<Service>().into_iter();
+    let stored = services.find(|it| it.spec().annotations().name == spec.annotations().name);
+    let stored = stored.unwrap();
+    let update = UpdateServiceRequest {
+        service_id: stored.id.clone(),
+        service_version: stored.meta().version,
+        spec: Some(spec),
+        ..Default::default()
+    };
+    status_text(&Control::update_service(&fixture.control, from_client(&["app"], update)).await)
+}
+
+/// Each kind of service is harmless alone.
+#[tokio::test]
+async fn services_that_are_costly_together_are_limited() {
+    type Edit = fn(&mut ServiceSpec);
+    let keeps_attempts: Edit = |spec| {
+        scale(spec, 20);
+        task_mut(spec).restart.get_or_insert_default().max_attempts = 1_000_000;
+    };
+    let has_empty_items: Edit = |spec| {
+        scale(spec, 100);
+        container_mut(spec).env = vec![String::new(); 1024];
+    };
+    let has_many_mounts: Edit = |spec| {
+        scale(spec, 50);
+        mount_volumes(spec, 16);
+    };
+    let has_many_aliases: Edit = |spec| {
+        let attachment = NetworkAttachmentConfig {
+            target: "net".into(),
+            aliases: vec!["a".into(); 32],
+            ..Default::default()
+        };
+        task_mut(spec).networks = vec![attachment; 32];
+    };
+    let runs_every_second: Edit = |spec| {
+        spec.mode = Some(service_spec::Mode::ReplicatedJob(Default::default()));
+        let labels = &mut spec.annotations.get_or_insert_default().labels;
+        labels.insert(SCHEDULE_LABEL.into(), "CRON_TZ=UTC * * * * * *".into());
+    };
+    let is_global: Edit = |spec| spec.mode = Some(service_spec::Mode::Global(GlobalService {}));
+    let shares_volume: Edit = |spec| mount_volumes(spec, 1);
+    for (edit, admitted, reason) in [
+        (keeps_attempts, 2, "RestartPolicy.max_attempts"),
+        (has_empty_items, 2, "bytes of service and task specs"),
+        (has_many_mounts, 2, "mounts of named volumes"),
+        (has_many_aliases, 15, "DNS names"),
+        (runs_every_second, 8, "schedules with seconds"),
+        (is_global, 100, "5050 tasks"),
+        (shares_volume, 64, "the limit is 64 services"),
+    ] {
+        let fixture = Fixture::new();
+        let mut network = Network {
+            id: "net".into(),
+            ..Default::default()
+        };
+        network.spec.get_or_insert_default().annotations = of_stack("app");
+        fixture.put([network]).await;
+        for number in 0..admitted {
+            let status = deploy(&fixture, service(&format!("app_{number}"), edit)).await;
+            assert_eq!(status, "OK", "{reason}");
+        }
+        assert_refused(&deploy(&fixture, service("app_last", edit)).await, reason);
+    }
+}
+
+#[test]
+fn previous_spec_counts_towards_the_totals() {
+    let large = service("app_a", |spec| {
+        container_mut(spec).env = vec!["x".repeat(1000); 100];
+        mount_volumes(spec, 10);
+    });
+    let shrunk = Service {
+        spec: Some(service("app_a", |_| {})),
+        previous_spec: Some(large),
+        ..Default::default()
+    };
+    let amounts = BTreeMap::from_iter(totals::amounts(&AnyObject::Service(shrunk.into())));
+    assert!(amounts[&Total::TaskBytes] > 100_000);
+    assert_eq!(amounts[&Total::Names], 10);
+}
+
+#[test]
+fn amounts_in_text_are_bounded() {
+    for (key, value, is_allowed) in [
+        ("max-file", "1000", true),
+        ("max-file", "+1001", false),
+        ("max-buffer-size", "4m", true),
+        ("max-buffer-size", "64 MiB", true),
+        ("max-buffer-size", "0.1g", false),
+        ("max-buffer-size", "1t", false),
+        ("max-buffer-size", "1e12", false),
+        ("max-buffer-size", "0x1p40", false),
+    ] {
+        let spec = service("app_a", |spec| {
+            let driver = task_mut(spec).log_driver.get_or_insert_default();
+            driver.options.insert(key.into(), value.into());
+        });
+        assert_eq!(cost::check(&spec).is_ok(), is_allowed, "{key}={value}");
+    }
+    for (subnet, is_allowed) in [("fd00::/48", true), ("fc00::/7", false)] {
+        let mut spec = NetworkSpec::default();
+        spec.ipam.get_or_insert_default().configs.push(IpamConfig {
+            subnet: subnet.into(),
+            ..Default::default()
+        });
+        assert_eq!(cost::check(&spec).is_ok(), is_allowed, "{subnet}");
+    }
+}
+
+#[tokio::test]
+async fn stack_gets_no_new_tasks_while_too_many_are_stopping() {
+    let fixture = Fixture::new();
+    let large = service("app_a", |spec| {
+        container_mut(spec).env = vec!["x".repeat(1000); 120]
+    });
+    assert_eq!(deploy(&fixture, large).await, "OK");
+    let service_id = fixture.all::<Service>()[0].id.clone();
+    let stopping = |number: usize| Task {
+        desired_state: TaskState::Remove.into(),
+        ..task(&format!("t{number}"), &service_id, "n", TaskState::Running)
+    };
+    fixture.put(Vec::from_iter((0..68).map(stopping))).await;
+    let remove = from_client(&["app"], RemoveServiceRequest { service_id });
+    Control::remove_service(&fixture.control, remove)
+        .await
+        .unwrap();
+
+    let status = deploy(&fixture, service("app_b", |_| {})).await;
+    assert!(status.contains("have not stopped yet"), "{status}");
+    assert_eq!(
+        deploy(&fixture, service("app_b", |spec| scale(spec, 0))).await,
+        "OK"
+    );
+    let remove = Request::new(RemoveTaskRequest {
+        task_id: "t0".into(),
+    });
+    Control::remove_task(&fixture.control, remove)
+        .await
+        .unwrap();
+    assert_eq!(redeploy(&fixture, service("app_b", |_| {})).await, "OK");
+}
+
+#[tokio::test]
+async fn small_writes_are_paced_by_the_tasks_that_they_can_replace() {
+    let fixture = Fixture::new();
+    let spec = service("app_a", |spec| scale(spec, 1000));
+    assert_eq!(deploy(&fixture, spec.clone()).await, "OK");
+    let share = fixture.control.shares.of("");
+    for _ in 0..100 {
+        if share.wait_for_pace().now_or_never().is_none() {
+            return;
+        }
+        assert_eq!(redeploy(&fixture, spec.clone()).await, "OK");
+    }
+    panic!("no write has to wait");
 }
 
 #[tokio::test]
@@ -342,16 +519,8 @@ async fn service_beyond_a_bound_can_be_brought_within_it() {
     let large = service("app_a", |spec| {
         task_mut(spec).placement.get_or_insert_default().constraints = constraints
     });
-    let stored = fixture.create(large).await;
-    let update = UpdateServiceRequest {
-        service_version: stored.meta().version,
-        service_id: stored.id,
-        spec: Some(service("app_a", |_| {})),
-        ..Default::default()
-    };
-    Control::update_service(&fixture.control, from_client(&["app"], update))
-        .await
-        .unwrap();
+    fixture.create(large).await;
+    assert_eq!(redeploy(&fixture, service("app_a", |_| {})).await, "OK");
 }
 
 fn of_stack(stack: &str) -> Option<Annotations> {

@@ -24,10 +24,10 @@ use crate::storage::{ReadTx, StoreError};
 /// Maximum number of open paged lists, each of which holds a thread. Further requests wait,
 /// unless their result fits into one page.
 pub(super) const PAGED_LISTS_MAX: usize = 64;
-/// Maximum number of scans at once for one listener with a limited role.
-pub(super) const LIMITED_SCANS_MAX: usize = 2;
 /// The estimated memory size at which a page is full. A page can exceed this by one object.
 const PAGE_BYTES: usize = 1 << 20;
+/// The same for a limited role, which can store objects that take ten times their estimate.
+const LIMITED_PAGE_BYTES: usize = 128 << 10;
 /// Time limit for a client to accept a page, and for a request to get a paged-list permit.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -89,10 +89,14 @@ pub(super) async fn paged<R: Scan>(
     control: ControlService,
     request: Request<R>,
 ) -> ControlResult<Response<Pages<R::Object>>> {
+    let page_bytes = match control.actor.scope {
+        Some(_) => LIMITED_PAGE_BYTES,
+        None => PAGE_BYTES,
+    };
     if control.paged_list_permits.available_permits() == 0 {
         // A list that fits into one page needs no paged-list permit, so try that before waiting.
         let mut one_page = control.clone();
-        one_page.options.list_bytes_max = PAGE_BYTES;
+        one_page.options.list_bytes_max = page_bytes;
         let mut copy = Request::new(request.get_ref().clone());
         copy.metadata_mut().clone_from(request.metadata());
         if let Ok(response) = unpaged(&one_page, copy).await {
@@ -112,7 +116,7 @@ pub(super) async fn paged<R: Scan>(
         let _list_permit = list_permit;
         let (mut page, mut bytes) = (Vec::new(), 0);
         R::scan(&control, &tx, request, &mut |object| {
-            if bytes >= PAGE_BYTES {
+            if bytes >= page_bytes {
                 // Send without the scan permit, so that a slow client cannot block other scans.
                 drop(scan_permit.take());
                 let sending = send_and_reacquire(&control, &sender, std::mem::take(&mut page));

@@ -38,7 +38,7 @@ const BATCH_ENTRIES_MAX: usize = 1000;
 
 /// Maximum number of stopped tasks kept per slot so that a new leader can count the restarts
 /// towards `max_attempts`.
-const RETAINED_ATTEMPTS_MAX: u64 = 1_000;
+pub(crate) const RETAINED_ATTEMPTS_MAX: u64 = 1_000;
 
 /// Number of slots read per store view.
 const SLOTS_PER_VIEW: usize = 64;
