@@ -85,6 +85,7 @@ macro_rules! list_and_lookup {
                     Err(status) => return Err(status.into()),
                 }
             }
+            let mut uncollected = 0;
             // An empty prefix would match every object.
             if matches.is_empty() && !reference.is_empty() {
                 let by_name = $list_request::matching(vec![reference.into()], Vec::new());
@@ -96,10 +97,17 @@ macro_rules! list_and_lookup {
                 if may_be_prefix {
                     let by_prefix = $list_request::matching(Vec::new(), vec![reference.into()]);
                     matches.retain(|object| !object.id.starts_with(reference));
-                    matches.extend(self.$list(by_prefix).await?);
+                    // A short prefix can match more objects than fit into memory.
+                    let mut pages = self.pages(by_prefix).await?;
+                    while let Some(page) = pages.try_next().await? {
+                        matches.extend(page);
+                        uncollected += matches.len().saturating_sub(1);
+                        matches.truncate(1);
+                    }
                 }
             }
-            single_match(matches, stringify!($one), reference)
+            let count = matches.len() + uncollected;
+            single_match(matches.pop(), count, stringify!($one), reference)
         }
     };
 }
@@ -142,8 +150,9 @@ impl Client {
             .control()
             .list_clusters(ListClustersRequest::default())
             .await?;
-        let clusters = redacted(response.into_inner().clusters, &self.actor);
-        single_match(clusters, "swarm", "default")
+        let mut clusters = redacted(response.into_inner().clusters, &self.actor);
+        let count = clusters.len();
+        single_match(clusters.pop(), count, "swarm", "default")
     }
 
     /// Returns the limits of the actor, or `None` for the role `admin`.
@@ -229,14 +238,12 @@ fn redacted<T: Redact>(mut objects: Vec<T>, actor: &Actor) -> Vec<T> {
     objects
 }
 
-fn single_match<T>(mut matches: Vec<T>, kind: &str, reference: &str) -> Result<T> {
-    let count = matches.len();
+/// Returns `found`, which is one of `count` matches, if it is the only one.
+fn single_match<T>(found: Option<T>, count: usize, kind: &str, reference: &str) -> Result<T> {
     if count > 1 {
         return Err(Error::invalid(format!(
             "{kind} {reference} is ambiguous ({count} matches found)"
         )));
     }
-    matches
-        .pop()
-        .ok_or_else(|| Error::not_found(format!("{kind} {reference} not found")))
+    found.ok_or_else(|| Error::not_found(format!("{kind} {reference} not found")))
 }

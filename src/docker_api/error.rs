@@ -5,6 +5,8 @@ use http::StatusCode;
 use http::header::CONTENT_TYPE;
 use tonic::{Code, Status};
 
+use crate::services::control::error::METADATA_THROTTLED;
+
 /// The result of a Docker API operation.
 pub type Result<T> = std::result::Result<T, Error>;
 
@@ -67,6 +69,9 @@ impl From<Status> for Error {
             Code::PermissionDenied => StatusCode::FORBIDDEN,
             Code::NotFound => StatusCode::NOT_FOUND,
             Code::AlreadyExists => StatusCode::CONFLICT,
+            Code::ResourceExhausted if status.metadata().contains_key(METADATA_THROTTLED) => {
+                StatusCode::TOO_MANY_REQUESTS
+            }
             Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
             Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
             _ => StatusCode::INTERNAL_SERVER_ERROR,

@@ -38,8 +38,6 @@ pub(super) const ENGINE_FIELDS: Shown = Shown {
         "RestartCount",
         "Mounts",
         "NetworkSettings",
-        "SizeRw",
-        "SizeRootFs",
         "RepoTags",
         "RepoDigests",
         "ParentId",

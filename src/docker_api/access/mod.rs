@@ -13,9 +13,11 @@ mod tests;
 use std::sync::Arc;
 
 use axum::Router;
+use axum::body::Body;
 use axum::extract::Request;
 use axum::response::{IntoResponse as _, Response};
 use http::{Method, StatusCode};
+use http_body_util::Limited;
 use tokio::sync::OwnedSemaphorePermit;
 use tower::ServiceExt as _;
 use tracing::Instrument as _;
@@ -27,7 +29,16 @@ use super::routes::response::json;
 use crate::api::admin::Scope;
 use crate::identity::auth::audit::Audit;
 use crate::identity::origin::Origin;
-use load::{Places, WriteRate};
+use crate::services::server::quota::Pace;
+use load::Places;
+
+const WRITE_BYTES_PER_SECOND: usize = 512 << 10;
+/// The size at which a small write is counted, which makes 32 of them a second.
+const WRITE_BYTES_MIN: usize = 16 << 10;
+/// Each new stream makes the leader read the tasks of a service, even if its client leaves at once.
+const LOG_STREAMS_PER_SECOND: usize = 4;
+/// Maximum size of an Engine's response, which is decoded in one piece.
+const ENGINE_BYTES_MAX: usize = 16 << 20;
 
 /// A kind of route that a limited role may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,11 +92,13 @@ pub(super) fn restrict(router: Router, scope: Scope) -> Router {
         router,
         scope,
         reads: Places::new("reads", 4),
+        engine_reads: Places::new("reads of the Docker Engine", 2),
         writes: Places::new("writes", 2),
         registry_queries: Places::new("registry queries", 2),
-        event_streams: Places::new("event streams", 64),
+        event_streams: Places::new("event streams", 32),
         log_streams: Places::new("log streams", 16),
-        write_rate: WriteRate::new(),
+        write_pace: Pace::new(WRITE_BYTES_PER_SECOND),
+        log_pace: Pace::new(LOG_STREAMS_PER_SECOND),
         read_audit: Audit::default(),
         write_audit: Audit::default(),
     });
@@ -97,11 +110,13 @@ struct Restricted {
     router: Router,
     scope: Scope,
     reads: Places,
+    engine_reads: Places,
     writes: Places,
     registry_queries: Places,
     event_streams: Places,
     log_streams: Places,
-    write_rate: WriteRate,
+    write_pace: Pace,
+    log_pace: Pace,
     read_audit: Audit,
     /// Separate, so that a flood of refused reads hides no refused write.
     write_audit: Audit,
@@ -119,7 +134,9 @@ impl Restricted {
             let result = self.forward(route, request).await;
             let response = self.logged(&attempt, result);
             match route {
-                Route::Events | Route::Logs => load::hold_while_open(response, place),
+                // A reader of logs may pause. One of events may not: an Engine delays each event,
+                // and the operation that causes it, for a subscriber that has fallen behind.
+                Route::Logs => load::hold_while_open(response, place),
                 _ => load::hold_until_read(response, place),
             }
         };
@@ -140,7 +157,8 @@ impl Restricted {
             )));
         };
         let places = match route {
-            Route::Read | Route::EngineRead => &self.reads,
+            Route::Read => &self.reads,
+            Route::EngineRead => &self.engine_reads,
             Route::Events => &self.event_streams,
             Route::Logs => &self.log_streams,
             Route::Registry => &self.registry_queries,
@@ -158,16 +176,22 @@ impl Restricted {
         request.extensions_mut().insert(origin);
         if route == Route::Write {
             let body = rebuild::body(body).await?;
-            self.write_rate.admit(body.len()).await;
+            self.write_pace.charge(body.len().max(WRITE_BYTES_MIN));
+            self.write_pace.wait().await;
             *request.body_mut() = body.into();
+        } else if route == Route::Logs {
+            self.log_pace.charge(1);
+            self.log_pace.wait().await;
         }
         let respond = async {
             let Ok(response) = self.router.clone().oneshot(request).await;
             match route {
-                Route::EngineRead => decode(response).await.map(|mut objects| {
+                Route::EngineRead => {
+                    let response = response.map(|b| Body::new(Limited::new(b, ENGINE_BYTES_MAX)));
+                    let mut objects = decode(response).await?;
                     engine::ENGINE_FIELDS.apply(&mut objects);
-                    json(&objects)
-                }),
+                    Ok(json(&objects))
+                }
                 Route::Events if response.status().is_success() => {
                     Ok(response.map(engine::shown_events))
                 }

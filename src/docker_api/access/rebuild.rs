@@ -14,6 +14,29 @@ use crate::docker_api::request::{check_json_size, decode_path, full_path, read_b
 
 /// The request headers that are passed on. Without `Upgrade`, no connection is upgraded.
 const HEADERS: [&str; 2] = ["content-type", "x-registry-auth"];
+/// The query parameters that are passed on. Others are ignored, such as `size`, for which an Engine
+/// reads every directory of every container.
+const PARAMETERS: &[&str] = &[
+    "all",
+    "before",
+    "details",
+    "filters",
+    "follow",
+    "insertDefaults",
+    "limit",
+    "registryAuthFrom",
+    "rollback",
+    "scope",
+    "since",
+    "status",
+    "stderr",
+    "stdout",
+    "tail",
+    "timestamps",
+    "until",
+    "verbose",
+    "version",
+];
 const ESCAPED_IN_PATH: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'_');
 
 const PATH_BYTES_MAX: usize = 1024;
@@ -55,9 +78,9 @@ pub(super) async fn body(body: Body) -> Result<Bytes> {
 }
 
 fn query(text: &str) -> Result<String> {
-    check("the query", text.len(), "bytes", QUERY_BYTES_MAX)?;
     let mut query = form_urlencoded::Serializer::new(String::new());
-    for (key, mut value) in form_urlencoded::parse(text.as_bytes()) {
+    let pairs = form_urlencoded::parse(text.as_bytes());
+    for (key, mut value) in pairs.filter(|(key, _)| PARAMETERS.contains(&key.as_ref())) {
         if key == "filters" && !value.is_empty() {
             check_filters(&Filters::parse(&value)?)?;
             // This drops repeated keys, of which only the last has been checked.
@@ -66,7 +89,9 @@ fn query(text: &str) -> Result<String> {
         }
         query.append_pair(&key, &value);
     }
-    Ok(query.finish())
+    let query = query.finish();
+    check("the query", query.len(), "bytes", QUERY_BYTES_MAX)?;
+    Ok(query)
 }
 
 /// Bounds the filters of every route. An Engine takes the values of many for regular expressions,

@@ -6,6 +6,8 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::response::Response;
+use axum::routing::get;
+use futures::{StreamExt as _, stream};
 use prost_reflect::{DynamicMessage, Kind, MapKey, MessageDescriptor};
 use regex::Regex;
 use serde_json::{Value, json};
@@ -19,7 +21,7 @@ use crate::api::unknown::DESCRIPTORS;
 use crate::docker_api::models::{Swarm, ToJson};
 use crate::docker_api::proxy::decode;
 use crate::docker_api::redact::Redact;
-use crate::docker_api::{Result, access};
+use crate::docker_api::{Error, Result, access};
 use crate::identity::origin::Origin;
 
 const METHODS: [&str; 8] = [
@@ -84,7 +86,7 @@ async fn every_route_and_method_has_the_listed_decision_in_every_spelling() {
         let encoded: String = path.bytes().skip(1).map(|b| format!("%{b:02x}")).collect();
         let spellings = [
             (path.clone(), path.clone()),
-            (format!("/{encoded}?a=b"), format!("{path}?a=b")),
+            (format!("/{encoded}?size=1&all=1"), format!("{path}?all=1")),
             (format!("/v1.41{path}"), format!("/v1.41{path}")),
             (
                 format!("http://host/v+01.99{path}"),
@@ -269,10 +271,14 @@ async fn filters_are_bounded_on_every_route() {
     }
 }
 
-/// Returns a `deploy` listener that answers every request with `bytes` bytes.
+/// Returns a `deploy` listener that answers every request with a JSON string of `bytes` bytes, and
+/// has endless events.
 fn listener(bytes: usize) -> Router {
-    let handler = move || async move { "x".repeat(bytes) };
-    access::restrict(Router::new().fallback(handler), scope("deploy"))
+    let handler = move || async move { json!("x".repeat(bytes)).to_string() };
+    let event = || Ok::<_, Error>("{\"Action\":\"start\"}\n");
+    let events = move || async move { Body::from_stream(stream::repeat_with(event)) };
+    let router = Router::new().route("/events", get(events));
+    access::restrict(router.fallback(handler), scope("deploy"))
 }
 
 async fn send(listener: &Router, method: &str, uri: &str, body: String) -> Response {
@@ -290,7 +296,13 @@ async fn unread_responses_keep_their_places_until_they_time_out() {
     let get = |uri: &'static str| send(&listener, "GET", uri, String::new());
     let read = |response: Response| axum::body::to_bytes(response.into_body(), usize::MAX);
     let mut unread = Vec::new();
-    for (uri, places) in [("/tasks", 4), ("/events", 64), ("/tasks/x/logs", 16)] {
+    let limits = [
+        ("/tasks/x/logs", 16),
+        ("/tasks", 4),
+        ("/volumes", 2),
+        ("/events", 32),
+    ];
+    for (uri, places) in limits {
         for _ in 0..places {
             unread.push(get(uri).await);
         }
@@ -298,11 +310,41 @@ async fn unread_responses_keep_their_places_until_they_time_out() {
         assert_eq!(get(uri).await.status(), 429, "{uri}");
     }
     tokio::time::sleep(load::RESPONSE_TIMEOUT).await;
-    assert_eq!(read(get("/tasks").await).await.unwrap().len(), 100_000);
-    assert!(read(unread.remove(0)).await.is_err());
-    assert_eq!(get("/events").await.status(), 429);
-    drop(unread);
+    assert_eq!(read(get("/tasks").await).await.unwrap().len(), 100_002);
+    assert!(read(unread.remove(16)).await.is_err());
     assert_eq!(get("/events").await.status(), 200);
+    assert_eq!(get("/tasks/x/logs").await.status(), 429);
+    drop(unread);
+    assert_eq!(get("/tasks/x/logs").await.status(), 200);
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_reader_of_events_is_disconnected() {
+    let response = send(&listener(0), "GET", "/events", String::new()).await;
+    let mut events = response.into_body().into_data_stream();
+    for _ in 0..10 {
+        tokio::time::sleep(load::RESPONSE_TIMEOUT / 4).await;
+        if events.next().await.unwrap().is_err() {
+            return;
+        }
+    }
+    panic!("the stream is still open");
+}
+
+#[tokio::test(start_paused = true)]
+async fn abandoned_log_streams_are_paced() {
+    let (listener, started) = (listener(0), tokio::time::Instant::now());
+    for _ in 0..100 {
+        send(&listener, "GET", "/tasks/x/logs", String::new()).await;
+    }
+    assert_eq!(started.elapsed().as_secs(), 9);
+}
+
+#[tokio::test]
+async fn oversized_response_of_an_engine_is_not_decoded() {
+    let listener = listener(access::ENGINE_BYTES_MAX);
+    let response = send(&listener, "GET", "/containers/json", String::new()).await;
+    assert_eq!(response.status(), 503);
 }
 
 #[tokio::test(start_paused = true)]

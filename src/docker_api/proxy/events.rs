@@ -25,8 +25,9 @@ const MAX_EVENT_BYTES: usize = 1 << 20;
 /// end. All events that arrive this soon after the start of the stream are therefore sorted by
 /// time.
 const REPLAY_WINDOW: Duration = Duration::from_millis(250);
-/// Maximum number of events that are held back for sorting.
-const MAX_REPLAY_EVENTS: usize = 4096;
+/// Maximum size of the events that are held back for sorting, and the same for a limited role.
+const MAX_REPLAY_BYTES: usize = 16 << 20;
+const MAX_LIMITED_REPLAY_BYTES: usize = 512 << 10;
 
 /// A stream of events, each a line of JSON.
 type Events = BoxStream<'static, String>;
@@ -43,12 +44,16 @@ pub(crate) async fn stream(backends: &Backends, request: Request) -> Result<Resp
         return Ok(engine);
     }
     let (cluster, engine) = (lines(cluster.into_body()), lines(engine.into_body()));
+    let max_bytes = match backends.api.context.actor.scope {
+        Some(_) => MAX_LIMITED_REPLAY_BYTES,
+        None => MAX_REPLAY_BYTES,
+    };
     // Past events are sent only with `since` or `until`. With `until`, both streams end normally,
     // and each must be read to its end.
     let events = match (call.param("since"), call.param("until")) {
         ("", "") => until_either_ends(cluster, engine),
-        (_, "") => sort_replay(until_either_ends(cluster, engine)),
-        _ => sort_replay(stream::select(cluster, engine).boxed()),
+        (_, "") => sort_replay(until_either_ends(cluster, engine), max_bytes),
+        _ => sort_replay(stream::select(cluster, engine).boxed(), max_bytes),
     };
     let lines = events.map(|line| (line + "\n").into_bytes());
     Ok(json_stream(&call, lines.boxed()))
@@ -70,13 +75,15 @@ fn until_either_ends(first: Events, second: Events) -> Events {
 }
 
 /// Sorts the events that arrive within [`REPLAY_WINDOW`] and passes later ones through.
-fn sort_replay(events: Events) -> Events {
+fn sort_replay(events: Events, max_bytes: usize) -> Events {
     let sorted = async move {
         let (mut events, mut replay) = (events.fuse(), Vec::new());
         let deadline = Instant::now() + REPLAY_WINDOW;
-        while replay.len() < MAX_REPLAY_EVENTS
+        let mut bytes = 0;
+        while bytes < max_bytes
             && let Ok(Some(event)) = timeout_at(deadline, events.next()).await
         {
+            bytes += event.len();
             replay.push(event);
         }
         replay.sort_by_cached_key(|event| {
@@ -105,8 +112,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn replay_is_sorted_while_both_sources_stay_open() {
         let merged = until_either_ends(unending_stream(&[3, 4, 10]), unending_stream(&[1, 2, 5]));
-        let replay: Vec<String> = sort_replay(merged).take(6).collect().await;
+        let replay: Vec<String> = sort_replay(merged, 1000).take(6).collect().await;
         assert_eq!(replay, events(&[1, 2, 3, 4, 5, 10]));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn replay_holds_back_only_so_many_bytes() {
+        let replay = sort_replay(unending_stream(&[3, 2, 1]), 20).take(3);
+        assert_eq!(replay.collect::<Vec<_>>().await, events(&[2, 3, 1]));
     }
 
     #[tokio::test]
