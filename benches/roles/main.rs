@@ -9,8 +9,10 @@ mod scenario;
 
 use std::time::Duration;
 
+use harness::swarmd::Swarmd;
+
 fn main() {
-    let outcome = scenario::run(harness::swarmd::Swarmd::prepare_for_bench());
+    let outcome = scenario::run(Swarmd::prepare_for_bench(), Swarmd::prepare_for_bench());
     assert!(outcome.growth_mb <= scenario::GROWTH_MB_MAX);
     assert!(outcome.slowest_write <= Duration::from_secs(1));
 }

@@ -14,10 +14,12 @@ use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, wait_for};
 
 pub const GROWTH_MB_MAX: f64 = 150.0;
+const STACK_LABEL: &str = "com.docker.stack.namespace";
 const SERVICES: usize = 1000;
 const DURATION: Duration = Duration::from_secs(60);
 const CONNECTIONS_PER_ATTACK: usize = 2;
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
+const START_INTERVAL: Duration = Duration::from_secs(2);
 
 pub struct Outcome {
     pub growth_mb: f64,
@@ -40,6 +42,9 @@ const ATTACKS: &[(&str, &str, Attack)] = &[
     ("view", "full lists", |c, _| {
         c.send("GET", "/services?status=1", "").0
     }),
+    ("view", "short prefixes", |c, n| {
+        c.send("GET", &format!("/tasks/{}", n % 10), "").0
+    }),
     ("view", "refused routes", |c, n| {
         c.send("GET", &format!("/{n:015000}"), "").0
     }),
@@ -53,7 +58,19 @@ const ATTACKS: &[(&str, &str, Attack)] = &[
     ("deploy", "largest configs", largest_config),
     ("deploy", "largest services", largest_service),
     ("deploy", "most replicas", most_replicas),
+    ("deploy", "slow stops", slow_stops),
+    ("deploy", "relabelled configs", relabelled_config),
+    ("deploy", "abandoned logs", |c, _| {
+        let opened = c.open("/services/app_2/logs?stdout=1&follow=1");
+        let mut head = [0; 12];
+        let read = opened.and_then(|mut stream| stream.read_exact(&mut head));
+        read.map_or(0, |()| status_in(&String::from_utf8_lossy(&head)))
+    }),
 ];
+
+fn status_in(head: &str) -> u16 {
+    head[9..12].parse().unwrap()
+}
 
 /// A client of one socket.
 struct Client(PathBuf);
@@ -75,7 +92,7 @@ impl Client {
             Ok(response)
         };
         match exchange().unwrap_or_default().split_once("\r\n\r\n") {
-            Some((head, body)) => (head[9..12].parse().unwrap(), body.to_owned()),
+            Some((head, body)) => (status_in(head), body.to_owned()),
             None => (0, String::new()),
         }
     }
@@ -103,22 +120,34 @@ impl Client {
         status
     }
 
-    /// Opens connections that send a request and never read.
+    /// Sends a request, and leaves the response unread.
+    fn open(&self, path: &str) -> io::Result<UnixStream> {
+        let mut stream = UnixStream::connect(&self.0)?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        let head = format!("GET {path} HTTP/1.1\r\nPadding: {:015000}\r\n\r\n", 0);
+        stream.write_all(head.as_bytes())?;
+        Ok(stream)
+    }
+
+    /// Opens connections that never read.
     fn stall(&self, path: &str, count: usize) -> Vec<UnixStream> {
-        let open = |_| {
-            let mut stream = UnixStream::connect(&self.0).unwrap();
-            let head = format!("GET {path} HTTP/1.1\r\nPadding: {:015000}\r\n\r\n", 0);
-            stream.write_all(head.as_bytes()).unwrap();
-            stream
-        };
-        (0..count).map(open).collect()
+        (0..count).map(|_| self.open(path).unwrap()).collect()
+    }
+
+    fn wait_running(&self, stack: &str, count: usize) {
+        let path = format!(r#"/tasks?filters={{"label":["{STACK_LABEL}={stack}"]}}"#);
+        wait_for("the tasks run", 4 * TIMEOUT, || {
+            let tasks = self.send("GET", &path, "").1;
+            let running = tasks.matches(r#""State":"running""#).count();
+            (running >= count).then_some(()).ok_or(running.to_string())
+        });
     }
 }
 
 fn object(stack: &str, number: usize) -> Value {
     json!({
         "Name": format!("{stack}_{number}"),
-        "Labels": { "com.docker.stack.namespace": stack },
+        "Labels": { STACK_LABEL: stack },
     })
 }
 
@@ -142,12 +171,26 @@ fn endless_template(client: &Client, number: usize) -> u16 {
     client.create("services", &spec)
 }
 
-fn largest_config(client: &Client, number: usize) -> u16 {
+fn large_config(number: usize) -> Value {
     let mut data = vec![0u8; 1_000_000];
     rand::fill(&mut data[..]);
     let mut spec = object("app", number);
     spec["Data"] = BASE64.encode(&data).into();
-    client.create_and_remove("configs", &spec)
+    spec
+}
+
+fn largest_config(client: &Client, number: usize) -> u16 {
+    client.create_and_remove("configs", &large_config(number))
+}
+
+/// Makes the manager store a megabyte again, with a request of 100 bytes.
+fn relabelled_config(client: &Client, number: usize) -> u16 {
+    let stored = client.send("GET", "/configs/app_0", "").1;
+    let version = serde_json::from_str::<Value>(&stored).unwrap_or_default()["Version"].clone();
+    let mut spec = object("app", 0);
+    spec["Labels"]["number"] = number.to_string().into();
+    let path = format!("/configs/app_0/update?version={}", version["Index"]);
+    client.send("POST", &path, &spec.to_string()).0
 }
 
 fn largest_service(client: &Client, number: usize) -> u16 {
@@ -161,13 +204,51 @@ fn largest_service(client: &Client, number: usize) -> u16 {
     client.create_and_remove("services", &spec)
 }
 
-fn most_replicas(client: &Client, number: usize) -> u16 {
-    let spec = service("app", number, 1000);
-    let status = client.create("services", &spec);
+fn create_tasks_and_remove(client: &Client, spec: &Value) -> u16 {
+    let status = client.create("services", spec);
     // This leaves the orchestrator time to create the tasks.
     client.filter("tasks", "app", 1);
-    client.remove("services", &spec);
+    client.remove("services", spec);
     status
+}
+
+fn most_replicas(client: &Client, number: usize) -> u16 {
+    let mut spec = service("app", number, 1000);
+    spec["TaskTemplate"]["Placement"] = json!({ "Constraints": ["node.hostname==none"] });
+    create_tasks_and_remove(client, &spec)
+}
+
+/// Leaves large tasks behind, which are the costliest to encode as JSON.
+fn slow_stops(client: &Client, number: usize) -> u16 {
+    let mut spec = service("app", number, 50);
+    let labels = json!({ "sim.stop": "1h", "text": "\u{1}".repeat(8000) });
+    spec["TaskTemplate"]["ContainerSpec"]["Labels"] = labels;
+    create_tasks_and_remove(client, &spec)
+}
+
+/// Creates the objects that keep the manager busy without any further request.
+fn create_standing_load(client: &Client) {
+    assert_eq!(client.create("configs", &large_config(0)), 201);
+    let mut crashing = service("app", 1, 20);
+    crashing["TaskTemplate"]["ContainerSpec"]["Labels"] = json!({ "sim.fail.start": "1" });
+    crashing["TaskTemplate"]["RestartPolicy"] = json!({ "Delay": 0, "MaxAttempts": 1000 });
+    assert_eq!(client.create("services", &crashing), 201);
+
+    let mount =
+        |n| json!({ "Type": "volume", "Source": format!("app_{n}"), "Target": format!("/{n}") });
+    for number in 2..62 {
+        let mut waiting = service("app", number, 2);
+        waiting["TaskTemplate"]["ContainerSpec"]["Mounts"] = (0..16).map(mount).collect();
+        waiting["TaskTemplate"]["Placement"] = json!({ "Constraints": ["node.hostname==none"] });
+        assert_eq!(client.create("services", &waiting), 201);
+    }
+    for number in 100..108 {
+        let mut job = service("app", number, 0);
+        job["Mode"] = json!({ "ReplicatedJob": { "MaxConcurrent": 0, "TotalCompletions": 0 } });
+        job["Labels"]["swarmmanager.schedule"] = "* * * * * *".into();
+        job["TaskTemplate"]["ContainerSpec"]["Args"] = vec!["x".repeat(30_000); 4].into();
+        assert_eq!(client.create("services", &job), 201);
+    }
 }
 
 /// Repeats an attack until `end`, and returns how often it got each status.
@@ -206,8 +287,22 @@ fn measure(admin: &Client, pid: u32, before_mb: f64, end: Instant) -> Outcome {
     outcome
 }
 
-/// Starts `manager`, attacks it and prints the results. Panics if a write or the restore fails.
-pub fn run(mut manager: Swarmd) -> Outcome {
+/// Starts a service as `admin` again and again until `end`, and returns the longest that took.
+fn slowest_start(admin: &Client, end: Instant) -> Duration {
+    let mut slowest = Duration::ZERO;
+    for number in (0..).take_while(|_| Instant::now() < end) {
+        let (stack, started) = (format!("start{number}"), Instant::now());
+        assert_eq!(admin.create("services", &service(&stack, 0, 1)), 201);
+        admin.wait_running(&stack, 1);
+        slowest = slowest.max(started.elapsed());
+        std::thread::sleep(START_INTERVAL);
+    }
+    slowest
+}
+
+/// Starts `manager` and a worker, attacks the manager and prints the results. Panics if a write, a
+/// start or the restore fails.
+pub fn run(mut manager: Swarmd, mut worker: Swarmd) -> Outcome {
     let dir = manager.dir.path().join("sockets");
     for setting in [
         "admin",
@@ -219,6 +314,12 @@ pub fn run(mut manager: Swarmd) -> Outcome {
             .push(format!("--listen-docker-api={}/{setting}", dir.display()));
     }
     manager.start_and_wait_ready();
+    worker.flags.extend([
+        format!("--join-addr={}", manager.remote()),
+        format!("--join-token={}", manager.token("worker")),
+        "--executor=sim".to_owned(),
+    ]);
+    worker.start_and_wait_ready();
     let client = |role: &str| Client(dir.join(role));
     let (admin, pid) = (client("admin"), manager.pid());
     let network = json!({ "Name": "public", "Driver": "overlay" });
@@ -232,11 +333,13 @@ pub fn run(mut manager: Swarmd) -> Outcome {
         assert_eq!(admin.create("services", &service("shop", number, 1)), 201);
     }
     assert_eq!(admin.remove("services", &object("shop", 0)), 200);
+    admin.wait_running("shop", SERVICES);
 
     let before_mb = memory_mb(pid, "RssAnon");
+    create_standing_load(&client("deploy"));
     let _stalled = ["view", "deploy"].map(|role| {
         [
-            client(role).stall("/events", 100),
+            client(role).stall("/events?since=1", 100),
             client(role).stall("/tasks", 2),
         ]
     });
@@ -247,6 +350,12 @@ pub fn run(mut manager: Swarmd) -> Outcome {
             threads
                 .spawn(move || println!("{role:7} {name:20} {:?}", repeat(&client, attack, end)));
         }
+        threads.spawn(|| {
+            println!(
+                "slowest start of a task: {:.0?}",
+                slowest_start(&admin, end)
+            )
+        });
         measure(&admin, pid, before_mb, end)
     });
     println!(

@@ -9,7 +9,7 @@ mod slow {
 
     #[test]
     fn manager_outlasts_the_worst_of_view_and_deploy() {
-        let outcome = scenario::run(Swarmd::prepare(&[]));
+        let outcome = scenario::run(Swarmd::prepare(&[]), Swarmd::prepare(&[]));
         assert!(outcome.growth_mb <= scenario::GROWTH_MB_MAX);
     }
 }
