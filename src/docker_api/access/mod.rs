@@ -96,7 +96,7 @@ pub(super) fn restrict(router: Router, scope: Scope) -> Router {
         writes: Places::new("writes", 2),
         registry_queries: Places::new("registry queries", 2),
         event_streams: Places::new("event streams", 32),
-        log_streams: Places::new("log streams", 16),
+        log_streams: Places::new("log streams", 8),
         write_pace: Pace::new(WRITE_BYTES_PER_SECOND),
         log_pace: Pace::new(LOG_STREAMS_PER_SECOND),
         read_audit: Audit::default(),

@@ -297,7 +297,7 @@ async fn unread_responses_keep_their_places_until_they_time_out() {
     let read = |response: Response| axum::body::to_bytes(response.into_body(), usize::MAX);
     let mut unread = Vec::new();
     let limits = [
-        ("/tasks/x/logs", 16),
+        ("/tasks/x/logs", 8),
         ("/tasks", 4),
         ("/volumes", 2),
         ("/events", 32),
@@ -311,7 +311,7 @@ async fn unread_responses_keep_their_places_until_they_time_out() {
     }
     tokio::time::sleep(load::RESPONSE_TIMEOUT).await;
     assert_eq!(read(get("/tasks").await).await.unwrap().len(), 100_002);
-    assert!(read(unread.remove(16)).await.is_err());
+    assert!(read(unread.remove(8)).await.is_err());
     assert_eq!(get("/events").await.status(), 200);
     assert_eq!(get("/tasks/x/logs").await.status(), 429);
     drop(unread);

@@ -14,6 +14,9 @@ use crate::docker_api::models::container_of;
 use crate::docker_api::request::Call;
 use crate::services::logbroker::LogReader;
 
+/// Maximum memory of the lines that a stream of a limited role holds back for merging.
+const LIMITED_HELD_BYTES_MAX: usize = 1 << 20;
+
 /// The first byte of a frame in Docker's multiplexed stream.
 #[derive(Clone, Copy)]
 enum FrameKind {
@@ -59,7 +62,11 @@ fn subscribe(
     } else {
         "application/vnd.docker.raw-stream"
     };
-    let reader = LogReader::new(client.channel(), selector, options(call)?);
+    let (channel, options) = (client.channel(), options(call)?);
+    let reader = match client.scope() {
+        Some(_) => LogReader::holding(LIMITED_HELD_BYTES_MAX, channel, selector, options),
+        None => LogReader::new(channel, selector, options),
+    };
     let batches = stream::try_unfold(reader, |mut reader| async {
         reader.next().await.map(|batch| Some((batch?, reader)))
     });

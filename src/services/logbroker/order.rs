@@ -15,8 +15,8 @@ use tonic::Status;
 use crate::api::time;
 use crate::api::types::LogMessage;
 
-/// Maximum memory of the lines that are held back. Beyond it, the earlier half is released.
-const HELD_BYTES_MAX: usize = 8 << 20;
+/// The default limit on the memory of the lines that are held back.
+pub(super) const HELD_BYTES_MAX: usize = 8 << 20;
 /// Time of silence after which lines no longer wait for a node that is slow or down.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 /// With `follow`, the time from the first line in which the existing logs are expected. Later lines
@@ -26,10 +26,12 @@ const BACKLOG_TIME: Duration = Duration::from_secs(1);
 pub(super) type Batches = BoxStream<'static, Result<Vec<LogMessage>, Status>>;
 
 /// Returns the lines of `source` by time. An error of `source` follows the lines before it.
-pub(super) fn by_time(source: Batches, follow: bool) -> Batches {
+/// Beyond `held_bytes_max`, the earlier half of the held lines is released.
+pub(super) fn by_time(source: Batches, follow: bool, held_bytes_max: usize) -> Batches {
     let merger = Merger {
         source,
         follow,
+        held_bytes_max,
         backlog_end: None,
         held: Held::default(),
         end: None,
@@ -43,6 +45,7 @@ pub(super) fn by_time(source: Batches, follow: bool) -> Batches {
 struct Merger {
     source: Batches,
     follow: bool,
+    held_bytes_max: usize,
     /// Set by the first line, with `follow`.
     backlog_end: Option<Instant>,
     held: Held,
@@ -69,8 +72,8 @@ impl Merger {
                 Some(Err(status)) => self.end = Some(Err(status)),
                 None => self.end = Some(Ok(())),
             }
-            if self.held.bytes > HELD_BYTES_MAX {
-                return Ok(Some(self.held.release_down_to(HELD_BYTES_MAX / 2)));
+            if self.held.bytes > self.held_bytes_max {
+                return Ok(Some(self.held.release_down_to(self.held_bytes_max / 2)));
             }
         }
         if self.held.lines.is_empty() {
@@ -169,7 +172,7 @@ mod tests {
             Ok(vec![line(&item[..1], seconds)])
         });
         let started = Instant::now();
-        let batches = by_time(source.boxed(), follow).map(|batch| {
+        let batches = by_time(source.boxed(), follow, HELD_BYTES_MAX).map(|batch| {
             let mut text = started.elapsed().as_millis().to_string();
             match batch {
                 Ok(lines) => text.extend(
@@ -220,7 +223,7 @@ mod tests {
             }
             Ok(lines)
         });
-        let (mut batches, mut times) = (by_time(source.boxed(), false), Vec::new());
+        let (mut batches, mut times) = (by_time(source.boxed(), false, HELD_BYTES_MAX), Vec::new());
         while let Some(batch) = batches.try_next().await.unwrap() {
             let held = received.load(Ordering::Relaxed) - times.len();
             assert!(held <= HELD_BYTES_MAX / LINE_BYTES + 2, "{held}");

@@ -29,12 +29,22 @@ impl LogReader {
         selector: LogSelector,
         options: LogSubscriptionOptions,
     ) -> LogReader {
+        LogReader::holding(order::HELD_BYTES_MAX, channel, selector, options)
+    }
+
+    /// Like [`LogReader::new`], with another limit on the lines that are held back for merging.
+    pub(crate) fn holding(
+        bytes_max: usize,
+        channel: Channel,
+        selector: LogSelector,
+        options: LogSubscriptionOptions,
+    ) -> LogReader {
         let follow = options.follow;
         let subscriber = Subscriber::new(channel, selector, options);
         let batches = stream::try_unfold(subscriber, |mut subscriber| async {
             Ok(subscriber.next().await?.map(|batch| (batch, subscriber)))
         });
-        LogReader(order::by_time(batches.boxed(), follow))
+        LogReader(order::by_time(batches.boxed(), follow, bytes_max))
     }
 
     /// Returns the next batch of lines, or `None` at the end of the logs.
