@@ -79,13 +79,26 @@ test-slow: deps-test
 		$(foreach half,1 2,"scripts/compat/newer-engine --partition hash:$(half)/2") \
 		"SWARM_COMPAT_SUITE=sid scripts/compat/newer-engine worker::"
 
-# `make test-slow` and `make test-dist` run the other scripts.
-COMPAT = $(filter-out %/lib %/newer-engine %/systemd %/upgrade,$(sort $(wildcard scripts/compat/*)))
+# The scripts in scripts/compat that have a rule below, or that `make test-slow test-dist` run.
+COMPAT_ELSEWHERE = lib routing-mesh docker-py migration newer-engine systemd upgrade
+COMPAT = $(filter-out $(COMPAT_ELSEWHERE:%=scripts/compat/%),$(sort $(wildcard scripts/compat/*)))
+COMPAT_GROUPS = compat-others compat-migration compat-docker-py
+.PHONY: $(COMPAT_GROUPS)
 
+# QEMU needs an idle core, and downloads the newer Engine for the others. Those mostly wait, so two
+# groups run at a time.
 test-compat:
 	@scripts/deps compat
 	$(CARGO) nextest run $(DEV) --test engine --no-run
+	@$(PARTS) scripts/compat/routing-mesh; status=$$?; \
+	make --no-print-directory --jobs 2 --keep-going --output-sync $(COMPAT_GROUPS) && exit $$status
+
+compat-others:
 	@$(PARTS) $(COMPAT)
+
+# These scripts divide themselves into parts.
+compat-migration compat-docker-py:
+	@scripts/compat/$(@:compat-%=%)
 
 SOAK_TESTS = soak-sim soak-unit soak-membership soak-cluster soak-engine
 SOAK_PARTS = $(SOAK_TESTS) churn
@@ -99,8 +112,8 @@ soak: deps-test release
 	$(CARGO) nextest run $(DEV) $(SOAK_BUILD) --no-run
 	@$(PARTS) $(foreach part,$(SOAK_PARTS),"make $(part)")
 
-soak-sim: TESTS = kind(lib) and test(::sim::)
-soak-unit: TESTS = (kind(lib) and not test(::sim::)) or binary(store)
+soak-sim: TESTS = kind(lib) and test(services::tests::sim::)
+soak-unit: TESTS = (kind(lib) and not test(services::tests::sim::)) or binary(store)
 soak-membership: TESTS = binary(cluster) and test(/^membership::/)
 soak-cluster: TESTS = binary(cluster) and not test(/^membership::/)
 soak-cluster: export SWARM_TEST_ON_DISK = 1

@@ -17,8 +17,9 @@ conda_install() {
         --channel conda-forge "$1=$2"
 }
 
-# pip_install REQUIREMENT...: installs PyPI packages into $cache/python.
-pip_install() {
+# pip_install REQUIREMENT...: installs PyPI packages into $cache/python, one script at a time.
+pip_install() (
+    flock 9
     [ -x "$cache/python/bin/pip" ] || python3 -m venv "$cache/python"
     "$cache/python/bin/pip" install --quiet --disable-pip-version-check --no-compile "$@"
-}
+) 9>"$cache/python.lock"
