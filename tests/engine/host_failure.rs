@@ -8,8 +8,8 @@ use crate::harness::machine::{Machine, Setup};
 use crate::harness::{TIMEOUT, engine_available, pair, scaled, wait_for};
 
 const MANAGERS: usize = 3;
-/// The number of faults per test in `make soak`.
-const ROUNDS: usize = 12;
+/// The number of faults per test in `make soak`, in which each role meets each of two faults.
+const ROUNDS: usize = 6;
 const REPLICAS: &str = "docker service ls --format {{.Replicas}}";
 const NOT_READY: &str = "docker node ls --format '{{.Hostname}} {{.Status}} {{.ManagerStatus}}' |
     awk '$2 != \"Ready\" || $3 == \"Unreachable\"'";
