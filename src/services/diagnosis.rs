@@ -4,6 +4,7 @@
 use super::remedy::{NodeRef, Remedy};
 use super::volumes::decision::{Decision, Home};
 use super::volumes::homes::{Homes, LeftData};
+use super::volumes::spec::Replica;
 use crate::api::constraint::Constraint;
 use crate::api::task::{self, PENDING};
 use crate::api::types::node_status::State;
@@ -45,6 +46,22 @@ impl Diagnosis {
             text: decision.to_string(),
             remedies,
             may_pass: true,
+        })
+    }
+
+    /// Diagnoses a scheduled job that is constrained to a node without the data that it mounts, as
+    /// after the move of a database. Its runs succeed on an empty or outdated volume.
+    pub(crate) fn of_missed_data(homes: &Homes, job: &Service) -> Option<Diagnosis> {
+        task::schedule(job)?;
+        let home = homes.missed_by_job(&Replica::of_service(job, 0)?)?;
+        let remove = Remedy::RemoveConstraints {
+            service: job.spec().annotations().name.clone(),
+            constraints: unmet_constraints(homes, job, &home),
+        };
+        Some(Diagnosis {
+            text: format!("runs without the data of service {}: {home}", home.service),
+            remedies: vec![remove],
+            may_pass: false,
         })
     }
 
@@ -184,7 +201,7 @@ fn unmet_constraints(homes: &Homes, service: &Service, home: &Home) -> Vec<Strin
     constraints
 }
 
-fn pin(homes: &Homes, service: &Service, home: &Home) -> Remedy {
+pub(crate) fn pin(homes: &Homes, service: &Service, home: &Home) -> Remedy {
     Remedy::Pin {
         service: service.spec().annotations().name.clone(),
         node: node_of(home),

@@ -10,6 +10,9 @@ use crate::api::labels::AFFINITY_LABEL;
 use crate::api::naming::node_display_name;
 use crate::api::types::Node;
 
+/// A deploy that brought a removed constraint back could be a pin to a node without the data.
+const IN_STACK_FILE: &str = ", and make the same change in its stack file";
+
 /// A node, which may have been removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeRef {
@@ -106,22 +109,26 @@ impl fmt::Display for Remedy {
             } => write!(
                 f,
                 "to use the data on node {name}, run `swarmctl service update \
-                 {}--constraint-add node.id=={id} {service}`",
-                removal_flags(unmet)
+                 {}--constraint-add node.id=={id} {service}`{}",
+                removal_flags(unmet),
+                if unmet.is_empty() { "" } else { IN_STACK_FILE }
             ),
             Remedy::RemoveConstraints {
                 service,
                 constraints,
             } => {
                 let flags = removal_flags(constraints);
-                write!(f, "run `swarmctl service update {flags}{service}`")
+                write!(
+                    f,
+                    "run `swarmctl service update {flags}{service}`{IN_STACK_FILE}"
+                )
             }
             Remedy::CopyVolumes { volumes, from, to } => write!(
                 f,
-                "while no task uses it, copy the data from node {} to node {}, then run `swarmctl \
-                 volume release --node {} {}`",
-                from.name,
+                "scale the service to 0, save what it has written on node {}, copy the data there \
+                 from node {}, then run `swarmctl volume release --node {} {}`",
                 to.name,
+                from.name,
                 from.id,
                 volumes.join(" ")
             ),

@@ -27,6 +27,7 @@
 //! | `volumes` | lists the records of local volumes; `*` marks data left behind, `?` a hint |
 //! | `deploy NAME [KEY=VALUE...]` | creates or updates a service through the Control API |
 //! | `redeploy NAME` | removes a service and creates it again |
+//! | `revert NAME` | rolls a service back through the Control API |
 //! | `release VOLUME [NODE]`, `replace OLD NEW` | releases a volume, or replaces a node |
 //! | `old-record VOLUME SLOT SERVICE NODE` | writes a volume's record as release 0.2 did |
 //! | `placed` | lists the nodes of the runnable tasks, or why they have none |
@@ -156,7 +157,7 @@ impl Runner for World {
                 self.put(cluster);
             }
             "volumes" => return self.volumes(),
-            "deploy" | "redeploy" | "release" | "replace" | "old-record" | "placed" => {
+            "deploy" | "redeploy" | "revert" | "release" | "replace" | "old-record" | "placed" => {
                 return super::volumes::run_command(self, command);
             }
             "advance" => self.advance(parse_duration(&next_arg()?)?),

@@ -11,15 +11,17 @@ use crate::api::admin::nodes_server::Nodes;
 use crate::api::admin::orchestration_server::Orchestration as _;
 use crate::api::admin::{
     LocalVolume, RebalanceRequest, RebalanceResponse, ReleaseVolumeRequest, TransferVolumesRequest,
-    VolumeCopy,
+    VolumeCopy, VolumePin,
 };
 use crate::api::roles::Role;
 use crate::api::types::control_server::Control;
+use crate::api::types::update_service_request::Rollback;
 use crate::api::types::{CreateServiceRequest, Resource, Service, UpdateServiceRequest};
 use crate::api::{task, warnings};
 use crate::identity::testutil::TestCluster;
 use crate::services::control::{ControlOptions, ControlService};
 use crate::services::explain::Explainer;
+use crate::services::monitor::diagnose_store;
 use crate::services::records::{self, Record as _};
 use crate::services::testutil::group::FakeGroup;
 use crate::services::testutil::{World, objects};
@@ -81,6 +83,22 @@ pub(super) fn run_command(world: &mut World, command: &Command) -> Result<String
             world
                 .runtime
                 .block_on(deploy(&control, Service::clone(&service), None))
+        }
+        ("revert", [name]) => {
+            let mut stored = world
+                .store
+                .view(|view| view.find::<Service>(By::Name(name.clone())))?;
+            let service = stored.pop().ok_or("no such service")?;
+            let request = Request::new(UpdateServiceRequest {
+                service_id: service.id.clone(),
+                service_version: service.meta().version,
+                spec: service.spec.clone(),
+                rollback: Rollback::Previous as i32,
+            });
+            let response = world
+                .runtime
+                .block_on(Control::update_service(&control, request));
+            response.map(|response| warnings::read(response.metadata()))
         }
         ("release", [name, node @ ..]) => {
             let request = Request::new(ReleaseVolumeRequest {
@@ -293,4 +311,38 @@ fn update_keeps_the_node_whenever_the_leader_changes() {
             assert_eq!(world.volumes().unwrap(), "data/1: db@n3\n");
         }
     }
+}
+
+#[test]
+fn doctor_warns_of_start_first_unless_the_task_stops_first() {
+    let mut world = World::with_nodes(&["n1"], /* history_limit */ 5);
+    let checks = |world: &World| {
+        let problems = world.store.view(|view| diagnose_store(view, /* now */ 0));
+        let checks = problems.into_iter().map(|problem| problem.finding.check);
+        Vec::from_iter(checks.filter(|check| check.starts_with("volume_")))
+    };
+    run(
+        &mut world,
+        "service db volume=data update.order=start-first",
+    );
+    assert_eq!(checks(&world), ["volume_shared"]);
+    run(&mut world, "update db affinity=require");
+    assert!(checks(&world).is_empty());
+}
+
+#[test]
+fn long_constraints_are_a_pin_of_bounded_size() {
+    let mut world = World::with_nodes(&["n1"], /* history_limit */ 5);
+    run(
+        &mut world,
+        "default-affinity require\ndeploy db volume=data\nnode n2",
+    );
+    let long = format!("node.labels.a!={}", "a".repeat(900));
+    let pin = format!("deploy db constraint=\"node.id==n2\" constraint=\"{long}\"");
+    run(&mut world, &pin);
+    assert_eq!(world.volumes().unwrap(), "data/1: db@n2 db@n1*\n");
+    let by_kind = By::Kind(VolumePin::KIND.to_owned());
+    let pins = world.store.view(|view| view.find::<Resource>(by_kind));
+    let pin: VolumePin = records::read(&pins.unwrap()[0]).unwrap();
+    assert!(pin.constraints.concat().len() < 100, "{pin:?}");
 }

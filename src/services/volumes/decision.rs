@@ -1,5 +1,6 @@
 //! The decision where a task may run, as a pure function of what is known about its volumes.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use super::spec::{Affinity, Policy, Replica, Scale};
@@ -93,7 +94,7 @@ pub(super) enum NeighborData {
         /// Whether the node exists and fails the constraints of the task that is to be placed.
         is_excluded: bool,
     },
-    /// The ID of a node on which a task that is not stateful has mounted the volume.
+    /// The ID of a node on which a job, or a task that is not stateful, has mounted the volume.
     Hint(String),
     /// The service is stateful and has replicas, but no home yet.
     Pending,
@@ -110,7 +111,7 @@ pub(super) fn decide(facts: &Facts<'_>, neighbors: impl FnOnce() -> Vec<Neighbor
     }
     let own = facts.homes();
     if own.is_empty() {
-        return decide_without_home(facts, neighbors());
+        return decide_without_home(facts, &neighbors());
     }
     if let Some(pinned) = follow_pin(facts.pin, &own) {
         return pinned;
@@ -125,7 +126,7 @@ pub(super) fn decide(facts: &Facts<'_>, neighbors: impl FnOnce() -> Vec<Neighbor
             .skip(1)
             .map(move |copy| Home::new(volume, copy))
     });
-    let (followed, _) = follow(facts, neighbors());
+    let (followed, _) = follow(facts, &neighbors());
     Decision::Prefer(by_node(homes.chain(older).chain(followed)))
 }
 
@@ -159,7 +160,7 @@ fn follow_pin(pin: Option<&VolumePin>, own: &[(&str, &VolumeCopy)]) -> Option<De
     })
 }
 
-fn decide_without_home(facts: &Facts<'_>, neighbors: Vec<Neighbor>) -> Decision {
+fn decide_without_home(facts: &Facts<'_>, neighbors: &[Neighbor]) -> Decision {
     let (mut homes, hints) = follow(facts, neighbors);
     let is_stateful = facts.replica.is_stateful(facts.policy);
     let is_reader = facts.replica.writable.is_empty();
@@ -181,17 +182,24 @@ fn decide_without_home(facts: &Facts<'_>, neighbors: Vec<Neighbor>) -> Decision 
 /// Returns the homes of other services that a replica follows, best first, and the nodes that
 /// merely have its volumes.
 ///
-/// Outside a stack, a volume that is mounted beside others is usually shared storage. And a service
-/// whose constraints exclude another's node only happens to use the same name.
-fn follow(facts: &Facts<'_>, neighbors: Vec<Neighbor>) -> (Vec<Home>, Vec<String>) {
-    let mounts_no_other = facts.replica.volumes().count() == 1;
+/// Outside a stack, a volume is usually shared storage if the replica mounts it beside one that the
+/// other service does not have. And a service whose constraints exclude another's node only happens
+/// to use the same name.
+fn follow(facts: &Facts<'_>, neighbors: &[Neighbor]) -> (Vec<Home>, Vec<String>) {
+    let mut shared: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    for neighbor in neighbors {
+        let volumes = shared.entry(&neighbor.service).or_default();
+        volumes.insert(&neighbor.volume);
+    }
     let (mut current, mut former, mut hints) = (Vec::new(), Vec::new(), Vec::new());
     for neighbor in neighbors {
+        let mounts_no_other =
+            shared[neighbor.service.as_str()].len() == facts.replica.volumes().count();
         let is_same_stack = neighbor.stack.is_some() && neighbor.stack == facts.policy.stack;
         if !(mounts_no_other || is_same_stack || neighbor.service == facts.replica.service) {
             continue;
         }
-        match neighbor.data {
+        match &neighbor.data {
             NeighborData::Home {
                 is_excluded: true, ..
             }
@@ -202,9 +210,9 @@ fn follow(facts: &Facts<'_>, neighbors: Vec<Neighbor>) -> (Vec<Home>, Vec<String
                 home,
                 is_current: true,
                 ..
-            } => current.push(home),
-            NeighborData::Home { home, .. } => former.push(home),
-            NeighborData::Hint(node_id) => hints.push(node_id),
+            } => current.push(home.clone()),
+            NeighborData::Home { home, .. } => former.push(home.clone()),
+            NeighborData::Hint(node_id) => hints.push(node_id.clone()),
         }
     }
     (by_node(current.into_iter().chain(former)), hints)
@@ -212,7 +220,8 @@ fn follow(facts: &Facts<'_>, neighbors: Vec<Neighbor>) -> (Vec<Home>, Vec<String
 
 /// A job that ran on an empty volume would report success, so it waits unless its own spec says
 /// otherwise. A constraint that just happens to match one node, such as `node.role==manager`,
-/// chooses among the homes but does not lead away from all of them.
+/// chooses among the homes but does not lead away from all of them. The job's own records count
+/// only for the volumes for which it follows no service.
 fn decide_for_job(facts: &Facts<'_>, neighbors: &[Neighbor]) -> Decision {
     if facts.replica.names_node() {
         return Decision::ANYWHERE;
@@ -235,11 +244,22 @@ fn decide_for_job(facts: &Facts<'_>, neighbors: &[Neighbor]) -> Decision {
             }
         }
     }
-    let mut homes = by_node(if current.is_empty() { former } else { current });
+    let followed = if current.is_empty() { former } else { current };
+    let own = facts.homes().into_iter();
+    let mut own = Vec::from_iter(own.map(|(volume, copy)| Home::new(volume, copy)));
+    own.retain(|own| followed.iter().all(|home| home.volumes != own.volumes));
+    // The cluster's default does not let a job leave the services that it follows.
+    let affinity = if followed.is_empty() {
+        Some(facts.policy.affinity())
+    } else {
+        facts.policy.label
+    };
+    let mut homes = by_node(followed.into_iter().chain(own));
     if homes.is_empty() {
+        ties.extend(facts.current_copies().map(|(_, copy)| copy.node_id.clone()));
         return Decision::Anywhere { ties };
     }
-    if facts.policy.label == Some(Affinity::Prefer) {
+    if affinity == Some(Affinity::Prefer) {
         return Decision::Prefer(homes);
     }
     if let Some(pin) = facts.pin

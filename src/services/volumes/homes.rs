@@ -428,6 +428,33 @@ impl Homes {
         homes.collect()
     }
 
+    /// Returns the current home of a volume that a job mounts, if its constraints name another node
+    /// and it therefore runs without that data.
+    pub(crate) fn missed_by_job(&self, replica: &Replica) -> Option<Home> {
+        let facts = self.facts(replica)?;
+        let follows_data = facts.policy.affinity() != Affinity::None;
+        if facts.policy.scale != Scale::Job || !follows_data || !replica.names_node() {
+            return None;
+        }
+        let (mut missed, mut seen) = (Vec::new(), BTreeSet::new());
+        for neighbor in self.neighbors(&facts) {
+            if let NeighborData::Home {
+                home,
+                is_current: true,
+                is_excluded,
+            } = neighbor.data
+            {
+                if is_excluded {
+                    missed.push((neighbor.volume, home));
+                } else {
+                    seen.insert(neighbor.volume);
+                }
+            }
+        }
+        let mut missed = missed.into_iter();
+        missed.find_map(|(volume, home)| (!seen.contains(&volume)).then_some(home))
+    }
+
     /// Returns the data that a replica leaves, or has just left, for a pin made at `version`.
     pub(crate) fn left_by_pin(&self, replica: &Replica, version: u64) -> Vec<Home> {
         let Some(Facts {
@@ -444,6 +471,15 @@ impl Homes {
             is_left.then(|| Home::new(volume, copy))
         });
         left.collect()
+    }
+
+    /// Returns the home that a replica had before a pin moved it.
+    pub(crate) fn home_before_pin(&self, replica: &Replica) -> Option<Home> {
+        let facts = self.facts(replica)?;
+        facts.copies.iter().find_map(|(volume, copies)| {
+            let copy = copies.get(1).filter(|copy| copy.left_by_pin)?;
+            Some(Home::new(volume, copy))
+        })
     }
 
     /// Returns true if the node exists and fails the replica's constraints.
@@ -489,6 +525,10 @@ impl Homes {
             let (Some(node_id), Some(facts)) = (&user.node_id, self.facts(&user.replica)) else {
                 continue;
             };
+            // A job moves with the services that it follows.
+            if facts.policy.scale == Scale::Job {
+                continue;
+            }
             for by_pin in [false, true] {
                 let homes = facts.copies.iter().flat_map(|(volume, copies)| {
                     let older = copies.iter().skip(1);
@@ -609,9 +649,9 @@ impl Homes {
         let uses = copies.into_iter().map(|(slot, copy)| {
             let writer = writer_in(slot);
             let is_current = writer.is_some();
-            if copy.is_hint
-                && (service == facts.replica.service || !writer.is_some_and(is_stateful))
-            {
+            let is_unbound = copy.is_hint
+                && (service == facts.replica.service || !writer.is_some_and(is_stateful));
+            if is_unbound || owner.is_some_and(|it| it.policy.scale == Scale::Job) {
                 return neighbor(&copy.stack, NeighborData::Hint(copy.node_id.clone()));
             }
             let data = NeighborData::Home {

@@ -95,7 +95,7 @@ impl Policy {
 
     /// Returns true if the nodes on which the service writes to volumes are recorded.
     pub(crate) fn is_recorded(&self) -> bool {
-        matches!(self.scale, Scale::Replicas(_)) && self.affinity() != Affinity::None
+        self.scale != Scale::Global && self.affinity() != Affinity::None
     }
 
     pub(crate) fn is_single(&self) -> bool {
@@ -236,6 +236,16 @@ fn any_names_node(constraints: &[String]) -> bool {
 pub fn local_volumes(task: &Task) -> Vec<String> {
     let replica = Replica::of_task(task).filter(|_| task.job_iteration.is_none());
     replica.map(|replica| replica.writable).unwrap_or_default()
+}
+
+/// Returns true if two tasks, of services in any mode, write to a local volume of the same name.
+pub(crate) fn write_to_same_volume(a: &Task, b: &Task) -> bool {
+    let replica = |task: &Task| {
+        let service = task.service_annotations();
+        Replica::new(&task.service_id, service, task.spec(), task.slot)
+    };
+    let replicas = replica(a).zip(replica(b));
+    replicas.is_some_and(|(a, b)| a.writable.iter().any(|name| b.writes(name)))
 }
 
 /// Returns the name of each mount's volume. A name that depends on the node or on the task's ID is

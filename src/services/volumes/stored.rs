@@ -139,6 +139,24 @@ pub(super) fn by_name(volume: &str) -> By {
     }
 }
 
+fn by_service(service: &str) -> By {
+    By::Custom {
+        index: SERVICE_INDEX.to_owned(),
+        value: service.to_owned(),
+    }
+}
+
+/// Returns the records in which the service of this name has copies.
+pub(super) fn of_service(
+    source: &impl Source,
+    service: &str,
+) -> Result<Vec<LocalVolume>, StoreError> {
+    let resources = source.find::<Resource>(by_service(service))?;
+    Ok(Vec::from_iter(
+        resources.iter().filter_map(|it| records::read(it)),
+    ))
+}
+
 /// The claim of a slot to be among those that run. The strongest sorts first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum SlotData {
@@ -171,11 +189,7 @@ pub(crate) fn slots_with_data(
         return Ok(slots);
     }
     let name = &service.spec().annotations().name;
-    let by_service = By::Custom {
-        index: SERVICE_INDEX.to_owned(),
-        value: name.clone(),
-    };
-    view.each::<Resource>(by_service, |resource| {
+    view.each::<Resource>(by_service(name), |resource| {
         if let Some(volume) = records::read::<LocalVolume>(resource)
             && let Some(copy) = volume.copies.iter().find(|copy| copy.service == *name)
             && let Some(replica) = Replica::of_service(service, volume.slot)

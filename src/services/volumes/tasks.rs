@@ -4,14 +4,17 @@
 //! from the record of its home. Records are written first: an observer that sees the task has then
 //! seen them.
 
+use prost_types::Timestamp;
+
 use super::decision::{Decision, Facts, decide};
 use super::pin;
-use super::spec::{Affinity, Policy, Replica};
+use super::spec::{Affinity, Policy, Replica, Scale};
 use super::stored;
 use crate::api::admin::{LocalVolume, VolumeCopy, VolumePin};
 use crate::api::labels::RELEASED_LABEL;
 use crate::api::naming::node_display_name;
 use crate::api::task::{self, FAILED, REJECTED, RUNNING, SHUTDOWN};
+use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Node, Service, Task, TaskState, TaskStatus};
 use crate::storage::{By, Source, StoreError, Tx};
 
@@ -55,7 +58,8 @@ pub(crate) fn binding(source: &impl Source, task: &Task) -> Result<Binding, Stor
     if is_released(task) {
         return Ok(Binding::Misplaced);
     }
-    let Some(slot) = Slot::read(source, task)? else {
+    // A job's run is not kept on a down node: the services that it follows may move.
+    let Some(slot) = Slot::read(source, task)?.filter(|slot| !slot.is_job()) else {
         return Ok(Binding::Free);
     };
     let decision = slot.decide();
@@ -211,10 +215,54 @@ pub(crate) fn release_if_homeless(tx: &mut Tx, task: &Task) -> Result<(), StoreE
     Ok(())
 }
 
-/// Returns the replica of a task that is not a job's and writes to local volumes.
+/// Takes back the pin of an update that is about to be rolled back before it has completed. A task
+/// that fails on an empty volume would otherwise be rolled back onto that volume.
+///
+/// A slot in which a task has outlasted the monitor period keeps its new home.
+pub(crate) fn before_rollback(
+    tx: &mut Tx,
+    service: &Service,
+    now: Timestamp,
+) -> Result<(), StoreError> {
+    let state = service.update_status().state();
+    let is_unfinished = matches!(state, UpdateState::Updating | UpdateState::Paused);
+    let Some(pin) = pin::of_last_update(&*tx, service)?.filter(|_| is_unfinished) else {
+        return Ok(());
+    };
+    pin::delete(tx, &pin.service)?;
+    let has_settled = |task: &Task| {
+        task::observed_state(task) == RUNNING
+            && task::time_in_state(task, now) > task::monitor_period(service)
+    };
+    for mut volume in stored::of_service(&*tx, &pin.service)? {
+        let mut copies = stored::copies_of(&volume, &pin.service);
+        let has_moved = matches!(copies.as_slice(), [new, old, ..]
+            if new.node_id == pin.node_id && new.since >= pin.since && old.left_by_pin);
+        if !has_moved {
+            continue;
+        }
+        let mut moved = tx.find::<Task>(By::Slot {
+            service_id: service.id.clone(),
+            slot: volume.slot,
+        })?;
+        moved.retain(|task| task.node_id == pin.node_id);
+        if moved.iter().any(|task| has_settled(task)) {
+            continue;
+        }
+        copies.swap(0, 1);
+        copies[1].left_by_pin = true;
+        stored::set_copies(&mut volume, &pin.service, copies);
+        stored::put(tx, &volume)?;
+        for task in moved.iter().filter(|task| task::is_runnable(task)) {
+            release_if_homeless(tx, task)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the replica of a task that writes to local volumes.
 fn writer(task: &Task) -> Option<Replica> {
-    Replica::of_task(task)
-        .filter(|replica| task.job_iteration.is_none() && !replica.writable.is_empty())
+    Replica::of_task(task).filter(|replica| !replica.writable.is_empty())
 }
 
 /// The occasion on which a task's node is recorded.
@@ -279,8 +327,15 @@ impl Slot {
         }
     }
 
-    /// Decides by the task's own data alone.
+    fn is_job(&self) -> bool {
+        self.policy.scale == Scale::Job
+    }
+
+    /// Decides by the task's own data alone. That settles nothing for a job.
     fn decide(&self) -> Decision {
+        if self.is_job() {
+            return Decision::ANYWHERE;
+        }
         decide(&self.facts(), Vec::new)
     }
 

@@ -20,6 +20,7 @@ use crate::services::control::{
     validate,
 };
 use crate::services::history::{query, stack_of};
+use crate::services::volumes::{decision, pin};
 use crate::storage::{AnyObject, By, ReadTx, StoreError, StoreObject, Tx};
 
 /// The kinds that can be restored, in an order in which each follows those that it refers to.
@@ -146,6 +147,10 @@ impl ControlService {
             }
             _ => {}
         }
+        if let AnyObject::Service(wanted) = &object {
+            let read = |view: &ReadTx| note_left_data(view, &id, wanted.spec(), &mut record);
+            self.store.view(read)?;
+        }
         let ports = service::claim_ports(self.ports.clone(), &id, endpoint).await?;
         Ok(Target {
             record,
@@ -155,6 +160,23 @@ impl ControlService {
             ports,
         })
     }
+}
+
+/// Adds to a record's note the data that the service with this ID would leave for `spec`.
+fn note_left_data(
+    view: &ReadTx,
+    id: &str,
+    spec: &ServiceSpec,
+    record: &mut HistoryRecord,
+) -> Result<(), StoreError> {
+    let existing = view.get::<Service>(id)?;
+    let left = pin::left_by_restore(view, id, spec, existing.as_deref().map(Service::spec))?;
+    if !left.is_empty() {
+        let separator = if record.summary.is_empty() { "" } else { "; " };
+        let left = decision::list(&left);
+        record.summary += &format!("{separator}returns to older data, and leaves {left} behind");
+    }
+    Ok(())
 }
 
 /// Returns the objects to restore, in order, and the services that the stack has gained since.
@@ -296,7 +318,9 @@ impl Target {
         validate::service::check(&spec)?;
         let id = self.id.clone();
         let Some(index) = existing.map(|service| service.version()) else {
-            return service::create(tx, id, spec, &self.ports).map(|_| Action::Create);
+            let created = service::create(tx, id, spec, &self.ports)?;
+            pin::check_return(tx, &created)?;
+            return Ok(Action::Create);
         };
         let change = ServiceUpdate {
             id,
@@ -304,7 +328,9 @@ impl Target {
             spec,
             rollback: false,
         };
-        service::update::update(tx, change, &self.ports).map(|_| Action::Update)
+        let updated = service::update::update(tx, change, &self.ports)?;
+        pin::check_return(tx, &updated)?;
+        Ok(Action::Update)
     }
 }
 

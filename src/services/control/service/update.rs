@@ -23,6 +23,7 @@ use crate::services::control::{
 };
 use crate::services::orchestrator::jobs::schedule::{RunStatus, run_status, start_run};
 use crate::services::volumes::pin;
+use crate::services::volumes::tasks::before_rollback;
 use crate::storage::Tx;
 
 /// A validated update request.
@@ -97,6 +98,7 @@ pub(crate) fn update(
     let version = expected_version(&service, change.version);
     let old_status = service.update_status.clone();
     if change.rollback {
+        before_rollback(tx, &service, time::now())?;
         roll_back(&mut service)?;
         // Objects that the previous spec references may have been removed.
         check_secrets_and_configs(tx, service.spec())?;
@@ -124,6 +126,9 @@ pub(crate) fn update(
     limits::check(tx, service.spec(), Some(&old))?;
     check_ingress_available(tx, service.spec())?;
     pin::record(tx, &service, Some(&old))?;
+    if change.rollback {
+        pin::check_return(tx, &service)?;
+    }
     set_version(&mut service, version);
     Ok(tx.update(service)?)
 }

@@ -7,10 +7,12 @@ use std::sync::Arc;
 use tonic::Response;
 
 use crate::api::labels::{AFFINITY_LABEL, VERSION_OF_LABEL};
+use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Node, Secret, Service, ServiceSpec};
-use crate::api::{pair, warnings};
+use crate::api::{pair, task, warnings};
 use crate::runtime::blocking;
-use crate::services::volumes::decision::{Decision, by_node, list};
+use crate::services::diagnosis;
+use crate::services::volumes::decision::{Decision, Home, by_node, list};
 use crate::services::volumes::homes::Homes;
 use crate::services::volumes::spec::{Affinity, Policy, Replica, Scale, updates_start_first};
 use crate::services::volumes::stored;
@@ -136,7 +138,7 @@ fn missed_data(
     for replica in &replicas {
         left.extend(homes.left_by_pin(replica, service.version()));
         let decision = homes.decide_for(replica);
-        let node_id = match &decision {
+        let node_ids: Vec<&String> = match &decision {
             Decision::Require(home) if homes.excludes(replica, &home.node_id) => {
                 texts.push(format!(
                     "service {name} will wait: it {decision}, which its constraints exclude"
@@ -147,13 +149,24 @@ fn missed_data(
                 texts.push(format!("service {name} will wait: it {decision}"));
                 continue;
             }
-            Decision::Require(home) => Some(&home.node_id),
-            Decision::Prefer(homes) => homes.first().map(|home| &home.node_id),
-            Decision::Pinned { node_id, .. } => Some(node_id),
-            Decision::Anywhere { .. } | Decision::AwaitHome { .. } => None,
+            Decision::AwaitHome { .. } => continue,
+            Decision::Require(home) => vec![&home.node_id],
+            Decision::Prefer(homes) => homes.iter().take(1).map(|home| &home.node_id).collect(),
+            Decision::Pinned { node_id, .. } => vec![node_id],
+            Decision::Anywhere { .. } => {
+                let all = homes.nodes().keys();
+                all.filter(|id| !homes.excludes(replica, id)).collect()
+            }
         };
-        let is_missed =
-            |other: &str| node_id.map_or_else(|| homes.excludes(replica, other), |id| id != other);
+        if service.update_status().state() == UpdateState::RollbackStarted
+            && task::replicas(service) == 1
+            && let Decision::Require(home) = &decision
+            && let Some(earlier) = homes.home_before_pin(replica)
+            && !homes.excludes(replica, &earlier.node_id)
+        {
+            let remedy = diagnosis::pin(&homes, service, &earlier);
+            texts.push(format!("service {name} will use {home}; {remedy}"));
+        }
         let before = old.and_then(|old| Replica::of_spec(&service.id, old, replica.slot));
         let foreign = homes.foreign_homes(replica);
         for volume in replica.volumes() {
@@ -161,16 +174,15 @@ fn missed_data(
                 .iter()
                 .flat_map(Replica::volumes)
                 .all(|old| old != volume);
-            let mut holders = foreign.iter().filter(|home| home.volumes.contains(volume));
-            if is_added
-                && holders.clone().all(|home| is_missed(&home.node_id))
-                && let Some(home) = holders.next()
+            if is_added {
+                texts.extend(describe_miss(name, volume, &node_ids, &foreign));
+            }
+        }
+        if old.is_none() && task::replicas(service) > 0 {
+            let mut shared = foreign.iter().filter(|home| node_ids == [&home.node_id]);
+            if let Some(home) = shared.find(|home| home.volumes.iter().any(|it| replica.writes(it)))
             {
-                texts.push(format!(
-                    "service {name} runs on another node than service {}, and will not see the \
-                     data of {home}",
-                    home.service
-                ));
+                texts.extend(describe_twin(view, service, home)?);
             }
         }
     }
@@ -179,6 +191,51 @@ fn missed_data(
         texts.insert(0, format!("service {name} is now pinned, and leaves the data of {left} behind; no data is copied"));
     }
     Ok(texts)
+}
+
+/// Warns unless each of the nodes on which a service may run is another's home for `volume`.
+fn describe_miss(
+    name: &str,
+    volume: &str,
+    node_ids: &[&String],
+    foreign: &[Home],
+) -> Option<String> {
+    let mut holders = foreign.iter().filter(|home| home.volumes == [volume]);
+    let with_data = BTreeSet::from_iter(holders.clone().map(|home| &home.node_id));
+    let hits = node_ids.iter().filter(|id| with_data.contains(**id));
+    let home = holders.next()?;
+    let other = &home.service;
+    match hits.count() {
+        0 => Some(format!(
+            "service {name} runs on another node than service {other}, and will not see the data \
+             of {home}"
+        )),
+        count if count < node_ids.len() => Some(format!(
+            "service {name} may run on another node than service {other}, and would not see the \
+             data of {home}; if it needs that data, add the constraint node.id=={}",
+            home.node_id
+        )),
+        _ => None,
+    }
+}
+
+/// Warns if the service that has `home` still runs there with the image of a new one, as after a
+/// change of name in a stack file.
+fn describe_twin(view: &ReadTx, new: &Service, home: &Home) -> Result<Option<String>, StoreError> {
+    let image_name = |service: &Service| {
+        let name = service.spec().task().container().image.rsplit('/').next()?;
+        name.split([':', '@']).next().map(str::to_owned)
+    };
+    let other = view.find::<Service>(By::Name(home.service.clone()))?.pop();
+    let is_twin =
+        other.is_some_and(|it| task::replicas(&it) > 0 && image_name(&it) == image_name(new));
+    let (name, other) = (&new.spec().annotations().name, &home.service);
+    Ok(is_twin.then(|| {
+        format!(
+            "service {name} writes to {home} while service {other} does, which corrupts a \
+             database; if it replaces that service: docker service rm {other}"
+        )
+    }))
 }
 
 /// Names the secrets of which the service gets a new version.

@@ -35,7 +35,7 @@ const SERVICES: [(&str, &str); 8] = [
     ("web", "replicas={1|2|3} {|||volume=assets|bind=srv}"),
     ("agent", "mode=global"),
     ("dump", "mode=1/1 every=30 {read|volume}=data"),
-    ("import", "mode=2/3 {|read=assets}"),
+    ("import", "mode=2/3 {|read=assets|volume=assets}"),
 ];
 
 /// The settings of every service.
@@ -47,7 +47,7 @@ const ROLLOUT_SETTINGS: &str = "monitor=5s {|||start=8s} {||order=start-first} \
 
 /// The kinds of event. Within one, `$service` and `$node` keep their values. Commands after `then`
 /// run up to a few events later.
-const EVENTS: [&str; 31] = [
+const EVENTS: [&str; 32] = [
     "update $service image={v1|v2|v3}",
     "update $service image={missing|unhealthy|crashes|exits} then {rollback $service|update $service image=v4}",
     "force $service",
@@ -56,6 +56,7 @@ const EVENTS: [&str; 31] = [
     "update $service replicas={1|2}; wait 25s; update $service replicas=0 then update $service replicas={1|2}",
     "update $service {volume=assets|volume=assets|read=assets|volume=logs|unmount=assets|unmount=data}",
     "update $service {on=$node|not-on=$node|zone=a} then {|update $service on=any}",
+    "update $service on=$node image={v2|unhealthy|crashes}; wait {3s|12s|25s} then {|rollback $service}",
     "update $service {affinity=require|affinity=prefer|affinity=none|order=start-first|order=stop-first}",
     "remove $service then {restore $service|$deploy}",
     "remove-stack app then restore-stack app",

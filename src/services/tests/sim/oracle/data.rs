@@ -146,7 +146,9 @@ impl Data {
     fn may_start_on(&self, node_id: &str, owner: &Owner, facts: &Facts, hosts: &Hosts) -> bool {
         let claim = &self.claims[owner];
         let revisions = facts.revisions(&owner.service, claim.since);
+        let undoes_claim = |it: &Revision| it.undoes_pin && it.from >= claim.since;
         if hosts[node_id].has_row(&owner.volume, &claim.row)
+            || revisions.iter().any(undoes_claim)
             || !revisions.iter().all(Revision::requires_data)
         {
             return true;

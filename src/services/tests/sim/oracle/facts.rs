@@ -26,6 +26,8 @@ pub(super) struct Revision {
     pub service: Arc<Service>,
     /// The only node that met the constraints when an operator last changed them.
     pub pin: Option<String>,
+    /// Whether this is the rollback of a pin whose update had not completed.
+    pub undoes_pin: bool,
 }
 
 impl Revision {
@@ -202,6 +204,13 @@ impl Facts {
         let revisions = self.revisions.entry(name.clone()).or_default();
         let is_automatic = status.state() == UpdateState::RollbackStarted
             && !status.message.starts_with("manually");
+        let undoes_pin = status.state() == UpdateState::RollbackStarted
+            && revisions.last().is_some_and(|last| last.pin.is_some())
+            && old.as_ref().is_some_and(|old| {
+                let state = old.update_status().state();
+                matches!(state, UpdateState::Updating | UpdateState::Paused)
+                    && constraints(old) != constraints(service)
+            });
         let pin = if old.is_some_and(|old| constraints(&old) == constraints(service)) {
             revisions.last().and_then(|last| last.pin.clone())
         } else if is_automatic || constraints(service).is_empty() {
@@ -220,6 +229,7 @@ impl Facts {
             from: self.now,
             service: service.clone(),
             pin,
+            undoes_pin,
         });
     }
 }
