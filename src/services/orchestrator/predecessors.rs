@@ -20,7 +20,7 @@ use super::lifecycle::SlotKey;
 use super::{slots, updater};
 use crate::api::task::{self, ASSIGNED, ORPHANED, RUNNING};
 use crate::api::types::{Node, Service, Task};
-use crate::services::volumes::spec::local_volumes;
+use crate::services::volumes::spec::write_to_same_volume;
 use crate::storage::{By, Source, StoreError};
 
 /// Maximum number of tasks of a service that are searched for predecessors. In a larger service
@@ -146,8 +146,7 @@ fn share_data(a: &Task, b: &Task) -> bool {
     if is_same_replica {
         return task::writes_to_mount(a) && task::writes_to_mount(b);
     }
-    let volumes = local_volumes(a);
-    local_volumes(b).iter().any(|name| volumes.contains(name))
+    write_to_same_volume(a, b)
 }
 
 /// Returns a task of any slot that must stop first because the update changes the endpoint mode.
