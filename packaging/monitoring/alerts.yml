@@ -123,6 +123,11 @@ groups:
         for: 15s
         annotations:
           summary: A task of {{ $labels.subject }} waits for the node that has its data
+      - alert: SwarmVolumeMissed
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="volume_missed"})
+        for: 1m
+        annotations:
+          summary: Job {{ $labels.subject }} runs on another node than the data that it mounts
       - alert: SwarmVolumeShared
         expr: max by (job, severity, subject) (swarm_doctor_finding{check="volume_shared"})
         for: 1m

@@ -22,6 +22,7 @@ use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State;
 use crate::api::types::update_status::UpdateState;
 use crate::raft::{QuorumStatus, Voter, check_removal};
+use crate::services::diagnosis::Diagnosis;
 use crate::services::remedy::{self, Remedy};
 use crate::storage::dir::files::parent_of;
 use crate::storage::dir::remedy::{Remedy as StorageRemedy, shell_word};
@@ -166,6 +167,10 @@ fn data_problems(workload: &Workload) -> Vec<Problem> {
                 message,
                 diagnosis.remedies.clone(),
             );
+        }
+        if let Some(Diagnosis { text, remedies, .. }) = &service.data.missed {
+            let message = format!("job {name} {text}");
+            add("volume_missed", WARNING, name, message, remedies.clone());
         }
         if service.data.overlaps_in_updates {
             let message = format!(

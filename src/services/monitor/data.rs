@@ -20,6 +20,8 @@ pub(super) struct DataFacts {
     pub waits: BTreeMap<String, Wait>,
     /// The slots that have left data behind although no operator asked for it.
     pub left: Vec<(u64, Diagnosis)>,
+    /// The data that a scheduled job's constraints keep it from.
+    pub missed: Option<Diagnosis>,
     pub is_stateful: bool,
     /// Whether an update runs two stateful tasks on one volume.
     pub overlaps_in_updates: bool,
@@ -49,6 +51,7 @@ impl DataFacts {
         }
         let is_stateful = spec::is_stateful(service, cluster);
         let mut facts = DataFacts {
+            missed: Diagnosis::of_missed_data(homes, service),
             is_stateful,
             overlaps_in_updates: is_stateful && spec::updates_start_first(service.spec()),
             is_unprotected: homes.nodes().len() > 1 && spec::lacks_setting(service, cluster),
