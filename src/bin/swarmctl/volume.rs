@@ -84,6 +84,11 @@ async fn release(
         },
         None => String::new(),
     };
+    let before = records(context).await?.volumes;
+    let is_recorded = |name: &String| before.iter().any(|volume| volume.name == *name);
+    if let Some(name) = volumes.iter().find(|name| !is_recorded(name)) {
+        bail!("record of volume {name} not found; see `swarmctl volume ls`");
+    }
     for name in volumes {
         let request = ReleaseVolumeRequest {
             name: name.clone(),
@@ -92,10 +97,21 @@ async fn release(
         let response = context.nodes.release_volume(request).await?.into_inner();
         for volume in &response.released {
             for copy in &volume.copies {
-                let effect = if copy.left_behind {
-                    "will not return to it"
-                } else {
-                    "may now start without it"
+                let mut copies = before
+                    .iter()
+                    .filter(|it| it.name == volume.name && it.slot == volume.slot)
+                    .flat_map(|it| &it.copies);
+                let older =
+                    copies.find(|it| it.service == copy.service && !volume.copies.contains(it));
+                let effect = match older {
+                    _ if copy.left_behind => "will not return to it".to_owned(),
+                    Some(older) => {
+                        format!(
+                            "returns to its older data on node {}",
+                            node_name(&names, older)
+                        )
+                    }
+                    None => "may now start without it".to_owned(),
                 };
                 let (node, service, slot) = (node_name(&names, copy), &copy.service, volume.slot);
                 eprintln!(
