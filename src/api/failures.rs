@@ -4,8 +4,11 @@
 //! the replacement task, so both survive leader changes and the deletion of old tasks.
 
 use std::fmt;
+use std::time::Duration;
 
 use super::labels::{FAILURES_LABEL, LAST_ERROR_LABEL};
+use super::task;
+use super::types::restart_policy::RestartCondition;
 use super::types::task_status::RuntimeStatus;
 use super::types::{Task, TaskState};
 
@@ -14,6 +17,9 @@ pub const CRASH_LOOP_FAILURES: u64 = 3;
 
 /// Maximum length of an error that is copied into another object.
 const ERROR_CHARS_MAX: usize = 1_000;
+
+/// A task that has run for this long is taken for a server, which is not meant to exit.
+const SERVER_RUN_MIN: Duration = Duration::from_secs(5 * 60);
 
 /// The consecutive failures that preceded a task in its slot.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,6 +74,9 @@ impl fmt::Display for Failures {
 /// Returns a task's error with its exit code, or an empty string if it has neither. Exit code 0
 /// counts as an error too, unless the task belongs to a job.
 pub fn cause(task: &Task) -> String {
+    if task::was_interrupted(task) {
+        return "ended with a restart of its Engine".to_owned();
+    }
     let status = task.status();
     let error: String = status.err.chars().take(ERROR_CHARS_MAX).collect();
     if error.is_empty() && status.state() == TaskState::Complete && task.job_iteration.is_none() {
@@ -90,6 +99,26 @@ pub fn cause(task: &Task) -> String {
         }
         _ => error,
     }
+}
+
+/// Returns true if a task that runs only once has exited with code 0. With a health check, that may
+/// be its response to being stopped as unhealthy, which an Engine reports in the same way.
+pub(crate) fn has_succeeded(task: &Task) -> bool {
+    has_exited_cleanly(task) && task::restart_condition(task) == RestartCondition::None
+}
+
+/// Returns true if the task seems to have done its work: it [`has_succeeded`], or is restarted only
+/// on failure and was too short-lived for a server. The image of a server may have a health check.
+pub(crate) fn seems_finished(task: &Task) -> bool {
+    let is_retried_command = task::restart_condition(task) == RestartCondition::OnFailure
+        && task::longest_run(task) < SERVER_RUN_MIN;
+    has_succeeded(task) || (has_exited_cleanly(task) && is_retried_command)
+}
+
+fn has_exited_cleanly(task: &Task) -> bool {
+    task::observed_state(task) == task::COMPLETE
+        && !task::was_interrupted(task)
+        && !has_health_check(task)
 }
 
 fn has_health_check(task: &Task) -> bool {

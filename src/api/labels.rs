@@ -69,8 +69,14 @@ macro_rules! table {
 }
 
 table! {
-    /// The times at which a job runs, such as `CRON_TZ=Europe/Berlin 0 3 * * *`.
+    /// The times at which a job runs, such as `CRON_TZ=Europe/Berlin 0 3 * * *`, or `never`.
     SCHEDULE_LABEL = "swarmmanager.schedule", [Service], Type::Schedule, None;
+
+    /// The time after which a job's run is stopped and has failed. `0s` sets no limit.
+    RUN_DEADLINE_LABEL = "swarmmanager.run-deadline", [Service], Type::Duration, None;
+
+    /// The time without progress after which an update has failed. `0s` sets no limit.
+    UPDATE_DEADLINE_LABEL = "swarmmanager.update-deadline", [Service], Type::Duration, None;
 
     /// The limit up to which the restart delay doubles after each failure.
     DELAY_MAX_LABEL = "swarmmanager.restart-delay-max", [Service], Type::Duration, None;
@@ -127,6 +133,9 @@ table! {
     /// The longest time for which the task, or one that it replaced during an update, was running.
     LONGEST_RUN_LABEL = "swarmmanager.longest-run", [Task], Type::Internal, None;
 
+    /// On a task whose container was lost in a restart of its Engine.
+    INTERRUPTED_LABEL = "swarmmanager.interrupted", [Task], Type::Internal, None;
+
     /// A warning from the scheduler. While the task runs, it is shown as the error, which is the
     /// only text of a status that `docker service ps` prints.
     NOTE_LABEL = "swarmmanager.note", [Task], Type::Internal, None;
@@ -182,6 +191,11 @@ pub(crate) fn parse_duration(text: &str) -> Option<Duration> {
 /// Returns the duration in a label, or the label's default.
 pub(crate) fn duration(annotations: &Annotations, name: &str) -> Option<Duration> {
     read(annotations, name, parse_duration)
+}
+
+/// Returns the time limit in a label, or `None` if it is missing or zero.
+pub(crate) fn deadline(annotations: &Annotations, name: &str) -> Option<Duration> {
+    duration(annotations, name).filter(|limit| !limit.is_zero())
 }
 
 /// Returns the number in a label, or the label's default, or zero.

@@ -13,7 +13,9 @@ use std::time::Duration;
 
 use prost_types::Timestamp;
 
-use crate::api::labels::{self, DELAY_LABEL, LONGEST_RUN_LABEL, NOTE_LABEL, SCHEDULE_LABEL};
+use crate::api::labels::{
+    self, DELAY_LABEL, INTERRUPTED_LABEL, LONGEST_RUN_LABEL, NOTE_LABEL, SCHEDULE_LABEL,
+};
 use crate::api::types::node_spec::Availability;
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::service_spec::Mode;
@@ -60,6 +62,16 @@ pub(crate) fn was_evicted(task: &Task) -> bool {
     let reason = task.annotations().labels.get(labels::STOP_REASON_LABEL);
     reason.is_some_and(|reason| reason == EVICTED_REASON)
         || (observed_state(task) == REJECTED && task.status().message == EVICTED_MESSAGE)
+}
+
+/// Returns true if the task ended because its Engine or host restarted, whatever its exit code.
+pub(crate) fn was_interrupted(task: &Task) -> bool {
+    task.annotations().labels.contains_key(INTERRUPTED_LABEL)
+}
+
+pub(crate) fn mark_interrupted(task: &mut Task) {
+    let labels = &mut task.annotations.get_or_insert_default().labels;
+    labels.insert(INTERRUPTED_LABEL.to_owned(), String::new());
 }
 
 pub fn reservations(task: &Task) -> &Resources {
@@ -167,12 +179,13 @@ pub(crate) fn record_run(task: &mut Task, run: Duration) {
 
 /// Returns the task with a status that its agent reported. A repeated RUNNING keeps the time of the
 /// first. An exit records the length of the run by the agent's clock, since the report may be late.
-pub(crate) fn with_status(task: &Task, mut status: TaskStatus) -> Task {
-    let (mut task, old) = (task.clone(), task.status());
+pub(crate) fn with_status(mut task: Task, mut status: TaskStatus) -> Task {
+    let old = task.status.take().unwrap_or_default();
     if old.state == RUNNING && status.state == RUNNING {
         (status.timestamp, status.applied_at) = (old.timestamp, old.applied_at);
     } else if old.state == RUNNING
         && task.desired_state == RUNNING
+        && !was_interrupted(&task)
         && let Some((start, end)) = old.timestamp.zip(status.timestamp)
     {
         let run = time::between(&start, &end);
@@ -244,10 +257,12 @@ pub fn schedule(service: &Service) -> Option<&str> {
     is_job(service).then_some(text.as_str())
 }
 
-/// Returns true for a scheduled job between two runs. Its update status, which jobs do not use
-/// otherwise, is then COMPLETED. That also ends the `docker` CLI's wait for the job.
+/// Returns true for a job that gets no tasks until its next run. Its update status, which jobs do not
+/// use otherwise, is then COMPLETED, or PAUSED if the run has failed. That also ends the `docker`
+/// CLI's wait for the job, with the run's result.
 pub fn is_idle(service: &Service) -> bool {
-    service.update_status().state() == UpdateState::Completed && schedule(service).is_some()
+    let state = service.update_status().state();
+    matches!(state, UpdateState::Completed | UpdateState::Paused) && is_job(service)
 }
 
 /// Returns the replica count of a replicated service, or 0 for other modes.
@@ -425,7 +440,7 @@ mod tests {
                 applied_at: Some(time::now()),
                 ..TaskStatus::default()
             };
-            with_status(task, status)
+            with_status(task.clone(), status)
         };
         let new = Task {
             desired_state: RUNNING,

@@ -14,7 +14,7 @@ use super::orchestrator::eligibility::{Eligibility, NodeRequirements};
 use super::orchestrator::history::has_exited;
 use super::orchestrator::lifecycle::SlotKey;
 use super::orchestrator::updater::is_outdated;
-use crate::api::failures::Failures;
+use crate::api::failures::{Failures, has_succeeded};
 use crate::api::task::{self, ASSIGNED, COMPLETE, REMOVE, RUNNING};
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{Node, Service, Task, TaskState};
@@ -187,6 +187,8 @@ pub(crate) struct TaskScan {
     pub restarting: Option<(Arc<Task>, Failures)>,
     /// The task that exited last.
     pub last_exit: Option<Arc<Task>>,
+    /// Unfilled slots whose last task has the service's spec and [`has_succeeded`].
+    pub succeeded: u64,
     /// The last task of an unfilled slot, preferably a failed one.
     pub ended: Option<Arc<Task>>,
 }
@@ -207,7 +209,7 @@ impl TaskScan {
             scan.add(service, task, nodes.of_task(task), is_old);
         })?;
         if progress.unfilled() > 0 || task::is_idle(service) {
-            scan.ended = find_ended(view, service, nodes)?;
+            scan.add_ended(view, service, nodes)?;
         }
         Ok(scan)
     }
@@ -266,11 +268,29 @@ impl TaskScan {
         }
     }
 
-    /// Returns `ended` if it had the current spec and exited by itself, so that it is the restart
-    /// policy that leaves its slot empty.
+    /// Finds `ended` and `succeeded`.
+    fn add_ended(
+        &mut self,
+        view: &ReadTx,
+        service: &Service,
+        nodes: &Nodes,
+    ) -> Result<(), StoreError> {
+        let ends = find_ends(view, service, nodes)?;
+        self.succeeded = ends.iter().filter(|end| end.has_succeeded).count() as u64;
+        let last = ends
+            .iter()
+            .max_by_key(|end| (end.has_failed, !end.has_succeeded, end.order));
+        self.ended = last.map_or(Ok(None), |end| view.get(&end.task_id))?;
+        Ok(())
+    }
+
+    /// Returns `ended` if it had the current spec and exited without success, so that it is the
+    /// restart policy that leaves its slot empty.
     pub(crate) fn abandoned(&self, service: &Service) -> Option<&Task> {
         let ended = self.ended.as_deref();
-        ended.filter(|task| has_exited(task) && !is_outdated(service, task, None))
+        ended.filter(|task| {
+            has_exited(task) && !has_succeeded(task) && !is_outdated(service, task, None)
+        })
     }
 }
 
@@ -281,27 +301,34 @@ pub(crate) fn is_active(task: &Task, service: &Service) -> bool {
         && !task::is_stale_iteration(task, service)
 }
 
-/// Finds [`TaskScan::ended`]. Two passes keep the memory proportional to the number of slots that
-/// have a terminal task.
-fn find_ended(
-    view: &ReadTx,
-    service: &Service,
-    nodes: &Nodes,
-) -> Result<Option<Arc<Task>>, StoreError> {
+/// The last task of an unfilled slot.
+#[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
+struct SlotEnd {
+    order: [Option<i128>; 2],
+    has_failed: bool,
+    has_succeeded: bool,
+    task_id: String,
+}
+
+/// Finds the end of each unfilled slot. Two passes keep the memory proportional to the number of
+/// slots that have a terminal task.
+fn find_ends(view: &ReadTx, service: &Service, nodes: &Nodes) -> Result<Vec<SlotEnd>, StoreError> {
     let requirements = NodeRequirements::of(service);
     let has_slot = |task: &Task| {
         task.desired_state < REMOVE
             && !task::is_stale_iteration(task, service)
             && (!task::is_global(service) || nodes.is_eligible(task, &requirements))
     };
-    let mut last_by_slot: HashMap<SlotKey, ([Option<i128>; 2], bool, String)> = HashMap::new();
+    let mut last_by_slot: HashMap<SlotKey, SlotEnd> = HashMap::new();
     view.each::<Task>(By::ServiceId(service.id.clone()), |task| {
         if has_slot(task) && !fills_slot(task) && task::is_terminal(task) {
-            let candidate = (
-                task::slot_order_key(task),
-                task::has_failed(task),
-                task.id.clone(),
-            );
+            let candidate = SlotEnd {
+                order: task::slot_order_key(task),
+                has_failed: task::has_failed(task),
+                has_succeeded: has_succeeded(task)
+                    && !is_outdated(service, task, nodes.of_task(task)),
+                task_id: task.id.clone(),
+            };
             let last = last_by_slot.entry(SlotKey::of(task, service)).or_default();
             *last = candidate.max(std::mem::take(last));
         }
@@ -311,8 +338,5 @@ fn find_ended(
             last_by_slot.remove(&SlotKey::of(task, service));
         }
     })?;
-    let last = last_by_slot
-        .into_values()
-        .max_by_key(|(order, has_failed, _)| (*has_failed, *order));
-    last.map_or(Ok(None), |(_, _, id)| view.get(&id))
+    Ok(last_by_slot.into_values().collect())
 }

@@ -23,9 +23,9 @@ use super::registry::duplicate_node::MESSAGE_DUPLICATE;
 use super::registry::session::{EndReason, LiveSession, OpenStream};
 use super::settings::{AGENT_TIMEOUT, QUEUE_AGE_MAX, RECONNECT_TIME};
 use super::writes::{NodeUpdate, updated_node};
-use crate::api::presence;
 use crate::api::types::node_status::State as NodeState;
 use crate::api::types::{Node, NodeDescription, SessionMessage, WeightedPeer};
+use crate::api::{presence, time};
 use crate::identity::Caller;
 use crate::services::node_limits::truncate_description;
 use crate::services::server::quota::Holder;
@@ -403,6 +403,9 @@ impl ActiveTerm {
             registry.record_request_if_latest(node_id, request_number)?;
             let (session, was_late_or_down) =
                 registry.register(node_id, registration.host.clone(), deadline);
+            if registration.session_id.is_empty() {
+                registry.record_agent_start(node_id, time::now());
+            }
             if was_late_or_down {
                 // The node was marked late (heartbeat overdue) or down while its registration was
                 // being written.

@@ -21,6 +21,12 @@ use crate::services::volumes::tasks::before_report;
 use crate::storage::metrics::observe;
 use crate::storage::{StoreError, Tx};
 
+/// Time in which an agent that has started reports the tasks that did not survive.
+const LOSS_REPORT_SECS: i64 = 30;
+
+/// An Engine's error for a task whose container it has removed, as it does when it shuts down.
+const NO_CONTAINER_ERROR: &str = "No such container";
+
 /// A task status reported by a node.
 #[derive(Debug, Clone)]
 pub(crate) struct TaskReport {
@@ -208,7 +214,31 @@ pub(crate) fn updated_task(
     {
         observe(&SCHEDULING_DELAY, delay);
     }
+    let is_interrupted = is_interruption(task, &status, context);
+    let mut task = task.clone();
+    if is_interrupted {
+        task::mark_interrupted(&mut task);
+    }
     Some(task::with_status(task, status))
+}
+
+/// Returns true if `status` reports an end that a restart of the task's Engine has caused. After a
+/// crash or a power cut, the report is that of an ordinary exit, so only its time tells.
+fn is_interruption(task: &Task, status: &TaskStatus, context: &WriteContext<'_>) -> bool {
+    match status.state() {
+        TaskState::Failed if status.err.contains(NO_CONTAINER_ERROR) => return true,
+        TaskState::Failed => {}
+        TaskState::Complete if task.job_iteration.is_none() => {}
+        _ => return false,
+    }
+    let Some(agent_start) = context.registry.lock().agent_started_at(&task.node_id) else {
+        return false;
+    };
+    matches!(
+        task.status().state(),
+        TaskState::Starting | TaskState::Running
+    ) && task::status_time_key(task) < Some(time::timestamp_nanos(&agent_start))
+        && time::between(&agent_start, &context.now).seconds < LOSS_REPORT_SECS
 }
 
 /// Returns the task in state `ORPHANED`, or `None` if it is not on the node, has stopped, or must

@@ -30,7 +30,7 @@ pub(super) fn assess(
     let done = if is_job {
         progress.completed
     } else {
-        scan.updated
+        scan.updated + scan.succeeded
     };
     let is_updating = matches!(
         service.update_status().state(),
@@ -85,7 +85,7 @@ fn obstacle(service: &Service, scan: &TaskScan, nodes: &Nodes) -> Option<String>
     Some(format!("task {}{on_node} {state}", short_task_name(task)))
 }
 
-/// Names the nodes that a global service leaves out because they are paused or not ready.
+/// Names the nodes that a global service leaves out although they meet its constraints.
 fn skipped_nodes(service: &Service, nodes: &Nodes) -> Vec<String> {
     let requirements = NodeRequirements::of(service);
     let is_skipped = |node: &&Node| task::is_global(service) && !requirements.can_create_on(node);
@@ -99,6 +99,7 @@ fn skipped_nodes(service: &Service, nodes: &Nodes) -> Vec<String> {
         let reason = match requirements.eligibility(&ready_node) {
             Eligibility::Paused => "paused",
             Eligibility::Eligible => "not ready",
+            Eligibility::Unsupported(filter) => filter.text(),
             Eligibility::Ineligible => return None,
         };
         Some(format!("{} ({reason})", node_display_name(node)))

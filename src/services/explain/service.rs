@@ -110,7 +110,9 @@ fn unfilled_reason(ended: Option<&Task>) -> String {
     let Some(last) = ended else {
         return "their tasks are being created".to_owned();
     };
-    let cause = if has_exited(last) {
+    let cause = if failures::has_succeeded(last) {
+        "has completed".to_owned()
+    } else if has_exited(last) {
         Failures::up_to_and_including(last).to_string()
     } else {
         "was stopped".to_owned()

@@ -904,7 +904,9 @@ impl Checks<'_> {
             finding.task_error = failures.error.clone();
         }
         let updated_at = object.meta().updated_at.unwrap_or_default().seconds;
-        if let Some(task) = scan.abandoned(object).filter(|task| has_failed(task))
+        if let Some(task) = scan
+            .abandoned(object)
+            .filter(|task| !failures::seems_finished(task))
             && self.facts.workload.now.saturating_sub(updated_at) > PENDING_SECS_MAX
         {
             let tasks = format_task_count(service.progress.unfilled());

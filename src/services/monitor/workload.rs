@@ -108,6 +108,7 @@ impl ServiceFacts {
     /// Returns the state of an unfinished update or rollback.
     pub(crate) fn rollout(&self) -> Option<UpdateState> {
         match self.service.update_status().state() {
+            _ if task::is_job(&self.service) => None,
             UpdateState::Unknown | UpdateState::Completed | UpdateState::RollbackCompleted => None,
             state => Some(state),
         }
@@ -233,7 +234,7 @@ fn service_facts(
         service: service.clone(),
         ..Default::default()
     };
-    if task::schedule(service).is_some() {
+    if schedule::is_timed(service) {
         facts.schedule = schedule::read_state(view, &service.id)?.unwrap_or_default();
         facts.next_run = cron::next_run(service, now);
     }

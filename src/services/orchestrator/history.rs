@@ -9,7 +9,8 @@ use std::collections::{HashMap, VecDeque};
 use prost_types::Timestamp;
 
 use super::lifecycle::SlotKey;
-use crate::api::task::{self, was_evicted};
+use crate::api::failures::has_succeeded;
+use crate::api::task::{self, was_evicted, was_interrupted};
 use crate::api::time::{duration_nanos, timestamp_nanos};
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::{Task, Version};
@@ -40,8 +41,8 @@ pub(crate) struct RestartRecord {
     pub generation: Version,
     /// Whether the restart policy counts only the restarts within a time window.
     pub has_window: bool,
-    /// Whether the task exited by itself. Only then does its successor count as a restart.
-    pub has_exited: bool,
+    /// See [`is_own_failure`]. Only after such a task does its successor count as a restart.
+    pub is_own_failure: bool,
 }
 
 impl RestartRecord {
@@ -54,31 +55,38 @@ impl RestartRecord {
             created: task.meta().created_at.unwrap_or_default(),
             generation: generation(task)?,
             has_window: window_ns(task).is_some(),
-            has_exited: has_exited(task),
+            is_own_failure: is_own_failure(task),
         })
     }
 }
 
 /// Returns true if the task exited or failed, as opposed to being stopped, evicted or orphaned.
-/// Only such tasks consume a restart attempt.
 pub(crate) fn has_exited(task: &Task) -> bool {
     (task::observed_state(task) == task::COMPLETE || task::has_failed(task)) && !was_evicted(task)
 }
 
+/// Returns true if the task [`has_exited`], neither with success nor because its Engine restarted.
+/// Only such a task consumes a restart attempt, and counts towards a crash loop or a failed update.
+pub(crate) fn is_own_failure(task: &Task) -> bool {
+    has_exited(task) && !was_interrupted(task) && !has_succeeded(task)
+}
+
 impl RestartHistory {
     /// Returns true if the restart policy allows replacing the task. A task that the constraint
-    /// enforcer evicted is always replaced. `max_attempts` applies only to a task that
-    /// [`has_exited`], and not, for example, to one whose node is down or drained.
+    /// enforcer evicted is always replaced. `max_attempts` applies only to the program's own
+    /// failures, and not, for example, to a task whose node is down or drained.
     pub(crate) fn should_restart(&mut self, task: &Task, key: &SlotKey) -> bool {
         if was_evicted(task) {
             return true;
         }
         let condition_allows = match task::restart_condition(task) {
             RestartCondition::None => false,
-            RestartCondition::OnFailure => task::observed_state(task) != task::COMPLETE,
+            RestartCondition::OnFailure => {
+                task::observed_state(task) != task::COMPLETE || was_interrupted(task)
+            }
             RestartCondition::Any => !task::is_completed_job_task(task),
         };
-        condition_allows && (!has_exited(task) || self.has_attempts_left(task, key))
+        condition_allows && (!is_own_failure(task) || self.has_attempts_left(task, key))
     }
 
     fn has_attempts_left(&mut self, task: &Task, key: &SlotKey) -> bool {
@@ -126,7 +134,7 @@ impl RestartHistory {
         tasks.retain(|record| record.generation.index == newest);
         tasks.sort_by_key(|record| timestamp_nanos(&record.created));
         for (previous, record) in tasks.iter().zip(tasks.iter().skip(1)) {
-            if previous.has_exited {
+            if previous.is_own_failure {
                 let time = record.has_window.then_some(record.created);
                 self.add_restart(key.clone(), Some(record.generation), time);
             }

@@ -7,8 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::sync::Arc;
 
-use prost_types::Timestamp;
-
 use super::history::RestartHistory;
 use super::lifecycle::TaskFactory;
 use super::restart::{RestartContext, restart};
@@ -115,8 +113,6 @@ pub(crate) struct Pass<M> {
     /// Result: tasks whose start must be tried later.
     pub delayed_starts: Vec<DelayedStart>,
     pub history: RestartHistory,
-    /// Input: the nodes that were down until recently, and the times at which they returned.
-    pub returned_nodes: BTreeMap<String, Timestamp>,
     pub mode: M,
     /// Input: the steps of rolling updates that are due.
     pub update_steps: Vec<PlannedStep>,

@@ -146,7 +146,6 @@ async fn repair_tasks<M: ServiceMode>(
 ) -> Result<Vec<DelayedStart>, StoreError> {
     let mut context = RestartContext {
         history: &mut pass.history,
-        returned_nodes: &pass.returned_nodes,
         factory: &pass.factory,
     };
     let mut batch = store.batch();

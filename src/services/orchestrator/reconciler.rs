@@ -4,11 +4,10 @@
 //! them in rounds called [passes](pass). Its [`ServiceMode`] decides how many tasks a service needs
 //! and how a task is *repaired*: stopped and replaced after it has terminated or lost its node.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use prost_types::Timestamp;
 use tokio::time::Instant;
 
 use super::history::RestartHistory;
@@ -18,7 +17,6 @@ use super::start::{DelayedStart, DelayedStarts};
 use super::updater::{UpdateResults, Updates};
 use super::{pass, rebalance, resume};
 use crate::api::task::{self, ASSIGNED, READY};
-use crate::api::time;
 use crate::api::types::{Cluster, Node, Service, Task, node_status};
 use crate::services::bootstrap::{DEFAULT_CLUSTER, default_cluster};
 use crate::services::leader::reconcile::{Now, Reconciler};
@@ -31,17 +29,12 @@ use crate::storage::{
 /// would count as stalled. It is low in unit tests, so that they cover several passes.
 const NODES_PER_PASS: usize = if cfg!(test) { 8 } else { 128 };
 
-/// Time in which a node that was down reports the tasks that have ended meanwhile.
-const RETURN_REPORT_SECS: i64 = 30;
-
 /// The state of an orchestrator between passes.
 #[derive(Debug, Default)]
 pub(crate) struct Orchestrator<M> {
     ids: IdSource,
     cluster: Option<Arc<Cluster>>,
     tasks_allowed_by_node: HashMap<String, TasksAllowed>,
-    /// The nodes that were down until recently, and the times at which they returned.
-    returned_nodes: BTreeMap<String, Timestamp>,
     /// IDs of the services of this mode.
     services: HashSet<String>,
     delayed_starts: DelayedStarts,
@@ -147,11 +140,6 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
                 AnyObject::Node(node) => {
                     self.delayed_starts.retry_blocked_on(&node.id, now.instant);
                     let old = change.old::<Node>().map(|old| &**old);
-                    if change.action == Action::Remove {
-                        self.returned_nodes.remove(&node.id);
-                    } else if old.is_some_and(task::is_down) && !task::is_down(node) {
-                        self.returned_nodes.insert(node.id.clone(), now.wall);
-                    }
                     self.observe_node(node, old, change.action);
                 }
                 AnyObject::Cluster(cluster) if is_default(cluster) => {
@@ -191,15 +179,12 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
         if due_starts.is_empty() && pending.is_empty() && !updates_due {
             return None;
         }
-        self.returned_nodes
-            .retain(|_, at| time::between(at, &now.wall).seconds < RETURN_REPORT_SECS);
         Some(Pass {
             pending,
             first_service_id: std::mem::take(&mut self.first_service_id),
             due_starts,
             delayed_starts: Vec::new(),
             history: std::mem::take(&mut self.history),
-            returned_nodes: self.returned_nodes.clone(),
             mode: std::mem::take(&mut self.mode),
             update_steps: self.updates.plan(now),
             update_results: UpdateResults::default(),

@@ -3,21 +3,17 @@
 //! The replacement takes the old task's slot (see [`SlotKey`]) and waits in the desired state READY
 //! until the restart delay has passed.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use prost_types::Timestamp;
-
-use super::history::{RestartHistory, has_exited};
+use super::history::{RestartHistory, has_exited, is_own_failure};
 use super::lifecycle::{self, SlotKey, TaskFactory};
 use super::start::DelayedStart;
 use super::stop::StopReason;
 use super::updater::{self, is_outdated};
-use crate::api::failures::Failures;
+use crate::api::failures::{Failures, has_succeeded};
 use crate::api::labels::{self, DELAY_LABEL, DELAY_MAX_LABEL};
 use crate::api::task::{self, COMPLETE, READY, RUNNING, SHUTDOWN};
 use crate::api::time;
-use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::{Node, Service, Task};
 use crate::services::dispatcher::settings::{GRACE_PERIODS_MIN, heartbeat_period};
 use crate::services::volumes::tasks::{Binding, binding};
@@ -32,8 +28,6 @@ const STABLE_LIFETIME: Duration = Duration::from_secs(600);
 /// The inputs of a restart that are not in the store.
 pub(crate) struct RestartContext<'a> {
     pub history: &'a mut RestartHistory,
-    /// The nodes that were down until recently, and the times at which they returned.
-    pub returned_nodes: &'a BTreeMap<String, Timestamp>,
     pub factory: &'a TaskFactory,
 }
 
@@ -64,22 +58,12 @@ pub(crate) fn restart(
     // restart policy, and without delay.
     let is_unaccepted = task::is_unaccepted_on_disconnected_node(task, node.as_deref());
     let key = SlotKey::of(task, service);
-    if has_successor(tx, service, &key)? {
+    if task::is_idle(service) || has_successor(tx, service, &key)? {
         return Ok(None);
     }
-    // A task that was kept on a down node and has not survived is treated like one that was replaced
-    // when the node went down. Its exit code, which is 0 after a clean reboot, does not count.
-    let returned_at = context.returned_nodes.get(&task.node_id);
-    let ended_with_node = matches!(binding, Binding::Required)
-        && has_exited(task)
-        && returned_at.is_some_and(|at| task::creation_key(task) < Some(time::timestamp_nanos(at)));
     let history = &mut context.history;
-    let policy_allows = if ended_with_node {
-        task::restart_condition(task) != RestartCondition::None
-    } else {
-        history.should_restart(task, &key)
-    };
-    let counts_as_exit = has_exited(task) && !ended_with_node;
+    let policy_allows = history.should_restart(task, &key);
+    let counts_as_exit = is_own_failure(task);
     if !is_unaccepted && !is_misplaced && !policy_allows {
         return Ok(None);
     }
@@ -124,9 +108,10 @@ pub(crate) fn restart(
 
 /// Returns true if `last`, the newest task of a slot in which all were told to stop, keeps the slot
 /// from being refilled. It does if the restart policy forbids a replacement, except during a
-/// rollback, which refills such slots.
+/// rollback, which refills such slots unless their task has succeeded.
 pub(crate) fn keeps_slot(last: &Task, service: &Service, history: &mut RestartHistory) -> bool {
-    !updater::is_rolling_back(service) && !history.should_restart(last, &SlotKey::of(last, service))
+    let is_refilled = updater::is_rolling_back(service) && !has_succeeded(last);
+    !is_refilled && !history.should_restart(last, &SlotKey::of(last, service))
 }
 
 /// Returns the restart delay for the replacement of a failed task, or `None` if the service does
@@ -134,7 +119,7 @@ pub(crate) fn keeps_slot(last: &Task, service: &Service, history: &mut RestartHi
 /// the policy's delay once a task has run for as long as the maximum delay.
 fn next_backoff(task: &Task, service: &Service) -> Option<Duration> {
     let delay_max = labels::duration(service.spec().annotations(), DELAY_MAX_LABEL)?;
-    if !has_exited(task) || task::observed_state(task) == COMPLETE {
+    if !is_own_failure(task) || task::observed_state(task) == COMPLETE {
         return None;
     }
     let policy_delay = task::restart_delay(task);

@@ -17,6 +17,8 @@ pub(crate) enum StopReason {
     ServiceRemoved,
     /// A job began another iteration.
     NextIteration,
+    /// The run of a job has exceeded its deadline.
+    Deadline,
     /// Another task already serves as the same replica.
     Surplus,
     /// The task is moving to another node.
@@ -53,6 +55,7 @@ impl StopReason {
             StopReason::Scale => "its service was scaled down".to_owned(),
             StopReason::ServiceRemoved => "its service was removed".to_owned(),
             StopReason::NextIteration => "its job was restarted".to_owned(),
+            StopReason::Deadline => "its run exceeded the deadline".to_owned(),
             StopReason::Surplus => "another task has its slot".to_owned(),
             StopReason::Rebalance => "it was moved to another node".to_owned(),
             StopReason::Volume => "its volumes were released or are on another node".to_owned(),

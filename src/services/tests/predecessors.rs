@@ -60,18 +60,6 @@ fn lost_link_restarts_nothing() {
 }
 
 #[test]
-fn reboot_restarts_the_task_at_home_whatever_its_exit_code() {
-    let mut world = with_db("volume=data condition=on-failure attempts=1");
-    for report in ["db.1a complete", "db.1b failed", "db.1c failed"] {
-        run(&mut world, "node n1 down; advance 60s");
-        run(&mut world, &format!("node n1 ready; report {report}"));
-    }
-    assert_live(&mut world, &["db.1d RUNNING/RUNNING n1"]);
-    run(&mut world, "report db.1d complete");
-    assert_live(&mut world, &[]);
-}
-
-#[test]
 fn kept_task_is_replaced_once_it_may_move() {
     for change in [
         "update db affinity=prefer",

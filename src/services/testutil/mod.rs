@@ -423,7 +423,8 @@ impl World {
                 ..TaskStatus::default()
             };
             super::volumes::tasks::before_report(tx, &task, &status)?;
-            tx.update(task::with_status(&task, status)).map(|_| ())
+            tx.update(task::with_status(Task::clone(&task), status))
+                .map(|_| ())
         });
     }
 

@@ -146,7 +146,7 @@ impl WaitOptions {
     }
 }
 
-/// Fails if the update has paused, or was rolled back although no rollback was requested.
+/// Fails if a job's run has failed, or the update has paused or was rolled back unasked.
 async fn ensure_update_not_failed(
     context: &mut Context,
     requested: &Service,
@@ -156,6 +156,7 @@ async fn ensure_update_not_failed(
     let states = [requested, current].map(|service| service.update_status().state());
     // A completed rollback has its own history record, newer than that of the failed update.
     let (outcome, newer_records) = match states {
+        [_, Paused] if is_job(current) => bail!(current.update_status().message.clone()),
         [_, Paused] => ("update paused", 0),
         [_, RollbackPaused] => ("rollback paused", 0),
         [Unknown | Updating, RollbackCompleted] => ("the update was rolled back", 1),

@@ -21,7 +21,7 @@ use crate::services::control::validate::{affinity, limits, service};
 use crate::services::control::{
     ControlService, fetch_for_update, known_enum, present, required, set_version,
 };
-use crate::services::orchestrator::jobs::schedule::{RunStatus, run_status, start_run};
+use crate::services::orchestrator::jobs::schedule::{RunStatus, run_status, set_idle, start_run};
 use crate::services::volumes::pin;
 use crate::services::volumes::tasks::before_rollback;
 use crate::storage::Tx;
@@ -97,6 +97,7 @@ pub(crate) fn update(
     check_immutable_fields(&old, &change.spec)?;
     let version = expected_version(&service, change.version);
     let old_status = service.update_status.clone();
+    let was_scheduled = task::schedule(&service).is_some();
     if change.rollback {
         before_rollback(tx, &service, time::now())?;
         roll_back(&mut service)?;
@@ -114,13 +115,16 @@ pub(crate) fn update(
     } else {
         replace_spec(&mut service, change.spec, version);
     }
-    if task::schedule(&service).is_none() {
+    if task::schedule(&service).is_none() && !was_scheduled {
         // Every update reruns an ordinary job.
         start_run(&mut service, time::now());
     } else {
         (service.spec_version, service.update_status) = (Some(version), old_status);
         if !change.rollback && service.spec().task().force_update > old.task().force_update {
             force_run(tx, &mut service)?;
+        } else if task::is_idle(&service) {
+            // A client that waits for this update must not see the failure of an earlier run.
+            set_idle(&mut service, time::now());
         }
     }
     limits::check(tx, service.spec(), Some(&old))?;
@@ -175,15 +179,19 @@ fn expected_version(service: &Service, given: Version) -> Version {
     }
 }
 
-/// Starts a run of a scheduled job, unless one is in progress.
+/// Starts a run of a scheduled job, unless one is in progress. A run that only waits for a node
+/// continues instead, with the new spec.
 fn force_run(tx: &Tx, job: &mut Service) -> ControlResult<()> {
-    if !task::is_idle(job) && matches!(run_status(tx, job)?, RunStatus::Running) {
-        return Err(ControlError::precondition(format!(
-            "cannot run job {0}: its last run has not ended; see `docker service ps {0}`",
-            job.spec().annotations().name
-        )));
+    match run_status(tx, job)? {
+        RunStatus::Idle | RunStatus::Ended { .. } => start_run(job, time::now()),
+        RunStatus::Unplaced if !task::is_idle(job) => {}
+        RunStatus::Unplaced | RunStatus::Running => {
+            return Err(ControlError::precondition(format!(
+                "cannot run job {0}: its last run has not ended; see `docker service ps {0}`",
+                job.spec().annotations().name
+            )));
+        }
     }
-    start_run(job, time::now());
     Ok(())
 }
 

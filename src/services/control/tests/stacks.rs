@@ -222,9 +222,12 @@ async fn only_a_forced_update_runs_a_scheduled_job() {
     assert!(error.contains("its last run has not ended"), "{error}");
     backup = update(&backup, 2, Rollback::None).await.unwrap();
     assert_eq!(status(&backup), (1, false));
-    // Without its schedule, the job is an ordinary one.
-    let ordinary = update_service(env, &backup, job("backup"), Rollback::None).await;
-    assert_eq!(status(&ordinary.unwrap()), (2, false));
+    // The removal of the schedule starts no run. After it, the job is an ordinary one.
+    for runs in [1, 2] {
+        let ordinary = update_service(env, &backup, job("backup"), Rollback::None).await;
+        backup = ordinary.unwrap();
+        assert_eq!(status(&backup), (runs, false));
+    }
 }
 
 #[tokio::test]
@@ -313,6 +316,13 @@ async fn misspelled_settings_are_refused_with_the_nearest_valid_form() {
         (SCHEDULE_LABEL, "@daily", "replicated-job or global-job"),
         (SCHEDULE_LABEL, "0 3", r#"such as "0 3 * * *""#),
         ("swarmmanager.restart-delay-max", "5", "such as 10m"),
+        ("swarmmanager.update-deadline", "-5m", "such as 10m"),
+        ("swarmmanager.run-deadline", "soon", "such as 10m"),
+        (
+            "swarmmanager.run-deadline",
+            "5m",
+            "replicated-job or global-job",
+        ),
         (affinity, "none", "OK"),
     ] {
         let mut spec = replicated_spec("web");
@@ -326,4 +336,11 @@ async fn misspelled_settings_are_refused_with_the_nearest_valid_form() {
     let mut spec = job("backup");
     container_mut(&mut spec).labels = map(&[(SCHEDULE_LABEL, "@daily")]);
     assert!(env.try_create(spec).await.contains("deploy.labels"));
+    let mut spec = job("backup");
+    spec.annotations = labelled("backup", &[("swarmmanager.update-deadline", "5m")]);
+    assert!(
+        env.try_create(spec)
+            .await
+            .ends_with("use swarmmanager.run-deadline")
+    );
 }

@@ -5,7 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::api::labels::{self, Label, Object, PREFIX, SCHEDULE_LABEL, Type};
+use crate::api::labels::{
+    self, Label, Object, PREFIX, RUN_DEADLINE_LABEL, SCHEDULE_LABEL, Type, UPDATE_DEADLINE_LABEL,
+};
 use crate::api::time;
 use crate::api::types::{Annotations, ServiceSpec};
 use crate::api::validate::{Invalid, nearest};
@@ -35,9 +37,16 @@ pub(super) fn check_service(spec: &ServiceSpec, is_job: bool) -> Result<(), Inva
     let labels = &spec.annotations().labels;
     check_keys(labels, Object::Service)?;
     check_values(labels, Object::Service)?;
-    if !is_job && labels.contains_key(SCHEDULE_LABEL) {
+    for label in [SCHEDULE_LABEL, RUN_DEADLINE_LABEL] {
+        if !is_job && labels.contains_key(label) {
+            return Err(Invalid(format!(
+                "label {label} needs a job; set the mode to replicated-job or global-job"
+            )));
+        }
+    }
+    if is_job && labels.contains_key(UPDATE_DEADLINE_LABEL) {
         return Err(Invalid(format!(
-            "label {SCHEDULE_LABEL} needs a job; set the mode to replicated-job or global-job"
+            "label {UPDATE_DEADLINE_LABEL} has no effect on a job; use {RUN_DEADLINE_LABEL}"
         )));
     }
     Ok(())

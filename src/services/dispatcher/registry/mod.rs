@@ -16,6 +16,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use prost_types::Timestamp;
 use tokio::time::Instant;
 
 use self::session::{EndReason, LiveSession, SessionRecord};
@@ -69,6 +70,8 @@ struct Entry {
     /// Registrations that count towards the rate limit.
     recent_registrations: u32,
     last_admitted_at: Option<Instant>,
+    /// When the node last registered without an earlier session, as a new agent does.
+    agent_started_at: Option<Timestamp>,
     /// The latest sessions, oldest first.
     history: Vec<SessionRecord>,
 }
@@ -311,6 +314,17 @@ impl Registry {
         }
         entry.history.push(SessionRecord { host, ended: None });
         (session, was_late_or_down)
+    }
+
+    pub(crate) fn record_agent_start(&mut self, node_id: &str, now: Timestamp) {
+        if let Some(entry) = self.entries.get_mut(node_id) {
+            entry.agent_started_at = Some(now);
+        }
+    }
+
+    /// Returns when the node's agent started, if that was in this leadership term.
+    pub(crate) fn agent_started_at(&self, node_id: &str) -> Option<Timestamp> {
+        self.entries.get(node_id)?.agent_started_at
     }
 
     /// Records that a node is alive, but must wait for the manager of its own host.

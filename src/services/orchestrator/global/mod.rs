@@ -1,9 +1,9 @@
 //! Global services and global jobs, which run one task on every eligible node.
 //!
-//! A node is eligible if it is active and not down, satisfies the constraints and has an executor
-//! for the image. A node change reconciles all services on that node; a service change reconciles
-//! that service on all nodes. Restart policies apply as for replicated services, but a replacement
-//! stays on the same node.
+//! A node is eligible if it is active and not down, satisfies the constraints and can run the
+//! spec. A node change reconciles all services on that node; a service change reconciles that
+//! service on all nodes. Restart policies apply as for replicated services, but a replacement stays
+//! on the same node.
 //!
 //! A service's *slot* on a node is the set of its tasks there. A task is *runnable* until it is
 //! told to stop.
@@ -18,7 +18,7 @@ use prost::Message as _;
 use tracing::info;
 
 use super::eligibility::{Eligibility, NodeRequirements, is_eligible};
-use super::jobs::{is_expired, slot_state};
+use super::jobs::{is_expired, slot_state, stop_unwanted_tasks};
 use super::lifecycle::{self, TaskFactory};
 use super::mode::{Pass, ServiceMode, read_node_and_tasks};
 use super::reconciler::Orchestrator;
@@ -42,7 +42,10 @@ pub(crate) type GlobalOrchestrator = Orchestrator<GlobalMode>;
 
 /// The mode of services with one task per node.
 #[derive(Debug, Default)]
-pub(crate) struct GlobalMode;
+pub(crate) struct GlobalMode {
+    /// The IDs of the services whose outdated tasks stay until some node can run the spec.
+    stranded: BTreeSet<String>,
+}
 
 impl ServiceMode for GlobalMode {
     const NAME: &'static str = "global-orchestrator";
@@ -50,6 +53,10 @@ impl ServiceMode for GlobalMode {
 
     fn owns(service: &Service) -> bool {
         task::is_global(service)
+    }
+
+    fn forget(&mut self, service_id: &str) {
+        self.stranded.remove(service_id);
     }
 
     /// Restarts the task on its own node, or only stops it if that node is not eligible.
@@ -78,6 +85,7 @@ impl ServiceMode for GlobalMode {
         if services.is_empty() {
             return Ok(());
         }
+        pass.pending.services.append(&mut pass.mode.stranded);
         for node_id in nodes {
             let (node, tasks) = read_node_and_tasks(store, node_id.clone()).await?;
             if task::is_down_drained_or_removed(node.as_deref()) {
@@ -94,6 +102,11 @@ impl ServiceMode for GlobalMode {
             for (service, requirements) in services.values() {
                 let tasks = by_service.remove(&service.id).unwrap_or_default();
                 if !requirements.can_create_on(&node) {
+                    let is_unsupported =
+                        matches!(requirements.eligibility(&node), Eligibility::Unsupported(_));
+                    if is_unsupported && runnable_ids(&tasks).next().is_some() {
+                        pass.pending.services.insert(service.id.clone());
+                    }
                     continue;
                 }
                 let in_slot = occupants(service, tasks, pass);
@@ -121,6 +134,9 @@ impl ServiceMode for GlobalMode {
         pass: &mut Pass<GlobalMode>,
         service_id: &str,
     ) -> Result<(), StoreError> {
+        if let Some(service) = store.view(|view| view.get::<Service>(service_id))? {
+            stop_unwanted_tasks(store, &service).await?;
+        }
         let id = service_id.to_owned();
         let loaded = read(store, move |view| {
             let service = view.get::<Service>(&id)?;
@@ -194,11 +210,22 @@ fn plan(
         .extend(stale.iter().map(|task| task.id.clone()));
     let mut by_node = lifecycle::group_by(current, |task| task.node_id.clone());
     let requirements = NodeRequirements::of(service);
+    // A release that no node can run, as with an image for another platform, stops no task.
+    let can_run_anywhere = nodes.iter().any(|node| requirements.can_create_on(node));
     for node in nodes {
-        let tasks = by_node.remove(&node.id).unwrap_or_default();
+        let mut tasks = by_node.remove(&node.id).unwrap_or_default();
         match requirements.eligibility(&node) {
             Eligibility::Ineligible => plan.tasks_to_stop.extend(runnable_ids(&tasks)),
             Eligibility::Paused => {}
+            Eligibility::Unsupported(_) => {
+                if !can_run_anywhere && runnable_ids(&tasks).next().is_some() {
+                    pass.mode.stranded.insert(service.id.clone());
+                }
+                tasks.retain(|task| {
+                    !task::is_placed(task) || (can_run_anywhere && is_outdated(service, task, None))
+                });
+                plan.tasks_to_stop.extend(runnable_ids(&tasks));
+            }
             Eligibility::Eligible => {
                 let occupants = occupants(service, tasks, pass);
                 if !occupants.is_empty() {

@@ -11,6 +11,9 @@ use crate::api::validate::{Invalid, nearest};
 
 const ZONE_PREFIX: &str = "CRON_TZ=";
 
+/// The schedule of a job that runs only on request.
+pub(super) const NEVER: &str = "never";
+
 const TEXT_BYTES_MAX: usize = 512;
 
 /// A time 30 years before the end of every search. Dates and weekdays repeat within 28 years, so a
@@ -30,13 +33,14 @@ pub fn next_run(service: &Service, now: i64) -> Option<i64> {
 /// keeps its rhythm instead.
 #[derive(Debug)]
 pub struct Schedule {
-    cron: Cron,
+    /// `None` for [`NEVER`].
+    cron: Option<Cron>,
     zone: TimeZone,
 }
 
 impl Schedule {
     /// Parses an optional `CRON_TZ=ZONE`, which defaults to UTC, followed by five fields, six with
-    /// leading seconds, or a name such as `@daily`. An error shows the nearest valid form.
+    /// leading seconds, a name such as `@daily`, or `never`. An error shows the nearest valid form.
     pub fn parse(text: &str) -> Result<Schedule, Invalid> {
         if text.len() > TEXT_BYTES_MAX {
             let reason = format!("the schedule is longer than {TEXT_BYTES_MAX} bytes");
@@ -47,6 +51,9 @@ impl Schedule {
             None => ("UTC", text),
         };
         let zone = TimeZone::get(zone).map_err(|_| unknown_zone(zone))?;
+        if fields.trim().eq_ignore_ascii_case(NEVER) {
+            return Ok(Schedule { cron: None, zone });
+        }
         let parser = CronParser::builder()
             .year(Year::Disallowed)
             .fixed_time_rule(FixedTimeRule::NoWildcard)
@@ -59,7 +66,14 @@ impl Schedule {
                 nearest_fields(&parser, fields)
             ))
         })?;
-        Ok(Schedule { cron, zone })
+        Ok(Schedule {
+            cron: Some(cron),
+            zone,
+        })
+    }
+
+    pub(super) fn is_never(&self) -> bool {
+        self.cron.is_none()
     }
 
     /// Returns whether a valid schedule has a field for seconds.
@@ -68,9 +82,12 @@ impl Schedule {
         words.filter(|word| !word.starts_with(ZONE_PREFIX)).count() > 5
     }
 
-    /// Validates a schedule, which must have a time after `now`.
+    /// Validates a schedule, which must have a time after `now` unless it is `never`.
     pub(crate) fn check(text: &str, now: i64) -> Result<(), Invalid> {
         let schedule = Schedule::parse(text)?;
+        if schedule.is_never() {
+            return Ok(());
+        }
         let next = schedule
             .next_after(LAST_CYCLE)
             .and_then(|_| schedule.next_after(now));
@@ -82,7 +99,11 @@ impl Schedule {
     pub fn next_after(&self, time: i64) -> Option<i64> {
         let start = Timestamp::from_second(time).ok()?;
         let start = start.to_zoned_datetime(self.zone.clone());
-        let next = self.cron.find_next_occurrence(&start, false).ok()?;
+        let next = self
+            .cron
+            .as_ref()?
+            .find_next_occurrence(&start, false)
+            .ok()?;
         Some(next.timestamp().as_second()).filter(|next| *next > time)
     }
 

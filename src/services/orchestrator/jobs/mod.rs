@@ -23,11 +23,13 @@ use super::mode::{Pass, Pending, ServiceMode};
 use super::pass::{CREATIONS_MAX, create_in_slots};
 use super::reconciler::Orchestrator;
 use super::stop::StopReason;
-use crate::api::task::{self, REMOVE};
+use super::updater::is_outdated;
+use crate::api::task::{self, READY, REMOVE, SHUTDOWN};
+use crate::api::types::node_status::State;
 use crate::api::types::service_spec::Mode;
-use crate::api::types::{Cluster, ReplicatedJob, Service, Task};
+use crate::api::types::{Cluster, Node, ReplicatedJob, Service, Task, Version};
 use crate::services::leader::reconcile::{read, update_in_batches};
-use crate::storage::{Action, Batch, By, ReadTx, Store, StoreError};
+use crate::storage::{Action, Batch, By, ReadTx, Store, StoreError, Tx};
 
 pub(super) use progress::slot_state;
 use progress::{JobProgress, SlotState};
@@ -39,7 +41,7 @@ pub(crate) type JobOrchestrator = Orchestrator<JobMode>;
 #[derive(Debug, Default)]
 pub(crate) struct JobMode {
     progress: HashMap<String, JobProgress>,
-    /// The spec version of each scheduled job for which [`delete_outdated_pending`] has run.
+    /// The spec version of each scheduled job for which [`stop_unwanted_tasks`] has run.
     checked_specs: HashMap<String, u64>,
 }
 
@@ -81,13 +83,13 @@ impl ServiceMode for JobMode {
             return Ok(());
         };
         if task::is_idle(&service) {
-            return Ok(());
+            return stop_unwanted_tasks(store, &service).await;
         }
         let spec_version = service.spec_version.unwrap_or_default().index;
         if task::schedule(&service).is_some()
             && pass.mode.checked_specs.get(service_id) != Some(&spec_version)
         {
-            delete_outdated_pending(store, &service).await?;
+            stop_unwanted_tasks(store, &service).await?;
             pass.mode
                 .checked_specs
                 .insert(service.id.clone(), spec_version);
@@ -106,33 +108,59 @@ impl ServiceMode for JobMode {
     }
 }
 
-/// Deletes the tasks of a scheduled job that wait for a node under an earlier spec, so that their
-/// slots are filled again. An update starts no new run, so they could block the schedule for good.
-async fn delete_outdated_pending(store: &Store, service: &Arc<Service>) -> Result<(), StoreError> {
+/// Stops what is left of a run that has ended, and the tasks of a scheduled run that an update has
+/// outdated before they started. An update starts no new run, so those could block the schedule for
+/// good. Does nothing for other services.
+pub(super) async fn stop_unwanted_tasks(
+    store: &Store,
+    service: &Arc<Service>,
+) -> Result<(), StoreError> {
+    if !task::is_idle(service) && task::schedule(service).is_none() {
+        return Ok(());
+    }
     let job = Arc::clone(service);
     let task_ids = read(store, move |view| {
         let mut task_ids = Vec::new();
         view.each::<Task>(By::ServiceId(job.id.clone()), |task| {
-            if task::is_runnable(task)
-                && task.node_id.is_empty()
-                && task.spec() != job.spec().task()
-            {
+            if is_unwanted(task, &job) {
                 task_ids.push(task.id.clone());
             }
         })?;
         Ok(task_ids)
     });
     let task_ids = task_ids.await?;
-    update_in_batches(
-        store,
-        task_ids,
-        "delete an outdated task",
-        |tx, id| match tx.get::<Task>(id)? {
-            Some(task) if task.node_id.is_empty() => tx.delete::<Task>(id),
-            _ => Ok(()),
-        },
-    )
+    update_in_batches(store, task_ids, "stop a task of a job", |tx, id| {
+        stop_if_unwanted(tx, id, service)
+    })
     .await?;
+    Ok(())
+}
+
+fn is_unwanted(task: &Task, job: &Service) -> bool {
+    let is_replaceable = || task::observed_state(task) <= READY && is_outdated(job, task, None);
+    // `job` may have been read before another run started.
+    let run = |iteration: Option<Version>| iteration.unwrap_or_default().index;
+    task::is_runnable(task)
+        && !task::is_terminal(task)
+        && run(task.job_iteration) <= run(task::iteration(job))
+        && (task::is_idle(job) || is_replaceable())
+}
+
+fn stop_if_unwanted(tx: &mut Tx, id: &str, job: &Service) -> Result<(), StoreError> {
+    let Some(task) = tx.get::<Task>(id)?.filter(|task| is_unwanted(task, job)) else {
+        return Ok(());
+    };
+    if task::is_idle(job) {
+        return lifecycle::raise_desired(tx, id, SHUTDOWN, &StopReason::Deadline).map(drop);
+    }
+    if !task::is_placed(&task) {
+        return tx.delete::<Task>(id);
+    }
+    // A node without a session may have started the task.
+    let node = tx.get::<Node>(&task.node_id)?;
+    if node.is_some_and(|node| node.status().state() == State::Ready) {
+        lifecycle::raise_desired(tx, id, SHUTDOWN, &StopReason::Update)?;
+    }
     Ok(())
 }
 

@@ -8,6 +8,9 @@
 //! A time that passes during an outage or an earlier run is served as soon as possible, by one run
 //! for all such times. It is *missed* if it becomes [`LATE_SECS_MAX`] old first, or if the next time
 //! comes while the earlier run still continues. All times are in Unix seconds.
+//!
+//! A run that exceeds its deadline ends at once, and the orchestrators then stop its tasks. A job
+//! with a deadline but no schedule is treated like one whose schedule is `never`.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -16,11 +19,12 @@ use prost_types::Timestamp;
 use tokio::time::Instant;
 use tracing::info;
 
-use super::cron::Schedule;
+use super::cron::{NEVER, Schedule};
 use crate::api::admin::ScheduleState;
 use crate::api::failures;
+use crate::api::labels::{self, RUN_DEADLINE_LABEL};
 use crate::api::naming::short_task_name;
-use crate::api::task::{self, COMPLETE, FAILED};
+use crate::api::task::{self, ASSIGNED, COMPLETE, FAILED, RUNNING};
 use crate::api::types::service_spec::Mode;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Node, Resource, Service, Task, UpdateStatus, Version};
@@ -72,7 +76,7 @@ impl Reconciler for JobTimer {
 
     fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
         self.next_tick = Some(now.instant);
-        view.each::<Service>(By::All, |service| self.wake_if_scheduled(service))?;
+        view.each::<Service>(By::All, |service| self.wake_if_timed(service))?;
         view.each::<Resource>(By::Kind(ScheduleState::KIND.to_owned()), |record| {
             let id = record.id.trim_start_matches(RECORD_ID_PREFIX);
             self.wake_times.insert(id.to_owned(), NEXT_TICK);
@@ -82,7 +86,7 @@ impl Reconciler for JobTimer {
     fn observe(&mut self, batch: &EventBatch, _now: Now) {
         for change in &batch.changes {
             for service in change.get::<Service>().into_iter().chain(change.old()) {
-                self.wake_if_scheduled(service);
+                self.wake_if_timed(service);
             }
         }
     }
@@ -122,21 +126,32 @@ impl Reconciler for JobTimer {
 }
 
 impl JobTimer {
-    fn wake_if_scheduled(&mut self, service: &Service) {
-        if task::schedule(service).is_some() {
+    fn wake_if_timed(&mut self, service: &Service) {
+        if is_timed(service) {
             self.wake_times.insert(service.id.clone(), NEXT_TICK);
         }
     }
 }
 
+/// Returns true for a job with a schedule or a deadline.
+pub(crate) fn is_timed(service: &Service) -> bool {
+    task::schedule(service).is_some() || deadline(service).is_some()
+}
+
+fn deadline(service: &Service) -> Option<Duration> {
+    let deadline = labels::deadline(service.spec().annotations(), RUN_DEADLINE_LABEL);
+    deadline.filter(|_| task::is_job(service))
+}
+
 /// Ends and starts the runs of a job. Returns when to examine it again, or `None` if only after it
-/// has changed. Deletes the record of a service that is removed or no longer scheduled.
+/// has changed. Deletes the record of a service that is removed or no longer timed.
 fn examine(tx: &mut Tx, id: &str, now: Timestamp) -> Result<Option<i64>, StoreError> {
     let record_id = format!("{RECORD_ID_PREFIX}{id}");
     let stored = tx.get::<Service>(id)?.unwrap_or_default();
-    let Some(text) = task::schedule(&stored) else {
+    if !is_timed(&stored) {
         return records::delete::<ScheduleState>(tx, &record_id).map(|()| None);
-    };
+    }
+    let text = task::schedule(&stored).unwrap_or(NEVER);
     let record = tx.get::<Resource>(&record_id)?.unwrap_or_default();
     let old_state: ScheduleState = records::read(&record).unwrap_or_default();
     let (mut service, mut state) = (Service::clone(&stored), old_state.clone());
@@ -147,46 +162,79 @@ fn examine(tx: &mut Tx, id: &str, now: Timestamp) -> Result<Option<i64>, StoreEr
         state.schedule = text.to_owned();
         state.served = state.served.max(now.seconds);
     }
-    if !task::is_idle(&service)
-        && let RunStatus::Ended { failure } = run_status(tx, &service)?
-    {
-        let started = service.job_status().last_execution.unwrap_or_default();
-        if state.missed <= started.seconds {
-            state.missed = 0;
+    let is_busy = match run_status(tx, &service)? {
+        RunStatus::Idle => false,
+        RunStatus::Ended { failure } => {
+            end_run(&mut service, &mut state, failure, now);
+            false
         }
-        state.failure = failure;
-        set_idle(&mut service, now);
-    }
+        RunStatus::Running | RunStatus::Unplaced => {
+            if let Some(deadline) = exceeded_deadline(&service, &state, now.seconds) {
+                let deadline = humantime::format_duration(deadline);
+                let failure = format!("stopped at its deadline of {deadline}");
+                end_run(&mut service, &mut state, failure, now);
+            }
+            true
+        }
+    };
     // A schedule is invalid only if it was stored by an Engine, or this host lacks its zone.
     let next_time = match Schedule::parse(text) {
-        Ok(schedule) => serve(&schedule, &mut service, &mut state, now.seconds),
+        Ok(schedule) => serve(&schedule, &mut service, &mut state, is_busy, now.seconds),
         Err(error) => {
             state.failure = error.to_string();
             None
         }
     };
-    let is_idle = task::is_idle(&service);
+    let is_resting = !is_busy && task::is_idle(&service);
     if state != old_state {
         records::put(tx, &record_id, &state)?;
     }
     if service != *stored {
         tx.update(service)?;
     }
-    Ok(if is_idle { next_time } else { Some(NEXT_TICK) })
+    Ok(if is_resting {
+        next_time
+    } else {
+        Some(NEXT_TICK)
+    })
 }
 
-/// Serves or misses the times up to `now`. Returns the first time that remains.
+/// Returns the job's deadline if a run is in progress and has exceeded it.
+fn exceeded_deadline(job: &Service, state: &ScheduleState, now: i64) -> Option<Duration> {
+    let requested = job.job_status().last_execution.unwrap_or_default().seconds;
+    let elapsed = now.saturating_sub(requested.max(state.started));
+    let elapsed = Duration::from_secs(u64::try_from(elapsed).ok()?);
+    deadline(job).filter(|deadline| !task::is_idle(job) && elapsed > *deadline)
+}
+
+/// Makes the job idle. `failure` is empty if the run has succeeded.
+fn end_run(job: &mut Service, state: &mut ScheduleState, failure: String, now: Timestamp) {
+    if state.missed <= job.job_status().last_execution.unwrap_or_default().seconds {
+        state.missed = 0;
+    }
+    set_idle(job, now);
+    if !failure.is_empty() {
+        let status = job.update_status.get_or_insert_default();
+        status.set_state(UpdateState::Paused);
+        status.message = format!("the last run failed; {failure}");
+    }
+    state.failure = failure;
+}
+
+/// Serves or misses the times up to `now`. Returns the first time that remains. `is_busy` means
+/// that an earlier run may still have tasks.
 fn serve(
     schedule: &Schedule,
     service: &mut Service,
     state: &mut ScheduleState,
+    is_busy: bool,
     now: i64,
 ) -> Option<i64> {
     let first = schedule.next_after(state.served)?;
     match schedule.last_in(state.served.max(now - LATE_SECS_MAX), now) {
-        Some(time) if task::is_idle(service) => {
+        Some(time) if !is_busy => {
             info!(service = service.id, time, "starting a scheduled run");
-            state.served = time;
+            (state.served, state.started) = (time, now);
             let (seconds, nanos) = (time, 0);
             start_run(service, Timestamp { seconds, nanos });
         }
@@ -200,8 +248,12 @@ fn serve(
 
 /// The status of a job's current run.
 pub(crate) enum RunStatus {
+    /// The job is idle, and none of its tasks may be running.
+    Idle,
     /// A task may be running, or the orchestrator will create one.
     Running,
+    /// No task is running, and some wait for a node.
+    Unplaced,
     /// `failure` says why the run has failed, and is empty if every slot has completed.
     Ended { failure: String },
 }
@@ -210,8 +262,16 @@ pub(crate) enum RunStatus {
 pub(crate) fn run_status(tx: &Tx, job: &Service) -> Result<RunStatus, StoreError> {
     // The counts spare reading the tasks of a long run on every tick.
     let is_active = |desired: i32, state: i32| desired <= COMPLETE && state != COMPLETE;
-    if tx.applied_task_counts(&job.id).sum(is_active) > 0 {
+    let is_on_node = |state: i32| (ASSIGNED..=RUNNING).contains(&state);
+    let counts = tx.applied_task_counts(&job.id);
+    if counts.sum(|desired, state| is_active(desired, state) && state >= ASSIGNED) > 0 {
         return Ok(RunStatus::Running);
+    }
+    if counts.sum(is_active) > 0 {
+        return Ok(RunStatus::Unplaced);
+    }
+    if task::is_idle(job) && counts.sum(|_, state| is_on_node(state)) == 0 {
+        return Ok(RunStatus::Idle);
     }
     // The task that decides each slot: the one that completed, or else the last.
     let mut slots = HashMap::new();
@@ -227,6 +287,9 @@ pub(crate) fn run_status(tx: &Tx, job: &Service) -> Result<RunStatus, StoreError
             let key = SlotKey::of(task, job);
             slots.insert((key.slot, key.node_id), task);
         }
+    }
+    if task::is_idle(job) {
+        return Ok(RunStatus::Idle);
     }
     // The orchestrator fills a slot again if its task was stopped without completing or failing.
     let has_result = |slot: u64, node_id: &str| {
@@ -266,13 +329,19 @@ pub(crate) fn start_run(service: &mut Service, time: Timestamp) {
     }
 }
 
-/// Makes a scheduled job wait for its next run; see [`task::is_idle`].
+/// Makes a job wait for its next run; see [`task::is_idle`].
 pub(crate) fn set_idle(job: &mut Service, now: Timestamp) {
+    let schedule = Schedule::parse(task::schedule(job).unwrap_or(NEVER));
+    let message = if schedule.is_ok_and(|schedule| schedule.is_never()) {
+        "no run is scheduled"
+    } else {
+        "waiting for the next scheduled run"
+    };
     job.update_status = Some(UpdateStatus {
         state: UpdateState::Completed as i32,
         started_at: job.job_status().last_execution.or(Some(now)),
         completed_at: Some(now),
-        message: "waiting for the next scheduled run".to_owned(),
+        message: message.to_owned(),
     });
 }
 

@@ -307,8 +307,11 @@ impl Updates {
         if self.runs.get(service_id).is_some_and(Run::is_finished) {
             self.runs.remove(service_id);
         }
-        let run = self.runs.get(service_id);
-        if let Some(due) = run.and_then(|run| run.next_due(now)) {
+        let Some(run) = self.runs.get_mut(service_id) else {
+            return;
+        };
+        run.track_wait(now);
+        if let Some(due) = run.next_due(now) {
             self.due_times.insert(service_id.to_owned(), due);
             self.by_time.insert((due, service_id.to_owned()));
         }

@@ -76,6 +76,14 @@ impl Monitor {
         true
     }
 
+    /// Records that a task will not be waited for any longer, which fails its slot for good.
+    pub(crate) fn give_up(&mut self, task_id: &str, slot: SlotKey) {
+        self.remove(task_id);
+        let exits = self.exits_by_slot.entry(slot.clone()).or_default();
+        exits.push(task_id.to_owned());
+        self.decided_slots.insert(slot);
+    }
+
     pub(crate) fn has_failed(&self, slot: &SlotKey) -> bool {
         self.exits_by_slot.contains_key(slot)
     }
@@ -89,6 +97,12 @@ impl Monitor {
     /// in the lowest failed slot.
     pub(crate) fn failed_task(&self) -> Option<&String> {
         self.exits_by_slot.values().next()?.last()
+    }
+
+    /// Iterates over the IDs and slots of the tasks that are not running yet.
+    pub(crate) fn starting(&self) -> impl Iterator<Item = (&String, &SlotKey)> {
+        let tasks = self.tasks.iter();
+        tasks.filter_map(|(task_id, (slot, end))| end.is_none().then_some((task_id, slot)))
     }
 
     /// Returns the number of tasks that are not running yet.

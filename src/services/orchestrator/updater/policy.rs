@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use crate::api::task::SETTLING_TIME;
+use crate::api::labels::{self, UPDATE_DEADLINE_LABEL};
+use crate::api::task::{self, SETTLING_TIME};
 use crate::api::types::update_config::{FailureAction, UpdateOrder};
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, UpdateConfig};
@@ -90,9 +91,17 @@ pub(crate) fn is_start_first(service: &Service) -> bool {
     config(service).order() == UpdateOrder::StartFirst
 }
 
-/// Returns the state of the current or last update.
+/// Returns the time without progress after which an update or rollback has failed.
+pub(crate) fn deadline(service: &Service) -> Option<Duration> {
+    labels::deadline(service.spec().annotations(), UPDATE_DEADLINE_LABEL)
+}
+
+/// Returns the state of the current or last update. A job has none: its status is that of its run.
 pub(crate) fn state(service: &Service) -> Option<UpdateState> {
-    let status = service.update_status.as_ref()?;
+    let status = service
+        .update_status
+        .as_ref()
+        .filter(|_| !task::is_job(service))?;
     Some(UpdateState::try_from(status.state).unwrap_or(UpdateState::Unknown))
 }
 

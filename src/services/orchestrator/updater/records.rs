@@ -9,6 +9,7 @@ use super::policy;
 use crate::api::admin::{StoredUpdates, UpdateRecord};
 use crate::api::failures::{self, Failures};
 use crate::api::naming::{node_name, short_task_name};
+use crate::api::task;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Node, Resource, Service, Task};
 use crate::services::orchestrator::history::has_exited;
@@ -59,10 +60,19 @@ pub(crate) fn append(
     records::put(tx, &after.id, &StoredUpdates { updates })
 }
 
-/// Returns why a task failed or, if it has not exited, why its predecessor did.
+/// Returns why a task failed an update. If it has not exited, its predecessor did, or else it is
+/// overdue.
 pub(super) fn failure_cause(task: &Task) -> String {
     match Failures::before(task) {
         Some(failures) if !has_exited(task) => failures.error,
+        None if !task::is_terminal(task) => {
+            let state = task.status().state().as_str_name().to_lowercase();
+            let overdue = format!("still {state} at the update deadline");
+            match failures::cause(task).as_str() {
+                "" => overdue,
+                error => format!("{overdue}: {error}"),
+            }
+        }
         _ => failures::cause(task),
     }
 }

@@ -30,7 +30,7 @@ use crate::api::task::{self, RUNNING, SETTLING_TIME};
 use crate::api::types::update_config::FailureAction;
 use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::Now;
-use crate::services::orchestrator::history::has_exited;
+use crate::services::orchestrator::history::is_own_failure;
 use crate::services::orchestrator::lifecycle::SlotKey;
 use crate::storage::Action;
 
@@ -109,6 +109,9 @@ pub(crate) struct Run {
     /// The final status. Once it is set, no further slots are updated.
     outcome: Option<StatusChange>,
     finished: bool,
+    /// Whether [`Run::may_stall`] held after the last change.
+    was_waiting: bool,
+    /// The time of the last progress or the start of the wait, whichever is later.
     progressed_at: Instant,
     /// The time of the last stall warning or the last progress, whichever is later.
     warned_at: Instant,
@@ -165,6 +168,7 @@ impl Run {
             }),
             outcome: None,
             finished: false,
+            was_waiting: false,
             progressed_at: now.instant,
             warned_at: now.instant,
             stalled_gauge: None,
@@ -348,6 +352,7 @@ impl Run {
         let times = [
             delay_expiry,
             stall_warning,
+            self.deadline(),
             completion,
             settling_end,
             room_check,
@@ -467,7 +472,7 @@ impl Run {
     pub(crate) fn observe(&mut self, task: &Task, action: Action, now: Instant) {
         let task_id = task.id.as_str();
         let deleted = action == Action::Remove;
-        let exited = !deleted && has_exited(task);
+        let exited = !deleted && is_own_failure(task);
         let is_running = !deleted && task::observed_state(task) == RUNNING;
         // The task was told to stop or deleted. For a task that exited, this means that the
         // orchestrator has decided whether to restart it.
@@ -585,6 +590,46 @@ impl Run {
         }
     }
 
+    /// Notes the start of a wait for a task. Must be called after every change, so that neither the
+    /// update delay nor the monitor period counts as time without progress.
+    pub(crate) fn track_wait(&mut self, now: Instant) {
+        if !self.was_waiting {
+            self.record_progress(now);
+        }
+        self.was_waiting = self.may_stall();
+    }
+
+    /// Returns the time at which the update fails unless it makes progress.
+    fn deadline(&self) -> Option<Instant> {
+        if !self.writes_status || self.outcome.is_some() || !self.may_stall() {
+            return None;
+        }
+        self.progressed_at
+            .checked_add(policy::deadline(&self.service)?)
+    }
+
+    /// Applies the failure action to the tasks that have not started by the deadline. With
+    /// `continue`, their slots have failed and the next ones begin.
+    fn give_up_waiting(&mut self, now: Instant) {
+        let overdue = self.awaited_tasks().chain(self.monitor.starting());
+        let overdue: BTreeMap<String, SlotKey> = overdue
+            .map(|(task_id, slot)| (task_id.clone(), slot.clone()))
+            .collect();
+        if self.policy.on_failure != FailureAction::Continue
+            && let Some(task_id) = overdue.keys().next()
+        {
+            return self.fail(task_id);
+        }
+        for (task_id, slot) in overdue {
+            self.monitor.give_up(&task_id, slot);
+        }
+        self.counted_tasks.clear();
+        self.uncounted_tasks.clear();
+        self.exited_tasks.clear();
+        self.settling_tasks.clear();
+        self.record_progress(now);
+    }
+
     fn record_progress(&mut self, now: Instant) {
         self.progressed_at = now;
         self.warned_at = now;
@@ -624,7 +669,7 @@ impl Run {
             && self.delay_ends.is_empty()
     }
 
-    /// Expires delays and monitor periods, warns of a stall, and ends the run if all is done.
+    /// Expires delays and monitor periods, handles a stall, and ends the run if all is done.
     fn tick(&mut self, now: Instant) {
         while self.delay_ends.front().is_some_and(|end| *end <= now) {
             self.delay_ends.pop_front();
@@ -632,6 +677,9 @@ impl Run {
         self.monitor.record_successes(now);
         if self.may_stall() && now >= self.warned_at + STALL_WARNING_INTERVAL {
             self.warn_stalled(now);
+        }
+        if self.deadline().is_some_and(|deadline| deadline <= now) {
+            self.give_up_waiting(now);
         }
         if self.outcome.is_some() || !self.all_slots_done() {
             return;

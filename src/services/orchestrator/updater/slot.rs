@@ -6,11 +6,14 @@
 use std::sync::Arc;
 
 use super::outdated::is_outdated;
-use super::policy::is_rolling_back;
+use super::policy::{is_in_progress, is_rolling_back};
+use crate::api::failures::has_succeeded;
 use crate::api::task::{self, ORPHANED, READY, RUNNING, SHUTDOWN};
+use crate::api::time::timestamp_nanos;
 use crate::api::types::node_status::State;
 use crate::api::types::{Node, Service, Task};
 use crate::services::orchestrator::eligibility::is_eligible;
+use crate::services::orchestrator::history::is_own_failure;
 use crate::services::orchestrator::lifecycle::{self, SlotKey, TaskFactory};
 use crate::services::orchestrator::stop::StopReason;
 use crate::storage::{ReadTx, StoreError, Tx};
@@ -48,10 +51,20 @@ pub(crate) fn advance(
     let tasks = key.tasks(|by| tx.find::<Task>(by))?;
     let mut runnable = tasks.clone();
     runnable.retain(|task| task::is_runnable(task));
+    let last = task::last_in_slot(&tasks);
+    if let Some(last) = last.filter(|last| has_succeeded(last))
+        && !is_outdated_on_its_node(tx, service, last)?
+    {
+        runnable.retain(|task| task.id != last.id);
+        shut_down(tx, service, &runnable, /* spare_one */ false)?;
+        return Ok(Progress::Done);
+    }
     if runnable.is_empty() {
-        // The slot's last task has stopped and was not restarted. Only a new spec replaces it.
-        return match task::last_in_slot(&tasks) {
-            Some(last) if is_outdated_on_its_node(tx, service, last)? => {
+        // The slot's last task has stopped and was not restarted. Only a later update replaces it.
+        return match last {
+            Some(last)
+                if is_retried(service, last) || is_outdated_on_its_node(tx, service, last)? =>
+            {
                 replace(tx, service, key, &[], start_first, factory)
             }
             _ => Ok(Progress::Done),
@@ -61,6 +74,16 @@ pub(crate) fn advance(
         Some(task) => keep_and_stop_others(tx, service, task, &runnable, start_first, settled_id),
         None => replace(tx, service, key, &runnable, start_first, factory),
     }
+}
+
+/// Returns true if `last` failed for good before the update in progress began, or was resumed. The
+/// update replaces it even if it matches the spec, and thus cannot complete with its slot empty.
+pub(super) fn is_retried(service: &Service, last: &Task) -> bool {
+    let update_start = service.update_status().started_at.as_ref();
+    is_in_progress(service)
+        && !task::is_runnable(last)
+        && is_own_failure(last)
+        && task::creation_key(last) < update_start.map(timestamp_nanos)
 }
 
 /// Like [`advance`], but never creates a task. Used after a new task has terminated, to stop the

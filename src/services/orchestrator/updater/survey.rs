@@ -9,12 +9,12 @@ use std::sync::Arc;
 
 use super::outdated::is_outdated;
 use super::policy::{self, Policy};
-use super::slot::{Vacancy, vacancy_reason};
+use super::slot::{Vacancy, is_retried, vacancy_reason};
 use crate::api::failures::Failures;
 use crate::api::task::{self, RUNNING};
 use crate::api::time::timestamp_nanos;
 use crate::api::types::{Node, Service, Task};
-use crate::services::orchestrator::history::has_exited;
+use crate::services::orchestrator::history::is_own_failure;
 use crate::services::orchestrator::lifecycle::SlotKey;
 use crate::services::orchestrator::slots::without_move_target;
 use crate::storage::{ReadTx, StoreError};
@@ -93,7 +93,7 @@ pub(crate) fn survey(
                 Entry::Occupied(entry) => entry.into_mut(),
                 Entry::Vacant(entry) => entry.insert(view.get::<Node>(&only.node_id)?),
             };
-            if !is_outdated(&service, only, node.as_deref()) {
+            if !is_outdated(&service, only, node.as_deref()) && !is_retried(&service, only) {
                 if task::observed_state(only) != RUNNING {
                     not_running.push((Arc::clone(only), key));
                 }
@@ -156,7 +156,7 @@ impl Survey {
             return Ok(());
         }
         let mut failed = Arc::clone(task);
-        if !has_exited(task) {
+        if !is_own_failure(task) {
             if Failures::before(task).is_none() {
                 return Ok(());
             }

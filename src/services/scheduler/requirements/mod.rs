@@ -18,18 +18,23 @@ use super::nodes::{HostPort, NodeIndex, NodeInfo, Nodes, TaskUsage, host_ports};
 use crate::api::constraint::label_after_prefix;
 use crate::api::constraint::{Constraint, matches_all, parse_all};
 use crate::api::generic;
-use crate::api::task::reservations;
+use crate::api::naming::is_host_image;
 use crate::api::types::generic_resource::Resource;
 use crate::api::types::mount::Type as MountType;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::placement_preference::Preference;
 use crate::api::types::task_spec::Runtime;
 use crate::api::types::{GenericResource, Node, Placement, Platform, Task, TaskSpec, node_status};
-use crate::services::orchestrator::eligibility::{has_executor, is_process};
 
 /// Maximum number of spread preferences that are applied. A spec may list any number, and each
 /// costs memory per node.
 const SPREAD_LEVELS_MAX: usize = 16;
+
+/// The plugin type through which a node advertises its *executor*, which runs its tasks: as
+/// containers on a Docker Engine, or as host processes on a `swarmd` node.
+const EXECUTOR_PLUGIN: &str = "Executor";
+
+const PROCESS_EXECUTOR: &str = "process";
 
 /// The node filters, in evaluation order. API responses name a filter by its `&str` conversion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr, VariantArray)]
@@ -51,7 +56,7 @@ pub enum Filter {
 
 impl Filter {
     /// Returns the words that identify the filter in a task's error. Clients depend on them.
-    pub(super) fn text(self) -> &'static str {
+    pub(crate) fn text(self) -> &'static str {
         match self {
             Filter::Volume => "waiting for volume",
             Filter::Ready => "not available for new tasks",
@@ -160,22 +165,34 @@ pub enum SpreadLabel {
 }
 
 impl Requirements {
-    /// Extracts a task's requirements. Constraints are validated on service creation; if one is
-    /// invalid anyway, all are ignored.
+    /// Extracts a task's requirements.
     pub fn of(task: &Task) -> Requirements {
-        let spec = task.spec();
+        let mut requirements = Requirements::of_spec(task.spec());
+        requirements.host_ports = host_ports(task);
+        for attachment in &task.networks {
+            let driver = &attachment.network().driver_state().name;
+            if !driver.is_empty() {
+                requirements.plugins.push(("Network", driver.clone()));
+            }
+        }
+        requirements
+    }
+
+    /// Extracts the requirements that are known before a task's ports and networks are allocated.
+    /// Constraints are validated on service creation; if one is invalid anyway, all are ignored.
+    pub(crate) fn of_spec(spec: &TaskSpec) -> Requirements {
         let placement = spec.placement();
-        let reserved = reservations(task);
+        let reserved = spec.resources().reservations();
         Requirements {
             nano_cpus: reserved.nano_cpus,
             memory_bytes: reserved.memory_bytes,
             generic: sum_by_kind(&reserved.generic),
-            host_ports: host_ports(task),
+            host_ports: Vec::new(),
             spread: spread_labels(placement),
             volume: None,
-            is_process: is_process(spec),
+            is_process: is_host_image(&spec.container().image),
             is_attachment: matches!(spec.runtime, Some(Runtime::Attachment(_))),
-            plugins: required_plugins(task, spec),
+            plugins: required_plugins(spec),
             constraints: parse_all(&placement.constraints).unwrap_or_default(),
             platforms: placement.platforms.iter().map(normalized).collect(),
             max_replicas: placement.max_replicas,
@@ -232,7 +249,7 @@ impl Requirements {
     }
 
     /// Runs a filter if it is static. The other filters pass.
-    fn passes_static(&self, filter: Filter, node: &Node) -> bool {
+    pub(crate) fn passes_static(&self, filter: Filter, node: &Node) -> bool {
         match filter {
             Filter::Volume => self
                 .volume
@@ -294,6 +311,25 @@ fn is_active(node: &Node) -> bool {
     node.spec().availability == Availability::Active as i32
 }
 
+/// Returns whether the node can run a host process (if `is_process`) or else a container. A node
+/// that advertises the executor `process` runs only processes, one that advertises `none` runs
+/// nothing, and one that advertises no executor runs only containers.
+fn has_executor(node: &Node, is_process: bool) -> bool {
+    // The executor of a node that has not described itself is unknown.
+    if node.description.is_none() {
+        return false;
+    }
+    let engine = node.description().engine.as_ref();
+    let advertised = engine.and_then(|engine| {
+        let mut plugins = engine.plugins.iter();
+        plugins.find(|plugin| plugin.r#type == EXECUTOR_PLUGIN)
+    });
+    match advertised {
+        Some(plugin) => is_process && plugin.name == PROCESS_EXECUTOR,
+        None => !is_process,
+    }
+}
+
 /// Sums generic resource reservations of the same kind, so that each can be checked independently.
 fn sum_by_kind(reservations: &[GenericResource]) -> Vec<GenericResource> {
     let mut sums: Vec<GenericResource> = Vec::new();
@@ -332,18 +368,12 @@ fn spread_labels(placement: &Placement) -> Vec<SpreadLabel> {
     labels
 }
 
-fn required_plugins(task: &Task, spec: &TaskSpec) -> Vec<Plugin> {
+fn required_plugins(spec: &TaskSpec) -> Vec<Plugin> {
     let mut needed: Vec<Plugin> = Vec::new();
     for mount in &spec.container().mounts {
         let driver = &mount.volume_options().driver_config().name;
         if mount.r#type == MountType::Volume as i32 && !matches!(driver.as_str(), "" | "local") {
             needed.push(("Volume", driver.clone()));
-        }
-    }
-    for attachment in &task.networks {
-        let driver = &attachment.network().driver_state().name;
-        if !driver.is_empty() {
-            needed.push(("Network", driver.clone()));
         }
     }
     let driver = &spec.log_driver().name;
@@ -369,11 +399,14 @@ fn has_plugin(node: &Node, (kind, name): &Plugin) -> bool {
     })
 }
 
-/// Normalizes architecture aliases.
+/// Translates the architectures that nodes report, which are those of `uname`, to those of images.
 fn normalized(platform: &Platform) -> Platform {
     let architecture = match platform.architecture.as_str() {
         "x86_64" => "amd64",
+        "i386" | "i486" | "i586" | "i686" => "386",
         "aarch64" => "arm64",
+        "armv5tel" | "armv5tejl" | "armv6l" | "armv7l" | "armv8l" => "arm",
+        "loongarch64" => "loong64",
         other => other,
     };
     Platform {

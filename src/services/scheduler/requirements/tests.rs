@@ -84,6 +84,8 @@ fn platform_filter_accepts_architecture_aliases_and_empty_fields() {
         (needs("linux", "amd64"), node_with("linux", "x86_64"), None),
         (needs("linux", "x86_64"), node_with("linux", "amd64"), None),
         (needs("linux", "aarch64"), node_with("linux", "arm64"), None),
+        (needs("linux", "386"), node_with("linux", "i686"), None),
+        (needs("linux", "arm"), node_with("linux", "armv7l"), None),
         (needs("linux", ""), node_with("linux", "s390x"), None),
         (needs("", ""), node_with("linux", "s390x"), None),
         (
