@@ -149,6 +149,21 @@ fn role_constraints_use_the_role_of_the_paired_swarmd() {
     second.wait_output(LIST_RUNNING_SERVICES, "everywhere managers");
     second.wait_output("docker node inspect self -f {{.ID}}", &id);
 
+    // A command that is never restarted runs once more on every node.
+    first.sh(
+        "docker service create -d --no-resolve-image --name once --mode global \
+             --restart-condition none $IMAGE true",
+    );
+    let results = "docker service ps once --format '{{.Node}} {{.CurrentState}}' | \
+                   cut -d' ' -f1,2 | sort | uniq -c | xargs";
+    first.wait_output(results, "1 host1 Complete 1 host2 Complete");
+    first.sh("docker service update -q --force once");
+    first.wait_output(
+        "docker service inspect once -f {{.UpdateStatus.State}}",
+        "completed",
+    );
+    first.wait_output(results, "2 host1 Complete 2 host2 Complete");
+
     // Requests that `swarmd` passes to its Engine need no quorum.
     first.swarmd().kill();
     assert_eq!(second.sh("docker ps -qf name=everywhere"), container);

@@ -121,6 +121,10 @@ fn scheduled_job_runs_on_request_and_its_failure_is_reported() {
     shop.sh("docker service update -d --args false --restart-condition none shop_report");
     shop.machines[0].assert_fails("swarmctl service run shop_report", "non-zero exit");
     shop.wait("swarmctl doctor | grep -c 'job shop_report failed'", "1");
+    let force = "docker service update -q --force shop_report";
+    shop.machines[0].assert_fails(force, "the last run failed");
+    // The failure is not that of a later deploy.
+    shop.sh("docker service update -q --label-add swarmmanager.schedule=never shop_report");
 }
 
 mod counted {

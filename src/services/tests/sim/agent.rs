@@ -14,7 +14,7 @@ use super::host::Host;
 use crate::api::time;
 use crate::api::types::dispatcher_server::Dispatcher as _;
 use crate::api::types::{
-    AssignmentsRequest, EngineDescription, HeartbeatRequest, NodeDescription, Resources,
+    AssignmentsRequest, EngineDescription, HeartbeatRequest, NodeDescription, Platform, Resources,
     SessionRequest, UpdateTaskStatusRequest,
 };
 use crate::identity::Caller;
@@ -133,6 +133,10 @@ impl Agent {
 fn describe(host: &Host) -> NodeDescription {
     NodeDescription {
         hostname: host.hostname.clone(),
+        platform: Some(Platform {
+            os: "linux".to_owned(),
+            architecture: host.architecture.clone(),
+        }),
         resources: Some(Resources {
             nano_cpus: host.cpus * 1_000_000_000,
             ..Default::default()

@@ -9,6 +9,7 @@
 //! | `unhealthy` | starts, and fails without having been reported as running |
 //! | `crashes` | fails soon after it has become healthy |
 //! | `exits` | is reported as running, and at once as complete |
+//! | `hangs` | never becomes healthy; a job never completes |
 //! | any other | runs until it is stopped |
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,7 +29,7 @@ use crate::api::types::{
     AssignmentsMessage, Task, TaskSpec, TaskState, TaskStatus, assignments_message, mount,
 };
 
-pub(super) const BAD_IMAGES: [&str; 4] = ["missing", "unhealthy", "crashes", "exits"];
+pub(super) const BAD_IMAGES: [&str; 5] = ["missing", "unhealthy", "crashes", "exits", "hangs"];
 pub(super) const SLOT_TEMPLATE: &str = "{{.Task.Slot}}";
 
 const PULL_TIME: Duration = Duration::from_secs(2);
@@ -175,10 +176,14 @@ impl Container {
             Phase::Starting if image == "unhealthy" => {
                 self.end(TaskState::Failed, "unhealthy container")
             }
+            Phase::Starting if image == "hangs" && task.job_iteration.is_none() => {
+                self.until = None
+            }
             Phase::Starting => {
                 let run_time = match image {
                     "exits" => Some(Duration::from_millis(20)),
                     "crashes" => Some(SHORT_RUN),
+                    "hangs" => None,
                     _ => task.job_iteration.map(|_| SHORT_RUN),
                 };
                 self.enter(Phase::Running, run_time);
@@ -205,6 +210,7 @@ pub(super) enum Power {
 pub(super) struct Host {
     pub id: String,
     pub hostname: String,
+    pub architecture: String,
     pub power: Power,
     is_plugged_in: bool,
     /// The number of losses of link or power. A connection survives none.
@@ -213,6 +219,8 @@ pub(super) struct Host {
     pub session_id: String,
     pub cpus: i64,
     pub volumes: BTreeMap<String, BTreeSet<Row>>,
+    /// The names of the services of which a container has ended by itself.
+    pub exited_services: BTreeSet<String>,
     /// The ports of processes that are not tasks.
     pub foreign_ports: BTreeSet<u32>,
     images: BTreeSet<String>,
@@ -229,12 +237,14 @@ impl Host {
         Host {
             id: id.to_owned(),
             hostname: hostname.to_owned(),
+            architecture: "x86_64".to_owned(),
             power: Power::On,
             is_plugged_in: true,
             outages: 0,
             session_id: String::new(),
             cpus: Host::CPUS,
             volumes: BTreeMap::new(),
+            exited_services: BTreeSet::new(),
             foreign_ports: BTreeSet::new(),
             images: BTreeSet::new(),
             containers: Vec::new(),
@@ -273,7 +283,9 @@ impl Host {
     pub(super) fn power_off(&mut self) {
         if self.power == Power::On {
             self.power = Power::Off;
-            self.kill(TaskState::Failed, |_| true);
+            for container in self.containers.iter_mut().filter(|it| it.is_live()) {
+                container.end(TaskState::Failed, "task: non-zero exit (255)");
+            }
             self.session_id.clear();
             self.break_connection();
         }
@@ -317,6 +329,8 @@ impl Host {
         for container in &mut self.containers {
             if container.is_live() && selects(&container.task) {
                 container.end(state, "");
+                self.exited_services
+                    .insert(service_name(&container.task).to_owned());
                 self.wake_agent.notify_one();
             }
         }
@@ -391,6 +405,10 @@ impl Host {
                     break;
                 }
                 self.wake_agent.notify_one();
+                if container.phase == Phase::Ended && !container.must_stop() {
+                    self.exited_services
+                        .insert(service_name(&container.task).to_owned());
+                }
                 let name = task_name(&container.task);
                 trace.log(format_args!("{}: {name} {:?}", self.id, container.phase));
                 if container.phase == Phase::Starting {

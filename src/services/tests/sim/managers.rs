@@ -20,6 +20,7 @@ use crate::services::allocator::Allocator;
 use crate::services::bootstrap::{BootstrapConfig, ensure_initial_objects};
 use crate::services::control::{ControlOptions, ControlService, VersionGc, sweep_orphans};
 use crate::services::dispatcher::{ColdStart, Dispatcher, MANAGER_WEIGHT, Settings};
+use crate::services::explain::Explainer;
 use crate::services::leader::reconcile::{Now, Reconciler as _, control_loop};
 use crate::services::leader::{LeaderService, Term, TermEnd, background, run_term};
 use crate::services::orchestrator::enforcer::Enforcer;
@@ -43,6 +44,7 @@ pub(super) struct Managers {
     pub cluster_id: String,
     /// The time from a proposal to its commit.
     pub commit_time: watch::Sender<Duration>,
+    pub elected_at: Instant,
     model: SharedModel,
     scheduler: SchedulerView,
     peers: watch::Sender<Vec<WeightedPeer>>,
@@ -89,6 +91,7 @@ impl Managers {
             store: Arc::new(store),
             cluster_id: issuer.id.clone(),
             commit_time: watch::Sender::new(Duration::from_millis(2)),
+            elected_at: Instant::now(),
             model,
             scheduler: SchedulerView::default(),
             dispatcher: watch::Sender::new(new_dispatcher(&peers, ColdStart::default())),
@@ -102,6 +105,10 @@ impl Managers {
 
     pub(super) fn dispatcher(&self) -> watch::Receiver<Dispatcher> {
         self.dispatcher.subscribe()
+    }
+
+    pub(super) fn explainer(&self) -> Explainer {
+        Explainer::new(self.store.store(), self.scheduler.clone())
     }
 
     /// Kills the leader, and elects another one after `outage`.
@@ -132,6 +139,7 @@ impl Managers {
 
     fn elect(&mut self) {
         self.raft_term += 1;
+        self.elected_at = Instant::now();
         self.store.lead(self.raft_term);
         self.store.hold();
         let cancel = CancellationToken::new();

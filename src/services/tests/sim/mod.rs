@@ -25,6 +25,7 @@ mod operator;
 mod oracle;
 mod random;
 mod recovery;
+mod rollouts;
 mod script;
 
 use std::collections::BTreeMap;
@@ -66,6 +67,18 @@ enum Rule {
     CompletesWhenDone,
     /// Start-first stops a serving task only for one that has settled.
     SettlesFirst,
+    /// An automatic rollback never targets a release that has failed.
+    RollsBackToWhatWorked,
+    /// An update ends or names what blocks it, and no update or run outlasts its deadline.
+    EndsOrSaysWhy,
+    /// A restore gives the specs and data that ran.
+    RestoresWhatRan,
+    /// A request that changes no setting restarts no task and leaves the rollback target alone.
+    ChangesNothing,
+    /// A job runs only on its schedule or on request.
+    RunsWhenAsked,
+    /// Only the program's own failures use up restart attempts.
+    KeepsAttempts,
     /// Once faults end, every service reaches full scale, if need be through doctor's remedies.
     Recovers,
     /// The leader's memory and the indexes match the stored objects.
@@ -211,6 +224,7 @@ impl Simulation {
     async fn wait(&self, duration: Duration) {
         sleep(duration).await;
         if duration >= REACTION_TIME && self.managers.is_idle().await {
+            rollouts::check(self).await;
             let Model {
                 hosts,
                 oracle,

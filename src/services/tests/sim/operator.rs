@@ -1,29 +1,39 @@
 //! The requests that an operator sends to the Control service.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use tokio::time::Instant;
 use tonic::{Request, Result, Status};
 
-use super::Simulation;
 use super::managers::MANAGER_ID;
 use super::oracle::Consent;
+use super::{Model, Simulation};
 use crate::api::admin::history_server::History;
 use crate::api::admin::nodes_server::Nodes;
 use crate::api::admin::{
-    Actor, ReleaseVolumeRequest, RestoreHistoryRequest, RestoreNodeRequest, TransferVolumesRequest,
+    Actor, HistoryPoint, ReleaseVolumeRequest, RestoreHistoryRequest, RestoreNodeRequest,
+    TransferVolumesRequest,
 };
+use crate::api::naming::STACK_LABEL;
+use crate::api::time;
+use crate::api::types::container_spec::PullOptions;
 use crate::api::types::control_server::Control;
 use crate::api::types::task_spec::Runtime;
 use crate::api::types::update_service_request::Rollback;
 use crate::api::types::{
-    Cluster, ClusterSpec, ContainerSpec, CreateServiceRequest, Node, NodeSpec, RemoveNodeRequest,
-    RemoveServiceRequest, RemoveTaskRequest, Service, ServiceSpec, UpdateNodeRequest,
-    UpdateServiceRequest,
+    Annotations, Cluster, ClusterSpec, Config, ConfigReference, ConfigSpec, ContainerSpec,
+    CreateConfigRequest, CreateServiceRequest, FileTarget, Node, NodeSpec, RemoveNodeRequest,
+    RemoveServiceRequest, RemoveTaskRequest, Service, ServiceSpec, UpdateConfigRequest,
+    UpdateNodeRequest, UpdateServiceRequest, config_reference,
 };
-use crate::storage::Tx;
+use crate::storage::{By, Tx};
 
 /// Number of attempts at an update, which fails if the leader changes the object at the same time.
 const ATTEMPTS: usize = 5;
+
+/// Time for which an image updater consults the registry between its read and its update.
+const LOOKUP_TIME: Duration = Duration::from_secs(2);
 
 fn request<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
@@ -98,6 +108,81 @@ impl Operator<'_> {
         .await
     }
 
+    /// Stores a new registry credential, as `docker service update --with-registry-auth` does.
+    pub(super) async fn renew_credential(self, name: &str) -> Result<()> {
+        let registry_auth = format!("token-{}", self.0.managers.store.applied());
+        let options = PullOptions { registry_auth };
+        self.update(name, |spec| {
+            container_mut(spec).pull_options = Some(options.clone())
+        })
+        .await
+    }
+
+    /// Sets the image as an image updater does: with the version that it read some time before.
+    pub(super) async fn auto_update(self, name: &str, image: Option<&str>) -> Result<()> {
+        let service = self.service(name)?;
+        tokio::time::sleep(LOOKUP_TIME).await;
+        let mut spec = service.spec().clone();
+        if let Some(image) = image {
+            container_mut(&mut spec).image = image.to_owned();
+        }
+        let request = request(UpdateServiceRequest {
+            service_id: service.id.clone(),
+            service_version: service.meta.unwrap_or_default().version,
+            spec: Some(spec),
+            rollback: Rollback::None as i32,
+        });
+        Control::update_service(&self.0.managers.control, request)
+            .await
+            .map(drop)
+    }
+
+    /// Gives a service's config new data, and the service that version, as a stack deploy does.
+    pub(super) async fn deploy_config(self, name: &str, data: &str) -> Result<()> {
+        self.service(name)?;
+        let config_name = format!("{name}_config");
+        let spec = Some(ConfigSpec {
+            annotations: Some(Annotations {
+                name: config_name.clone(),
+                labels: [(STACK_LABEL.to_owned(), "app".to_owned())].into(),
+                ..Default::default()
+            }),
+            data: data.into(),
+            templating: None,
+        });
+        let (store, control) = (&self.0.managers.store, &self.0.managers.control);
+        let found = store.view(|view| view.find::<Config>(By::Name(config_name.clone())));
+        let config = if let Some(old) = found.expect("find the config").pop() {
+            let request = request(UpdateConfigRequest {
+                config_id: old.id.clone(),
+                config_version: old.meta.unwrap_or_default().version,
+                spec,
+            });
+            Control::update_config(control, request)
+                .await?
+                .into_inner()
+                .config
+        } else {
+            let request = request(CreateConfigRequest { spec });
+            Control::create_config(control, request)
+                .await?
+                .into_inner()
+                .config
+        };
+        let reference = ConfigReference {
+            config_id: config.unwrap_or_default().id,
+            config_name,
+            target: Some(config_reference::Target::File(FileTarget {
+                name: "config".to_owned(),
+                ..Default::default()
+            })),
+        };
+        self.update(name, |spec| {
+            container_mut(spec).configs = vec![reference.clone()]
+        })
+        .await
+    }
+
     pub(super) async fn roll_back(self, name: &str) -> Result<()> {
         self.update_service(name, Rollback::Previous, &|_| {}).await
     }
@@ -147,8 +232,25 @@ impl Operator<'_> {
             .map(drop)
     }
 
-    pub(super) async fn restore(self, what: RestoreHistoryRequest) -> Result<()> {
+    /// Restores the state of some time `ago`, or else undoes a removal.
+    pub(super) async fn restore(
+        self,
+        mut what: RestoreHistoryRequest,
+        ago: Option<Duration>,
+    ) -> Result<()> {
+        what.at = ago.map(|ago| HistoryPoint {
+            index: 0,
+            time: Some(time::from_system(time::system_now() - ago)),
+        });
+        let (before, at) = (
+            self.0.managers.store.applied(),
+            ago.map(|ago| Instant::now() - ago),
+        );
         let response = History::restore_history(&self.0.managers.control, request(what)).await?;
+        let Model { oracle, trace, .. } = &mut *self.0.model.lock();
+        oracle
+            .releases
+            .judge_restore(before, at, &oracle.facts, trace);
         match response.into_inner().obstacles.pop() {
             Some(obstacle) => Err(Status::failed_precondition(obstacle)),
             None => Ok(()),

@@ -15,7 +15,7 @@ use super::script::ScriptRunner;
 use super::{Rule, Violation};
 
 /// The services, as templates: `{a|b}` is a random choice, and `$node` a random node.
-const SERVICES: [(&str, &str); 8] = [
+const SERVICES: [(&str, &str); 10] = [
     (
         "db",
         "volume=data {||affinity=require} {|||host-port=5432} {|||||on=$node|zone=a}",
@@ -36,6 +36,11 @@ const SERVICES: [(&str, &str); 8] = [
     ("agent", "mode=global"),
     ("dump", "mode=1/1 every=30 {read|volume}=data"),
     ("import", "mode=2/3 {|read=assets|volume=assets}"),
+    ("agent", "mode=global arch=amd64"),
+    (
+        "report",
+        "mode={1/1|global-job} every=20 run-deadline=15s {|attempts=1}",
+    ),
 ];
 
 /// The settings of every service.
@@ -45,9 +50,12 @@ const SETTINGS: &str = "{|stack=app} {||stop=4s|stop=20s} {|||cpus=1} {|||delay=
 const ROLLOUT_SETTINGS: &str = "monitor=5s {|||start=8s} {||order=start-first} \
     {|failure=rollback|failure=continue} {||parallelism=0|parallelism=2}";
 
+/// The settings with which a good release can fail, or a service stay below its scale.
+const LIMITS: &str = "{|||update-deadline=15s} {||||attempts=1}";
+
 /// The kinds of event. Within one, `$service` and `$node` keep their values. Commands after `then`
 /// run up to a few events later.
-const EVENTS: [&str; 32] = [
+const EVENTS: [&str; 40] = [
     "update $service image={v1|v2|v3}",
     "update $service image={missing|unhealthy|crashes|exits} then {rollback $service|update $service image=v4}",
     "force $service",
@@ -80,6 +88,14 @@ const EVENTS: [&str; 32] = [
     "force $service; wait {5ms|30ms|200ms|1s}; fail-over 1s",
     "power-cut 20s; boot $others; wait {1s|17s|60s} then boot $node",
     "$deploy",
+    "update $service image={missing|unhealthy|crashes|hangs}; wait {5ms|2s|12s}; {force $service|renew $service|update $service|update $service replicas=2} then update $service image={crashes|v5}",
+    "auto-update $service {||image=v6|image=unhealthy}",
+    "renew $service",
+    "config $service {a|b|c} then {|rollback $service}",
+    "config $service {a|b}; wait 25s; config $service c; wait {1s|12s}; rollback $service; remove $service then restore {$service|$service ago=30s}",
+    "update {dump|report} every={never|none} then update {dump|report} every=30",
+    "{|join $new arch=armv7l}; update agent arch={amd64|arm|any} {|image=v7}",
+    "{power-off|shut-down} $node; wait 2s; boot $node; wait 12s; {power-off|shut-down} $node; wait 2s; boot $node",
 ];
 
 /// The time between two events. The values fall within a pass, and on both sides of the restart
@@ -118,7 +134,11 @@ impl Generator {
         let count = self.rng.random_range(1..=3);
         for &(name, template) in SERVICES.choose_multiple(&mut self.rng, count) {
             let is_job = template.contains('/');
-            let rollout = if is_job { "" } else { ROLLOUT_SETTINGS };
+            let rollout = if is_job {
+                String::new()
+            } else {
+                format!("{ROLLOUT_SETTINGS} {LIMITS}")
+            };
             let deploy = self.expand(&format!("deploy {name} {template} {SETTINGS} {rollout}"));
             self.add(&deploy);
             self.add(PAUSE);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::doctor::{self, constraints_mut};
 use super::host::{BAD_IMAGES, Host, Phase, Power, task_name};
 use super::operator::{Operator, container_mut};
-use super::oracle::{is_current, is_wanted, meets_constraints, replicas};
+use super::oracle::{has_platform, is_current, is_wanted, meets_constraints, replicas};
 use super::{Model, REACTION_TIME, Rule, Simulation, live_containers};
 use crate::api::types::node_spec::Availability;
 use crate::api::types::update_status::UpdateState;
@@ -108,6 +108,22 @@ async fn treat(sim: &mut Simulation, name: &str) -> tonic::Result<String> {
     {
         return doctor::follow(sim, problem).await;
     }
+    let has_finding = |check: &str| findings.iter().any(|it| it.finding.check == check);
+    if has_finding("restarts_exhausted") && !has_exited(name, &sim.model.lock()) {
+        sim.violate(Rule::KeepsAttempts, name);
+    }
+    // A paused update leaves slots empty or, with start-first, filled twice.
+    let is_paused = matches!(
+        Operator(sim).service(name)?.update_status().state(),
+        UpdateState::Paused | UpdateState::RollbackPaused
+    );
+    if has_finding("restarts_exhausted")
+        || (is_paused && has_finding("update_blocked") && !has_finding("tasks_pending"))
+    {
+        sim.log(format!("force {name}"));
+        Operator(sim).force_update(name).await?;
+        return Ok(format!("force {name}\n"));
+    }
     // The advice for a task that no node can take is text: to add a node or relax the constraints.
     let Some(problem) = findings.iter().find(|problem| problem.remedies.is_empty()) else {
         return Ok(String::new());
@@ -137,6 +153,11 @@ async fn treat(sim: &mut Simulation, name: &str) -> tonic::Result<String> {
     Ok(format!("{}: {remedy}\n", problem.finding.check))
 }
 
+fn has_exited(service: &str, model: &Model) -> bool {
+    let mut hosts = model.hosts.values();
+    hosts.any(|host| host.exited_services.contains(service))
+}
+
 /// Returns a node that was paused between the creation and the assignment of a global task.
 fn paused_node_of_pending_task(service: &Service, model: &Model) -> Option<String> {
     let facts = &model.oracle.facts;
@@ -155,6 +176,7 @@ fn eligible_nodes<'a>(service: &'a Service, model: &'a Model) -> impl Iterator<I
         model.hosts[&node.id].power == Power::On
             && node.spec().availability() == Availability::Active
             && meets_constraints(node, service)
+            && has_platform(node, service)
     })
 }
 
@@ -210,10 +232,13 @@ fn shortfall(service: &Service, model: &Model) -> Option<String> {
     if service.job_status.is_some() {
         return None;
     }
-    // A removed node keeps its containers, and a paused one its tasks of global services.
+    // A removed node keeps its containers, and a paused one its tasks of global services. So does
+    // every node while none has the platform.
+    let can_run = eligible_nodes(service, model).next().is_some();
     let counts = |node_id: &str| {
         facts.nodes.get(node_id).is_some_and(|node| {
-            replicas(service).is_some() || node.spec().availability() != Availability::Pause
+            let is_paused = node.spec().availability() == Availability::Pause;
+            replicas(service).is_some() || (!is_paused && (can_run || has_platform(node, service)))
         })
     };
     let containers: Vec<_> = live_containers(&model.hosts)

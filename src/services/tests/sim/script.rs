@@ -6,18 +6,21 @@
 //! | `wait TIME` | lets time pass |
 //! | `show [SERVICE]` | prints the processes on the hosts, and the tasks that wait |
 //! | `count [SERVICE]` | prints the number of processes on each host |
+//! | `status SERVICE` | prints its progress, update status and findings |
 //! | `doctor SERVICE` | follows doctor's advice |
 //! | `check` | ends all faults and checks the end state; see [`super::recovery`] |
 //! | `deploy SERVICE [KEY=VALUE...]` | creates or updates a service; see [`configure`] |
 //! | `update SERVICE [KEY=VALUE...]` | updates a service |
 //! | `force`, `rollback`, `remove SERVICE` | as in `docker service` |
+//! | `auto-update SERVICE [image=IMAGE]` | updates it with a version that is some seconds old |
+//! | `renew SERVICE`, `config SERVICE DATA` | gives it a new registry credential, or config |
 //! | `remove-stack STACK` | removes the services of a stack |
 //! | `restore SERVICE`, `restore-stack STACK` `[ago=TIME]` | undoes a removal, or recent changes |
 //! | `crash`, `exit`, `remove-task SERVICE [slot=N]` | ends processes, or deletes their tasks |
 //! | `drain`, `pause`, `activate`, `remove-node`, `restore-node NODE` | as in `swarmctl node` |
 //! | `zone NODE ZONE` | sets the node's label `zone` |
 //! | `replace-node OLD NEW`, `release VOLUME [node=NODE]` | gives up data |
-//! | `join NODE [hostname=NAME]` | adds a host |
+//! | `join NODE [hostname=NAME] [arch=MACHINE]` | adds a host |
 //! | `unplug`, `plug-in`, `power-off`, `shut-down`, `boot`, `destroy NODE...` | changes hosts |
 //! | `take-port NODE PORT`, `resize NODE CPUS` | takes a port or processors from tasks |
 //! | `fail-over TIME` | kills the leader; the election takes this long |
@@ -38,12 +41,13 @@ use tonic::Status;
 use super::host::{Host, SLOT_TEMPLATE, service_name, volume_mounts};
 use super::operator::{Operator, container_mut};
 use super::oracle::{AFFINITY, is_wanted};
-use super::{Rule, Simulation, Violation, doctor, live_containers, recovery};
-use crate::api::admin::{HistoryPoint, RestoreHistoryRequest};
+use super::{Rule, Simulation, Violation, doctor, live_containers, recovery, rollouts};
+use crate::api::admin::RestoreHistoryRequest;
+use crate::api::labels::{PREFIX, SCHEDULE_LABEL};
 use crate::api::naming::STACK_LABEL;
 use crate::api::time;
 use crate::api::types::node_spec::Availability;
-use crate::api::types::{ClusterSpec, Mount, NodeSpec, Service, Task, TaskState, mount};
+use crate::api::types::{ClusterSpec, Mount, NodeSpec, Platform, Service, Task, TaskState, mount};
 use crate::determinism::Determinism;
 use crate::services::testutil::START_UNIX_SECS;
 use crate::services::testutil::objects::{self, parse_duration, set_service_key};
@@ -133,6 +137,7 @@ async fn run_command(sim: &mut Simulation, command: &Command) -> ScriptResult<St
     match command.name.as_str() {
         "show" => return Ok(show(sim, word(args).ok())),
         "count" => return Ok(count(sim, word(args).ok())),
+        "status" => return Ok(rollouts::status(sim, word(args)?).await?),
         "doctor" => {
             let mut output = String::new();
             for problem in doctor::consult(sim, word(args)?) {
@@ -146,6 +151,9 @@ async fn run_command(sim: &mut Simulation, command: &Command) -> ScriptResult<St
         "join" => {
             let id = word(args)?;
             sim.join(id, option(args, "hostname").unwrap_or(id)).await;
+            if let Some(architecture) = option(args, "arch") {
+                change_host(sim, id, |host| host.architecture = architecture.to_owned());
+            }
         }
         "fail-over" => sim.managers.fail_over(parse_duration(word(args)?)?).await,
         "power-cut" => {
@@ -252,6 +260,9 @@ async fn send_request(
                 .await?;
         }
         "force" => operator.force_update(name).await?,
+        "auto-update" => operator.auto_update(name, option(args, "image")).await?,
+        "renew" => operator.renew_credential(name).await?,
+        "config" => operator.deploy_config(name, word(args)?).await?,
         "rollback" => operator.roll_back(name).await?,
         "remove" => operator.remove(name).await?,
         "remove-stack" => {
@@ -273,14 +284,8 @@ async fn send_request(
             } else {
                 request.stack = name.to_owned();
             }
-            if let Some(ago) = option(args, "ago") {
-                let at = time::from_system(time::system_now() - parse_duration(ago)?);
-                request.at = Some(HistoryPoint {
-                    index: 0,
-                    time: Some(at),
-                });
-            }
-            operator.restore(request).await?;
+            let ago = option(args, "ago").map(parse_duration).transpose()?;
+            operator.restore(request, ago).await?;
         }
         "remove-task" => {
             for task_id in live_task_ids(operator.0, name, args.lookup_parse("slot")?) {
@@ -322,7 +327,9 @@ async fn send_request(
 /// | `on`, `not-on`, `zone` | the only constraint; `on=any` removes it |
 /// | `start`, `stop` | the time that a container takes to become healthy, and to stop |
 /// | `order`, `failure`, `parallelism`, `monitor` | that setting of both updates and rollbacks |
-/// | `every` | a job's schedule, in seconds |
+/// | `every` | a job's schedule, in seconds, or `never`; `every=none` removes it |
+/// | `arch` | the only architecture of the image, or `any` |
+/// | `run-deadline`, `update-deadline` | that label |
 /// | `image`, `host-port`, `stack`, `container-affinity` | what their names say |
 fn configure(service: &mut Service, argument: &Argument) -> ScriptResult<()> {
     let set = |service: &mut Service, key: &str, value: &str| {
@@ -386,10 +393,23 @@ fn configure(service: &mut Service, argument: &Argument) -> ScriptResult<()> {
         }
         "every" => {
             let labels = &mut spec.annotations.get_or_insert_default().labels;
-            labels.insert(
-                "swarmmanager.schedule".to_owned(),
-                format!("*/{value} * * * * *"),
-            );
+            match value {
+                "none" => labels.remove(SCHEDULE_LABEL),
+                "never" => labels.insert(SCHEDULE_LABEL.to_owned(), value.to_owned()),
+                _ => labels.insert(SCHEDULE_LABEL.to_owned(), format!("*/{value} * * * * *")),
+            };
+        }
+        "run-deadline" | "update-deadline" => {
+            let labels = &mut spec.annotations.get_or_insert_default().labels;
+            labels.insert(format!("{PREFIX}{key}"), value.to_owned());
+        }
+        "arch" => {
+            let platform = (value != "any").then(|| Platform {
+                os: "linux".to_owned(),
+                architecture: value.to_owned(),
+            });
+            let task = spec.task.get_or_insert_default();
+            task.placement.get_or_insert_default().platforms = Vec::from_iter(platform);
         }
         "stack" => {
             let labels = &mut spec.annotations.get_or_insert_default().labels;

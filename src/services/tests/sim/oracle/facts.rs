@@ -18,11 +18,12 @@ use crate::storage::{Action, AnyObject, EventBatch};
 pub(crate) const AFFINITY: &str = "swarmmanager.volume-affinity";
 
 /// A log index, which serves as the oracle's clock.
-pub(super) type Index = u64;
+pub(crate) type Index = u64;
 
 /// A spec of a service. It applies until the next one of that name, even after a removal.
 pub(super) struct Revision {
     pub from: Index,
+    pub time: Instant,
     pub service: Arc<Service>,
     /// The only node that met the constraints when an operator last changed them.
     pub pin: Option<String>,
@@ -202,8 +203,6 @@ impl Facts {
             return;
         }
         let revisions = self.revisions.entry(name.clone()).or_default();
-        let is_automatic = status.state() == UpdateState::RollbackStarted
-            && !status.message.starts_with("manually");
         let undoes_pin = status.state() == UpdateState::RollbackStarted
             && revisions.last().is_some_and(|last| last.pin.is_some())
             && old.as_ref().is_some_and(|old| {
@@ -213,7 +212,7 @@ impl Facts {
             });
         let pin = if old.is_some_and(|old| constraints(&old) == constraints(service)) {
             revisions.last().and_then(|last| last.pin.clone())
-        } else if is_automatic || constraints(service).is_empty() {
+        } else if is_automatic_rollback(service) || constraints(service).is_empty() {
             None
         } else {
             let mut nodes = self
@@ -227,11 +226,28 @@ impl Facts {
         };
         revisions.push(Revision {
             from: self.now,
+            time: Instant::now(),
             service: service.clone(),
             pin,
             undoes_pin,
         });
     }
+}
+
+pub(super) fn is_automatic_rollback(service: &Service) -> bool {
+    let status = service.update_status();
+    status.state() == UpdateState::RollbackStarted && !status.message.starts_with("manually")
+}
+
+/// Returns true if the service's image exists for the node's architecture.
+pub(crate) fn has_platform(node: &Node, service: &Service) -> bool {
+    let architecture = match node.description().platform().architecture.as_str() {
+        "x86_64" => "amd64",
+        "armv7l" => "arm",
+        other => other,
+    };
+    let mut platforms = service.spec().task().placement().platforms.iter();
+    platforms.len() == 0 || platforms.any(|platform| platform.architecture == architecture)
 }
 
 /// Returns the scale of a replicated service that is not a job.

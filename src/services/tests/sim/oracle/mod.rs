@@ -6,6 +6,7 @@
 mod data;
 mod facts;
 mod overlap;
+mod releases;
 mod rollouts;
 
 use super::{Hosts, Trace};
@@ -14,12 +15,16 @@ use crate::storage::{Interest, Store, Subscription};
 pub(super) use data::Consent;
 use data::Data;
 use facts::Facts;
-pub(super) use facts::{AFFINITY, is_current, is_wanted, meets_constraints, replicas};
+pub(super) use facts::{
+    AFFINITY, has_platform, is_current, is_wanted, meets_constraints, replicas,
+};
+use releases::Releases;
 use rollouts::Rollouts;
 
 pub(super) struct Oracle {
     commits: Subscription,
     pub facts: Facts,
+    pub releases: Releases,
     data: Data,
     rollouts: Rollouts,
 }
@@ -29,6 +34,7 @@ impl Oracle {
         Oracle {
             commits: store.watch(&[Interest::All]),
             facts: Facts::default(),
+            releases: Releases::default(),
             data: Data::default(),
             rollouts: Rollouts::default(),
         }
@@ -38,6 +44,7 @@ impl Oracle {
         while let Some(batch) = self.commits.try_recv().expect("receive commits") {
             self.facts.observe(&batch, trace);
             self.rollouts.judge(&batch, &self.facts, trace);
+            self.releases.judge(&batch, &self.facts, trace);
         }
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::super::host::{service_name, task_name};
 use super::super::{Rule, Trace};
-use super::facts::{Facts, Revision, is_current, is_wanted, share_slot};
+use super::facts::{Facts, Revision, has_platform, is_current, is_wanted, share_slot};
 use crate::api::task::SETTLING_TIME;
 use crate::api::time;
 use crate::api::types::node_spec::Availability;
@@ -68,7 +68,7 @@ impl Rollouts {
         };
         let monitor = time::to_std_or_zero(config.monitor.as_ref());
         for task in facts.tasks.values() {
-            if task.service_id != service.id || !is_wanted(task) || may_skip(task, facts) {
+            if task.service_id != service.id || !is_wanted(task) || may_skip(task, service, facts) {
                 continue;
             }
             let has_passed = |(other, run): &(Arc<Task>, Duration)| {
@@ -140,10 +140,11 @@ fn slot_of<'a>(task: &'a Task, facts: &'a Facts) -> impl Iterator<Item = &'a Tas
 }
 
 /// Returns true if an update may complete without this task of a global service.
-fn may_skip(task: &Task, facts: &Facts) -> bool {
+fn may_skip(task: &Task, service: &Service, facts: &Facts) -> bool {
     task.slot == 0
         && facts.nodes.get(&task.node_id).is_none_or(|node| {
             node.spec().availability() == Availability::Pause
+                || !has_platform(node, service)
                 || facts.node_changed_at[&node.id].elapsed() < DECISION_TIME
         })
 }

@@ -1,0 +1,94 @@
+//! The status of updates and runs as a client sees it, and the check that they end.
+
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use tonic::{Request, Result};
+
+use super::operator::Operator;
+use super::{REACTION_TIME, Rule, Simulation, doctor};
+use crate::api::admin::orchestration_server::Orchestration as _;
+use crate::api::admin::{ExplainServiceRequest, GetProgressRequest};
+use crate::api::labels::{self, RUN_DEADLINE_LABEL, UPDATE_DEADLINE_LABEL};
+use crate::api::types::Service;
+
+/// Time without a change after which an update is blocked. It exceeds every delay and monitor period.
+const BLOCKED_AFTER: Duration = Duration::from_secs(30);
+
+/// Checks that no update or run has outlasted its deadline, and that a blocked update is explained.
+pub(super) async fn check(sim: &Simulation) {
+    let (updates, runs) = {
+        let oracle = &sim.model.lock().oracle;
+        (
+            oracle.releases.updates(&oracle.facts),
+            oracle.releases.runs(&oracle.facts),
+        )
+    };
+    let term_length = sim.managers.elected_at.elapsed();
+    let is_overdue = |service: &Service, label: &str, time: Duration| {
+        let deadline = labels::deadline(service.spec().annotations(), label);
+        deadline.is_some_and(|deadline| time.min(term_length) > deadline + REACTION_TIME)
+    };
+    for (job, time) in runs {
+        if is_overdue(&job, RUN_DEADLINE_LABEL, time) {
+            let name = &job.spec().annotations().name;
+            sim.violate(Rule::EndsOrSaysWhy, format!("the run of {name} is overdue"));
+        }
+    }
+    for (service, time) in updates {
+        let name = &service.spec().annotations().name;
+        if is_overdue(&service, UPDATE_DEADLINE_LABEL, time) {
+            sim.violate(
+                Rule::EndsOrSaysWhy,
+                format!("the update of {name} is overdue"),
+            );
+        } else if time.min(term_length) > BLOCKED_AFTER {
+            let service_id = service.id.clone();
+            let request = Request::new(ExplainServiceRequest { service_id });
+            let response = sim.managers.explainer().explain_service(request).await;
+            let explanation = response.expect("explain the service").into_inner();
+            if explanation.waiting.is_empty() {
+                let detail = format!("the update of {name} is blocked: {}", explanation.summary);
+                sim.violate(Rule::EndsOrSaysWhy, detail);
+            }
+        }
+    }
+}
+
+/// Describes a service's progress, its update or run, and doctor's findings about it.
+pub(super) async fn status(sim: &Simulation, name: &str) -> Result<String> {
+    let service = Operator(sim).service(name)?;
+    let service_id = service.id.clone();
+    let request = Request::new(GetProgressRequest { service_id });
+    let progress = sim
+        .managers
+        .explainer()
+        .get_progress(request)
+        .await?
+        .into_inner();
+    let image = &service.spec().task().container().image;
+    let mut text = format!(
+        "{image}: {:?} {}/{}\n",
+        progress.phase(),
+        progress.done,
+        progress.total
+    );
+    for node in &progress.skipped_nodes {
+        writeln!(text, "skips {node}").unwrap();
+    }
+    if let Some(iteration) = service.job_status().job_iteration {
+        writeln!(text, "run {}", iteration.index).unwrap();
+    }
+    if let Some(status) = &service.update_status {
+        let words = status.message.split(' ');
+        let is_id = |word: &str| crate::api::ids::is_valid_id(word.trim_end_matches(';'));
+        let words: Vec<&str> = words
+            .map(|word| if is_id(word) { "ID" } else { word })
+            .collect();
+        writeln!(text, "{:?}: {}", status.state(), words.join(" ")).unwrap();
+    }
+    for problem in doctor::consult(sim, name) {
+        writeln!(text, "doctor: {}", problem.finding.check).unwrap();
+    }
+    Ok(text)
+}
