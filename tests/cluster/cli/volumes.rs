@@ -1,5 +1,7 @@
 //! The records of local volumes, as `swarmctl` shows and changes them.
 
+use std::time::SystemTime;
+
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, assert_contains, failure_stderr, output_text, wait_for};
 
@@ -62,7 +64,10 @@ fn records_follow_a_replaced_node_and_outlive_a_removed_one() {
     ctl(&manager, "node replace old new");
     wait_output(&manager, "volume ls", "DATA data db 1 new current");
     assert_contains(&fails("volume release other"), "volume other not found");
-    ctl(&manager, "node rm --force new");
+    let removal = output_text(&manager.ctl_output(&["node", "rm", "--force", "new"]));
+    for part in ["has the data of data", "node replace", "volume release"] {
+        assert_contains(&removal, part);
+    }
     wait_output(&manager, "volume ls", "data db 1 new (removed) current");
 
     let _again = join("new");
@@ -92,4 +97,30 @@ fn records_follow_a_replaced_node_and_outlive_a_removed_one() {
         "volume data on node new (removed): db.1 may now start without it",
     );
     wait_output(&manager, "volume ls", "NODE DATA");
+
+    // A restore and a release both say when they lead back to an older copy.
+    let pin_to_a =
+        "service update -d --update-order stop-first --constraint-add node.hostname==a db";
+    ctl(&manager, pin_to_a);
+    let _nodes = ["a", "b"].map(join);
+    wait_output(&manager, "volume ls", "DATA data db 1 a current");
+    let state_of_b = "node ls --filter name=b --format {{.Status}}";
+    wait_output(&manager, state_of_b, "Ready");
+    let before_move = humantime::format_rfc3339_nanos(SystemTime::now());
+    ctl(
+        &manager,
+        "service update -d --constraint-rm node.hostname==a --constraint-add node.hostname==b db",
+    );
+    wait_output(&manager, "volume ls", "b current data db 1 a left behind");
+    let restore = format!("history restore service/db --dry-run --at {before_move}");
+    assert_contains(
+        &ctl(&manager, &restore),
+        "leaves volume data on node b behind",
+    );
+    ctl(&manager, "node rm --force b");
+    let release = manager.ctl_output(&["volume", "release", "data", "--node", "b"]);
+    assert_contains(
+        &output_text(&release),
+        "db.1 returns to its older data on node a",
+    );
 }
