@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::super::host::{service_name, task_name};
 use super::super::{Rule, Trace};
 use super::facts::{Facts, Revision, has_platform, is_current, is_wanted, share_slot};
+use crate::api::failures::has_succeeded;
 use crate::api::task::SETTLING_TIME;
 use crate::api::time;
 use crate::api::types::node_spec::Availability;
@@ -112,11 +113,12 @@ fn judge_creation(task: &Task, facts: &Facts, trace: &mut Trace) {
 
 /// Checks that start-first stops a slot's last serving task only for one that has settled.
 fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
-    // A task with a volume may have to make room for its successor.
+    // A task with a volume or a host port may have to make room for its successor.
     let starts_first = |revision: &Revision| {
         let spec = revision.service.spec();
         [spec.update().order(), spec.rollback().order()] == [UpdateOrder::StartFirst; 2]
             && spec.task().container().mounts.is_empty()
+            && spec.endpoint().ports.is_empty()
     };
     let takes_over = |other: &Task| {
         is_serving(other)
@@ -125,7 +127,7 @@ fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
     if task.status().state() == TaskState::Running
         && matches!(reason_of(task), Some(("update" | "rollback", _)))
         && facts.revisions_of(task).iter().all(starts_first)
-        && !slot_of(task, facts).any(takes_over)
+        && !slot_of(task, facts).any(|other| takes_over(other) || has_succeeded(other))
     {
         trace.violate(
             Rule::SettlesFirst,
