@@ -21,6 +21,7 @@ use tracing::{info, warn};
 use super::batching::Pacer;
 use super::counters::Counters;
 use super::deadline::{NodeFacts, Since, deadline};
+use super::registry::duplicate_node::Duplicate;
 use super::registry::{Expiry, MESSAGE_LATE, Registry};
 use super::settings::{
     AGENT_TIMEOUT, GRACE_PERIODS, NODE_CHANGES_MAX, PeriodInUse, REVISIONS_MAX, Settings,
@@ -232,6 +233,9 @@ impl ActiveTerm {
                     registry.add_down(&node.id, now + self.time_until_orphaning(node));
                 } else {
                     registry.add_unknown(&node.id, deadline);
+                }
+                if let Some(duplicate) = Duplicate::of(node) {
+                    registry.add_duplicate(&node.id, duplicate, now);
                 }
             }
         });

@@ -35,7 +35,7 @@ pub(super) struct NodeFacts {
     pub has_lost_forwarder: bool,
     /// Whether the node is a paired Engine whose host answers no connection attempt.
     pub is_host_silent: bool,
-    /// Whether the node waits for the locked manager of its own host.
+    /// Whether the node waits for its host's locked manager, or for its former session to end.
     pub was_turned_away: bool,
     /// The value of the node's `heartbeat-grace` label.
     pub labelled_grace: Duration,

@@ -4,6 +4,7 @@
 
 use tonic::{Code, Status};
 
+use super::registry::duplicate_node::Duplicate;
 use crate::storage::StoreError;
 
 /// SwarmKit's error text for a status report about another node's task.
@@ -48,6 +49,10 @@ pub enum DispatcherError {
     ManagersUnknown,
     #[error("{}", crate::services::engine_key::NOT_LOCAL)]
     NotLocal,
+    #[error("node has a session at another address; try again")]
+    SessionElsewhere,
+    #[error("node is {0}; run `swarmctl doctor` on a manager")]
+    Copied(Duplicate),
     #[error("store error: {0}")]
     Store(#[from] StoreError),
     #[error("cannot decode a queued task: {0}")]
@@ -65,6 +70,8 @@ impl From<DispatcherError> for Status {
             DispatcherError::TooManyRegistrations(_)
             | DispatcherError::Busy(_)
             | DispatcherError::NotLocal
+            | DispatcherError::SessionElsewhere
+            | DispatcherError::Copied(_)
             | DispatcherError::ManagersUnknown => Code::Unavailable,
             DispatcherError::ForeignTask | DispatcherError::Anonymous => Code::PermissionDenied,
             DispatcherError::VolumesUnsupported => Code::Unimplemented,

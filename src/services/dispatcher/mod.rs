@@ -58,6 +58,7 @@ use counters::Counters;
 use error::DispatcherError;
 
 pub(crate) use error::FOREIGN_TASK;
+pub(crate) use registry::duplicate_node::Duplicate;
 pub(crate) use settings::{ColdStart, Settings};
 
 /// The weight of each manager in session messages. Agents choose a manager at random in proportion

@@ -145,6 +145,10 @@ impl DispatcherApi for Dispatcher {
             if let Some(late_node) = registry.heartbeat(&caller.node_id, session_id, deadline)? {
                 active.writer.update_node(late_node, NodeUpdate::ready());
             }
+            if registry.forget_silent_copy(&caller.node_id, Instant::now()) {
+                let node_id = caller.node_id.as_str().into();
+                active.writer.update_node(node_id, NodeUpdate::ready());
+            }
             Ok(())
         })?;
         Ok(Response::new(HeartbeatResponse {

@@ -19,11 +19,11 @@ use super::active::{ActiveTerm, ClusterInfo};
 use super::error::DispatcherError;
 use super::feed::{Feed, FeedSender, feed};
 use super::local_path::{LocalPath, REDIRECT_DELAY};
-use super::registry::duplicate_node::MESSAGE_DUPLICATE;
+use super::registry::Registry;
+use super::registry::duplicate_node::Verdict;
 use super::registry::session::{EndReason, LiveSession, OpenStream};
 use super::settings::{AGENT_TIMEOUT, QUEUE_AGE_MAX, RECONNECT_TIME};
 use super::writes::{NodeUpdate, updated_node};
-use crate::api::types::node_status::State as NodeState;
 use crate::api::types::{Node, NodeDescription, SessionMessage, WeightedPeer};
 use crate::api::{presence, time};
 use crate::identity::Caller;
@@ -314,13 +314,13 @@ impl ActiveTerm {
         let node_id = registration.node_id.as_str();
         let node = self.store.view(|tx| tx.get::<Node>(node_id))?;
         let node = node.ok_or(DispatcherError::NodeNotFound)?;
-        let mut update = NodeUpdate {
+        let update = NodeUpdate {
             addr: registration.host.clone(),
             description: registration.description.clone(),
             ..NodeUpdate::ready()
         };
         let (request_number, is_resuming) = self.admit(&registration)?;
-        if updated_node(&node, &update).is_some() {
+        if updated_node(&node, &update, None).is_some() {
             let holder = Some(Holder::Node(node_id.to_owned()));
             if is_resuming && self.node_changes.blocked_until(&holder).is_some() {
                 return Err(DispatcherError::TooManyRegistrations(node_id.to_owned()));
@@ -329,12 +329,6 @@ impl ActiveTerm {
             if registration.is_truncated {
                 tracing::warn!(node_id, "truncated an oversized or unprintable description");
             }
-        }
-        // If two processes share the node's identity, the stored address and description are kept.
-        if let Some(duplicate_host) = self.duplicate_host(&registration).filter(|_| !is_resuming) {
-            let from = &registration.host;
-            tracing::error!(node_id, from, duplicate_host, "node is {MESSAGE_DUPLICATE}");
-            update = NodeUpdate::new(NodeState::Ready, MESSAGE_DUPLICATE);
         }
         let written = self.writer.update_node_with_ack(node_id, update);
         let Some(Ok(written)) = self.cancel.run_until_cancelled(written).await else {
@@ -349,10 +343,34 @@ impl ActiveTerm {
         Ok(session)
     }
 
-    /// Returns the host of another process with the caller's identity, if there is one.
-    fn duplicate_host(&self, registration: &Registration) -> Option<String> {
-        let host = registration.host.as_deref()?;
-        self.with_registry(|registry| registry.duplicate_host(&registration.node_id, host))
+    /// Fails if another host holds the node's identity.
+    fn refuse_second_host(
+        &self,
+        registry: &mut Registry,
+        registration: &Registration,
+    ) -> Result<(), DispatcherError> {
+        let (node_id, Some(host)) = (registration.node_id.as_str(), &registration.host) else {
+            return Ok(());
+        };
+        match registry.judge_caller(node_id, host, Instant::now()) {
+            Verdict::Admit => Ok(()),
+            Verdict::Wait => {
+                // If the node has moved, it must not be marked down while it backs off.
+                registry.turn_away(node_id);
+                Err(DispatcherError::SessionElsewhere)
+            }
+            Verdict::Detected(duplicate) => {
+                tracing::error!(
+                    node_id,
+                    duplicate.original,
+                    duplicate.copy,
+                    "node was copied"
+                );
+                self.writer.update_node(node_id.into(), NodeUpdate::ready());
+                Err(DispatcherError::Copied(duplicate))
+            }
+            Verdict::Refuse(duplicate) => Err(DispatcherError::Copied(duplicate)),
+        }
     }
 
     /// Applies the rate limit to a request and extends the node's deadline. Returns the request's
@@ -368,6 +386,7 @@ impl ActiveTerm {
                 .heartbeat(node_id, &registration.session_id, deadline)
                 .is_ok();
             if !is_resuming {
+                self.refuse_second_host(registry, registration)?;
                 registry
                     .admit(node_id, Instant::now(), period, deadline)
                     .inspect_err(|_| self.counters.registrations_refused.add(1))?;

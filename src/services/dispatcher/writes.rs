@@ -14,6 +14,7 @@ use tokio::sync::oneshot;
 use super::counters::SCHEDULING_DELAY;
 use super::error::DispatcherError;
 use super::registry::Registry;
+use super::registry::duplicate_node::Duplicate;
 use crate::api::types::node_status::State as NodeState;
 use crate::api::types::{Node, NodeDescription, NodeStatus, Task, TaskState, TaskStatus};
 use crate::api::{task, time};
@@ -102,7 +103,7 @@ pub(crate) struct WriteContext<'a> {
     /// Node ID of the leader.
     pub applied_by: &'a str,
     pub now: Timestamp,
-    /// Consulted just before a task is orphaned, in case its node has returned.
+    /// Consulted for copied nodes, and before a task is orphaned, in case its node has returned.
     pub registry: &'a Mutex<Registry>,
 }
 
@@ -123,7 +124,10 @@ impl Write {
         context: &WriteContext<'_>,
     ) -> Result<Outcome, StoreError> {
         match self {
-            Write::Node(id, update) => update_if_changed(tx, id, |node| updated_node(node, update)),
+            Write::Node(id, update) => {
+                let duplicate = context.registry.lock().duplicate(id);
+                update_if_changed(tx, id, |node| updated_node(node, update, duplicate))
+            }
             Write::Task(report) => store_report(tx, report, context),
             Write::Orphan(node_id, task_id) if context.registry.lock().is_down(node_id) => {
                 update_if_changed(tx, task_id, |task| orphaned_task(task, node_id))
@@ -162,13 +166,17 @@ fn update_if_changed<T: crate::storage::StoreObject>(
     Ok(Outcome::Done)
 }
 
-/// Returns the updated node, or `None` if nothing changes.
-pub(crate) fn updated_node(node: &Node, update: &NodeUpdate) -> Option<Node> {
+/// Returns the updated node, or `None` if nothing changes. A `duplicate` replaces the message.
+pub(crate) fn updated_node(
+    node: &Node,
+    update: &NodeUpdate,
+    duplicate: Option<Duplicate>,
+) -> Option<Node> {
     let old_status = node.status();
     let new_addr = update.addr.as_ref().filter(|addr| !addr.is_empty());
     let status = NodeStatus {
         state: update.state as i32,
-        message: update.message.to_owned(),
+        message: duplicate.map_or_else(|| update.message.to_owned(), |it| it.to_string()),
         addr: new_addr.unwrap_or(&old_status.addr).clone(),
     };
     let same_description = update.description.is_none() || update.description == node.description;
@@ -325,7 +333,7 @@ mod tests {
             description: Some(description("new")),
             ..Default::default()
         };
-        let ready = updated_node(&node(), &update).unwrap();
+        let ready = updated_node(&node(), &update, None).unwrap();
         let status = ready.status.clone().unwrap();
         assert_eq!(status.state(), NodeState::Ready);
         assert_eq!(
@@ -333,7 +341,7 @@ mod tests {
             ("", "10.0.0.2")
         );
         assert_eq!(ready.description, Some(description("new")));
-        assert_eq!(updated_node(&ready, &update), None);
+        assert_eq!(updated_node(&ready, &update, None), None);
     }
 
     #[test]
@@ -345,7 +353,7 @@ mod tests {
                 addr,
                 ..Default::default()
             };
-            let down = updated_node(&node(), &update).unwrap();
+            let down = updated_node(&node(), &update, None).unwrap();
             assert_eq!(down.status.unwrap().addr, "10.0.0.1");
             assert_eq!(down.description, Some(description("old")));
         }

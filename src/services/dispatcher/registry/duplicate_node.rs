@@ -1,89 +1,135 @@
-//! Detection of two processes sharing a node identity, as after copying a state directory.
+//! Protection against two hosts that share a node's identity, as after copying a disk.
 //!
-//! A node may move to another address, but two addresses that repeatedly replace each other's
-//! session indicate two processes. Both are served, since neither is known to be the original. The
-//! node's status reports the problem, and its address and description stop changing.
+//! A caller at another address does not replace a live session. If the node has only moved, that
+//! session misses its next heartbeat, and the caller is admitted. If the heartbeats go on, the
+//! caller is a copy. Only the original is then served, also after a reboot or a leadership change,
+//! until the copy has stopped calling: it would run the node's tasks again, on outdated volumes.
 
-use std::time::{Duration, SystemTime};
+use std::fmt;
+use std::time::Duration;
 
-use super::session::{EndReason, SessionRecord};
+use tokio::time::Instant;
 
-/// Status message of a duplicated node.
-pub(crate) const MESSAGE_DUPLICATE: &str = "in use at two addresses: the state directory was copied; \
-    rejoin one of the nodes with an empty state directory";
-/// How long a session replacement counts as evidence.
-const DETECTION_WINDOW: Duration = Duration::from_secs(600);
+use crate::api::types::Node;
 
-/// Returns the host of the current session if that host and `host` have each recently replaced the
-/// other's session. `host` is registering now; `sessions` is the node's history, oldest first.
-pub(crate) fn duplicate_host(
-    sessions: &[SessionRecord],
-    host: &str,
-    now: SystemTime,
-) -> Option<String> {
-    let current = sessions.last().filter(|session| session.ended.is_none())?;
-    let current = current.host.as_deref()?;
-    if current == host {
-        return None;
-    }
-    let was_replaced_by = |one: &str, other: &str| {
-        sessions.windows(2).any(|pair| {
-            let recent = matches!(pair[0].ended, Some((at, EndReason::Replaced))
-                if now.duration_since(at).unwrap_or_default() < DETECTION_WINDOW);
-            let hosts = [pair[0].host.as_deref(), pair[1].host.as_deref()];
-            recent && hosts == [Some(one), Some(other)]
-        })
-    };
-    (was_replaced_by(host, current) && was_replaced_by(current, host)).then(|| current.to_owned())
+/// The heartbeats that prove a session alive. One may have been in flight when the node moved.
+const PROVING_HEARTBEATS: u32 = 2;
+/// The time without a call after which a refused host is forgotten. Agents retry within 8 s.
+const FORGET_AFTER: Duration = Duration::from_secs(60);
+
+const MESSAGE_PREFIX: &str = "in use at two addresses: keeping ";
+const MESSAGE_INFIX: &str = ", refusing the copy at ";
+
+/// The addresses of a node that runs twice. `Display` gives the node's status message, through
+/// which the next leader and doctor learn of them.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Duplicate {
+    pub original: String,
+    pub copy: String,
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Returns a history in which each session replaced the previous one.
-    fn sessions(hosts: &[&str], now: SystemTime) -> Vec<SessionRecord> {
-        let last = hosts.len() - 1;
-        let session = |(index, host): (usize, &&str)| SessionRecord {
-            host: Some(host.to_string()),
-            ended: (index < last).then_some((now, EndReason::Replaced)),
-        };
-        hosts.iter().enumerate().map(session).collect()
+impl Duplicate {
+    pub(crate) fn of(node: &Node) -> Option<Duplicate> {
+        let addresses = node.status().message.strip_prefix(MESSAGE_PREFIX)?;
+        let (original, copy) = addresses.split_once(MESSAGE_INFIX)?;
+        Some(Duplicate {
+            original: original.to_owned(),
+            copy: copy.to_owned(),
+        })
     }
+}
 
-    /// Calls `duplicate_host` for a registration from `host`. The node's earlier sessions came from
-    /// `hosts`, and replaced each other `elapsed` ago.
-    fn detect(hosts: &[&str], host: &str, elapsed: Duration) -> Option<String> {
-        let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000);
-        let sessions = sessions(hosts, now);
-        duplicate_host(&sessions, host, now + elapsed)
+impl fmt::Display for Duplicate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Duplicate { original, copy } = self;
+        write!(f, "{MESSAGE_PREFIX}{original}{MESSAGE_INFIX}{copy}")
     }
+}
 
-    #[test]
-    fn detects_alternating_addresses() {
-        let soon = Duration::from_secs(8);
-        let (a, b) = ("10.0.0.1", "10.0.0.2");
-        // Restarting, moving, or moving back once is normal.
-        for hosts in [&[a][..], &[a, a, a], &[a, b], &[a, a, b]] {
-            assert_eq!(detect(hosts, "10.0.0.1", soon), None, "{hosts:?}");
+/// The answer to a request for a new session.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    Admit,
+    /// The session at another address may be alive.
+    Wait,
+    /// This call has revealed a copy.
+    Detected(Duplicate),
+    Refuse(Duplicate),
+}
+
+/// A caller that was not admitted.
+enum Rival {
+    Suspected { heartbeats_since: u32 },
+    Copy(Duplicate),
+}
+
+/// The hosts that claim one node's identity.
+#[derive(Default)]
+pub(super) struct Claims {
+    /// The address of the latest session, if known.
+    holder: Option<String>,
+    /// With the time of its latest call.
+    rival: Option<(Rival, Instant)>,
+}
+
+impl Claims {
+    pub(super) fn duplicate(&self) -> Option<&Duplicate> {
+        match &self.rival {
+            Some((Rival::Copy(duplicate), _)) => Some(duplicate),
+            Some((Rival::Suspected { .. }, _)) | None => None,
         }
-        assert_eq!(detect(&[a], "10.0.0.2", soon), None);
-        // Each address has replaced the other.
-        let other = |host: &str| Some(host.to_owned());
-        assert_eq!(detect(&[a, b, a], "10.0.0.2", soon), other("10.0.0.1"));
-        assert_eq!(detect(&[a, b, a, b], "10.0.0.1", soon), other("10.0.0.2"));
-        // A restart, a third address or an old history is no evidence.
-        assert_eq!(detect(&[a, b, a], "10.0.0.1", soon), None);
-        assert_eq!(detect(&[a, b, a], "10.0.0.3", soon), None);
-        assert_eq!(detect(&[a, b, a], "10.0.0.2", DETECTION_WINDOW), None);
     }
 
-    #[test]
-    fn ended_session_is_not_a_duplicate() {
-        let now = SystemTime::UNIX_EPOCH;
-        let mut sessions = sessions(&["a", "b", "a"], now);
-        sessions[2].ended = Some((now, EndReason::Expired));
-        assert_eq!(duplicate_host(&sessions, "b", now), None);
-        assert_eq!(duplicate_host(&[], "b", now), None);
+    pub(super) fn set_duplicate(&mut self, duplicate: Duplicate, now: Instant) {
+        self.rival = Some((Rival::Copy(duplicate), now));
+    }
+
+    /// Records a new session. One agent may have called from both addresses, through two managers,
+    /// so this ends a suspicion.
+    pub(super) fn record_session(&mut self, host: Option<String>) {
+        self.holder = host;
+        self.rival
+            .take_if(|(rival, _)| matches!(rival, Rival::Suspected { .. }));
+    }
+
+    pub(super) fn record_heartbeat(&mut self) {
+        if let Some((Rival::Suspected { heartbeats_since }, _)) = &mut self.rival {
+            *heartbeats_since = heartbeats_since.saturating_add(1);
+        }
+    }
+
+    /// Forgets a rival that has stopped calling. Returns true if it was a copy.
+    pub(super) fn forget_silent_rival(&mut self, now: Instant) -> bool {
+        let rival = self.rival.take_if(|(_, at)| now >= *at + FORGET_AFTER);
+        matches!(rival, Some((Rival::Copy(_), _)))
+    }
+
+    /// Judges a caller at `host`. `is_live` is whether the node has a session that seems healthy.
+    pub(super) fn judge(&mut self, host: &str, is_live: bool, now: Instant) -> Verdict {
+        self.forget_silent_rival(now);
+        if let Some((Rival::Copy(duplicate), called_at)) = &mut self.rival {
+            if host == duplicate.original {
+                return Verdict::Admit;
+            }
+            if host == duplicate.copy {
+                *called_at = now;
+            }
+            return Verdict::Refuse(duplicate.clone());
+        }
+        let Some(original) = self.holder.clone().filter(|it| is_live && it != host) else {
+            return Verdict::Admit;
+        };
+        let heartbeats_since = match self.rival {
+            Some((Rival::Suspected { heartbeats_since }, _)) => heartbeats_since,
+            _ => 0,
+        };
+        if heartbeats_since < PROVING_HEARTBEATS {
+            self.rival = Some((Rival::Suspected { heartbeats_since }, now));
+            return Verdict::Wait;
+        }
+        let copy = host.to_owned();
+        let duplicate = Duplicate { original, copy };
+        self.set_duplicate(duplicate.clone(), now);
+        Verdict::Detected(duplicate)
     }
 }

@@ -19,13 +19,11 @@ use std::time::Duration;
 use prost_types::Timestamp;
 use tokio::time::Instant;
 
-use self::session::{EndReason, LiveSession, SessionRecord};
+use self::duplicate_node::{Claims, Duplicate, Verdict};
+use self::session::{EndReason, LiveSession};
 use super::deadline::Reason;
 use super::error::DispatcherError;
 use super::settings::RATE_LIMIT_COUNT;
-
-/// Sessions remembered per node, to detect two processes that share its identity.
-pub(crate) const HISTORY_MAX: usize = 8;
 
 /// Status message after a missed heartbeat.
 pub(crate) const MESSAGE_LATE: &str = "heartbeat missed";
@@ -61,7 +59,7 @@ struct Entry {
     is_late: bool,
     /// Whether the extra grace period has been granted since the last heartbeat.
     grace_granted: bool,
-    /// Whether the node has been refused a session since its last heartbeat; see `local_path`.
+    /// Whether the node has been refused a session since its last heartbeat.
     was_turned_away: bool,
     /// Sequence number of this node's latest `Session` call that was granted a session.
     latest_request: u64,
@@ -72,8 +70,7 @@ struct Entry {
     last_admitted_at: Option<Instant>,
     /// When the node last registered without an earlier session, as a new agent does.
     agent_started_at: Option<Timestamp>,
-    /// The latest sessions, oldest first.
-    history: Vec<SessionRecord>,
+    claims: Claims,
 }
 
 impl Entry {
@@ -100,9 +97,6 @@ impl Entry {
     fn end_session(&mut self, reason: EndReason) {
         if let Some(session) = self.session() {
             session.end(reason);
-            if let Some(record) = self.history.last_mut() {
-                record.ended = Some((crate::api::time::system_now(), reason));
-            }
         }
     }
 }
@@ -185,13 +179,29 @@ impl Registry {
         self.deadlines.set(entry, Some(deadline));
     }
 
-    /// Returns the address of a live process, other than the caller at `host`, that uses `node_id`.
-    pub(crate) fn duplicate_host(&self, node_id: &str, host: &str) -> Option<String> {
-        let entry = self.entries.get(node_id);
-        // Without an open stream there is no second process. A changed address alone proves
-        // nothing, since each manager may see the node under a different one.
-        let entry = entry.filter(|entry| entry.is_connected())?;
-        duplicate_node::duplicate_host(&entry.history, host, crate::api::time::system_now())
+    /// Decides whether a caller at `host` may have a new session.
+    pub(crate) fn judge_caller(&mut self, node_id: &str, host: &str, now: Instant) -> Verdict {
+        let is_live = !self.is_missing(node_id);
+        match self.entries.get_mut(node_id) {
+            Some(entry) => entry.claims.judge(host, is_live, now),
+            None => Verdict::Admit,
+        }
+    }
+
+    pub(crate) fn duplicate(&self, node_id: &str) -> Option<Duplicate> {
+        self.entries.get(node_id)?.claims.duplicate().cloned()
+    }
+
+    /// Records the copy of a node that an earlier leader has found.
+    pub(crate) fn add_duplicate(&mut self, node_id: &str, duplicate: Duplicate, now: Instant) {
+        let entry = ensure_entry(&mut self.entries, node_id);
+        entry.claims.set_duplicate(duplicate, now);
+    }
+
+    /// Forgets the copy of a node if it has stopped calling, and then returns true.
+    pub(crate) fn forget_silent_copy(&mut self, node_id: &str, now: Instant) -> bool {
+        let entry = self.entries.get_mut(node_id);
+        entry.is_some_and(|entry| entry.claims.forget_silent_rival(now))
     }
 
     /// Assigns a sequence number to a `Session` call, for [`Registry::record_request_if_latest`].
@@ -278,6 +288,7 @@ impl Registry {
         let entry = self.entries.get_mut(node_id);
         let entry = entry.ok_or(DispatcherError::NotRegistered)?;
         self.deadlines.set(entry, Some(deadline));
+        entry.claims.record_heartbeat();
         (entry.grace_granted, entry.was_turned_away) = (false, false);
         Ok(std::mem::take(&mut entry.is_late).then(|| Arc::clone(&entry.node_id)))
     }
@@ -309,10 +320,7 @@ impl Registry {
         entry.end_session(EndReason::Replaced);
         entry.set_presence(Presence::Registered(Arc::clone(&session)));
         self.deadlines.set(entry, Some(deadline));
-        if entry.history.len() == HISTORY_MAX {
-            entry.history.remove(0);
-        }
-        entry.history.push(SessionRecord { host, ended: None });
+        entry.claims.record_session(host);
         (session, was_late_or_down)
     }
 
@@ -327,7 +335,7 @@ impl Registry {
         self.entries.get(node_id)?.agent_started_at
     }
 
-    /// Records that a node is alive, but must wait for the manager of its own host.
+    /// Records that a node is alive, but must wait for its own manager or its former session.
     pub(crate) fn turn_away(&mut self, node_id: &str) {
         if let Some(entry) = self.entries.get_mut(node_id) {
             entry.was_turned_away = true;
@@ -380,7 +388,7 @@ impl Registry {
     /// Returns whether a node is expected to register with this leader, and has not tried to.
     pub(crate) fn is_absent(&self, node_id: &str) -> bool {
         self.entries.get(node_id).is_some_and(|entry| {
-            let has_called = entry.last_admitted_at.is_some() || !entry.history.is_empty();
+            let has_called = entry.last_admitted_at.is_some() || entry.latest_request != 0;
             matches!(entry.presence, Presence::Unknown) && !has_called
         })
     }
@@ -542,12 +550,10 @@ pub(super) mod tests {
         pub registered: bool,
         /// Time until the node is marked down or, if it is down, until its tasks are orphaned.
         pub deadline_in: Option<Duration>,
-        /// The last eight sessions, oldest first.
-        pub sessions: Vec<SessionRecord>,
     }
 
     impl Registry {
-        /// Returns a node's session state and history.
+        /// Returns a node's session state.
         pub(crate) fn report(&self, node_id: &str, now: Instant) -> Option<NodeReport> {
             let entry = self.entries.get(node_id)?;
             Some(NodeReport {
@@ -555,7 +561,6 @@ pub(super) mod tests {
                 deadline_in: entry
                     .deadline
                     .map(|deadline| deadline.saturating_duration_since(now)),
-                sessions: entry.history.clone(),
             })
         }
     }
@@ -614,13 +619,6 @@ pub(super) mod tests {
             "session invalid"
         );
         assert!(registry.session("n1", &second.id).is_ok());
-        let report = registry.report("n1", now).unwrap();
-        let ends: Vec<Option<EndReason>> = report
-            .sessions
-            .iter()
-            .map(|session| session.ended.map(|(_, end)| end))
-            .collect();
-        assert_eq!(ends, [Some(EndReason::Replaced), None]);
     }
 
     #[test]
@@ -807,19 +805,6 @@ pub(super) mod tests {
         registry.add_unknown("n3", now);
         assert!(registry.take_deadline_moved_earlier());
         assert!(!registry.take_deadline_moved_earlier());
-    }
-
-    #[test]
-    fn history_is_bounded() {
-        let mut registry = Registry::default();
-        let now = Instant::now();
-        for number in 0..20 {
-            registry.register("n1", Some(format!("10.0.0.{number}")), now + GRACE);
-        }
-        let sessions = registry.report("n1", now).unwrap().sessions;
-        assert_eq!(sessions.len(), HISTORY_MAX);
-        assert_eq!(sessions[7].host.as_deref(), Some("10.0.0.19"));
-        assert_eq!(sessions[7].ended, None);
     }
 
     #[tokio::test]

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::SystemTime;
 
 use tokio::sync::SetOnce;
 
@@ -87,13 +86,4 @@ impl Drop for OpenStream {
     fn drop(&mut self) {
         self.0.open_streams.fetch_sub(1, Ordering::Relaxed);
     }
-}
-
-/// One session in a node's history.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct SessionRecord {
-    /// The host from which the node connected, if known.
-    pub host: Option<String>,
-    /// When and why the session ended, or `None` if it is the current one.
-    pub ended: Option<(SystemTime, EndReason)>,
 }

@@ -1,6 +1,7 @@
 //! Tests of the dispatcher's RPCs over a real store, mostly in virtual time.
 
 mod assignments;
+mod copies;
 mod hostile;
 mod hosts;
 mod local_path;
@@ -37,7 +38,7 @@ const CLUSTER: &str = "c1";
 const LEADER: &str = "m1";
 
 impl Dispatcher {
-    /// Returns a node's session state and history.
+    /// Returns a node's session state.
     fn node_report(&self, node_id: &str) -> Option<registry::tests::NodeReport> {
         let active = self.active.load_full()?;
         active.registry.lock().report(node_id, Instant::now())

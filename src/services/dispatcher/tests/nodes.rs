@@ -292,8 +292,6 @@ async fn resumed_session_keeps_id_and_skips_rate_limit() {
     assert_eq!(description, description_of("host-9"));
     let report = harness.dispatcher.node_report("n1").unwrap();
     assert!(report.registered);
-    assert_eq!(report.sessions.len(), 1);
-    assert_eq!(report.sessions[0].host.as_deref(), Some("10.0.0.7"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -432,29 +430,4 @@ async fn local_agent_uses_manager_address() {
     harness.dispatcher.session(request).await.unwrap();
     let status = harness.get::<Node>(LEADER).status.clone().unwrap();
     assert_eq!(status.addr, "10.0.0.1");
-}
-
-#[tokio::test(start_paused = true)]
-async fn address_change_is_not_reported_as_duplicate_node() {
-    let harness = Harness::leading(without_rate_limit(), &[("n1", NodeState::Unknown)]).await;
-    let register_from = async |address: &str| {
-        let mut request = request_from("n1", SessionRequest::default());
-        let caller = request.extensions_mut().get_mut::<Caller>().unwrap();
-        caller.remote_addr = Some(address.parse().unwrap());
-        let session = harness.dispatcher.session(request).await;
-        session.unwrap().into_inner()
-    };
-    let addresses = ["10.0.0.7:1", "192.0.2.7:1"];
-    for address in addresses.iter().cycle().take(6) {
-        drop(register_from(address).await);
-        tokio::time::sleep(millis(1)).await;
-        assert_eq!(harness.node_status("n1"), (NodeState::Ready, String::new()));
-    }
-    // Replacing a session that is still open indicates two machines with the same node ID.
-    let mut feeds = Vec::new();
-    for address in addresses {
-        feeds.push(register_from(address).await);
-    }
-    let (_, message) = harness.node_status("n1");
-    assert!(message.starts_with("in use at two addresses"), "{message}");
 }
