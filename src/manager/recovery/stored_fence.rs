@@ -31,7 +31,8 @@ impl StoredFence {
             return;
         }
         let (dir, record) = (self.dir.clone(), self.fence.record().clone());
-        match blocking(move || write(&dir, &record).map(|()| record)).await {
+        let was_raised = self.stored.is_raised();
+        match blocking(move || write(&dir, &record, was_raised).map(|()| record)).await {
             Ok(record) => self.stored = record,
             Err(error) => tracing::warn!(%error, "cannot store the fence"),
         }
@@ -44,13 +45,15 @@ pub(super) fn read(dir: &StateDir, raft_id: u64) -> FenceRecord {
     FenceRecord::decode(raft_id, text.as_deref())
 }
 
-fn write(dir: &StateDir, record: &FenceRecord) -> Result<(), StateDirError> {
+fn write(dir: &StateDir, record: &FenceRecord, was_raised: bool) -> Result<(), StateDirError> {
     let result = Marker::Fence.set(dir, &record.encode());
     // A full disk can still hold the essential fact: an empty file is a fence, and no file is none.
-    match result {
-        Ok(()) => {}
-        Err(_) if record.is_raised() => Marker::Fence.set(dir, "")?,
-        Err(_) => Marker::Fence.clear(dir)?,
+    if result.is_err() && record.is_raised() != was_raised {
+        if record.is_raised() {
+            Marker::Fence.set(dir, "")?;
+        } else {
+            Marker::Fence.clear(dir)?;
+        }
     }
     result
 }
