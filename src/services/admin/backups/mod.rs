@@ -50,6 +50,8 @@ const STAGING_DIR: &str = "backup";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval for noticing that unprotected backups were removed.
 const RESCAN_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval for noticing new ones, as in a directory that was mounted late.
+const IDLE_RESCAN_INTERVAL: Duration = Duration::from_secs(300);
 const PASSPHRASE_FILE_BYTES_MAX: u64 = 4096;
 
 /// The backup settings of a manager.
@@ -330,18 +332,23 @@ impl Backups {
             let configured = self.parts.options.directory.clone();
             let cluster_id = self.parts.cluster_id.clone();
             let paths = blocking(move || unprotected::find(&dir, configured, &cluster_id)).await;
-            let has_any = !paths.is_empty();
+            let is_settled = paths.is_empty() && self.unlock_key_fingerprint().is_some();
+            let interval = if is_settled {
+                IDLE_RESCAN_INTERVAL
+            } else {
+                RESCAN_INTERVAL
+            };
             self.state.lock().unprotected = paths;
-            // Their removal matters only with autolock.
+            // They matter only with autolock.
             let rescan_due = async {
-                sleep(RESCAN_INTERVAL).await;
+                sleep(interval).await;
                 while self.unlock_key_fingerprint().is_none() {
                     sleep(RESCAN_INTERVAL).await;
                 }
             };
             tokio::select! {
                 () = self.changed.notified() => {}
-                () = rescan_due, if has_any => {}
+                () = rescan_due => {}
             }
         }
     }
