@@ -274,6 +274,7 @@ autolock() {
     systemctl start swarmd
     says Locked property swarmd StatusText
     says "swarmd is locked" install
+    says "swarmctl unlock" fails swarmd-pair disable
 
     step "an unlock does not wait for an Engine that waits for the manager"
     systemctl --quiet stop docker

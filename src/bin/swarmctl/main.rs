@@ -225,6 +225,9 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Cluster(cluster::Command::Recover(args)) => {
             return cluster::recover::run(&cli.socket, args).await;
         }
+        Command::Cluster(cluster::Command::CheckStop) => {
+            return cluster::check_stop::run(&cli.socket).await;
+        }
         Command::Migrate(args) => return migrate::run(&cli.socket, format, args).await,
         _ => {}
     }

@@ -2,6 +2,7 @@
 
 pub(super) mod backup;
 pub(super) mod ca;
+pub(super) mod check_stop;
 pub(super) mod recover;
 pub(super) mod token;
 pub(super) mod unlock;
@@ -55,6 +56,9 @@ pub enum Command {
     /// Writes that only the other managers hold are lost. If several survive, compare their dry
     /// runs first.
     Recover(recover::Args),
+    /// Fail if the cluster has no quorum without this manager
+    #[command(hide = true)]
+    CheckStop,
     /// Rotate the key that encrypts this manager's data at rest
     ///
     /// The manager keeps serving; `cluster status` shows the progress. Each manager has its own
@@ -161,6 +165,7 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
         Command::Ls { quiet } => list(context, quiet).await,
         Command::Inspect { cluster } => inspect(context, &cluster).await,
         Command::Tokens => print_tokens(context).await,
+        Command::CheckStop => check_stop::run(&context.socket).await,
         Command::Recover(args) => recover::run(&context.socket, &args).await,
         Command::RotateDataKey => rotate_data_key(context).await,
         Command::RotateKek => unlock::rotate_kek(context).await,
