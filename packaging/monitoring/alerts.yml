@@ -99,6 +99,11 @@ groups:
         for: 1m
         annotations:
           summary: Node {{ $labels.subject }} accepts no tasks
+      - alert: SwarmNodeCopied
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="node_copied"})
+        for: 1m
+        annotations:
+          summary: A copy of node {{ $labels.subject }} is running
       - alert: SwarmAddressesLow
         expr: max by (job, severity, subject) (swarm_doctor_finding{check="addresses_low"})
         for: 5m

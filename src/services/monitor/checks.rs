@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::facts::{Facts, Manager};
+use super::kinds::Kind;
 use super::workload::{REASON_ADDRESSES, ServiceFacts, Workload, age_secs};
 use crate::api::admin::{
     Fault, Finding, KeepReason, MemberStatus, SplitBrainPeer, StatusResponse, Validity,
@@ -23,6 +24,7 @@ use crate::api::types::node_status::State;
 use crate::api::types::update_status::UpdateState;
 use crate::raft::{QuorumStatus, Voter, check_removal};
 use crate::services::diagnosis::Diagnosis;
+use crate::services::dispatcher::Duplicate;
 use crate::services::remedy::{self, Remedy};
 use crate::storage::dir::files::parent_of;
 use crate::storage::dir::remedy::{Remedy as StorageRemedy, shell_word};
@@ -82,6 +84,7 @@ pub(super) fn evaluate(facts: &Facts) -> Vec<Finding> {
     checks.certificates();
     checks.nodes();
     checks.stuck_nodes();
+    checks.copied_nodes();
     checks.addresses();
     checks.older_managers();
     let problems = data_problems(&facts.workload).into_iter();
@@ -133,9 +136,9 @@ pub(crate) fn diagnose_store(view: &crate::storage::ReadTx, now: i64) -> Vec<Pro
 /// Returns the problems with the data of services.
 fn data_problems(workload: &Workload) -> Vec<Problem> {
     let mut problems = Vec::new();
-    let mut add = |check: &str, severity: &str, subject: &str, message, remedies| {
+    let mut add = |kind: Kind, severity: &str, subject: &str, message, remedies| {
         let finding = Finding {
-            check: check.to_owned(),
+            check: kind.check().to_owned(),
             severity: severity.to_owned(),
             subject: subject.to_owned(),
             message,
@@ -150,7 +153,7 @@ fn data_problems(workload: &Workload) -> Vec<Problem> {
             if !diagnosis.may_pass || workload.now.saturating_sub(wait.since) > PENDING_SECS_MAX {
                 let message = format!("task {} {}", wait.task, diagnosis.text);
                 add(
-                    "volume_unavailable",
+                    Kind::VolumeUnavailable,
                     CRITICAL,
                     name,
                     message,
@@ -161,7 +164,7 @@ fn data_problems(workload: &Workload) -> Vec<Problem> {
         for (slot, diagnosis) in &service.data.left {
             let message = format!("task {name}.{slot} {}", diagnosis.text);
             add(
-                "volume_left_behind",
+                Kind::VolumeLeftBehind,
                 CRITICAL,
                 name,
                 message,
@@ -170,7 +173,7 @@ fn data_problems(workload: &Workload) -> Vec<Problem> {
         }
         if let Some(Diagnosis { text, remedies, .. }) = &service.data.missed {
             let message = format!("job {name} {text}");
-            add("volume_missed", WARNING, name, message, remedies.clone());
+            add(Kind::VolumeMissed, WARNING, name, message, remedies.clone());
         }
         if service.data.overlaps_in_updates {
             let message = format!(
@@ -179,7 +182,7 @@ fn data_problems(workload: &Workload) -> Vec<Problem> {
             );
             let service = name.to_owned();
             add(
-                "volume_shared",
+                Kind::VolumeShared,
                 WARNING,
                 name,
                 message,
@@ -193,7 +196,7 @@ fn data_problems(workload: &Workload) -> Vec<Problem> {
         let message =
             format!("these services start on an empty volume if their node is down: {names}");
         add(
-            "volume_unprotected",
+            Kind::VolumeUnprotected,
             WARNING,
             CLUSTER,
             message,
@@ -211,7 +214,7 @@ pub(super) fn note_socket_mounts(facts: &Facts) -> Option<Finding> {
     });
     let names = format_names(services);
     (!names.is_empty()).then(|| Finding {
-        check: "docker_socket".to_owned(),
+        check: Kind::DockerSocket.check().to_owned(),
         severity: "note".to_owned(),
         subject: CLUSTER.to_owned(),
         message: format!(
@@ -281,17 +284,17 @@ impl Checks<'_> {
         checks
     }
 
-    /// Adds a finding. `check` is the name that alert rules use, and `subject` the affected object.
+    /// Adds a finding. `subject` is the affected object.
     fn add(
         &mut self,
-        check: &str,
+        kind: Kind,
         severity: &str,
         subject: &str,
         message: impl Into<String>,
         fix: impl Into<String>,
     ) -> &mut Finding {
         self.findings.push_mut(Finding {
-            check: check.to_owned(),
+            check: kind.check().to_owned(),
             severity: severity.to_owned(),
             subject: subject.to_owned(),
             message: message.into(),
@@ -313,9 +316,14 @@ impl Checks<'_> {
         for (check, count) in counts {
             if count > FINDINGS_PER_CHECK_MAX {
                 let omitted = count - FINDINGS_PER_CHECK_MAX;
-                let message = format!("{omitted} more findings of this kind");
-                let fix = "fix the others, then run `swarmctl doctor` again";
-                self.add(&check, WARNING, CLUSTER, message, fix);
+                self.findings.push(Finding {
+                    check,
+                    severity: WARNING.to_owned(),
+                    subject: CLUSTER.to_owned(),
+                    message: format!("{omitted} more findings of this kind"),
+                    fix: "fix the others, then run `swarmctl doctor` again".to_owned(),
+                    task_error: String::new(),
+                });
             }
         }
         self.findings
@@ -324,14 +332,14 @@ impl Checks<'_> {
     /// Adds a finding about a running manager that cannot do its part; see `obstacle_fix`.
     fn add_obstacle(
         &mut self,
-        check: &str,
+        kind: Kind,
         severity: &str,
         subject: &str,
         message: String,
         fix: String,
     ) {
         self.obstacle_fix.get_or_insert_with(|| fix.clone());
-        self.add(check, severity, subject, message, fix);
+        self.add(kind, severity, subject, message, fix);
     }
 
     /// Spells out a remedy for this manager's host.
@@ -361,7 +369,7 @@ impl Checks<'_> {
         let is_electing = quorum.has_quorum() && raft.leaderless_seconds <= LEADERLESS_SECS_MAX;
         if quorum.voters > 0 && raft.leader_raft_id == 0 && !is_electing {
             let (message, fix) = self.no_leader();
-            self.add("quorum_lost", CRITICAL, CLUSTER, message, fix);
+            self.add(Kind::QuorumLost, CRITICAL, CLUSTER, message, fix);
         }
     }
 
@@ -371,8 +379,11 @@ impl Checks<'_> {
             .managers()
             .flat_map(|manager| &manager.status.split_brain);
         let other = others.min_by_key(|other| other.left_behind);
-        let (cause, fix) = match other {
-            _ if facts.local.status.fenced => self.fenced(other.filter(|other| !other.left_behind)),
+        let (kind, (cause, fix)) = match other {
+            _ if facts.local.status.fenced => {
+                let successor = other.filter(|other| !other.left_behind);
+                (Kind::Fenced, self.fenced(successor))
+            }
             None => return,
             // A manager that was left behind has no part in this side's quorum.
             Some(SplitBrainPeer {
@@ -385,13 +396,13 @@ impl Checks<'_> {
                 let fix = format!(
                     "`swarmctl cluster status` on the manager at {addr} shows how to rejoin"
                 );
-                self.add("split_brain", CRITICAL, CLUSTER, message, fix);
+                self.add(Kind::PeerLeftBehind, CRITICAL, CLUSTER, message, fix);
                 return;
             }
-            Some(other) => self.two_sides(other),
+            Some(other) => (Kind::SplitBrain, self.two_sides(other)),
         };
         let message = format!("split brain: {cause}");
-        self.add_obstacle("split_brain", CRITICAL, CLUSTER, message, fix);
+        self.add_obstacle(kind, CRITICAL, CLUSTER, message, fix);
     }
 
     /// Returns the cause of this manager's fence, and both ways out.
@@ -481,17 +492,17 @@ impl Checks<'_> {
                     fix += &format!("; if it is lost for good, `swarmctl node demote {id}`");
                 }
                 let message = format!("{manager} is unreachable");
-                self.add("manager_unreachable", WARNING, name, message, fix);
+                self.add(Kind::ManagerUnreachable, WARNING, name, message, fix);
             }
             Fault::Locked => {
                 let message = format!("{manager} is locked");
                 let fix = format!("run `swarmctl unlock` on the manager at {addr}");
-                self.add_obstacle("manager_unreachable", WARNING, name, message, fix);
+                self.add_obstacle(Kind::PeerLocked, WARNING, name, message, fix);
             }
             Fault::DiskFull => {
                 let message = format!("{manager} is waiting for disk space");
                 let fix = format!("on the manager at {addr}, {DISK_FIX}");
-                self.add_obstacle("manager_unhealthy", WARNING, name, message, fix);
+                self.add_obstacle(Kind::DiskFull, WARNING, name, message, fix);
             }
             Fault::Storage => {
                 let message = format!("{manager}: {}", member.storage_error);
@@ -508,7 +519,7 @@ impl Checks<'_> {
                         "repair the manager at {addr}; `journalctl -u swarmd` there has the details"
                     )
                 };
-                self.add_obstacle("manager_unhealthy", WARNING, name, message, fix);
+                self.add_obstacle(Kind::StorageFault, WARNING, name, message, fix);
             }
             Fault::Untrusted => self.untrusted(name, &manager, addr),
         }
@@ -520,7 +531,7 @@ impl Checks<'_> {
              root CA rotation"
         );
         let fix = format!("compare `swarmctl cluster status` here and on the manager at {addr}");
-        self.add_obstacle("manager_unhealthy", WARNING, subject, message, fix);
+        self.add_obstacle(Kind::Untrusted, WARNING, subject, message, fix);
     }
 
     /// Reports a demotion that waits because the remaining managers would have no quorum.
@@ -550,7 +561,7 @@ impl Checks<'_> {
         };
         let message = format!("demotion of manager {name} is deferred: {cause}");
         let fix = format!("{action}, or cancel with `swarmctl node promote {id}`");
-        self.add("manager_unhealthy", WARNING, name, message, fix);
+        self.add(Kind::DemotionDeferred, WARNING, name, message, fix);
     }
 
     fn replication(&mut self, member: &MemberStatus) {
@@ -559,7 +570,7 @@ impl Checks<'_> {
         if member.reachable && !member.learner && lag > LAG_ENTRIES_MAX {
             let message = format!("manager {name} is {lag} log entries behind the leader");
             let fix = "check its disk and network; `swarmctl cluster status` shows progress";
-            self.add("follower_lag", WARNING, name, message, fix);
+            self.add(Kind::FollowerLag, WARNING, name, message, fix);
         }
         // A member's tick is 0 until it has been contacted.
         let tick = member.raft_tick_ms;
@@ -571,7 +582,7 @@ impl Checks<'_> {
                 own.raft_tick_ms, own.name
             );
             let fix = "start all managers with the same `--raft-tick`";
-            self.add("manager_unhealthy", WARNING, name, message, fix);
+            self.add(Kind::TicksDiffer, WARNING, name, message, fix);
         }
     }
 
@@ -601,7 +612,7 @@ impl Checks<'_> {
             "the managers hold different data at index {}: {cause}",
             report.index
         );
-        self.add("state_diverged", CRITICAL, CLUSTER, message, fix);
+        self.add(Kind::StateDiverged, CRITICAL, CLUSTER, message, fix);
     }
 
     fn manager(&mut self, status: &StatusResponse) {
@@ -609,18 +620,18 @@ impl Checks<'_> {
         if status.locked {
             let message = "this manager is locked and takes no part in the cluster";
             let fix = "`swarmctl unlock`";
-            self.add("manager_locked", CRITICAL, name, message, fix);
+            self.add(Kind::ManagerLocked, CRITICAL, name, message, fix);
         }
         for part in &status.unhealthy {
             let message = format!("manager {name}: {}: {}", part.name, part.reason);
             let fix = "read `journalctl -u swarmd` there, then `systemctl restart swarmd`";
-            self.add("manager_unhealthy", CRITICAL, name, message, fix);
+            self.add(Kind::ComponentStalled, CRITICAL, name, message, fix);
         }
         if !status.log_repair.is_empty() {
             let repair = &status.log_repair;
             let message = format!("manager {name}: {repair}; that entry was already applied");
             let fix = "check its disk; `systemctl restart swarmd` there clears this warning";
-            self.add("manager_unhealthy", WARNING, name, message, fix);
+            self.add(Kind::LogRepaired, WARNING, name, message, fix);
         }
     }
 
@@ -629,7 +640,7 @@ impl Checks<'_> {
             let message = format!("cannot read this manager's store: {error}");
             let fix = "stop it and run `swarm-db verify` on its state directory";
             let id = &self.facts.local.status.host_id;
-            self.add("manager_unhealthy", CRITICAL, id, message, fix);
+            self.add(Kind::StoreUnreadable, CRITICAL, id, message, fix);
         }
     }
 
@@ -641,7 +652,7 @@ impl Checks<'_> {
         {
             let message = format!("manager {name} has {} MiB of disk space left", free >> 20);
             let severity = critical_if(free < DISK_CRITICAL_BYTES);
-            self.add("low_disk", severity, name, message, DISK_FIX);
+            self.add(Kind::LowDisk, severity, name, message, DISK_FIX);
         }
     }
 
@@ -651,7 +662,7 @@ impl Checks<'_> {
         if !error.is_empty() {
             let message = format!("manager {name} cannot pair with its Docker Engine: {error}");
             let fix = "remove that cause there; `journalctl -u swarmd` shows each new attempt";
-            self.add("pairing_failed", CRITICAL, name, message, fix);
+            self.add(Kind::PairingFailed, CRITICAL, name, message, fix);
         }
         if !manager.host.bypassed_plugins.is_empty() {
             let plugins = manager.host.bypassed_plugins.join(", ");
@@ -660,12 +671,12 @@ impl Checks<'_> {
             );
             let fix = "keep restricted users from its Docker socket, and give them a \
                        `listen-docker-api` socket with a role; then remove the plugins";
-            self.add("plugin_bypassed", WARNING, name, message, fix);
+            self.add(Kind::PluginBypassed, WARNING, name, message, fix);
         }
         for container in &manager.host.stale_mounts {
             let message = format!("container {container} on {name} mounts a former Docker socket");
             let fix = format!("run `{}` there", stale_mount_command(container));
-            self.add("stale_socket", WARNING, name, message, fix);
+            self.add(Kind::StaleSocket, WARNING, name, message, fix);
         }
     }
 
@@ -680,7 +691,7 @@ impl Checks<'_> {
                 "the last backup of manager {name} failed: {}",
                 backups.error
             );
-            self.add("backup_failed", WARNING, name, message, fix);
+            self.add(Kind::BackupFailed, WARNING, name, message, fix);
         }
         for path in backups
             .unprotected
@@ -696,13 +707,13 @@ impl Checks<'_> {
                  a safe place, or give it up with `rm -r {}`",
                 shell_word(path)
             );
-            self.add("backup_unprotected", WARNING, name, message, fix);
+            self.add(Kind::BackupUnprotected, WARNING, name, message, fix);
         }
         if backups.outdated {
             let message = format!(
                 "the last backup of manager {name} predates a rotation of the root CA or unlock key"
             );
-            self.add("backup_stale", WARNING, name, message, fix);
+            self.add(Kind::BackupStale, WARNING, name, message, fix);
         }
         let interval = backups.interval_seconds as i64;
         let age = manager
@@ -712,7 +723,7 @@ impl Checks<'_> {
             let (age, interval) = (format_duration(age), format_duration(interval));
             let message =
                 format!("manager {name} has had no backup for {age} (due every {interval})");
-            self.add("backup_stale", WARNING, name, message, fix);
+            self.add(Kind::BackupStale, WARNING, name, message, fix);
         }
     }
 
@@ -730,7 +741,7 @@ impl Checks<'_> {
         };
         let message = format!("manager {name} cannot send notifications: {cause}");
         let fix = format!("{action}, then run `swarmctl doctor --notify-test` there");
-        self.add("notify_failed", WARNING, name, message, fix);
+        self.add(Kind::NotifyFailed, WARNING, name, message, fix);
     }
 
     fn certificates(&mut self) {
@@ -744,13 +755,13 @@ impl Checks<'_> {
                     "`swarmctl node renew {id}`; without a leader, stop the manager and run \
                      `swarm-db renew-certs` on its state directory"
                 );
-                self.add("certificate_expiring", severity, name, message, fix);
+                self.add(Kind::CertificateExpiring, severity, name, message, fix);
             }
         }
         if let Some((severity, expiry)) = expiry(facts.local.root_certificate, facts.local.now) {
             let message = format!("the root CA certificate {expiry}");
             let fix = "`swarmctl ca rotate`";
-            self.add("certificate_expiring", severity, CLUSTER, message, fix);
+            self.add(Kind::RootExpiring, severity, CLUSTER, message, fix);
         }
     }
 
@@ -767,9 +778,10 @@ impl Checks<'_> {
             if node.state != State::Down || node.availability == Availability::Drain {
                 continue;
             }
-            let (message, fix) = match member {
+            let (kind, message, fix) = match member {
                 Some(member) if !member.reachable => continue,
                 Some(_) if node.swarmd_id.is_some() => (
+                    Kind::EngineDown,
                     format!(
                         "the Docker Engine of manager {} reaches no manager",
                         node.name
@@ -777,6 +789,7 @@ impl Checks<'_> {
                     "run `systemctl start docker` there, or read `journalctl -u docker`".to_owned(),
                 ),
                 None if node.is_manager => (
+                    Kind::FormerManagerDown,
                     format!("former manager {} is down or fenced", node.name),
                     format!(
                         "`swarmctl cluster status` there shows how to rejoin; if it is lost for \
@@ -784,11 +797,12 @@ impl Checks<'_> {
                     ),
                 ),
                 _ => (
+                    Kind::NodeDown,
                     format!("node {} is down", node.name),
                     format!("start it, or remove it with `swarmctl node rm {id}`"),
                 ),
             };
-            self.add("node_down", WARNING, &node.name, message, fix);
+            self.add(kind, WARNING, &node.name, message, fix);
         }
     }
 
@@ -813,8 +827,27 @@ impl Checks<'_> {
                     "correct any endless template in the services of `docker node ps {id}`, then \
                      run `systemctl restart docker` there, which stops its containers"
                 );
-                self.add("node_stuck", WARNING, &node.name, message, fix);
+                self.add(Kind::NodeStuck, WARNING, &node.name, message, fix);
             }
+        }
+    }
+
+    fn copied_nodes(&mut self) {
+        for node in self.facts.workload.nodes.values() {
+            let Some(Duplicate { original, copy }) = &node.duplicate else {
+                continue;
+            };
+            let name = &node.name;
+            let message = format!(
+                "node {name} has run at {original} and at {copy}, so its disk was copied; only \
+                 {original} gets tasks"
+            );
+            let fix = format!(
+                "run `docker swarm leave` on the host at {copy}, and join it as a new node; or, to \
+                 go on with its volumes instead, shut both hosts down, and after a minute start \
+                 only that one"
+            );
+            self.add(Kind::NodeCopied, WARNING, name, message, fix);
         }
     }
 
@@ -825,7 +858,7 @@ impl Checks<'_> {
             let size = network.used.saturating_add(free);
             if free <= size / 10 {
                 let message = format!("network {name} has {free} of {size} addresses free");
-                self.add("addresses_low", WARNING, name, message, ADDRESSES_FIX);
+                self.add(Kind::AddressesLow, WARNING, name, message, ADDRESSES_FIX);
             }
         }
         for name in facts
@@ -835,14 +868,14 @@ impl Checks<'_> {
         {
             let message = format!("a task of service {name} shares its address with another task");
             let fix = format!("`swarmctl service update --force {name}`");
-            self.add("address_conflict", WARNING, name, message, fix);
+            self.add(Kind::AddressConflict, WARNING, name, message, fix);
         }
         let (used, size) = (facts.workload.pool_used, facts.workload.pool_size);
         if used * 10 > size * 9 {
             let message = "over 90% of the default address pool is in use";
             let fix = "remove unused networks with `swarmctl network rm`, or give new ones a \
                        `--subnet` outside the pool";
-            self.add("addresses_low", WARNING, CLUSTER, message, fix);
+            self.add(Kind::AddressesLow, WARNING, CLUSTER, message, fix);
         }
     }
 
@@ -869,7 +902,7 @@ impl Checks<'_> {
             let message = format!(
                 "if manager {name} leads, a task may start without its data or beside its predecessor"
             );
-            self.add("volume_unprotected", WARNING, name, message, fix);
+            self.add(Kind::OlderManager, WARNING, name, message, fix);
         }
     }
 
@@ -900,7 +933,7 @@ impl Checks<'_> {
             let task = short_task_name(task);
             let message = format!("task {task} has failed {} times in a row", failures.count);
             let fix = fix("correct the service or roll it back");
-            let finding = self.add("crash_loop", WARNING, name, message, fix);
+            let finding = self.add(Kind::CrashLoop, WARNING, name, message, fix);
             finding.task_error = failures.error.clone();
         }
         let updated_at = object.meta().updated_at.unwrap_or_default().seconds;
@@ -912,7 +945,7 @@ impl Checks<'_> {
             let tasks = format_task_count(service.progress.unfilled());
             let message = format!("{tasks} of service {name} will not be restarted");
             let fix = fix(&format!("`swarmctl service update --force {name}`"));
-            let finding = self.add("restarts_exhausted", WARNING, name, message, fix);
+            let finding = self.add(Kind::RestartsExhausted, WARNING, name, message, fix);
             finding.task_error = failures::cause(task);
         }
     }
@@ -927,7 +960,7 @@ impl Checks<'_> {
         };
         if !state.failure.is_empty() {
             let message = format!("the last run of job {name} failed");
-            let finding = self.add("job_failed", WARNING, name, message, fix("logs"));
+            let finding = self.add(Kind::JobFailed, WARNING, name, message, fix("logs"));
             finding.task_error = state.failure.clone();
         }
         if state.missed != 0 {
@@ -936,7 +969,7 @@ impl Checks<'_> {
                  leader",
                 rfc3339_secs(state.missed)
             );
-            self.add("job_missed", WARNING, name, message, fix("ps"));
+            self.add(Kind::JobMissed, WARNING, name, message, fix("ps"));
         }
     }
 
@@ -952,10 +985,16 @@ impl Checks<'_> {
             let age = format_duration(pending.age_secs);
             let message = format!("{tasks} of service {name} pending for {age}: {cause}");
             if *reason == REASON_ADDRESSES {
-                self.add("subnet_exhausted", CRITICAL, name, message, ADDRESSES_FIX);
+                self.add(
+                    Kind::SubnetExhausted,
+                    CRITICAL,
+                    name,
+                    message,
+                    ADDRESSES_FIX,
+                );
             } else if pending.age_secs > PENDING_SECS_MAX {
                 let fix = format!("`swarmctl service explain {name}` lists what would help");
-                self.add("tasks_pending", WARNING, name, message, fix);
+                self.add(Kind::TasksPending, WARNING, name, message, fix);
             }
         }
     }
@@ -992,7 +1031,7 @@ impl Checks<'_> {
             "remove the cause that `swarmctl service explain {name}` shows, or run \
              `swarmctl service {remedy} {name}`"
         );
-        self.add("update_blocked", WARNING, name, message, fix);
+        self.add(Kind::UpdateBlocked, WARNING, name, message, fix);
     }
 }
 

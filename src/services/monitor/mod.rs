@@ -8,6 +8,7 @@
 //! - `facts`, `workload`: the state of the managers and a summary of the store, respectively.
 //! - `data`: the part of that summary about local volumes.
 //! - `checks`: the pure function from facts to findings.
+//! - `kinds`: the table of all kinds of findings.
 //! - `gauges`, `page`, `http`: the output formats and their servers.
 //! - `notify`: messages about findings. Only with a receiver are facts collected periodically.
 
@@ -17,6 +18,7 @@ mod data;
 mod facts;
 mod gauges;
 pub(crate) mod http;
+mod kinds;
 pub mod notify;
 mod page;
 #[cfg(test)]

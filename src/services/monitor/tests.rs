@@ -46,16 +46,12 @@ pub(super) fn healthy() -> Facts {
     facts
 }
 
-/// Returns the findings after a change to a healthy cluster. Asserts that each one suggests a
-/// command, has an alert rule and is documented.
+/// Returns the findings after a change to a healthy cluster. Asserts that each suggests a command.
 fn findings(change: impl FnOnce(&mut Facts)) -> String {
     let mut facts = healthy();
     change(&mut facts);
     let names = checks::evaluate(&facts).into_iter().map(|finding| {
         assert!(finding.fix.contains('`'), "no command: {finding:?}");
-        let selector = format!("check=\"{}\"", finding.check);
-        assert!(include_str!("../../../packaging/monitoring/alerts.yml").contains(&selector));
-        assert!(include_str!("../../../docs/monitoring.md").contains(&finding.check));
         format!("{} {}", finding.severity, finding.check)
     });
     names.collect::<Vec<_>>().join(", ")
@@ -107,7 +103,7 @@ fn forced_recovery_is_not_advised_while_the_quorum_may_return() {
     let advice = |change: fn(&mut StatusResponse)| {
         let mut status = without_quorum();
         change(&mut status);
-        // Each finding has a command, an alert rule and documentation.
+        // Each finding has a command.
         findings(|facts| facts.local.status = status.clone());
         let findings = checks::evaluate_status(status.clone());
         let quorum_lost = findings.iter().find(|each| each.check == "quorum_lost");

@@ -22,6 +22,7 @@ use crate::api::types::{Network, Node, NodeRole, Service, Task};
 use crate::api::{naming, pair};
 use crate::services::allocator;
 use crate::services::bootstrap::default_cluster;
+use crate::services::dispatcher::Duplicate;
 use crate::services::orchestrator::jobs::{cron, schedule};
 use crate::services::progress::{Nodes, Progress, TaskScan};
 use crate::services::scheduler::requirements::{self, PENDING_REASONS};
@@ -72,6 +73,7 @@ pub(super) struct NodeFacts {
     pub is_manager: bool,
     /// The earliest assigned task that the node has not reported on, with its time of assignment.
     pub unaccepted: Option<(i64, Arc<Task>)>,
+    pub duplicate: Option<Duplicate>,
 }
 
 #[derive(Default)]
@@ -221,6 +223,7 @@ fn node_facts(node: &Node) -> NodeFacts {
         swarmd_id: pair::hidden_swarmd_id(node).map(str::to_owned),
         is_manager: pair::effective_role(node) == NodeRole::Manager as i32,
         unaccepted: None,
+        duplicate: Duplicate::of(node),
     }
 }
 

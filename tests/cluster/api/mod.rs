@@ -6,4 +6,5 @@ pub mod docker_api;
 pub mod monitoring;
 pub mod networks;
 pub mod orchestrate;
+pub mod remedies;
 pub mod streams;

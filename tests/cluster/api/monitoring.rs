@@ -7,6 +7,7 @@ use std::net::{TcpListener, TcpStream};
 use serde_json::Value;
 use swarm_manager::api::types::ListServiceStatusesRequest;
 
+use super::remedies::{commands, follow, run};
 use crate::harness::members::{PROCESS_EXECUTOR, id_of, kill_together, wait_converged};
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::Swarmd;
@@ -14,8 +15,8 @@ use crate::harness::{DAY_SECS, TIMEOUT, assert_contains, failure_stderr, free_po
 use crate::security::autolock::{enable_autolock, write_unlock_key};
 
 /// The exit codes of `swarmctl doctor`.
-const EXIT_WARNING: i32 = 4;
-const EXIT_CRITICAL: i32 = 5;
+pub const EXIT_WARNING: i32 = 4;
+pub const EXIT_CRITICAL: i32 = 5;
 
 /// Prepares a manager with a test clock, a metrics port and a status page (`ui`) port.
 fn prepare(flags: &[&str]) -> Swarmd {
@@ -30,7 +31,7 @@ fn prepare(flags: &[&str]) -> Swarmd {
     node
 }
 
-fn prepare_joiner(first: &Swarmd) -> Swarmd {
+pub fn prepare_joiner(first: &Swarmd) -> Swarmd {
     prepare(&[
         "--join-addr",
         &first.remote(),
@@ -39,13 +40,13 @@ fn prepare_joiner(first: &Swarmd) -> Swarmd {
     ])
 }
 
-fn start(flags: &[&str]) -> Swarmd {
+pub fn start(flags: &[&str]) -> Swarmd {
     let mut node = prepare(flags);
     node.start_and_wait_ready();
     node
 }
 
-fn ctl(node: &Swarmd, command: &str) -> String {
+pub fn ctl(node: &Swarmd, command: &str) -> String {
     node.ctl(&command.split_whitespace().collect::<Vec<_>>())
 }
 
@@ -70,7 +71,7 @@ fn request(node: &Swarmd, port: &str, method_and_path: &str, host: &str) -> Stri
 }
 
 /// Waits until a line of the metrics starts with `sample`, and returns the metrics.
-fn wait_metric(node: &Swarmd, sample: &str) -> String {
+pub fn wait_metric(node: &Swarmd, sample: &str) -> String {
     wait_for(sample, TIMEOUT, || {
         let text = request(node, "metrics", "GET /metrics", "localhost");
         if text.contains(&format!("\n{sample}")) {
@@ -82,7 +83,7 @@ fn wait_metric(node: &Swarmd, sample: &str) -> String {
 }
 
 /// Waits until doctor reports exactly `checks` and exits with `code`. Returns the findings.
-fn wait_findings(node: &Swarmd, code: i32, checks: &[&str]) -> Vec<Value> {
+pub fn wait_findings(node: &Swarmd, code: i32, checks: &[&str]) -> Vec<Value> {
     wait_for(&format!("doctor reports {checks:?}"), TIMEOUT, || {
         let output = node.ctl_output(&["doctor", "--format", "json"]);
         let findings: Vec<Value> = serde_json::from_slice(&output.stdout).unwrap_or_default();
@@ -100,7 +101,7 @@ fn wait_findings(node: &Swarmd, code: i32, checks: &[&str]) -> Vec<Value> {
     })
 }
 
-fn wait_no_findings(node: &Swarmd) {
+pub fn wait_no_findings(node: &Swarmd) {
     wait_for("doctor is silent", TIMEOUT, || {
         let output = node.ctl_output(&["doctor"]);
         let is_silent =
@@ -139,7 +140,7 @@ fn doctor_reports_lost_quorum_locked_manager_and_expiring_certificate() {
     let key = enable_autolock(&nodes);
     nodes[1].kill();
     nodes[1].spawn();
-    wait_findings(&nodes[1], EXIT_CRITICAL, &["manager_locked"]);
+    let locked = wait_findings(&nodes[1], EXIT_CRITICAL, &["manager_locked"]);
     wait_metric(&nodes[1], "swarm_node_locked 1\n");
     let metrics = wait_metric(&nodes[1], "swarm_manager_networks_total 0\n");
     let mut gauges = metrics
@@ -151,15 +152,14 @@ fn doctor_reports_lost_quorum_locked_manager_and_expiring_certificate() {
         EXIT_CRITICAL,
         &["quorum_lost", "manager_unreachable"],
     );
-    assert!(
-        findings[1]["fix"].to_string().contains("swarmctl unlock"),
-        "{findings:?}"
-    );
+    let unlock = commands(&locked, "manager_locked").remove(0);
+    assert_eq!(commands(&findings, "manager_unreachable"), [&*unlock]);
     // One manager is reachable and two are needed.
     wait_metric(&nodes[0], "swarm_raft_quorum_margin -1\n");
 
-    let [flag, file] = write_unlock_key(&nodes[1], &key);
-    nodes[1].ctl(&["unlock", &flag, &file]);
+    let [_, key_file] = write_unlock_key(&nodes[1], &key);
+    let unlock = format!("{unlock} <{key_file}");
+    run(&nodes[1], &unlock);
     nodes.iter().for_each(wait_no_findings);
 
     // Without a quorum, the 90-day certificate cannot be renewed.
@@ -169,12 +169,17 @@ fn doctor_reports_lost_quorum_locked_manager_and_expiring_certificate() {
         EXIT_CRITICAL,
         &["quorum_lost", "manager_unreachable"],
     );
-    nodes[0].set_clock(85 * DAY_SECS);
-    wait_findings(
+    nodes.iter().for_each(|node| node.set_clock(85 * DAY_SECS));
+    let findings = wait_findings(
         &nodes[0],
         EXIT_CRITICAL,
         &["quorum_lost", "manager_unreachable", "certificate_expiring"],
     );
+    nodes[1].start_and_wait_for_socket();
+    run(&nodes[1], &unlock);
+    wait_converged(&nodes);
+    run(&nodes[0], &commands(&findings, "certificate_expiring")[0]);
+    nodes.iter().for_each(wait_no_findings);
 }
 
 #[test]
@@ -215,16 +220,7 @@ fn doctor_names_a_backup_from_before_autolock() {
     enable_autolock(std::slice::from_ref(&node));
 
     let findings = wait_findings(&node, EXIT_WARNING, &["backup_unprotected"]);
-    let socket = [("SWARM_SOCKET", node.socket().display().to_string())];
-    for command in findings[0]["fix"]
-        .as_str()
-        .unwrap()
-        .split('`')
-        .skip(1)
-        .step_by(2)
-    {
-        let _jobs = crate::harness::recipe::run(command, node.dir.path(), &socket);
-    }
+    follow(&node, &findings, "backup_unprotected");
     wait_no_findings(&node);
 }
 
@@ -251,12 +247,14 @@ fn doctor_reports_stale_backup() {
     });
     node.set_clock(3 * DAY_SECS);
     assert!(!node.ctl_output(&["backup", "create"]).status.success());
-    wait_findings(&node, EXIT_WARNING, &["backup_failed", "backup_stale"]);
+    let findings = wait_findings(&node, EXIT_WARNING, &["backup_failed", "backup_stale"]);
 
     // Reset the clock: backups are stamped with the real time, so a new one would look stale.
     node.set_clock(0);
     std::fs::remove_file(&backups).unwrap();
-    back_up();
+    let command = commands(&findings, "backup_failed").remove(0);
+    assert_eq!(commands(&findings, "backup_stale"), [&*command]);
+    run(&node, &format!("until {command}; do sleep 0.1; done"));
     wait_no_findings(&node);
 }
 
@@ -317,6 +315,7 @@ fn doctor_reports_crash_loop_and_page_hides_credentials() {
             "{response}"
         );
     }
+    follow(&node, &findings, "crash_loop");
     ctl(
         &node,
         "service update -d --args=1000 --entrypoint=sleep loop",
@@ -386,8 +385,9 @@ fn doctor_reports_blocked_update() {
     );
     // Doctor reports pending tasks only after they have waited for a while.
     node.set_clock(60);
-    wait_findings(&node, EXIT_WARNING, &["update_blocked", "tasks_pending"]);
-    ctl(&node, "service rollback -d web");
+    let findings = wait_findings(&node, EXIT_WARNING, &["update_blocked", "tasks_pending"]);
+    follow(&node, &findings, "tasks_pending");
+    follow(&node, &findings, "update_blocked");
     wait_no_findings(&node);
 }
 

@@ -1,0 +1,244 @@
+//! Doctor's remedies, run as printed. `src/services/monitor/kinds.rs` lists the test of each.
+
+use prost::Message as _;
+use serde_json::Value;
+use swarm_manager::api::labels::AFFINITY_LABEL;
+use swarm_manager::api::time;
+use swarm_manager::api::types::store_action::Target;
+use swarm_manager::api::types::{Cluster, InternalRaftRequest, StoreAction, StoreActionKind, Task};
+use swarm_manager::identity::NodeKey;
+use swarm_manager::storage::db::ColumnFamily;
+use swarm_manager::storage::dir::state_dir::StateDir;
+use swarm_manager::storage::store::ReadTx;
+use swarm_manager::storage::{By, CommittedEntry, Payload, RaftStores, Store};
+
+use super::monitoring::{
+    EXIT_CRITICAL, EXIT_WARNING, ctl, prepare_joiner, start, wait_findings, wait_metric,
+    wait_no_findings,
+};
+use crate::harness::members::{PROCESS_EXECUTOR, start_joiner, wait_applied, wait_converged};
+use crate::harness::swarmd::Swarmd;
+use crate::harness::{DAY_SECS, TIMEOUT, assert_contains, recipe, wait_for};
+
+const HOUR_SECS: i64 = 3600;
+
+/// Returns the commands in the remedies of the first finding of `check`.
+pub fn commands(findings: &[Value], check: &str) -> Vec<String> {
+    let finding = findings.iter().find(|finding| finding["check"] == check);
+    let fix = finding.expect(check)["fix"].as_str().unwrap();
+    Vec::from_iter(fix.split('`').skip(1).step_by(2).map(str::to_owned))
+}
+
+/// Runs a command on the host of `node`, and returns its output.
+pub fn run(node: &Swarmd, command: &str) -> String {
+    let socket = [("SWARM_SOCKET", node.socket().display().to_string())];
+    recipe::run(command, node.dir.path(), &socket)
+        .output
+        .clone()
+}
+
+/// Runs all commands of the first finding of `check`.
+pub fn follow(node: &Swarmd, findings: &[Value], check: &str) {
+    let commands = commands(findings, check);
+    assert!(!commands.is_empty(), "{findings:?}");
+    for command in commands {
+        run(node, &command);
+    }
+}
+
+/// Restarts a manager with one object changed in its database, but not in the raft log.
+fn tamper(node: &mut Swarmd, change: impl FnOnce(&ReadTx) -> Target) {
+    const APPLIED_KEY: &[u8] = b"applied";
+    node.stop();
+    {
+        let dir = StateDir::open(node.state_dir()).unwrap();
+        let ring = NodeKey::read(&dir, &[]).unwrap().ring().unwrap();
+        let stores = RaftStores::open(&dir, &ring, &Default::default()).unwrap();
+        let db = &stores.db;
+        let store = Store::open(db.clone()).unwrap();
+        let action = vec![StoreAction {
+            action: StoreActionKind::StoreActionUpdate as i32,
+            target: Some(store.view(change)),
+        }];
+        let request = InternalRaftRequest { id: 1, action }.encode_to_vec();
+        let applied = db.applied().unwrap();
+        let record = db.get(ColumnFamily::Meta, APPLIED_KEY).unwrap().unwrap();
+        let entry = CommittedEntry {
+            index: applied.index + 1,
+            term: applied.term,
+            payload: Payload::Request(request.into()),
+        };
+        store.apply(vec![entry]).unwrap();
+        store.close();
+        let mut changes = db.changes();
+        changes.put(ColumnFamily::Meta, APPLIED_KEY, &record);
+        changes.commit_synced().unwrap();
+    }
+    node.start_and_wait_ready();
+}
+
+/// Returns the cluster object without a default volume affinity, as 0.2.0 has left it.
+fn cluster_without_affinity(view: &ReadTx) -> Target {
+    let mut cluster = Cluster::clone(&view.find::<Cluster>(By::All).unwrap()[0]);
+    let annotations = cluster.spec.as_mut().unwrap().annotations.as_mut().unwrap();
+    annotations.labels.remove(AFFINITY_LABEL).unwrap();
+    Target::Cluster(cluster)
+}
+
+fn wait_running(node: &Swarmd, count: usize) {
+    let sample = format!("swarm_manager_tasks_total{{state=\"running\"}} {count}\n");
+    wait_metric(node, &sample);
+}
+
+#[test]
+fn tasks_that_share_an_address_are_replaced() {
+    let mut node = start(&["--executor=sim"]);
+    ctl(&node, "network create app");
+    ctl(
+        &node,
+        "service create -d --name web --network app --replicas 2 --update-monitor 0s web:1",
+    );
+    wait_running(&node, 2);
+    tamper(&mut node, |view| {
+        let tasks = view.find::<Task>(By::All).unwrap();
+        Target::Task(Task {
+            networks: tasks[1].networks.clone(),
+            ..Task::clone(&tasks[0])
+        })
+    });
+    let findings = wait_findings(&node, EXIT_WARNING, &["address_conflict"]);
+    follow(&node, &findings, "address_conflict");
+    wait_no_findings(&node);
+    wait_running(&node, 2);
+}
+
+#[test]
+fn volumes_at_risk_are_protected() {
+    let mut node = start(&[]);
+    let _worker = start_joiner(&node, "worker", &["--executor=sim"]);
+    tamper(&mut node, cluster_without_affinity);
+    ctl(
+        &node,
+        "service create -d --name db --update-order start-first --mount source=data,target=/d db:1",
+    );
+    wait_running(&node, 1);
+    let tasks = ctl(&node, "service ps -q db");
+
+    let checks = ["volume_shared", "volume_unprotected"];
+    let findings = wait_findings(&node, EXIT_WARNING, &checks);
+    follow(&node, &findings, "volume_unprotected");
+    wait_findings(&node, EXIT_WARNING, &["volume_shared"]);
+    follow(&node, &findings, "volume_shared");
+    wait_no_findings(&node);
+    assert_eq!(ctl(&node, "service ps -q db"), tasks);
+}
+
+#[test]
+fn job_is_moved_to_its_data() {
+    let node = start(&["--executor=sim", "--hostname=home"]);
+    let mount = "--mount source=data,target=/d";
+    ctl(&node, &format!("service create -d --name db {mount} db:1"));
+    wait_running(&node, 1);
+    let _other = start_joiner(&node, "worker", &["--executor=sim", "--hostname=other"]);
+    ctl(
+        &node,
+        &format!(
+            "service create -d --name dump --mode replicated-job {mount} \
+             --label swarmmanager.schedule=@yearly --constraint node.hostname==other db:1"
+        ),
+    );
+    let findings = wait_findings(&node, EXIT_WARNING, &["volume_missed"]);
+    run(&node, &commands(&findings, "volume_missed")[0]);
+    wait_no_findings(&node);
+}
+
+#[test]
+fn failed_tasks_run_again() {
+    let node = start(PROCESS_EXECUTOR);
+    let repaired = node.dir.path().join("repaired");
+    let check = format!("test -e {}", repaired.display());
+    let create = |flags: &str, script: &str| {
+        let common = "--restart-condition none --update-monitor 0s";
+        run(
+            &node,
+            &format!("swarmctl service create -d {common} {flags} host sh -c '{script}'"),
+        );
+    };
+    create("--name web", &format!("{check} && exec sleep 1000"));
+    for (name, hours_ahead) in [("failed", 12), ("missed", 2)] {
+        let hour = (time::now().seconds / HOUR_SECS + hours_ahead) % 24;
+        let label = format!("'swarmmanager.schedule=0 {hour} * * *'");
+        create(
+            &format!("--name {name} --mode replicated-job --label {label}"),
+            &check,
+        );
+    }
+    let first_run = node.ctl_output(&["service", "run", "failed"]);
+    assert!(!first_run.status.success());
+    node.set_clock(5 * HOUR_SECS);
+
+    let checks = ["restarts_exhausted", "job_failed", "job_missed"];
+    let findings = wait_findings(&node, EXIT_WARNING, &checks);
+    std::fs::write(repaired, "").unwrap();
+    for check in checks {
+        follow(&node, &findings, check);
+    }
+    wait_no_findings(&node);
+}
+
+#[test]
+fn expiring_root_is_replaced() {
+    let mut node = start(&[]);
+    // The root lasts 20 years of 365 days.
+    node.stop();
+    node.set_clock((20 * 365 - 60) * DAY_SECS);
+    let clock = format!("{}={}", node.env[0].0, node.env[0].1);
+    let state = node.state_dir().display().to_string();
+    run(&node, &format!("{clock} swarm-db renew-certs {state}"));
+    node.start_and_wait_ready();
+
+    let findings = wait_findings(&node, EXIT_WARNING, &["certificate_expiring"]);
+    assert_contains(&findings[0]["message"].to_string(), "root CA");
+    follow(&node, &findings, "certificate_expiring");
+    wait_no_findings(&node);
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn diverged_manager_rejoins() {
+        let mut nodes = vec![start(&[])];
+        for _ in 0..2 {
+            let mut joiner = prepare_joiner(&nodes[0]);
+            joiner.start_and_wait_ready();
+            nodes.push(joiner);
+        }
+        wait_converged(&nodes);
+        wait_applied(&nodes);
+        tamper(&mut nodes[2], cluster_without_affinity);
+        // A leader compares the states a minute after its election.
+        nodes[0].stop();
+        nodes[0].start_and_wait_ready();
+        wait_for("the states are compared", 3 * TIMEOUT, || {
+            let output = nodes[2].ctl_output(&["doctor"]);
+            let is_critical = output.status.code() == Some(EXIT_CRITICAL);
+            let has_diverged = String::from_utf8_lossy(&output.stdout).contains("state_diverged");
+            (is_critical && has_diverged)
+                .then_some(())
+                .ok_or(format!("{output:?}"))
+        });
+
+        let diverged = &mut nodes[2];
+        let findings = wait_findings(diverged, EXIT_CRITICAL, &["state_diverged"]);
+        diverged.stop();
+        follow(diverged, &findings, "state_diverged");
+        diverged.start_and_wait_ready();
+        wait_converged(&nodes);
+        nodes.iter().for_each(wait_no_findings);
+        nodes[2].stop();
+        let state = nodes[2].state_dir().display().to_string();
+        let cluster = run(&nodes[2], &format!("swarm-db get {state} cluster default"));
+        assert_contains(&cluster, AFFINITY_LABEL);
+    }
+}
