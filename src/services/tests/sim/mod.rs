@@ -67,13 +67,9 @@ enum Rule {
     CompletesWhenDone,
     /// Start-first stops a serving task only for one that has settled.
     SettlesFirst,
-    /// An automatic rollback never targets a release that has failed.
-    RollsBackToWhatWorked,
     /// An update ends or names what blocks it, and no update or run outlasts its deadline.
     EndsOrSaysWhy,
-    /// A restore gives the specs and data that ran.
-    RestoresWhatRan,
-    /// A request that changes no setting restarts no task and leaves the rollback target alone.
+    /// A request that changes no setting restarts no task.
     ChangesNothing,
     /// A job runs only on its schedule or on request.
     RunsWhenAsked,
