@@ -158,13 +158,16 @@ fn failed_tasks_run_again() {
     let repaired = node.dir.path().join("repaired");
     let check = format!("test -e {}", repaired.display());
     let create = |flags: &str, script: &str| {
-        let common = "--restart-condition none --update-monitor 0s";
+        let common = "--restart-condition none";
         run(
             &node,
             &format!("swarmctl service create -d {common} {flags} host sh -c '{script}'"),
         );
     };
-    create("--name web", &format!("{check} && exec sleep 1000"));
+    create(
+        "--name web --update-monitor 0s",
+        &format!("{check} && exec sleep 1000"),
+    );
     for (name, hours_ahead) in [("failed", 12), ("missed", 2)] {
         let hour = (time::now().seconds / HOUR_SECS + hours_ahead) % 24;
         let label = format!("'swarmmanager.schedule=0 {hour} * * *'");
