@@ -192,8 +192,14 @@ const FORWARDED_LOCAL: [&str; 7] = [
 ];
 
 /// The same for services of our extension package, on either listener.
-const FORWARDED_EXTENSIONS: [&str; 5] =
-    ["History", "RootKey", "Orchestration", "JoinTokens", "Nodes"];
+const FORWARDED_EXTENSIONS: [&str; 6] = [
+    "History",
+    "RootKey",
+    "Orchestration",
+    "JoinTokens",
+    "Nodes",
+    "Registries",
+];
 
 /// The methods of our extension package that workers may call too.
 const WORKER_EXTENSIONS: [&str; 1] = ["WithdrawNode"];

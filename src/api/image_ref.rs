@@ -3,6 +3,7 @@
 //! [`ImageRef::parse`] accepts `busybox`, `team/app:1` or `host:5000/app@sha256:…` and normalizes
 //! it by adding the default registry and its `library/` prefix. It does not contact a registry.
 
+use std::num::NonZeroU16;
 use std::sync::LazyLock;
 
 use regex::Regex;
@@ -125,6 +126,32 @@ impl ImageRef {
         }
         Ok(())
     }
+}
+
+/// Returns one spelling for all names of a registry.
+pub(crate) fn canonical_domain(domain: &str) -> String {
+    match domain.to_ascii_lowercase().as_str() {
+        LEGACY_DEFAULT_DOMAIN | DEFAULT_REGISTRY_HOST => DEFAULT_DOMAIN.to_owned(),
+        other => other.to_owned(),
+    }
+}
+
+/// Returns the name that credentials have for the registry `domain`.
+pub fn server_address(domain: &str) -> &str {
+    match domain {
+        DEFAULT_DOMAIN => "https://index.docker.io/v1/",
+        other => other,
+    }
+}
+
+/// Returns the [`canonical_domain`] of a text that an image's name can have as its registry.
+pub(crate) fn parse_domain(text: &str) -> Option<String> {
+    const PATH: &str = "team/app";
+    let text = text.to_ascii_lowercase();
+    let reference = ImageRef::parse(&format!("{text}/{PATH}")).ok()?;
+    let port = text.rsplit_once(':').filter(|_| !text.ends_with(']'));
+    let is_port_valid = port.is_none_or(|(_, port)| port.parse::<NonZeroU16>().is_ok());
+    (reference.path == PATH && is_port_valid).then(|| canonical_domain(&reference.domain))
 }
 
 /// Splits off the registry, which is `None` if it is absent or the default. The part before the

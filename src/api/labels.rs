@@ -124,6 +124,9 @@ table! {
     /// On an old version, the name that it had. Also the key of the index of old versions.
     VERSION_OF_LABEL = "swarmmanager.version-of", [SecretOrConfig], Type::Internal, None;
 
+    /// On an old version that was removed, but that a rollback needs. Clients do not see it.
+    REMOVED_LABEL = "swarmmanager.removed", [SecretOrConfig], Type::Internal, None;
+
     /// The number of consecutive failures among the task's predecessors.
     FAILURES_LABEL = "swarmmanager.failures", [Task], Type::Internal, None;
 

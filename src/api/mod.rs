@@ -9,6 +9,7 @@
 //! * [`constraint`], [`generic`], [`image_ref`], [`template`]: placement constraints, generic
 //!   resources, image references and templates.
 //! * [`task`], [`failures`]: task states, and the causes of task exits.
+//! * [`change`]: the kinds of service updates.
 //! * [`network`], [`pair`]: network objects, and the link between `swarmd` and its host's Engine.
 //! * [`labels`]: the table of `swarmmanager.*` labels.
 //! * [`validate`], [`defaults`]: field validation and default values.
@@ -19,6 +20,7 @@
 //!
 //! Only `list`, the client of the paged List RPCs, performs I/O.
 
+pub mod change;
 pub mod constraint;
 pub mod defaults;
 pub mod failures;

@@ -16,6 +16,7 @@ use tonic::{Code, Status, Streaming};
 use super::filters::Filters;
 use super::models::{self, Fields, Writer};
 use super::state::LocalNode;
+use crate::api::labels::{REMOVED_LABEL, VERSION_OF_LABEL};
 use crate::api::pair;
 use crate::api::types::control_client::ControlClient;
 use crate::api::types::object::Object;
@@ -164,8 +165,16 @@ impl Recorder {
 
     /// Converts a change to an event, and remembers the object's values for its next change.
     fn convert(&mut self, change: watch_message::Event, replayed: bool) -> Option<Event> {
-        let action = change.action();
-        let object = change.object?.object?;
+        let mut action = change.action();
+        let mut object = change.object?.object?;
+        if let Some(annotations) = hidden_version(&mut object) {
+            // Clients are told of its removal when it is hidden, and not again.
+            if action != WatchActionKind::WatchActionUpdate {
+                return None;
+            }
+            action = WatchActionKind::WatchActionRemove;
+            annotations.name = annotations.labels.remove(VERSION_OF_LABEL)?;
+        }
         let after = tracked_values(&object);
         let name = |annotations: Option<Annotations>| annotations.unwrap_or_default().name;
         let (kind, name, id, meta) = match object {
@@ -209,6 +218,17 @@ impl Recorder {
             replayed,
         })
     }
+}
+
+/// Returns the annotations of a removed secret or config that stays for a rollback.
+fn hidden_version(object: &mut Object) -> Option<&mut Annotations> {
+    let annotations = match object {
+        Object::Secret(secret) => secret.spec.as_mut()?.annotations.as_mut()?,
+        Object::Config(config) => config.spec.as_mut()?.annotations.as_mut()?,
+        _ => return None,
+    };
+    let is_hidden = annotations.labels.contains_key(REMOVED_LABEL);
+    is_hidden.then_some(annotations)
 }
 
 /// Returns the cluster's ID and the leader's applied index.

@@ -30,6 +30,7 @@ mod node_limits;
 pub mod orchestrator;
 mod progress;
 pub mod records;
+pub mod registries;
 pub mod remedy;
 pub mod scheduler;
 mod secret_driver;

@@ -97,7 +97,7 @@ fn restarted_manager_completes_a_good_release() {
 }
 
 #[test]
-fn stack_is_deployed_again_after_the_usual_wait() {
+fn stack_is_deployed_again_right_after_its_removal() {
     let Some(machine) = manager() else { return };
     // The first automatic subnet is taken by a local network.
     machine.sh("docker network create --subnet 10.0.1.0/24 local");
@@ -116,18 +116,14 @@ END"#;
     machine.sh(deploy);
     wait_replicas(&machine, "app_db", 1);
 
+    let old = machine.sh("docker ps -q");
     machine.sh("docker stack rm app");
     let networks = "docker network ls -q -f label=com.docker.stack.namespace=app";
-    // A deploy that does not wait may fail, but not silently.
-    if let Err(error) = machine.try_sh(deploy) {
-        assert!(
-            error.contains("is being removed") || error.contains("not found"),
-            "{error}"
-        );
+    if is_reference() {
         machine.wait_output(networks, "");
-        assert_eq!(machine.sh("docker ps -q"), "");
-        machine.sh(deploy);
     }
+    machine.sh(deploy);
+    assert_eq!(machine.sh(&format!("docker ps -q -f id={old}")), "");
     wait_replicas(&machine, "app_db", 1);
     assert_eq!(machine.sh("docker ps -q | wc -l"), "1");
 }

@@ -25,6 +25,7 @@ mod pair;
 mod pair_lifecycle;
 mod postgres;
 mod redeploy;
+mod releases;
 mod roles;
 mod rollouts;
 mod rotation;

@@ -87,9 +87,8 @@ fn failed_rollback_pauses_and_shows_the_crash_loop(cluster: &Cluster) {
     );
     cluster.ctl("service update -d --secret-rm old --update-failure-action rollback api");
     cluster.wait_output("service explain api", "update in progress");
-    // A rollback would need the secret again.
-    let error = cluster.try_ctl("secret rm old").unwrap_err();
-    assert!(error.contains("in use"), "{error}");
+    // The rollback needs the secret again.
+    cluster.ctl("secret rm old");
 
     fs::remove_file(&cluster.ok_file).unwrap();
     cluster.wait_output("service updates api", "rollback paused");

@@ -9,6 +9,7 @@ use swarm_manager::api::types::Resource;
 use swarm_manager::cli::output;
 use swarm_manager::services::history::query::object_of;
 use swarm_manager::services::records;
+use swarm_manager::services::registries::login_registry;
 use swarm_manager::storage::{AnyObject, Table};
 
 /// The placeholder for redacted values.
@@ -26,7 +27,7 @@ const SECRET_FIELDS: [&str; 8] = [
 ];
 
 /// Converts an object to protobuf's canonical JSON, redacted unless `show_secrets` is set. The
-/// records in a resource or node are decoded.
+/// login to a registry always is. The records in a resource or node are decoded.
 pub fn object_json(object: &AnyObject, show_secrets: bool) -> anyhow::Result<Value> {
     let mut json = match object {
         AnyObject::Resource(resource) => resource_json(resource, show_secrets)?,
@@ -37,7 +38,8 @@ pub fn object_json(object: &AnyObject, show_secrets: bool) -> anyhow::Result<Val
             json["pair"][name] = value.into();
         }
     }
-    if !show_secrets {
+    let is_login = matches!(object, AnyObject::Secret(secret) if login_registry(secret).is_some());
+    if !show_secrets || is_login {
         let has_payload = matches!(object.table(), Table::Secret | Table::Config);
         redact(&mut json, has_payload);
     }

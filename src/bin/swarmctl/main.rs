@@ -107,6 +107,9 @@ enum Command {
     /// Configs: create, rotate, list, remove
     #[command(subcommand)]
     Config(data::Command),
+    /// Credentials for image registries: login, logout, list
+    #[command(subcommand)]
+    Registry(data::registry::Command),
     /// Print changes to the cluster as they are committed
     #[command(after_help = "Example:\n  swarmctl events --filter type=service")]
     Events(events::Args),
@@ -245,6 +248,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Volume(command) => volume::run(context, command).await,
         Command::Secret(command) => data::run(context, data::Kind::Secret, command).await,
         Command::Config(command) => data::run(context, data::Kind::Config, command).await,
+        Command::Registry(command) => data::registry::run(context, command).await,
         Command::Events(args) => events::run(context, args).await,
         Command::History(args) => history::run(context, args).await,
         Command::Unlock(args) => cluster::unlock::unlock(context, &args).await,

@@ -78,6 +78,12 @@ pub(crate) async fn dispatch(cx: &Context, call: &Call) -> Result<Response> {
         // These operations have their own timeouts.
         return Box::pin(lifecycle::serve(cx, call, verb)).await;
     }
+    if let ("GET", ["networks"]) | ("POST", ["networks", "create"]) =
+        (call.method.as_str(), &segments[..])
+        && let Ok(client) = cx.client()
+    {
+        Box::pin(networks::await_removals(client, call)).await;
+    }
     with_deadline(HEADERS_TIMEOUT, Box::pin(route(cx, call, &segments))).await
 }
 

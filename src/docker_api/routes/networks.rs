@@ -3,27 +3,66 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::response::Response;
 use futures::TryStreamExt as _;
-use http::StatusCode;
+use http::{Method, StatusCode};
 use serde_json::json;
+use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
 use super::response::{array, created, json, no_content};
 use crate::api::list::ListRequest as _;
+use crate::api::naming::STACK_LABEL;
 use crate::api::network::{attachments, is_ingress, is_predefined, status_request};
 use crate::api::time;
 use crate::api::types::*;
 use crate::docker_api::client::Client;
 use crate::docker_api::error::{Error, Result};
 use crate::docker_api::filters::{Filters, Patterns};
-use crate::docker_api::models::{Input, NetworkResource, network_driver, read_body};
+use crate::docker_api::models::{Input, NetworkResource, decode_body, network_driver, read_body};
 use crate::docker_api::request::{Call, parse_unix_time};
 use crate::runtime::blocking;
 
 /// Docker's built-in drivers whose networks do not span nodes.
 const LOCAL_DRIVERS: [&str; 5] = ["bridge", "host", "null", "macvlan", "ipvlan"];
+
+/// Maximum wait for the tasks of a removed network. The proxy gives up on a request after a minute.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(50);
+/// Maximum time for one check, so that a lost quorum does not make every request wait.
+const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Delays a request that creates a network, or lists those of a stack, while one that it concerns is
+/// being removed. `docker stack deploy` creates only the networks that this list lacks. The
+/// request's handler reports any error.
+pub(super) async fn await_removals(client: Client, call: &Call) {
+    let Some(request) = concerned_networks(call) else {
+        return;
+    };
+    let start = Instant::now();
+    while start.elapsed() < REMOVAL_TIMEOUT
+        && let check = client.list_networks(request.clone())
+        && let Ok(Ok(networks)) = timeout(REMOVAL_CHECK_TIMEOUT, check).await
+        && networks.iter().any(|network| network.pending_delete)
+    {
+        sleep(REMOVAL_POLL_INTERVAL).await;
+    }
+}
+
+fn concerned_networks(call: &Call) -> Option<ListNetworksRequest> {
+    if call.method == Method::POST {
+        let spec: NetworkSpec = decode_body(call).ok()?;
+        let name = spec.annotations?.name;
+        return Some(ListNetworksRequest::matching(vec![name], Vec::new()));
+    }
+    let labels = Filters::of(call, &["label"]).ok()?.labels();
+    labels.get(STACK_LABEL).filter(|stack| !stack.is_empty())?;
+    let mut request = ListNetworksRequest::default();
+    request.filters.get_or_insert_default().labels = labels;
+    Some(request)
+}
 
 pub(crate) async fn list(client: Option<Client>, call: &Call) -> Result<Response> {
     let filters = Filters::of(

@@ -95,11 +95,13 @@ pub(crate) async fn update(client: Client, call: &Call, reference: &str) -> Resu
     let current = service.spec.unwrap_or_default();
     keep_inexpressible_fields(&mut spec, &current, call.version);
     let dropped = drop_shared_alias(&client, &mut spec, &current).await?;
-    set_name_if_empty(&mut spec, current.annotations.unwrap_or_default().name);
+    set_name_if_empty(&mut spec, current.annotations().name.clone());
     // The JSON form loses some protobuf details, such as whether an empty message is present. If
-    // the client sent the task template back unchanged, keep the stored one. Otherwise merely
-    // scaling a service that swarmctl or an Engine created would restart every task.
-    if spec.task.to_json() == current.task.to_json() {
+    // the client sent the spec or its task template back unchanged, keep the stored one. Otherwise
+    // merely scaling a service that swarmctl or an Engine created would restart every task.
+    if spec.to_json() == current.to_json() {
+        spec = current;
+    } else if spec.task.to_json() == current.task.to_json() {
         spec.task = current.task;
     }
     let warning = prepare_image(&mut spec, call, &auth).await.or(dropped);

@@ -38,8 +38,12 @@ impl ControlService {
         &self,
         request: GetConfigRequest,
     ) -> ControlResult<Response<GetConfigResponse>> {
-        let respond = |config| GetConfigResponse { config };
-        self.read_object(&request.config_id, respond).await
+        let id = required(&request.config_id)?;
+        self.read(|tx| {
+            let config = Some(Arc::unwrap_or_clone(versions::fetch::<Config>(tx, id)?));
+            Ok(GetConfigResponse { config })
+        })
+        .await
     }
 
     pub(super) async fn update_config(
@@ -65,10 +69,13 @@ impl ControlService {
         &self,
         request: RemoveConfigRequest,
     ) -> ControlResult<Response<RemoveConfigResponse>> {
+        required(&request.config_id)?;
         let candidates = self.rollback_candidates().await?;
-        let prepare =
-            |tx: &mut Tx, config: &Config| versions::prepare_removal(tx, config, candidates);
-        self.remove_object(request.config_id, prepare).await?;
+        let remove = move |tx: &mut Tx| -> ControlResult<()> {
+            let config = versions::fetch::<Config>(&*tx, &request.config_id)?;
+            versions::remove(tx, config, candidates)
+        };
+        self.update(remove).await?;
         Ok(Response::new(RemoveConfigResponse {}))
     }
 }

@@ -1,13 +1,10 @@
 //! Lookups shared by the handlers of several object kinds.
 
-use std::sync::Arc;
-
 use super::error::{ControlError, ControlResult};
-use crate::api::types::{Cluster, Service, ServiceSpec};
+use crate::api::types::{Cluster, ServiceSpec};
 use crate::api::{network, task, time};
 use crate::identity::pki::root_ca::RootCa;
 use crate::services::bootstrap::DEFAULT_CLUSTER;
-use crate::services::orchestrator::updater;
 use crate::storage::{By, Tx};
 
 /// Returns a copy of the only cluster object.
@@ -30,32 +27,6 @@ pub(super) fn load_root_ca(cluster: &Cluster) -> ControlResult<RootCa> {
             "cannot load the cluster's root certificate: {error}"
         ))
     })
-}
-
-/// Returns the services that use the secret, config or network `id`, or that would use it if their
-/// unfinished update were rolled back. `by_reference` is the matching `By::Referenced*` variant.
-/// Only `rollback_candidates` are examined for the second case.
-pub(super) fn services_using(
-    tx: &Tx,
-    by_reference: fn(String) -> By,
-    id: &str,
-    rollback_candidates: &[Arc<Service>],
-) -> ControlResult<Vec<Arc<Service>>> {
-    let mut users = tx.find::<Service>(by_reference(id.to_owned()))?;
-    for service in rollback_candidates {
-        if references(service.previous_spec(), id)
-            && !references(service.spec(), id)
-            && updater::may_roll_back(tx, service)?
-        {
-            users.push(service.clone());
-        }
-    }
-    Ok(users)
-}
-
-/// Returns whether `spec` refers to the secret, config or network `id`.
-fn references(spec: &ServiceSpec, id: &str) -> bool {
-    referenced_ids(spec).any(|referenced| referenced == id)
 }
 
 /// Yields the IDs of the secrets, configs and networks of a spec.

@@ -20,6 +20,7 @@ pub mod error;
 mod history;
 mod join_tokens;
 mod list;
+mod logins;
 mod lookup;
 mod network;
 pub(super) mod node;
@@ -45,6 +46,7 @@ use tonic::{Request, Response, Status};
 use crate::api::admin::history_server::HistoryServer;
 use crate::api::admin::join_tokens_server::JoinTokensServer;
 use crate::api::admin::nodes_server::NodesServer;
+use crate::api::admin::registries_server::RegistriesServer;
 use crate::api::admin::{Actor, HistoryRecord};
 use crate::api::types::control_server::ControlServer;
 use crate::api::types::{
@@ -167,7 +169,8 @@ impl ControlService {
         let routes = Routes::new(ControlServer::new(self.clone()))
             .add_service(HistoryServer::new(self.clone()))
             .add_service(JoinTokensServer::new(self.clone()))
-            .add_service(NodesServer::new(self.clone()));
+            .add_service(NodesServer::new(self.clone()))
+            .add_service(RegistriesServer::new(self.clone()));
         let routes = list::route::<ListConfigsRequest>(routes, self);
         let routes = list::route::<ListNetworksRequest>(routes, self);
         let routes = list::route::<ListNodesRequest>(routes, self);
@@ -202,7 +205,7 @@ impl ControlService {
         .await
     }
 
-    /// Selects the services that [`lookup::services_using`] must examine for a rollback.
+    /// Selects the services whose previous spec may use a secret, config or network.
     async fn rollback_candidates(&self) -> ControlResult<By> {
         if self.actor.scope.is_none() {
             return Ok(By::All);

@@ -19,6 +19,7 @@ use crate::api::task::{self, COMPLETE};
 use crate::api::types::*;
 use crate::api::{ids, validate};
 use crate::services::allocator::{AddressSpace, Allocator, remove_network, validate_ipam_config};
+use crate::services::orchestrator::updater;
 use crate::storage::{By, ReadTx, StoreError, Tx};
 
 /// Maximum encoded size of a spec. Every attached task and node stores a copy of it.
@@ -205,10 +206,18 @@ fn check_removable(tx: &Tx, network: &Network, rollback_candidates: By) -> Contr
     let in_use = |kind: &str, user_id: &str| {
         ControlError::precondition(format!("network {id} is in use by {kind} {user_id}"))
     };
-    let candidates = tx.find(rollback_candidates)?;
-    let users = super::lookup::services_using(tx, By::ReferencedNetwork, id, &candidates)?;
-    if let Some(service) = users.first() {
+    if let Some(service) = tx
+        .find::<Service>(By::ReferencedNetwork(id.clone()))?
+        .first()
+    {
         return Err(in_use("service", &service.id));
+    }
+    // Unlike a secret, a network cannot be hidden: Engines know it by its name and subnets.
+    for service in tx.find::<Service>(rollback_candidates)? {
+        let was_attached = network::attachments(service.previous_spec()).any(|a| a.target == *id);
+        if was_attached && updater::may_roll_back(tx, &service)? {
+            return Err(in_use("service", &service.id));
+        }
     }
     for task in tx.find::<Task>(By::ReferencedNetwork(id.clone()))? {
         // Tasks of a removed service are about to be shut down. Counting them would make

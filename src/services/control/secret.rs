@@ -44,8 +44,7 @@ impl ControlService {
     ) -> ControlResult<Response<GetSecretResponse>> {
         let id = required(&request.secret_id)?;
         self.read(|tx| {
-            let secret = tx.get::<Secret>(id)?;
-            let secret = secret.ok_or_else(|| ControlError::not_found("secret", id))?;
+            let secret = versions::fetch::<Secret>(tx, id)?;
             let secret = Some(without_data(&secret));
             Ok(GetSecretResponse { secret })
         })
@@ -78,12 +77,14 @@ impl ControlService {
         &self,
         request: RemoveSecretRequest,
     ) -> ControlResult<Response<RemoveSecretResponse>> {
+        required(&request.secret_id)?;
         let candidates = self.rollback_candidates().await?;
-        let check_unused = |tx: &mut Tx, secret: &Secret| {
-            versions::prepare_removal(tx, secret, candidates)?;
+        let remove = move |tx: &mut Tx| {
+            let secret = versions::fetch::<Secret>(&*tx, &request.secret_id)?;
+            versions::remove(tx, Arc::clone(&secret), candidates)?;
             reject_used_by_volume(tx, &secret.id, &secret.spec().annotations().name)
         };
-        self.remove_object(request.secret_id, check_unused).await?;
+        self.update(remove).await?;
         Ok(Response::new(RemoveSecretResponse {}))
     }
 }

@@ -9,6 +9,9 @@
 //! and keeps only the latest pending change per object. A task's *dependencies* are its secrets and
 //! configs. Each is sent with the first task that uses it and removed with the last. The values of
 //! secrets that come from a driver plugin are fetched just before sending. Volumes are not sent.
+//!
+//! A task is sent with the newest registry credential. That is not part of its fingerprint, so a
+//! renewal sends nothing.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::convert::Infallible;
@@ -36,12 +39,15 @@ use crate::api::types::{
 };
 use crate::identity::auth::audit::warn_limited;
 use crate::runtime::blocking;
+use crate::services::registries;
 use crate::storage::{
     Action, By, Change, EventBatch, Interest, ReadTx, RecvError, Store, StoreError, Subscription,
 };
 
-/// A source of secrets and configs.
+/// A source of secrets, configs and registry credentials.
 pub(crate) trait DependencySource {
+    /// Returns the credential that replaces the one in the task's spec, if any.
+    fn credential(&self, task: &Task) -> Result<Option<String>, StoreError>;
     fn secret(&self, id: &str) -> Result<Option<Arc<Secret>>, StoreError>;
     fn config(&self, id: &str) -> Result<Option<Arc<Config>>, StoreError>;
 }
@@ -108,7 +114,8 @@ impl AssignmentSet {
         if state < TaskState::Assigned as i32 {
             return Ok(false);
         }
-        let encoded = without_internal_labels(task.clone()).encode_to_vec();
+        let shown = without_internal_labels(task.clone());
+        let mut encoded = shown.encode_to_vec();
         let fingerprint = fingerprint(&encoded);
         let needs_dependencies = state <= TaskState::Running as i32;
         let (id, sent) = self.tasks.remove_entry(task.id.as_str()).unzip();
@@ -120,6 +127,11 @@ impl AssignmentSet {
         // exception: the scheduler sets it.
         let resend = changed || state == TaskState::Assigned as i32;
         if resend {
+            if needs_dependencies && let Some(credential) = source.credential(task)? {
+                let mut shown = Arc::unwrap_or_clone(shown);
+                registries::set_credential(shown.spec.get_or_insert_default(), &credential);
+                encoded = shown.encode_to_vec();
+            }
             let pending = PendingChange::Task(encoded);
             self.pending.insert((Kind::Task, Arc::clone(&id)), pending);
         }
@@ -228,7 +240,10 @@ fn read_dependency(
 ) -> Result<Option<PendingChange>, StoreError> {
     let (kind, id) = key;
     Ok(match kind {
-        Kind::Secret => source.secret(id)?.map(PendingChange::Secret),
+        Kind::Secret => {
+            let secret = source.secret(id)?.filter(|secret| !secret.internal);
+            secret.map(PendingChange::Secret)
+        }
         Kind::Config => source.config(id)?.map(PendingChange::Config),
         Kind::Task => None,
     })
@@ -537,6 +552,10 @@ fn tasks_to_assign(
 }
 
 impl DependencySource for ReadTx {
+    fn credential(&self, task: &Task) -> Result<Option<String>, StoreError> {
+        registries::credential_for(self, task)
+    }
+
     fn secret(&self, id: &str) -> Result<Option<Arc<Secret>>, StoreError> {
         self.get(id)
     }
@@ -546,8 +565,12 @@ impl DependencySource for ReadTx {
     }
 }
 
-/// Opens a new view per lookup, since few changes need one.
+/// Opens a new view per lookup, since most changes need none.
 impl DependencySource for Store {
+    fn credential(&self, task: &Task) -> Result<Option<String>, StoreError> {
+        self.view(|view| view.credential(task))
+    }
+
     fn secret(&self, id: &str) -> Result<Option<Arc<Secret>>, StoreError> {
         self.view(|tx| tx.get(id))
     }
@@ -589,6 +612,10 @@ mod tests {
     struct FakeSource;
 
     impl DependencySource for FakeSource {
+        fn credential(&self, _: &Task) -> Result<Option<String>, StoreError> {
+            Ok(None)
+        }
+
         fn secret(&self, id: &str) -> Result<Option<Arc<Secret>>, StoreError> {
             let spec = SecretSpec {
                 data: b"payload".to_vec(),

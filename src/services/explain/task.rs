@@ -68,10 +68,18 @@ impl Stage {
 
 /// Suggests how to fix an error that an Engine has reported, given a text that quotes it.
 pub(super) fn node_error_remedy(text: &str) -> Option<&'static str> {
-    text.contains("Pool overlaps").then_some(
-        "a local network of the node has the subnet of one of the service's networks; remove it \
-         there (docker network ls -f scope=local), or recreate the service's network with another \
-         --subnet",
+    if text.contains("Pool overlaps") {
+        return Some(
+            "a local network of the node has the subnet of one of the service's networks; remove \
+             it there (docker network ls -f scope=local), or recreate the service's network with \
+             another --subnet",
+        );
+    }
+    // An Engine only logs why a pull has failed.
+    text.contains("No such image").then_some(
+        "the node could not pull the image; check its name, and whether the registry credentials \
+         are missing or have expired (swarmctl registry login, or docker service update \
+         --with-registry-auth)",
     )
 }
 

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! history/o/<hash>/<complement of index>   a change; an object's changes sort newest first
-//! history/d/<hash>/<object ID>             a deleted secret or config, with its data
+//! history/d/<hash>/<object ID>             a deleted secret or config, or a service's credentials
 //! history/h/<hash>/horizon                 a stack's newest record that the size limit deleted
 //! history/horizon                          the newest record that expired with its object
 //! ```

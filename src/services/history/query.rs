@@ -4,19 +4,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use super::record::{describe, is_current, rescale};
+use prost::Message as _;
+
+use super::record::{describe, is_current};
 use super::row::{HORIZON_ID, Part, Verb};
 use super::{
     EXTENSION_ID, PURGES, each_change, id_prefix, record_in, references, stack_horizon_id, stack_of,
 };
 use crate::api::admin::*;
+use crate::api::change::rescale;
 use crate::api::naming::lower;
 use crate::api::time::timestamp_nanos;
-use crate::api::types::{Config, Network, Secret, Service};
+use crate::api::types::{Config, Network, Resource, Secret, Service};
+use crate::services::registries::adopt_credential;
 use crate::storage::{AnyObject, By, ReadTx, StoreError, StoreObject, Table};
 
-const KINDS: [&str; 8] = [
-    "service", "secret", "config", "network", "node", "cluster", "token", "volume",
+const KINDS: [&str; 9] = [
+    "service", "secret", "config", "network", "node", "cluster", "token", "registry", "volume",
 ];
 const LIMIT_MAX: u32 = 100_000;
 /// Maximum time between two removals that are undone together. `docker stack rm` sends one request
@@ -80,6 +84,7 @@ fn each_record(view: &ReadTx, mut f: impl FnMut(HistoryRecord)) -> Result<(), St
 fn without_object(record: HistoryRecord) -> HistoryRecord {
     HistoryRecord {
         object: Vec::new(),
+        spec_digest: Vec::new(),
         ..record
     }
 }
@@ -181,9 +186,11 @@ fn state(
     };
     let is_derived = |record: &HistoryRecord| Verb::of(record).has_derived_spec();
     let base = past.iter().find(|record| !is_derived(record));
-    let mut object = base.and_then(object_of).ok_or_else(unknown)?;
+    let mut object = base
+        .and_then(|base| spec_of(records, base))
+        .ok_or_else(unknown)?;
     if let AnyObject::Service(service) = &mut object
-        && is_derived(&last)
+        && last.object.is_empty()
     {
         let spec = Arc::make_mut(service).spec.get_or_insert_default();
         rescale(spec, last.replicas, last.force_update);
@@ -192,23 +199,110 @@ fn state(
     Ok(Some(last))
 }
 
+/// Returns the spec of a record, from itself or from another of `records` that has the same.
+fn spec_of(records: &[HistoryRecord], record: &HistoryRecord) -> Option<AnyObject> {
+    let digest = &record.spec_digest;
+    let same = records
+        .iter()
+        .filter(|other| !digest.is_empty() && other.spec_digest == *digest);
+    [record].into_iter().chain(same).find_map(object_of)
+}
+
+/// Returns a secret or config with its data, if it exists or is retained.
+fn find_data(
+    view: &ReadTx,
+    kind: &str,
+    name: &str,
+    id: &str,
+) -> Result<Option<AnyObject>, StoreError> {
+    let live = if kind == Table::Secret.name() {
+        view.get(id)?.map(AnyObject::Secret)
+    } else {
+        view.get(id)?.map(AnyObject::Config)
+    };
+    let row = view.get(&(id_prefix(view.get(EXTENSION_ID)?, Part::Data, kind, name) + id))?;
+    Ok(live.or(object_of(&record_in(row))))
+}
+
 /// Adds the data to a record of a secret or config, from the object itself if it still exists.
 fn with_data(view: &ReadTx, mut record: HistoryRecord) -> Result<HistoryRecord, QueryError> {
     let (kind, name, id) = (&record.kind, &record.name, &record.object_id);
     let gone = |what| Unanswerable(format!("{kind} {name}: its {what} is not kept"));
     let mut object = object_of(&record).ok_or_else(|| gone("spec"))?;
-    let live = match &object {
-        AnyObject::Secret(it) if it.spec().driver.is_none() => view.get(id)?.map(AnyObject::Secret),
-        AnyObject::Config(_) => view.get(id)?.map(AnyObject::Config),
+    let mut source = match &object {
+        AnyObject::Secret(it) if it.spec().driver.is_none() => find_data(view, kind, name, id)?,
+        AnyObject::Config(_) => find_data(view, kind, name, id)?,
         _ => return Ok(record),
     };
-    let row = view.get(&(id_prefix(view.get(EXTENSION_ID)?, Part::Data, kind, name) + id))?;
-    let mut source = live.or(object_of(&record_in(row)));
     let kept = source.as_mut().and_then(AnyObject::data_mut);
     let (data, kept) = object.data_mut().zip(kept).ok_or_else(|| gone("value"))?;
     std::mem::swap(data, kept);
     record.object = object.encode();
     Ok(record)
+}
+
+/// Adds to the record of a service the newest credential that its name has had for its registry.
+fn add_credential(view: &ReadTx, record: &mut HistoryRecord) -> Result<(), StoreError> {
+    let Some(AnyObject::Service(service)) = object_of(record) else {
+        return Ok(());
+    };
+    let prefix = id_prefix(
+        view.get(EXTENSION_ID)?,
+        Part::Data,
+        &record.kind,
+        &record.name,
+    );
+    let mut rows = Vec::new();
+    view.each(By::IdPrefix(prefix), |row: &Arc<Resource>| {
+        rows.push(record_in(Some(Arc::clone(row))))
+    })?;
+    rows.sort_by_key(|row| row.index);
+    let removed = Vec::from_iter(rows.iter().filter_map(object_of));
+    let live = view.find::<Service>(By::Name(record.name.clone()))?;
+    let mut service = Arc::unwrap_or_clone(service);
+    let spec = service.spec.get_or_insert_default();
+    for source in removed.iter().filter_map(Service::from_any).chain(&live) {
+        adopt_credential(spec, source.previous_spec());
+        adopt_credential(spec, source.spec());
+    }
+    record.object = service.encode_to_vec();
+    Ok(())
+}
+
+/// Adds the old versions that the selected services used, and notes them. A service finds all other
+/// secrets and configs by name.
+fn add_versions(view: &ReadTx, selection: &mut HistorySelection) -> Result<(), StoreError> {
+    let selected = selection.records.iter().map(|it| it.object_id.clone());
+    let selected = BTreeSet::from_iter(selected);
+    let mut versions = BTreeMap::new();
+    for record in &mut selection.records {
+        let Some(AnyObject::Service(service)) = object_of(record) else {
+            continue;
+        };
+        let mut notes = Vec::new();
+        for (kind, name, id) in references(&service).filter(|(.., id)| !selected.contains(*id)) {
+            match find_data(view, kind, name, id)? {
+                Some(version) if !is_current(&version) => {
+                    notes.push(format!("with the earlier version of {kind} {name}"));
+                    versions.insert(id.clone(), (kind, version));
+                }
+                Some(_) => {}
+                None => notes.push(format!(
+                    "with the current {kind} {name}; its own is not kept"
+                )),
+            }
+        }
+        record.summary = notes.join(", ");
+    }
+    for (object_id, (kind, version)) in versions {
+        selection.versions.push(HistoryRecord {
+            kind: kind.into(),
+            object_id,
+            object: version.encode(),
+            ..Default::default()
+        });
+    }
+    Ok(())
 }
 
 /// Returns two states of an object. Configs have their data if it is still kept, and so do secrets
@@ -285,6 +379,10 @@ pub fn select(
         return Err(Unanswerable(format!("{object}{stack} {problem}")));
     }
     let mut selection = collect(view, states, request.at.is_some())?;
+    // A single service that goes back to an earlier spec keeps the current secrets and configs.
+    if !stack.is_empty() || request.at.is_none() {
+        add_versions(view, &mut selection)?;
+    }
     let names = services.iter().filter_map(|service| service.name());
     selection.services.extend(names.map(String::from));
     Ok(selection)
@@ -318,11 +416,13 @@ pub fn select_current(view: &ReadTx, stack: &str) -> Result<HistorySelection, Qu
         return Err(Unanswerable(format!("it has no stack {stack}")));
     }
     let may_update = true;
-    collect(view, states, may_update)
+    let mut selection = collect(view, states, may_update)?;
+    add_versions(view, &mut selection)?;
+    Ok(selection)
 }
 
-/// Completes the states with their data, turns those that are missing into obstacles, and replaces
-/// each summary with a note for the plan.
+/// Completes the states with their data and credentials, turns those that are missing into
+/// obstacles, and replaces each summary with a note for the plan.
 ///
 /// A secret or config gets the version that the selected services use, if they agree. After a
 /// rollback, the name holds the data that failed, and restored services would find that.
@@ -344,8 +444,7 @@ fn collect(
                 record.object_id.clone_from(id);
                 "the earlier version that its services used"
             }
-            [] | [_] => "",
-            _ => "the newest version; some services used an earlier one",
+            _ => "",
         };
         record.summary = note.into();
         record
@@ -358,7 +457,10 @@ fn collect(
     };
     for state in states {
         match state.and_then(|record| with_data(view, choose_version(record))) {
-            Ok(record) => selection.records.push(record),
+            Ok(mut record) => {
+                add_credential(view, &mut record)?;
+                selection.records.push(record);
+            }
             Err(Unanswerable(obstacle)) => selection.obstacles.push(obstacle),
             Err(error) => return Err(error),
         }

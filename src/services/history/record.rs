@@ -5,17 +5,20 @@ use std::sync::Arc;
 
 use prost::Message as _;
 
-use super::retention::Settings;
+use super::retention::{Settings, is_confidential};
 use super::row::{Part, Verb};
 use super::{EXTENSION_ID, PURGES, SALT_LABEL, id_prefix, references, stack_of};
 use crate::api::admin::{HistoryRecord, LocalVolume, StoredJoinToken};
+use crate::api::change::{ChangeKind, release};
 use crate::api::labels::VERSION_OF_LABEL;
 use crate::api::naming::node_display_name;
 use crate::api::task::replicas;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::*;
 use crate::api::{ids, pair};
+use crate::identity::pki::cert::sha256;
 use crate::services::records::{self, Record};
+use crate::services::registries::{login_registry, only_credentials};
 use crate::storage::store::proposal::MAX_REQUEST_BYTES;
 use crate::storage::{Action, AnyObject, By, Change, StoreError, StoreObject as _, Tx};
 
@@ -148,28 +151,36 @@ pub(crate) fn record_rollback(
     record_edit(tx, &HistoryRecord::default(), &edit)
 }
 
-/// Keeps the data of a secret or config that the transaction deletes, if it has a history.
+/// Keeps the data of a secret or config that the transaction deletes, or the registry credentials
+/// of a service, if it has a history.
 pub(crate) fn retain(tx: &mut Tx, object: &AnyObject) -> Result<(), StoreError> {
-    let settings = |clusters: Vec<Arc<Cluster>>| Settings::of(clusters.last().map(Arc::as_ref));
-    let annotations = match object {
-        AnyObject::Config(config) => config.spec().annotations(),
-        AnyObject::Secret(secret) if !settings(tx.find(By::All)?).secret_retention.is_zero() => {
-            secret.spec().annotations()
-        }
-        _ => return Ok(()),
+    let encoded = match object {
+        AnyObject::Config(_) => Some(object.encode()),
+        AnyObject::Secret(secret) if !secret.internal => Some(object.encode()),
+        AnyObject::Service(service) => only_credentials(service).map(|it| it.encode_to_vec()),
+        _ => None,
+    };
+    let (Some(encoded), Some(annotations)) = (encoded, object.annotations()) else {
+        return Ok(());
     };
     let kind = object.table().name();
+    let settings = Settings::of(tx.find::<Cluster>(By::All)?.last().map(Arc::as_ref));
+    if is_confidential(kind) && settings.secret_retention.is_zero() {
+        return Ok(());
+    }
     let former_name = annotations.labels.get(VERSION_OF_LABEL);
     let name = former_name.unwrap_or(&annotations.name);
     let row = HistoryRecord {
         index: tx.stamp().version,
         time: Some(tx.stamp().now),
         kind: kind.into(),
-        object: object.encode(),
+        object: encoded,
         ..Default::default()
     };
     if fits(tx, &row) && has_history(tx, kind, name)? {
         let id = id_prefix(tx.get(EXTENSION_ID)?, Part::Data, kind, name) + object.id();
+        // An old version that a restore has brought back already has a row.
+        records::delete::<HistoryRecord>(tx, &id)?;
         tx.create(records::resource(&id, &row))?;
     }
     Ok(())
@@ -194,12 +205,8 @@ fn record_edit(tx: &mut Tx, author: &HistoryRecord, edit: &Edit) -> Result<(), S
     if let (Some(before), Some(after)) = (&edit.before, &edit.after) {
         record.summary = format!("{:.300}", summary(before, after).join(", "));
     }
-    if let AnyObject::Service(service) = object
-        && verb.has_derived_spec()
-    {
-        record.replicas = replicas(service);
-        record.force_update = service.spec().task().force_update;
-        record.object = Vec::new();
+    if verb.has_derived_spec() {
+        (record.object, record.spec_digest) = (Vec::new(), Vec::new());
     }
     append(tx, record)
 }
@@ -231,29 +238,44 @@ fn record_existing(
 
 /// Classifies an update that changed a service's spec.
 fn service_verb(old: &Service, new: &Service) -> Verb {
-    let force_update = new.spec().task().force_update;
-    let is_rescaled = || {
-        let mut rescaled = old.spec().clone();
-        rescale(&mut rescaled, replicas(new), force_update);
-        rescaled == *new.spec()
-    };
-    if new.update_status().state() == UpdateState::RollbackStarted {
-        Verb::Rollback
-    } else if replicas(old) != replicas(new) && is_rescaled() {
-        Verb::Scale
-    } else if old.spec().task().force_update != force_update && is_rescaled() {
-        Verb::Force
-    } else {
-        Verb::Update
+    match ChangeKind::of(old.spec(), new.spec()) {
+        ChangeKind::None | ChangeKind::Credentials => Verb::Renew,
+        _ if new.update_status().state() == UpdateState::RollbackStarted => Verb::Rollback,
+        ChangeKind::Restart => Verb::Force,
+        ChangeKind::Scale => Verb::Scale,
+        ChangeKind::Release => Verb::Update,
     }
 }
 
-/// Sets the fields that scaling and `--force` change.
-pub(super) fn rescale(spec: &mut ServiceSpec, replicas: u64, force_update: u64) {
-    if let Some(service_spec::Mode::Replicated(mode)) = &mut spec.mode {
-        mode.replicas = replicas;
-    }
-    spec.task.get_or_insert_default().force_update = force_update;
+/// Names the parts of a service's spec that differ, other than those that [`summary`] gives with
+/// their values. Anyone who may see the status page can read the result.
+fn changed_parts(old: &ServiceSpec, new: &ServiceSpec) -> impl Iterator<Item = &'static str> {
+    let (old_task, task) = (old.task(), new.task());
+    let (was, now) = (old_task.container(), task.container());
+    let parts = [
+        (
+            "command",
+            was.command != now.command || was.args != now.args,
+        ),
+        ("environment", was.env != now.env),
+        ("mounts", was.mounts != now.mounts),
+        ("health check", was.healthcheck != now.healthcheck),
+        ("ports", old.endpoint() != new.endpoint()),
+        ("networks", old_task.networks != task.networks),
+        ("resources", old_task.resources() != task.resources()),
+        ("placement", old_task.placement() != task.placement()),
+        ("restart policy", old_task.restart != task.restart),
+        ("update policy", old.update != new.update),
+        ("rollback policy", old.rollback != new.rollback),
+        (
+            "labels",
+            old.annotations().labels != new.annotations().labels,
+        ),
+        ("container labels", was.labels != now.labels),
+        ("credentials", was.pull_options() != now.pull_options()),
+    ];
+    let parts = parts.into_iter();
+    parts.filter_map(|(name, differs)| differs.then_some(name))
 }
 
 /// Names the notable effects of an update, including all that a record's spec does not show.
@@ -271,6 +293,14 @@ fn summary(before: &AnyObject, after: &AnyObject) -> Vec<String> {
             for reference @ (kind, name, _) in references(new) {
                 add(!used.contains(&reference), &format!("{kind} {name}"));
             }
+            let kept = BTreeSet::from_iter(references(new).map(|(kind, name, _)| (kind, name)));
+            for (kind, name, _) in used {
+                add(
+                    !kept.contains(&(kind, name)),
+                    &format!("without {kind} {name}"),
+                );
+            }
+            changed_parts(old.spec(), new.spec()).for_each(|part| add(true, part));
         }
         (AnyObject::Cluster(old), AnyObject::Cluster(new)) => {
             let (was, root) = (old.root_ca(), new.root_ca());
@@ -294,6 +324,9 @@ fn summary(before: &AnyObject, after: &AnyObject) -> Vec<String> {
                 },
             );
         }
+        (AnyObject::Secret(old), AnyObject::Secret(new)) if new.internal => {
+            add(old.spec != new.spec, "credentials");
+        }
         _ => add(before.id() != after.id(), "new data"),
     }
     effects
@@ -302,7 +335,9 @@ fn summary(before: &AnyObject, after: &AnyObject) -> Vec<String> {
 /// Returns whether an update changed anything that clients set.
 fn differs(before: &AnyObject, after: &AnyObject) -> bool {
     match (before, after) {
-        (AnyObject::Service(old), AnyObject::Service(new)) => old.spec != new.spec,
+        (AnyObject::Service(old), AnyObject::Service(new)) => {
+            ChangeKind::of(old.spec(), new.spec()) != ChangeKind::None
+        }
         (AnyObject::Node(old), AnyObject::Node(new)) => old.spec != new.spec,
         (AnyObject::Cluster(old), AnyObject::Cluster(new)) if old.spec != new.spec => true,
         _ => before.annotations() != after.annotations() || !summary(before, after).is_empty(),
@@ -324,6 +359,9 @@ pub(super) fn is_current(object: &AnyObject) -> bool {
 fn subject(object: &AnyObject) -> Option<(&'static str, String)> {
     match object {
         AnyObject::Node(node) => Some(("node", node_display_name(node))),
+        AnyObject::Secret(login) if login.internal => {
+            Some(("registry", login_registry(login)?.to_owned()))
+        }
         AnyObject::Resource(token) if token.kind == StoredJoinToken::KIND => {
             Some(("token", token.id.clone()))
         }
@@ -347,6 +385,7 @@ pub(super) fn describe(
             .encode_to_vec()
         };
     }
+    let mut record = HistoryRecord::default();
     let encoded = match object {
         AnyObject::Service(service) => {
             let mut spec = service.spec().clone();
@@ -361,8 +400,12 @@ pub(super) fn describe(
             {
                 options.registry_auth.clear();
             }
+            record.replicas = replicas(service);
+            record.force_update = spec.task().force_update;
+            record.spec_digest = sha256(&release(&spec).encode_to_vec())[..16].to_vec();
             encode!(Service, spec)
         }
+        AnyObject::Secret(secret) if secret.internal => Vec::new(),
         AnyObject::Secret(secret) => {
             let mut spec = secret.spec().clone();
             zeroize::Zeroize::zeroize(&mut spec.data);
@@ -391,7 +434,7 @@ pub(super) fn describe(
         object_id: object.id().into(),
         stack: format!("{:.200}", stack_of(object)),
         object: encoded,
-        ..Default::default()
+        ..record
     })
 }
 

@@ -4,7 +4,7 @@
 //! can be exceeded until the next one. [`super::budget`] divides the size limit among the stacks.
 
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,6 +61,11 @@ impl Settings {
             secret_retention: duration(HISTORY_SECRET_RETENTION_LABEL),
         }
     }
+}
+
+/// Returns whether the retained data of a kind of object is kept only as long as a secret's value.
+pub(super) fn is_confidential(kind: &str) -> bool {
+    kind != Table::Config.name()
 }
 
 /// The circumstances of the last successful sweep.
@@ -149,6 +154,8 @@ enum Limit {
 struct ObjectScan {
     hash: String,
     specs: u64,
+    /// The digests of the specs that newer records have.
+    digests: HashSet<Vec<u8>>,
     /// The index of the change that replaced or removed the next spec; `None` if it is current.
     superseded_at: Option<u64>,
     /// Set once a record is deleted. All older ones follow it, so that no gap arises.
@@ -249,10 +256,15 @@ impl Survey {
             object.superseded_at = Some(record.index);
         }
         let has_spec = !record.object.is_empty();
-        object.specs += u64::from(has_spec);
+        let is_repeated = has_spec
+            && !record.spec_digest.is_empty()
+            && !object.digests.insert(record.spec_digest.clone());
+        // The undo of a removal reads only the record of that removal.
+        let is_redundant = is_repeated && verb != Verb::Remove;
+        object.specs += u64::from(has_spec && !is_redundant);
         if has_spec && let Some(index) = object.superseded_at {
             let spec = std::mem::take(&mut record.object);
-            let is_surplus = object.specs > self.settings.specs.max(1);
+            let is_surplus = is_redundant || object.specs > self.settings.specs.max(1);
             if is_surplus || index < self.cutoffs.of(&record.stack).specs {
                 self.push(Edit::DropSpec { id });
             } else {
@@ -284,7 +296,7 @@ impl Survey {
             return Ok(());
         };
         let mut retention = self.settings.retention;
-        if data.kind == Table::Secret.name() {
+        if is_confidential(&data.kind) {
             retention = retention.min(self.settings.secret_retention);
         }
         let cutoff = self.cutoffs.of(&owner.stack);

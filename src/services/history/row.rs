@@ -44,6 +44,8 @@ pub enum Verb {
     Update,
     Scale,
     Force,
+    /// A change of only the registry credentials.
+    Renew,
     Rollback,
     Remove,
     /// The state of an object before its first recorded change.
@@ -61,14 +63,14 @@ impl Verb {
     /// Returns whether the spec after such a change follows from the preceding one, and is
     /// therefore not stored.
     pub(super) fn has_derived_spec(self) -> bool {
-        matches!(self, Verb::Scale | Verb::Force)
+        matches!(self, Verb::Scale | Verb::Force | Verb::Renew)
     }
 }
 
 /// A decoded row.
 pub enum Row {
     Change(Verb, HistoryRecord),
-    /// A deleted secret or config. Its `object` includes the data.
+    /// A deleted secret or config with its data, or the registry credentials of a deleted service.
     Data(HistoryRecord),
     /// The `index` and `time` of the newest deleted change. Earlier states of its `stack`, or of
     /// all stacks if it names none, cannot be told.

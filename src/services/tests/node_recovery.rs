@@ -84,6 +84,10 @@ fn a_returned_node_gets_its_share() {
 struct NoDependencies;
 
 impl DependencySource for NoDependencies {
+    fn credential(&self, _task: &Task) -> Result<Option<String>, StoreError> {
+        Ok(None)
+    }
+
     fn secret(&self, _id: &str) -> Result<Option<Arc<Secret>>, StoreError> {
         Ok(None)
     }

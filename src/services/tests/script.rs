@@ -124,15 +124,12 @@ impl Runner for World {
                 configure_service(&mut object, &mut args)?;
                 self.put(object);
             }
-            "update" => self.modify_service(&next_arg()?, |service| {
-                let before = service.clone();
-                configure_service(service, &mut args)?;
-                let spec = service.spec.take().unwrap_or_default();
-                let version = before.meta.unwrap_or_default().version;
-                *service = before;
-                replace_spec(service, spec, version.unwrap_or_default());
-                Ok(())
-            })?,
+            "update" => {
+                let id = next_arg()?;
+                let mut wanted = self.get::<Service>(&id).ok_or("no such service")?;
+                configure_service(&mut wanted, &mut args)?;
+                self.update_service_spec(&id, |spec| *spec = wanted.spec.unwrap_or_default());
+            }
             "rollback" => self.modify_service(&next_arg()?, |service| Ok(roll_back(service)?))?,
             "task" => self.put_task(command)?,
             "remove-node" => self.remove::<Node>(&next_arg()?),
@@ -195,9 +192,11 @@ impl World {
         let mut service = self.get::<Service>(id).expect("service");
         let mut spec = service.spec.clone().unwrap_or_default();
         change(&mut spec);
-        let version = service.meta.unwrap_or_default().version;
-        replace_spec(&mut service, spec, version.unwrap_or_default());
-        self.put(service);
+        let now = self.now().wall;
+        self.update(|tx| {
+            replace_spec(tx, &mut service, spec, now)?;
+            tx.update(service).map(drop)
+        });
     }
 
     pub(super) fn remove<T: StoreObject>(&self, id: &str) {

@@ -28,7 +28,9 @@ use tonic::{Request, Response, Status};
 
 use self::filter::{Filter, action_bit};
 use crate::api::types::watch_server::{Watch, WatchServer};
-use crate::api::types::{Object, Version, WatchMessage, WatchRequest, object, watch_message};
+use crate::api::types::{
+    Object, Secret, Version, WatchMessage, WatchRequest, object, watch_message,
+};
 use crate::services::control::{METADATA_APPLIED_INDEX, without_data};
 use crate::storage::metrics::registered;
 use crate::storage::store::proposal::HistoryError;
@@ -160,6 +162,9 @@ impl Watcher {
     }
 
     fn matching_event(&self, change: &Change) -> Option<watch_message::Event> {
+        if change.get::<Secret>().is_some_and(|secret| secret.internal) {
+            return None;
+        }
         let include_old = self.include_old && change.action == Action::Update;
         self.filters
             .iter()

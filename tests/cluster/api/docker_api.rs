@@ -184,18 +184,16 @@ fn registry_credentials_survive_updates_and_are_never_returned() {
     let manager = Swarmd::start(MANAGER_FLAGS);
     let mut client = Client::new(&manager);
     // The `X-Registry-Auth` header, the route, and the credentials that are stored afterwards.
-    for (header, route, expected) in [
-        ("auth-1", "create", "auth-1"),
-        ("", "web/update?version=$VERSION", "auth-1"),
-        ("auth-2", "web/update?version=$VERSION", "auth-2"),
-        (
-            "",
-            "web/update?version=$VERSION&registryAuthFrom=previous-spec",
-            "auth-1",
-        ),
+    let update = "web/update?version=$VERSION";
+    let from_previous = "web/update?version=$VERSION&registryAuthFrom=previous-spec";
+    for (header, route, image, expected) in [
+        ("auth-1", "create", "a:1", "auth-1"),
+        ("", update, "a:2", "auth-1"),
+        ("auth-2", update, "other.example/a:3", "auth-2"),
+        ("", from_previous, "a:2", "auth-1"),
     ] {
         client.registry_auth = header;
-        client.send_ok(&format!("POST /services/{route} {}", service("a:1", 1)));
+        client.send_ok(&format!("POST /services/{route} {}", service(image, 0)));
         let list = async {
             manager
                 .control()

@@ -1,6 +1,7 @@
 //! `swarmctl secret` and `swarmctl config`: named data for tasks.
 
 mod kind;
+pub(super) mod registry;
 mod rotate;
 
 use std::path::PathBuf;

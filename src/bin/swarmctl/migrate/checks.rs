@@ -58,6 +58,8 @@ impl fmt::Display for Finding {
 /// The objects that are checked once, before the first step.
 #[derive(Default)]
 pub struct Inventory {
+    /// The registries to which the cluster is logged in.
+    pub logins: Vec<String>,
     pub cluster: Cluster,
     pub services: Vec<Service>,
     /// The cluster's CSI volumes.
@@ -293,6 +295,12 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
             .filter(|key| !matches!(key.protection.as_str(), "plain" | "none"))
             .map(|_| inventory.cluster.id.clone()),
         "Engines cannot sign with it. Remove the passphrase.",
+    );
+    findings.add(
+        Severity::Risk,
+        "Engines would ignore the logins to registries",
+        inventory.logins.iter().cloned(),
+        "Update their services with --with-registry-auth, then run `swarmctl registry logout HOST`.",
     );
     findings.add(
         Severity::Risk,

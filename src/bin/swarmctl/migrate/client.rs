@@ -6,9 +6,10 @@ use anyhow::{Context as _, ensure};
 use swarm_manager::api::admin::admin_client::AdminClient;
 use swarm_manager::api::admin::migration_client::MigrationClient;
 use swarm_manager::api::admin::nodes_client::NodesClient;
+use swarm_manager::api::admin::registries_client::RegistriesClient;
 use swarm_manager::api::admin::{
-    DemoteEnginesRequest, FindUnknownFieldsRequest, ListRemovedNodesRequest, PromoteEnginesRequest,
-    RequestLeadershipRequest, StatusRequest,
+    DemoteEnginesRequest, FindUnknownFieldsRequest, ListLoginsRequest, ListRemovedNodesRequest,
+    PromoteEnginesRequest, RequestLeadershipRequest, StatusRequest,
 };
 use swarm_manager::api::naming::{is_desired_manager, node_name};
 use swarm_manager::api::types::control_client::ControlClient;
@@ -117,6 +118,10 @@ impl Client {
                 Direction::ToSwarmd => None,
                 Direction::ToEngines => self.removed_nodes().await?,
             },
+            logins: match direction {
+                Direction::ToSwarmd => Vec::new(),
+                Direction::ToEngines => self.logins().await?,
+            },
         })
     }
 
@@ -136,6 +141,16 @@ impl Client {
             response => response?.into_inner().nodes,
         };
         Ok(Some(nodes.into_iter().map(|node| node.node_id).collect()))
+    }
+
+    /// Lists the registries to which the cluster is logged in; none if an Engine leads.
+    async fn logins(&self) -> anyhow::Result<Vec<String>> {
+        let mut client = RegistriesClient::new(self.channel.clone());
+        let logins = match client.list_logins(ListLoginsRequest {}).await {
+            Err(status) if status.code() == Code::Unimplemented => Vec::new(),
+            response => response?.into_inner().logins,
+        };
+        Ok(logins.into_iter().map(|login| login.host).collect())
     }
 
     /// Lists the protobuf fields in the cluster's objects that `swarmd` does not know. A `swarmd`

@@ -305,12 +305,14 @@ fn revert_names_the_stack_settings_that_engines_would_ignore() {
             service("report", "swarmmanager.schedule", job, container.clone()),
             service("db", "com.docker.stack.namespace", replicated, container),
         ],
+        logins: vec!["registry.example".into()],
         removed_nodes: Some(Vec::new()),
         ..Default::default()
     };
     assert_eq!(
         finding_summaries(ToEngines, &mixed_group(), &inventory),
         [
+            "Risk: Engines would ignore the logins to registries: registry.example",
             "Risk: Engines would ignore the schedules of jobs: report",
             "Note: Engines cannot change the secrets and configs of stack services: db",
             "Note: Engines would not return tasks to their local volumes in services: db",

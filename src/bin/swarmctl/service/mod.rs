@@ -238,8 +238,7 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
 
 /// Applies `edit` to the service's spec and sends it, starting over after a version conflict.
 ///
-/// An unchanged spec is sent only to resume a paused update, because every update overwrites the
-/// spec that a rollback returns to.
+/// An unchanged spec is sent only to resume a paused update, because it would run a job again.
 pub async fn update_spec(
     context: &mut Context,
     reference: &str,

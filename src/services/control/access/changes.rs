@@ -11,6 +11,7 @@ use super::names::{self, Namespace, Pattern, stack_of};
 use super::totals::{self, Tasks, Total};
 use super::{fields, settings};
 use crate::api::admin::Scope;
+use crate::api::labels::REMOVED_LABEL;
 use crate::api::naming::{STACK_LABEL, lower};
 use crate::api::types::*;
 use crate::api::{network, pair};
@@ -76,6 +77,7 @@ impl Authorizer<'_> {
         }
         if change.action == Action::Remove
             || change.get::<Network>().is_some_and(|n| n.pending_delete)
+            || is_hidden_version(object)
         {
             return Ok(());
         }
@@ -355,6 +357,14 @@ impl Authorizer<'_> {
         }
         Ok(())
     }
+}
+
+/// Returns true for a removed secret or config that stays for a rollback. Clients cannot set its
+/// label.
+fn is_hidden_version(object: &AnyObject) -> bool {
+    let labels = object.annotations().map(|annotations| &annotations.labels);
+    matches!(object.table(), Table::Secret | Table::Config)
+        && labels.is_some_and(|labels| labels.contains_key(REMOVED_LABEL))
 }
 
 fn is_in_namespace(name: &str, stack: &str) -> bool {

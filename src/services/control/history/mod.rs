@@ -4,11 +4,13 @@ mod restore;
 
 use tonic::{Request, Response, Status};
 
+use super::versions::purge_hidden;
 use super::{ControlResult, ControlService};
 use crate::api::admin::history_server::History;
 use crate::api::admin::*;
+use crate::api::types::{Config, Secret};
 use crate::services::history::{self, Verb, query};
-use crate::storage::Tx;
+use crate::storage::{Table, Tx};
 
 #[tonic::async_trait]
 impl History for ControlService {
@@ -66,11 +68,19 @@ impl ControlService {
             stack: newest.stack.clone(),
             ..self.author()
         };
-        let note = |tx: &mut Tx| history::append(tx, purge);
+        let mut still_exists = Verb::of(&newest) != Verb::Remove;
+        let note = |tx: &mut Tx| {
+            still_exists |= match Table::from_name(&newest.kind) {
+                Some(Table::Secret) => purge_hidden::<Secret>(tx, &newest.name)?,
+                Some(Table::Config) => purge_hidden::<Config>(tx, &newest.name)?,
+                _ => false,
+            };
+            history::append(tx, purge)
+        };
         let erased = history::erase(&self.store, &newest.kind, &newest.name, note).await?;
         Ok(PurgeHistoryResponse {
             erased_records: erased as u64,
-            still_exists: Verb::of(&newest) != Verb::Remove,
+            still_exists,
         })
     }
 }

@@ -5,11 +5,14 @@
 //! whose object is already as desired changes nothing, so an interrupted restore can be repeated.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::api::admin::{
     HistoryRecord, HistorySelection, RestoreHistoryRequest, RestoreHistoryResponse, RestoreStep,
 };
+use crate::api::change::{ChangeKind, set_pull_options};
 use crate::api::ids;
+use crate::api::task::data_references;
 use crate::api::types::privileges::credential_spec::Source;
 use crate::api::types::*;
 use crate::services::control::service::ports::PortClaim;
@@ -20,12 +23,17 @@ use crate::services::control::{
     validate,
 };
 use crate::services::history::{query, stack_of};
+use crate::services::registries::{find_login, registry_of};
 use crate::services::volumes::{decision, pin};
 use crate::storage::{AnyObject, By, ReadTx, StoreError, StoreObject, Tx};
 
 /// The kinds that can be restored, in an order in which each follows those that it refers to.
 const KINDS: [&str; 4] = ["network", "config", "secret", "service"];
 const NOT_RESTORABLE: &str = "only services, secrets, configs and networks can be restored";
+
+/// Maximum wait for the tasks of a removed network to stop.
+const NETWORK_TIMEOUT: Duration = Duration::from_secs(300);
+const NETWORK_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A change to one object.
 enum Step {
@@ -60,6 +68,8 @@ struct Target {
     /// The ID of the service with this name, or else a new one.
     id: String,
     ports: PortClaim,
+    /// The old versions of secrets and configs that the service used.
+    versions: Vec<AnyObject>,
 }
 
 impl ControlService {
@@ -72,8 +82,14 @@ impl ControlService {
         }
         let RestoreHistoryRequest { dry_run, prune, .. } = request;
         let read = self.list(move |view| select(view, request));
-        let (selection, mut added) = read.await?.into_inner();
+        let (mut selection, mut added) = read.await?.into_inner();
         let mut obstacles = selection.obstacles;
+        let versions = Vec::from_iter(selection.versions.iter().filter_map(query::object_of));
+        let records = &mut selection.records;
+        let old_networks = self.store.view(|view| note_old_networks(view, records))?;
+        if !dry_run && obstacles.is_empty() {
+            self.await_deletion(&old_networks).await?;
+        }
 
         let mut steps = Vec::new();
         // Pruning goes first, because it may free ports.
@@ -85,11 +101,19 @@ impl ControlService {
                 obstacles.push(format!("{} {}: {NOT_RESTORABLE}", record.kind, record.name));
                 continue;
             };
-            let target = self.prepare(record, object, selection.may_update).await?;
+            let target = self
+                .prepare(record, object, selection.may_update, &versions)
+                .await?;
             steps.push(Step::Restore(Box::new(target)));
         }
 
-        let try_all = |tx: &mut Tx| Vec::from_iter(steps.iter().map(|step| step.run(tx)));
+        let try_all = |tx: &mut Tx| {
+            // A dry run shows the plan for after the wait. A network may have gone meanwhile.
+            for id in old_networks.iter().filter(|_| dry_run) {
+                let _ = tx.delete::<Network>(id);
+            }
+            Vec::from_iter(steps.iter().map(|step| step.run(tx)))
+        };
         let outcomes = self.store.dry_run(try_all).await?;
         let mut plan = Vec::new();
         let mut changes = Vec::new();
@@ -121,14 +145,29 @@ impl ControlService {
         })
     }
 
+    /// Waits until networks are deleted. One that outlasts [`NETWORK_TIMEOUT`] becomes an obstacle.
+    async fn await_deletion(&self, network_ids: &[String]) -> Result<(), StoreError> {
+        let start = tokio::time::Instant::now();
+        for id in network_ids {
+            while self.store.view(|view| view.get::<Network>(id))?.is_some()
+                && start.elapsed() < NETWORK_TIMEOUT
+            {
+                tokio::time::sleep(NETWORK_POLL_INTERVAL).await;
+            }
+        }
+        Ok(())
+    }
+
     /// Does what must precede the transaction that restores an object.
     async fn prepare(
         &self,
         mut record: HistoryRecord,
         object: AnyObject,
         may_update: bool,
+        all_versions: &[AnyObject],
     ) -> ControlResult<Target> {
         let mut id = ids::new_id();
+        let mut versions = Vec::new();
         let mut endpoint = None;
         match &object {
             AnyObject::Network(_) => {
@@ -137,12 +176,16 @@ impl ControlService {
             }
             AnyObject::Service(wanted) => {
                 endpoint = wanted.spec().endpoint.as_ref();
+                let task = wanted.spec().task();
+                let is_used = |old: &&AnyObject| data_references(task).any(|id| id == old.id());
+                versions.extend(all_versions.iter().filter(is_used).cloned());
                 let by_name = By::Name(record.name.clone());
                 if let Some(existing) = self.store.view(|view| view.find::<Service>(by_name))?.pop()
                 {
                     id.clone_from(&existing.id);
-                } else if wanted.spec().task().container().pull_options.is_some() {
-                    record.summary = "without its registry credentials".into();
+                } else if self.store.view(|view| has_lost_credential(view, task))? {
+                    let separator = if record.summary.is_empty() { "" } else { ", " };
+                    record.summary += &format!("{separator}without its registry credentials");
                 }
             }
             _ => {}
@@ -158,6 +201,7 @@ impl ControlService {
             may_update,
             id,
             ports,
+            versions,
         })
     }
 }
@@ -177,6 +221,31 @@ fn note_left_data(
         record.summary += &format!("{separator}returns to older data, and leaves {left} behind");
     }
     Ok(())
+}
+
+/// Returns the IDs of the removed networks that still hold the name of a record, and notes the wait.
+fn note_old_networks(view: &ReadTx, records: &mut [HistoryRecord]) -> ControlResult<Vec<String>> {
+    let mut ids = Vec::new();
+    for record in records {
+        if record.kind == Network::TABLE.name()
+            && let Some(old) = view.find::<Network>(By::Name(record.name.clone()))?.pop()
+            && old.pending_delete
+        {
+            record.summary = "once the tasks of the removed network have stopped".into();
+            ids.push(old.id.clone());
+        }
+    }
+    Ok(ids)
+}
+
+/// Returns true if a spec had a credential that is no longer kept, and no login stands in for it.
+fn has_lost_credential(view: &ReadTx, spec: &TaskSpec) -> Result<bool, StoreError> {
+    let options = spec.container().pull_options.as_ref();
+    let registry = registry_of(spec).unwrap_or_default();
+    Ok(
+        options.is_some_and(|options| options.registry_auth.is_empty())
+            && find_login(view, &registry)?.is_none(),
+    )
 }
 
 /// Returns the objects to restore, in order, and the services that the stack has gained since.
@@ -299,15 +368,26 @@ impl Target {
 
     /// Fails with all that stands in the way.
     fn restore_service(&self, tx: &mut Tx, mut spec: ServiceSpec) -> ControlResult<Action> {
-        let mut errors = resolve(tx, &mut spec)?;
-        let existing = self.existing::<Service>(tx)?;
-        // Registry credentials are not recorded. An existing service keeps its own.
-        if let Some(container) = container_mut(&mut spec) {
-            let current = existing.as_ref().map(|service| service.spec().task());
-            container.pull_options = current.and_then(|task| task.container().pull_options.clone());
+        // In the service's own transaction, because an unused version would soon be deleted.
+        for version in &self.versions {
+            match version {
+                AnyObject::Secret(secret) => restore_version(tx, Secret::clone(secret))?,
+                AnyObject::Config(config) => restore_version(tx, Config::clone(config))?,
+                _ => return Err(ControlError::invalid(NOT_RESTORABLE)),
+            }
         }
-        if existing.as_ref().is_some_and(|it| *it.spec() == spec) {
-            return Ok(Action::Keep);
+        let mut errors = resolve(tx, &mut spec, &self.versions)?;
+        let existing = self.existing::<Service>(tx)?;
+        if let Some(existing) = &existing {
+            // The force counter and the credentials are no settings, so the service keeps its own.
+            let (task, current) = (spec.task.get_or_insert_default(), existing.spec().task());
+            task.force_update = current.force_update;
+            if registry_of(task) == registry_of(current) {
+                set_pull_options(task, current.container().pull_options.clone());
+            }
+            if ChangeKind::of(existing.spec(), &spec).keeps_settings() {
+                return Ok(Action::Keep);
+            }
         }
         errors.extend(existing.as_ref().and_then(|it| self.check_update(it).err()));
         errors.extend(self.ports.conflicts(tx)?);
@@ -334,9 +414,23 @@ impl Target {
     }
 }
 
-/// Points a spec at the networks, secrets and configs that have its names now. Returns an error for
-/// each that does not exist.
-fn resolve(tx: &Tx, spec: &mut ServiceSpec) -> ControlResult<Vec<ControlError>> {
+/// Creates an old version under the ID that it had, unless it exists.
+fn restore_version<T: Versioned>(tx: &mut Tx, mut version: T) -> Result<(), StoreError> {
+    if tx.get::<T>(version.id())?.is_none() {
+        *version.meta_mut() = None;
+        tx.create(version)?;
+    }
+    Ok(())
+}
+
+/// Points a spec at the networks, secrets and configs that have its names now, except where it
+/// refers to one of `versions`. Returns an error for each that does not exist.
+fn resolve(
+    tx: &Tx,
+    spec: &mut ServiceSpec,
+    versions: &[AnyObject],
+) -> ControlResult<Vec<ControlError>> {
+    let is_by_name = |id: &str| versions.iter().all(|version| version.id() != id);
     let mut missing = Vec::new();
     let task = spec.task.get_or_insert_default();
     for attachment in task.networks.iter_mut().chain(&mut spec.networks) {
@@ -345,13 +439,21 @@ fn resolve(tx: &Tx, spec: &mut ServiceSpec) -> ControlResult<Vec<ControlError>> 
     let Some(container) = container_mut(spec) else {
         return Ok(missing);
     };
-    for secret in &mut container.secrets {
+    for secret in container
+        .secrets
+        .iter_mut()
+        .filter(|it| is_by_name(&it.secret_id))
+    {
         secret.secret_id = id_of::<Secret>(tx, &secret.secret_name, &mut missing)?;
     }
     let privileges = container.privileges.as_mut();
     let credentials = privileges.and_then(|privileges| privileges.credential_spec.as_mut());
     let mut source = credentials.and_then(|credentials| credentials.source.as_mut());
-    for config in &mut container.configs {
+    for config in container
+        .configs
+        .iter_mut()
+        .filter(|it| is_by_name(&it.config_id))
+    {
         let id = id_of::<Config>(tx, &config.config_name, &mut missing)?;
         if let Some(Source::Config(source)) = &mut source
             && *source == config.config_id

@@ -23,6 +23,7 @@ use crate::api::{defaults, ids, task, time};
 use crate::runtime::blocking;
 use crate::services::orchestrator::jobs::schedule::set_idle;
 use crate::services::orchestrator::updater::records::delete_history;
+use crate::services::registries;
 use crate::services::volumes::pin;
 use crate::storage::{By, ReadTx, StoreError, Tx};
 use ports::{PortClaim, PortIndex};
@@ -40,7 +41,12 @@ impl ControlService {
         let write = async move {
             let endpoint = spec.endpoint.as_ref();
             let claim = claim_ports(control.ports.clone(), &id, endpoint).await?;
-            control.transact(|tx| create(tx, id, spec, &claim)).await
+            let store = |tx: &mut Tx| -> ControlResult<Arc<Service>> {
+                let service = create(tx, id, spec, &claim)?;
+                registries::record_credential(tx, &service, None)?;
+                Ok(service)
+            };
+            control.transact(store).await
         };
         let service = self.write(write).await?;
         let message = |service| CreateServiceResponse { service };
@@ -78,6 +84,7 @@ impl ControlService {
 /// Updates the records of a service that the transaction is about to delete.
 pub(super) fn prepare_removal(tx: &mut Tx, service: &Service) -> ControlResult<()> {
     pin::record_removal(tx, service)?;
+    registries::delete_record(tx, &service.id)?;
     Ok(delete_history(tx, &service.id)?)
 }
 
@@ -130,9 +137,11 @@ pub(super) fn create(
     spec: ServiceSpec,
     ports: &PortClaim,
 ) -> ControlResult<Arc<Service>> {
+    // A version that a client has read of an earlier service with this name must not pass.
+    let index = tx.stamp().version.saturating_sub(1);
     let mut service = Service {
         id,
-        spec_version: Some(Version::default()),
+        spec_version: Some(Version { index }),
         job_status: service::is_job(&spec).then(JobStatus::default),
         spec: Some(spec),
         ..Default::default()
@@ -195,6 +204,7 @@ pub(super) fn check_secrets_and_configs(tx: &Tx, spec: &ServiceSpec) -> ControlR
     let mut missing = Vec::new();
     for reference in &container.secrets {
         let secret = tx.get::<Secret>(&reference.secret_id)?;
+        let secret = secret.filter(|secret| !secret.internal);
         if secret.is_none_or(|secret| base_name(&*secret) != reference.secret_name) {
             missing.push(reference.secret_name.as_str());
         }

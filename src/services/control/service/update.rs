@@ -2,16 +2,21 @@
 //!
 //! Only the service object changes here. The orchestrators observe the new spec and replace the
 //! tasks.
+//!
+//! Every update and rollback sets `spec_version` to the version that the service had before it. A
+//! client that has read a later version has therefore read the current spec.
 
 use std::mem;
 use std::sync::Arc;
 
+use prost_types::Timestamp;
 use tonic::Response;
 
 use super::ports::PortClaim;
 use super::{
     check_ingress_available, check_networks, check_secrets_and_configs, claim_ports, warnings,
 };
+use crate::api::change::ChangeKind;
 use crate::api::types::update_service_request::Rollback;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::*;
@@ -22,9 +27,11 @@ use crate::services::control::{
     ControlService, fetch_for_update, known_enum, present, required, set_version,
 };
 use crate::services::orchestrator::jobs::schedule::{RunStatus, run_status, set_idle, start_run};
+use crate::services::orchestrator::updater;
+use crate::services::registries::{adopt_credential, record_credential};
 use crate::services::volumes::pin;
 use crate::services::volumes::tasks::before_rollback;
-use crate::storage::Tx;
+use crate::storage::{StoreError, Tx};
 
 /// A validated update request.
 pub(crate) struct ServiceUpdate {
@@ -98,9 +105,12 @@ pub(crate) fn update(
     let version = expected_version(&service, change.version);
     let old_status = service.update_status.clone();
     let was_scheduled = task::schedule(&service).is_some();
+    let is_renewal =
+        !change.rollback && ChangeKind::of(&old, &change.spec) == ChangeKind::Credentials;
     if change.rollback {
         before_rollback(tx, &service, time::now())?;
         roll_back(&mut service)?;
+        adopt_credential(service.spec.get_or_insert_default(), &change.spec);
         // Objects that the previous spec references may have been removed.
         check_secrets_and_configs(tx, service.spec())?;
         check_networks(tx, service.spec())?;
@@ -113,13 +123,15 @@ pub(crate) fn update(
             }
         }
     } else {
-        replace_spec(&mut service, change.spec, version);
+        replace_spec(tx, &mut service, change.spec, time::now())?;
     }
     if task::schedule(&service).is_none() && !was_scheduled {
-        // Every update reruns an ordinary job.
-        start_run(&mut service, time::now());
+        // Every other update reruns an ordinary job.
+        if !is_renewal {
+            start_run(&mut service, time::now());
+        }
     } else {
-        (service.spec_version, service.update_status) = (Some(version), old_status);
+        service.update_status = old_status;
         if !change.rollback && service.spec().task().force_update > old.task().force_update {
             force_run(tx, &mut service)?;
         } else if task::is_idle(&service) {
@@ -133,6 +145,8 @@ pub(crate) fn update(
     if change.rollback {
         pin::check_return(tx, &service)?;
     }
+    let stored = tx.get::<Service>(&service.id)?;
+    record_credential(tx, &service, stored.as_deref())?;
     set_version(&mut service, version);
     Ok(tx.update(service)?)
 }
@@ -166,17 +180,13 @@ fn check_immutable_fields(old: &ServiceSpec, new: &ServiceSpec) -> ControlResult
 
 /// Returns the version that the stored service must have, given the one that the client has read.
 ///
-/// Each run changes a scheduled job's version, which must not make a deploy fail. For such a job it
-/// is enough that the client has read the current spec, which was written after `spec_version`.
+/// The managers' own writes, such as of a status, must not make an update fail. It is enough that
+/// the client has read the current spec.
 fn expected_version(service: &Service, given: Version) -> Version {
     let stored = service.meta().version.unwrap_or_default();
     let before_spec = service.spec_version.unwrap_or(stored);
     let has_read_spec = before_spec.index < given.index && given.index <= stored.index;
-    if has_read_spec && task::schedule(service).is_some() {
-        stored
-    } else {
-        given
-    }
+    if has_read_spec { stored } else { given }
 }
 
 /// Starts a run of a scheduled job, unless one is in progress. A run that only waits for a node
@@ -195,16 +205,36 @@ fn force_run(tx: &Tx, job: &mut Service) -> ControlResult<()> {
     Ok(())
 }
 
-/// Sets the spec, keeping the old one for rollback. Also clears the update status, so that a paused
-/// update does not hold back the new spec.
+/// Sets the spec. The old one becomes the target of a rollback, unless it has the same settings or
+/// its own rollout has not succeeded.
 pub(in crate::services) fn replace_spec(
+    tx: &Tx,
     service: &mut Service,
     spec: ServiceSpec,
-    version: Version,
-) {
-    service.previous_spec = service.spec.replace(spec);
-    service.previous_spec_version = service.spec_version.replace(version);
-    service.update_status = None;
+    now: Timestamp,
+) -> Result<(), StoreError> {
+    let keeps_settings = ChangeKind::of(service.spec(), &spec).keeps_settings();
+    let is_unproven = !keeps_settings && updater::may_roll_back(tx, service)?;
+    if keeps_settings {
+        updater::resume(service, now);
+    } else if is_unproven {
+        // The new spec may outdate no task, and those of the unfinished rollout must be monitored.
+        service.update_status = Some(updater::begun(now));
+    } else {
+        service.update_status = None;
+    }
+    let old = service.spec.take();
+    let keeps_target = keeps_settings || (is_unproven && service.previous_spec.is_some());
+    if !keeps_target {
+        service.previous_spec = old;
+        service.previous_spec_version = service.spec_version;
+    }
+    if let Some(previous) = &mut service.previous_spec {
+        adopt_credential(previous, &spec);
+    }
+    service.spec = Some(spec);
+    service.spec_version = service.meta().version;
+    Ok(())
 }
 
 /// Swaps the current and previous specs, and marks the rollback as started, except for a job.
@@ -215,11 +245,7 @@ pub(in crate::services) fn roll_back(service: &mut Service) -> ControlResult<()>
             service.id
         )));
     }
-    mem::swap(&mut service.spec, &mut service.previous_spec);
-    mem::swap(
-        &mut service.spec_version,
-        &mut service.previous_spec_version,
-    );
+    updater::swap_specs(service);
     // A job is rerun without the updater, so a rollback status would never be completed.
     service.update_status = service.job_status.is_none().then(|| UpdateStatus {
         state: UpdateState::RollbackStarted as i32,

@@ -9,15 +9,17 @@ use prost::Message as _;
 use super::*;
 use crate::api::admin::history_server::History;
 use crate::api::admin::nodes_server::Nodes;
+use crate::api::admin::registries_server::Registries;
 use crate::api::admin::{
-    Actor, GetHistoryDiffRequest, HistoryPoint, HistoryRecord, ListHistoryRequest, LocalVolume,
-    PurgeHistoryRequest, ReleaseVolumeRequest, RestoreHistoryRequest, RestoreHistoryResponse,
-    VolumeCopy,
+    Actor, CreateLoginRequest, GetHistoryDiffRequest, HistoryPoint, HistoryRecord,
+    ListHistoryRequest, LocalVolume, PurgeHistoryRequest, ReleaseVolumeRequest, RemoveLoginRequest,
+    RestoreHistoryRequest, RestoreHistoryResponse, VolumeCopy,
 };
 use crate::api::labels::{HISTORY_BYTES_LABEL, HISTORY_SPECS_LABEL};
 use crate::api::naming::{HISTORY_ID_PREFIX, STACK_LABEL};
 use crate::api::time;
 use crate::services::history::{self, Settings, query};
+use crate::services::leader::reconcile::Reconciler as _;
 use crate::services::volumes::stored;
 
 const VALUE: &[u8] = b"needle-value";
@@ -40,6 +42,11 @@ fn service_spec(name: &str, image: &str) -> ServiceSpec {
     spec.annotations = in_shop(name);
     container_mut(&mut spec).image = image.into();
     spec
+}
+
+fn set_auth(spec: &mut ServiceSpec, auth: &str) {
+    let registry_auth = auth.to_owned();
+    container_mut(spec).pull_options = Some(container_spec::PullOptions { registry_auth });
 }
 
 fn at(index: u64) -> Option<HistoryPoint> {
@@ -175,10 +182,34 @@ impl Fixture {
         });
         let request = by("alice", CreateSecretRequest { spec });
         ok(Control::create_secret(&self.control, request).await);
-        let mut spec = self.web_spec();
-        let registry_auth = "needle-auth".to_owned();
-        container_mut(&mut spec).pull_options = Some(container_spec::PullOptions { registry_auth });
-        self.set_service("web", Some(spec)).await;
+        self.set_service("web", Some(self.web_spec())).await;
+    }
+
+    /// Gives the secret `key` new data, as a deploy does.
+    async fn change_key(&self, data: &str) {
+        let secret = self.key();
+        let request = UpdateSecretRequest {
+            secret_id: secret.id.clone(),
+            secret_version: version_of(&secret.meta),
+            spec: Some(SecretSpec {
+                data: data.into(),
+                ..secret.spec().clone()
+            }),
+        };
+        ok(Control::update_secret(&self.control, by("alice", request)).await);
+    }
+
+    fn key(&self) -> Arc<Secret> {
+        let found = self.store.view(|tx| tx.find(By::Name("key".into())));
+        found.unwrap().remove(0)
+    }
+
+    /// Returns the value of the secret that a service mounts, after unused versions are deleted.
+    async fn key_of(&self, service: &str) -> Vec<u8> {
+        VersionGc::perform(self.store.store(), ()).await.unwrap();
+        let spec = self.service_specs().remove(service).unwrap();
+        let secret = self.get::<Secret>(&spec.task().container().secrets[0].secret_id);
+        secret.unwrap().spec().data.clone()
     }
 
     /// Returns the spec of the stack's service, with the current IDs of the objects that it uses.
@@ -192,6 +223,7 @@ impl Fixture {
             ..Default::default()
         };
         let mut spec = service_spec("web", "web:1");
+        set_auth(&mut spec, "needle-auth");
         let host = port_config::PublishMode::Host;
         spec.endpoint = spec_with_ports("web", &[port(80, host), port(81, host)]).endpoint;
         task_mut(&mut spec).networks.push(NetworkAttachmentConfig {
@@ -245,7 +277,7 @@ async fn removed_stack_comes_back_even_if_the_restore_is_interrupted() {
         steps(&plan),
         ["create net", "create conf", "create key", "create web"]
     );
-    assert_eq!(plan.steps[3].note, "without its registry credentials");
+    assert_eq!(plan.steps[3].note, "");
     assert_eq!(f.store.applied(), applied);
 
     for object in ["net", "secret/key"] {
@@ -314,16 +346,7 @@ async fn earlier_point_brings_back_its_secret_and_prunes_only_on_request() {
     let f = Fixture::new();
     f.deploy_shop().await;
     let at = at(f.store.applied() - 1);
-    let secret = f.all::<Secret>().remove(0);
-    let request = UpdateSecretRequest {
-        secret_id: secret.id.clone(),
-        secret_version: version_of(&secret.meta),
-        spec: Some(SecretSpec {
-            data: b"second".into(),
-            ..secret.spec().clone()
-        }),
-    };
-    ok(Control::update_secret(&f.control, by("alice", request)).await);
+    f.change_key("second").await;
     f.set_service("web", Some(f.web_spec())).await;
     f.set_image("added", "added:1").await;
     assert_eq!(f.verbs("key").await, ["create", "update"]);
@@ -356,16 +379,7 @@ async fn stack_comes_back_with_the_version_that_its_services_used() {
         let f = Fixture::new();
         f.deploy_shop().await;
         // As after a rollback, the name has new data and the service the old version.
-        let secret = f.all::<Secret>().remove(0);
-        let request = UpdateSecretRequest {
-            secret_id: secret.id.clone(),
-            secret_version: version_of(&secret.meta),
-            spec: Some(SecretSpec {
-                data: b"bad".into(),
-                ..secret.spec().clone()
-            }),
-        };
-        ok(Control::update_secret(&f.control, by("alice", request)).await);
+        f.change_key("bad").await;
         let backup = f.store.view(|view| query::select_current(view, "shop"));
         let from_backup = is_from_backup.then_some(backup.unwrap());
         f.remove_shop().await;
@@ -381,6 +395,173 @@ async fn stack_comes_back_with_the_version_that_its_services_used() {
         assert_eq!(f.all::<Secret>()[0].spec().data, VALUE);
         assert_eq!(f.service_specs()["web"], f.web_spec());
     }
+}
+
+#[tokio::test]
+async fn removed_service_comes_back_with_the_version_that_it_ran_with() {
+    let f = Fixture::new();
+    f.deploy_shop().await;
+    // As after a rollback, the name has new data and the service the old version.
+    f.change_key("bad").await;
+    for request in [shop(), removal_of("web"), shop()] {
+        f.set_service("web", None).await;
+        VersionGc::perform(f.store.store(), ()).await.unwrap();
+        assert_eq!(f.all::<Secret>().len(), 1);
+        let response = f.undo(request.clone()).await;
+        assert_eq!(steps(&response), ["create web"]);
+        assert_eq!(
+            response.steps[0].note,
+            "with the earlier version of secret key"
+        );
+        assert_eq!(f.key_of("web").await, VALUE);
+        assert_eq!(f.key().spec().data, b"bad");
+        assert_eq!(steps(&f.undo(request).await), ["keep web"]);
+    }
+
+    // A day later, the plan says what is lost.
+    f.set_service("web", None).await;
+    VersionGc::perform(f.store.store(), ()).await.unwrap();
+    f.sweep_after(DAY + 1, &[]).await;
+    assert!(!f.history_holds(b"needle"));
+    assert_eq!(
+        f.undo(shop()).await.steps[0].note,
+        "with the current secret key; its own is not kept, without its registry credentials"
+    );
+}
+
+#[tokio::test]
+async fn services_of_a_stack_come_back_with_different_versions() {
+    let f = Fixture::new();
+    f.deploy_shop().await;
+    f.change_key("second").await;
+    let mut api = f.web_spec();
+    (api.annotations, api.endpoint) = (in_shop("api"), None);
+    f.set_service("api", Some(api)).await;
+    f.set_service("api", None).await;
+    f.remove_shop().await;
+    assert_eq!(f.undo(shop()).await.obstacles, [""; 0]);
+    assert_eq!(f.key_of("web").await, VALUE);
+    assert_eq!(f.key_of("api").await, b"second");
+}
+
+#[tokio::test]
+async fn purge_erases_a_removed_secret_that_a_rollback_would_need() {
+    let f = Fixture::new();
+    f.deploy_shop().await;
+    f.set_image("web", "web:2").await;
+    let secret_id = f.key().id.clone();
+    ok(Control::remove_secret(&f.control, by("alice", RemoveSecretRequest { secret_id })).await);
+    assert_eq!(f.verbs("key").await, ["create", "remove"]);
+    assert_eq!(f.all::<Secret>().len(), 1);
+    let object = "key".to_owned();
+    let purge = f
+        .control
+        .purge_history(by("bob", PurgeHistoryRequest { object }));
+    assert!(!ok(purge.await).still_exists);
+    assert!(f.all::<Secret>().is_empty() && !f.history_holds(VALUE));
+}
+
+#[tokio::test]
+async fn renewals_and_runs_displace_no_spec() {
+    let f = Fixture::new();
+    let first = f.set_image("web", "web:1").await;
+    let mut spec = service_spec("web", "web:2");
+    f.set_service("web", Some(spec.clone())).await;
+    for number in 0..55 {
+        set_auth(&mut spec, &format!("needle-{number}"));
+        f.set_service("web", Some(spec.clone())).await;
+    }
+    let renewal = f.changes("web").await.pop().unwrap();
+    assert_eq!(
+        (&*renewal.verb, &*renewal.summary),
+        ("renew", "credentials")
+    );
+    // For each run, swarm-cronjob scales down with a label, and up again without it.
+    let labels = [(STACK_LABEL, "shop"), ("swarm.cronjob.scaledown", "true")];
+    let mut points = Vec::new();
+    for run in 1..=34 {
+        for (annotations, replicas) in [(labelled("web", &labels), 0), (in_shop("web"), run)] {
+            spec.annotations = annotations;
+            crate::api::change::rescale(&mut spec, replicas, run);
+            f.set_service("web", Some(spec.clone())).await;
+        }
+        points.push(f.changes("web").await.pop().unwrap().index);
+    }
+    f.sweep_after(0, &[]).await;
+    assert_eq!(f.indexes_with_spec("web").len(), 3);
+    assert!(!f.history_holds(b"needle"));
+
+    // The service keeps its credentials and its force counter.
+    for (index, image, replicas) in [(points[6], "web:2", 7), (first, "web:1", 1)] {
+        let at = at(index);
+        let response = f.undo(RestoreHistoryRequest { at, ..shop() }).await;
+        assert_eq!(steps(&response), ["update web"]);
+        container_mut(&mut spec).image = image.into();
+        crate::api::change::rescale(&mut spec, replicas, 34);
+        assert_eq!(f.service_specs()["web"], spec);
+    }
+}
+
+#[tokio::test]
+async fn credentials_are_never_shown() {
+    let f = Fixture::new();
+    f.deploy_shop().await;
+    f.remove_shop().await;
+    let request = Request::new(GetHistoryDiffRequest {
+        object: "web".into(),
+        ..Default::default()
+    });
+    let diff = ok(f.control.get_history_diff(request).await);
+    assert!(!contains(&diff.encode_to_vec(), b"needle"));
+
+    let host = "a.example".to_owned();
+    let mut stored = Vec::new();
+    for password in ["first", "second"] {
+        let request = CreateLoginRequest {
+            host: host.clone(),
+            username: "ada".into(),
+            password: password.into(),
+        };
+        ok(f.control.create_login(by("alice", request)).await);
+        stored.push(f.all::<Secret>()[0].spec().data.clone());
+    }
+    ok(f.control
+        .remove_login(by("alice", RemoveLoginRequest { host }))
+        .await);
+    assert_eq!(
+        f.verbs("registry/a.example").await,
+        ["create", "update", "remove"]
+    );
+    assert!(!stored.iter().any(|data| f.history_holds(data)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn restore_waits_for_a_network_that_is_being_removed() {
+    let f = Fixture::new();
+    f.deploy_shop().await;
+    f.put([node("n1", NodeRole::Worker, node_status::State::Ready)])
+        .await;
+    let mut stopping = task("t", "removed", "n1", TaskState::Running);
+    stopping.spec = f.web_spec().task;
+    f.put([stopping]).await;
+    f.remove_shop().await;
+    let old_id = f.all::<Network>()[0].id.clone();
+
+    let dry_run = true;
+    let plan = f.undo(RestoreHistoryRequest { dry_run, ..shop() }).await;
+    assert_eq!(plan.obstacles, [""; 0]);
+    assert!(plan.steps[0].note.contains("have stopped"));
+    let obstacles = f.undo(shop()).await.obstacles;
+    assert!(obstacles[0].contains("is being removed"), "{obstacles:?}");
+
+    let delete = async {
+        tokio::time::sleep(Duration::from_secs(120)).await;
+        let deleted = f.store.update(|tx: &mut Tx| tx.delete::<Network>(&old_id));
+        deleted.await.unwrap();
+    };
+    let (response, ()) = tokio::join!(f.undo(shop()), delete);
+    assert_eq!(response.obstacles, [""; 0]);
+    assert_eq!(f.service_specs()["web"], f.web_spec());
 }
 
 #[tokio::test]
@@ -855,6 +1036,15 @@ async fn check_against_model(rounds: Vec<(Vec<Operation>, usize)>) {
     let records = f.changes("").await;
     let line = |r: &HistoryRecord| format!("{} {} {}", query::actor_text(r), r.verb, r.name);
     assert_eq!(Vec::from_iter(records.iter().map(line)), log);
+    // A restore leaves the force counter alone.
+    let settings = |mut specs: BTreeMap<String, ServiceSpec>| {
+        specs
+            .values_mut()
+            .for_each(|spec| task_mut(spec).force_update = 0);
+        specs
+    };
+    // Drops the specs that newer records repeat.
+    f.sweep_after(0, &[]).await;
     for (record, state) in records.iter().zip(states) {
         if !state.is_empty() {
             let (at, prune) = (at(record.index), true);
@@ -865,7 +1055,8 @@ async fn check_against_model(rounds: Vec<(Vec<Operation>, usize)>) {
                     ..shop()
                 })
                 .await;
-            assert_eq!((response.obstacles, f.service_specs()), (Vec::new(), state));
+            assert_eq!(response.obstacles, [""; 0]);
+            assert_eq!(settings(f.service_specs()), settings(state));
         }
     }
 }

@@ -12,6 +12,7 @@ mod pairs;
 mod ports;
 mod reads;
 mod references;
+mod releases;
 mod resources;
 mod root_ca;
 mod secrets;

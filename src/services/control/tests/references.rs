@@ -251,33 +251,3 @@ async fn credential_spec_needs_a_runtime_reference_to_its_config() {
     ];
     assert_create_outcomes(&env, cases).await;
 }
-
-#[tokio::test]
-async fn secret_of_previous_spec_is_kept_while_an_update_may_roll_back() {
-    use update_status::UpdateState::{Completed, Paused, RollbackStarted, Updating};
-    for (state, removable) in [
-        (Updating, false),
-        (Paused, false),
-        (RollbackStarted, true),
-        (Completed, true),
-    ] {
-        let env = setup().await;
-        let mut service = crate::services::testutil::objects::service("web");
-        let mut previous = service.spec.clone().unwrap();
-        container_mut(&mut previous).secrets = vec![secret_file("s1", "secret-s1", "f")];
-        service.previous_spec = Some(previous);
-        service
-            .update_status
-            .get_or_insert_default()
-            .set_state(state);
-        env.put([service]).await;
-        let request = RemoveSecretRequest {
-            secret_id: "s1".into(),
-        };
-        assert_eq!(
-            env.control.remove_secret(request).await.is_ok(),
-            removable,
-            "{state:?}"
-        );
-    }
-}

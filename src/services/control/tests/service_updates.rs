@@ -39,6 +39,7 @@ const WRONG_VERSION: Option<Version> = Some(Version { index: 98_765 });
 #[tokio::test]
 async fn scaling_keeps_the_previous_spec() {
     let env = Fixture::new();
+    env.put([default_cluster()]).await;
     let created = env.create(replicated_spec("web")).await;
     let request = request(&env, &created.id, scale(5));
     let response = Control::update_service(&env.control, Request::new(request.clone())).await;
@@ -46,7 +47,7 @@ async fn scaling_keeps_the_previous_spec() {
     assert_eq!(updated.spec, request.spec);
     assert_eq!(updated.previous_spec, created.spec);
     assert_eq!(updated.spec_version, version_of(&created.meta));
-    assert_eq!(updated.previous_spec_version, Some(Version { index: 0 }));
+    assert_eq!(updated.previous_spec_version, created.spec_version);
     assert_eq!(updated.update_status, None);
     assert_eq!(*env.get::<Service>(&created.id).unwrap(), updated);
 
@@ -226,7 +227,7 @@ async fn rollback_swaps_current_and_previous_spec() {
     let after = env.get::<Service>(&id).unwrap();
     assert_eq!(after.spec, before.previous_spec);
     assert_eq!(after.previous_spec, before.spec);
-    assert_eq!(after.spec_version, before.previous_spec_version);
+    assert_eq!(after.spec_version, version_of(&before.meta));
     assert_eq!(after.previous_spec_version, before.spec_version);
     let status = after.update_status.clone().unwrap();
     assert_eq!(
@@ -272,10 +273,9 @@ async fn rollback_to_a_removed_secret_is_rejected() {
         update(&env, request(&env, &id, use_secret("new"))).await,
         "OK"
     );
-    let removal = Request::new(RemoveSecretRequest {
-        secret_id: "old".into(),
-    });
-    ok(Control::remove_secret(&env.control, removal).await);
+    // As a Docker Engine or release 0.2 removes it.
+    let removal = env.store.update(|tx: &mut Tx| tx.delete::<Secret>("old"));
+    removal.await.unwrap();
 
     let before = env.get::<Service>(&id).unwrap();
     let rollback_request = UpdateServiceRequest {

@@ -26,7 +26,7 @@ async fn create_initializes_service() {
     let service = env.create(replicated_spec("web")).await;
     assert!(crate::api::ids::is_valid_id(&service.id));
     assert_eq!(service.spec, Some(replicated_spec("web")));
-    assert_eq!(service.spec_version, Some(Version { index: 0 }));
+    assert!(service.spec_version.is_some());
     assert_eq!(service.job_status, None);
     assert!(service.meta.unwrap().created_at.is_some());
     assert_eq!(*env.get::<Service>(&service.id).unwrap(), service);

@@ -4,6 +4,8 @@
 //! makes a new *version*: one transaction renames the stored object to `NAME.ID` and creates another
 //! under `NAME`. Services keep their references, which hold the old ID and `NAME`, until a client
 //! resolves the name again, as `docker stack deploy` does. [`gc`] deletes the unused old versions.
+//!
+//! A removed object that a previous spec refers to becomes an old version too, but a hidden one.
 
 pub(super) mod gc;
 
@@ -15,15 +17,16 @@ use zeroize::Zeroize as _;
 
 use super::error::{ControlError, ControlResult};
 use super::list::filter::labels_match;
-use super::lookup::services_using;
 use super::validate::labels;
-use super::{create_named, fetch_for_update, set_version};
+use super::{create_named, set_version};
 use crate::api::ids;
-use crate::api::labels::{IMMUTABLE_STACK_DATA_LABEL, VERSION_OF_LABEL, is_true};
+use crate::api::labels::{IMMUTABLE_STACK_DATA_LABEL, REMOVED_LABEL, VERSION_OF_LABEL, is_true};
 use crate::api::naming::STACK_LABEL;
-use crate::api::types::{Annotations, Cluster, IndexEntry, Version};
+use crate::api::task::data_references;
+use crate::api::types::{Annotations, Cluster, IndexEntry, Secret, Service, Version};
+use crate::services::registries::login_registry;
 use crate::storage::store::proposal::MAX_REQUEST_BYTES;
-use crate::storage::{By, StoreError, StoreObject, Tx};
+use crate::storage::{By, Source, StoreError, StoreObject, Tx};
 
 /// Maximum encoded size of two versions together. One log entry holds both, and some overhead.
 const TWO_VERSIONS_BYTES_MAX: usize = MAX_REQUEST_BYTES - (64 << 10);
@@ -63,6 +66,17 @@ macro_rules! versioned {
 }
 pub(super) use versioned;
 
+/// Returns an object, or `NotFound` if it does not exist for clients.
+pub(super) fn fetch<T: Versioned>(source: &impl Source, id: &str) -> ControlResult<Arc<T>> {
+    let is_login = |object: &Arc<T>| {
+        let object = T::into_any(Arc::clone(object));
+        Secret::from_any(&object).is_some_and(|secret| login_registry(secret).is_some())
+    };
+    let object = source.get::<T>(id)?;
+    let object = object.filter(|object| !is_removed(&**object) && !is_login(object));
+    object.ok_or_else(|| ControlError::not_found(T::TABLE.name(), id))
+}
+
 /// Updates the object with the ID of `requested`, which the client has read at `version`. Empty
 /// data means unchanged. Returns the object that has the name afterwards.
 ///
@@ -75,7 +89,7 @@ pub(super) fn update<T: Versioned>(
     is_rotation: bool,
 ) -> ControlResult<Arc<T>> {
     let kind = T::TABLE.name();
-    let mut stored = fetch_for_update::<T>(tx, requested.id())?;
+    let mut stored = Arc::unwrap_or_clone(fetch::<T>(&*tx, requested.id())?);
     set_version(&mut stored, version);
     let annotations = requested.annotations_mut().clone();
     let name = &annotations.name;
@@ -127,42 +141,98 @@ fn retire<T: Versioned>(tx: &mut Tx, mut object: T, successor: &T) -> ControlRes
              but the limit is {TWO_VERSIONS_BYTES_MAX}; give the new one another name"
         )));
     }
+    rename_as_old(&mut object);
+    tx.update(object)?;
+    Ok(())
+}
+
+fn rename_as_old<T: Versioned>(object: &mut T) {
+    let name = base_name(&*object).to_owned();
     // At most 64 characters, like any name.
     let old_name = format!("{name:.51}.{:.12}", object.id());
     let (annotations, key) = (object.annotations_mut(), VERSION_OF_LABEL.to_owned());
     annotations.name = old_name;
     annotations.labels.insert(key.clone(), name.clone());
     annotations.indices.push(IndexEntry { key, val: name });
-    tx.update(object)?;
+}
+
+/// Removes `object` and its old versions. Fails if the spec of a service uses any. Those that the
+/// previous spec of one of `rollback_candidates` uses are only hidden.
+pub(super) fn remove<T: Versioned>(
+    tx: &mut Tx,
+    object: Arc<T>,
+    rollback_candidates: By,
+) -> ControlResult<()> {
+    let name = object.name().unwrap_or_default().into_owned();
+    let mut versions = old_versions::<T>(&*tx, &name)?;
+    versions.retain(|old| !is_removed(&**old));
+    versions.push(object);
+    check_unused(tx, &name, &versions)?;
+    let candidates = tx.find::<Service>(rollback_candidates)?;
+    let previous_specs = candidates.iter().map(|service| service.previous_spec());
+    let needed = previous_specs.flat_map(|spec| data_references(spec.task()));
+    let needed = BTreeSet::from_iter(needed.map(String::as_str));
+    for version in versions {
+        if needed.contains(version.id()) {
+            hide(tx, Arc::unwrap_or_clone(version))?;
+        } else {
+            tx.delete::<T>(version.id())?;
+        }
+    }
     Ok(())
 }
 
-/// Prepares the removal of `object` by deleting its old versions. Fails if a service uses any.
-pub(super) fn prepare_removal<T: Versioned>(
-    tx: &mut Tx,
-    object: &T,
-    rollback_candidates: By,
-) -> ControlResult<()> {
-    let (kind, name) = (T::TABLE.name(), object.name().unwrap_or_default());
-    let (index, value) = (VERSION_OF_LABEL.to_owned(), name.to_string());
-    let mut old_versions = tx.find::<T>(By::Custom { index, value })?;
-    old_versions.retain(|old| label(&**old, VERSION_OF_LABEL) == Some(&*name));
-    let candidates = tx.find(rollback_candidates)?;
-    let mut users = services_using(tx, T::REFERENCED_BY, object.id(), &candidates)?;
-    for old in &old_versions {
-        users.extend(services_using(tx, T::REFERENCED_BY, old.id(), &candidates)?);
-        tx.delete::<T>(old.id())?;
+fn check_unused<T: Versioned>(tx: &Tx, name: &str, versions: &[Arc<T>]) -> ControlResult<()> {
+    let mut users = BTreeSet::new();
+    for version in versions {
+        for service in tx.find::<Service>((T::REFERENCED_BY)(version.id().to_owned()))? {
+            users.insert(service.spec().annotations().name.clone());
+        }
     }
     if users.is_empty() {
         return Ok(());
     }
-    let names = users.iter().map(|user| &*user.spec().annotations().name);
-    let names = Vec::from_iter(names.collect::<BTreeSet<&str>>());
-    let plural = if names.len() == 1 { "" } else { "s" };
+    let (kind, plural) = (T::TABLE.name(), if users.len() == 1 { "" } else { "s" });
     Err(ControlError::InvalidArgument(format!(
         "{kind} '{name}' is in use by the following service{plural}: {}",
-        names.join(", ")
+        Vec::from_iter(users).join(", ")
     )))
+}
+
+fn hide<T: Versioned>(tx: &mut Tx, mut object: T) -> Result<(), StoreError> {
+    if label(&object, VERSION_OF_LABEL).is_none() {
+        rename_as_old(&mut object);
+    }
+    let labels = &mut object.annotations_mut().labels;
+    labels.insert(REMOVED_LABEL.to_owned(), "true".to_owned());
+    tx.update(object).map(drop)
+}
+
+/// Deletes the hidden versions of `name`, although a rollback needs them. Returns whether one
+/// remains, because a rollback has brought it back into use.
+pub(super) fn purge_hidden<T: Versioned>(tx: &mut Tx, name: &str) -> Result<bool, StoreError> {
+    let mut hidden = old_versions::<T>(&*tx, name)?;
+    hidden.retain(|old| is_removed(&**old));
+    let mut is_in_use = false;
+    for version in hidden {
+        if tx.count::<Service>((T::REFERENCED_BY)(version.id().to_owned()))? == 0 {
+            tx.delete::<T>(version.id())?;
+        } else {
+            is_in_use = true;
+        }
+    }
+    Ok(is_in_use)
+}
+
+fn old_versions<T: Versioned>(source: &impl Source, name: &str) -> Result<Vec<Arc<T>>, StoreError> {
+    let (index, value) = (VERSION_OF_LABEL.to_owned(), name.to_owned());
+    let mut versions = source.find::<T>(By::Custom { index, value })?;
+    versions.retain(|old| label(&**old, VERSION_OF_LABEL) == Some(name));
+    Ok(versions)
+}
+
+fn is_removed<T: Versioned>(object: &T) -> bool {
+    label(object, REMOVED_LABEL).is_some()
 }
 
 /// Returns the name by which services refer to any version of the object.
@@ -179,7 +249,8 @@ pub(super) fn is_listed(
     labels: &BTreeMap<String, String>,
 ) -> bool {
     let omits_old = filters.contains_key(STACK_LABEL) && !filters.contains_key(VERSION_OF_LABEL);
-    labels_match(filters, labels) && !(omits_old && labels.contains_key(VERSION_OF_LABEL))
+    let is_omitted = omits_old && labels.contains_key(VERSION_OF_LABEL);
+    labels_match(filters, labels) && !is_omitted && !labels.contains_key(REMOVED_LABEL)
 }
 
 fn label<'a, T: StoreObject>(object: &'a T, key: &str) -> Option<&'a str> {

@@ -103,6 +103,47 @@ impl Harness {
 }
 
 #[tokio::test(start_paused = true)]
+async fn login_goes_only_with_live_tasks_of_its_registry() {
+    let harness = Harness::leading(Settings::default(), ONE_NODE).await;
+    let login = crate::services::registries::new_login("a.example", "ada", "1");
+    let login = harness.create(login).await;
+    for (id, image, state) in [
+        ("ended", "a.example/web", TaskState::Failed),
+        ("other", "b.example/web", TaskState::Assigned),
+        ("own", "a.example/web", TaskState::Assigned),
+    ] {
+        let mut task = task(id, "n1", state);
+        let container = ContainerSpec {
+            image: image.to_owned(),
+            secrets: vec![SecretReference {
+                secret_id: login.id.clone(),
+                ..Default::default()
+            }],
+            ..Default::default()
+        };
+        task.spec.get_or_insert_default().runtime = Some(Runtime::Container(container));
+        harness.create(task).await;
+    }
+    let (message, mut feed, _) = harness.open_assignments().await;
+    assert_eq!(changes(&message), ["+ended", "+other", "+own"]);
+    for change in message.changes {
+        let Some(Item::Task(task)) = change.assignment.unwrap().item else {
+            panic!("not a task");
+        };
+        let sent = &task.spec().container().pull_options().registry_auth;
+        assert_eq!(sent.as_bytes() == login.spec().data, task.id == "own");
+    }
+
+    // An Engine interrupts the start of a task that it receives again.
+    let renew = |login: &mut Secret| login.spec.get_or_insert_default().data = b"new".into();
+    harness.change(&login.id, renew).await;
+    let accept =
+        |task: &mut Task| task.status.get_or_insert_default().state = TaskState::Accepted as i32;
+    harness.change("own", accept).await;
+    assert!(is_idle(&mut feed, seconds(1)).await);
+}
+
+#[tokio::test(start_paused = true)]
 async fn empty_set_is_followed_by_changes() {
     let harness = Harness::leading(Settings::default(), ONE_NODE).await;
     harness.create(task("t1", "n1", TaskState::Pending)).await;

@@ -60,6 +60,7 @@ pub(crate) use outdated::is_outdated;
 pub(super) use policy::changes_resolution_mode;
 pub(crate) use policy::is_paused;
 pub(crate) use policy::{has_unfinished_update, is_in_progress, is_rolling_back, is_start_first};
+pub(crate) use status::{begun, resume, swap_specs};
 
 /// Maximum number of steps per pass, so that a large update does not delay restarts.
 const STEPS_MAX: usize = 2_000;
@@ -70,15 +71,37 @@ const SKIPPED_NODES_MAX: usize = 10;
 /// Returns true if the service has an update that is about to start, in progress or paused, and
 /// may therefore return to its previous spec.
 pub(crate) fn may_roll_back(tx: &Tx, service: &Service) -> Result<bool, StoreError> {
-    if let Some(state) = policy::state(service) {
-        return Ok(matches!(state, UpdateState::Updating | UpdateState::Paused));
-    }
     if task::is_job(service) {
         return Ok(false);
     }
-    let mut tasks = tx.find::<Task>(By::ServiceId(service.id.clone()))?;
-    tasks.retain(|task| task::is_runnable(task));
-    Ok(tasks.iter().any(|task| is_outdated(service, task, None)))
+    if let Some(state) = policy::state(service) {
+        return Ok(matches!(state, UpdateState::Updating | UpdateState::Paused));
+    }
+    // Spares most services the scan of their tasks.
+    if service.previous_spec.is_none()
+        || !is_outdated(service, &task_of_previous_spec(service), None)
+    {
+        return Ok(false);
+    }
+    for task in tx.find::<Task>(By::ServiceId(service.id.clone()))? {
+        if task::is_runnable(&task) && slot::is_outdated_on_its_node(tx, service, &task)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Returns a task with the fields of the previous spec that decide whether it is outdated.
+fn task_of_previous_spec(service: &Service) -> Task {
+    let previous = service.previous_spec();
+    Task {
+        spec: previous.task.clone(),
+        endpoint: Some(Endpoint {
+            spec: previous.endpoint.clone(),
+            ..Endpoint::default()
+        }),
+        ..Task::default()
+    }
 }
 
 /// Begins the update if restarting `task` is the first use of a new spec. Otherwise restarts could
@@ -111,15 +134,7 @@ pub(super) fn begin_if_tasks_were_pending(
     if service.update_status.is_some() || had_no_replicas {
         return Ok(());
     }
-    let never_created = Task {
-        spec: previous.task.clone(),
-        endpoint: Some(Endpoint {
-            spec: previous.endpoint.clone(),
-            ..Endpoint::default()
-        }),
-        ..Task::default()
-    };
-    begin_if_outdated(tx, service, &never_created, now)
+    begin_if_outdated(tx, service, &task_of_previous_spec(service), now)
 }
 
 /// All updates in progress.

@@ -1,11 +1,10 @@
 //! Detection of outdated tasks, which SwarmKit calls *dirty*.
 //!
 //! Only the task template and the endpoint are compared. Service labels, replica counts, update
-//! policies and cluster defaults are not.
+//! policies, cluster defaults and registry credentials are not.
 
+use crate::api::change::set_pull_options;
 use crate::api::constraint;
-use crate::api::task::{self, READY, RUNNING};
-use crate::api::types::task_spec::Runtime;
 use crate::api::types::{Node, Service, Task, TaskSpec};
 
 /// Returns true if an update must replace the task. `node` is the task's node, if known. If only
@@ -28,21 +27,18 @@ pub(crate) fn is_outdated(service: &Service, task: &Task, node: Option<&Node>) -
         return true;
     };
     let mut actual = actual.clone();
-    // A task that has already pulled its image needs no new registry credentials.
-    if task::is_runnable(task) && (READY..=RUNNING).contains(&task::observed_state(task)) {
-        ignore_pull_options(&mut actual, desired);
-    }
+    // The dispatcher sends every task with the newest credentials.
+    set_pull_options(&mut actual, desired.container().pull_options.clone());
     actual != *desired
         && !(only_placement_differs(desired, &actual) && satisfies_constraints(desired, node))
 }
 
-/// Returns true if the task is outdated even when differences in placement and registry credentials
-/// are ignored. The result thus depends on neither its node nor its state.
+/// Returns true if the task is outdated even when differences in placement are ignored. The result
+/// thus does not depend on its node.
 pub(super) fn is_always_outdated(service: &Service, task: &Task) -> bool {
     let mut task = task.clone();
     if let (Some(actual), Some(desired)) = (&mut task.spec, &service.spec().task) {
         actual.placement.clone_from(&desired.placement);
-        ignore_pull_options(actual, desired);
     }
     is_outdated(service, &task, None)
 }
@@ -60,28 +56,18 @@ fn satisfies_constraints(desired: &TaskSpec, node: Option<&Node>) -> bool {
     node.is_some_and(|node| constraint::matches_all(&constraint::from_spec(Some(desired)), node))
 }
 
-/// Copies the desired registry credentials into `actual`, so that a comparison ignores them.
-fn ignore_pull_options(actual: &mut TaskSpec, desired: &TaskSpec) {
-    if let (Some(Runtime::Container(desired)), Some(Runtime::Container(container))) =
-        (&desired.runtime, &mut actual.runtime)
-    {
-        container.pull_options.clone_from(&desired.pull_options);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::task::SHUTDOWN;
+    use crate::api::task::RUNNING;
     use crate::api::types::container_spec::PullOptions;
+    use crate::api::types::task_spec::Runtime;
     use crate::api::types::{
         Annotations, ContainerSpec, Endpoint, EndpointSpec, Placement, ServiceSpec, TaskState,
         TaskStatus, Version,
     };
     use crate::services::orchestrator::lifecycle::{IdSource, TaskFactory};
     use crate::services::testutil::objects;
-
-    const PREPARING: i32 = TaskState::Preparing as i32;
 
     /// A service, a running task of it, and the node of that task.
     fn service_with_running_task() -> (Service, Task, Node) {
@@ -225,20 +211,6 @@ mod tests {
     }
 
     #[test]
-    fn credentials_matter_only_to_tasks_without_their_image() {
-        let (mut service, mut task, node) = service_with_running_task();
-        container(&mut service).pull_options = Some(PullOptions {
-            registry_auth: "secret".to_owned(),
-        });
-        assert!(!is_outdated(&service, &task, Some(&node)));
-        task.status.get_or_insert_default().state = PREPARING;
-        assert!(is_outdated(&service, &task, Some(&node)));
-        task.status.get_or_insert_default().state = RUNNING;
-        task.desired_state = SHUTDOWN;
-        assert!(is_outdated(&service, &task, Some(&node)));
-    }
-
-    #[test]
     fn different_image_is_outdated() {
         let service = service(container_spec("v1", None));
         assert!(!is_outdated(
@@ -299,21 +271,13 @@ mod tests {
     }
 
     #[test]
-    fn new_credentials_keep_tasks_that_have_pulled() {
+    fn new_credentials_outdate_no_task() {
         let service = service(container_spec("v1", Some("new")));
-        for (desired, state, outdated) in [
-            (TaskState::Running, TaskState::Running, false),
-            (TaskState::Ready, TaskState::Ready, false),
-            (TaskState::Running, TaskState::Preparing, true),
-            (TaskState::Running, TaskState::Failed, true),
-            (TaskState::Shutdown, TaskState::Running, true),
-        ] {
-            let task = task(container_spec("v1", Some("old")), desired, state);
-            assert_eq!(
-                is_outdated(&service, &task, None),
-                outdated,
-                "{desired:?} {state:?}"
-            );
+        for state in [TaskState::Pending, TaskState::Running, TaskState::Failed] {
+            for auth in [None, Some("old")] {
+                let task = task(container_spec("v1", auth), TaskState::Running, state);
+                assert!(!is_outdated(&service, &task, None), "{state:?}");
+            }
         }
     }
 

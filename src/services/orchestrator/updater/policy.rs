@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::api::change::ChangeKind;
 use crate::api::labels::{self, UPDATE_DEADLINE_LABEL};
 use crate::api::task::{self, SETTLING_TIME};
 use crate::api::types::update_config::{FailureAction, UpdateOrder};
@@ -123,10 +124,10 @@ pub(crate) fn blocks_replacement(service: &Service) -> bool {
     is_paused(service) && config(service).failure_action() != FailureAction::Continue
 }
 
-/// Returns true if two versions of a service have the same spec and either both or neither are
+/// Returns true if two versions of a service have the same settings and either both or neither are
 /// rolling back, so that an update begun for one also serves the other.
 pub(crate) fn same_target(a: &Service, b: &Service) -> bool {
-    a.spec == b.spec && is_rolling_back(a) == is_rolling_back(b)
+    ChangeKind::of(a.spec(), b.spec()).keeps_settings() && is_rolling_back(a) == is_rolling_back(b)
 }
 
 /// Returns true if an update or rollback is in progress.

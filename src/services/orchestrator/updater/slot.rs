@@ -126,7 +126,11 @@ fn best_up_to_date<'a>(
 }
 
 /// Like [`is_outdated`], but looks up the task's node.
-fn is_outdated_on_its_node(tx: &Tx, service: &Service, task: &Task) -> Result<bool, StoreError> {
+pub(super) fn is_outdated_on_its_node(
+    tx: &Tx,
+    service: &Service,
+    task: &Task,
+) -> Result<bool, StoreError> {
     let node = tx.get::<Node>(&task.node_id)?;
     Ok(is_outdated(service, task, node.as_deref()))
 }

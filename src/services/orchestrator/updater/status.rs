@@ -1,19 +1,23 @@
 //! Transitions of a service's `update_status`. Messages keep SwarmKit's wording as a prefix.
 //!
-//! The `UpdateService` call clears the status. If the status is missing when an update ends, a
-//! newer update has superseded it and no outcome is written.
+//! An `UpdateService` call with new settings clears the status, unless a rollout is unfinished. If
+//! the status is missing when an update ends, a newer one has superseded it and no outcome is
+//! written.
 
 use prost_types::Timestamp;
 
 use super::policy;
 use crate::api::network::find_port_conflict;
-use crate::api::types::Service;
 use crate::api::types::update_status::UpdateState;
+use crate::api::types::{Service, UpdateStatus};
+use crate::services::registries::adopt_credential;
 use crate::storage::{By, StoreError, Tx};
 
 /// The end of the message of a start-first update in which a slot had to stop first.
 const STOP_FIRST_NOTE: &str =
     "; old tasks stopped first where new ones needed their host ports, resources or replica limit";
+
+const COMPLETED: &str = "update completed";
 
 /// A transition of the update status.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -78,16 +82,12 @@ impl StatusChange {
             status.message = message;
         };
         match self {
-            StatusChange::Begin => {
-                status.state = UpdateState::Updating as i32;
-                status.message = "update in progress".to_owned();
-                status.started_at = Some(now);
-            }
+            StatusChange::Begin => *status = begun(now),
             StatusChange::Complete { failures } => {
                 let (state, message) = if rolling_back {
                     (UpdateState::RollbackCompleted, "rollback completed")
                 } else {
-                    (UpdateState::Completed, "update completed")
+                    (UpdateState::Completed, COMPLETED)
                 };
                 status.state = state as i32;
                 status.message = match failures {
@@ -116,18 +116,61 @@ impl StatusChange {
                 } else {
                     status.state = UpdateState::RollbackStarted as i32;
                     status.message = failure_message("update rolled back", task_id);
-                    service.spec = service.previous_spec.take();
-                    service.spec_version = service.previous_spec_version.take();
-                    // The rollback changes the mode again, which only the failed spec shows.
-                    if policy::changes_resolution_mode(before) {
-                        service.previous_spec = before.spec.clone();
-                        service.previous_spec_version = before.spec_version;
+                    swap_specs(&mut service);
+                    // A rollback that changes the mode again needs the failed spec to show that.
+                    if !policy::changes_resolution_mode(before) {
+                        service.previous_spec = None;
+                        service.previous_spec_version = None;
                     }
                 }
             }
         }
         Ok(Some(service))
     }
+}
+
+/// Returns the status of an update that begins.
+pub(crate) fn begun(now: Timestamp) -> UpdateStatus {
+    UpdateStatus {
+        state: UpdateState::Updating as i32,
+        message: "update in progress".to_owned(),
+        started_at: Some(now),
+        completed_at: None,
+    }
+}
+
+/// Sets the status after an update that keeps the settings: a paused update or rollback is tried
+/// again. The status is never cleared, because the previous spec would then look as if it had just
+/// been replaced, and a failing task could bring it back.
+pub(crate) fn resume(service: &mut Service, now: Timestamp) {
+    let state = policy::state(service);
+    let Some(status) = &mut service.update_status else {
+        return;
+    };
+    match state {
+        Some(UpdateState::Paused) => *status = begun(now),
+        Some(UpdateState::RollbackPaused) => {
+            *status = begun(now);
+            status.set_state(UpdateState::RollbackStarted);
+            status.message = "rollback in progress".to_owned();
+        }
+        // The client would take the earlier rollback for the outcome of its own update.
+        Some(UpdateState::RollbackCompleted) => {
+            status.set_state(UpdateState::Completed);
+            status.message = COMPLETED.to_owned();
+        }
+        _ => {}
+    }
+}
+
+/// Exchanges the spec and the previous spec. Credentials are not rolled back.
+pub(crate) fn swap_specs(service: &mut Service) {
+    std::mem::swap(&mut service.spec, &mut service.previous_spec);
+    if let (Some(restored), Some(newer)) = (&mut service.spec, &service.previous_spec) {
+        adopt_credential(restored, newer);
+    }
+    service.previous_spec_version = service.spec_version;
+    service.spec_version = service.meta().version;
 }
 
 /// Returns the service with a status that says that a slot has stopped first, or `None` if it says

@@ -8,15 +8,12 @@ use anyhow::{Context as _, Result, ensure};
 use data_encoding::{BASE64, BASE64URL};
 use serde_json::{Value, json};
 
-use swarm_manager::api::image_ref::ImageRef;
+use swarm_manager::api::image_ref::{ImageRef, server_address};
 
 /// Returns the credentials for an image's registry, encoded as Engines expect them.
 pub fn credentials(image: &str) -> Result<Option<String>> {
     let domain = ImageRef::parse(image)?.domain;
-    let server = match domain.as_str() {
-        "docker.io" => "https://index.docker.io/v1/",
-        other => other,
-    };
+    let server = server_address(&domain);
     let default_dir = || std::env::home_dir().unwrap_or_default().join(".docker");
     let dir = std::env::var_os("DOCKER_CONFIG").map_or_else(default_dir, PathBuf::from);
     let path = dir.join("config.json");

@@ -1,0 +1,109 @@
+//! The kind of change that an update makes to a service. The rollback target, the history and the
+//! runs of jobs all depend on it.
+
+use super::types::container_spec::PullOptions;
+use super::types::service_spec::Mode;
+use super::types::task_spec::Runtime;
+use super::types::{ServiceSpec, TaskSpec};
+
+/// A kind of change. One that has several parts is of the greatest kind among them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum_macros::Display)]
+#[strum(serialize_all = "lowercase")]
+pub enum ChangeKind {
+    None,
+    /// Other registry credentials.
+    Credentials,
+    /// Another force counter, as after `--force`.
+    Restart,
+    /// Another replica count.
+    Scale,
+    /// Any other difference.
+    Release,
+}
+
+impl ChangeKind {
+    /// Classifies the change from `old` to `new`.
+    pub fn of(old: &ServiceSpec, new: &ServiceSpec) -> ChangeKind {
+        let credentials = |spec| &TaskSpec::container(spec).pull_options().registry_auth;
+        if old == new {
+            ChangeKind::None
+        } else if release(old) != release(new) {
+            ChangeKind::Release
+        } else if old.mode != new.mode {
+            ChangeKind::Scale
+        } else if old.task().force_update != new.task().force_update {
+            ChangeKind::Restart
+        } else if credentials(old.task()) != credentials(new.task()) {
+            ChangeKind::Credentials
+        } else {
+            ChangeKind::None
+        }
+    }
+
+    /// Returns true if the service still has the same settings and needs the same tasks.
+    pub fn keeps_settings(self) -> bool {
+        self <= ChangeKind::Credentials
+    }
+}
+
+/// Returns a spec without the fields that a change below [`ChangeKind::Release`] sets.
+pub(crate) fn release(spec: &ServiceSpec) -> ServiceSpec {
+    let mut spec = spec.clone();
+    rescale(&mut spec, 0, 0);
+    set_pull_options(spec.task.get_or_insert_default(), None);
+    spec
+}
+
+/// Sets the fields that scaling and `--force` change.
+pub(crate) fn rescale(spec: &mut ServiceSpec, replicas: u64, force_update: u64) {
+    if let Some(Mode::Replicated(mode)) = &mut spec.mode {
+        mode.replicas = replicas;
+    }
+    spec.task.get_or_insert_default().force_update = force_update;
+}
+
+/// Sets the registry credentials of a container's spec.
+pub(crate) fn set_pull_options(spec: &mut TaskSpec, options: Option<PullOptions>) {
+    if let Some(Runtime::Container(container)) = &mut spec.runtime {
+        container.pull_options = options;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::types::ContainerSpec;
+
+    fn spec(image: &str, replicas: u64, force_update: u64, auth: Option<&str>) -> ServiceSpec {
+        let container = ContainerSpec {
+            image: image.into(),
+            pull_options: auth.map(|auth| PullOptions {
+                registry_auth: auth.into(),
+            }),
+            ..Default::default()
+        };
+        let mut spec = ServiceSpec {
+            mode: Some(Mode::Replicated(Default::default())),
+            ..Default::default()
+        };
+        spec.task.get_or_insert_default().runtime = Some(Runtime::Container(container));
+        rescale(&mut spec, replicas, force_update);
+        spec
+    }
+
+    #[test]
+    fn greatest_part_decides_the_kind() {
+        let old = spec("web:1", 1, 0, None);
+        for (new, kind) in [
+            (spec("web:1", 1, 0, None), ChangeKind::None),
+            (spec("web:1", 1, 0, Some("")), ChangeKind::None),
+            (spec("web:1", 1, 0, Some("a")), ChangeKind::Credentials),
+            (spec("web:1", 1, 1, Some("a")), ChangeKind::Restart),
+            (spec("web:1", 2, 1, Some("a")), ChangeKind::Scale),
+            (spec("web:2", 2, 1, Some("a")), ChangeKind::Release),
+        ] {
+            assert_eq!(ChangeKind::of(&old, &new), kind);
+            assert_eq!(ChangeKind::of(&new, &old), kind);
+        }
+    }
+}

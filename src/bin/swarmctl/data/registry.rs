@@ -1,0 +1,95 @@
+//! `swarmctl registry`: the cluster's logins to image registries.
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result};
+use clap::Subcommand;
+
+use super::kind::read_input;
+use crate::context::Context;
+use swarm_manager::api::admin::registries_client::RegistriesClient;
+use swarm_manager::api::admin::{
+    CreateLoginRequest, ListLoginsRequest, RegistryLogin, RemoveLoginRequest,
+};
+use swarm_manager::api::time::rfc3339_secs;
+use swarm_manager::cli::output::{Row, print_rows, print_text_or_message};
+
+#[derive(Subcommand)]
+pub enum Command {
+    /// Store or renew the credentials with which nodes pull images from a registry
+    ///
+    /// No task restarts. The registry is not contacted, so a wrong password shows at the next pull.
+    #[command(
+        after_help = "Example:\n  swarmctl registry login registry.example.com --username ci --password-stdin <token.txt"
+    )]
+    Login {
+        /// HOST or HOST:PORT, as in the name of an image; docker.io for Docker Hub
+        host: String,
+        /// User name at the registry
+        #[arg(short, long)]
+        username: String,
+        /// Read the password or token from standard input
+        #[arg(long, required = true)]
+        password_stdin: bool,
+    },
+    /// Remove the credentials for a registry
+    Logout {
+        /// HOST or HOST:PORT
+        host: String,
+    },
+    /// List the registries and user names
+    #[command(visible_alias = "list")]
+    Ls,
+}
+
+pub async fn run(context: &mut Context, command: Command) -> Result<()> {
+    let mut client = RegistriesClient::new(context.channel.clone());
+    let response = match command {
+        Command::Login { host, username, .. } => {
+            let input = read_input(Path::new("-"))?;
+            let input = str::from_utf8(&input).context("cannot read the password")?;
+            let request = CreateLoginRequest {
+                host,
+                username,
+                password: input.trim_end_matches(['\r', '\n']).to_owned(),
+            };
+            client.create_login(request).await?
+        }
+        Command::Logout { host } => client.remove_login(RemoveLoginRequest { host }).await?,
+        Command::Ls => {
+            let response = client.list_logins(ListLoginsRequest {}).await?;
+            let logins = response.into_inner().logins.into_iter();
+            return print_rows(context.format, &Vec::from_iter(logins.map(LoginRow::from)));
+        }
+    };
+    let login = response.into_inner();
+    print_text_or_message(context.format, &format!("{}\n", login.host), &login)
+}
+
+#[derive(serde::Serialize)]
+struct LoginRow {
+    host: String,
+    username: String,
+    updated: String,
+}
+
+impl From<RegistryLogin> for LoginRow {
+    fn from(login: RegistryLogin) -> LoginRow {
+        LoginRow {
+            host: login.host,
+            username: login.username,
+            updated: rfc3339_secs(login.updated_at.unwrap_or_default().seconds),
+        }
+    }
+}
+
+impl Row for LoginRow {
+    const COLUMNS: &'static [&'static str] = &["HOST", "USERNAME", "UPDATED"];
+    fn cells(&self) -> Vec<String> {
+        vec![
+            self.host.clone(),
+            self.username.clone(),
+            self.updated.clone(),
+        ]
+    }
+}
