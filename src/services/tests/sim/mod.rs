@@ -67,9 +67,13 @@ enum Rule {
     CompletesWhenDone,
     /// Start-first stops a serving task only for one that has settled.
     SettlesFirst,
+    /// An automatic rollback never targets a release that has failed.
+    RollsBackToWhatWorked,
     /// An update ends or names what blocks it, and no update or run outlasts its deadline.
     EndsOrSaysWhy,
-    /// A request that changes no setting restarts no task.
+    /// A restore gives the specs and data that ran.
+    RestoresWhatRan,
+    /// A request that changes no setting restarts no task and leaves the rollback target alone.
     ChangesNothing,
     /// A job runs only on its schedule or on request.
     RunsWhenAsked,

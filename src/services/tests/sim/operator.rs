@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::time::Instant;
 use tonic::{Request, Result, Status};
 
-use super::Simulation;
 use super::managers::MANAGER_ID;
 use super::oracle::Consent;
+use super::{Model, Simulation};
 use crate::api::admin::history_server::History;
 use crate::api::admin::nodes_server::Nodes;
 use crate::api::admin::{
@@ -241,7 +242,15 @@ impl Operator<'_> {
             index: 0,
             time: Some(time::from_system(time::system_now() - ago)),
         });
+        let (before, at) = (
+            self.0.managers.store.applied(),
+            ago.map(|ago| Instant::now() - ago),
+        );
         let response = History::restore_history(&self.0.managers.control, request(what)).await?;
+        let Model { oracle, trace, .. } = &mut *self.0.model.lock();
+        oracle
+            .releases
+            .judge_restore(before, at, &oracle.facts, trace);
         match response.into_inner().obstacles.pop() {
             Some(obstacle) => Err(Status::failed_precondition(obstacle)),
             None => Ok(()),

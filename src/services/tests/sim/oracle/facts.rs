@@ -23,6 +23,7 @@ pub(crate) type Index = u64;
 /// A spec of a service. It applies until the next one of that name, even after a removal.
 pub(super) struct Revision {
     pub from: Index,
+    pub time: Instant,
     pub service: Arc<Service>,
     /// The only node that met the constraints when an operator last changed them.
     pub pin: Option<String>,
@@ -225,6 +226,7 @@ impl Facts {
         };
         revisions.push(Revision {
             from: self.now,
+            time: Instant::now(),
             service: service.clone(),
             pin,
             undoes_pin,

@@ -1,27 +1,40 @@
-//! The invariants of deadlines, needless restarts and the runs of jobs.
+//! The invariants of rollback targets, restores, deadlines and the runs of jobs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::super::host::task_name;
+use super::super::host::{BAD_IMAGES, task_name};
 use super::super::operator::container_mut;
 use super::super::{Rule, Trace};
-use super::facts::{Facts, Revision, is_wanted};
+use super::facts::{Facts, Index, Revision, is_automatic_rollback, is_wanted};
 use crate::api::labels::SCHEDULE_LABEL;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, ServiceSpec, Task, TaskState};
 use crate::services::orchestrator::stop::reason_of;
 use crate::storage::{Action, AnyObject, EventBatch};
 
+/// The longest time from a request to its commit.
+const REQUEST_TIME: Duration = Duration::from_secs(1);
+
+/// A service ID and an image.
+type Release = (String, String);
+
 #[derive(Default)]
 pub(crate) struct Releases {
+    /// The releases for which a task has been created.
+    tried: BTreeSet<Release>,
+    /// The releases that the managers may take for good: the first of a service, and those that
+    /// completed, were never tried, or were chosen by a manual rollback.
+    accepted: BTreeSet<Release>,
     /// The time of the last change to a service or its tasks, by service ID.
     changed_at: BTreeMap<String, Instant>,
     /// The start of each job's last run, by service ID.
     run_started_at: BTreeMap<String, Instant>,
+    /// The data of every config that has existed, by ID.
+    config_data: BTreeMap<String, Vec<u8>>,
 }
 
 impl Releases {
@@ -29,9 +42,15 @@ impl Releases {
         for change in &batch.changes {
             match &change.object {
                 _ if change.action == Action::Remove => {}
+                AnyObject::Config(config) => {
+                    self.config_data
+                        .insert(config.id.clone(), config.spec().data.clone());
+                }
                 AnyObject::Task(task) => {
                     self.changed_at
                         .insert(task.service_id.clone(), Instant::now());
+                    let image = task.spec().container().image.clone();
+                    self.tried.insert((task.service_id.clone(), image));
                     if change.old::<Task>().is_some_and(|old| is_wanted(old)) && !is_wanted(task) {
                         judge_stop(task, facts, trace);
                     }
@@ -39,10 +58,13 @@ impl Releases {
                 AnyObject::Service(service) => {
                     self.changed_at.insert(service.id.clone(), Instant::now());
                     let Some(old) = change.old::<Service>() else {
+                        self.accepted.insert(release(service));
                         self.run_started_at
                             .insert(service.id.clone(), Instant::now());
                         continue;
                     };
+                    self.judge_rollback(old, service, trace);
+                    judge_same_settings(old, service, trace);
                     if old.job_status().job_iteration != service.job_status().job_iteration {
                         self.run_started_at
                             .insert(service.id.clone(), Instant::now());
@@ -52,6 +74,62 @@ impl Releases {
                 _ => {}
             }
         }
+    }
+
+    fn judge_rollback(&mut self, old: &Service, new: &Service, trace: &mut Trace) {
+        let has_new_spec = old.spec != new.spec;
+        if has_new_spec && !self.tried.contains(&release(old)) {
+            self.accepted.insert(release(old));
+        }
+        let is_rollback = has_new_spec
+            && new.update_status().state() == UpdateState::RollbackStarted
+            && settings(old.spec()) != settings(new.spec());
+        let target = release(new);
+        if is_rollback && is_automatic_rollback(new) {
+            if BAD_IMAGES.contains(&target.1.as_str()) && !self.accepted.contains(&target) {
+                let detail = format!("{} returned to the image {}", name(new), target.1);
+                trace.violate(Rule::RollsBackToWhatWorked, detail);
+            }
+        } else if is_rollback || new.update_status().state() == UpdateState::Completed {
+            self.accepted.insert(target);
+        }
+    }
+
+    /// Judges the specs that a restore has written after the index `before`. It was to return to
+    /// the time `at`, or else to the last spec of each service.
+    pub(crate) fn judge_restore(
+        &self,
+        before: Index,
+        at: Option<Instant>,
+        facts: &Facts,
+        trace: &mut Trace,
+    ) {
+        for name in facts.services.keys() {
+            let revisions = facts.revisions(name, 0);
+            let (earlier, later) =
+                revisions.split_at(revisions.partition_point(|it| it.from <= before));
+            let Some(restored) = later.iter().find(|it| !is_automatic_rollback(&it.service)) else {
+                continue;
+            };
+            let at = at.unwrap_or(restored.time + REQUEST_TIME);
+            let position = |time: Instant| earlier.partition_point(|it| it.time <= time);
+            let first = position(at - REQUEST_TIME).saturating_sub(1);
+            let candidates = &earlier[first..position(at + REQUEST_TIME)];
+            let actual = self.contents(restored);
+            if !candidates.iter().any(|it| self.contents(it) == actual) {
+                trace.violate(Rule::RestoresWhatRan, format!("{name} became {actual:?}"));
+            }
+        }
+    }
+
+    /// Returns the settings of a revision, with the data of its configs in place of their IDs.
+    fn contents(&self, revision: &Revision) -> ServiceSpec {
+        let mut spec = settings(revision.service.spec());
+        spec.task.get_or_insert_default().force_update = 0;
+        for config in &mut container_mut(&mut spec).configs {
+            config.config_id = String::from_utf8_lossy(&self.config_data[&config.config_id]).into();
+        }
+        spec
     }
 
     /// Returns the updates in progress, each with the time since its service or tasks changed.
@@ -80,6 +158,23 @@ impl Releases {
     }
 }
 
+/// Checks that a write that changes no setting leaves the rollback target alone.
+fn judge_same_settings(old: &Service, new: &Service, trace: &mut Trace) {
+    let target = |service: &Service| service.previous_spec.as_ref().map(settings);
+    let is_rollback =
+        |service: &Service| service.update_status().state() == UpdateState::RollbackStarted;
+    let starts_rollback = is_rollback(new) && !is_rollback(old);
+    if settings(old.spec()) == settings(new.spec())
+        && !starts_rollback
+        && target(old) != target(new)
+    {
+        trace.violate(
+            Rule::ChangesNothing,
+            format!("{} has another rollback target", name(new)),
+        );
+    }
+}
+
 /// Checks that an update stops a running task only if some spec has asked for another.
 fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
     let own = settings(&ServiceSpec {
@@ -105,8 +200,9 @@ fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
 fn judge_run(old: &Service, new: &Service, trace: &mut Trace) {
     let schedule = |job: &Service| job.spec().annotations().labels.get(SCHEDULE_LABEL).cloned();
     let is_forced = new.spec().task().force_update > old.spec().task().force_update;
+    let is_renewal = old.spec != new.spec && settings(old.spec()) == settings(new.spec());
     let is_due = match (schedule(old), schedule(new)) {
-        (None, None) => true,
+        (None, None) => !is_renewal,
         (_, Some(schedule)) => schedule != "never" && old.spec == new.spec,
         (Some(_), None) => false,
     };
@@ -120,6 +216,11 @@ fn settings(spec: &ServiceSpec) -> ServiceSpec {
     let mut spec = spec.clone();
     container_mut(&mut spec).pull_options = None;
     spec
+}
+
+fn release(service: &Service) -> Release {
+    let image = &service.spec().task().container().image;
+    (service.id.clone(), image.clone())
 }
 
 fn name(service: &Service) -> &str {
