@@ -147,13 +147,16 @@ fn doctor_reports_lost_quorum_locked_manager_and_expiring_certificate() {
         .lines()
         .filter(|line| line.starts_with("swarm_manager_"));
     assert!(gauges.all(|line| line.ends_with(" 0")), "{metrics}");
-    let findings = wait_findings(
-        &nodes[0],
-        EXIT_CRITICAL,
-        &["quorum_lost", "manager_unreachable"],
-    );
     let unlock = commands(&locked, "manager_locked").remove(0);
-    assert_eq!(commands(&findings, "manager_unreachable"), [&*unlock]);
+    // Until its next probe, the first manager knows only that the second is unreachable.
+    wait_for("doctor knows that the peer is locked", TIMEOUT, || {
+        let checks = ["quorum_lost", "manager_unreachable"];
+        let findings = wait_findings(&nodes[0], EXIT_CRITICAL, &checks);
+        let remedies = commands(&findings, "manager_unreachable");
+        (remedies == [&*unlock])
+            .then_some(())
+            .ok_or(format!("{remedies:?}"))
+    });
     // One manager is reachable and two are needed.
     wait_metric(&nodes[0], "swarm_raft_quorum_margin -1\n");
 
