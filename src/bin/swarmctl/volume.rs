@@ -7,7 +7,8 @@ use anyhow::bail;
 use crate::context::Context;
 use crate::resolve::Names;
 use swarm_manager::api::admin::{
-    ListLocalVolumesRequest, ListLocalVolumesResponse, ReleaseVolumeRequest, VolumeCopy,
+    ListLocalVolumesRequest, ListLocalVolumesResponse, LocalVolume, ReleaseVolumeRequest,
+    VolumeCopy,
 };
 use swarm_manager::cells;
 use swarm_manager::cli::output::{print_line, print_text_or_message, table};
@@ -97,22 +98,7 @@ async fn release(
         let response = context.nodes.release_volume(request).await?.into_inner();
         for volume in &response.released {
             for copy in &volume.copies {
-                let mut copies = before
-                    .iter()
-                    .filter(|it| it.name == volume.name && it.slot == volume.slot)
-                    .flat_map(|it| &it.copies);
-                let older =
-                    copies.find(|it| it.service == copy.service && !volume.copies.contains(it));
-                let effect = match older {
-                    _ if copy.left_behind => "will not return to it".to_owned(),
-                    Some(older) => {
-                        format!(
-                            "returns to its older data on node {}",
-                            node_name(&names, older)
-                        )
-                    }
-                    None => "may now start without it".to_owned(),
-                };
+                let effect = effect_of_release(&names, &before, volume, copy);
                 let (node, service, slot) = (node_name(&names, copy), &copy.service, volume.slot);
                 eprintln!(
                     "Gave up the data of volume {name} on node {node}: {service}.{slot} {effect}."
@@ -122,6 +108,28 @@ async fn release(
         print_line(name)?;
     }
     Ok(())
+}
+
+/// Says what a task does without `copy`, one of the copies in `released`. `before` has all records
+/// from before the release.
+fn effect_of_release(
+    names: &Names,
+    before: &[LocalVolume],
+    released: &LocalVolume,
+    copy: &VolumeCopy,
+) -> String {
+    if copy.left_behind {
+        return "will not return to it".to_owned();
+    }
+    let older = before
+        .iter()
+        .filter(|volume| volume.name == released.name && volume.slot == released.slot)
+        .flat_map(|volume| &volume.copies)
+        .find(|other| other.service == copy.service && !released.copies.contains(other));
+    match older.map(|older| node_name(names, older)) {
+        Some(node) => format!("returns to its older data on node {node}"),
+        None => "may now start without it".to_owned(),
+    }
 }
 
 /// Returns the names of the volumes that have their home on a node, by the name of their service
