@@ -184,15 +184,12 @@ impl ControlService {
                 {
                     id.clone_from(&existing.id);
                 } else if self.store.view(|view| has_lost_credential(view, task))? {
-                    let separator = if record.summary.is_empty() { "" } else { ", " };
-                    record.summary += &format!("{separator}without its registry credentials");
+                    add_note(&mut record, "without its registry credentials");
                 }
+                let read = |view: &ReadTx| note_left_data(view, &id, wanted.spec(), &mut record);
+                self.store.view(read)?;
             }
             _ => {}
-        }
-        if let AnyObject::Service(wanted) = &object {
-            let read = |view: &ReadTx| note_left_data(view, &id, wanted.spec(), &mut record);
-            self.store.view(read)?;
         }
         let ports = service::claim_ports(self.ports.clone(), &id, endpoint).await?;
         Ok(Target {
@@ -206,6 +203,14 @@ impl ControlService {
     }
 }
 
+/// Appends to the note that the plan shows for a record.
+fn add_note(record: &mut HistoryRecord, note: &str) {
+    if !record.summary.is_empty() {
+        record.summary.push_str(", ");
+    }
+    record.summary.push_str(note);
+}
+
 /// Adds to a record's note the data that the service with this ID would leave for `spec`.
 fn note_left_data(
     view: &ReadTx,
@@ -216,14 +221,14 @@ fn note_left_data(
     let existing = view.get::<Service>(id)?;
     let left = pin::left_by_restore(view, id, spec, existing.as_deref().map(Service::spec))?;
     if !left.is_empty() {
-        let separator = if record.summary.is_empty() { "" } else { "; " };
         let left = decision::list(&left);
-        record.summary += &format!("{separator}returns to older data, and leaves {left} behind");
+        let note = format!("returns to older data, and leaves {left} behind");
+        add_note(record, &note);
     }
     Ok(())
 }
 
-/// Returns the IDs of the removed networks that still hold the name of a record, and notes the wait.
+/// Returns the IDs of the removed networks that still hold a record's name, and notes the wait.
 fn note_old_networks(view: &ReadTx, records: &mut [HistoryRecord]) -> ControlResult<Vec<String>> {
     let mut ids = Vec::new();
     for record in records {
