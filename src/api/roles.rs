@@ -243,8 +243,8 @@ mod tests {
         };
         // Both listeners forward 14 SwarmKit methods (CA 2, NodeCA 2, Dispatcher 6,
         // ResourceAllocator 2, LogBroker 2) and 25 of ours (RootKey 1, Orchestration 6, JoinTokens
-        // 3, Nodes 8, History 4, Registries 3). The remote port adds RaftMembership (2); the control
-        // socket adds Logs (1) and all of Control.
+        // 3, Nodes 8, History 4, Registries 3). The remote port adds RaftMembership (2); the
+        // control socket adds Logs (1) and all of Control.
         assert_eq!(count(|method| method.forward_remote), 14 + 2 + 25);
         let control = count(|method| method.path.contains(".Control/"));
         assert_eq!(count(|method| method.forward_local), 14 + control + 1 + 25);

@@ -257,9 +257,9 @@ pub fn schedule(service: &Service) -> Option<&str> {
     is_job(service).then_some(text.as_str())
 }
 
-/// Returns true for a job that gets no tasks until its next run. Its update status, which jobs do not
-/// use otherwise, is then COMPLETED, or PAUSED if the run has failed. That also ends the `docker`
-/// CLI's wait for the job, with the run's result.
+/// Returns true for a job that gets no tasks until its next run. Its update status, which jobs do
+/// not use otherwise, is then COMPLETED, or PAUSED if the run has failed. That also ends the
+/// `docker` CLI's wait for the job, with the run's result.
 pub fn is_idle(service: &Service) -> bool {
     let state = service.update_status().state();
     matches!(state, UpdateState::Completed | UpdateState::Paused) && is_job(service)

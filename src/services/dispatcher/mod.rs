@@ -17,7 +17,7 @@
 //! * A task's observed state never decreases, and its desired state is never changed here.
 //! * Memory is bounded by the number of nodes and open streams.
 //! * No session state outlives a term. The next leader starts from the store and the agents'
-//!   reports.
+//!   reports. It learns of a copied node from that node's status.
 
 mod active;
 pub(super) mod assignments;

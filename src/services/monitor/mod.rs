@@ -1,6 +1,6 @@
-//! Monitoring: `swarmctl doctor`, the Prometheus gauges and the status page.
+//! Monitoring: `swarmctl doctor`, notifications, the Prometheus gauges and the status page.
 //!
-//! All three are views of the same `Facts`, a summary of the cluster's state. `checks` is the only
+//! All four are views of the same `Facts`, a summary of the cluster's state. `checks` is the only
 //! place that decides what is wrong, also for `cluster status` and the no-leader error. It returns
 //! each problem as a *finding*. Facts are collected on request and need no quorum, so monitoring
 //! costs nothing while unused and works during an outage.
