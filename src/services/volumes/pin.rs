@@ -115,16 +115,23 @@ fn is_changed(
     })
 }
 
-/// Returns the pin that the service's last update has made.
-pub(super) fn of_last_update(
+/// Returns true if two specs differ in their constraints.
+pub(crate) fn changes_constraints(old: &ServiceSpec, new: &ServiceSpec) -> bool {
+    normalized(&old.task().placement().constraints)
+        != normalized(&new.task().placement().constraints)
+}
+
+/// Returns the record of the constraints of `spec`, if `next` has other ones.
+pub(super) fn dropped_by(
     source: &impl Source,
-    service: &Service,
+    spec: &ServiceSpec,
+    next: &ServiceSpec,
 ) -> Result<Option<VolumePin>, StoreError> {
-    let spec = service.spec();
-    Ok(get(source, &spec.annotations().name)?.filter(|pin| {
-        pin.since > service.spec_version.unwrap_or_default().index
-            && is_for(pin, &spec.task().placement().constraints)
-    }))
+    if !changes_constraints(spec, next) {
+        return Ok(None);
+    }
+    let pin = get(source, &spec.annotations().name)?;
+    Ok(pin.filter(|pin| is_for(pin, &spec.task().placement().constraints)))
 }
 
 /// Voids the pin that this transaction's rollback or restore has recorded, unless its node has a

@@ -104,6 +104,7 @@ pub(crate) fn set_copies(
     for (age, copy) in copies.iter_mut().enumerate() {
         copy.left_behind = age > 0;
         copy.left_by_pin &= copy.left_behind;
+        copy.is_tentative &= !copy.left_behind;
     }
     if copies == copies_of(volume, service) {
         return false;

@@ -14,8 +14,9 @@ use crate::api::admin::{LocalVolume, VolumeCopy, VolumePin};
 use crate::api::labels::RELEASED_LABEL;
 use crate::api::naming::node_display_name;
 use crate::api::task::{self, FAILED, REJECTED, RUNNING, SHUTDOWN};
+use crate::api::time;
 use crate::api::types::update_status::UpdateState;
-use crate::api::types::{Node, Service, Task, TaskState, TaskStatus};
+use crate::api::types::{Node, Service, ServiceSpec, Task, TaskState, TaskStatus};
 use crate::storage::{By, Source, StoreError, Tx};
 
 /// Number of copies above which a record takes only homes that no other record holds. A volume that
@@ -159,22 +160,52 @@ pub(super) fn is_recorded(facts: &Facts<'_>, node_id: &str) -> bool {
             .all(|copy| copy.node_id == node_id && copy.since > 0 && !(copy.is_hint && is_stateful))
 }
 
-/// Drops the home that a task established, if its agent's report proves that it never started. Any
-/// other failure proves nothing: a container that never becomes healthy can still write.
+/// Records what an agent's report proves about a task's home: that it is in service, or that the
+/// task never started. Any other failure proves nothing: a container that never becomes healthy can
+/// still write.
 pub(crate) fn before_report(
     tx: &mut Tx,
     task: &Task,
     report: &TaskStatus,
 ) -> Result<(), StoreError> {
     let state = task::observed_state(task);
-    let never_started = match report.state {
-        REJECTED => state < TaskState::Starting as i32,
-        FAILED => state < RUNNING && report.err.starts_with(START_ERROR_PREFIX),
-        _ => false,
+    match report.state {
+        REJECTED if state < TaskState::Starting as i32 => drop_home(tx, task),
+        FAILED if state < RUNNING && report.err.starts_with(START_ERROR_PREFIX) => {
+            drop_home(tx, task)
+        }
+        reported if state == RUNNING && reported > RUNNING => confirm_home(tx, task, report),
+        _ => Ok(()),
+    }
+}
+
+/// Makes a tentative home final if the task that ends there has outlasted the monitor period.
+fn confirm_home(tx: &mut Tx, task: &Task, end: &TaskStatus) -> Result<(), StoreError> {
+    let Some(replica) = writer(task) else {
+        return Ok(());
     };
-    if !never_started {
+    let service = tx.get::<Service>(&task.service_id)?.unwrap_or_default();
+    if let Some((start, end)) = task.status().timestamp.zip(end.timestamp)
+        && time::to_std_or_zero(Some(&time::between(&start, &end))) < task::monitor_period(&service)
+    {
         return Ok(());
     }
+    for name in &replica.writable {
+        let mut volume = stored::get(&*tx, name, task.slot)?;
+        let mut copies = volume.copies.iter_mut();
+        let tentative = copies.find(|copy| {
+            copy.is_tentative && copy.service == replica.service && copy.node_id == task.node_id
+        });
+        if let Some(copy) = tentative {
+            copy.is_tentative = false;
+            stored::put(tx, &volume)?;
+        }
+    }
+    Ok(())
+}
+
+/// Drops the home that a task established.
+fn drop_home(tx: &mut Tx, task: &Task) -> Result<(), StoreError> {
     let Some(replica) = writer(task) else {
         return Ok(());
     };
@@ -215,18 +246,22 @@ pub(crate) fn release_if_homeless(tx: &mut Tx, task: &Task) -> Result<(), StoreE
     Ok(())
 }
 
-/// Takes back the pin of an update that is about to be rolled back before it has completed. A task
-/// that fails on an empty volume would otherwise be rolled back onto that volume.
+/// Takes back the move of an unfinished update if the service's `next` spec drops its pin, whether
+/// by a rollback, a restore or a corrected deploy. A task that fails on an empty volume would
+/// otherwise stay on that volume.
 ///
 /// A slot in which a task has outlasted the monitor period keeps its new home.
-pub(crate) fn before_rollback(
+pub(crate) fn before_new_spec(
     tx: &mut Tx,
     service: &Service,
+    next: &ServiceSpec,
     now: Timestamp,
 ) -> Result<(), StoreError> {
     let state = service.update_status().state();
-    let is_unfinished = matches!(state, UpdateState::Updating | UpdateState::Paused);
-    let Some(pin) = pin::of_last_update(&*tx, service)?.filter(|_| is_unfinished) else {
+    if !matches!(state, UpdateState::Updating | UpdateState::Paused) {
+        return Ok(());
+    }
+    let Some(pin) = pin::dropped_by(&*tx, service.spec(), next)? else {
         return Ok(());
     };
     pin::delete(tx, &pin.service)?;
@@ -237,7 +272,7 @@ pub(crate) fn before_rollback(
     for mut volume in stored::of_service(&*tx, &pin.service)? {
         let mut copies = stored::copies_of(&volume, &pin.service);
         let has_moved = matches!(copies.as_slice(), [new, old, ..]
-            if new.node_id == pin.node_id && new.since >= pin.since && old.left_by_pin);
+            if new.is_tentative && new.node_id == pin.node_id && old.left_by_pin);
         if !has_moved {
             continue;
         }
@@ -396,6 +431,7 @@ fn with_current(
     match occasion {
         Use::Start { is_pinned } if position != Some(0) => {
             new.has_older_data = position.is_some();
+            new.is_tentative = is_pinned;
             if let Some(left) = copies.first_mut() {
                 left.left_by_pin = is_pinned;
                 left.is_hint &= new.is_hint;
@@ -405,6 +441,7 @@ fn with_current(
         _ => {
             new.first_task_id.clear();
             new.since = position.map_or(0, |at| copies[at].since).max(SINCE_UNKNOWN);
+            new.is_tentative = position.is_some_and(|at| copies[at].is_tentative);
         }
     }
     copies.retain(|copy| !copy.is_hint);

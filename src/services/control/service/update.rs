@@ -30,7 +30,7 @@ use crate::services::orchestrator::jobs::schedule::{RunStatus, run_status, set_i
 use crate::services::orchestrator::updater;
 use crate::services::registries::{adopt_credential, record_credential};
 use crate::services::volumes::pin;
-use crate::services::volumes::tasks::before_rollback;
+use crate::services::volumes::tasks::before_new_spec;
 use crate::storage::{StoreError, Tx};
 
 /// A validated update request.
@@ -107,8 +107,8 @@ pub(crate) fn update(
     let was_scheduled = task::schedule(&service).is_some();
     let is_renewal =
         !change.rollback && ChangeKind::of(&old, &change.spec) == ChangeKind::Credentials;
+    before_new_spec(tx, &service, new, time::now())?;
     if change.rollback {
-        before_rollback(tx, &service, time::now())?;
         roll_back(&mut service)?;
         adopt_credential(service.spec.get_or_insert_default(), &change.spec);
         // Objects that the previous spec references may have been removed.

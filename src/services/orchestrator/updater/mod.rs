@@ -49,7 +49,7 @@ use crate::api::types::service_spec::Mode;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Endpoint, Node, Service, Task};
 use crate::services::leader::reconcile::{Now, read, update_in_batches};
-use crate::services::volumes::tasks::before_rollback;
+use crate::services::volumes::tasks::before_new_spec;
 use crate::storage::{Action, By, ReadTx, Store, StoreError, Tx};
 use run::{Run, Step};
 use slot::Progress;
@@ -442,9 +442,7 @@ fn write_status(
     if *change == StatusChange::Begin {
         return tx.update(service).map(drop);
     }
-    if service.spec != before.spec {
-        before_rollback(tx, before, now)?;
-    }
+    before_new_spec(tx, before, service.spec(), now)?;
 
     let failed_task = match change.failed_task() {
         Some(task_id) => tx.get::<Task>(task_id)?,

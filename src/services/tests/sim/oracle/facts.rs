@@ -27,7 +27,7 @@ pub(super) struct Revision {
     pub service: Arc<Service>,
     /// The only node that met the constraints when an operator last changed them.
     pub pin: Option<String>,
-    /// Whether this is the rollback of a pin whose update had not completed.
+    /// Whether this drops a pin whose update had not completed.
     pub undoes_pin: bool,
 }
 
@@ -203,13 +203,14 @@ impl Facts {
             return;
         }
         let revisions = self.revisions.entry(name.clone()).or_default();
-        let undoes_pin = status.state() == UpdateState::RollbackStarted
-            && revisions.last().is_some_and(|last| last.pin.is_some())
-            && old.as_ref().is_some_and(|old| {
-                let state = old.update_status().state();
-                matches!(state, UpdateState::Updating | UpdateState::Paused)
-                    && constraints(old) != constraints(service)
-            });
+        let undoes_pin = old.as_ref().is_some_and(|old| {
+            let state = old.update_status().state();
+            let is_its_pin =
+                |it: &Revision| it.pin.is_some() && constraints(&it.service) == constraints(old);
+            matches!(state, UpdateState::Updating | UpdateState::Paused)
+                && revisions.iter().any(is_its_pin)
+                && constraints(old) != constraints(service)
+        });
         let pin = if old.is_some_and(|old| constraints(&old) == constraints(service)) {
             revisions.last().and_then(|last| last.pin.clone())
         } else if is_automatic_rollback(service) || constraints(service).is_empty() {
