@@ -201,7 +201,24 @@ fn unmet_constraints(homes: &Homes, service: &Service, home: &Home) -> Vec<Strin
     constraints
 }
 
-pub(crate) fn pin(homes: &Homes, service: &Service, home: &Home) -> Remedy {
+/// Says that a service stays where a pin has moved it although its constraints allow the earlier
+/// home, and names the way back. The result is a predicate whose subject is the service.
+pub(crate) fn describe_lasting_move(
+    homes: &Homes,
+    service: &Service,
+    replica: &Replica,
+) -> Option<String> {
+    let earlier = homes.home_before_pin(replica)?;
+    let Decision::Require(home) = homes.decide_for(replica) else {
+        return None;
+    };
+    let is_in_doubt = task::replicas(service) == 1
+        && !homes.excludes(replica, &home.node_id)
+        && !homes.excludes(replica, &earlier.node_id);
+    is_in_doubt.then(|| format!("will use {home}; {}", pin(homes, service, &earlier)))
+}
+
+fn pin(homes: &Homes, service: &Service, home: &Home) -> Remedy {
     Remedy::Pin {
         service: service.spec().annotations().name.clone(),
         node: node_of(home),

@@ -246,6 +246,12 @@ pub(crate) fn release_if_homeless(tx: &mut Tx, task: &Task) -> Result<(), StoreE
     Ok(())
 }
 
+/// Returns true if the service's update is unfinished, so that [`before_new_spec`] may act.
+pub(crate) fn may_undo_move(service: &Service) -> bool {
+    let state = service.update_status().state();
+    matches!(state, UpdateState::Updating | UpdateState::Paused)
+}
+
 /// Takes back the move of an unfinished update if the service's `next` spec drops its pin, whether
 /// by a rollback, a restore or a corrected deploy. A task that fails on an empty volume would
 /// otherwise stay on that volume.
@@ -257,8 +263,7 @@ pub(crate) fn before_new_spec(
     next: &ServiceSpec,
     now: Timestamp,
 ) -> Result<(), StoreError> {
-    let state = service.update_status().state();
-    if !matches!(state, UpdateState::Updating | UpdateState::Paused) {
+    if !may_undo_move(service) {
         return Ok(());
     }
     let Some(pin) = pin::dropped_by(&*tx, service.spec(), next)? else {

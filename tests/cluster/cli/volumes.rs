@@ -99,6 +99,7 @@ fn records_follow_a_replaced_node_and_outlive_a_removed_one() {
     wait_output(&manager, "volume ls", "NODE DATA");
 
     // A restore and a release both say when they lead back to an older copy.
+    let unpinned = humantime::format_rfc3339_nanos(SystemTime::now());
     let pin_to_a =
         "service update -d --update-order stop-first --constraint-add node.hostname==a db";
     ctl(&manager, pin_to_a);
@@ -109,7 +110,8 @@ fn records_follow_a_replaced_node_and_outlive_a_removed_one() {
     let before_move = humantime::format_rfc3339_nanos(SystemTime::now());
     ctl(
         &manager,
-        "service update -d --constraint-rm node.hostname==a --constraint-add node.hostname==b db",
+        "service update -d --update-monitor 0s --constraint-rm node.hostname==a \
+         --constraint-add node.hostname==b db",
     );
     wait_output(&manager, "volume ls", "b current data db 1 a left behind");
     let restore = format!("history restore service/db --dry-run --at {before_move}");
@@ -117,6 +119,12 @@ fn records_follow_a_replaced_node_and_outlive_a_removed_one() {
         &ctl(&manager, &restore),
         "leaves volume data on node b behind",
     );
+    let restore = format!("history restore service/db --dry-run --at {unpinned}");
+    wait_for("the restore names the way back", TIMEOUT, || {
+        let output = ctl(&manager, &restore);
+        let is_named = output.contains("will use volume data on node b; to use the data on node a");
+        is_named.then_some(()).ok_or(output)
+    });
     ctl(&manager, "node rm --force b");
     let release = manager.ctl_output(&["volume", "release", "data", "--node", "b"]);
     assert_contains(

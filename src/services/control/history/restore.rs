@@ -22,9 +22,12 @@ use crate::services::control::{
     ControlError, ControlResult, ControlService, create_named, fetch_for_update, network, service,
     validate,
 };
+use crate::services::diagnosis;
 use crate::services::history::{query, stack_of};
 use crate::services::registries::{find_login, registry_of};
-use crate::services::volumes::{decision, pin};
+use crate::services::volumes::homes::Homes;
+use crate::services::volumes::spec::Replica;
+use crate::services::volumes::{decision, pin, tasks};
 use crate::storage::{AnyObject, By, ReadTx, StoreError, StoreObject, Tx};
 
 /// The kinds that can be restored, in an order in which each follows those that it refers to.
@@ -211,7 +214,7 @@ fn add_note(record: &mut HistoryRecord, note: &str) {
     record.summary.push_str(note);
 }
 
-/// Adds to a record's note the data that the service with this ID would leave for `spec`.
+/// Adds to a record's note the data that the service with this ID would not use with `spec`.
 fn note_left_data(
     view: &ReadTx,
     id: &str,
@@ -220,12 +223,40 @@ fn note_left_data(
 ) -> Result<(), StoreError> {
     let existing = view.get::<Service>(id)?;
     let left = pin::left_by_restore(view, id, spec, existing.as_deref().map(Service::spec))?;
-    if !left.is_empty() {
+    let note = if !left.is_empty() {
         let left = decision::list(&left);
-        let note = format!("returns to older data, and leaves {left} behind");
+        Some(format!("returns to older data, and leaves {left} behind"))
+    } else if let Some(existing) = existing {
+        describe_lasting_move(view, &existing, spec)?
+    } else {
+        None
+    };
+    if let Some(note) = note {
         add_note(record, &note);
     }
     Ok(())
+}
+
+/// Describes a completed move that a return to `spec` does not undo.
+fn describe_lasting_move(
+    view: &ReadTx,
+    existing: &Service,
+    spec: &ServiceSpec,
+) -> Result<Option<String>, StoreError> {
+    if !pin::changes_constraints(existing.spec(), spec) || tasks::may_undo_move(existing) {
+        return Ok(None);
+    }
+    let restored = Service {
+        spec: Some(spec.clone()),
+        ..existing.clone()
+    };
+    let Some(replica) = Replica::of_service(&restored, 1) else {
+        return Ok(None);
+    };
+    let homes = Homes::read_for(view, &restored, std::slice::from_ref(&replica))?;
+    Ok(diagnosis::describe_lasting_move(
+        &homes, &restored, &replica,
+    ))
 }
 
 /// Returns the IDs of the removed networks that still hold a record's name, and notes the wait.

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use tonic::Response;
 
 use crate::api::labels::{AFFINITY_LABEL, VERSION_OF_LABEL};
-use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Node, Secret, Service, ServiceSpec};
 use crate::api::{pair, task, warnings};
 use crate::runtime::blocking;
@@ -15,7 +14,7 @@ use crate::services::diagnosis;
 use crate::services::volumes::decision::{Decision, Home, by_node, list};
 use crate::services::volumes::homes::Homes;
 use crate::services::volumes::spec::{Affinity, Policy, Replica, Scale, updates_start_first};
-use crate::services::volumes::stored;
+use crate::services::volumes::{pin, stored};
 use crate::storage::{By, ReadTx, Store, StoreError, StoreObject as _};
 
 /// Maximum number of a service's slots that are examined.
@@ -158,14 +157,10 @@ fn missed_data(
                 all.filter(|id| !homes.excludes(replica, id)).collect()
             }
         };
-        if service.update_status().state() == UpdateState::RollbackStarted
-            && task::replicas(service) == 1
-            && let Decision::Require(home) = &decision
-            && let Some(earlier) = homes.home_before_pin(replica)
-            && !homes.excludes(replica, &earlier.node_id)
+        if old.is_some_and(|old| pin::changes_constraints(old, service.spec()))
+            && let Some(text) = diagnosis::describe_lasting_move(&homes, service, replica)
         {
-            let remedy = diagnosis::pin(&homes, service, &earlier);
-            texts.push(format!("service {name} will use {home}; {remedy}"));
+            texts.push(format!("service {name} {text}"));
         }
         let before = old.and_then(|old| Replica::of_spec(&service.id, old, replica.slot));
         let foreign = homes.foreign_homes(replica);
