@@ -461,6 +461,22 @@ fn webhook_that_was_down_hears_of_a_rollback_and_no_credential_leaks() {
 }
 
 #[test]
+fn page_names_the_data_for_which_a_task_waits() {
+    let node = start(&["--executor=sim", "--hostname=home"]);
+    ctl(
+        &node,
+        "service create -d --name db --mount source=data,target=/d db:1",
+    );
+    wait_metric(&node, "swarm_manager_tasks_total{state=\"running\"} 1\n");
+    ctl(&node, "node drain home");
+    wait_for("the page shows the wait", TIMEOUT, || {
+        let page = request(&node, "ui", "GET /status.json", "localhost");
+        let row = r#""waits for volume data on node home, which is drained""#;
+        page.contains(row).then_some(()).ok_or(page)
+    });
+}
+
+#[test]
 fn status_page_requires_loopback() {
     let output = Swarmd::prepare(&["--listen-ui=0.0.0.0:0"])
         .command()
