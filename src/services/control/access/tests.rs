@@ -362,6 +362,29 @@ fn previous_spec_counts_towards_the_totals() {
     assert_eq!(amounts[&Total::Names], 10);
 }
 
+#[tokio::test]
+async fn spec_that_a_failed_update_would_restore_counts_in_full() {
+    use update_config::FailureAction;
+    for (action, expected) in [
+        (FailureAction::Pause, "OK"),
+        (FailureAction::Rollback, "6000 tasks in stack app"),
+    ] {
+        let fixture = Fixture::new();
+        for name in ["app_a", "app_b", "app_c", "app_d", "app_e"] {
+            let large = service(name, |spec| scale(spec, 1000));
+            assert_eq!(deploy(&fixture, large).await, "OK");
+        }
+        let small = service("app_a", |spec| {
+            scale(spec, 0);
+            let update = spec.update.get_or_insert_default();
+            update.set_failure_action(action);
+        });
+        assert_eq!(redeploy(&fixture, small).await, "OK");
+        let status = deploy(&fixture, service("app_f", |spec| scale(spec, 1000))).await;
+        assert!(status.contains(expected), "{status}");
+    }
+}
+
 #[test]
 fn amounts_in_text_are_bounded() {
     for (key, value, is_allowed) in [

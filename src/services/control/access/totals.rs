@@ -7,6 +7,7 @@ use prost::Message as _;
 use super::fields::KIB;
 use super::names;
 use crate::api::types::service_spec::Mode;
+use crate::api::types::update_config::FailureAction;
 use crate::api::types::{Service, ServiceSpec};
 use crate::api::{network, task};
 use crate::services::orchestrator::jobs::cron::Schedule;
@@ -90,13 +91,27 @@ impl Tasks {
     }
 }
 
-/// The previous spec counts where it takes memory. Otherwise each service in turn could be made
-/// large and then small again.
+/// Counts the larger of the two specs if a failed update would restore the previous one, because no
+/// write precedes that which could be refused.
 fn service_amounts(service: &Service) -> Vec<(Total, i128)> {
-    let spec = service.spec();
+    let mut amounts = amounts_with(service, service.spec());
+    if let Some(previous) = &service.previous_spec
+        && service.spec().update().failure_action() == FailureAction::Rollback
+    {
+        for ((_, amount), (_, restored)) in amounts.iter_mut().zip(amounts_with(service, previous))
+        {
+            *amount = restored.max(*amount);
+        }
+    }
+    amounts
+}
+
+/// Returns the amounts of a service whose tasks have `spec`. Both of its specs count where they take
+/// memory. Otherwise each service in turn could be made large and then small again.
+fn amounts_with(service: &Service, spec: &ServiceSpec) -> Vec<(Total, i128)> {
     let Tasks { count, bytes_each } = Tasks::of(spec);
-    let previous = service.previous_spec.as_ref();
-    let previous_bytes = previous.map_or(0, |spec| Tasks::of(spec).bytes_each);
+    let specs = names::specs(service);
+    let spec_bytes: usize = specs.map(|spec| Tasks::of(spec).bytes_each).sum();
     let attempts = spec.task().restart().max_attempts;
     let attempts = attempts.min(RETAINED_ATTEMPTS_MAX) as usize;
     let attempt_bytes = attempts * bytes_each.max(STOPPED_TASK_BYTES_MIN);
@@ -112,7 +127,7 @@ fn service_amounts(service: &Service) -> Vec<(Total, i128)> {
     let amounts = [
         (Total::Services, 1),
         (Total::Tasks, count),
-        (Total::TaskBytes, (count + 1) * bytes_each + previous_bytes),
+        (Total::TaskBytes, count * bytes_each + spec_bytes),
         (Total::AttemptBytes, count.saturating_mul(attempt_bytes)),
         (Total::VolumeMounts, mounting * names::volumes(spec).count()),
         (Total::Names, names::specs(service).map(names_in).sum()),
