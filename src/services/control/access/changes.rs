@@ -27,6 +27,8 @@ const DEFAULT_CLUSTER_PORTS: [u32; 6] = [2375, 2376, 2377, 2378, 4789, 7946];
 const SLOT_TEMPLATE: &str = "{{.Task.Slot}}";
 /// Maximum number of services that mount one volume; see [`Total::VolumeMounts`].
 const VOLUME_USERS_MAX: usize = 64;
+/// Maximum size of a stack's tasks, with each service at its largest so far.
+const PEAK_BYTES_MAX: usize = 16 << 20;
 
 /// Fails with `PermissionDenied` unless `scope` allows all the changes that `tx` has made.
 pub(crate) fn authorize(
@@ -132,7 +134,28 @@ impl Authorizer<'_> {
         self.check_dns_names(spec, &old, &shared_networks)?;
         self.check_volumes(spec, &old)?;
         self.check_ports(spec, &old)?;
+        self.check_peak(service)?;
         self.check_stopping_tasks(spec)
+    }
+
+    /// Limits the growth of a service by the earlier sizes of the others. A slot keeps its stopped
+    /// tasks, each with the spec that it had, however small the current one is.
+    fn check_peak(&self, service: &Service) -> ControlResult<()> {
+        let Some(stack) = stack_of(service.spec().annotations()) else {
+            return Ok(());
+        };
+        let mut peaks = self.index.peak_bytes(stack);
+        let before = peaks.remove(&service.id).unwrap_or_default();
+        let bytes = Tasks::of(service.spec()).bytes();
+        let sum = bytes + peaks.values().sum::<usize>();
+        if bytes > before && sum > PEAK_BYTES_MAX {
+            return Err(self.scope.deny(format!(
+                "{sum} bytes of task specs in stack {stack}, with each service at its largest so \
+                 far: the limit is {PEAK_BYTES_MAX}; remove a service that has shrunk, and deploy \
+                 it again"
+            )));
+        }
+        Ok(())
     }
 
     /// Fails while the stack has more stopping tasks than it may run. A client can replace tasks far

@@ -107,14 +107,21 @@ struct Taken {
     prefixes: BTreeMap<String, Users>,
 }
 
+/// The largest sizes that a service has had since the index was loaded.
+#[derive(Default, Clone, Copy)]
+struct Peak {
+    task_bytes: usize,
+    all_tasks_bytes: usize,
+}
+
 pub(crate) struct Index {
     store: Store,
     events: Subscription,
     taken: HashMap<Namespace, Taken>,
     totals: BTreeMap<(String, Total), i128>,
-    /// The size of each service's largest task so far, by stack and ID.
-    task_bytes: HashMap<String, HashMap<String, usize>>,
-    /// The stacks and IDs of the removed services that are still in `task_bytes`.
+    /// By stack and service ID.
+    peaks: HashMap<String, HashMap<String, Peak>>,
+    /// The stacks and IDs of the removed services that are still in `peaks`.
     removed: BTreeSet<(String, String)>,
     /// The IDs of the services whose unfinished update has dropped a secret, config or network.
     dropping: BTreeSet<String>,
@@ -133,7 +140,7 @@ impl Index {
         let mut index = Index {
             store: store.clone(),
             events,
-            task_bytes: HashMap::new(),
+            peaks: HashMap::new(),
             removed: BTreeSet::new(),
             taken: HashMap::new(),
             totals: BTreeMap::new(),
@@ -209,9 +216,13 @@ impl Index {
             return;
         }
         self.removed.remove(&key);
-        let services = self.task_bytes.entry(key.0).or_default();
-        let bytes = services.entry(key.1).or_default();
-        *bytes = Tasks::of(service.spec()).bytes_each.max(*bytes);
+        let services = self.peaks.entry(key.0).or_default();
+        let (peak, tasks) = (
+            services.entry(key.1).or_default(),
+            Tasks::of(service.spec()),
+        );
+        peak.task_bytes = peak.task_bytes.max(tasks.bytes_each);
+        peak.all_tasks_bytes = peak.all_tasks_bytes.max(tasks.bytes());
     }
 
     /// Forgets the removed services whose tasks are gone.
@@ -220,10 +231,10 @@ impl Index {
         let has_no_tasks =
             |(_, id): &(String, String)| view.task_counts_of_service(id).sum(|_, _| true) == 0;
         for (stack, id) in self.removed.extract_if(.., has_no_tasks) {
-            if let Some(services) = self.task_bytes.get_mut(&stack) {
+            if let Some(services) = self.peaks.get_mut(&stack) {
                 services.remove(&id);
                 if services.is_empty() {
-                    self.task_bytes.remove(&stack);
+                    self.peaks.remove(&stack);
                 }
             }
         }
@@ -233,12 +244,23 @@ impl Index {
     pub(super) fn stopping_tasks(&self, tx: &Tx, stack: &str) -> [(Total, usize); 2] {
         let is_stopping = |desired: i32, observed: i32| desired > COMPLETE && observed <= RUNNING;
         let (mut count, mut bytes) = (0, 0);
-        for (id, bytes_each) in self.task_bytes.get(stack).into_iter().flatten() {
+        for (id, peak) in self.peaks.get(stack).into_iter().flatten() {
             let tasks = tx.applied_task_counts(id).sum(is_stopping) as usize;
             count += tasks;
-            bytes += tasks * bytes_each;
+            bytes += tasks * peak.task_bytes;
         }
         [(Total::Tasks, count), (Total::TaskBytes, bytes)]
+    }
+
+    /// Returns the largest size that the tasks of each of a stack's services have had, by its ID.
+    pub(super) fn peak_bytes(&self, stack: &str) -> HashMap<&String, usize> {
+        let mut sizes = HashMap::new();
+        for (id, peak) in self.peaks.get(stack).into_iter().flatten() {
+            if !self.removed.contains(&(stack.to_owned(), id.clone())) {
+                sizes.insert(id, peak.all_tasks_bytes);
+            }
+        }
+        sizes
     }
 
     fn apply_name(

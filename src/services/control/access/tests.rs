@@ -385,6 +385,30 @@ async fn spec_that_a_failed_update_would_restore_counts_in_full() {
     }
 }
 
+#[tokio::test]
+async fn services_cannot_take_turns_at_leaving_large_tasks_behind() {
+    let fixture = Fixture::new();
+    let large = |name: &str| {
+        service(name, |spec| {
+            scale(spec, 60);
+            container_mut(spec).env = vec!["x".repeat(1000); 120];
+        })
+    };
+    for name in ["app_a", "app_b"] {
+        assert_eq!(deploy(&fixture, large(name)).await, "OK");
+        let small = service(name, |spec| scale(spec, 60));
+        assert_eq!(redeploy(&fixture, small).await, "OK");
+    }
+    assert_refused(&deploy(&fixture, large("app_c")).await, "largest so far");
+
+    let service_id = fixture.all::<Service>()[0].id.clone();
+    let remove = from_client(&["app"], RemoveServiceRequest { service_id });
+    Control::remove_service(&fixture.control, remove)
+        .await
+        .unwrap();
+    assert_eq!(deploy(&fixture, large("app_c")).await, "OK");
+}
+
 #[test]
 fn amounts_in_text_are_bounded() {
     for (key, value, is_allowed) in [

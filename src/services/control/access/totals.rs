@@ -89,6 +89,10 @@ impl Tasks {
                 + network::attachments(spec).count() * ATTACHMENT_BYTES,
         }
     }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.count * self.bytes_each
+    }
 }
 
 /// Counts the larger of the two specs if a failed update would restore the previous one, because no
