@@ -3,7 +3,7 @@
 //! A version is *used* by the spec and the previous spec of a service, by a task that has not
 //! terminated, and by the [`FALLBACK_LABEL`] of its current version.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -78,15 +78,19 @@ fn may_release_version(change: &Arc<Change>) -> bool {
 
 /// Returns the IDs of the unused old versions. Reads tasks only if nothing else uses a version.
 fn find_unused<T: Versioned>(view: &ReadTx) -> Result<Vec<String>, StoreError> {
-    let mut unused = BTreeSet::new();
+    let mut by_name: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let (index, value) = (VERSION_OF_LABEL.to_owned(), String::new());
-    view.try_each(By::CustomPrefix { index, value }, |old: Arc<T>| {
-        let current = view.find::<T>(By::Name(base_name(&*old).to_owned()))?.pop();
-        if label(&*current.unwrap_or_default(), FALLBACK_LABEL) != Some(old.id()) {
-            unused.insert(old.id().to_owned());
-        }
-        Ok::<(), StoreError>(())
+    view.each::<T>(By::CustomPrefix { index, value }, |old| {
+        let ids = by_name.entry(base_name(&**old).to_owned()).or_default();
+        ids.push(old.id().to_owned());
     })?;
+    // A current version can be large and have many old ones, so it is read only once.
+    let mut unused = BTreeSet::new();
+    for (name, ids) in by_name {
+        let current = view.find::<T>(By::Name(name))?.pop().unwrap_or_default();
+        let fallback = label(&*current, FALLBACK_LABEL);
+        unused.extend(ids.into_iter().filter(|id| fallback != Some(id.as_str())));
+    }
     let keep_references = |unused: &mut BTreeSet<String>, spec: &TaskSpec| {
         data_references(spec).for_each(|id| _ = unused.remove(id));
     };

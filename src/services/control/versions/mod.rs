@@ -183,11 +183,11 @@ pub(super) fn remove<T: Versioned>(
 }
 
 fn check_unused<T: Versioned>(tx: &Tx, name: &str, versions: &[Arc<T>]) -> ControlResult<()> {
+    // One selector reads each service once, however many of the versions it uses.
+    let ids = versions.iter().map(|version| version.id().to_owned());
     let mut users = BTreeSet::new();
-    for version in versions {
-        for service in tx.find::<Service>((T::REFERENCED_BY)(version.id().to_owned()))? {
-            users.insert(service.spec().annotations().name.clone());
-        }
+    for service in tx.find::<Service>(By::Or(ids.map(T::REFERENCED_BY).collect()))? {
+        users.insert(service.spec().annotations().name.clone());
     }
     if users.is_empty() {
         return Ok(());
