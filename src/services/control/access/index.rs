@@ -15,7 +15,6 @@ use super::names::{self, Namespace, Pattern, stack_of};
 use super::totals::{self, Tasks, Total};
 use crate::api::admin::VolumesWithOptions;
 use crate::api::task::{COMPLETE, RUNNING};
-use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Config, Network, Resource, Secret, Service};
 use crate::runtime::blocking;
 use crate::services::control::error::{ControlError, ControlResult};
@@ -123,7 +122,7 @@ pub(crate) struct Index {
     peaks: HashMap<String, HashMap<String, Peak>>,
     /// The stacks and IDs of the removed services that are still in `peaks`.
     removed: BTreeSet<(String, String)>,
-    /// The IDs of the services whose unfinished update has dropped a secret, config or network.
+    /// The IDs of the services whose last update has dropped a secret, config or network.
     dropping: BTreeSet<String>,
 }
 
@@ -344,7 +343,7 @@ impl Index {
             .unwrap_or(0)
     }
 
-    /// Selects the services to which an automatic rollback could return a secret, config or network.
+    /// Selects the services to which a rollback could return a secret, config or network.
     pub(crate) fn rollback_candidates(&self) -> By {
         By::Or(self.dropping.iter().cloned().map(By::IdPrefix).collect())
     }
@@ -352,6 +351,5 @@ impl Index {
 
 fn is_dropping_references(service: &Service) -> bool {
     let current: HashSet<&str> = referenced_ids(service.spec()).collect();
-    service.update_status().state() != UpdateState::Completed
-        && referenced_ids(service.previous_spec()).any(|id| !current.contains(id))
+    referenced_ids(service.previous_spec()).any(|id| !current.contains(id))
 }

@@ -10,7 +10,7 @@ use super::fields::{ALLOWED, Bound, NAME_BYTES};
 use super::totals::Total;
 use super::*;
 use crate::api::admin::Actor;
-use crate::api::labels::SCHEDULE_LABEL;
+use crate::api::labels::{REMOVED_LABEL, SCHEDULE_LABEL};
 use crate::api::types::*;
 use crate::api::unknown::DESCRIPTORS;
 use crate::raft::MemberView;
@@ -568,6 +568,40 @@ async fn service_beyond_a_bound_can_be_brought_within_it() {
     });
     fixture.create(large).await;
     assert_eq!(redeploy(&fixture, service("app_a", |_| {})).await, "OK");
+}
+
+#[tokio::test]
+async fn removed_config_stays_for_the_rollback_of_a_completed_update() {
+    let fixture = Fixture::new();
+    let mut config = Config {
+        id: "c".into(),
+        ..Default::default()
+    };
+    config.spec.get_or_insert_default().annotations = of_stack("app");
+    fixture.put([config]).await;
+    let reference = ConfigReference {
+        config_id: "c".into(),
+        ..Default::default()
+    };
+    let previous = service("app_a", |spec| container_mut(spec).configs.push(reference));
+    let mut updated = Service {
+        id: "s".into(),
+        spec: Some(service("app_a", |_| {})),
+        previous_spec: Some(previous),
+        ..Default::default()
+    };
+    let status = updated.update_status.get_or_insert_default();
+    status.set_state(update_status::UpdateState::Completed);
+    fixture.put([updated]).await;
+
+    let config_id = "c".to_owned();
+    let remove = from_client(&["app"], RemoveConfigRequest { config_id });
+    Control::remove_config(&fixture.control, remove)
+        .await
+        .unwrap();
+    let hidden = fixture.get::<Config>("c").unwrap();
+    let labels = &hidden.spec().annotations().labels;
+    assert!(labels.contains_key(REMOVED_LABEL));
 }
 
 fn of_stack(stack: &str) -> Option<Annotations> {
