@@ -199,7 +199,14 @@ impl Restricted {
             }
         };
         let response = tokio::time::timeout(load::RESPONSE_TIMEOUT, respond).await;
-        response.map_err(|_| Error::unavailable("the Docker Engine does not respond"))?
+        response.map_err(|_| {
+            Error::unavailable(match route {
+                Route::Write => {
+                    "the write timed out, and may still take effect; inspect its object"
+                }
+                _ => "the manager or its Docker Engine does not respond",
+            })
+        })?
     }
 
     /// Returns the response, and logs it if it is a refusal or a failed write.

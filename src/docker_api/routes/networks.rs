@@ -37,15 +37,22 @@ const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Delays a request that creates a network, or lists those of a stack, while one that it concerns is
 /// being removed. `docker stack deploy` creates only the networks that this list lacks. The
 /// request's handler reports any error.
+///
+/// A limited client waits only for the networks of its own stacks. It has few places for requests,
+/// and another stack could otherwise keep them taken.
 pub(super) async fn await_removals(client: Client, call: &Call) {
     let Some(request) = concerned_networks(call) else {
         return;
+    };
+    let is_awaited = |network: &Network| {
+        let annotations = network.spec().annotations();
+        network.pending_delete && client.scope().is_none_or(|scope| scope.owns(annotations))
     };
     let start = Instant::now();
     while start.elapsed() < REMOVAL_TIMEOUT
         && let check = client.list_networks(request.clone())
         && let Ok(Ok(networks)) = timeout(REMOVAL_CHECK_TIMEOUT, check).await
-        && networks.iter().any(|network| network.pending_delete)
+        && networks.iter().any(is_awaited)
     {
         sleep(REMOVAL_POLL_INTERVAL).await;
     }
