@@ -303,16 +303,36 @@ impl Checks<'_> {
         })
     }
 
+    /// Returns the positions of the findings, critical ones first. Within a check the stacks take
+    /// turns, so that the findings of one stack cannot displace those of another.
+    fn by_priority(&self) -> Vec<usize> {
+        let services = self.facts.workload.services.values();
+        let stacks = BTreeMap::from_iter(services.map(|it| (it.name(), it.stack())));
+        let mut turns: BTreeMap<_, usize> = BTreeMap::new();
+        let mut ranks = Vec::new();
+        for (position, finding) in self.findings.iter().enumerate() {
+            let stack = stacks.get(finding.subject.as_str()).copied().flatten();
+            let turn = turns.entry((&finding.check, stack)).or_default();
+            *turn += 1;
+            ranks.push((finding.severity != CRITICAL, *turn, position));
+        }
+        ranks.sort_unstable();
+        Vec::from_iter(ranks.into_iter().map(|(_, _, position)| position))
+    }
+
     /// Sorts the findings and applies [`FINDINGS_PER_CHECK_MAX`].
     fn finish(mut self) -> Vec<Finding> {
-        self.findings
-            .sort_by_key(|finding| finding.severity != CRITICAL);
         let mut counts: BTreeMap<String, usize> = BTreeMap::new();
-        self.findings.retain(|finding| {
-            let count = counts.entry(finding.check.clone()).or_default();
+        let mut listed = self.by_priority();
+        listed.retain(|position| {
+            let check = self.findings[*position].check.clone();
+            let count = counts.entry(check).or_default();
             *count += 1;
             *count <= FINDINGS_PER_CHECK_MAX
         });
+        listed.sort_by_key(|position| (self.findings[*position].severity != CRITICAL, *position));
+        let listed = listed.into_iter();
+        self.findings = Vec::from_iter(listed.map(|position| self.findings[position].clone()));
         for (check, count) in counts {
             if count > FINDINGS_PER_CHECK_MAX {
                 let omitted = count - FINDINGS_PER_CHECK_MAX;

@@ -15,6 +15,7 @@ use crate::api::admin::{
     NotifyStatus, StatusResponse, Validity,
 };
 use crate::api::failures::Failures;
+use crate::api::naming::STACK_LABEL;
 use crate::api::time;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::*;
@@ -371,6 +372,36 @@ fn findings_of_one_check_are_bounded() {
     // Twenty findings, and one that counts the rest.
     assert_eq!(findings.len(), 21);
     assert_eq!(findings[20].message, "980 more findings of this kind");
+}
+
+#[test]
+fn findings_of_one_stack_do_not_displace_those_of_another() {
+    let failed_job = |stack: &str, number: u32| {
+        let name = format!("{stack}_{number}");
+        let mut service = Service::default();
+        service.spec.get_or_insert_default().annotations = Some(Annotations {
+            name: name.clone(),
+            labels: [(STACK_LABEL.to_owned(), stack.to_owned())].into(),
+            ..Default::default()
+        });
+        let mut job = ServiceFacts {
+            service: Arc::new(service),
+            ..Default::default()
+        };
+        job.schedule.failure = "exit 1".to_owned();
+        (name, job)
+    };
+    let crowd = (0..100).map(|number| failed_job("app", number));
+    let workload = Arc::new(Workload {
+        services: crowd.chain([failed_job("shop", 0)]).collect(),
+        ..Default::default()
+    });
+    let findings = checks::evaluate(&Facts {
+        workload,
+        ..healthy()
+    });
+    assert_eq!(findings[19].subject, "shop_0");
+    assert_eq!(findings[20].message, "81 more findings of this kind");
 }
 
 /// Returns a store with a service of one replica.

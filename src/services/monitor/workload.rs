@@ -95,6 +95,11 @@ impl ServiceFacts {
         &self.service.spec().annotations().name
     }
 
+    pub(super) fn stack(&self) -> Option<&String> {
+        let labels = &self.service.spec().annotations().labels;
+        labels.get(naming::STACK_LABEL)
+    }
+
     /// Returns the pending tasks by reason, except those that [`DataFacts::waits`] explains.
     pub(super) fn other_pending(&self) -> impl Iterator<Item = (&&'static str, &Pending)> {
         let pending = self.pending.iter();

@@ -25,7 +25,8 @@ const CLEAR_AFTER_MAX: Duration = Duration::from_secs(25 * 60);
 const FORGET_AFTER: Duration = Duration::from_secs(3600);
 /// Time in which a leader is taken to have sent a finding or a rollback.
 const HANDOVER: Duration = Duration::from_secs(60);
-/// Maximum findings that are tracked. Further ones wait until others have ended.
+/// Maximum findings that are tracked. At that number, those that are not listed any more are
+/// forgotten without an end: a stack that keeps renaming its services must not silence the others.
 pub(super) const TRACKED_MAX: usize = 4096;
 
 /// The part that a manager has in sending.
@@ -165,6 +166,10 @@ impl Decider {
 
     fn announce(&mut self, observation: &Observation, now: Instant) -> Vec<Event> {
         self.following_since = None;
+        if self.tracked.len() >= TRACKED_MAX {
+            let listed = BTreeSet::from_iter(observation.findings.iter().map(key));
+            self.tracked.retain(|key, _| listed.contains(key));
+        }
         let mut events = Vec::new();
         for finding in &observation.findings {
             let key = key(finding);
@@ -198,13 +203,8 @@ impl Decider {
             }
             events.extend(tracked.clear(now));
         }
-        let forget_after = if self.tracked.len() < TRACKED_MAX {
-            FORGET_AFTER
-        } else {
-            CLEAR_AFTER
-        };
         self.tracked
-            .retain(|_, tracked| tracked.open.is_some() || now - tracked.last_seen < forget_after);
+            .retain(|_, tracked| tracked.open.is_some() || now - tracked.last_seen < FORGET_AFTER);
         events
     }
 

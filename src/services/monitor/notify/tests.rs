@@ -146,7 +146,7 @@ fn finding_that_cannot_be_checked_is_not_cleared() {
 }
 
 #[test]
-fn tracked_findings_are_bounded() {
+fn tracked_findings_are_bounded_and_make_room_for_new_ones() {
     let mut manager = Manager::new();
     let mut crowd = Observation::new(Role::Leader);
     crowd.findings = Vec::from_iter((0..2 * TRACKED_MAX).map(|n| Finding {
@@ -155,7 +155,7 @@ fn tracked_findings_are_bounded() {
     }));
     assert_eq!(manager.watch(&crowd, 20).len(), TRACKED_MAX);
     let lines = manager.watch(&seeing(Role::Leader, &["late"]), 2 * MINUTE);
-    assert_eq!(lines.last().unwrap(), "75s warning late");
+    assert_eq!(lines.last().unwrap(), "15s warning late");
 }
 
 #[test]
