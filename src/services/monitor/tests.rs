@@ -571,6 +571,31 @@ async fn page_shows_a_service_without_a_task_as_down_and_a_job_with_its_runs() {
     assert_eq!((&row()["job"], &row()["down"]), (&runs, &false.into()));
 }
 
+#[tokio::test]
+async fn page_expects_no_task_of_a_command_that_has_succeeded() {
+    let test_store = store_with_service().await;
+    let store = test_store.store();
+    let once = TaskSpec {
+        restart: Some(RestartPolicy {
+            condition: restart_policy::RestartCondition::None.into(),
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    let stored = store.view(|view| view.get::<Service>("web")).unwrap();
+    let mut service = Arc::unwrap_or_clone(stored.unwrap());
+    service.spec.get_or_insert_default().task = Some(once.clone());
+    store.update(|tx| tx.update(service)).await.unwrap();
+    let mut task = Task::clone(&*add_task(&store, TaskState::Complete, 1).await);
+    task.spec = Some(once);
+    task.desired_state = TaskState::Shutdown.into();
+    store.update(|tx| tx.update(task)).await.unwrap();
+
+    let row = page::status(&facts_at(&store, 100), &Default::default())["services"][0].take();
+    assert_eq!(row["desired"], 0);
+    assert_eq!(row["down"], false);
+}
+
 #[test]
 fn page_is_stale_without_a_leader() {
     let mut facts = healthy();

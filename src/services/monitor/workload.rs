@@ -106,10 +106,15 @@ impl ServiceFacts {
         pending.filter(|(reason, _)| **reason != REASON_VOLUME || self.data.waits.is_empty())
     }
 
+    /// Returns the number of desired tasks, without those that run only once and have succeeded.
+    pub(super) fn expected_running(&self) -> u64 {
+        self.progress.desired.saturating_sub(self.scan.succeeded)
+    }
+
     /// Returns whether the service should have running tasks, and has none. Jobs have none between
     /// their tasks.
     pub(super) fn is_down(&self) -> bool {
-        !task::is_job(&self.service) && self.progress.desired > 0 && self.progress.running == 0
+        !task::is_job(&self.service) && self.expected_running() > 0 && self.progress.running == 0
     }
 
     /// Returns the state of an unfinished update or rollback.

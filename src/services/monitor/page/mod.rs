@@ -173,7 +173,7 @@ fn service_json(service: &ServiceFacts) -> Value {
         "id": service.service.id,
         "name": service.name(),
         "stack": service.service.spec().annotations().labels.get(STACK_LABEL),
-        "desired": service.progress.desired,
+        "desired": service.expected_running(),
         "running": service.progress.running,
         "down": service.is_down(),
         "job": job,
