@@ -379,10 +379,7 @@ pub fn select(
         return Err(Unanswerable(format!("{object}{stack} {problem}")));
     }
     let mut selection = collect(view, states, request.at.is_some())?;
-    // A single service that goes back to an earlier spec keeps the current secrets and configs.
-    if !stack.is_empty() || request.at.is_none() {
-        add_versions(view, &mut selection)?;
-    }
+    add_versions(view, &mut selection)?;
     let names = services.iter().filter_map(|service| service.name());
     selection.services.extend(names.map(String::from));
     Ok(selection)
