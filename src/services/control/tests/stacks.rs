@@ -234,7 +234,9 @@ async fn only_a_forced_update_runs_a_scheduled_job() {
 async fn deploy_conflicts_with_another_client_but_not_with_a_run() {
     let env = &Fixture::new();
     env.put([default_cluster()]).await;
-    let mut read = env.create(scheduled_job(0)).await;
+    let mut first = scheduled_job(0);
+    container_mut(&mut first).image = "first".into();
+    let mut read = env.create(first).await;
     for rollback in [Rollback::None, Rollback::Previous] {
         let mut after_run = read.clone();
         after_run.update_status = None;

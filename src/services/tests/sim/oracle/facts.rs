@@ -11,7 +11,7 @@ use crate::api::types::node_status::State;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::update_config::UpdateOrder;
 use crate::api::types::update_status::UpdateState;
-use crate::api::types::{Node, Service, Task, TaskState};
+use crate::api::types::{ContainerSpec, Node, Service, Task, TaskSpec, TaskState};
 use crate::services::testutil::format_states;
 use crate::storage::{Action, AnyObject, EventBatch};
 
@@ -264,10 +264,14 @@ pub(crate) fn is_wanted(task: &Task) -> bool {
     task.desired_state < TaskState::Shutdown as i32
 }
 
-/// Returns true if the task runs the container that its service specifies.
+/// Returns true if the task runs the container that its service specifies, with any credential.
 pub(crate) fn is_current(task: &Task, service: &Service) -> bool {
     let (actual, wanted) = (task.spec(), service.spec().task());
-    actual.runtime == wanted.runtime && actual.force_update == wanted.force_update
+    let container = |spec: &TaskSpec| ContainerSpec {
+        pull_options: None,
+        ..spec.container().clone()
+    };
+    container(actual) == container(wanted) && actual.force_update == wanted.force_update
 }
 
 /// Returns true if two tasks stand for the same replica of a service name.
