@@ -168,7 +168,8 @@ impl Authorizer<'_> {
             let (limit, unit) = total.limit();
             if amount > limit {
                 return Err(ControlError::Throttled(format!(
-                    "stack {stack} has {amount} {unit} that have not stopped yet: the limit is {limit}"
+                    "stack {stack} has {amount} {unit} that have not stopped yet: the limit is \
+                     {limit}; if they are on a node that is down, start or remove that node"
                 )));
             }
         }
