@@ -4,6 +4,7 @@
 //! must begin with `STACK_`, and none of the three may be taken from the service of another stack.
 
 use std::collections::{BTreeMap, HashSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::index::{self, Index};
@@ -18,6 +19,7 @@ use crate::api::{network, pair};
 use crate::raft::MemberView;
 use crate::services::control::error::{ControlError, ControlResult};
 use crate::services::records::is_reserved;
+use crate::services::registries::{all_logins, login_registry};
 use crate::storage::{Action, AnyObject, By, Change, Table, Tx};
 
 /// The beginning of the labels that Engines interpret.
@@ -320,11 +322,15 @@ impl Authorizer<'_> {
         Ok(())
     }
 
-    /// Returns the ports on which the nodes of this cluster reach each other.
+    /// Returns the ports on which the nodes of this cluster reach each other, and those of the
+    /// registries on loopback. An Engine sends their logins to any server that has the port.
     fn cluster_ports(&self) -> ControlResult<Vec<u32>> {
         let mut ports = Vec::from(DEFAULT_CLUSTER_PORTS);
         for cluster in self.tx.find::<Cluster>(By::All)? {
             ports.push(cluster.vxlanudp_port);
+        }
+        for login in self.tx.find::<Secret>(all_logins())? {
+            ports.extend(login_registry(&login).and_then(loopback_port));
         }
         for manager in self.managers {
             let advertised = manager.addr.rsplit_once(':');
@@ -389,6 +395,14 @@ fn is_hidden_version(object: &AnyObject) -> bool {
     let labels = object.annotations().map(|annotations| &annotations.labels);
     matches!(object.table(), Table::Secret | Table::Config)
         && labels.is_some_and(|labels| labels.contains_key(REMOVED_LABEL))
+}
+
+/// Returns the port of `HOST:PORT` if the host is the local one.
+fn loopback_port(registry: &str) -> Option<u32> {
+    let (host, port) = registry.rsplit_once(':')?;
+    let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
+    let is_loopback = host == "localhost" || address.is_ok_and(|ip| ip.is_loopback());
+    port.parse().ok().filter(|_| is_loopback)
 }
 
 fn is_in_namespace(name: &str, stack: &str) -> bool {

@@ -18,6 +18,7 @@ use crate::services::control::tests::{
     Control, Fixture, container_mut, default_cluster, labelled, port, replicated_spec, status_text,
     task, task_mut,
 };
+use crate::services::registries::new_login;
 use crate::storage::AnyObject;
 
 /// The fields that `deploy` may not set. With [`ALLOWED`], this covers every spec field.
@@ -500,13 +501,16 @@ async fn configured_ports_of_the_cluster_are_reserved() {
         ..Default::default()
     };
     *fixture.group.members.lock() = Some(vec![manager]);
+    let registries = ["127.0.0.1:5000", "localhost:5001", "example.com:4243"];
+    let logins = registries.map(|registry| new_login(registry, "user", "password"));
+    fixture.put(logins).await;
     let publishing = |number| {
         let ports = vec![port(number, port_config::PublishMode::Host)];
         service("app_a", |spec| {
             spec.endpoint.get_or_insert_default().ports = ports
         })
     };
-    for number in [7789, 4242] {
+    for number in [7789, 4242, 5000, 5001] {
         assert_refused(
             &deploy(&fixture, publishing(number)).await,
             "reserved for the hosts",
