@@ -39,6 +39,11 @@ fn records_follow_a_replaced_node_and_outlive_a_removed_one() {
     let json = manager.ctl_json(&["volume", "ls"]);
     assert_eq!(json["volumes"][0]["copies"][0]["service"], "db", "{json}");
 
+    ctl(
+        &manager,
+        "service create --name backup --update-monitor 0s --mount source=data,target=/d,readonly backup:1",
+    );
+
     let _new = join("new");
     wait_output(
         &manager,
@@ -46,7 +51,9 @@ fn records_follow_a_replaced_node_and_outlive_a_removed_one() {
         "Ready",
     );
     assert_contains(&fails("node replace old new"), "is not down");
-    let drain = manager.ctl_output(&["node", "drain", "old"]);
+    let drain = manager.ctl_output(&["node", "drain", "--wait", "old"]);
+    assert!(drain.status.success(), "{}", output_text(&drain));
+    ctl(&manager, "service rm backup");
     assert_contains(&output_text(&drain), "db.1 uses volume data");
     let errors = "service ps db --no-trunc --filter desired-state=running --format {{.Error}}";
     wait_for("the task waits for its volume", TIMEOUT, || {

@@ -53,7 +53,8 @@ pub struct DrainArgs {
 pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
     let node = resolve::node(context, &args.node).await?;
     let mut initial_tasks = tasks_on_node(context, &node.id).await?;
-    let staying = report_volumes(context, &node, &initial_tasks).await?;
+    let homes = crate::volume::homes_on(context, &node.id).await?;
+    let staying = report_volumes(context, &node, &homes, &initial_tasks).await?;
     initial_tasks.retain(|task| !staying.contains(&replica_of(task)));
     if !args.wait && !args.start_first {
         return set_availability(context, &node.id, Availability::Drain).await;
@@ -71,6 +72,10 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
         deadline += moved_at.elapsed();
     }
     set_availability(context, &node.id, Availability::Drain).await?;
+    let staying_volumes = homes
+        .iter()
+        .filter(|(replica, _)| staying.contains(*replica));
+    let staying_volumes = BTreeSet::from_iter(staying_volumes.flat_map(|(_, names)| names));
     let mut progress = Progress::new("moved");
     loop {
         let mut remaining = tasks_on_node(context, &node.id).await?;
@@ -79,7 +84,9 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
             remaining.retain(is_runnable);
         }
         let mut replacements = pending_replacements(context, &service_ids, &node.id).await?;
-        replacements.retain(|task| !staying.contains(&replica_of(task)));
+        replacements.retain(|task| {
+            !staying.contains(&replica_of(task)) && !waits_with(task, &staying_volumes)
+        });
         let blockers = blockers(&remaining, &replacements);
         // A stopping task and its starting replacement are one move, so take the larger count.
         let in_progress = remaining.len().max(replacements.len());
@@ -109,9 +116,9 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
 async fn report_volumes(
     context: &mut Context,
     node: &Node,
+    homes: &BTreeMap<(String, u64), Vec<String>>,
     tasks: &[Task],
 ) -> anyhow::Result<BTreeSet<(String, u64)>> {
-    let homes = crate::volume::homes_on(context, &node.id).await?;
     let cluster = resolve::clusters(context).await?.pop().unwrap_or_default();
     let services = resolve::services(context).await?;
     let requiring: BTreeSet<&String> = services
@@ -135,6 +142,15 @@ async fn report_volumes(
         }
     }
     Ok(staying)
+}
+
+/// Returns true if a task has found no node and mounts one of the volumes that stay, as a backup
+/// container or a dump job does. It waits with the service that writes to the volume.
+fn waits_with(task: &Task, volumes: &BTreeSet<&String>) -> bool {
+    let mut mounts = task.spec().container().mounts.iter();
+    task.node_id.is_empty()
+        && !task.status().err.is_empty()
+        && mounts.any(|mount| volumes.contains(&mount.source))
 }
 
 /// Returns the name of a task's service, and its slot.
