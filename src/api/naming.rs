@@ -38,7 +38,8 @@ pub(crate) fn task_name(task: &Task) -> String {
 pub fn short_task_name(task: &Task) -> String {
     let full = task_name(task);
     let short = full.strip_suffix(&format!(".{}", task.id));
-    short.unwrap_or(&full).to_owned()
+    // The task of a job has neither a slot nor a node while it waits.
+    short.unwrap_or(&full).trim_end_matches('.').to_owned()
 }
 
 /// Returns the lower-case name of a spec's runtime.
