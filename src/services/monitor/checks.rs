@@ -65,8 +65,9 @@ const PERIODIC_DELAY_SECS: i64 = MINUTE;
 /// Maximum findings listed per check. The rest are counted in one additional finding.
 pub(super) const FINDINGS_PER_CHECK_MAX: usize = 20;
 
-/// The version prefixes of the releases whose leaders do not keep stateful tasks with their data.
-const RELEASES_WITHOUT_HOMES: [&str; 2] = ["0.1.", "0.2."];
+/// The version prefixes of the releases that neither keep stateful tasks with their data nor send
+/// notifications.
+const OLDER_RELEASES: [&str; 2] = ["0.1.", "0.2."];
 
 /// The subject of findings about no particular object.
 const CLUSTER: &str = "cluster";
@@ -753,9 +754,12 @@ impl Checks<'_> {
             Some(notify) if !notify.errors.is_empty() => {
                 (notify.errors.join("; "), "repair the receiver")
             }
+            // An older release has no notify settings.
+            None if self.is_older_release(&manager.status.version) => return,
             None if self.facts.managers().any(|other| other.notify.is_some()) => (
                 "only other managers have a receiver".to_owned(),
-                "copy their notify settings to its /etc/swarmd/swarmd.toml and reload swarmd",
+                "run `chmod 600 /etc/swarmd/swarmd.toml`, copy their notify settings to that file \
+                 and reload swarmd",
             ),
             _ => return,
         };
@@ -899,6 +903,12 @@ impl Checks<'_> {
         }
     }
 
+    /// Returns whether `version` is among [`OLDER_RELEASES`] and is not this manager's own.
+    fn is_older_release(&self, version: &str) -> bool {
+        let matches = |release: &&str| version.starts_with(*release);
+        version != self.facts.local.status.version && OLDER_RELEASES.iter().any(matches)
+    }
+
     /// Reports the managers that, as the leader, would not keep tasks with their data.
     fn older_managers(&mut self) {
         let facts = self.facts;
@@ -907,13 +917,9 @@ impl Checks<'_> {
             return;
         }
         for member in &facts.raft_status().members {
-            let is_older = member.version != facts.local.status.version
-                && RELEASES_WITHOUT_HOMES
-                    .iter()
-                    .any(|release| member.version.starts_with(release));
             let fix = if member.engine {
                 "finish the migration with `swarmctl migrate run`"
-            } else if is_older {
+            } else if self.is_older_release(&member.version) {
                 "upgrade the package `swarmd` there"
             } else {
                 continue;

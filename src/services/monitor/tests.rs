@@ -273,6 +273,30 @@ fn manager_that_cannot_notify_is_reported() {
 }
 
 #[test]
+fn older_release_endangers_data_and_needs_no_receiver() {
+    // This manager has a receiver. The peer, which runs `version`, has none.
+    let findings_with = |version: &str, is_stateful| {
+        findings(|facts| {
+            facts.local.status.version = "0.3.0".into();
+            facts.local.status.members[1].version = version.into();
+            facts.local.notify = Some(NotifyStatus::default());
+            facts.peers.push(Default::default());
+            facts.peers[0].status.version = version.into();
+            let mut service = ServiceFacts::default();
+            service.data.is_stateful = is_stateful;
+            facts.workload = Arc::new(Workload {
+                services: [("db".to_owned(), service)].into(),
+                ..Default::default()
+            });
+        })
+    };
+    assert_eq!(findings_with("0.2.0", false), "");
+    assert_eq!(findings_with("0.2.0", true), "warning volume_unprotected");
+    assert_eq!(findings_with("0.3.0", true), "warning notify_failed");
+    assert_eq!(findings_with("0.20.0", true), "warning notify_failed");
+}
+
+#[test]
 fn nearly_full_network_is_reported() {
     let with_free = |free| {
         findings(|facts| {
