@@ -21,7 +21,7 @@ const DOCKER_SOCKET: &str = "/run/docker.sock";
 
 /// Kills the task containers whose mount of the Docker socket or of `api_sockets` is dead, if
 /// `manager` is sure to replace them. Returns the names of all other containers that mount a former
-/// socket.
+/// socket, except those of jobs: a job ends by itself, and replacing its task would run it again.
 pub(crate) async fn check(
     engine: &Upstream,
     api_sockets: &[PathBuf],
@@ -54,11 +54,11 @@ pub(crate) async fn check(
         let connected = UnixStream::connect(format!("{process}/root{target}")).await;
         let is_dead = connected.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused);
         let task_id = text(&container["Labels"]["com.docker.swarm.task.id"]);
-        if is_dead
-            && get_task(manager.clone(), task_id)
-                .await
-                .is_some_and(is_replaced)
-        {
+        let task = get_task(manager.clone(), task_id).await;
+        if task.as_ref().is_some_and(|it| it.job_iteration.is_some()) {
+            continue;
+        }
+        if is_dead && task.is_some_and(is_replaced) {
             tracing::warn!(name, "replacing task that mounts a dead Docker socket");
             // After a graceful stop it could exit with status 0, and the `on-failure` restart
             // policy would then not replace it.
@@ -84,11 +84,9 @@ async fn get_task(manager: Option<Channel>, id: &str) -> Option<Task> {
     response.ok()?.into_inner().task
 }
 
-/// Returns whether a task is always replaced after a failure. A job would lose its work.
+/// Returns whether a task is always replaced after a failure.
 fn is_replaced(task: Task) -> bool {
-    restart_condition(&task) != RestartCondition::None
-        && task.spec().restart().max_attempts == 0
-        && task.job_iteration.is_none()
+    restart_condition(&task) != RestartCondition::None && task.spec().restart().max_attempts == 0
 }
 
 /// Returns the mount point of a deleted file that was named like `socket`. See proc(5).
