@@ -58,19 +58,16 @@ impl StatusTask<'_> {
         let advertise = advertise.and_then(|addr| parse_socket_addr("address", addr).ok());
         loop {
             let role = credentials.borrow_and_update().role();
-            let (state, addr, reader) = match (manager.borrow_and_update().as_ref(), role) {
-                (Some(running), _) => (
+            let (state, addr, reader) = match manager.borrow_and_update().as_ref() {
+                Some(running) => (
                     NodeState::Manager(running.channel.clone()),
                     Some(running.advertise()),
                     running.reader.clone(),
                 ),
-                // Like Docker, a node stays active while it is being promoted or demoted.
-                (None, Role::Manager)
-                    if matches!(self.status.borrow().state, NodeState::Pending) =>
-                {
-                    (NodeState::Pending, advertise, Weak::new())
+                None => {
+                    let state = state_without_manager(&self.status.borrow().state, role);
+                    (state, advertise, Weak::new())
                 }
-                (None, _) => (NodeState::Worker, advertise, Weak::new()),
             };
             let peers = remotes.borrow_and_update().clone().into_iter();
             self.status.send_if_modified(|status| {
@@ -211,5 +208,33 @@ impl StatusTask<'_> {
                 ..Outcome::default()
             }));
         }
+    }
+}
+
+/// Returns the state of a node that runs no manager and whose certificate has `role`. Like Docker,
+/// a node stays active while it is being promoted or demoted.
+fn state_without_manager(previous: &NodeState, role: Role) -> NodeState {
+    match (previous, role) {
+        (NodeState::Pending, Role::Manager) => NodeState::Pending,
+        _ => NodeState::Worker,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::transport::Endpoint;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn node_stays_active_while_its_role_changes() {
+        let next = |previous, role| state_without_manager(&previous, role).swarm_header();
+        let channel = Endpoint::from_static("http://localhost").connect_lazy();
+        // A demoted manager stops before it gets a worker's certificate.
+        let demoted = NodeState::Manager(channel);
+        assert_eq!(next(demoted, Role::Manager), "active/worker");
+        assert_eq!(next(NodeState::Worker, Role::Manager), "active/worker");
+        assert_eq!(next(NodeState::Pending, Role::Worker), "active/worker");
+        assert_eq!(next(NodeState::Pending, Role::Manager), "pending");
     }
 }
