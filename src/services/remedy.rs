@@ -9,6 +9,7 @@ use std::fmt;
 use crate::api::labels::AFFINITY_LABEL;
 use crate::api::naming::node_display_name;
 use crate::api::types::Node;
+use crate::storage::dir::remedy::shell_word;
 
 /// A deploy that brought a removed constraint back could be a pin to a node without the data.
 const IN_STACK_FILE: &str = ", and make the same change in its stack file";
@@ -165,16 +166,6 @@ pub fn alternatives(remedies: &[Remedy]) -> String {
 }
 
 fn removal_flags(constraints: &[String]) -> String {
-    let flag = |constraint: &String| format!("--constraint-rm {} ", shell_quote(constraint));
+    let flag = |constraint: &String| format!("--constraint-rm {} ", shell_word(constraint));
     constraints.iter().map(flag).collect()
-}
-
-/// Quotes `text` as one word of a POSIX shell, if it needs that.
-pub(crate) fn shell_quote(text: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.,:/@%+=".contains(c);
-    if text.chars().all(is_plain) {
-        text.to_owned()
-    } else {
-        format!("'{}'", text.replace('\'', r"'\''"))
-    }
 }

@@ -6,9 +6,9 @@ use crate::api::admin::{RejectedNode, RejectionReport, Shortage as ShortageInfo}
 use crate::api::constraint::unknown_key_warning;
 use crate::api::naming::node_display_name;
 use crate::api::types::TaskSpec;
-use crate::services::remedy::shell_quote;
 use crate::services::scheduler::requirements::rejection::{Reason, Resource, Shortage};
 use crate::services::scheduler::survey::{ExampleNode, RejectionGroup};
+use crate::storage::dir::remedy::shell_word;
 
 /// Maximum number of reasons listed per task. A limit is needed because each placement constraint
 /// can add a reason.
@@ -132,7 +132,7 @@ fn suggestion(group: &RejectionGroup, spec: &TaskSpec) -> Option<String> {
             match constraint.split_once("==") {
                 Some((key, value)) if key.trim().starts_with("node.labels.") => {
                     let label = key.trim().trim_start_matches("node.labels.");
-                    let label = shell_quote(&format!("{label}={}", value.trim()));
+                    let label = shell_word(&format!("{label}={}", value.trim()));
                     format!(
                         "label a node (swarmctl node update --label-add {label} {first}), or \
                          change the constraint"
