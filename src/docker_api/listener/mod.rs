@@ -56,7 +56,8 @@ const DRAIN_DELAY: Duration = Duration::from_secs(1);
 struct Server {
     name: String,
     router: Router,
-    /// Closes each connection after its current request.
+    /// Closes each connection after its current request. Handlers find it in the extensions of a
+    /// request.
     draining: CancellationToken,
     /// Runs the upgraded connections. Handlers find it in the extensions of a request.
     tunnels: TaskTracker,
@@ -270,7 +271,9 @@ async fn serve_connection(
         return;
     };
     let (router, tunnels) = (server.router.clone(), server.tunnels.clone());
+    let draining = server.draining.clone();
     let service = service_fn(move |mut request: http::Request<Incoming>| {
+        request.extensions_mut().insert(draining.clone());
         request.extensions_mut().insert(origin.clone());
         request.extensions_mut().insert(tunnels.clone());
         metrics::observe(router.clone(), request.map(Body::new)).map_ok(with_version_headers)

@@ -13,10 +13,12 @@ use axum::extract::Request;
 use axum::response::Response;
 use futures::StreamExt as _;
 use http::{HeaderValue, Method};
+use tokio_util::sync::CancellationToken;
 
 use super::table::Route;
 use super::upstream::{self, Upstream};
 use super::{into_router, system};
+use crate::docker_api::request::decode_path;
 use crate::docker_api::{Error, Result, USER_HEADER};
 use crate::identity::origin::Origin;
 
@@ -32,7 +34,31 @@ pub(crate) fn router(engine: PathBuf, manager: PathBuf) -> Router {
         engine: Upstream::engine(engine),
         manager: Upstream::manager(manager),
     };
-    into_router(move |request| proxy.clone().route(request))
+    into_router(move |request| {
+        let proxy = proxy.clone();
+        end_events_on_drain(request, move |request| proxy.route(request))
+    })
+}
+
+/// Serves `request` with `route`, and ends a stream of events once the listener drains. Unlike
+/// other streams, it would never finish, and its client can resume it at the next process.
+async fn end_events_on_drain<F>(
+    request: Request,
+    route: impl FnOnce(Request) -> F,
+) -> Result<Response>
+where
+    F: Future<Output = Result<Response>>,
+{
+    let is_events = decode_path(request.uri()).1.trim_start_matches('/') == "events";
+    let draining = request.extensions().get::<CancellationToken>().cloned();
+    let response = route(request).await?;
+    match draining {
+        Some(draining) if is_events && response.status().is_success() => {
+            let end = draining.cancelled_owned();
+            Ok(response.map(|body| Body::from_stream(body.into_data_stream().take_until(end))))
+        }
+        _ => Ok(response),
+    }
 }
 
 #[derive(Clone)]
@@ -123,6 +149,32 @@ impl Proxy {
     async fn manager_back(self) {
         while self.probe(PROBE_TIMEOUT).await.is_err() {
             tokio::time::sleep(PROBE_INTERVAL).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn draining_ends_only_streams_of_events() {
+        for (uri, ends) in [
+            ("/v1.41/events?since=1", true),
+            ("/containers/events/logs", false),
+        ] {
+            let draining = CancellationToken::new();
+            let request = Request::builder().uri(uri).extension(draining.clone());
+            let request = request.body(Body::empty()).unwrap();
+            let endless = Body::from_stream(futures::stream::pending::<std::io::Result<String>>());
+            let route = |_: Request| std::future::ready(Ok(Response::new(endless)));
+            let response = end_events_on_drain(request, route).await.unwrap();
+            let mut body = response.into_body().into_data_stream();
+            assert!(body.next().now_or_never().is_none(), "{uri}");
+            draining.cancel();
+            assert_eq!(body.next().now_or_never().is_some(), ends, "{uri}");
         }
     }
 }
