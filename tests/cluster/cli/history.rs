@@ -141,8 +141,8 @@ fn automatic_rollback_is_recorded_without_an_actor() {
     });
     let cells = Vec::from_iter(rollback.split_whitespace().skip(2));
     assert_eq!(
-        cells,
-        ["-", "-", "rollback", "service/web", "image", "web:1"]
+        cells.join(" "),
+        "- - rollback service/web image web:1, container labels"
     );
 }
 
