@@ -142,7 +142,7 @@ fn secret_and_config_are_replaced_before_they_are_removed(host: &Host) {
 }
 
 fn pulls_use_the_newest_password(host: &Host) {
-    let release = "run_in app printenv RELEASE";
+    let release = "run_in app sh -c 'echo $RELEASE'";
     let registry = host.start_registry(PASSWORDS[0]);
     // The image is known only by the registry's name, so removing that removes it from the node.
     host.sh("docker login -u ada -p first 127.0.0.1:5000
