@@ -3,7 +3,7 @@
 
 use super::remedy::{NodeRef, Remedy};
 use super::volumes::decision::{Decision, Home};
-use super::volumes::homes::{Homes, LeftData};
+use super::volumes::homes::{Homes, LeftData, MissedData};
 use super::volumes::spec::Replica;
 use crate::api::constraint::Constraint;
 use crate::api::task::{self, PENDING};
@@ -58,11 +58,28 @@ impl Diagnosis {
             service: job.spec().annotations().name.clone(),
             constraints: unmet_constraints(homes, job, &home),
         };
-        Some(Diagnosis {
+        Some(Diagnosis::of_miss(&home, remove))
+    }
+
+    /// Diagnoses a service that reads a volume on another node than the one on which it is written.
+    pub(crate) fn of_reader(homes: &Homes, service: &Service, missed: &MissedData) -> Diagnosis {
+        let home = &missed.data;
+        let remedy = if missed.is_followed && unmet_constraints(homes, service, home).is_empty() {
+            Remedy::Restart {
+                service: service.spec().annotations().name.clone(),
+            }
+        } else {
+            pin(homes, service, home)
+        };
+        Diagnosis::of_miss(home, remedy)
+    }
+
+    fn of_miss(home: &Home, remedy: Remedy) -> Diagnosis {
+        Diagnosis {
             text: format!("runs without the data of service {}: {home}", home.service),
-            remedies: vec![remove],
+            remedies: vec![remedy],
             may_pass: false,
-        })
+        }
     }
 
     /// Diagnoses a task that runs without data that it had.

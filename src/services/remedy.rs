@@ -59,6 +59,10 @@ pub enum Remedy {
         service: String,
         constraints: Vec<String>,
     },
+    /// Replace a service's tasks, so that they are placed again.
+    Restart {
+        service: String,
+    },
     /// Bring data to a task that cannot be moved to it.
     CopyVolumes {
         volumes: Vec<String>,
@@ -123,6 +127,9 @@ impl fmt::Display for Remedy {
                     f,
                     "run `swarmctl service update {flags}{service}`{IN_STACK_FILE}"
                 )
+            }
+            Remedy::Restart { service } => {
+                write!(f, "run `swarmctl service update --force {service}`")
             }
             Remedy::CopyVolumes { volumes, from, to } => write!(
                 f,

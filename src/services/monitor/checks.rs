@@ -173,7 +173,7 @@ fn data_problems(workload: &Workload) -> Vec<Problem> {
             );
         }
         if let Some(Diagnosis { text, remedies, .. }) = &service.data.missed {
-            let message = format!("job {name} {text}");
+            let message = format!("service {name} {text}");
             add(Kind::VolumeMissed, WARNING, name, message, remedies.clone());
         }
         if service.data.overlaps_in_updates {

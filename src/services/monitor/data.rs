@@ -20,7 +20,7 @@ pub(super) struct DataFacts {
     pub waits: BTreeMap<String, Wait>,
     /// The slots that have left data behind although no operator asked for it.
     pub left: Vec<(u64, Diagnosis)>,
-    /// The data that a scheduled job's constraints keep it from.
+    /// The data of another service that a scheduled job or a running reader does not see.
     pub missed: Option<Diagnosis>,
     pub is_stateful: bool,
     /// Whether an update runs two stateful tasks on one volume.

@@ -22,6 +22,7 @@ use crate::api::types::{Network, Node, NodeRole, Service, Task};
 use crate::api::{naming, pair};
 use crate::services::allocator;
 use crate::services::bootstrap::default_cluster;
+use crate::services::diagnosis::Diagnosis;
 use crate::services::dispatcher::Duplicate;
 use crate::services::orchestrator::jobs::{cron, schedule};
 use crate::services::progress::{Nodes, Progress, TaskScan};
@@ -167,6 +168,11 @@ impl Workload {
         for left in homes.left_behind() {
             if let Some(facts) = self.services.get_mut(&left.service_id) {
                 facts.data.add_left(&homes, &facts.service, &left);
+            }
+        }
+        for (service_id, missed) in homes.missed_by_readers() {
+            if let Some(facts) = self.services.get_mut(service_id) {
+                facts.data.missed = Some(Diagnosis::of_reader(&homes, &facts.service, &missed));
             }
         }
         Ok(())

@@ -97,6 +97,60 @@ pub(crate) struct LeftData {
     pub by_pin: bool,
 }
 
+/// The data that a running task mounts read-only, and that is being written on another node.
+#[derive(Debug)]
+pub(crate) struct MissedData {
+    pub data: Home,
+    /// Whether a new task would follow the data, if its constraints allow that.
+    pub is_followed: bool,
+}
+
+/// A running task that writes to a volume on its home.
+struct Writer<'a> {
+    replica: &'a Replica,
+    policy: &'a Policy,
+    home: &'a VolumeCopy,
+}
+
+/// The running writers of one volume.
+#[derive(Default)]
+struct Writers<'a> {
+    all: Vec<Writer<'a>>,
+    node_ids: BTreeSet<&'a str>,
+    /// A copy that a writer has left, and that writer's home, by the ID of the copy's node.
+    left: HashMap<&'a str, (&'a VolumeCopy, &'a VolumeCopy)>,
+}
+
+impl Writers<'_> {
+    /// Returns the data that a reader on the node misses. A writer that it neither follows nor has
+    /// shared the node with may only happen to use the same name.
+    fn missed_by(
+        &self,
+        volume: &str,
+        reader: &Replica,
+        policy: &Policy,
+        node_id: &str,
+    ) -> Option<MissedData> {
+        let left = self.left.get(node_id);
+        // A writer that has left unasked is reported itself, and the reader has the better copy.
+        if self.node_ids.contains(node_id) || left.is_some_and(|(copy, _)| !copy.left_by_pin) {
+            return None;
+        }
+        let followed = self.all.iter().take(FOLLOWED_SLOTS_MAX).find(|writer| {
+            let is_same_stack = policy.stack.is_some() && policy.stack == writer.policy.stack;
+            is_same_stack || reader.volumes().all(|name| writer.replica.writes(name))
+        });
+        let home = match followed {
+            Some(writer) => writer.home,
+            None => left?.1,
+        };
+        (home.service != reader.service).then(|| MissedData {
+            data: Home::new(volume, home),
+            is_followed: followed.is_some() && reader.writable.is_empty(),
+        })
+    }
+}
+
 /// Loading and observing.
 impl Homes {
     /// Reads all records, nodes and services, and the tasks of the services with local volumes.
@@ -548,6 +602,70 @@ impl Homes {
         }
         left.sort_by_cached_key(|it| (it.data.service.clone(), it.slot, it.task_id.clone()));
         left
+    }
+
+    /// Returns the data that running readers miss, by the ID of their service. A running task does
+    /// not move with the service that it has followed.
+    pub(crate) fn missed_by_readers(&self) -> BTreeMap<&str, MissedData> {
+        let writers = self.running_writers();
+        let mut missed = BTreeMap::new();
+        for (key, entry) in &self.entries {
+            let Some(of_volume) = writers.get(key.volume.as_str()) else {
+                continue;
+            };
+            for (user, policy, node_id) in self.running_users(entry) {
+                let replica = &user.replica;
+                // Several replicas that write to volumes of their own are meant to spread.
+                if !replica.writes(&key.volume)
+                    && (policy.is_single() || replica.writable.is_empty())
+                    && let Some(data) = of_volume.missed_by(&key.volume, replica, policy, node_id)
+                {
+                    missed.entry(user.service_id.as_str()).or_insert(data);
+                }
+            }
+        }
+        missed
+    }
+
+    /// Returns the writers that run on their homes, by volume.
+    fn running_writers(&self) -> HashMap<&str, Writers<'_>> {
+        let mut by_volume: HashMap<&str, Writers<'_>> = HashMap::new();
+        for (key, entry) in &self.entries {
+            let Some((home, older)) = entry.copies.split_first() else {
+                continue;
+            };
+            let found = self.running_users(entry).find(|(user, _, node_id)| {
+                !home.is_hint && home.node_id == *node_id && user.replica.writes(&key.volume)
+            });
+            let Some((user, policy, node_id)) = found else {
+                continue;
+            };
+            let writers = by_volume.entry(key.volume.as_str()).or_default();
+            writers.all.push(Writer {
+                replica: &user.replica,
+                policy,
+                home,
+            });
+            writers.node_ids.insert(node_id);
+            for copy in older {
+                writers.left.insert(copy.node_id.as_str(), (copy, home));
+            }
+        }
+        by_volume
+    }
+
+    /// Returns an entry's started tasks with their policy and node ID, except those of jobs and of
+    /// services without affinity.
+    fn running_users<'a>(
+        &'a self,
+        entry: &'a Entry,
+    ) -> impl Iterator<Item = (&'a User, &'a Policy, &'a str)> {
+        entry.task_ids.iter().filter_map(move |id| {
+            let user = self.users.get(id).filter(|user| user.is_started)?;
+            let policy = &self.owner_of(user)?.policy;
+            let node_id = user.node_id.as_deref()?;
+            (policy.is_recorded() && policy.scale != Scale::Job).then_some((user, policy, node_id))
+        })
     }
 
     fn owner_of(&self, user: &User) -> Option<&Owner> {

@@ -90,6 +90,9 @@ async fn run(sim: &Simulation, remedy: &Remedy) -> Result<()> {
             };
             operator.update(service, remove).await?;
         }
+        Remedy::Restart { service } => {
+            operator.force_update(service).await?;
+        }
         Remedy::CopyVolumes { volumes, from, to } => {
             copy(sim, volumes, &from.id, &to.id);
             for volume in volumes {
