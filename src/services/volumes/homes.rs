@@ -527,12 +527,13 @@ impl Homes {
         left.collect()
     }
 
-    /// Returns the home that a replica had before a pin moved it.
+    /// Returns the home that a replica had before a pin moved it, unless that node was removed.
     pub(crate) fn home_before_pin(&self, replica: &Replica) -> Option<Home> {
         let facts = self.facts(replica)?;
         facts.copies.iter().find_map(|(volume, copies)| {
             let copy = copies.get(1).filter(|copy| copy.left_by_pin)?;
-            Some(Home::new(volume, copy))
+            let has_node = self.nodes.contains_key(&copy.node_id);
+            has_node.then(|| Home::new(volume, copy))
         })
     }
 

@@ -69,8 +69,11 @@ fn records_follow_a_replaced_node_and_outlive_a_removed_one() {
         "Down",
     );
     ctl(&manager, "node replace old new");
+    wait_output(&manager, "volume ls", "db 1 old (removed) left behind");
+    ctl(&manager, "volume release data --node old");
     wait_output(&manager, "volume ls", "DATA data db 1 new current");
     assert_contains(&fails("volume release other"), "volume other not found");
+    let new_id = ctl(&manager, "node ls --quiet --filter name=new");
     let removal = output_text(&manager.ctl_output(&["node", "rm", "--force", "new"]));
     for part in ["has the data of data", "node replace", "volume release"] {
         assert_contains(&removal, part);
@@ -86,6 +89,7 @@ fn records_follow_a_replaced_node_and_outlive_a_removed_one() {
             .ok_or(output)
     });
     ctl(&manager, "node replace new new");
+    manager.ctl(&["volume", "release", "data", "--node", new_id.trim()]);
     wait_output(&manager, "volume ls", "DATA data db 1 new current");
     let update = manager.ctl_output(&[
         "service",

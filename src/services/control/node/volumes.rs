@@ -150,6 +150,13 @@ fn edit(
                         first_task_id: String::new(),
                         ..copy.clone()
                     });
+                    // The new node may turn out not to have the data.
+                    if !copy.is_hint {
+                        copies.push(VolumeCopy {
+                            left_by_pin: true,
+                            ..copy.clone()
+                        });
+                    }
                     changed.push(copy);
                 }
             }
