@@ -94,6 +94,8 @@ pub(super) enum NeighborData {
         /// Whether the node exists and fails the constraints of the task that is to be placed.
         is_excluded: bool,
     },
+    /// The node on which a job has written to the volume. It ranks below every home.
+    Filled(Home),
     /// The ID of a node on which a job, or a task that is not stateful, has mounted the volume.
     Hint(String),
     /// The service is stateful and has replicas, but no home yet.
@@ -191,7 +193,8 @@ fn follow(facts: &Facts<'_>, neighbors: &[Neighbor]) -> (Vec<Home>, Vec<String>)
         let volumes = shared.entry(&neighbor.service).or_default();
         volumes.insert(&neighbor.volume);
     }
-    let (mut current, mut former, mut hints) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut current, mut former) = (Vec::new(), Vec::new());
+    let (mut filled, mut hints) = (Vec::new(), Vec::new());
     for neighbor in neighbors {
         let mounts_no_other =
             shared[neighbor.service.as_str()].len() == facts.replica.volumes().count();
@@ -204,7 +207,7 @@ fn follow(facts: &Facts<'_>, neighbors: &[Neighbor]) -> (Vec<Home>, Vec<String>)
                 is_excluded: true, ..
             }
             | NeighborData::Pending => {}
-            NeighborData::Home { home, .. }
+            NeighborData::Home { home, .. } | NeighborData::Filled(home)
                 if facts.pin.is_some_and(|pin| pin.node_id != home.node_id) => {}
             NeighborData::Home {
                 home,
@@ -212,10 +215,12 @@ fn follow(facts: &Facts<'_>, neighbors: &[Neighbor]) -> (Vec<Home>, Vec<String>)
                 ..
             } => current.push(home.clone()),
             NeighborData::Home { home, .. } => former.push(home.clone()),
+            NeighborData::Filled(home) => filled.push(home.clone()),
             NeighborData::Hint(node_id) => hints.push(node_id.clone()),
         }
     }
-    (by_node(current.into_iter().chain(former)), hints)
+    let homes = current.into_iter().chain(former).chain(filled);
+    (by_node(homes), hints)
 }
 
 /// A job that ran on an empty volume would report success, so it waits unless its own spec says
@@ -235,7 +240,9 @@ fn decide_for_job(facts: &Facts<'_>, neighbors: &[Neighbor]) -> Decision {
                 ..
             } => current.push(home.clone()),
             NeighborData::Home { home, .. } => former.push(home.clone()),
-            NeighborData::Hint(node_id) => ties.push(node_id.clone()),
+            NeighborData::Filled(Home { node_id, .. }) | NeighborData::Hint(node_id) => {
+                ties.push(node_id.clone());
+            }
             NeighborData::Pending => {
                 return Decision::AwaitHome {
                     service: neighbor.service.clone(),

@@ -31,6 +31,9 @@ const TASKS_PER_SLOT_MAX: usize = 2;
 /// Maximum number of another service's slots that are examined for a volume, lowest first.
 const FOLLOWED_SLOTS_MAX: usize = 256;
 
+/// Only jobs have records in this slot, which identifies them even after their removal.
+const FIRST_JOB_SLOT: u64 = 0;
+
 /// The index.
 #[derive(Debug, Default)]
 pub(crate) struct Homes {
@@ -477,7 +480,7 @@ impl Homes {
             .into_iter()
             .filter_map(|neighbor| match neighbor.data {
                 NeighborData::Home { home, .. } => Some(home),
-                NeighborData::Hint(_) | NeighborData::Pending => None,
+                NeighborData::Filled(_) | NeighborData::Hint(_) | NeighborData::Pending => None,
             });
         homes.collect()
     }
@@ -771,7 +774,15 @@ impl Homes {
             let is_unbound = copy.is_hint
                 && (service == facts.replica.service || !writer.is_some_and(is_stateful));
             if is_unbound || owner.is_some_and(|it| it.policy.scale == Scale::Job) {
-                return neighbor(&copy.stack, NeighborData::Hint(copy.node_id.clone()));
+                let is_followed = slot == FIRST_JOB_SLOT
+                    && service != facts.replica.service
+                    && !self.excludes(facts.replica, &copy.node_id);
+                let data = if is_followed {
+                    NeighborData::Filled(Home::new(volume, &copy))
+                } else {
+                    NeighborData::Hint(copy.node_id.clone())
+                };
+                return neighbor(&copy.stack, data);
             }
             let data = NeighborData::Home {
                 home: Home::new(volume, &copy),
@@ -785,7 +796,7 @@ impl Homes {
     }
 
     /// Returns a service's entries for a volume. Services with several replicas share it slot by
-    /// slot, except that readers can all follow one writer.
+    /// slot, except that readers can all follow one writer or job.
     fn entries_to_follow(
         &self,
         service: &str,
@@ -800,7 +811,7 @@ impl Homes {
         let has_one_writer = self
             .services
             .get(service)
-            .is_none_or(|it| it.policy.is_single());
+            .is_none_or(|it| it.policy.is_single() || it.policy.scale == Scale::Job);
         if has_one_writer && !facts.replica.writes(volume) {
             return all.take(FOLLOWED_SLOTS_MAX).collect();
         }
