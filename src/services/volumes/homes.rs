@@ -48,6 +48,10 @@ pub(crate) struct Homes {
     pins: HashMap<String, VolumePin>,
     /// The runnable tasks that mount local volumes, by ID.
     users: HashMap<Arc<str>, User>,
+    /// The IDs of the jobs' and readers' tasks that have a node, and have not been told to start.
+    prepared: BTreeSet<Arc<str>>,
+    /// Whether a record has changed since the prepared tasks were last checked.
+    has_new_copies: bool,
     chores: BTreeSet<Chore>,
     /// The number of records that were added since the unused ones were last counted.
     growth: usize,
@@ -334,6 +338,7 @@ impl Homes {
             let entry = self.entries.entry(key.clone()).or_default();
             if entry.copies != copies {
                 self.growth += usize::from(entry.copies.is_empty());
+                self.has_new_copies = true;
                 entry.copies = copies;
                 entry.version = resource.version();
             }
@@ -361,6 +366,13 @@ impl Homes {
         {
             user.node_id = Some(task.node_id.clone());
             user.is_started = tasks::is_started(task);
+            // Any other task is checked against its own records when it starts.
+            let is_follower = task.job_iteration.is_some() || user.replica.writable.is_empty();
+            if user.is_started {
+                self.prepared.remove(task.id.as_str());
+            } else if is_follower {
+                self.prepared.insert(task.id.as_str().into());
+            }
             self.check_recorded(vec![task.id.as_str().into()]);
         }
     }
@@ -397,6 +409,7 @@ impl Homes {
         let Some(User { replica, .. }) = self.users.remove(task_id) else {
             return;
         };
+        self.prepared.remove(task_id);
         let mut survivors = Vec::new();
         for volume in replica.volumes() {
             let key = Key::new(volume, &replica.service, replica.slot);
@@ -846,7 +859,9 @@ impl Homes {
 /// Upkeep.
 impl Homes {
     pub(crate) fn has_chores(&self) -> bool {
-        !self.chores.is_empty() || self.growth > UNUSED_MAX / 10
+        !self.chores.is_empty()
+            || self.growth > UNUSED_MAX / 10
+            || (self.has_new_copies && !self.prepared.is_empty())
     }
 
     pub(crate) fn take_chores(&mut self) -> Vec<Chore> {
@@ -855,7 +870,18 @@ impl Homes {
             self.growth = 0;
             chores.extend(self.evictions());
         }
+        if std::mem::take(&mut self.has_new_copies) {
+            let misplaced = self.prepared.iter().filter(|id| self.is_misplaced(id));
+            chores.extend(misplaced.cloned().map(Chore::Replace));
+        }
         chores
+    }
+
+    fn is_misplaced(&self, task_id: &str) -> bool {
+        self.users.get(task_id).is_some_and(|user| {
+            let node_id = user.node_id.as_deref();
+            node_id.is_some_and(|id| !self.decide_for(&user.replica).allows(id))
+        })
     }
 
     /// Queues the adoption of those tasks that run without their records.

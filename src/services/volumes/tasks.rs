@@ -106,6 +106,9 @@ pub(crate) fn before_edit(tx: &mut Tx, old: &Task, new: &Task) -> Result<Verdict
 }
 
 fn before_start(tx: &mut Tx, task: &Task) -> Result<Verdict, StoreError> {
+    if is_released(task) {
+        return Ok(Verdict::Refuse);
+    }
     let Some(slot) = Slot::read(&*tx, task)? else {
         let is_ownerless = writer(task).is_some() && !tx.exists::<Service>(&task.service_id)?;
         return Ok(if is_ownerless {
@@ -115,7 +118,7 @@ fn before_start(tx: &mut Tx, task: &Task) -> Result<Verdict, StoreError> {
         });
     };
     let decision = slot.decide();
-    if is_released(task) || !decision.allows(&task.node_id) {
+    if !decision.allows(&task.node_id) {
         return Ok(Verdict::Refuse);
     }
     let is_pinned = matches!(decision, Decision::Pinned { .. });
@@ -237,7 +240,14 @@ pub(crate) fn release_if_homeless(tx: &mut Tx, task: &Task) -> Result<(), StoreE
         .homes()
         .iter()
         .any(|(_, copy)| copy.node_id == task.node_id);
-    if !has_home && !is_released(task) {
+    if !has_home {
+        mark_released(tx, task)?;
+    }
+    Ok(())
+}
+
+pub(super) fn mark_released(tx: &mut Tx, task: &Task) -> Result<(), StoreError> {
+    if !is_released(task) {
         let mut task = task.clone();
         let labels = &mut task.annotations.get_or_insert_default().labels;
         labels.insert(RELEASED_LABEL.to_owned(), true.to_string());

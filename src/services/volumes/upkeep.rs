@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::spec::Replica;
 use super::{pin, stored, tasks};
 use crate::api::naming::node_display_name;
+use crate::api::task::RUNNING;
 use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::update_in_batches;
 use crate::storage::{By, Store, StoreError, Tx};
@@ -40,6 +41,9 @@ impl Key {
 pub(crate) enum Chore {
     /// Record the node of the running task with this ID.
     Adopt(Arc<str>),
+    /// Mark the prepared task with this ID for replacement, because the data that it follows has
+    /// moved.
+    Replace(Arc<str>),
     /// Add the indexes and hostnames that a record of release 0.2 lacks.
     Upgrade { volume: String, slot: u64 },
     /// Drop copies that no service uses.
@@ -52,7 +56,7 @@ pub(crate) enum Chore {
 impl AsRef<str> for Chore {
     fn as_ref(&self) -> &str {
         match self {
-            Chore::Adopt(task_id) => task_id,
+            Chore::Adopt(task_id) | Chore::Replace(task_id) => task_id,
             Chore::Upgrade { volume, .. } | Chore::Evict(Key { volume, .. }) => volume,
             Chore::DropPin(service) => service,
         }
@@ -70,6 +74,13 @@ fn apply(tx: &mut Tx, chore: &Chore) -> Result<(), StoreError> {
         Chore::Adopt(task_id) => {
             if let Some(task) = tx.get::<Task>(task_id)? {
                 tasks::adopt(tx, &task)?;
+            }
+        }
+        Chore::Replace(task_id) => {
+            if let Some(task) = tx.get::<Task>(task_id)?
+                && task.desired_state < RUNNING
+            {
+                tasks::mark_released(tx, &task)?;
             }
         }
         Chore::Upgrade { volume, slot } => {
