@@ -39,6 +39,8 @@ const FIRST_JOB_SLOT: u64 = 0;
 pub(crate) struct Homes {
     cluster: Arc<Cluster>,
     nodes: BTreeMap<String, Arc<Node>>,
+    /// The hostname and ID of each node that is not down.
+    hostnames: BTreeSet<(String, String)>,
     /// By name.
     services: HashMap<String, Owner>,
     /// The names of the services that write to a volume in their first slot, by volume.
@@ -232,15 +234,22 @@ impl Homes {
     }
 
     pub(crate) fn observe_node(&mut self, node: &Arc<Node>) {
+        self.remove_node(&node.id);
         if pair::engine_id(node).is_some() {
-            self.remove_node(&node.id);
-        } else {
-            self.nodes.insert(node.id.clone(), Arc::clone(node));
+            return;
         }
+        if !task::is_down(node) {
+            let hostname = node.description().hostname.clone();
+            self.hostnames.insert((hostname, node.id.clone()));
+        }
+        self.nodes.insert(node.id.clone(), Arc::clone(node));
     }
 
     pub(crate) fn remove_node(&mut self, id: &str) {
-        self.nodes.remove(id);
+        if let Some(node) = self.nodes.remove(id) {
+            let hostname = node.description().hostname.clone();
+            self.hostnames.remove(&(hostname, node.id.clone()));
+        }
     }
 
     /// Returns true if the service has local volumes, or had them in its previous spec.
@@ -583,10 +592,12 @@ impl Homes {
             return None;
         }
         let hostname = old.map_or(&home.hostname, |node| &node.description().hostname);
-        let mut nodes = self.nodes.values();
-        nodes.find(|node| {
-            !hostname.is_empty() && node.description().hostname == *hostname && !task::is_down(node)
-        })
+        let first = (hostname.clone(), String::new());
+        let (found, id) = self.hostnames.range(first..).next()?;
+        if hostname.is_empty() || found != hostname {
+            return None;
+        }
+        self.nodes.get(id)
     }
 
     /// Returns the data that running tasks have left behind, each task's newest first.
