@@ -135,7 +135,8 @@ fn missed_data(
     let name = &service.spec().annotations().name;
     let (mut texts, mut left) = (Vec::new(), Vec::new());
     for replica in &replicas {
-        left.extend(homes.left_by_pin(replica, service.version()));
+        let leaves = homes.left_by_pin(replica, service.version());
+        left.extend(leaves.iter().cloned());
         let decision = homes.decide_for(replica);
         let node_ids: Vec<&String> = match &decision {
             Decision::Require(home) if homes.excludes(replica, &home.node_id) => {
@@ -164,6 +165,7 @@ fn missed_data(
         }
         let before = old.and_then(|old| Replica::of_spec(&service.id, old, replica.slot));
         let foreign = homes.foreign_homes(replica);
+        texts.extend(describe_left_writer(view, name, &leaves, &foreign)?);
         for volume in replica.volumes() {
             let is_added = before
                 .iter()
@@ -212,6 +214,26 @@ fn describe_miss(
         )),
         _ => None,
     }
+}
+
+/// Warns if another service goes on writing to one of the homes that a pinned one `leaves`.
+fn describe_left_writer(
+    view: &ReadTx,
+    name: &str,
+    leaves: &[Home],
+    foreign: &[Home],
+) -> Result<Option<String>, StoreError> {
+    for home in foreign {
+        let is_same = |left: &Home| left.node_id == home.node_id && left.volumes == home.volumes;
+        let other = &home.service;
+        if leaves.iter().any(is_same) && view.count::<Service>(By::Name(other.clone()))? > 0 {
+            return Ok(Some(format!(
+                "service {other} keeps using {home}; if it needs the data of service {name}, pin \
+                 it to the same node"
+            )));
+        }
+    }
+    Ok(None)
 }
 
 /// Warns if the service that has `home` still runs there with the image of a new one, as after a
