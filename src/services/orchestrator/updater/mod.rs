@@ -68,14 +68,18 @@ const STEPS_MAX: usize = 2_000;
 /// Maximum number of nodes that an update's status message lists as skipped for being paused.
 const SKIPPED_NODES_MAX: usize = 10;
 
-/// Returns true if the service has an update that is about to start, in progress or paused, and
-/// may therefore return to its previous spec.
+/// Returns true if the service has an update that is about to start, in progress, paused or failed
+/// in every slot, and may therefore return to its previous spec.
 pub(crate) fn may_roll_back(tx: &Tx, service: &Service) -> Result<bool, StoreError> {
     if task::is_job(service) {
         return Ok(false);
     }
     if let Some(state) = policy::state(service) {
-        return Ok(matches!(state, UpdateState::Updating | UpdateState::Paused));
+        return match state {
+            UpdateState::Updating | UpdateState::Paused => Ok(true),
+            UpdateState::Completed => records::has_last_failed(tx, &service.id),
+            _ => Ok(false),
+        };
     }
     // Spares most services the scan of their tasks.
     if service.previous_spec.is_none()
@@ -465,7 +469,7 @@ fn write_status(
     if let (Some(detail), Some(status)) = (detail, &mut service.update_status) {
         status.message = format!("{}; {detail}", status.message);
     }
-    records::append(tx, before, &service, failed_task.as_deref(), now)?;
+    records::append(tx, before, &service, change, failed_task.as_deref(), now)?;
     let service = tx.update(service)?;
     crate::services::history::record_rollback(tx, before, service)
 }

@@ -6,6 +6,7 @@
 use prost_types::Timestamp;
 
 use super::policy;
+use super::status::StatusChange;
 use crate::api::admin::{StoredUpdates, UpdateRecord};
 use crate::api::failures::{self, Failures};
 use crate::api::naming::{node_name, short_task_name};
@@ -28,19 +29,23 @@ const UPDATES_MAX: usize = 10;
 /// The outcome of an update that has failed and is rolled back automatically.
 pub(crate) const ROLLED_BACK: &str = "rolled back";
 
+/// The outcome of an update that has completed although every slot has failed.
+const FAILED: &str = "failed";
+
 /// Appends the outcome of an update. `before` and `after` are the service before and after the
 /// status change that ends the update.
-pub(crate) fn append(
+pub(super) fn append(
     tx: &mut Tx,
     before: &Service,
     after: &Service,
+    change: &StatusChange,
     failed_task: Option<&Task>,
     now: Timestamp,
 ) -> Result<(), StoreError> {
     let stored = tx.get::<Resource>(&after.id)?;
     let mut updates = stored.as_deref().map(read).unwrap_or_default();
     let last = updates.last().cloned().unwrap_or_default();
-    let mut record = new_record(before, after, now);
+    let mut record = new_record(before, after, change, now);
     if record.from_version == 0 && record.from_image.is_empty() {
         // An automatic rollback clears `previous_spec`. The rollback starts from the spec that the
         // failed update was moving to, which the last record has.
@@ -87,7 +92,26 @@ pub(crate) fn read(resource: &Resource) -> Vec<UpdateRecord> {
     stored.unwrap_or_default().updates
 }
 
-fn new_record(before: &Service, after: &Service, now: Timestamp) -> UpdateRecord {
+/// Returns true if every slot has failed in the update that ended last, although it completed.
+pub(super) fn has_last_failed(tx: &Tx, service_id: &str) -> Result<bool, StoreError> {
+    let stored = tx.get::<Resource>(service_id)?;
+    let updates = stored.as_deref().map(read).unwrap_or_default();
+    Ok(updates.last().is_some_and(|last| last.outcome == FAILED))
+}
+
+fn new_record(
+    before: &Service,
+    after: &Service,
+    change: &StatusChange,
+    now: Timestamp,
+) -> UpdateRecord {
+    let has_failed = matches!(
+        change,
+        StatusChange::Complete {
+            has_failed: true,
+            ..
+        }
+    );
     let status = after.update_status.clone().unwrap_or_default();
     UpdateRecord {
         from_version: before.previous_spec_version.unwrap_or_default().index,
@@ -97,6 +121,7 @@ fn new_record(before: &Service, after: &Service, now: Timestamp) -> UpdateRecord
         started_unix_seconds: status.started_at.map_or(0, |at| at.seconds),
         ended_unix_seconds: now.seconds,
         outcome: match policy::state(after) {
+            Some(UpdateState::Completed) if has_failed => FAILED,
             Some(UpdateState::Completed) => "completed",
             Some(UpdateState::Paused) => "paused",
             // The update ends when its rollback starts. The rollback gets a record of its own.

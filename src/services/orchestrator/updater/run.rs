@@ -288,8 +288,12 @@ impl Run {
     }
 
     fn exceeds_failure_ratio(&self) -> bool {
-        let slots = self.total_slots.max(self.monitor.slot_count());
-        self.monitor.failed_slot_count() as f32 / slots as f32 > self.policy.max_failure_ratio
+        let ratio = self.monitor.failed_slot_count() as f32 / self.slot_count() as f32;
+        ratio > self.policy.max_failure_ratio
+    }
+
+    fn slot_count(&self) -> usize {
+        self.total_slots.max(self.monitor.slot_count())
     }
 
     pub(crate) fn targets_spec_of(&self, service: &Service) -> bool {
@@ -695,7 +699,11 @@ impl Run {
             self.fail(&task_id);
         } else {
             let failures = self.monitor.failed_slot_count();
-            self.outcome = Some(StatusChange::Complete { failures });
+            let has_failed = failures > 0 && failures >= self.slot_count();
+            self.outcome = Some(StatusChange::Complete {
+                failures,
+                has_failed,
+            });
         }
     }
 

@@ -26,6 +26,8 @@ pub(crate) enum StatusChange {
     /// All slots were updated, with this many tolerated failures.
     Complete {
         failures: usize,
+        /// Whether every slot has failed, which a failure ratio of 1 tolerates.
+        has_failed: bool,
     },
     /// Stop and wait for the user, because this task failed.
     Pause {
@@ -83,7 +85,7 @@ impl StatusChange {
         };
         match self {
             StatusChange::Begin => *status = begun(now),
-            StatusChange::Complete { failures } => {
+            StatusChange::Complete { failures, .. } => {
                 let (state, message) = if rolling_back {
                     (UpdateState::RollbackCompleted, "rollback completed")
                 } else {
