@@ -50,8 +50,31 @@ impl ChangeKind {
 pub(crate) fn release(spec: &ServiceSpec) -> ServiceSpec {
     let mut spec = spec.clone();
     rescale(&mut spec, 0, 0);
-    set_pull_options(spec.task.get_or_insert_default(), None);
+    normalize(spec.task.get_or_insert_default());
     spec
+}
+
+/// Removes the differences between task specs that need no new task: the registry credentials and
+/// the order of the mounts.
+pub(crate) fn normalize(spec: &mut TaskSpec) {
+    set_pull_options(spec, None);
+    sort_mounts(spec);
+}
+
+/// Sorts the mounts by their targets, which are unique. Their order means nothing to an Engine, and
+/// `docker service update` sorts them whereas `docker stack deploy` does not.
+pub(crate) fn sort_mounts(spec: &mut TaskSpec) {
+    if let Some(Runtime::Container(container)) = &mut spec.runtime {
+        container.mounts.sort_by(|a, b| a.target.cmp(&b.target));
+    }
+}
+
+/// Returns true if two specs have the same mounts, in any order.
+pub(crate) fn has_same_mounts(a: &TaskSpec, b: &TaskSpec) -> bool {
+    let (mut a, mut b) = (a.clone(), b.clone());
+    sort_mounts(&mut a);
+    sort_mounts(&mut b);
+    a.container().mounts == b.container().mounts
 }
 
 /// Sets the fields that scaling and `--force` change.
@@ -72,7 +95,7 @@ pub(crate) fn set_pull_options(spec: &mut TaskSpec, options: Option<PullOptions>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::types::ContainerSpec;
+    use crate::api::types::{ContainerSpec, Mount};
 
     fn spec(image: &str, replicas: u64, force_update: u64, auth: Option<&str>) -> ServiceSpec {
         let container = ContainerSpec {
@@ -89,6 +112,35 @@ mod tests {
         spec.task.get_or_insert_default().runtime = Some(Runtime::Container(container));
         rescale(&mut spec, replicas, force_update);
         spec
+    }
+
+    #[test]
+    fn order_of_mounts_is_no_change() {
+        let with_mounts = |targets: [&str; 2]| {
+            let mounts = targets.map(|target| Mount {
+                target: target.to_owned(),
+                ..Default::default()
+            });
+            let container = ContainerSpec {
+                mounts: mounts.into(),
+                ..Default::default()
+            };
+            let mut spec = ServiceSpec::default();
+            spec.task.get_or_insert_default().runtime = Some(Runtime::Container(container));
+            spec
+        };
+        let old = with_mounts(["/z", "/a"]);
+        for (targets, kind) in [
+            (["/a", "/z"], ChangeKind::None),
+            (["/a", "/b"], ChangeKind::Release),
+        ] {
+            let new = with_mounts(targets);
+            assert_eq!(ChangeKind::of(&old, &new), kind);
+            assert_eq!(
+                has_same_mounts(old.task(), new.task()),
+                kind.keeps_settings()
+            );
+        }
     }
 
     #[test]

@@ -6,6 +6,7 @@ use http::StatusCode;
 use serde_json::json;
 
 use super::response::{array, created, empty, json, retain};
+use crate::api::change::sort_mounts;
 use crate::api::network::attachments;
 use crate::api::types::container_spec::PullOptions;
 use crate::api::types::update_service_request::Rollback;
@@ -94,15 +95,15 @@ pub(crate) async fn update(client: Client, call: &Call, reference: &str) -> Resu
     let auth = registry_auth(call, &service)?;
     let current = service.spec.unwrap_or_default();
     keep_inexpressible_fields(&mut spec, &current, call.version);
-    keep_mount_order(&mut spec, &current);
     let dropped = drop_shared_alias(&client, &mut spec, &current).await?;
     set_name_if_empty(&mut spec, current.annotations().name.clone());
     // The JSON form loses some protobuf details, such as whether an empty message is present. If
     // the client sent the spec or its task template back unchanged, keep the stored one. Otherwise
     // merely scaling a service that swarmctl or an Engine created would restart every task.
-    if spec.to_json() == current.to_json() {
+    let (sent, stored) = (comparable(&spec), comparable(&current));
+    if sent.to_json() == stored.to_json() {
         spec = current;
-    } else if spec.task.to_json() == current.task.to_json() {
+    } else if sent.task.to_json() == stored.task.to_json() {
         spec.task = current.task;
     }
     let warning = prepare_image(&mut spec, call, &auth).await.or(dropped);
@@ -207,22 +208,13 @@ fn keep_inexpressible_fields(spec: &mut ServiceSpec, stored: &ServiceSpec, versi
     }
 }
 
-/// Keeps the stored mounts if only their order differs, which means nothing to an Engine.
-/// `docker service update` sorts them and `docker stack deploy` does not, so either would otherwise
-/// make a release after the other.
-fn keep_mount_order(spec: &mut ServiceSpec, stored: &ServiceSpec) {
-    let by_target = |mounts: &[Mount]| {
-        let mut mounts = mounts.to_vec();
-        mounts.sort_by(|a, b| a.target.cmp(&b.target));
-        mounts
-    };
-    let stored = &stored.task().container().mounts;
-    if let Some(task) = &mut spec.task
-        && let Some(task_spec::Runtime::Container(container)) = &mut task.runtime
-        && by_target(&container.mounts) == by_target(stored)
-    {
-        container.mounts.clone_from(stored);
+/// Returns a copy whose JSON form does not depend on the order of the mounts.
+fn comparable(spec: &ServiceSpec) -> ServiceSpec {
+    let mut spec = spec.clone();
+    if let Some(task) = &mut spec.task {
+        sort_mounts(task);
     }
+    spec
 }
 
 fn set_name_if_empty(spec: &mut ServiceSpec, name: String) {
@@ -278,33 +270,4 @@ async fn prepare_image(spec: &mut ServiceSpec, call: &Call, auth: &str) -> Optio
     };
     container.image = format!("{image}@{digest}");
     None
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn with_mounts(targets: &[&str]) -> ServiceSpec {
-        let mounts = targets.iter().map(|target| Mount {
-            target: (*target).to_owned(),
-            ..Default::default()
-        });
-        let container = ContainerSpec {
-            mounts: mounts.collect(),
-            ..Default::default()
-        };
-        let mut spec = ServiceSpec::default();
-        spec.task.get_or_insert_default().runtime = Some(task_spec::Runtime::Container(container));
-        spec
-    }
-
-    #[test]
-    fn order_of_mounts_is_no_change() {
-        let stored = with_mounts(&["/z", "/a"]);
-        for (sent, expected) in [(["/a", "/z"], ["/z", "/a"]), (["/a", "/b"], ["/a", "/b"])] {
-            let mut spec = with_mounts(&sent);
-            keep_mount_order(&mut spec, &stored);
-            assert_eq!(spec, with_mounts(&expected));
-        }
-    }
 }

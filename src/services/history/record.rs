@@ -9,7 +9,7 @@ use super::retention::{Settings, is_confidential};
 use super::row::{Part, Verb};
 use super::{EXTENSION_ID, PURGES, SALT_LABEL, id_prefix, references, stack_of};
 use crate::api::admin::{HistoryRecord, LocalVolume, StoredJoinToken};
-use crate::api::change::{ChangeKind, release};
+use crate::api::change::{ChangeKind, has_same_mounts, release};
 use crate::api::labels::VERSION_OF_LABEL;
 use crate::api::naming::node_display_name;
 use crate::api::task::replicas;
@@ -258,7 +258,7 @@ fn changed_parts(old: &ServiceSpec, new: &ServiceSpec) -> impl Iterator<Item = &
             was.command != now.command || was.args != now.args,
         ),
         ("environment", was.env != now.env),
-        ("mounts", was.mounts != now.mounts),
+        ("mounts", !has_same_mounts(old_task, task)),
         ("health check", was.healthcheck != now.healthcheck),
         ("ports", old.endpoint() != new.endpoint()),
         ("networks", old_task.networks != task.networks),

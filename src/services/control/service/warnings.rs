@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use tonic::Response;
 
+use crate::api::change::has_same_mounts;
 use crate::api::labels::{AFFINITY_LABEL, VERSION_OF_LABEL};
 use crate::api::types::{Node, Secret, Service, ServiceSpec};
 use crate::api::{pair, task, warnings};
@@ -75,7 +76,7 @@ fn collect(
     let may_miss_data = match old.map(ServiceSpec::task) {
         Some(old) => {
             old.placement().constraints != replica.constraints
-                || old.container().mounts != service.spec().task().container().mounts
+                || !has_same_mounts(old, service.spec().task())
         }
         None => policy.is_single() || policy.scale == Scale::Job || !replica.constraints.is_empty(),
     };

@@ -1,9 +1,9 @@
 //! Detection of outdated tasks, which SwarmKit calls *dirty*.
 //!
 //! Only the task template and the endpoint are compared. Service labels, replica counts, update
-//! policies, cluster defaults and registry credentials are not.
+//! policies, cluster defaults, registry credentials and the order of mounts are not.
 
-use crate::api::change::set_pull_options;
+use crate::api::change::normalize;
 use crate::api::constraint;
 use crate::api::types::{Node, Service, Task, TaskSpec};
 
@@ -26,11 +26,12 @@ pub(crate) fn is_outdated(service: &Service, task: &Task, node: Option<&Node>) -
     let (Some(desired), Some(actual)) = (desired, &task.spec) else {
         return true;
     };
-    let mut actual = actual.clone();
-    // The dispatcher sends every task with the newest credentials.
-    set_pull_options(&mut actual, desired.container().pull_options.clone());
-    actual != *desired
-        && !(only_placement_differs(desired, &actual) && satisfies_constraints(desired, node))
+    let (mut desired, mut actual) = (desired.clone(), actual.clone());
+    // Credentials can be ignored because the dispatcher sends every task with the newest.
+    normalize(&mut desired);
+    normalize(&mut actual);
+    actual != desired
+        && !(only_placement_differs(&desired, &actual) && satisfies_constraints(&desired, node))
 }
 
 /// Returns true if the task is outdated even when differences in placement are ignored. The result
@@ -63,8 +64,8 @@ mod tests {
     use crate::api::types::container_spec::PullOptions;
     use crate::api::types::task_spec::Runtime;
     use crate::api::types::{
-        Annotations, ContainerSpec, Endpoint, EndpointSpec, Placement, ServiceSpec, TaskState,
-        TaskStatus, Version,
+        Annotations, ContainerSpec, Endpoint, EndpointSpec, Mount, Placement, ServiceSpec,
+        TaskState, TaskStatus, Version,
     };
     use crate::services::orchestrator::lifecycle::{IdSource, TaskFactory};
     use crate::services::testutil::objects;
@@ -279,6 +280,21 @@ mod tests {
                 assert!(!is_outdated(&service, &task, None), "{state:?}");
             }
         }
+    }
+
+    #[test]
+    fn order_of_mounts_outdates_no_task() {
+        let mut service = service(container_spec("v1", None));
+        let mounts = ["/z", "/a"].map(|target| Mount {
+            target: target.to_owned(),
+            ..Default::default()
+        });
+        container(&mut service).mounts = mounts.into();
+        let task = running_task(spec(&mut service).clone());
+        container(&mut service).mounts.reverse();
+        assert!(!is_outdated(&service, &task, None));
+        container(&mut service).mounts[0].readonly = true;
+        assert!(is_outdated(&service, &task, None));
     }
 
     #[test]
