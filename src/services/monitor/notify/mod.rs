@@ -67,7 +67,8 @@ impl Notifier {
     pub(super) async fn test(&self) -> Result<(), Status> {
         let message = event::message(&self.host, time::now().seconds, &[Event::Test]);
         let results = join_all(self.outboxes.iter().map(|outbox| outbox.send(&message))).await;
-        let errors = Vec::from_iter(results.into_iter().filter_map(Result::err));
+        let errors = results.into_iter().filter_map(Result::err);
+        let errors = Vec::from_iter(errors.map(|error| format!("{error:#}")));
         if errors.is_empty() {
             return Ok(());
         }

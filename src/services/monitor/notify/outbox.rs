@@ -1,18 +1,22 @@
 //! The queue of messages for one receiver. They are delivered in order, and at least once unless
-//! the queue overflows or the process ends.
+//! the receiver keeps rejecting one, the queue overflows or the process ends.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Context as _, anyhow};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::receiver::Receiver;
+use super::receiver::{Receiver, Rejection};
 use crate::runtime::Backoff;
 
 /// Maximum queued messages. A further one displaces the oldest.
 pub(super) const MESSAGES_MAX: usize = 100;
+/// Number of rejections after which a message is dropped, so that it does not block the later ones.
+/// The first may come from a proxy whose backend is restarting.
+const REJECTIONS_MAX: usize = 6;
 pub(super) const SEND_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 pub(super) const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
@@ -53,31 +57,38 @@ impl Outbox {
     /// Delivers the queue until the future is dropped.
     pub(super) async fn run(&self) {
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
+        let mut rejections = 0;
         loop {
             let Some(message) = self.queue.lock().front().cloned() else {
                 self.pushed.notified().await;
                 continue;
             };
-            if self.send(&message).await.is_ok() {
-                // The message may have been displaced meanwhile.
-                let is_other = |queued: &Arc<str>| !Arc::ptr_eq(queued, &message);
-                self.queue.lock().retain(is_other);
-                backoff.reset();
-            } else {
-                tokio::time::sleep(backoff.next_delay()).await;
+            if let Err(error) = self.send(&message).await {
+                rejections += usize::from(error.is::<Rejection>());
+                if rejections < REJECTIONS_MAX {
+                    tokio::time::sleep(backoff.next_delay()).await;
+                    continue;
+                }
+                let receiver = self.receiver.flag();
+                tracing::warn!(receiver, "dropping a rejected notification");
             }
+            // The message may have been displaced meanwhile.
+            let is_other = |queued: &Arc<str>| !Arc::ptr_eq(queued, &message);
+            self.queue.lock().retain(is_other);
+            backoff.reset();
+            rejections = 0;
         }
     }
 
     /// Makes one attempt, and records its result.
-    pub(super) async fn send(&self, message: &str) -> Result<(), String> {
-        let flag = self.receiver.flag();
-        let result = match tokio::time::timeout(SEND_TIMEOUT, self.receiver.send(message)).await {
-            Ok(result) => result.map_err(|error| format!("{flag}: {error:#}")),
-            Err(_) => Err(format!("{flag}: timed out after {SEND_TIMEOUT:?}")),
-        };
-        let previous = std::mem::replace(&mut *self.error.lock(), result.clone().err());
-        if let Err(error) = &result
+    pub(super) async fn send(&self, message: &str) -> anyhow::Result<()> {
+        let result = tokio::time::timeout(SEND_TIMEOUT, self.receiver.send(message))
+            .await
+            .unwrap_or_else(|_| Err(anyhow!("timed out after {SEND_TIMEOUT:?}")))
+            .context(self.receiver.flag());
+        let reason = result.as_ref().err().map(|error| format!("{error:#}"));
+        let previous = std::mem::replace(&mut *self.error.lock(), reason.clone());
+        if let Some(error) = &reason
             && previous.as_ref() != Some(error)
         {
             tracing::warn!(error, "cannot send notification");

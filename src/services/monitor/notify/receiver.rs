@@ -8,6 +8,7 @@ use std::process::Stdio;
 use anyhow::{Context as _, bail, ensure};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use http::StatusCode;
 use http::header::CONTENT_TYPE;
 use reqwest::{Client, Url, redirect};
 use tokio::io::AsyncWriteExt as _;
@@ -22,6 +23,11 @@ pub(super) trait Receiver: Send + Sync {
     /// Delivers a JSON document. Dropping the future ends the attempt.
     fn send<'a>(&'a self, message: &'a str) -> BoxFuture<'a, anyhow::Result<()>>;
 }
+
+/// The error of a receiver that is up but does not take a message.
+#[derive(Debug, thiserror::Error)]
+#[error("the response has status {0}")]
+pub(super) struct Rejection(pub(super) StatusCode);
 
 /// The validated values of `--notify-url` and `--notify-command`.
 pub struct Receivers(pub(super) Vec<Box<dyn Receiver>>);
@@ -76,6 +82,13 @@ impl Webhook {
             .body(message.to_owned());
         let response = request.send().await.map_err(reqwest::Error::without_url)?;
         let status = response.status();
+        let asks_for_retry = matches!(
+            status,
+            StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS
+        );
+        if status.is_client_error() && !asks_for_retry {
+            return Err(Rejection(status).into());
+        }
         ensure!(status.is_success(), "the response has status {status}");
         Ok(())
     }

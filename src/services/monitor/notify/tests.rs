@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use super::decide::TRACKED_MAX;
 use super::outbox::{MESSAGES_MAX, RETRY_DELAY_MAX, SEND_TIMEOUT};
-use super::receiver::Receiver;
+use super::receiver::{Receiver, Rejection};
 use super::*;
 use crate::api::admin::Finding;
 use crate::services::monitor::tests::{healthy, without_quorum};
@@ -226,7 +226,7 @@ fn message_has_no_error_of_a_task_and_no_part_of_a_command() {
     assert_eq!(message["events"][1]["event"], "cleared");
 }
 
-/// A receiver that hangs until it is switched on.
+/// A receiver that hangs until it is switched on. It rejects the message `bad`.
 #[derive(Default)]
 struct Switched {
     is_on: AtomicBool,
@@ -241,6 +241,10 @@ impl Receiver for Arc<Switched> {
     fn send<'a>(&'a self, message: &'a str) -> BoxFuture<'a, anyhow::Result<()>> {
         if !self.is_on.load(Ordering::Relaxed) {
             return std::future::pending().boxed();
+        }
+        if message == "bad" {
+            let error = anyhow::Error::from(Rejection(StatusCode::BAD_REQUEST));
+            return std::future::ready(Err(error)).boxed();
         }
         self.messages.lock().push(message.to_owned());
         std::future::ready(Ok(())).boxed()
@@ -263,6 +267,27 @@ async fn receiver_that_hangs_gets_the_newest_messages_when_it_returns() {
     receiver.is_on.store(true, Ordering::Relaxed);
     sleep(SEND_TIMEOUT + RETRY_DELAY_MAX + POLL_INTERVAL).await;
     assert_eq!(*receiver.messages.lock(), messages[2 * MESSAGES_MAX..]);
+    assert_eq!(outbox.error(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn rejected_message_does_not_block_later_ones() {
+    let receiver = Arc::new(Switched::default());
+    receiver.is_on.store(true, Ordering::Relaxed);
+    let outbox = Arc::new(Outbox::new(Box::new(receiver.clone())));
+    let running = outbox.clone();
+    tokio::spawn(async move { running.run().await });
+    for message in ["bad", "first", "second"] {
+        outbox.push(message.into());
+    }
+    sleep(Duration::from_millis(100)).await;
+    assert_eq!(
+        outbox.error().unwrap(),
+        "--test: the response has status 400 Bad Request"
+    );
+
+    sleep(Duration::from_secs(MINUTE)).await;
+    assert_eq!(*receiver.messages.lock(), ["first", "second"]);
     assert_eq!(outbox.error(), None);
 }
 
