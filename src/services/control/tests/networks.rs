@@ -187,10 +187,11 @@ async fn removed_network_stays_while_a_node_that_is_up_has_a_task_on_it() {
     });
     env.put([
         node("up", NodeRole::Worker, node_status::State::Ready),
+        node("lost", NodeRole::Worker, node_status::State::Ready),
         node("down", NodeRole::Worker, node_status::State::Down),
     ])
     .await;
-    env.put(["up", "down"].map(|node| Task {
+    env.put(["up", "lost", "down"].map(|node| Task {
         spec: web.task.clone(),
         ..task(node, "removed", node, TaskState::Running)
     }))
@@ -215,6 +216,13 @@ async fn removed_network_stays_while_a_node_that_is_up_has_a_task_on_it() {
     assert_eq!(run_pass().await, 1);
     let stopped = env.store.update(|tx| tx.delete::<Task>("up"));
     stopped.await.unwrap();
+    assert_eq!(run_pass().await, 1);
+    let lost = env.store.update(|tx| {
+        let mut node = Node::clone(&tx.get::<Node>("lost")?.unwrap());
+        node.status.get_or_insert_default().state = node_status::State::Down as i32;
+        tx.update(node)
+    });
+    lost.await.unwrap();
     assert_eq!(run_pass().await, 0);
 }
 
