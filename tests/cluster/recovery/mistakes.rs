@@ -42,6 +42,11 @@ pub fn join(manager: &Swarmd, role: &str) -> Swarmd {
     let mut node = Swarmd::prepare(&[]);
     set_join_flags(&mut node, manager, role);
     node.start_and_wait_ready();
+    // A manager can be ready before its join has ended. Its data counts only from then on.
+    let completed = "join completed";
+    if role == "manager" && !node.log_lines.iter().any(|line| line.contains(completed)) {
+        node.wait_line(completed);
+    }
     node
 }
 
