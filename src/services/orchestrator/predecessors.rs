@@ -95,8 +95,8 @@ fn may_run_beside(
     }
     Ok(match node {
         Some(_) => !is_orphaned,
-        // The node may be restored before `task` gets another one.
-        None => task.node_id.is_empty() && task::writes_to_mount(predecessor),
+        // The node may be restored before `task` gets another one, or is replaced.
+        None => task::writes_to_mount(predecessor),
     })
 }
 
@@ -112,9 +112,10 @@ fn retired_writers(
         return Ok(writers);
     }
     let own_id = (task::replicas(service) == 1).then_some(service.id.as_str());
+    let may_run = |observed: i32| (ASSIGNED..=RUNNING).contains(&observed) || observed == ORPHANED;
     for service_id in source.removed_service_ids().chain(own_id) {
         let counts = source.task_counts(service_id);
-        if counts.sum(|_, observed| (ASSIGNED..=RUNNING).contains(&observed)) == 0 {
+        if counts.sum(|_, observed| may_run(observed)) == 0 {
             continue;
         }
         let service_id = service_id.to_owned();
