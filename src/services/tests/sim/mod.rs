@@ -53,7 +53,7 @@ const REACTION_TIME: Duration = Duration::from_secs(10);
 enum Rule {
     /// A stateful task starts with its data, unless an operator has said otherwise.
     StartsWithData,
-    /// A job sees the data of the service whose volume it mounts.
+    /// A replicated job sees the data of the service whose volume it mounts.
     JobSeesData,
     /// The slots that ran last are those that return.
     SlotsReturn,

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use super::super::host::{Phase, Row, VolumeMount, service_name, task_name, volume_mounts};
 use super::super::{Hosts, Rule, Trace, live_containers};
 use super::facts::{Facts, Index, Revision, is_wanted, replicas};
+use crate::api::task::is_global;
 use crate::api::types::{Service, Task, TaskState};
 
 /// An act by which an operator gives up data. Pins are part of a [`Revision`].
@@ -102,8 +103,10 @@ impl Data {
         hosts: &Hosts,
         trace: &mut Trace,
     ) {
-        let is_exempt =
-            |job: &Revision| job.pin.is_some() || job.names_host() || !job.requires_data();
+        // A global job runs on every node, whatever it mounts.
+        let is_exempt = |job: &Revision| {
+            is_global(&job.service) || job.pin.is_some() || job.names_host() || !job.requires_data()
+        };
         if facts.revisions_of(task).iter().any(is_exempt) {
             return;
         }
