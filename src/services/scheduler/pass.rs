@@ -1,9 +1,9 @@
 //! One scheduling pass over the [`State`], without I/O.
 //!
 //! Tasks that were created with a node (*preassigned*) are checked against that node first. Then
-//! the queued tasks are placed, one group of interchangeable tasks at a time, beginning with those
-//! that return to their volumes. Each decision sees the node usage of earlier ones. A pass makes a
-//! bounded number of decisions.
+//! the queued tasks that return to their volumes are placed, and then the rest, one group of
+//! interchangeable tasks at a time. Each decision sees the node usage of earlier ones. A pass makes
+//! a bounded number of decisions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -58,6 +58,12 @@ impl State {
         };
         self.shut_down_outdated(&mut pass);
         self.confirm_preassigned(&mut pass);
+        for id in self.queue.in_order() {
+            if let Some(mut group) = self.queue.take(id) {
+                self.place_on_homes(&mut group, &mut pass);
+                self.queue.put_back(id, group);
+            }
+        }
         for id in self.queue.in_order() {
             if let Some(mut group) = self.queue.take(id) {
                 let waiting = self.return_to_volumes(&mut group, &mut pass);
@@ -185,6 +191,35 @@ impl State {
         }
     }
 
+    /// Places the tasks that fit on their home now, before a task of an older group that could run
+    /// elsewhere takes the room. The rest stay queued, since other placements can give them a home.
+    fn place_on_homes(&mut self, group: &mut Group, pass: &mut PassState) {
+        if !self.has_volumes(group) {
+            return;
+        }
+        let (service, requirements) = (group.key.0.clone(), group.requirements.clone());
+        let inputs = self.sort_key_inputs(&service, group.key.1.unwrap_or(0), pass.now);
+        for (arrival, task_id) in std::mem::take(&mut group.tasks) {
+            if pass.placements_left > 0
+                && let Some(decision) = self.volumes.decide_tracked(&task_id)
+                && let Target::Home(home) =
+                    target(self, &task_id, &decision, &requirements, &inputs)
+                && let Some(index) = self.nodes.find(&home.node_id)
+                && let Ok(placement) = try_node(&self.nodes, index, &service, &requirements)
+            {
+                self.assign(task_id, &service, index, placement, pass);
+            } else {
+                group.tasks.insert(arrival, task_id);
+            }
+        }
+    }
+
+    /// Returns true if the tasks of a group, which have the same mounts, use local volumes.
+    fn has_volumes(&self, group: &Group) -> bool {
+        let first = group.tasks.values().next();
+        first.is_some_and(|task_id| self.volumes.tracks(task_id))
+    }
+
     /// Takes the tasks that are bound to the node of a volume out of the group. Places those that
     /// fit there, and returns those that must wait.
     fn return_to_volumes(
@@ -193,9 +228,7 @@ impl State {
         pass: &mut PassState,
     ) -> BTreeMap<ArrivalNumber, Arc<str>> {
         let mut waiting = BTreeMap::new();
-        // The tasks of a group have the same mounts.
-        let first = group.tasks.values().next();
-        if !first.is_some_and(|task_id| self.volumes.tracks(task_id)) {
+        if !self.has_volumes(group) {
             return waiting;
         }
         let (service, requirements) = (group.key.0.clone(), group.requirements.clone());
