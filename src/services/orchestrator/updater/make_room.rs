@@ -42,7 +42,7 @@ pub(super) fn check(
     };
     let created_at = new.meta().created_at.unwrap_or_default();
     let waited = time::to_std_or_zero(Some(&time::between(&created_at, &now)));
-    if may_get_room_elsewhere(tx, old, waited) {
+    if may_get_room_elsewhere(tx, old, waited) && binding(&*tx, &new)? != Binding::Required {
         return Ok(Some(CHECK_INTERVAL_MIN));
     }
     let is_unschedulable = task::observed_state(&new) == PENDING && !new.status().err.is_empty();
