@@ -128,12 +128,33 @@ fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
         && matches!(reason_of(task), Some(("update" | "rollback", _)))
         && facts.revisions_of(task).iter().all(starts_first)
         && !slot_of(task, facts).any(|other| takes_over(other) || has_succeeded(other))
+        && !slot_of(task, facts).any(|other| needs_cpus_of(other, task, facts))
     {
         trace.violate(
             Rule::SettlesFirst,
             format!("{} was stopped", task_name(task)),
         );
     }
+}
+
+/// Returns true if `new` is pending, and fits on the node of `old` only once `old` has stopped.
+fn needs_cpus_of(new: &Task, old: &Task, facts: &Facts) -> bool {
+    let Some(node) = facts.nodes.get(&old.node_id) else {
+        return false;
+    };
+    let cpus = |task: &Task| task.spec().resources().reservations().nano_cpus;
+    let mut free = node.description().resources().nano_cpus;
+    for other in facts.tasks.values() {
+        let is_active =
+            (TaskState::Assigned..=TaskState::Running).contains(&other.status().state());
+        if other.node_id == node.id && is_wanted(other) && is_active {
+            free -= cpus(other);
+        }
+    }
+    is_wanted(new)
+        && new.status().state() == TaskState::Pending
+        && cpus(new) <= free
+        && cpus(new) + cpus(old) > free
 }
 
 fn slot_of<'a>(task: &'a Task, facts: &'a Facts) -> impl Iterator<Item = &'a Task> {
