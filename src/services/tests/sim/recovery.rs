@@ -223,11 +223,12 @@ fn shortfall(service: &Service, model: &Model) -> Option<String> {
         .iter()
         .find(|task| task.status().state() < TaskState::Running)
     {
-        return Some(format!(
-            "slot {} does not start: {}",
-            task.slot,
-            task.status().err
-        ));
+        // The slots of a global service share a number, but the wait for each is counted anew.
+        let slot = match task.slot {
+            0 => format!("the slot on {}", task.node_id),
+            number => format!("slot {number}"),
+        };
+        return Some(format!("{slot} does not start: {}", task.status().err));
     }
     if service.job_status.is_some() {
         return None;
