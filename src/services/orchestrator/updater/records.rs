@@ -70,6 +70,10 @@ pub(super) fn append(
 pub(super) fn failure_cause(task: &Task) -> String {
     match Failures::before(task) {
         Some(failures) if !has_exited(task) => failures.error,
+        // With the failure action `continue`, the update ends some time after the deadline.
+        None if task::observed_state(task) == task::RUNNING => {
+            "started too late for the update deadline".to_owned()
+        }
         None if !task::is_terminal(task) => {
             let state = task.status().state().as_str_name().to_lowercase();
             let overdue = format!("still {state} at the update deadline");
