@@ -109,7 +109,7 @@ pub(crate) struct Run {
     /// The final status. Once it is set, no further slots are updated.
     outcome: Option<StatusChange>,
     finished: bool,
-    /// Whether [`Run::may_stall`] held after the last change.
+    /// Whether the run was waiting for a task after the last change.
     was_waiting: bool,
     /// The time of the last progress or the start of the wait, whichever is later.
     progressed_at: Instant,
@@ -600,7 +600,9 @@ impl Run {
         if !self.was_waiting {
             self.record_progress(now);
         }
-        self.was_waiting = self.may_stall();
+        // A task on a node that is not ready starts to settle again and again, in a single wait.
+        let is_settled_step = |step: &Step| matches!(step, Step::Settled { .. });
+        self.was_waiting = self.may_stall() || self.in_flight.iter().any(is_settled_step);
     }
 
     /// Returns the time at which the update fails unless it makes progress.
