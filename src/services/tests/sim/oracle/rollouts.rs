@@ -27,12 +27,12 @@ pub(super) struct Rollouts {
 
 impl Rollouts {
     pub(super) fn judge(&mut self, batch: &EventBatch, facts: &Facts, trace: &mut Trace) {
-        for change in batch
-            .changes
-            .iter()
-            .filter(|change| change.action != Action::Remove)
-        {
+        for change in &batch.changes {
             match &change.object {
+                AnyObject::Task(task) if change.action == Action::Remove && is_serving(task) => {
+                    self.past_runs.push((task.clone(), run_time(task)));
+                }
+                _ if change.action == Action::Remove => {}
                 AnyObject::Task(task) if task.job_iteration.is_none() => {
                     if change.action == Action::Create {
                         judge_creation(task, facts, trace);
