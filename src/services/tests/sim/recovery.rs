@@ -9,6 +9,8 @@ use super::host::{BAD_IMAGES, Host, Phase, Power, task_name};
 use super::operator::{Operator, container_mut};
 use super::oracle::{has_platform, is_current, is_wanted, meets_constraints, replicas};
 use super::{Model, REACTION_TIME, Rule, Simulation, live_containers};
+use crate::api::labels::{self, UPDATE_DEADLINE_LABEL};
+use crate::api::time;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Node, Service, Task, TaskState};
@@ -120,6 +122,7 @@ async fn treat(sim: &mut Simulation, name: &str) -> tonic::Result<String> {
     if has_finding("restarts_exhausted")
         || (is_paused && has_finding("update_blocked") && !has_finding("tasks_pending"))
     {
+        remove_short_deadline(Operator(sim), name).await?;
         sim.log(format!("force {name}"));
         Operator(sim).force_update(name).await?;
         return Ok(format!("force {name}\n"));
@@ -151,6 +154,24 @@ async fn treat(sim: &mut Simulation, name: &str) -> tonic::Result<String> {
     };
     sim.log(remedy);
     Ok(format!("{}: {remedy}\n", problem.finding.check))
+}
+
+/// Removes an update deadline that does not allow for an old task to stop, and would therefore pause
+/// every further attempt too.
+async fn remove_short_deadline(operator: Operator<'_>, name: &str) -> tonic::Result<()> {
+    let service = operator.service(name)?;
+    let spec = service.spec();
+    let stop_time = time::to_std_or_zero(spec.task().container().stop_grace_period.as_ref());
+    let deadline = labels::deadline(spec.annotations(), UPDATE_DEADLINE_LABEL);
+    if deadline.is_some_and(|deadline| deadline <= stop_time) {
+        operator.0.log(format!("remove the deadline of {name}"));
+        let removed = operator.update(name, |spec| {
+            let annotations = spec.annotations.get_or_insert_default();
+            annotations.labels.remove(UPDATE_DEADLINE_LABEL);
+        });
+        removed.await?;
+    }
+    Ok(())
 }
 
 fn has_exited(service: &str, model: &Model) -> bool {
