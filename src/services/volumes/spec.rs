@@ -257,8 +257,14 @@ fn expand(
     slot: u64,
 ) -> Vec<Option<String>> {
     let sources = mounts.iter().map(|mount| &mount.source);
-    if sources.clone().all(|source| is_valid_name(source)) {
-        return sources.cloned().map(Some).collect();
+    // The usual names need no parser. Any other action leaves braces, which no valid name has.
+    let task_slot = slot.to_string();
+    let substituted = Vec::from_iter(sources.clone().map(|source| {
+        let name = source.replace("{{.Task.Slot}}", &task_slot);
+        Some(name).filter(|name| is_valid_name(name))
+    }));
+    if substituted.iter().all(Option::is_some) {
+        return substituted;
     }
     // No volume can have this character in its name.
     let varying = || "?".to_owned();
@@ -266,7 +272,7 @@ fn expand(
         service_id: service_id.to_owned(),
         service_name: service.name.clone(),
         service_labels: service.labels.clone(),
-        task_slot: slot.to_string(),
+        task_slot,
         task_id: varying(),
         task_name: varying(),
         node_id: varying(),
@@ -328,6 +334,8 @@ mod tests {
         let names = |source: &str| local_volumes(&task(source, |_| {}));
         assert_eq!(names("App_data.1"), ["App_data.1"]);
         assert_eq!(names("{{.Service.Name}}-{{.Task.Slot}}"), ["db-3"]);
+        assert_eq!(names("a{{.Task.Slot}}-{{.Task.Slot}}"), ["a3-3"]);
+        assert_eq!(names("a{{ .Task.Slot }}"), ["a3"]);
         let too_long = "a".repeat(256);
         for source in [
             "",
@@ -335,6 +343,8 @@ mod tests {
             "a{{.Task.Name}}",
             "a{{.Node.Hostname}}",
             "{{",
+            "{{{.Task.Slot}}}",
+            "a{{.Task.Slot}}{{.Task.ID}}",
             "a;reboot",
             too_long.as_str(),
         ] {
