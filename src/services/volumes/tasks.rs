@@ -13,7 +13,7 @@ use super::stored;
 use crate::api::admin::{LocalVolume, VolumeCopy, VolumePin};
 use crate::api::labels::RELEASED_LABEL;
 use crate::api::naming::node_display_name;
-use crate::api::task::{self, FAILED, REJECTED, RUNNING, SHUTDOWN};
+use crate::api::task::{self, FAILED, ORPHANED, REJECTED, RUNNING, SHUTDOWN};
 use crate::api::time;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Node, Service, ServiceSpec, Task, TaskState, TaskStatus};
@@ -427,13 +427,34 @@ impl Slot {
             if is_optional && volume.copies.len() >= CROWDED_COPIES {
                 continue;
             }
-            let copies = with_current(copies, new.clone(), occasion);
+            let spent_id = spent_first_task_id(tx, &copies, &new.node_id)?;
+            let mut copies = with_current(copies, new.clone(), occasion);
+            if let Some((id, current)) = spent_id.zip(copies.first_mut()) {
+                current.first_task_id = id;
+            }
             if stored::set_copies(volume, &new.service, copies) {
                 stored::put(tx, volume)?;
             }
         }
         Ok(())
     }
+}
+
+/// Returns the first task's ID of the current copy, if that copy is on the node and the task can no
+/// longer report that it never started. Such an ID has no effect, and is kept to save a write.
+fn spent_first_task_id(
+    tx: &Tx,
+    copies: &[VolumeCopy],
+    node_id: &str,
+) -> Result<Option<String>, StoreError> {
+    let current = copies.first().filter(|copy| copy.node_id == node_id);
+    let Some(copy) = current.filter(|copy| !copy.first_task_id.is_empty()) else {
+        return Ok(None);
+    };
+    let first_task = tx.get::<Task>(&copy.first_task_id)?;
+    let is_spent =
+        first_task.is_none_or(|task| (RUNNING..ORPHANED).contains(&task::observed_state(&task)));
+    Ok(is_spent.then(|| copy.first_task_id.clone()))
 }
 
 /// Returns a service's copies after it has used the volume on the node of `new`.
