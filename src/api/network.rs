@@ -132,6 +132,21 @@ pub fn driver(network: &Network) -> &str {
     }
 }
 
+/// Returns the network or IPAM plugin that a manager would have to call for this network, if any.
+pub fn plugin_driver(network: &Network) -> Option<&str> {
+    match driver(network) {
+        OVERLAY_DRIVER => ipam_plugin(network),
+        name if NODE_LOCAL_DRIVERS.contains(&name) => None,
+        name => Some(name),
+    }
+}
+
+/// Returns the network's IPAM driver, unless it is the built-in one.
+pub(crate) fn ipam_plugin(network: &Network) -> Option<&str> {
+    let name = network.spec().ipam().driver().name.as_str();
+    (!name.is_empty() && !name.eq_ignore_ascii_case(IPAM_DRIVER)).then_some(name)
+}
+
 /// Returns whether the network carries the routing mesh.
 pub(crate) fn is_ingress(network: &Network) -> bool {
     network.spec().ingress

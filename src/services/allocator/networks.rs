@@ -335,8 +335,8 @@ fn vxlan_ids(network: &Network) -> Result<Vec<u32>, AllocError> {
 }
 
 fn ipam_driver(network: &Network) -> Result<Driver, AllocError> {
-    let Driver { name, options } = network.spec().ipam().driver.clone().unwrap_or_default();
-    if !name.is_empty() && !name.eq_ignore_ascii_case(IPAM_DRIVER) {
+    let options = network.spec().ipam().driver().options.clone();
+    if let Some(name) = network::ipam_plugin(network) {
         return Err(AllocError::InvalidSpec(format!(
             "IPAM driver {name} not found; only {IPAM_DRIVER} is supported"
         )));

@@ -8,13 +8,17 @@ use std::net::{SocketAddr, ToSocketAddrs as _};
 
 use serde::Serialize;
 use swarm_manager::api::naming::{STACK_LABEL, is_host_image, node_name};
+use swarm_manager::api::network;
 use swarm_manager::api::pair::{self, ENGINE_PORT};
 use swarm_manager::api::task::{data_references, is_down, schedule};
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::port_config::Protocol;
-use swarm_manager::api::types::{Cluster, Node, Service};
+use swarm_manager::api::types::volume_publish_status::State as PublishState;
+use swarm_manager::api::types::{Cluster, Network, Node, Service, Volume};
+use swarm_manager::services::plugins::full_name;
 use swarm_manager::services::volumes::spec::{has_affinity, lacks_setting};
 
+use super::drivers::DriverUse;
 use super::steps::{Direction, State, is_manager, is_swarmd, is_unreachable, raft_addr};
 
 const NAMES_SHOWN_MAX: usize = 50;
@@ -62,8 +66,10 @@ pub struct Inventory {
     pub logins: Vec<String>,
     pub cluster: Cluster,
     pub services: Vec<Service>,
-    /// The cluster's CSI volumes.
-    pub volumes: Vec<String>,
+    pub networks: Vec<Network>,
+    /// The cluster volumes.
+    pub volumes: Vec<Volume>,
+    pub driver_uses: Vec<DriverUse>,
     /// Descriptions of the stored protobuf fields that `swarmd` does not know.
     pub unknown_fields: Vec<String>,
     /// The TCP listeners of this host's Engine, as values of `--listen-docker-api`.
@@ -77,6 +83,13 @@ impl Inventory {
         let services = self.services.iter().filter(|service| matches(service));
         services
             .map(|service| service.spec().annotations().name.clone())
+            .collect()
+    }
+
+    fn volume_names(&self, matches: impl Fn(&Volume) -> bool) -> Vec<String> {
+        let volumes = self.volumes.iter().filter(|volume| matches(volume));
+        volumes
+            .map(|volume| volume.spec().annotations().name.clone())
             .collect()
     }
 }
@@ -164,9 +177,20 @@ fn check_to_swarmd(findings: &mut Findings, state: &State, inventory: &Inventory
     );
     findings.add(
         Severity::Blocker,
-        "swarmd does not support CSI volumes",
-        inventory.volumes.clone(),
-        "Remove them.",
+        "swarmd does not call the network and IPAM plugins of networks",
+        inventory.networks.iter().filter_map(|network| {
+            let driver = network::plugin_driver(network)?;
+            Some(format!("{} ({driver})", network::name(network)))
+        }),
+        "Move their services to networks with built-in drivers, and remove them.",
+    );
+    let uses = inventory.driver_uses.iter();
+    findings.add(
+        Severity::Blocker,
+        "swarmd would not find the drivers of",
+        uses.filter_map(|each| each.missing(state)),
+        "Install and enable each plugin there, or remove the object. An Engine reports a new plugin \
+         within 20 s.",
     );
     findings.add(
         Severity::Risk,
@@ -322,6 +346,31 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
         "Engines would not return tasks to their local volumes in services",
         inventory.service_names(|service| has_affinity(service, &inventory.cluster)),
         "Constrain them to the nodes that `swarmctl volume ls` shows.",
+    );
+    findings.add(
+        Severity::Risk,
+        "Engines never attach volumes whose driver is named without its tag",
+        inventory.volume_names(|volume| {
+            let driver = &volume.spec().driver().name;
+            full_name(driver) != *driver
+        }),
+        "Stop their services and run `docker volume rm --force`, which keeps the disk. Then create \
+         each with the same name and options, and the tag :latest.",
+    );
+    findings.add(
+        Severity::Risk,
+        "Engines may never finish attaching or detaching volumes",
+        inventory.volume_names(|volume| {
+            let mut statuses = volume.publish_status.iter();
+            statuses.any(|status| status.state() != PublishState::Published)
+        }),
+        "Wait for them. `swarmctl volume ls` shows their state.",
+    );
+    findings.add(
+        Severity::Note,
+        "Engines can give an unshared volume to two nodes, and skip attaching volumes",
+        inventory.volume_names(|_| true),
+        "See docs/compatibility.md.",
     );
     findings.add(
         Severity::Blocker,

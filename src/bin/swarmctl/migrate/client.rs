@@ -15,8 +15,8 @@ use swarm_manager::api::naming::{is_desired_manager, node_name};
 use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::{
-    ListClustersRequest, ListNodesRequest, ListServicesRequest, ListVolumesRequest, Node, NodeRole,
-    UpdateNodeRequest,
+    ListClustersRequest, ListNetworksRequest, ListNodesRequest, ListSecretsRequest,
+    ListServicesRequest, ListVolumesRequest, Node, NodeRole, UpdateNodeRequest,
 };
 use swarm_manager::api::unknown::UnknownFields;
 use swarm_manager::cli::connect::{control_socket, engine_control_socket};
@@ -25,6 +25,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request};
 
 use super::checks::Inventory;
+use super::drivers::DriverUse;
 use super::steps::{Direction, State, Step};
 use crate::context::RESPONSE_BYTES_MAX;
 
@@ -97,6 +98,10 @@ impl Client {
         let services = control
             .list_services(ListServicesRequest::default())
             .await?;
+        let networks = control
+            .list_networks(ListNetworksRequest::default())
+            .await?;
+        let secrets = control.list_secrets(ListSecretsRequest::default()).await?;
         let volumes = match control.list_volumes(ListVolumesRequest::default()).await {
             // Engines before version 23 have no CSI volumes.
             Err(status) if status.code() == Code::Unimplemented => Vec::new(),
@@ -105,10 +110,9 @@ impl Client {
         Ok(Inventory {
             cluster: clusters.into_inner().clusters.pop().unwrap_or_default(),
             services: services.into_inner().services,
-            volumes: volumes
-                .into_iter()
-                .filter_map(|volume| Some(volume.spec?.annotations?.name))
-                .collect(),
+            networks: networks.into_inner().networks,
+            driver_uses: DriverUse::list(&volumes, &secrets.into_inner().secrets).await,
+            volumes,
             unknown_fields: match direction {
                 Direction::ToSwarmd => self.unknown_fields().await?,
                 Direction::ToEngines => Vec::new(),
@@ -166,13 +170,16 @@ impl Client {
             .max_decoding_message_size(RESPONSE_BYTES_MAX);
         let mut unknown = UnknownFields::default();
         for kind in [
-            "Cluster", "Node", "Network", "Service", "Task", "Secret", "Config",
+            "Cluster", "Node", "Network", "Service", "Task", "Secret", "Config", "Volume",
         ] {
             let path = format!("/docker.swarmkit.v1.Control/List{kind}s").parse()?;
             let codec = tonic_prost::ProstCodec::<(), EncodedList>::default();
             grpc.ready().await?;
-            let list = grpc.unary(Request::new(()), path, codec).await?;
-            for object in list.into_inner().objects {
+            let objects = match grpc.unary(Request::new(()), path, codec).await {
+                Err(status) if status.code() == Code::Unimplemented => Vec::new(),
+                response => response?.into_inner().objects,
+            };
+            for object in objects {
                 unknown.scan(kind, &object);
             }
         }

@@ -5,6 +5,7 @@
 
 mod checks;
 mod client;
+mod drivers;
 mod steps;
 #[cfg(test)]
 mod tests;

@@ -5,8 +5,10 @@ use swarm_manager::api::admin::{MemberStatus, StatusResponse};
 use swarm_manager::api::pair;
 use swarm_manager::api::types::raft_member_status::Reachability;
 use swarm_manager::api::types::*;
+use swarm_manager::services::plugins::PluginType;
 
 use super::checks::{Inventory, check};
+use super::drivers::DriverUse;
 use super::ensure_unblocked;
 use super::steps::Direction::{self, ToEngines, ToSwarmd};
 use super::steps::{RiskPolicy, State, Step};
@@ -155,7 +157,6 @@ fn force_accepts_risks_but_not_blockers() {
     assert!(ensure_unblocked(&findings, RiskPolicy::Accept).is_ok());
 
     inventory.services.push(service_on_port_2378());
-    inventory.volumes.push("data".into());
     (inventory.cluster.id, inventory.cluster.fips) = ("c".into(), true);
     node(&mut state, "e2").manager_status = Some(ManagerStatus::default());
     assert!(ensure_unblocked(&check(ToSwarmd, &state, &inventory), RiskPolicy::Accept).is_err());
@@ -164,7 +165,6 @@ fn force_accepts_risks_but_not_blockers() {
         [
             "Blocker: unreachable managers reduce the quorum margin: e2",
             "Blocker: FIPS mode is mandatory in cluster: c",
-            "Blocker: swarmd does not support CSI volumes: data",
             "Blocker: services publish the port of a swarmd: web",
             "Risk: swarmd would drop fields of a newer Engine: field 99",
             "Note: every node must be able to reach: 10.0.0.1:2378, 10.0.0.2:2378",
@@ -341,6 +341,112 @@ fn authorization_plugins_and_tcp_listeners_are_risks() {
         [
             "Risk: authorization plugins would not be asked about swarm commands on: e2",
             "Risk: this host's Engine would stop serving swarm commands at: tcp://0.0.0.0:2376",
+        ]
+    );
+}
+
+fn named(name: &str) -> Option<Annotations> {
+    Some(Annotations {
+        name: name.into(),
+        ..Default::default()
+    })
+}
+
+fn driver(name: &str) -> Option<Driver> {
+    Some(Driver {
+        name: name.into(),
+        ..Default::default()
+    })
+}
+
+#[test]
+fn drivers_that_swarmd_would_not_call_are_blockers() {
+    let mut state = mixed_group();
+    for (id, r#type, name) in [
+        ("e1", "csicontroller", "disk:latest"),
+        ("e2", "csicontroller", "disk:latest"),
+        ("e1", "secretprovider", "vault:latest"),
+        ("e2", "Volume", "vault:latest"),
+    ] {
+        let description = node(&mut state, id).description.get_or_insert_default();
+        let plugins = &mut description.engine.get_or_insert_default().plugins;
+        let (r#type, name) = (r#type.into(), name.into());
+        plugins.push(PluginDescription { r#type, name });
+    }
+    let network = |name, network_driver, ipam_driver| Network {
+        spec: Some(NetworkSpec {
+            annotations: named(name),
+            driver_config: driver(network_driver),
+            ipam: Some(IpamOptions {
+                driver: driver(ipam_driver),
+                ..Default::default()
+            }),
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    let driver_use = |object: &str, driver: &str, kind| DriverUse {
+        object: object.into(),
+        driver: driver.into(),
+        kind,
+    };
+    let inventory = Inventory {
+        networks: vec![
+            network("plain", "overlay", "default"),
+            // Each Engine calls the IPAM driver of a node-local network.
+            network("lan", "macvlan", "dhcp"),
+            network("mesh", "weave", ""),
+            network("pooled", "overlay", "infoblox"),
+        ],
+        driver_uses: vec![
+            driver_use("volume data", "disk", PluginType::CsiController),
+            driver_use("volume old", "disk:1", PluginType::CsiController),
+            driver_use("secret key", "vault", PluginType::SecretProvider),
+        ],
+        ..Default::default()
+    };
+    assert_eq!(
+        finding_summaries(ToSwarmd, &state, &inventory)[..2],
+        [
+            "Blocker: swarmd does not call the network and IPAM plugins of networks: \
+             mesh (weave), pooled (infoblox)",
+            "Blocker: swarmd would not find the drivers of: \
+             volume old (disk:1 on e1, e2), secret key (vault on e2)",
+        ]
+    );
+}
+
+#[test]
+fn revert_names_cluster_volumes_that_engines_would_not_serve() {
+    use volume_publish_status::State::{PendingNodeUnpublish, Published};
+    let volume = |name, driver_name, state: volume_publish_status::State| Volume {
+        spec: Some(VolumeSpec {
+            annotations: named(name),
+            driver: driver(driver_name),
+            ..Default::default()
+        }),
+        publish_status: vec![VolumePublishStatus {
+            state: state.into(),
+            ..Default::default()
+        }],
+        ..Default::default()
+    };
+    let inventory = Inventory {
+        volumes: vec![
+            volume("a", "disk:latest", Published),
+            volume("b", "disk", Published),
+            volume("c", "disk:latest", PendingNodeUnpublish),
+        ],
+        removed_nodes: Some(Vec::new()),
+        ..Default::default()
+    };
+    assert_eq!(
+        finding_summaries(ToEngines, &mixed_group(), &inventory),
+        [
+            "Risk: Engines never attach volumes whose driver is named without its tag: b",
+            "Risk: Engines may never finish attaching or detaching volumes: c",
+            "Note: Engines can give an unshared volume to two nodes, and skip attaching volumes: \
+             a, b, c",
         ]
     );
 }

@@ -1,0 +1,57 @@
+//! The plugins that a swarm's objects need on its managers.
+
+use swarm_manager::api::naming::node_name;
+use swarm_manager::api::types::{Node, Secret, Volume};
+use swarm_manager::services::plugins::{PluginType, Plugins, full_name};
+
+use super::steps::State;
+
+/// An object whose driver the leader calls.
+pub struct DriverUse {
+    /// The object's kind and name.
+    pub object: String,
+    pub driver: String,
+    pub kind: PluginType,
+}
+
+impl DriverUse {
+    /// Lists the objects that need a managed plugin. A driver that has a socket of its own on this
+    /// host is assumed to have one on every manager, because Engines do not report those.
+    pub async fn list(volumes: &[Volume], secrets: &[Secret]) -> Vec<DriverUse> {
+        let volumes = volumes.iter().map(|volume| DriverUse {
+            object: format!("volume {}", volume.spec().annotations().name),
+            driver: volume.spec().driver().name.clone(),
+            kind: PluginType::CsiController,
+        });
+        let secrets = secrets.iter().map(|secret| DriverUse {
+            object: format!("secret {}", secret.spec().annotations().name),
+            driver: secret.spec().driver().name.clone(),
+            kind: PluginType::SecretProvider,
+        });
+        let (sockets, mut uses) = (Plugins::default(), Vec::new());
+        for each in volumes.chain(secrets) {
+            if !each.driver.is_empty() && sockets.resolve(&each.driver, each.kind).await.is_err() {
+                uses.push(each);
+            }
+        }
+        uses
+    }
+
+    /// Describes this use and the Engine managers that lack its driver, if there are any.
+    pub fn missing(&self, state: &State) -> Option<String> {
+        let engines = state.engine_managers().filter(|node| !self.is_on(node));
+        let hosts = Vec::from_iter(engines.map(node_name)).join(", ");
+        (!hosts.is_empty()).then(|| format!("{} ({} on {hosts})", self.object, self.driver))
+    }
+
+    fn is_on(&self, node: &Node) -> bool {
+        let reported_type = match self.kind {
+            PluginType::CsiController => "csicontroller",
+            PluginType::SecretProvider => "secretprovider",
+        };
+        let mut plugins = node.description().engine().plugins.iter();
+        plugins.any(|plugin| {
+            plugin.r#type == reported_type && full_name(&plugin.name) == full_name(&self.driver)
+        })
+    }
+}
