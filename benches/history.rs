@@ -181,6 +181,7 @@ async fn add_records(dir: &Path) {
         gossip: false,
         backups: Default::default(),
         notifier: None,
+        plugins: Default::default(),
         keys: Default::default(),
         executor: Executor::None,
     };

@@ -294,6 +294,7 @@ fn start_manager(
         gossip: false,
         backups: Default::default(),
         notifier: None,
+        plugins: Default::default(),
         keys: Default::default(),
         executor: Executor::None,
     };

@@ -1,7 +1,7 @@
 //! Wire types for every gRPC message and service, and the pure functions that interpret them.
 //!
-//! The build script generates [`types`] (SwarmKit's API), [`admin`] (our extensions) and
-//! [`raftpb`], [`walpb`] and [`snappb`] (etcd's raft formats) from `proto/`. The hand-written
+//! The build script generates [`types`] (SwarmKit's API), [`admin`] (our extensions), [`csi`]
+//! and [`raftpb`], [`walpb`] and [`snappb`] (etcd's raft formats) from `proto/`. The hand-written
 //! modules hold rules that managers, agents and tools must agree on:
 //!
 //! * [`roles`]: per-method authorization, leader forwarding and limits.
@@ -80,6 +80,12 @@ pub mod snappb {
 #[allow(missing_docs, clippy::all, clippy::pedantic, clippy::nursery)]
 pub mod admin {
     tonic::include_proto!("swarmmanager.v1");
+}
+
+/// Package `csi.v1`: the controller of a storage plugin.
+#[allow(missing_docs, clippy::all, clippy::pedantic, clippy::nursery)]
+pub mod csi {
+    tonic::include_proto!("csi.v1");
 }
 
 /// Descriptors of all packages above and of the well-known types they import: an encoded

@@ -13,6 +13,7 @@ use crate::identity::SecurityConfig;
 use crate::identity::enroll::renewal::RenewalTrigger;
 use crate::services::admin::backups::BackupOptions;
 use crate::services::monitor::notify::Notifier;
+use crate::services::plugins::Plugins;
 use crate::services::server::Listener;
 use crate::storage::dir::state_dir::StateDir;
 
@@ -51,6 +52,8 @@ pub struct ManagerConfig {
     pub backups: BackupOptions,
     /// `None` if notifications have no receiver.
     pub notifier: Option<Arc<Notifier>>,
+    /// The volume and secret plugins of this host.
+    pub plugins: Plugins,
     /// Whether a new cluster locks its managers.
     pub autolock: bool,
     /// Whether the raft group may have Docker Engine managers.

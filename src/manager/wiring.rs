@@ -28,6 +28,7 @@ use crate::services::ca::rotation::root_rotation;
 use crate::services::control::{
     ControlOptions, ControlService, VersionGc, remove_stale_nodes, sweep_orphans,
 };
+use crate::services::csi;
 use crate::services::dispatcher::MANAGER_WEIGHT;
 use crate::services::dispatcher::{ColdStart, Dispatcher, Settings};
 use crate::services::explain::Explainer;
@@ -44,11 +45,13 @@ use crate::services::logbroker::LogServices;
 use crate::services::migration::MigrationService;
 use crate::services::monitor::{Collector, FactSources, explain_no_leader};
 use crate::services::orchestrator::enforcer::Enforcer;
+use crate::services::orchestrator::enforcer::volumes::VolumeEnforcer;
 use crate::services::orchestrator::global::GlobalOrchestrator;
 use crate::services::orchestrator::jobs::JobOrchestrator;
 use crate::services::orchestrator::jobs::schedule::JobTimer;
 use crate::services::orchestrator::reaper::Reaper;
 use crate::services::orchestrator::replicated::ReplicatedOrchestrator;
+use crate::services::plugins::Plugins;
 use crate::services::scheduler::{SchedulerLoop, SchedulerView};
 use crate::services::server::MESSAGE_BYTES_MAX;
 use crate::services::server::health::{HealthService, Liveness};
@@ -70,6 +73,7 @@ pub(super) struct Services {
     raft: RaftRpc,
     migration: MigrationService,
     member: Handle,
+    plugins: Plugins,
     root_rotation: Arc<dyn LeaderService>,
     scheduler: SchedulerView,
     explainer: Explainer,
@@ -99,7 +103,10 @@ impl Services {
         let admin = start_admin(config, started, started_at, tasks);
         let scheduler = SchedulerView::default();
         let allocator = Allocator::default();
-        let settings = Settings::default();
+        let settings = Settings {
+            plugins: config.plugins.clone(),
+            ..Settings::default()
+        };
         if started.found_no_leader {
             let election = record_first_election(member.clone(), settings.cold_start.clone());
             tasks.spawn_abortable("cold start", election);
@@ -117,13 +124,15 @@ impl Services {
                     security: security.clone(),
                     allocator: allocator.clone(),
                     dispatcher: dispatcher.clone(),
+                    plugins: config.plugins.clone(),
                 },
                 config.notifier.clone(),
             ),
             admin,
             ca: CaService::new(store.clone(), security.clone()),
             control: ControlService::new(store.clone(), security.clone(), group, options)
-                .with_allocator(allocator.clone()),
+                .with_allocator(allocator.clone())
+                .with_plugins(config.plugins.clone()),
             allocator,
             dispatcher: dispatcher.clone(),
             logs: LogServices::default(),
@@ -143,6 +152,7 @@ impl Services {
                 config.allow_engine_managers,
             ),
             member: member.clone(),
+            plugins: config.plugins.clone(),
             root_rotation: root_rotation(security.clock().clone()),
             explainer: Explainer::new(store.clone(), scheduler.clone()),
             scheduler,
@@ -163,6 +173,7 @@ impl Services {
             self.allocator.leader_service(),
             control_loop(|_| NetworkRemover::default()),
             control_loop(move |_| SchedulerLoop::with_view(scheduler.clone())),
+            csi::service::leader_service(Arc::new(self.plugins.clone())),
             background("orphan-sweep", |term| sweep_orphans(term.store)),
             background("history", |term| history::sweep_periodically(term.store)),
             background("node-gc", move |term| {
@@ -181,6 +192,7 @@ impl Services {
             Arc::new(self.logs.clone()),
             Arc::new(self.dispatcher.clone()),
             control_loop(|_| Enforcer::default()),
+            control_loop(|_| VolumeEnforcer::default()),
         ]
     }
 

@@ -11,6 +11,7 @@ use crate::api::types::node_spec::Availability;
 use crate::identity::{CaPassphrases, KeyHandover, UnlockKey};
 use crate::services::admin::backups::BackupOptions;
 use crate::services::monitor::notify::Notifier;
+use crate::services::plugins::Plugins;
 
 /// The configuration of a node.
 #[derive(Clone)]
@@ -52,6 +53,8 @@ pub struct NodeConfig {
     pub backups: BackupOptions,
     /// `None` if notifications have no receiver.
     pub notifier: Option<Arc<Notifier>>,
+    /// The volume and secret plugins of this host.
+    pub plugins: Plugins,
     /// Key-encryption settings.
     pub keys: NodeKeys,
     pub executor: Executor,

@@ -205,6 +205,7 @@ impl Supervisor {
             gossip: config.gossip,
             backups: config.backups.clone(),
             notifier: config.notifier.clone(),
+            plugins: config.plugins.clone(),
             autolock: config.keys.autolock,
             renew: self.renew.clone(),
             stop: self.cancel.clone(),

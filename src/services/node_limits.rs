@@ -75,7 +75,7 @@ pub(crate) fn truncate_description(description: &mut NodeDescription) -> bool {
 /// what only a manager may say.
 pub(crate) fn truncate_status(status: &mut TaskStatus, task: &Task) {
     truncate_name(&mut status.message);
-    truncate_text(&mut status.err, ERROR_BYTES_MAX);
+    truncate_error(&mut status.err);
     if let Some(RuntimeStatus::Container(container)) = &mut status.runtime_status {
         truncate_name(&mut container.container_id);
     }
@@ -98,6 +98,11 @@ pub(crate) fn truncate_status(status: &mut TaskStatus, task: &Task) {
 /// Bounds a name that a node has chosen.
 pub(crate) fn truncate_name(name: &mut String) {
     truncate_text(name, NAME_BYTES_MAX);
+}
+
+/// Bounds an error that a node or a plugin has reported.
+pub(crate) fn truncate_error(error: &mut String) {
+    truncate_text(error, ERROR_BYTES_MAX);
 }
 
 /// Shortens `text` and replaces its control characters with spaces.

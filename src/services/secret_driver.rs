@@ -1,11 +1,8 @@
 //! A client for Docker secret plugins (`secretprovider`).
 //!
 //! A secret's *driver* is the name of such a plugin. A secret with a driver has no stored value.
-//! The leader fetches the value from the plugin in order to send it to a node. Any manager can
-//! become leader, so the plugin must run on all of them. A plugin is found by its Unix socket,
-//! `NAME.sock` or `NAME/NAME.sock` in the plugin directory.
+//! The leader fetches the value from the plugin in order to send it to a node.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,6 +15,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::api::naming::task_name;
 use crate::api::types::{SecretSpec, Task};
+use crate::services::plugins::{PluginType, Plugins, ResolveError};
 
 /// Exclusive upper bound on the size of a secret's value.
 pub(crate) const SECRET_BYTES_LIMIT: usize = 500 * 1024;
@@ -27,8 +25,8 @@ const MEDIA_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
 /// A failure to find or call a plugin.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DriverError {
-    #[error("plugin {name:?} not found: it has no socket in {}", dir.display())]
-    NotFound { name: String, dir: PathBuf },
+    #[error(transparent)]
+    Unreachable(#[from] ResolveError),
     #[error("plugin did not respond within {REQUEST_TIMEOUT:?}")]
     Timeout,
     #[error("plugin failed: {0}")]
@@ -55,57 +53,28 @@ struct PluginResponse {
     do_not_reuse: bool,
 }
 
-/// The secret plugins of this host.
-#[derive(Debug, Clone)]
-pub(crate) struct SecretDrivers {
-    /// The plugin directory, `/run/docker/plugins` by default.
-    pub dir: PathBuf,
-}
-
-impl Default for SecretDrivers {
-    fn default() -> Self {
-        SecretDrivers {
-            dir: PathBuf::from("/run/docker/plugins"),
-        }
+/// Fetches the value of a secret for a task.
+pub(crate) async fn fetch(
+    plugins: &Plugins,
+    secret: &SecretSpec,
+    task: &Task,
+) -> Result<SecretValue, DriverError> {
+    let stream = plugins.connect(&secret.driver().name, PluginType::SecretProvider);
+    let call = post(stream.await?, request_body(secret, task));
+    let response = tokio::time::timeout(REQUEST_TIMEOUT, call).await;
+    let response = response.map_err(|_| DriverError::Timeout)??;
+    let data = data_encoding::BASE64
+        .decode(response.value.unwrap_or_default().as_bytes())
+        .map_err(failed)?;
+    if !(1..SECRET_BYTES_LIMIT).contains(&data.len()) {
+        return Err(failed(format!(
+            "secret data must be larger than 0 and less than {SECRET_BYTES_LIMIT} bytes"
+        )));
     }
-}
-
-impl SecretDrivers {
-    /// Returns the socket of a plugin.
-    pub(crate) fn resolve(&self, name: &str) -> Result<PathBuf, DriverError> {
-        let file = format!("{name}.sock");
-        let escapes_dir = name.starts_with('/') || name.contains("..");
-        [self.dir.join(&file), self.dir.join(name).join(&file)]
-            .into_iter()
-            .find(|path| !escapes_dir && path.exists())
-            .ok_or_else(|| DriverError::NotFound {
-                name: name.to_owned(),
-                dir: self.dir.clone(),
-            })
-    }
-
-    /// Fetches the value of a secret for a task.
-    pub(crate) async fn fetch(
-        &self,
-        secret: &SecretSpec,
-        task: &Task,
-    ) -> Result<SecretValue, DriverError> {
-        let socket = self.resolve(secret.driver().name.as_str())?;
-        let call = tokio::time::timeout(REQUEST_TIMEOUT, post(socket, request_body(secret, task)));
-        let response = call.await.map_err(|_| DriverError::Timeout)??;
-        let data = data_encoding::BASE64
-            .decode(response.value.unwrap_or_default().as_bytes())
-            .map_err(failed)?;
-        if !(1..SECRET_BYTES_LIMIT).contains(&data.len()) {
-            return Err(failed(format!(
-                "secret data must be larger than 0 and less than {SECRET_BYTES_LIMIT} bytes"
-            )));
-        }
-        Ok(SecretValue {
-            data,
-            task_specific: response.do_not_reuse,
-        })
-    }
+    Ok(SecretValue {
+        data,
+        task_specific: response.do_not_reuse,
+    })
 }
 
 fn request_body(secret: &SecretSpec, task: &Task) -> String {
@@ -140,8 +109,8 @@ fn request_body(secret: &SecretSpec, task: &Task) -> String {
     .to_string()
 }
 
-async fn post(socket: PathBuf, body: String) -> Result<PluginResponse, DriverError> {
-    let stream = TokioIo::new(UnixStream::connect(socket).await.map_err(failed)?);
+async fn post(stream: UnixStream, body: String) -> Result<PluginResponse, DriverError> {
+    let stream = TokioIo::new(stream);
     let (mut sender, connection) = hyper::client::conn::http1::handshake(stream)
         .await
         .map_err(failed)?;

@@ -14,6 +14,7 @@ use swarm_manager::node::daemon::{ApiSocket, DaemonConfig};
 use swarm_manager::node::{NodeConfig, NodeKeys};
 use swarm_manager::services::admin::backups::{BackupOptions, read_passphrase};
 use swarm_manager::services::monitor::notify::{Notifier, Receivers};
+use swarm_manager::services::plugins::Plugins;
 
 /// The shortest `--backup-interval`, apart from 0, which disables the schedule.
 const BACKUP_INTERVAL_MIN: Duration = Duration::from_secs(1);
@@ -133,6 +134,7 @@ pub fn node_config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
         gossip: flags.gossip == GossipMode::Auto && flags.pair_engine.is_none(),
         backups: BackupOptions::default(),
         notifier,
+        plugins: Plugins::default(),
         keys: NodeKeys::default(),
     })
 }

@@ -171,7 +171,7 @@ pub struct Daemon {
 impl Daemon {
     /// Locks the state directory and starts serving the Docker API.
     pub fn new(
-        config: NodeConfig,
+        mut config: NodeConfig,
         daemon: DaemonConfig,
         shutdown: CancellationToken,
     ) -> anyhow::Result<Daemon> {
@@ -203,13 +203,14 @@ impl Daemon {
             api_servers.push(AbortOnDropHandle::new(tokio::spawn(server)));
             api_paths.extend(address.path().map(Path::to_owned));
         }
+        let engine = engine.map(|engine| engine.without_starting(daemon.engine_unit));
+        if let Some(engine) = &engine {
+            config.plugins = config.plugins.with_engine(Arc::new(engine.clone()));
+        }
         Ok(Daemon {
             config,
             wait_for_init: daemon.wait_for_init,
-            pairing: engine.map(|engine| {
-                let engine = engine.without_starting(daemon.engine_unit);
-                Pairing::new(engine, state_dir.clone(), api_paths)
-            }),
+            pairing: engine.map(|engine| Pairing::new(engine, state_dir.clone(), api_paths)),
             state_dir,
             status,
             lifecycle,

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context as _, bail, ensure};
 use futures::StreamExt as _;
+use futures::future::BoxFuture;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use time::OffsetDateTime;
@@ -36,6 +37,7 @@ use crate::identity::tls::connect::connect_manager;
 use crate::identity::{SecurityConfig, UnlockKey};
 use crate::node::control::{RPC_TIMEOUT, get_node, update_node};
 use crate::node::{NodeConfig, addresses};
+use crate::services::plugins;
 use crate::services::server::bind_remote;
 use crate::storage::dir::state_dir::StateDir;
 
@@ -62,6 +64,12 @@ impl SwarmInfo {
     fn manager_addrs(&self) -> Vec<String> {
         let managers = self.remote_managers.iter().flatten();
         managers.map(|peer| text(&peer["Addr"]).into()).collect()
+    }
+}
+
+impl plugins::Engine for Upstream {
+    fn list_plugins(&self) -> BoxFuture<'_, Result<Value, String>> {
+        Box::pin(async { self.get("/plugins").await.map_err(|e| e.to_string()) })
     }
 }
 

@@ -58,6 +58,7 @@ use crate::identity::auth::actor;
 use crate::runtime::blocking;
 use crate::services::allocator::Allocator;
 use crate::services::history::record;
+use crate::services::plugins::Plugins;
 use crate::storage::{By, ProposeError, ReadTx, Store, StoreObject, Tx};
 
 pub use super::members::METADATA_READ;
@@ -128,6 +129,7 @@ pub struct ControlService {
     /// Held for as long as a paged list is open, including while it waits for its client.
     paged_list_permits: Arc<Semaphore>,
     allocator: Allocator,
+    plugins: Plugins,
     ports: service::ports::PortIndex,
     stacks: access::SharedIndex,
     /// The client of the request being served; see [`ControlService::acting_for`].
@@ -145,6 +147,7 @@ impl ControlService {
     ) -> ControlService {
         ControlService {
             allocator: Allocator::default(),
+            plugins: Plugins::default(),
             scan_permits: Arc::new(Semaphore::new(options.scans_max)),
             paged_list_permits: Arc::new(Semaphore::new(list::PAGED_LISTS_MAX)),
             ports: service::ports::PortIndex::new(store.clone()),
@@ -162,6 +165,11 @@ impl ControlService {
     /// Sets the allocator that reports the address usage of networks.
     pub(crate) fn with_allocator(self, allocator: Allocator) -> ControlService {
         ControlService { allocator, ..self }
+    }
+
+    /// Sets the plugins among which the driver of a new secret must be.
+    pub(crate) fn with_plugins(self, plugins: Plugins) -> ControlService {
+        ControlService { plugins, ..self }
     }
 
     /// Returns the gRPC services. Requests have tonic's 4 MiB limit; responses have none.

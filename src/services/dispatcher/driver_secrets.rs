@@ -12,7 +12,8 @@ use crate::api::types::assignment::Item;
 use crate::api::types::assignment_change::AssignmentAction;
 use crate::api::types::{Assignment, AssignmentChange, Secret, SecretSpec};
 use crate::identity::auth::audit::warn_limited;
-use crate::services::secret_driver::{DriverError, SecretDrivers, SecretValue};
+use crate::services::plugins::Plugins;
+use crate::services::secret_driver::{self, DriverError, SecretValue};
 
 /// The driver secrets in use on one assignment stream, by ID.
 #[derive(Default)]
@@ -34,7 +35,7 @@ impl DriverSecrets {
         &mut self,
         changes: &mut Vec<AssignmentChange>,
         users_of: impl Fn(&str) -> Option<&'a HashSet<Arc<str>>>,
-        drivers: &SecretDrivers,
+        plugins: &Plugins,
     ) {
         changes.retain(|change| match item_of(change) {
             Some(Item::Secret(Secret {
@@ -72,12 +73,13 @@ impl DriverSecrets {
                 {
                     continue;
                 }
-                match drivers.fetch(&secret.spec, task).await {
+                match secret_driver::fetch(plugins, &secret.spec, task).await {
                     Ok(value) => resolved.push(secret.record_delivery(id, &task.id, value)),
                     Err(error) => {
                         warn_limited!(&id, secret = id, task = task.id, %error, "cannot fetch secret");
-                        // Skip the other tasks, so that a hung plugin costs one timeout per secret.
-                        if matches!(error, DriverError::Timeout) {
+                        // Skip the other tasks, so that a hung plugin or Engine costs one
+                        // timeout per secret.
+                        if matches!(error, DriverError::Timeout | DriverError::Unreachable(_)) {
                             break;
                         }
                     }

@@ -10,7 +10,7 @@ use crate::api::labels::{self, HEARTBEAT_GRACE_LABEL};
 use crate::api::time;
 use crate::api::types::{Cluster, Node, node_status};
 use crate::identity::tls::connect::is_host_silent;
-use crate::services::secret_driver::SecretDrivers;
+use crate::services::plugins::Plugins;
 use crate::storage::{Store, StoreObject as _, Table};
 
 pub(crate) const DEFAULT_HEARTBEAT_PERIOD: Duration = Duration::from_secs(5);
@@ -79,7 +79,7 @@ pub(crate) struct Settings {
     /// Number of queued status reports above which callers wait.
     pub queued_reports_max: usize,
     /// Plugins that provide the values of driver secrets.
-    pub secret_drivers: SecretDrivers,
+    pub plugins: Plugins,
     /// Probes the host of a manager's address; see [`is_host_silent`].
     pub is_host_silent: fn(String) -> BoxFuture<'static, bool>,
     pub cold_start: ColdStart,
@@ -91,7 +91,7 @@ impl Default for Settings {
             rate_limit_period: Duration::from_secs(8),
             orphan_tasks_after: Duration::from_secs(24 * 60 * 60),
             queued_reports_max: 40_000,
-            secret_drivers: SecretDrivers::default(),
+            plugins: Plugins::default(),
             is_host_silent: |addr| Box::pin(is_host_silent(addr, HOST_PROBE_TIME)),
             cold_start: ColdStart::default(),
         }

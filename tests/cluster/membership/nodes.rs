@@ -95,6 +95,7 @@ async fn start_workers(manager: &Swarmd, count: usize, dir: &std::path::Path) ->
             gossip: false,
             backups: Default::default(),
             notifier: None,
+            plugins: Default::default(),
             keys: Default::default(),
             executor: Executor::None,
         })

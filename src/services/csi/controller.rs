@@ -1,0 +1,63 @@
+//! The interface of a CSI plugin's controller.
+//!
+//! Every call may be repeated. The caller sets the time limits, and cancels a call by dropping it.
+//! Requests hold secrets and must not be logged.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+
+use crate::api::csi;
+
+/// A failed call.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum CallError {
+    /// The request was not sent.
+    #[error("{0}")]
+    Unreachable(String),
+    /// The call has ended without an effect.
+    #[error("{0}")]
+    Refused(String),
+    /// The call may have taken effect.
+    #[error("{0}")]
+    Uncertain(String),
+}
+
+/// The calls that a driver supports.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Capabilities {
+    /// Create and delete.
+    pub creates: bool,
+    /// Attach and detach.
+    pub attaches: bool,
+}
+
+/// The controllers of this host.
+pub(crate) trait Connector: Send + Sync {
+    /// Checks that a driver is ready, and learns its capabilities. The name has a tag.
+    fn connect(&self, driver: &str) -> BoxFuture<'static, Result<Arc<dyn Controller>, CallError>>;
+}
+
+/// The controller of one driver.
+pub(crate) trait Controller: Send + Sync {
+    fn capabilities(&self) -> Capabilities;
+
+    fn create(
+        &self,
+        request: csi::CreateVolumeRequest,
+    ) -> BoxFuture<'_, Result<csi::Volume, CallError>>;
+
+    /// Attaches a volume to a node, and returns the publish context.
+    fn attach(
+        &self,
+        request: csi::ControllerPublishVolumeRequest,
+    ) -> BoxFuture<'_, Result<BTreeMap<String, String>, CallError>>;
+
+    fn detach(
+        &self,
+        request: csi::ControllerUnpublishVolumeRequest,
+    ) -> BoxFuture<'_, Result<(), CallError>>;
+
+    fn delete(&self, request: csi::DeleteVolumeRequest) -> BoxFuture<'_, Result<(), CallError>>;
+}

@@ -1,0 +1,161 @@
+//! The rules of publish statuses, and the transitions that other components make.
+
+use std::sync::Arc;
+
+use super::stored;
+use crate::api::admin::ClusterVolumeState;
+use crate::api::task::{has_stopped, is_runnable};
+use crate::api::types::volume_access_mode::Scope;
+use crate::api::types::volume_publish_status::State;
+use crate::api::types::{Node, NodeCsiInfo, Task, Volume, VolumePublishStatus};
+use crate::services::plugins::full_name;
+use crate::services::records;
+use crate::storage::{By, Source, StoreError, Tx};
+
+/// Returns the volume's publish status on a node.
+pub(crate) fn status<'a>(volume: &'a Volume, node_id: &str) -> Option<&'a VolumePublishStatus> {
+    let mut statuses = volume.publish_status.iter();
+    statuses.find(|status| status.node_id == node_id)
+}
+
+pub(super) fn status_mut<'a>(
+    volume: &'a mut Volume,
+    node_id: &str,
+) -> Option<&'a mut VolumePublishStatus> {
+    let mut statuses = volume.publish_status.iter_mut();
+    statuses.find(|status| status.node_id == node_id)
+}
+
+/// Moves a status to a state, and drops the error of the one that it leaves.
+pub(super) fn enter(status: &mut VolumePublishStatus, state: State) {
+    if status.state() < state {
+        status.set_state(state);
+        status.message.clear();
+    }
+}
+
+/// Returns true if the volume may be attached to only one node at a time.
+pub(crate) fn is_single_node(volume: &Volume) -> bool {
+    volume.spec().access_mode().scope() == Scope::SingleNode
+}
+
+/// Returns true if the plugin has created the volume.
+pub(crate) fn is_created(volume: &Volume) -> bool {
+    !volume.volume_info().volume_id.is_empty()
+}
+
+/// Returns the node's report of a driver, in any spelling of its name.
+pub(crate) fn node_info<'a>(node: &'a Node, driver: &str) -> Option<&'a NodeCsiInfo> {
+    let driver = full_name(driver);
+    let mut reports = node.description().csi_info.iter();
+    reports.find(|info| full_name(&info.plugin_name) == driver && !info.node_id.is_empty())
+}
+
+/// Returns true if the task may use the volume, now or later. That lasts until it has stopped,
+/// unless it was told to stop and the volume has been taken from its node.
+pub(crate) fn holds(task: &Task, volume: &Volume) -> bool {
+    let is_on_node = |status: &VolumePublishStatus| status.state() < State::PendingUnpublish;
+    task.volumes.iter().any(|used| used.id == volume.id)
+        && !has_stopped(task)
+        && (is_runnable(task) || status(volume, &task.node_id).is_some_and(is_on_node))
+}
+
+/// Returns the tasks that hold the volume.
+pub(crate) fn holders(source: &impl Source, volume: &Volume) -> Result<Vec<Arc<Task>>, StoreError> {
+    let mut tasks = source.find::<Task>(By::VolumeAttachment(volume.id.clone()))?;
+    tasks.retain(|task| holds(task, volume));
+    Ok(tasks)
+}
+
+/// The reason why a volume cannot be published on a node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Blocked {
+    NotCreated,
+    Deleting,
+    /// The volume must first be detached from this node.
+    Leaving,
+    /// A single-node volume must first be detached from the node with this ID.
+    Elsewhere(String),
+}
+
+/// Checks that the volume's state lets a node have it. The spec's rules for tasks are not checked.
+pub(crate) fn can_publish(volume: &Volume, node_id: &str) -> Result<(), Blocked> {
+    if volume.pending_delete {
+        return Err(Blocked::Deleting);
+    }
+    if !is_created(volume) {
+        return Err(Blocked::NotCreated);
+    }
+    if status(volume, node_id).is_some_and(|status| status.state() > State::Published) {
+        return Err(Blocked::Leaving);
+    }
+    let mut statuses = volume.publish_status.iter();
+    if is_single_node(volume)
+        && let Some(other) = statuses.find(|status| status.node_id != node_id)
+    {
+        return Err(Blocked::Elsewhere(other.node_id.clone()));
+    }
+    Ok(())
+}
+
+pub(super) fn pending_status(node_id: &str) -> VolumePublishStatus {
+    VolumePublishStatus {
+        node_id: node_id.to_owned(),
+        state: State::PendingPublish.into(),
+        ..VolumePublishStatus::default()
+    }
+}
+
+/// Has the volume attached to a node, unless it already is. It stays there only while a task holds
+/// it, so the same transaction must assign that task.
+pub(crate) fn request_publish(
+    tx: &mut Tx,
+    mut volume: Volume,
+    node: &Node,
+) -> Result<(), StoreError> {
+    if can_publish(&volume, &node.id).is_err() {
+        return Err(StoreError::Rule("the volume is not available on the node"));
+    }
+    if status(&volume, &node.id).is_some() {
+        return Ok(());
+    }
+    let info = node_info(node, &volume.spec().driver().name);
+    let info = info.ok_or(StoreError::Rule("the node lacks the volume's driver"))?;
+    let mut record = stored::get(&*tx, &volume.id)?;
+    let csi_node_ids = &mut record.csi_node_ids;
+    csi_node_ids.insert(node.id.clone(), info.node_id.clone());
+    records::put(tx, &volume.id, &record)?;
+    volume.publish_status.push(pending_status(&node.id));
+    tx.update(volume).map(drop)
+}
+
+/// Applies a node's report that it has unmounted a volume. Ignores one that was not asked for.
+pub(crate) fn confirm_unpublished(
+    tx: &mut Tx,
+    volume_id: &str,
+    node_id: &str,
+) -> Result<(), StoreError> {
+    let is_awaited = |status: &VolumePublishStatus| status.state() == State::PendingNodeUnpublish;
+    match tx.get::<Volume>(volume_id)? {
+        Some(volume) if status(&volume, node_id).is_some_and(is_awaited) => {
+            release(tx, Arc::unwrap_or_clone(volume), node_id)
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Has the volume detached from a node without waiting for it. The node's tasks that hold the volume
+/// must have been told to stop, or it is attached there again.
+pub(crate) fn release(tx: &mut Tx, mut volume: Volume, node_id: &str) -> Result<(), StoreError> {
+    let Some(status) = status_mut(&mut volume, node_id) else {
+        return Ok(());
+    };
+    enter(status, State::PendingUnpublish);
+    tx.update(volume).map(drop)
+}
+
+/// Deletes a volume's object and record. Its disk and attachments are left as they are.
+pub(crate) fn delete(tx: &mut Tx, volume_id: &str) -> Result<(), StoreError> {
+    tx.delete::<Volume>(volume_id)?;
+    records::delete::<ClusterVolumeState>(tx, volume_id)
+}
