@@ -127,7 +127,22 @@ groups:
         expr: max by (job, severity, subject) (swarm_doctor_finding{check="volume_unavailable"})
         for: 15s
         annotations:
-          summary: A task of {{ $labels.subject }} waits for the node that has its data
+          summary: A task of {{ $labels.subject }} waits for its volume
+      - alert: SwarmVolumeFailed
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="volume_failed"})
+        for: 1m
+        annotations:
+          summary: Calls to the driver of volume {{ $labels.subject }} fail
+      - alert: SwarmVolumeInvalid
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="volume_invalid"})
+        for: 1h
+        annotations:
+          summary: Volume {{ $labels.subject }} has no valid access mode
+      - alert: SwarmPluginMissing
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="plugin_missing"})
+        for: 5m
+        annotations:
+          summary: Manager {{ $labels.subject }} lacks a driver that is in use
       - alert: SwarmVolumeMissed
         expr: max by (job, severity, subject) (swarm_doctor_finding{check="volume_missed"})
         for: 1m

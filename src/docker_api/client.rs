@@ -229,6 +229,9 @@ impl Client {
 
     list_and_lookup! { Config, config, get_config(GetConfigRequest { config_id }),
     configs, list_configs(ListConfigsRequest) }
+
+    list_and_lookup! { Volume, volume, get_volume(GetVolumeRequest { volume_id }),
+    volumes, list_volumes(ListVolumesRequest) }
 }
 
 fn redacted<T: Redact>(mut objects: Vec<T>, actor: &Actor) -> Vec<T> {

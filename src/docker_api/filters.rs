@@ -70,6 +70,18 @@ impl Filters {
         self.unset_or_any(key, |value| value == actual)
     }
 
+    /// Returns the value of the `dangling` filter, if it is set.
+    pub(crate) fn dangling(&self) -> Result<Option<bool>> {
+        match self.get("dangling").join(",").as_str() {
+            "" => Ok(None),
+            "true" | "1" => Ok(Some(true)),
+            "false" | "0" => Ok(Some(false)),
+            other => Err(Error::invalid(format!(
+                "invalid filter: 'dangling'='{other}'"
+            ))),
+        }
+    }
+
     /// Returns whether objects of the given runtime are listed. By default only containers are.
     pub(crate) fn allows_runtime(&self, runtime: &str) -> bool {
         if self.get("runtime").is_empty() {

@@ -19,6 +19,8 @@ pub(crate) trait Redact {
 
 impl Redact for Node {}
 impl Redact for Network {}
+/// Like local volumes, cluster volumes pass through the allow-list of the Engine's objects.
+impl Redact for Volume {}
 
 impl Redact for Cluster {
     fn redact(&mut self, _: &Scope) {

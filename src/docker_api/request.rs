@@ -183,6 +183,10 @@ impl Call {
         parse_unix_time(text).map(Some).ok_or_else(invalid)
     }
 
+    pub(crate) fn into_body(self) -> Bytes {
+        self.body
+    }
+
     /// Parses the body. An empty body is `null`.
     pub(crate) fn json(&self) -> Result<Value> {
         if self.body.is_empty() {

@@ -38,7 +38,9 @@ fn fuzz_docker_json() {
             let input = || Input::new(&body, version);
             let _ = merge_cluster_spec(&mut ClusterSpec::default(), input());
             let _ = input().decode::<NetworkSpec>();
+            let _ = models::new_volume_availability(input());
             let responses = [
+                models::new_volume_spec(input()).map(|spec| spec.to_json()),
                 input().decode::<ServiceSpec>().map(|spec| spec.to_json()),
                 input().decode::<NodeSpec>().map(|spec| spec.to_json()),
                 input().decode::<SecretSpec>().map(|spec| spec.to_json()),

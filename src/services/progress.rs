@@ -179,7 +179,7 @@ pub(crate) struct TaskScan {
     pub is_advancing: bool,
     /// The oldest current task that is not running yet.
     pub starting: Option<Arc<Task>>,
-    /// A current task that the allocator or the scheduler has refused.
+    /// A current task that the allocator, the scheduler or a volume's driver has refused.
     pub blocked: Option<Arc<Task>>,
     /// A task that has been told to stop, but is still running.
     pub stopping: Option<Arc<Task>>,
@@ -243,7 +243,9 @@ impl TaskScan {
         }
         self.updated += u64::from(is_running);
         self.is_unstable |= is_running && !is_old;
-        if state < ASSIGNED && !task.status().err.is_empty() {
+        // An assigned task is held back until its cluster volumes are attached.
+        let is_waiting = state < ASSIGNED || (state == ASSIGNED && !task.volumes.is_empty());
+        if is_waiting && !task.status().err.is_empty() {
             self.blocked.get_or_insert_with(|| task.clone());
         } else {
             self.is_advancing |= !is_running || task::is_job(service);

@@ -78,6 +78,46 @@ pub enum Remedy {
         volumes: Vec<String>,
         node: NodeRef,
     },
+    /// Create a cluster volume.
+    CreateVolume {
+        volume: String,
+    },
+    /// Create another cluster volume in a group.
+    AddToGroup {
+        group: String,
+    },
+    ActivateVolume {
+        volume: String,
+    },
+    MountReadOnly {
+        volume: String,
+    },
+    /// Remove the cause for which calls to a CSI plugin fail or hang.
+    RepairDriver {
+        driver: String,
+    },
+    /// Find out why a node does not let go of a cluster volume.
+    ReadEngineLog {
+        node: NodeRef,
+    },
+    /// Make a service stop a task before it starts the successor.
+    StopFirst {
+        service: String,
+    },
+    /// End another task's use of a cluster volume.
+    StopRival {
+        task: String,
+        volume: String,
+    },
+    /// Declare that a node is off for good, which frees its cluster volumes.
+    RemoveNode {
+        node: NodeRef,
+    },
+    /// Detach a cluster volume from a node that has not let go of it.
+    ReleaseClusterVolume {
+        volume: String,
+        node: NodeRef,
+    },
 }
 
 impl fmt::Display for Remedy {
@@ -155,6 +195,61 @@ impl fmt::Display for Remedy {
                 "to go on without the data on node {name}, which is then lost to the service, run \
                  `swarmctl volume release --node {id} {}`",
                 volumes.join(" ")
+            ),
+            Remedy::CreateVolume { volume } => write!(
+                f,
+                "run `docker volume create --driver PLUGIN --type mount {}`, which a stack file \
+                 does not do",
+                shell_word(volume)
+            ),
+            Remedy::AddToGroup { group } => write!(
+                f,
+                "run `docker volume create --driver PLUGIN --type mount --group {} NAME` for each \
+                 task that has no volume",
+                shell_word(group)
+            ),
+            Remedy::ActivateVolume { volume } => write!(
+                f,
+                "run `docker volume update --availability active {}`",
+                shell_word(volume)
+            ),
+            Remedy::MountReadOnly { volume } => {
+                write!(f, "add `readonly` to the mount of volume {volume}")
+            }
+            Remedy::RepairDriver { driver } => write!(
+                f,
+                "check plugin {driver} on the leader with `docker plugin ls` and `journalctl -u \
+                 docker`; the call is retried"
+            ),
+            Remedy::ReadEngineLog { node } => write!(
+                f,
+                "if that lasts, find the cause in `journalctl -u docker` on node {}",
+                node.name
+            ),
+            Remedy::StopFirst { service } => write!(
+                f,
+                "run `swarmctl service update --update-order stop-first --rollback-order \
+                 stop-first {service}`{IN_STACK_FILE}"
+            ),
+            Remedy::StopRival { task, volume } => write!(
+                f,
+                "scale down or move the service of task {task}, or mount `group:NAME` instead of \
+                 volume {volume} to give each task its own"
+            ),
+            Remedy::RemoveNode {
+                node: NodeRef { id, name },
+            } => write!(
+                f,
+                "if node {name} is powered off for good, run `swarmctl node rm --force {id}`"
+            ),
+            Remedy::ReleaseClusterVolume {
+                volume,
+                node: NodeRef { id, name },
+            } => write!(
+                f,
+                "if node {name} can no longer write to the volume, run `swarmctl volume release \
+                 --node {id} {}`",
+                shell_word(volume)
             ),
         }
     }

@@ -219,7 +219,7 @@ fn fips_cluster_is_read_but_not_imported() {
 }
 
 #[test]
-fn csi_volumes_are_imported_with_a_warning() {
+fn cluster_volumes_are_imported() {
     let mut writer = sample(Cipher::Secretbox);
     let mut volume = Volume {
         id: "v".into(),
@@ -234,8 +234,10 @@ fn csi_volumes_are_imported_with_a_warning() {
         &request(StoreActionKind::StoreActionCreate, [Target::Volume(volume)]),
     );
     writer.flush();
-    assert!(run(&writer.dir, TAKEOVER).contains("keeps CSI volumes"));
-    assert_eq!(json(&writer.dir, "ls new volume")[0]["id"], "v");
+    run(&writer.dir, TAKEOVER);
+    let listed = json(&writer.dir, "ls new volume");
+    assert_eq!(listed[0]["id"], "v");
+    assert_eq!(listed[0]["detail"], "csi ACTIVE, not created");
 }
 
 #[test]

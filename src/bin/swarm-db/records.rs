@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use swarm_manager::api::admin::{LocalVolume, VolumePin};
+use swarm_manager::api::admin::{ClusterVolumeState, LocalVolume, VolumePin};
 use swarm_manager::api::pair;
 use swarm_manager::api::time::rfc3339_secs;
 use swarm_manager::api::types::Resource;
@@ -12,18 +12,23 @@ use swarm_manager::services::records::read;
 use swarm_manager::storage::inspect::{ObjectLine, line};
 use swarm_manager::storage::{AnyObject, Table};
 
+/// Maximum number of nodes in the summary of a volume.
+const LISTED_MAX: usize = 2;
+
 /// A kind of record that is listed like a table.
 #[derive(Clone, Copy, PartialEq, Serialize, strum_macros::IntoStaticStr)]
 #[serde(rename_all = "kebab-case")]
 #[strum(serialize_all = "kebab-case")]
 pub enum RecordKind {
+    ClusterVolume,
     History,
     LocalVolume,
     Pair,
 }
 
 impl RecordKind {
-    pub const ALL: [RecordKind; 3] = [
+    pub const ALL: [RecordKind; 4] = [
+        RecordKind::ClusterVolume,
         RecordKind::History,
         RecordKind::LocalVolume,
         RecordKind::Pair,
@@ -36,7 +41,9 @@ impl RecordKind {
     /// Returns the table of the objects that hold such records.
     pub fn table(self) -> Table {
         match self {
-            RecordKind::History | RecordKind::LocalVolume => Table::Resource,
+            RecordKind::ClusterVolume | RecordKind::History | RecordKind::LocalVolume => {
+                Table::Resource
+            }
             RecordKind::Pair => Table::Node,
         }
     }
@@ -50,6 +57,14 @@ pub fn summarize(object: &AnyObject) -> Option<(RecordKind, ObjectLine)> {
             Some((RecordKind::History, history_line(resource)?))
         }
         AnyObject::Resource(resource) => {
+            if let Some(state) = read::<ClusterVolumeState>(resource) {
+                let line = ObjectLine {
+                    name: resource.id.clone(),
+                    detail: attachments_text(&state),
+                    ..line(object)
+                };
+                return Some((RecordKind::ClusterVolume, line));
+            }
             if let Some(pin) = read::<VolumePin>(resource) {
                 let line = ObjectLine {
                     name: format!("constraints/{}", pin.service),
@@ -116,8 +131,16 @@ fn history_line(resource: &Resource) -> Option<ObjectLine> {
     })
 }
 
+fn attachments_text(state: &ClusterVolumeState) -> String {
+    if !state.error.is_empty() {
+        return "the last call failed".to_owned();
+    }
+    let nodes = state.csi_node_ids.iter();
+    let nodes = nodes.map(|(node_id, csi_id)| format!("on {node_id} as {csi_id}"));
+    crate::print::join_first(LISTED_MAX, nodes)
+}
+
 fn copies_text(volume: &LocalVolume) -> String {
-    const LISTED_MAX: usize = 2;
     let copies = volume.copies.iter().map(|copy| {
         let place = if copy.left_behind { "left on" } else { "on" };
         format!("{} {place} {}", copy.service, copy.node_id)

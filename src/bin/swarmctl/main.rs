@@ -98,7 +98,7 @@ enum Command {
     /// Networks: create, list, inspect, remove
     #[command(subcommand)]
     Network(network::Command),
-    /// Local volumes: list and release the nodes that hold them
+    /// Local and cluster volumes: list and release the nodes that hold them
     #[command(subcommand)]
     Volume(volume::Command),
     /// Secrets: create, rotate, list, remove

@@ -1,4 +1,4 @@
-//! `swarmctl volume`: the records of which nodes hold local volumes.
+//! `swarmctl volume`: the nodes that hold local and cluster volumes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,25 +7,38 @@ use anyhow::bail;
 use crate::context::Context;
 use crate::resolve::Names;
 use swarm_manager::api::admin::{
-    ListLocalVolumesRequest, ListLocalVolumesResponse, LocalVolume, ReleaseVolumeRequest,
-    VolumeCopy,
+    ClusterVolumeSummary, ListLocalVolumesRequest, ListLocalVolumesResponse, LocalVolume,
+    ReleaseVolumeRequest, VolumeCopy,
 };
 use swarm_manager::cells;
 use swarm_manager::cli::output::{print_line, print_text_or_message, table};
 
+const CLUSTER_COLUMNS: [&str; 6] = [
+    "CLUSTER VOLUME",
+    "DRIVER",
+    "AVAILABILITY",
+    "NODE",
+    "STATE",
+    "ERROR",
+];
+
 #[derive(clap::Subcommand)]
 pub enum Command {
-    /// List the nodes on which replicas have used local volumes
+    /// List the nodes on which replicas have used local volumes, and the cluster volumes
     Ls,
-    /// Give up the data of volumes, so that waiting tasks start elsewhere without it
+    /// Stop waiting for the node that has a volume, so that tasks start elsewhere
     ///
-    /// Also clears the warning about data that was left behind. A copy that a task uses on a node
-    /// that is not down is kept. No data is deleted.
+    /// Tasks start without the data of a local volume. This also clears the warning about data that
+    /// was left behind. A copy that a task uses on a node that is not down is kept. No data is
+    /// deleted.
+    ///
+    /// A cluster volume is detached from nodes that are down, or with --node from one that fails to
+    /// unmount it. Make sure that the node is off: if it still writes, the data gets corrupted.
     #[command(after_help = "Example:\n  swarmctl volume release shop_data --node worker-1")]
     Release {
         #[arg(required = true)]
         volumes: Vec<String>,
-        /// Give up only the data on this node, which may have been removed
+        /// Release only from this node, which may have been removed
         #[arg(long)]
         node: Option<String>,
     },
@@ -64,8 +77,35 @@ async fn list(context: &mut Context) -> anyhow::Result<()> {
             ]
         })
     });
-    let text = table(&["NAME", "SERVICE", "SLOT", "NODE", "DATA"], rows);
-    print_text_or_message(context.format, &text, &response)
+    let mut tables = Vec::new();
+    if !response.volumes.is_empty() || response.cluster_volumes.is_empty() {
+        tables.push(table(&["NAME", "SERVICE", "SLOT", "NODE", "DATA"], rows));
+    }
+    if !response.cluster_volumes.is_empty() {
+        let volumes = response.cluster_volumes.iter();
+        let rows = volumes.flat_map(|volume| cluster_rows(&names, volume));
+        tables.push(table(&CLUSTER_COLUMNS, rows));
+    }
+    print_text_or_message(context.format, &tables.join("\n"), &response)
+}
+
+/// Returns a row for each node that has the volume, or one without a node.
+fn cluster_rows(names: &Names, volume: &ClusterVolumeSummary) -> Vec<Vec<String>> {
+    let row = |node: &str, state: &str, error: &str| {
+        cells![
+            volume.name,
+            volume.driver,
+            volume.availability,
+            node,
+            state,
+            error
+        ]
+    };
+    if volume.attachments.is_empty() {
+        return vec![row("-", &volume.state, &volume.error)];
+    }
+    let attachments = volume.attachments.iter();
+    Vec::from_iter(attachments.map(|it| row(&names.node(&it.node_id), &it.state, &it.error)))
 }
 
 async fn release(
@@ -74,19 +114,16 @@ async fn release(
     node: Option<String>,
 ) -> anyhow::Result<()> {
     let names = Names::load(context).await?;
+    let listed = records(context).await?;
     let node_id = match node {
-        Some(reference) => match Vec::from_iter(holders(context, &reference).await?).as_slice() {
-            [id] => id.clone(),
-            [] => bail!("no volume is recorded on node {reference}; see `swarmctl volume ls`"),
-            ids => bail!(
-                "several nodes are named {reference}; use an ID: {}",
-                ids.join(", ")
-            ),
-        },
+        Some(reference) => find_holder(&names, &listed, &reference)?,
         None => String::new(),
     };
-    let before = records(context).await?.volumes;
-    let is_recorded = |name: &String| before.iter().any(|volume| volume.name == *name);
+    let before = listed.volumes;
+    let is_recorded = |name: &String| {
+        before.iter().any(|volume| volume.name == *name)
+            || listed.cluster_volumes.iter().any(|it| it.name == *name)
+    };
     if let Some(name) = volumes.iter().find(|name| !is_recorded(name)) {
         bail!("record of volume {name} not found; see `swarmctl volume ls`");
     }
@@ -105,9 +142,32 @@ async fn release(
                 );
             }
         }
+        for node in response.detached_node_ids.iter().map(|id| names.node(id)) {
+            eprintln!("Detaching volume {name} from node {node}, without waiting for that node.");
+        }
         print_line(name)?;
     }
     Ok(())
+}
+
+/// Returns the ID of the one node that has this ID or name, and a local or cluster volume.
+fn find_holder(
+    names: &Names,
+    listed: &ListLocalVolumesResponse,
+    reference: &str,
+) -> anyhow::Result<String> {
+    let mut ids = local_holders(names, &listed.volumes, reference);
+    let attachments = listed.cluster_volumes.iter().flat_map(|it| &it.attachments);
+    let attached = attachments.map(|attachment| attachment.node_id.clone());
+    ids.extend(attached.filter(|id| id == reference || names.node(id) == reference));
+    match Vec::from_iter(ids).as_slice() {
+        [id] => Ok(id.clone()),
+        [] => bail!("no volume is recorded on node {reference}; see `swarmctl volume ls`"),
+        ids => bail!(
+            "several nodes are named {reference}; use an ID: {}",
+            ids.join(", ")
+        ),
+    }
 }
 
 /// Says what a task does without `copy`, one of the copies in `released`. `before` has all records
@@ -159,17 +219,22 @@ pub async fn homes_on(
     Ok(homes)
 }
 
-/// Returns the IDs of the nodes, existing or removed, that hold volumes and have this ID or name.
+/// Returns the IDs of the nodes, existing or removed, that hold local volumes and have this ID or
+/// name.
 pub async fn holders(context: &mut Context, reference: &str) -> anyhow::Result<BTreeSet<String>> {
     let names = Names::load(context).await?;
-    let volumes = records(context).await?.volumes.into_iter();
-    let copies = volumes.flat_map(|volume| volume.copies);
+    let volumes = records(context).await?.volumes;
+    Ok(local_holders(&names, &volumes, reference))
+}
+
+fn local_holders(names: &Names, volumes: &[LocalVolume], reference: &str) -> BTreeSet<String> {
+    let copies = volumes.iter().flat_map(|volume| &volume.copies);
     let named = copies.filter(|copy| {
         copy.node_id == reference
             || copy.hostname == reference
             || names.node(&copy.node_id) == reference
     });
-    Ok(named.map(|copy| copy.node_id).collect())
+    named.map(|copy| copy.node_id.clone()).collect()
 }
 
 /// Returns the name of a copy's node, or the name that it had before it was removed.

@@ -47,12 +47,14 @@ pub(super) const ENGINE_FIELDS: Shown = Shown {
         "Containers",
         "Scope",
         "Mountpoint",
+        "Warnings",
     ],
     in_part: &[
         ("State", STATE),
         ("Config", CONFIG),
         ("HostConfig", HOST_CONFIG),
         ("Volumes", VOLUME),
+        ("ClusterVolume", CLUSTER_VOLUME),
     ],
 };
 const STATE: Shown = Shown {
@@ -100,10 +102,43 @@ const VOLUME: Shown = Shown {
         "Mountpoint",
         "CreatedAt",
     ],
-    in_part: &[],
+    in_part: &[("ClusterVolume", CLUSTER_VOLUME)],
+};
+/// Leaves out mount flags and the driver's contexts, which may hold credentials.
+const CLUSTER_VOLUME: Shown = Shown {
+    whole: &["ID", "Version", "CreatedAt", "UpdatedAt"],
+    in_part: &[
+        ("Spec", VOLUME_SPEC),
+        ("PublishStatus", Shown::only(&["NodeID", "State"])),
+        (
+            "Info",
+            Shown::only(&["CapacityBytes", "AccessibleTopology"]),
+        ),
+    ],
+};
+const VOLUME_SPEC: Shown = Shown {
+    whole: &[
+        "Group",
+        "AccessibilityRequirements",
+        "CapacityRange",
+        "Secrets",
+        "Availability",
+    ],
+    in_part: &[("AccessMode", ACCESS_MODE)],
+};
+const ACCESS_MODE: Shown = Shown {
+    whole: &["Scope", "Sharing", "BlockVolume"],
+    in_part: &[("MountVolume", Shown::only(&["FsType"]))],
 };
 
 impl Shown {
+    const fn only(whole: &'static [&'static str]) -> Shown {
+        Shown {
+            whole,
+            in_part: &[],
+        }
+    }
+
     /// Removes all other members from an object, or from each object of an array.
     pub(super) fn apply(&self, value: &mut Value) {
         match value {

@@ -14,6 +14,7 @@ mod swarm;
 mod task;
 #[cfg(test)]
 mod tests;
+mod volume;
 
 pub use json::ToJson;
 pub(crate) use json::{Codec, Fields, Prefix, decode_body, read_body};
@@ -25,3 +26,4 @@ pub(crate) use node::{AVAILABILITY, MEMBERSHIP, REACHABILITY, ROLE};
 pub(crate) use service::{ServiceView, UPDATE_STATE, runtime_name};
 pub use service::{container_of, mode_name};
 pub(crate) use swarm::{Swarm, merge_cluster_spec};
+pub(crate) use volume::{is_cluster_volume, new_volume_availability, new_volume_spec};

@@ -65,5 +65,4 @@ output!(ManagerStatus {
 
 output!(NodeStatus { "State" => state: NODE_STATE, "Message" => message, "Addr" => addr });
 output!(PluginDescription { "Type" => r#type, "Name" => name });
-output!(Topology { "Segments" => segments });
 output!(Peer { "NodeID" => node_id: Always, "Addr" => addr: Always });

@@ -2,8 +2,8 @@
 //! routes are served by [`Api`] and the rest is forwarded to the Engine.
 //!
 //! Routing is per request, because clients reuse connections. Forwarding depends on neither quorum
-//! nor the node's state. System, network and event routes combine the responses of [`Api`] and the
-//! Engine. [`standalone`] puts a second process in front, which shares the route table.
+//! nor the node's state. System, network, volume and event routes combine the responses of [`Api`]
+//! and the Engine. [`standalone`] puts a second process in front, which shares the route table.
 
 mod backends;
 mod events;
@@ -11,7 +11,10 @@ mod networks;
 pub(crate) mod standalone;
 mod system;
 pub(super) mod table;
+#[cfg(test)]
+mod tests;
 mod upstream;
+mod volumes;
 
 use axum::Router;
 use axum::extract::Request;
@@ -64,6 +67,7 @@ async fn route(backends: &Backends, request: Request) -> Result<Response> {
         Route::Networks(rest) if backends.api.state().channel().is_ok() => {
             networks::route(backends, &rest, request).await
         }
+        Route::Volumes(rest) => volumes::route(backends, &rest, request).await,
         Route::Networks(_) | Route::Engine => backends.engine.forward(request).await,
     }
 }

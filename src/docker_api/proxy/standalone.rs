@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::table::Route;
 use super::upstream::{self, Upstream};
+use super::volumes::{self, Wanted};
 use super::{into_router, system};
 use crate::docker_api::request::decode_path;
 use crate::docker_api::{Error, Result, USER_HEADER};
@@ -122,6 +123,17 @@ impl Proxy {
                         .map(|body| Body::from_stream(body.into_data_stream().take_until(back))),
                 )
             }
+            Route::Volumes(rest) => match (request.method().as_str(), rest.as_str()) {
+                ("GET", "") => {
+                    let local = self.engine.get(&uri).await?;
+                    Ok(volumes::without_cluster(&local, &error))
+                }
+                ("POST", _) => match volumes::read_create(request).await? {
+                    (Wanted::Local, request) => self.engine.forward(request).await,
+                    (Wanted::Cluster, _) => Err(error),
+                },
+                _ => self.engine.forward(request).await,
+            },
             Route::Engine | Route::Ping | Route::Version | Route::Networks(_) => {
                 self.engine.forward(request).await
             }

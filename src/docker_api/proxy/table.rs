@@ -30,6 +30,8 @@ pub(crate) enum Route {
     Events,
     /// `/networks/{0}`.
     Networks(String),
+    /// `/volumes/{0}`.
+    Volumes(String),
 }
 
 impl Route {
@@ -48,6 +50,10 @@ impl Route {
             ("GET", "events", "") => Route::of_events(uri),
             ("GET" | "DELETE", "networks", _) | ("POST", "networks", "create" | "prune") => {
                 Route::Networks(rest.to_owned())
+            }
+            ("PUT", "volumes", _) => Route::Swarm,
+            ("GET" | "DELETE", "volumes", _) | ("POST", "volumes", "create") => {
+                Route::Volumes(rest.to_owned())
             }
             _ => Route::Engine,
         }
@@ -93,6 +99,9 @@ mod tests {
             ("HEAD", "/_ping", Route::Ping),
             ("DELETE", "/networks/a%20b", Route::Networks("a b".into())),
             ("POST", "/networks/a/connect", Route::Engine),
+            ("PUT", "/volumes/a", Route::Swarm),
+            ("DELETE", "/volumes/a", Route::Volumes("a".into())),
+            ("POST", "/volumes/prune", Route::Engine),
         ] {
             let route = Route::of(&method.parse().unwrap(), &uri.parse().unwrap());
             assert_eq!(route, expected, "{method} {uri}");

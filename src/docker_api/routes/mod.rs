@@ -10,6 +10,7 @@ mod services;
 mod swarm;
 mod system;
 mod tasks;
+mod volumes;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,6 +65,7 @@ pub(crate) async fn dispatch(cx: &Context, call: &Call) -> Result<Response> {
     let route_min = match segments[..] {
         ["secrets", ..] | ["networks", "prune"] => ApiVersion(1, 25),
         ["configs" | "distribution", ..] => ApiVersion(1, 30),
+        ["volumes", ..] if call.method == http::Method::PUT => ApiVersion(1, 42),
         _ => min,
     };
     if version < route_min {
@@ -143,6 +145,12 @@ async fn route(cx: &Context, call: &Call, segments: &[&str]) -> Result<Response>
         ("POST", ["configs", id, "update"]) => secrets::update_config(client?, call, id).await,
         ("DELETE", ["configs", id]) => secrets::remove_config(client?, id).await,
 
+        ("GET", ["volumes"]) => volumes::list(client.ok(), call).await,
+        ("GET", ["volumes", id]) => volumes::inspect(client.ok(), call, id).await,
+        ("POST", ["volumes", "create"]) => volumes::create(client, call).await,
+        ("PUT", ["volumes", id]) => volumes::update(client?, call, id).await,
+        ("DELETE", ["volumes", id]) => volumes::remove(client.ok(), call, id).await,
+
         _ => stub_engine_route(call, segments),
     }
 }
@@ -153,7 +161,6 @@ fn stub_engine_route(call: &Call, segments: &[&str]) -> Result<Response> {
     let missing = |message: String| Err(Error::not_found(message));
     match (call.method.as_str(), segments) {
         ("GET", ["containers" | "images", "json"] | ["plugins"]) => Ok(json(&json!([]))),
-        ("GET", ["volumes"]) => Ok(json(&json!({ "Volumes": [], "Warnings": null }))),
         ("GET", ["system", "df"]) => Ok(json(&json!({
             "LayersSize": 0, "Images": [], "Containers": [], "Volumes": [], "BuildCache": [],
         }))),
@@ -164,7 +171,6 @@ fn stub_engine_route(call: &Call, segments: &[&str]) -> Result<Response> {
         ("GET", ["plugins", name @ .., "json"]) => {
             missing(format!("plugin {:?} not found", name.join("/")))
         }
-        ("GET", ["volumes", name]) => missing(format!("get {name}: no such volume")),
         (_, ["containers" | "images" | "plugins" | "volumes" | "exec", ..])
         | ("POST", ["build" | "commit" | "session" | "grpc" | "auth", ..])
         | ("POST", ["networks", _, "connect" | "disconnect"]) => Err(Error::needs_engine(

@@ -81,16 +81,7 @@ pub(crate) async fn list(client: Option<Client>, call: &Call) -> Result<Response
         return Err(Error::invalid(format!("invalid filter: 'type'='{other}'")));
     }
     // A network is dangling if no service uses it and it is not the ingress network.
-    let wants_dangling = match filters.get("dangling").join(",").as_str() {
-        "" => None,
-        "true" | "1" => Some(true),
-        "false" | "0" => Some(false),
-        other => {
-            return Err(Error::invalid(format!(
-                "invalid filter: 'dangling'='{other}'"
-            )));
-        }
-    };
+    let wants_dangling = filters.dangling()?;
     let Some(client) = client else {
         return Ok(json(&json!([])));
     };

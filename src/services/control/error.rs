@@ -71,11 +71,6 @@ impl ControlError {
         }
     }
 
-    /// Returns the error for an unimplemented feature.
-    pub(crate) fn not_available(feature: &str) -> ControlError {
-        ControlError::Unimplemented(format!("{feature}: not available yet"))
-    }
-
     /// Returns whether the error may depend on the stored state, in which case a manager whose
     /// store is stale could return it wrongly.
     pub(super) fn depends_on_state(&self) -> bool {
@@ -213,11 +208,6 @@ mod tests {
                 ControlError::precondition("reason"),
                 Code::FailedPrecondition,
                 "reason",
-            ),
-            (
-                ControlError::not_available("volumes"),
-                Code::Unimplemented,
-                "volumes: not available yet",
             ),
             (
                 ControlError::ResourceExhausted(text()),

@@ -2,7 +2,7 @@
 
 use tonic::{Request, Response, Status};
 
-use super::{ControlError, ControlResult, ControlService};
+use super::ControlService;
 use crate::api::types::*;
 
 /// Implements each method by calling the handler of the same name. A handler receives only the
@@ -38,17 +38,6 @@ macro_rules! control_service {
                 let control = self.acting_for(&request)?;
                 let result = ControlService::$meta(&control, request).await;
                 control.finish(stringify!($meta), result)
-            })+
-        }
-    };
-}
-
-/// Defines handlers that return UNIMPLEMENTED.
-macro_rules! not_available {
-    ($($method:ident($request:ty) -> $response:ty: $feature:literal;)+) => {
-        impl ControlService {
-            $(async fn $method(&self, _request: $request) -> ControlResult<Response<$response>> {
-                Err(ControlError::not_available($feature))
             })+
         }
     };
@@ -100,10 +89,4 @@ control_service! {
     list_services(ListServicesRequest) -> ListServicesResponse;
     list_tasks(ListTasksRequest) -> ListTasksResponse;
     list_volumes(ListVolumesRequest) -> ListVolumesResponse;
-}
-
-not_available! {
-    create_volume(CreateVolumeRequest) -> CreateVolumeResponse: "creating volumes";
-    update_volume(UpdateVolumeRequest) -> UpdateVolumeResponse: "updating volumes";
-    remove_volume(RemoveVolumeRequest) -> RemoveVolumeResponse: "removing volumes";
 }

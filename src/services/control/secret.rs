@@ -12,7 +12,8 @@ use super::validate::labels;
 use super::{ControlService, METADATA_ROTATE, create_named, present, required, versions};
 use crate::api::types::*;
 use crate::api::{ids, validate};
-use crate::services::secret_driver::{SECRET_BYTES_LIMIT, SecretDrivers};
+use crate::services::plugins::PluginType;
+use crate::services::secret_driver::SECRET_BYTES_LIMIT;
 use crate::storage::{By, ReadTx, Tx};
 
 impl ControlService {
@@ -22,10 +23,10 @@ impl ControlService {
     ) -> ControlResult<Response<CreateSecretResponse>> {
         let spec = self.admit(request.spec).await?;
         check_spec(&spec)?;
-        if let Some(driver) = &spec.driver
-            && let Err(error) = SecretDrivers::default().resolve(&driver.name)
-        {
-            return Err(ControlError::InvalidArgument(error.to_string()));
+        if let Some(driver) = &spec.driver {
+            let kind = PluginType::SecretProvider;
+            let socket = self.plugins.resolve(&driver.name, kind).await;
+            socket.map_err(|error| ControlError::InvalidArgument(error.to_string()))?;
         }
 
         let secret = Secret {
@@ -81,8 +82,8 @@ impl ControlService {
         let candidates = self.rollback_candidates().await?;
         let remove = move |tx: &mut Tx| {
             let secret = versions::fetch::<Secret>(&*tx, &request.secret_id)?;
-            versions::remove(tx, Arc::clone(&secret), candidates)?;
-            reject_used_by_volume(tx, &secret.id, &secret.spec().annotations().name)
+            reject_used_by_volume(tx, &secret)?;
+            versions::remove(tx, secret, candidates)
         };
         self.update(remove).await?;
         Ok(Response::new(RemoveSecretResponse {}))
@@ -110,10 +111,14 @@ impl Scan for ListSecretsRequest {
     }
 }
 
-fn reject_used_by_volume(tx: &Tx, id: &str, name: &str) -> ControlResult<()> {
+/// Fails if a volume lists the secret or one of its old versions.
+fn reject_used_by_volume(tx: &Tx, secret: &Secret) -> ControlResult<()> {
+    let name = &secret.spec().annotations().name;
+    let old = versions::old_versions::<Secret>(tx, name)?;
+    let is_version = |id: &String| *id == secret.id || old.iter().any(|old| old.id == *id);
     for volume in tx.find::<Volume>(By::All)? {
         let spec = volume.spec();
-        if spec.secrets.iter().any(|secret| secret.secret == id) {
+        if spec.secrets.iter().any(|listed| is_version(&listed.secret)) {
             return Err(ControlError::InvalidArgument(format!(
                 "secret '{name}' is in use by the following volume: {}",
                 spec.annotations().name

@@ -12,6 +12,7 @@ use crate::api::types::{Network, Node, Service, Task, TaskState, node_status};
 use crate::api::{naming, time};
 use crate::services::allocator;
 use crate::services::control::ControlResult;
+use crate::services::csi;
 use crate::services::diagnosis::Diagnosis;
 use crate::services::orchestrator::history::has_exited;
 use crate::services::orchestrator::lifecycle::SlotKey;
@@ -145,7 +146,7 @@ fn explain_volumes(
     };
     let scheduler = context.scheduler;
     let wait = scheduler.with_homes(|homes| Diagnosis::of_wait_for_data(homes, &service, task));
-    let Some(wait) = wait else {
+    let Some(wait) = wait.or(csi::diagnosis::of_wait(context.view, &service, task)?) else {
         let decision = scheduler.decide(task);
         if !matches!(decision, Decision::Anywhere { .. }) {
             explanation.summary += &format!("; it {decision}");
@@ -285,6 +286,10 @@ fn explain_start_delay(
 fn explain_starting(context: &ExplainContext<'_>, task: &Task, explanation: &mut TaskExplanation) {
     let message = task.status().message.as_str();
     explanation.summary = match task::observed_state(task) {
+        ASSIGNED if !task.volumes.is_empty() => format!(
+            "node {} starts it once its volumes are attached",
+            explanation.node_name
+        ),
         ASSIGNED => format!("node {} has not accepted it yet", explanation.node_name),
         _ => format!("node {} is starting it: {message}", explanation.node_name),
     };
@@ -293,6 +298,12 @@ fn explain_starting(context: &ExplainContext<'_>, task: &Task, explanation: &mut
     if time_in_state.is_some_and(|elapsed| elapsed >= SLOW_START_THRESHOLD) {
         let help = format!("check the log of node {}", explanation.node_name);
         explanation.help.push(help);
+    }
+    if task.status().state() == TaskState::Preparing && !task.volumes.is_empty() {
+        explanation.help.push(format!(
+            "if a cluster volume cannot be mounted, only `journalctl -u docker` on node {} says so",
+            explanation.node_name
+        ));
     }
 }
 

@@ -6,6 +6,7 @@ use crate::api::admin::{RejectedNode, RejectionReport, Shortage as ShortageInfo}
 use crate::api::constraint::unknown_key_warning;
 use crate::api::naming::node_display_name;
 use crate::api::types::TaskSpec;
+use crate::services::csi::claims::{Cause, Obstacle};
 use crate::services::scheduler::requirements::rejection::{Reason, Resource, Shortage};
 use crate::services::scheduler::survey::{ExampleNode, RejectionGroup};
 use crate::storage::dir::remedy::shell_word;
@@ -102,6 +103,15 @@ pub(crate) fn reason(group: &RejectionGroup, spec: &TaskSpec) -> String {
         Reason::Platform(os, architecture) => format!("of another platform ({os}/{architecture})"),
         Reason::HostPort(used) => format!("with port {} in use", port_text(used)),
         Reason::MaxReplicas(max) => format!("at the limit of {max} per node"),
+        Reason::ClusterVolume(obstacle) => {
+            let volume = &obstacle.volume;
+            match obstacle.cause {
+                Cause::NoDriver => format!("without the CSI plugin {}", obstacle.detail),
+                Cause::Limit => "at the CSI plugin's limit of volumes".to_owned(),
+                Cause::Topology => format!("outside the topology of volume {volume}"),
+                _ => format!("on which volume {volume} is not available"),
+            }
+        }
     }
 }
 
@@ -114,6 +124,7 @@ fn suggestion(group: &RejectionGroup, spec: &TaskSpec) -> Option<String> {
     let first = names.first().map_or("NODE", String::as_str);
     Some(match &group.reason {
         Reason::Volume(_) => return None,
+        Reason::ClusterVolume(obstacle) => return volume_suggestion(obstacle, &group.examples),
         Reason::Down | Reason::Unreachable => format!("restart {}", names.join(", ")),
         Reason::Drained | Reason::Paused => format!("swarmctl node activate {first}"),
         Reason::NoProcessExecutor => {
@@ -154,6 +165,40 @@ fn suggestion(group: &RejectionGroup, spec: &TaskSpec) -> Option<String> {
             "add a node, or raise the limit (--replicas-max-per-node)".to_owned()
         }
     })
+}
+
+/// Suggests how to make nodes suitable for a cluster volume. A cause that lies with the volume has a
+/// diagnosis instead.
+fn volume_suggestion(obstacle: &Obstacle, examples: &[ExampleNode]) -> Option<String> {
+    let Obstacle { volume, detail, .. } = obstacle;
+    let outdated = examples.iter().find_map(|example| {
+        let version = &example.node.description().engine().engine_version;
+        lacks_csi(version).then(|| (node_display_name(&example.node), version))
+    });
+    Some(match (obstacle.cause, outdated) {
+        (Cause::NoDriver, Some((name, version))) => format!(
+            "Docker Engine {version} on node {name} cannot use CSI plugins; upgrade it to 28 or \
+             newer, and install the plugin {detail}"
+        ),
+        (Cause::NoDriver, None) => format!(
+            "install and enable the plugin {detail} on a node, which reports it within 20 s"
+        ),
+        (Cause::Limit, _) => "add a node, or move other cluster volumes away".to_owned(),
+        (Cause::Topology, _) => format!(
+            "add a node whose labels match the AccessibleTopology in `docker volume inspect {}`",
+            shell_word(volume)
+        ),
+        _ => return None,
+    })
+}
+
+/// Returns true for the releases of Docker Engine that never report a CSI plugin.
+fn lacks_csi(engine_version: &str) -> bool {
+    let mut numbers = engine_version.split('.').map(str::parse::<u32>);
+    let (Some(Ok(major)), Some(Ok(minor))) = (numbers.next(), numbers.next()) else {
+        return false;
+    };
+    (1..23).contains(&major) || ((26, 1)..=(27, 3)).contains(&(major, minor))
 }
 
 /// Lists the node count per reason, such as `3 with less than 2 GiB of memory free, 1 drained`.
@@ -217,6 +262,17 @@ fn rejected_node(example: &ExampleNode) -> RejectedNode {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn engines_without_csi_are_recognized() {
+        let lacking = ["20.10.24", "26.1.5+dfsg1", "27.3.1"];
+        assert!(lacking.into_iter().all(lacks_csi));
+        assert!(
+            !["26.0.2", "27.4.0", "28.5.2", "dev", ""]
+                .into_iter()
+                .any(lacks_csi)
+        );
+    }
 
     #[test]
     fn amounts_are_short_and_never_rounded_up() {

@@ -486,7 +486,9 @@ pub(crate) fn stack_objects<T: StoreObject>(
 fn stack_histories(view: &ReadTx, stack: &str) -> Result<Vec<Vec<HistoryRecord>>, StoreError> {
     let mut objects = BTreeSet::new();
     each_record(view, |record| {
-        if record.stack == stack && Verb::of(&record) != Verb::Purge {
+        // A cluster volume outlives its stack, and its data cannot be restored.
+        let is_volume = record.kind == Table::Volume.name();
+        if record.stack == stack && !is_volume && Verb::of(&record) != Verb::Purge {
             objects.insert((record.kind, lower(&record.name)));
         }
     })?;

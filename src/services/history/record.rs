@@ -313,6 +313,14 @@ fn summary(before: &AnyObject, after: &AnyObject) -> Vec<String> {
             add(old.spec().availability() != state, state.as_str_name());
             add(old.spec().desired_role() != role, role.as_str_name());
         }
+        (AnyObject::Volume(old), AnyObject::Volume(new)) => {
+            let state = new.spec().availability();
+            add(old.spec().availability() != state, state.as_str_name());
+            for status in &new.publish_status {
+                let text = format!("released from node {}", status.node_id);
+                add(!old.publish_status.contains(status), &text);
+            }
+        }
         (AnyObject::Resource(old), AnyObject::Resource(new)) => {
             let is_volume = new.kind == LocalVolume::KIND;
             add(
@@ -344,10 +352,12 @@ fn differs(before: &AnyObject, after: &AnyObject) -> bool {
     }
 }
 
-/// Returns false for a network that is being removed and for a superseded secret or config.
+/// Returns false for a network or volume that is being removed, and for a superseded secret or
+/// config.
 pub(super) fn is_current(object: &AnyObject) -> bool {
     match object {
         AnyObject::Network(network) => !network.pending_delete,
+        AnyObject::Volume(volume) => !volume.pending_delete,
         AnyObject::Secret(_) | AnyObject::Config(_) => object
             .annotations()
             .is_none_or(|annotations| !annotations.labels.contains_key(VERSION_OF_LABEL)),
@@ -366,7 +376,7 @@ fn subject(object: &AnyObject) -> Option<(&'static str, String)> {
             Some(("token", token.id.clone()))
         }
         AnyObject::Resource(row) => Some(("volume", records::read::<LocalVolume>(row)?.name)),
-        AnyObject::Extension(_) | AnyObject::Task(_) | AnyObject::Volume(_) => None,
+        AnyObject::Extension(_) | AnyObject::Task(_) => None,
         _ => Some((object.table().name(), object.name()?.into_owned())),
     }
 }
@@ -425,6 +435,7 @@ pub(super) fn describe(
         }
         AnyObject::Network(network) => encode!(Network, network.spec().clone()),
         AnyObject::Node(node) => encode!(Node, node.spec().clone()),
+        AnyObject::Volume(volume) => encode!(Volume, volume.spec().clone()),
         _ => Vec::new(),
     };
     let (kind, name) = subject(object).unwrap_or_default();

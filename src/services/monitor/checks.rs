@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use super::drivers::{VolumeFacts, VolumeFault};
 use super::facts::{Facts, Manager};
 use super::kinds::Kind;
 use super::workload::{REASON_ADDRESSES, ServiceFacts, Workload, age_secs};
@@ -79,6 +80,7 @@ pub(super) fn evaluate(facts: &Facts) -> Vec<Finding> {
     for manager in facts.managers() {
         checks.disk(manager);
         checks.host(manager);
+        checks.plugins(manager);
         checks.backups(manager);
         checks.notifications(manager);
     }
@@ -88,6 +90,7 @@ pub(super) fn evaluate(facts: &Facts) -> Vec<Finding> {
     checks.copied_nodes();
     checks.addresses();
     checks.older_managers();
+    checks.cluster_volumes();
     let problems = data_problems(&facts.workload).into_iter();
     checks.findings.extend(problems.map(Problem::into_finding));
     for service in facts.workload.services.values() {
@@ -151,14 +154,20 @@ fn data_problems(workload: &Workload) -> Vec<Problem> {
         let name = service.name();
         for wait in service.data.waits.values() {
             let diagnosis = &wait.diagnosis;
-            if !diagnosis.may_pass || workload.now.saturating_sub(wait.since) > PENDING_SECS_MAX {
+            let age_secs = workload.now.saturating_sub(wait.since);
+            // A slow stop, a detach and an attach can take minutes together.
+            let may_be_moving = wait.kind == Kind::ClusterVolumeUnavailable
+                && diagnosis.may_pass
+                && age_secs <= STARTING_SECS_MAX;
+            if !diagnosis.may_pass || age_secs > PENDING_SECS_MAX {
                 let message = format!("task {} {}", wait.task, diagnosis.text);
+                let remedies = diagnosis.remedies.clone();
                 add(
-                    Kind::VolumeUnavailable,
-                    CRITICAL,
+                    wait.kind,
+                    critical_if(!may_be_moving),
                     name,
                     message,
-                    diagnosis.remedies.clone(),
+                    remedies,
                 );
             }
         }
@@ -698,6 +707,40 @@ impl Checks<'_> {
             let message = format!("container {container} on {name} mounts a former Docker socket");
             let fix = format!("run `{}` there", stale_mount_command(container));
             self.add(Kind::StaleSocket, WARNING, name, message, fix);
+        }
+    }
+
+    fn plugins(&mut self, manager: &Manager) {
+        let name = self.facts.node_name(&manager.status.node_id);
+        for (driver, cause) in &manager.missing_plugins {
+            let message = format!("manager {name} lacks a driver that it needs to lead: {cause}");
+            let fix = format!(
+                "compare `docker plugin ls` there and on the other managers, then install or \
+                 enable {driver}"
+            );
+            self.add(Kind::PluginMissing, WARNING, name, message, fix);
+        }
+    }
+
+    fn cluster_volumes(&mut self) {
+        for VolumeFacts { name, fault } in &self.facts.workload.faulty_volumes {
+            match fault {
+                VolumeFault::Failing { error, remedy } => {
+                    self.add(Kind::VolumeFailed, WARNING, name, error, remedy.to_string());
+                }
+                VolumeFault::InvalidMode => {
+                    let message = format!(
+                        "volume {name} has scope multi with sharing none, for which CSI has no \
+                         access mode"
+                    );
+                    let fix = format!(
+                        "stop its tasks, run `docker volume rm --force {}`, which keeps the disk, \
+                         and create it again with `--scope single`",
+                        shell_word(name)
+                    );
+                    self.add(Kind::VolumeInvalid, WARNING, name, message, fix);
+                }
+            }
         }
     }
 

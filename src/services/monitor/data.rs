@@ -1,9 +1,14 @@
 //! The tasks that are apart from their data, and the settings that put data at risk.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
+use super::kinds::Kind;
 use crate::api::naming::short_task_name;
+use crate::api::task::{self, ASSIGNED};
 use crate::api::types::{Cluster, Service, Task};
+use crate::services::csi::{self, claims::claims};
 use crate::services::diagnosis::Diagnosis;
 use crate::services::progress::{Progress, is_active};
 use crate::services::volumes::homes::{Homes, LeftData};
@@ -31,6 +36,7 @@ pub(super) struct DataFacts {
 
 /// The tasks that wait for the same reason.
 pub(super) struct Wait {
+    pub kind: Kind,
     pub diagnosis: Diagnosis,
     pub count: u64,
     /// The name of one task, and its creation time in Unix seconds.
@@ -46,8 +52,12 @@ impl DataFacts {
         service: &Service,
         progress: Progress,
     ) -> Result<DataFacts, StoreError> {
+        let mut facts = DataFacts::default();
+        if progress.running < progress.active && !claims(service.spec().task()).is_empty() {
+            facts.read_cluster_waits(view, service)?;
+        }
         if Replica::of_service(service, 1).is_none() {
-            return Ok(DataFacts::default());
+            return Ok(facts);
         }
         let is_stateful = spec::is_stateful(service, cluster);
         let mut facts = DataFacts {
@@ -55,31 +65,56 @@ impl DataFacts {
             is_stateful,
             overlaps_in_updates: is_stateful && spec::updates_start_first(service.spec()),
             is_unprotected: homes.nodes().len() > 1 && spec::lacks_setting(service, cluster),
-            ..DataFacts::default()
+            ..facts
         };
         if progress.running < progress.active {
             view.each::<Task>(By::ServiceId(service.id.clone()), |task| {
                 if is_active(task, service)
                     && let Some(diagnosis) = Diagnosis::of_wait_for_data(homes, service, task)
                 {
-                    facts.add_wait(task, diagnosis);
+                    facts.add_wait(Kind::VolumeUnavailable, task, diagnosis, 1);
                 }
             })?;
         }
         Ok(facts)
     }
 
-    fn add_wait(&mut self, task: &Task, diagnosis: Diagnosis) {
+    /// Adds the waits for cluster volumes. A diagnosis examines every node, so only the oldest of
+    /// the tasks with the same state and error gets one.
+    fn read_cluster_waits(&mut self, view: &ReadTx, service: &Service) -> Result<(), StoreError> {
+        let mut groups: BTreeMap<_, (u64, Arc<Task>)> = BTreeMap::new();
+        view.each::<Task>(By::ServiceId(service.id.clone()), |task| {
+            let state = task::observed_state(task);
+            if is_active(task, service) && state <= ASSIGNED {
+                let key = (Reverse(state), task.status().err.clone());
+                let (count, oldest) = groups.entry(key).or_insert_with(|| (0, task.clone()));
+                *count += 1;
+                if task::creation_key(task) < task::creation_key(oldest) {
+                    *oldest = task.clone();
+                }
+            }
+        })?;
+        for (count, task) in groups.into_values().take(DIAGNOSES_MAX) {
+            if let Some(diagnosis) = csi::diagnosis::of_wait(view, service, &task)? {
+                self.add_wait(Kind::ClusterVolumeUnavailable, &task, diagnosis, count);
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds `count` tasks, of which `task` is one.
+    fn add_wait(&mut self, kind: Kind, task: &Task, diagnosis: Diagnosis, count: u64) {
         let wait = self
             .waits
             .entry(diagnosis.text.clone())
             .or_insert_with(|| Wait {
+                kind,
                 diagnosis,
                 count: 0,
                 task: short_task_name(task),
                 since: task.meta().created_at.unwrap_or_default().seconds,
             });
-        wait.count += 1;
+        wait.count += count;
         if self.waits.len() > DIAGNOSES_MAX {
             self.waits.pop_last();
         }

@@ -1,5 +1,6 @@
 //! The cluster state that `swarmctl doctor`, the Prometheus gauges and the status page report on.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::workload::Workload;
@@ -35,6 +36,8 @@ pub(super) struct Manager {
     pub networks: Vec<NetworkUsage>,
     pub services_sharing_addresses: Vec<String>,
     pub host: HostFacts,
+    /// The reason for each driver in use that its host lacks, by name.
+    pub missing_plugins: BTreeMap<String, String>,
     /// `None` if it has no receiver of notifications.
     pub notify: Option<NotifyStatus>,
 }
@@ -50,6 +53,7 @@ impl From<ManagerFacts> for Manager {
             networks: facts.networks,
             services_sharing_addresses: facts.services_sharing_addresses,
             host: facts.host.unwrap_or_default(),
+            missing_plugins: facts.missing_plugins,
             notify: facts.notify,
         }
     }

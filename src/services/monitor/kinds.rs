@@ -45,6 +45,7 @@ pub(super) enum Kind {
     NotifyFailed,
     PairingFailed,
     PluginBypassed,
+    PluginMissing,
     StaleSocket,
     DockerSocket,
     NodeDown,
@@ -59,6 +60,10 @@ pub(super) enum Kind {
     SubnetExhausted,
     TasksPending,
     VolumeUnavailable,
+    #[strum(serialize = "volume_unavailable")]
+    ClusterVolumeUnavailable,
+    VolumeFailed,
+    VolumeInvalid,
     VolumeLeftBehind,
     VolumeMissed,
     VolumeShared,
@@ -127,6 +132,7 @@ mod tests {
             Kind::NotifyFailed => NoCommand("the receiver or its settings must be repaired"),
             Kind::PairingFailed => NoCommand("it depends on the Engine's error"),
             Kind::PluginBypassed => NoCommand("the operator chooses the users' roles"),
+            Kind::PluginMissing => NoCommand("the operator knows the plugin's source and settings"),
             Kind::StaleSocket => Run(HOSTS, "stale_socket"),
             Kind::DockerSocket => NoCommand("the operator knows which services only read"),
             Kind::NodeDown => NoCommand("the host must be started"),
@@ -138,6 +144,11 @@ mod tests {
                 NoCommand("the operator chooses what to scale down, move or remove")
             }
             Kind::VolumeUnavailable => Run(HOSTS, "drained_database"),
+            Kind::ClusterVolumeUnavailable => {
+                NoCommand("a host must be started, a driver repaired or a user's choice undone")
+            }
+            Kind::VolumeFailed => NoCommand("it depends on the driver's error"),
+            Kind::VolumeInvalid => NoCommand("the operator chooses the access mode"),
             Kind::VolumeLeftBehind => Run(
                 "tests/engine/volumes.rs",
                 "first_remedy_returns_a_task_to_its_data",

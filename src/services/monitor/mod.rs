@@ -6,7 +6,7 @@
 //! costs nothing while unused and works during an outage.
 //!
 //! - `facts`, `workload`: the state of the managers and a summary of the store, respectively.
-//! - `data`: the part of that summary about local volumes.
+//! - `data`, `drivers`: the parts of that summary about the data of tasks, and about plugins.
 //! - `checks`: the pure function from facts to findings.
 //! - `kinds`: the table of all kinds of findings.
 //! - `gauges`, `page`, `http`: the output formats and their servers.
@@ -15,6 +15,7 @@
 mod cache;
 mod checks;
 mod data;
+mod drivers;
 mod facts;
 mod gauges;
 pub(crate) mod http;
@@ -25,6 +26,7 @@ mod page;
 mod tests;
 mod workload;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,6 +37,7 @@ use tonic::{Request, Response, Status};
 use super::admin::AdminService;
 use super::allocator::Allocator;
 use super::dispatcher::Dispatcher;
+use super::plugins::Plugins;
 use crate::api::admin::monitoring_client::MonitoringClient;
 use crate::api::admin::monitoring_server::{Monitoring, MonitoringServer};
 use crate::api::admin::{
@@ -58,6 +61,8 @@ use workload::Workload;
 
 /// The longest that an unresponsive manager delays a diagnosis.
 const PEER_TIMEOUT: Duration = Duration::from_millis(1500);
+/// The longest that the lookup of plugins delays a manager's facts.
+const PLUGINS_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// The components of a running manager that facts are read from.
 pub(crate) struct FactSources {
@@ -65,6 +70,7 @@ pub(crate) struct FactSources {
     pub security: Arc<SecurityConfig>,
     pub allocator: Allocator,
     pub dispatcher: Dispatcher,
+    pub plugins: Plugins,
 }
 
 /// The collector of facts, and the `Monitoring` gRPC service.
@@ -74,6 +80,7 @@ pub(crate) struct Collector {
     /// Set by the node, which owns the pairing.
     pub host: Arc<Mutex<HostFacts>>,
     manager_facts: Cache<ManagerFacts>,
+    missing_plugins: Cache<BTreeMap<String, String>>,
     workload: Cache<Result<Arc<Workload>, StoreError>>,
     tasks_by_node: Cache<Arc<page::TasksByNode>>,
     /// The ID and the detail document of the service that was requested last.
@@ -105,6 +112,7 @@ impl Collector {
             notifier,
             host: Arc::default(),
             manager_facts: Cache::new(),
+            missing_plugins: Cache::new(),
             workload: Cache::new(),
             tasks_by_node: Cache::new(),
             service_detail: Cache::new(),
@@ -132,8 +140,11 @@ impl Collector {
     async fn manager_facts(&self) -> ManagerFacts {
         let facts = match &self.state {
             State::Running(sources) => {
-                let sources = sources.clone();
+                let (sources, host) = (sources.clone(), sources.clone());
                 let mut facts = self.manager_facts.get(move || sources.describe()).await;
+                let missing = self.missing_plugins.get(move || host.missing_plugins());
+                let missing = tokio::time::timeout(PLUGINS_TIMEOUT, missing).await;
+                facts.missing_plugins = missing.unwrap_or_default();
                 facts.host = Some(self.host.lock().clone());
                 facts
             }
@@ -221,11 +232,19 @@ impl FactSources {
             }),
             networks: Vec::from_iter(networks.filter_map(|network| self.ipv4_usage(network))),
             host: None,
+            missing_plugins: BTreeMap::new(),
             notify: None,
             services_sharing_addresses: self
                 .allocator
                 .services_sharing_addresses(&self.admin.store),
         }
+    }
+
+    /// Looks up the drivers in use. Blocks on disk I/O and on the Engine.
+    fn missing_plugins(&self) -> BTreeMap<String, String> {
+        // A read error is ignored here, because the workload scan reports it.
+        let in_use = self.admin.store.view(drivers::in_use).unwrap_or_default();
+        tokio::runtime::Handle::current().block_on(drivers::missing(&self.plugins, &in_use))
     }
 
     fn ipv4_usage(&self, network: &Network) -> Option<NetworkUsage> {

@@ -58,6 +58,20 @@ fn findings(change: impl FnOnce(&mut Facts)) -> String {
     names.collect::<Vec<_>>().join(", ")
 }
 
+#[tokio::test]
+async fn manager_without_a_driver_in_use_is_named() {
+    use crate::services::plugins::{PluginType, Plugins};
+
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("disk.sock"), "").unwrap();
+    let in_use = ["disk:latest", "nfs:latest"].map(|name| (name.into(), PluginType::CsiController));
+    let plugins = Plugins::in_dir(dir.path().to_owned());
+    let missing = super::drivers::missing(&plugins, &in_use.into()).await;
+    assert_eq!(Vec::from_iter(missing.keys()), ["nfs:latest"]);
+    let found = findings(|facts| facts.local.missing_plugins = missing);
+    assert_eq!(found, "warning plugin_missing");
+}
+
 #[test]
 fn election_is_not_a_lost_quorum() {
     // Arguments: seconds without a leader, and how many of the three managers are unreachable.

@@ -1,7 +1,7 @@
 //! A summary of the nodes, services and tasks in one store view.
 //!
 //! To keep the scan cheap, a service's tasks are decoded only if it is an unfinished job, or has
-//! local volumes, an unfinished update or tasks that are starting or have exited.
+//! volumes, an unfinished update or tasks that are starting or have exited.
 //! Each `now` is in Unix seconds.
 
 use std::collections::BTreeMap;
@@ -12,6 +12,7 @@ use ipnet::Ipv4Net;
 use prost_types::Timestamp;
 
 use super::data::DataFacts;
+use super::drivers::{self, VolumeFacts};
 use crate::api::admin::ScheduleState;
 use crate::api::network::DEFAULT_ADDRESS_POOL;
 use crate::api::task::{self, COMPLETE, FAILED, NEW, REJECTED, REMOVE, RUNNING};
@@ -22,6 +23,7 @@ use crate::api::types::{Network, Node, NodeRole, Service, Task};
 use crate::api::{naming, pair};
 use crate::services::allocator;
 use crate::services::bootstrap::default_cluster;
+use crate::services::csi::diagnosis::awaited_volume;
 use crate::services::dispatcher::Duplicate;
 use crate::services::orchestrator::jobs::{cron, schedule};
 use crate::services::progress::{Nodes, Progress, TaskScan};
@@ -56,6 +58,7 @@ pub(super) struct Workload {
     /// By ID.
     pub services: BTreeMap<String, ServiceFacts>,
     pub tasks: TaskCounts,
+    pub faulty_volumes: Vec<VolumeFacts>,
     /// The number of addresses in the default address pools.
     pub pool_size: u64,
     /// The number of addresses in the subnets taken from those pools.
@@ -141,6 +144,7 @@ impl Workload {
         let mut workload = Workload {
             now,
             tasks: view.task_totals().clone(),
+            faulty_volumes: drivers::faulty_volumes(view)?,
             ..Default::default()
         };
         let nodes = Nodes::read(view)?;
@@ -189,7 +193,10 @@ impl Workload {
     fn read_unaccepted(&mut self, view: &ReadTx) -> Result<(), StoreError> {
         let is_unaccepted = |_, observed| observed == task::ASSIGNED;
         view.each_task_in_states(is_unaccepted, |task| {
-            if let Some(node) = self.nodes.get_mut(&task.node_id) {
+            // A task that is held back has not been sent to its node.
+            if let Some(node) = self.nodes.get_mut(&task.node_id)
+                && matches!(awaited_volume(view, task), Ok(None))
+            {
                 let time = task.status().timestamp.or(task.meta().created_at);
                 let assigned_at = time.unwrap_or_default().seconds;
                 let earliest = node.unaccepted.as_ref();

@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use crate::api::time::rfc3339_secs;
 use crate::api::types::service_spec::Mode;
-use crate::api::types::{NodeRole, TaskState};
+use crate::api::types::{NodeRole, TaskState, Volume};
 use crate::storage::AnyObject;
 
 /// An object in a listing.
@@ -64,7 +64,26 @@ fn detail(object: &AnyObject) -> String {
         AnyObject::Config(config) => format!("{} bytes", config.spec().data.len()),
         AnyObject::Resource(resource) => resource.kind.clone(),
         AnyObject::Network(network) => network.driver_state().name.clone(),
-        AnyObject::Cluster(_) | AnyObject::Extension(_) | AnyObject::Volume(_) => String::new(),
+        AnyObject::Volume(volume) => {
+            let (driver, availability) =
+                (&volume.spec().driver().name, volume.spec().availability());
+            format!(
+                "{driver} {}, {}",
+                availability.as_str_name(),
+                volume_state(volume)
+            )
+        }
+        AnyObject::Cluster(_) | AnyObject::Extension(_) => String::new(),
+    }
+}
+
+fn volume_state(volume: &Volume) -> String {
+    match volume.publish_status.as_slice() {
+        [] if volume.pending_delete => "to be deleted".into(),
+        [] if volume.volume_info().volume_id.is_empty() => "not created".into(),
+        [] => "unused".into(),
+        [only] => format!("{} on {}", only.state().as_str_name(), only.node_id),
+        several => format!("on {} nodes", several.len()),
     }
 }
 

@@ -80,5 +80,6 @@ pub const DIFFERENCES: &[Difference] = &[
     differs("election tick 1, heartbeat tick 10", Ok, InvalidArgument, TICKS),
     differs("create network again", Unknown, AlreadyExists, NAME_CONFLICT),
 
+    differs("create volume", Unimplemented, InvalidArgument, NO_VOLUMES),
     differs("list volumes", Unimplemented, Ok, NO_VOLUMES),
 ];

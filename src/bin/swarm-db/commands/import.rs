@@ -172,10 +172,6 @@ fn import(args: &Args) -> anyhow::Result<Summary> {
             "{error}; run `swarm-db renew-certs` on the new directory"
         ));
     }
-    if summary.objects.contains_key("volume") {
-        let warning = "swarmd keeps CSI volumes, but cannot attach them to tasks";
-        summary.warnings.push(warning.into());
-    }
     Ok(summary)
 }
 

@@ -56,11 +56,11 @@ impl Kind {
     }
 
     /// Returns the position in [`COLUMNS`] at which a table starts. The ID of a record in a
-    /// resource is only a hash of its name.
+    /// resource only repeats its name, or is a hash of it.
     fn first_column(self) -> usize {
         match self {
-            Kind::Records(RecordKind::History | RecordKind::LocalVolume) => 1,
             Kind::Records(RecordKind::Pair) | Kind::Objects(_) => 0,
+            Kind::Records(_) => 1,
         }
     }
 
@@ -79,7 +79,7 @@ pub struct CommonArgs {
     #[command(flatten)]
     read: ReadArgs,
     /// Table: cluster, config, extension, network, node, resource, secret, service, task or
-    /// volume. Or a kind of record: history, local-volume or pair
+    /// volume. Or a kind of record: cluster-volume, history, local-volume or pair
     #[arg(value_parser = parse_kind, value_name = "TABLE")]
     kind: Kind,
 }

@@ -14,6 +14,7 @@ use crate::api::types::{Node, Task, TaskState, TaskStatus};
 use crate::api::{task, time};
 use crate::runtime::blocking;
 use crate::services::control::error::{ControlError, ControlResult};
+use crate::services::orchestrator::stop::StopReason;
 use crate::storage::{By, ProposeError, ReadTx, Store, StoreError, Tx};
 
 /// Limits on the tasks that are orphaned in the node's removal transaction, and on its size with
@@ -96,7 +97,7 @@ pub(crate) fn await_reports_again(tx: &mut Tx, node_id: &str) -> Result<(), Stor
         if tx.request_bytes() + task.encoded_len() > INLINE_BYTES_MAX {
             break;
         }
-        tx.update(Task {
+        let mut task = Task {
             status: Some(TaskStatus {
                 timestamp: Some(time::now()),
                 state: TaskState::Running as i32,
@@ -106,7 +107,11 @@ pub(crate) fn await_reports_again(tx: &mut Tx, node_id: &str) -> Result<(), Stor
             // Its addresses may have been given to other tasks.
             networks: Vec::new(),
             ..Task::clone(task)
-        })?;
+        };
+        if let Some(volume) = task.volumes.first() {
+            StopReason::VolumeDetached(volume.source.clone()).record(&mut task);
+        }
+        tx.update(task)?;
     }
     Ok(())
 }

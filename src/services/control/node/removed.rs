@@ -297,8 +297,13 @@ impl Nodes for ControlService {
         &self,
         _request: Request<ListLocalVolumesRequest>,
     ) -> Result<Response<ListLocalVolumesResponse>, Status> {
-        let volumes = self.list(|tx| Ok(stored::list(tx, |_| true)?)).await?;
-        Ok(volumes.map(|volumes| ListLocalVolumesResponse { volumes }))
+        let read = |tx: &ReadTx| {
+            Ok(ListLocalVolumesResponse {
+                volumes: stored::list(tx, |_| true)?,
+                cluster_volumes: super::cluster_volumes::list(tx)?,
+            })
+        };
+        Ok(self.list(read).await?)
     }
 
     async fn release_volume(

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::cluster_volumes;
 use crate::api::admin::{
     LocalVolume, ReleaseVolumeRequest, ReleaseVolumeResponse, TransferVolumesRequest,
     TransferVolumesResponse, VolumeCopy,
@@ -25,10 +26,35 @@ enum Edit {
     MoveTo(Box<Node>),
 }
 
+/// Releases the local and the cluster volume of a name. Fails if it can release neither.
 pub(super) async fn release(
     control: &ControlService,
     request: ReleaseVolumeRequest,
 ) -> ControlResult<ReleaseVolumeResponse> {
+    use ControlError::{FailedPrecondition, NotFound};
+
+    let released = match release_local(control, request.clone()).await {
+        local @ (Ok(_) | Err(NotFound { .. } | FailedPrecondition(_))) => local,
+        Err(error) => return Err(error),
+    };
+    let detached = control.update(move |tx| cluster_volumes::release(tx, &request));
+    match (released, detached.await) {
+        (Err(error), Err(NotFound { .. })) => Err(error),
+        (Ok(released), Err(NotFound { .. } | FailedPrecondition(_))) => Ok(ReleaseVolumeResponse {
+            released,
+            detached_node_ids: Vec::new(),
+        }),
+        (released, detached) => Ok(ReleaseVolumeResponse {
+            released: released.unwrap_or_default(),
+            detached_node_ids: detached?,
+        }),
+    }
+}
+
+async fn release_local(
+    control: &ControlService,
+    request: ReleaseVolumeRequest,
+) -> ControlResult<Vec<LocalVolume>> {
     let name = required(&request.name)?.to_owned();
     let matches = move |volume: &LocalVolume, copy: &VolumeCopy| {
         volume.name == request.name
@@ -49,7 +75,7 @@ pub(super) async fn release(
              services to 0 first"
         )));
     }
-    Ok(ReleaseVolumeResponse { released })
+    Ok(released)
 }
 
 pub(super) async fn transfer(

@@ -7,10 +7,12 @@ use std::sync::Arc;
 use tonic::Response;
 
 use crate::api::labels::{AFFINITY_LABEL, VERSION_OF_LABEL};
-use crate::api::types::{Node, Secret, Service, ServiceSpec};
+use crate::api::types::{Node, Secret, Service, ServiceSpec, Volume};
 use crate::api::{pair, task, warnings};
 use crate::runtime::blocking;
+use crate::services::csi::{self, claims};
 use crate::services::diagnosis;
+use crate::services::remedy::Remedy;
 use crate::services::volumes::decision::{Decision, Home, by_node, list};
 use crate::services::volumes::homes::Homes;
 use crate::services::volumes::spec::{Affinity, Policy, Replica, Scale, updates_start_first};
@@ -19,6 +21,8 @@ use crate::storage::{By, ReadTx, Store, StoreError, StoreObject as _};
 
 /// Maximum number of a service's slots that are examined.
 const SLOTS_MAX: usize = 16;
+/// The same for its mounts of cluster volumes.
+const CLAIMS_MAX: usize = 16;
 
 /// Builds the response to a committed write. `old` is the service before an update.
 pub(super) async fn respond<T>(
@@ -54,6 +58,7 @@ fn collect(
     if let Some(old) = old {
         texts.extend(replaced_secrets(view, service.spec(), old)?);
     }
+    texts.extend(cluster_mounts(view, service.spec(), old)?);
     let policy = stored::policy(view, service)?;
     let has_affinity = policy.affinity() != Affinity::None && policy.scale != Scale::Global;
     let Some(replica) = Replica::of_service(service, 1).filter(|_| has_affinity) else {
@@ -81,6 +86,48 @@ fn collect(
     };
     if may_miss_data {
         texts.extend(missed_data(view, service, old)?);
+    }
+    Ok(texts)
+}
+
+/// Warns of the mounts of cluster volumes that will not work as they are written.
+fn cluster_mounts(
+    view: &ReadTx,
+    spec: &ServiceSpec,
+    old: Option<&ServiceSpec>,
+) -> Result<Vec<String>, StoreError> {
+    let name = &spec.annotations().name;
+    let before = old
+        .map(|old| claims::claims(old.task()))
+        .unwrap_or_default();
+    let mut texts = Vec::new();
+    for claim in claims::claims(spec.task()).iter().take(CLAIMS_MAX) {
+        let (source, volumes) = (&claim.source, claims::candidates(view, claim)?);
+        if volumes.is_empty() {
+            let fix = csi::diagnosis::create(claim);
+            texts.push(format!(
+                "service {name} will wait: cluster volume {source} does not exist; {fix}"
+            ));
+        }
+        if !claim.is_writer && !before.contains(claim) {
+            texts.push(format!(
+                "service {name} may be able to write to cluster volume {source}: Docker Engines \
+                 ignore readonly on such a mount, so only the driver can enforce it"
+            ));
+        }
+        let is_exclusive = |volume: &Arc<Volume>| claims::is_exclusive(volume, claim.is_writer);
+        if updates_start_first(spec) && volumes.iter().any(is_exclusive) {
+            let effect = match claim.group() {
+                Some(_) => "gets another volume of the group, or waits for ever",
+                None => "waits for ever",
+            };
+            let service = name.clone();
+            texts.push(format!(
+                "service {name} updates start-first, but cannot share cluster volume {source}, so \
+                 a new task {effect}; {}",
+                Remedy::StopFirst { service }
+            ));
+        }
     }
     Ok(texts)
 }

@@ -21,6 +21,7 @@ mod service_updates;
 mod services;
 mod stacks;
 mod statuses;
+mod volumes;
 
 use std::sync::Arc;
 

@@ -171,17 +171,6 @@ async fn writes_without_leadership_change_nothing() {
     assert!(env.all::<Service>().is_empty());
 }
 
-#[tokio::test]
-async fn volume_creation_is_unimplemented() {
-    let env = Fixture::new();
-    let control = &env.control;
-    let create_volume = Request::new(CreateVolumeRequest::default());
-    assert_eq!(
-        status_text(&Control::create_volume(control, create_volume).await),
-        "Unimplemented: creating volumes: not available yet"
-    );
-}
-
 /// An error such as NotFound reveals the store's state, so it must be linearizable like a read.
 #[tokio::test]
 async fn deposed_leader_returns_no_state_dependent_errors() {

@@ -6,3 +6,4 @@ mod container;
 pub(super) mod labels;
 pub(super) mod limits;
 pub(super) mod service;
+pub(super) mod volume;

@@ -1,7 +1,7 @@
 //! Deletion of the old versions of secrets and configs that are no longer used.
 //!
 //! A version is *used* by the spec and the previous spec of a service, by a task that has not
-//! terminated, and by the [`FALLBACK_LABEL`] of its current version.
+//! terminated, by a cluster volume, and by the [`FALLBACK_LABEL`] of its current version.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::{Versioned, base_name, label};
 use crate::api::labels::{FALLBACK_LABEL, VERSION_OF_LABEL};
 use crate::api::task::{RUNNING, data_references, is_terminal};
-use crate::api::types::{Config, Secret, Service, TaskSpec};
+use crate::api::types::{Config, Secret, Service, TaskSpec, Volume};
 use crate::services::history;
 use crate::services::leader::reconcile::{Now, Reconciler, read, update_in_batches};
 use crate::storage::{
@@ -34,9 +34,15 @@ impl Reconciler for VersionGc {
     const NAME: &'static str = "version-gc";
 
     fn interests(&self) -> Vec<Interest> {
-        [Table::Secret, Table::Config, Table::Service, Table::Task]
-            .map(Interest::Table)
-            .to_vec()
+        [
+            Table::Secret,
+            Table::Config,
+            Table::Service,
+            Table::Task,
+            Table::Volume,
+        ]
+        .map(Interest::Table)
+        .to_vec()
     }
 
     fn load(&mut self, _view: &ReadTx, now: Now) -> Result<(), StoreError> {
@@ -69,8 +75,10 @@ impl Reconciler for VersionGc {
 }
 
 fn may_release_version(change: &Arc<Change>) -> bool {
-    let AnyObject::Task(task) = &change.object else {
-        return change.action != Action::Create;
+    let task = match &change.object {
+        AnyObject::Task(task) => task,
+        AnyObject::Volume(_) => return change.action == Action::Remove,
+        _ => return change.action != Action::Create,
     };
     (is_terminal(task) || change.action == Action::Remove)
         && data_references(task.spec()).count() > 0
@@ -99,6 +107,9 @@ fn find_unused<T: Versioned>(view: &ReadTx) -> Result<Vec<String>, StoreError> {
             keep_references(&mut unused, service.spec().task());
             keep_references(&mut unused, service.previous_spec().task());
         })?;
+        view.each::<Volume>(By::All, |volume| {
+            secrets_of(volume).for_each(|id| _ = unused.remove(id));
+        })?;
     }
     if !unused.is_empty() {
         let is_live = |_: i32, observed: i32| observed <= RUNNING;
@@ -107,12 +118,19 @@ fn find_unused<T: Versioned>(view: &ReadTx) -> Result<Vec<String>, StoreError> {
     Ok(unused.into_iter().collect())
 }
 
-/// Deletes a version that was unused, unless it has since got its name back or a service uses it.
+fn secrets_of(volume: &Volume) -> impl Iterator<Item = &str> {
+    let secrets = volume.spec().secrets.iter();
+    secrets.map(|listed| listed.secret.as_str())
+}
+
+/// Deletes a version that was unused, unless it has since got its name back or a new user.
 fn delete<T: Versioned>(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
     let stored = tx.get::<T>(id)?;
     let old = stored.filter(|stored| label(&**stored, VERSION_OF_LABEL).is_some());
+    let lists_it = |volume: &Arc<Volume>| secrets_of(volume).any(|listed| listed == id);
     if let Some(old) = old
         && tx.count::<Service>((T::REFERENCED_BY)(id.to_owned()))? == 0
+        && !tx.find::<Volume>(By::All)?.iter().any(lists_it)
     {
         tracing::info!(kind = T::TABLE.name(), id, "deleting an unused version");
         tx.delete::<T>(id)?;

@@ -224,7 +224,10 @@ pub(super) fn purge_hidden<T: Versioned>(tx: &mut Tx, name: &str) -> Result<bool
     Ok(is_in_use)
 }
 
-fn old_versions<T: Versioned>(source: &impl Source, name: &str) -> Result<Vec<Arc<T>>, StoreError> {
+pub(super) fn old_versions<T: Versioned>(
+    source: &impl Source,
+    name: &str,
+) -> Result<Vec<Arc<T>>, StoreError> {
     let (index, value) = (VERSION_OF_LABEL.to_owned(), name.to_owned());
     let mut versions = source.find::<T>(By::Custom { index, value })?;
     versions.retain(|old| label(&**old, VERSION_OF_LABEL) == Some(name));

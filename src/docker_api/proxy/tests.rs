@@ -1,0 +1,324 @@
+//! The volume routes, between a real Control service and a fake Engine.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::Request;
+use axum::response::{IntoResponse as _, Response};
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tokio::net::UnixListener;
+use tokio::sync::watch;
+use tower::ServiceExt as _;
+
+use super::{Upstream, decode, standalone, upstream};
+use crate::api::admin::Scope;
+use crate::api::roles::Role;
+use crate::api::types::{Volume, VolumePublishStatus};
+use crate::cli::connect::control_socket;
+use crate::docker_api::lifecycle::Lifecycle;
+use crate::docker_api::request::Call;
+use crate::docker_api::routes::response::{created, json, no_content};
+use crate::docker_api::{Api, Error, LocalNode, NodeState};
+use crate::identity::testutil::TestCluster;
+use crate::services::control::{ControlOptions, ControlService};
+use crate::services::testutil::group::FakeGroup;
+use crate::storage::testutil::TestStore;
+use crate::storage::{By, ProposeError, StoreError, Tx};
+
+/// The body that `docker volume create -d disk --type mount NAME` sends.
+fn cluster_volume(name: &str) -> Value {
+    json!({ "Name": name, "Driver": "disk", "ClusterVolumeSpec": {
+        "AccessMode": { "Scope": "single", "Sharing": "none", "MountVolume": {} },
+        "AccessibilityRequirements": {},
+        "CapacityRange": { "RequiredBytes": 0, "LimitBytes": 0 },
+        "Availability": "active",
+    }})
+}
+
+/// Serves the volume routes of an Engine that is a worker. It ignores filters.
+async fn fake_engine(names: Arc<Mutex<BTreeSet<String>>>, request: Request) -> Response {
+    let call = Call::read(request).await.unwrap();
+    let name = call.path.trim_start_matches("/volumes");
+    let name = name.trim_start_matches('/');
+    let volume = |name: &str| json!({ "Name": name, "Scope": "local" });
+    let mut names = names.lock();
+    match call.method.as_str() {
+        "GET" if name.is_empty() => {
+            let volumes = Value::from_iter(names.iter().map(|name| volume(name)));
+            json(&json!({ "Volumes": volumes, "Warnings": null }))
+        }
+        "GET" if names.contains(name) => json(&volume(name)),
+        "POST" => {
+            let name = call.json().unwrap()["Name"].as_str().unwrap().to_owned();
+            names.insert(name.clone());
+            created(&volume(&name))
+        }
+        "DELETE" if names.remove(name) || call.flag("force") => no_content(),
+        _ => Error::not_found(format!("get {name}: no such volume")).into_response(),
+    }
+}
+
+struct Pair {
+    store: TestStore,
+    group: Arc<FakeGroup>,
+    api: Api,
+    engine: PathBuf,
+    router: Router,
+    _node: watch::Sender<LocalNode>,
+    dir: TempDir,
+}
+
+impl Pair {
+    async fn start() -> Pair {
+        let (dir, store, group) = (TempDir::new().unwrap(), TestStore::new(), FakeGroup::new(1));
+        let security = TestCluster::new().node("manager", Role::Manager).security;
+        let options = ControlOptions::default();
+        let control = ControlService::new(store.store(), security, group.clone(), options);
+        let [manager, engine] = ["manager", "engine"].map(|name| dir.path().join(name));
+
+        let listener = UnixListener::bind(&manager).unwrap();
+        let incoming = futures::stream::poll_fn(move |cx| {
+            let accepted = listener.poll_accept(cx);
+            accepted.map(|result| Some(result.map(|(stream, _)| stream)))
+        });
+        let server = tonic::transport::Server::builder().add_routes(control.routes());
+        tokio::spawn(server.serve_with_incoming(incoming));
+
+        let names = Arc::default();
+        let routes =
+            Router::new().fallback(move |request| fake_engine(Arc::clone(&names), request));
+        tokio::spawn(axum::serve(UnixListener::bind(&engine).unwrap(), routes).into_future());
+
+        let node = watch::Sender::new(LocalNode {
+            state: NodeState::Manager(control_socket(&manager).await.unwrap()),
+            ..Default::default()
+        });
+        let api = Api::new(node.subscribe(), Lifecycle::channel().0);
+        let upstream = Upstream::engine(engine.clone());
+        Pair {
+            router: api.clone().router(Some(upstream), None),
+            store,
+            group,
+            api,
+            engine,
+            _node: node,
+            dir,
+        }
+    }
+
+    /// Sends `METHOD URI`, and returns the status with the body or the error's message.
+    async fn send(&self, line: &str, body: Value) -> (u16, Value) {
+        let (method, uri) = line.split_once(' ').unwrap();
+        let (uri, body) = (uri.replace('"', "%22"), body.to_string());
+        let request = upstream::request(method.parse().unwrap(), &uri, body.into());
+        let Ok(response) = self.router.clone().oneshot(request.unwrap()).await;
+        let status = response.status().as_u16();
+        let body = decode(response).await;
+        (status, body.unwrap_or_else(|error| error.message.into()))
+    }
+
+    async fn call(&self, line: &str) -> (u16, Value) {
+        self.send(line, Value::Null).await
+    }
+
+    async fn create(&self, body: Value) -> Value {
+        let (status, volume) = self.send("POST /volumes/create", body).await;
+        assert_eq!(status, 201, "{volume}");
+        volume
+    }
+
+    /// Lists the volumes as `NAME:SCOPE`.
+    async fn list(&self, uri: &str) -> String {
+        let (_, list) = self.call(&format!("GET {uri}")).await;
+        let volumes = list["Volumes"].as_array().unwrap().iter();
+        let texts = volumes.map(|volume| format!("{}:{}", volume["Name"], volume["Scope"]));
+        Vec::from_iter(texts).join(" ").replace('"', "")
+    }
+
+    async fn attach(&self, name: &str) {
+        let attach = |tx: &mut Tx| -> Result<_, StoreError> {
+            let mut volume = Volume::clone(&tx.find(By::Name(name.into()))?[0]);
+            volume.publish_status.push(VolumePublishStatus {
+                node_id: "n1".into(),
+                publish_context: [("token".into(), "needle".into())].into(),
+                ..Default::default()
+            });
+            tx.update(volume)
+        };
+        self.store.update(attach).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn cluster_volume_has_dockers_form() {
+    let pair = Pair::start().await;
+    let mut volume = pair.create(cluster_volume("v")).await;
+    let (cluster, created_at) = (volume["ClusterVolume"].take(), volume["CreatedAt"].take());
+    assert_eq!(cluster["Spec"], cluster_volume("v")["ClusterVolumeSpec"]);
+    assert!(created_at.as_str().unwrap().ends_with(" +0000 UTC"));
+    assert_eq!(
+        (cluster.get("Info"), cluster.get("PublishStatus")),
+        (None, None)
+    );
+    let expected = json!({
+        "ClusterVolume": null, "CreatedAt": null, "Driver": "disk", "Labels": null,
+        "Mountpoint": "", "Name": "v", "Options": null, "Scope": "global",
+    });
+    assert_eq!(volume, expected);
+
+    let id = cluster["ID"].as_str().unwrap();
+    for reference in ["v", id, &id[..2]] {
+        let (_, found) = pair.call(&format!("GET /volumes/{reference}")).await;
+        assert_eq!(found["ClusterVolume"], cluster);
+    }
+    let missing = pair.call("GET /volumes/absent").await;
+    assert_eq!(missing, (404, json!("volume absent not found")));
+    assert_eq!(pair.call("GET /v1.41/volumes/v").await.0, 404);
+    assert_eq!(pair.list("/v1.41/volumes").await, "");
+}
+
+#[tokio::test]
+async fn invalid_spec_is_refused() {
+    let pair = Pair::start().await;
+    pair.create(cluster_volume("taken")).await;
+    let mode = |field: &str| format!("/ClusterVolumeSpec/AccessMode{field}");
+    let both = json!({ "MountVolume": {}, "BlockVolume": {} });
+    for (field, value, status, text) in [
+        ("/Name".into(), json!("taken"), 409, "already exists"),
+        (
+            "/Name".into(),
+            json!(""),
+            400,
+            "meta: name must be provided",
+        ),
+        ("/Driver".into(), json!("local"), 400, "--driver"),
+        (mode(""), json!(null), 400, "AccessMode must not be nil"),
+        (mode(""), both, 400, "either MountVolume or BlockVolume"),
+        (mode("/Scope"), json!("many"), 400, "invalid Scope"),
+        (mode("/Sharing"), json!("some"), 400, "invalid Sharing"),
+        (
+            mode("/Scope"),
+            json!("multi"),
+            400,
+            "multi with sharing none",
+        ),
+    ] {
+        let mut body = cluster_volume("v");
+        *body.pointer_mut(&field).unwrap() = value;
+        let (actual, message) = pair.send("POST /volumes/create", body).await;
+        assert_eq!(actual, status, "{message}");
+        assert!(message.as_str().unwrap().contains(text), "{message}");
+    }
+}
+
+#[tokio::test]
+async fn update_by_name_takes_only_the_availability() {
+    let pair = Pair::start().await;
+    let created = pair.create(cluster_volume("v")).await;
+    let version = &created["ClusterVolume"]["Version"]["Index"];
+    let line = format!("PUT /volumes/v?version={version}");
+    let body = json!({ "Spec": { "Group": "other", "Availability": "drain" } });
+    assert_eq!(pair.send(&line, body.clone()).await.0, 200);
+    let (_, volume) = pair.call("GET /volumes/v").await;
+    let spec = &volume["ClusterVolume"]["Spec"];
+    assert_eq!(
+        (&spec["Availability"], &spec["Group"]),
+        (&json!("drain"), &Value::Null)
+    );
+    let stale = json!("rpc error: code = Unknown desc = update out of sequence");
+    assert_eq!(pair.send(&line, body).await, (500, stale));
+}
+
+#[tokio::test]
+async fn filters_apply_to_cluster_volumes() {
+    let pair = Pair::start().await;
+    let mut labelled = cluster_volume("free");
+    labelled["Labels"] = json!({ "a": "b" });
+    pair.create(labelled).await;
+    pair.create(cluster_volume("used")).await;
+    pair.attach("used").await;
+    for (filters, expected) in [
+        (r#"{"dangling":["true"]}"#, "free:global"),
+        (r#"{"dangling":["false"]}"#, "used:global"),
+        (r#"{"label":["a=b"]}"#, "free:global"),
+        (r#"{"name":["se"],"driver":["disk:latest"]}"#, "used:global"),
+        (r#"{"driver":["local"]}"#, ""),
+    ] {
+        let listed = pair.list(&format!("/volumes?filters={filters}")).await;
+        assert_eq!(listed, expected, "{filters}");
+    }
+}
+
+#[tokio::test]
+async fn local_volume_comes_first_and_force_removes_both() {
+    let pair = Pair::start().await;
+    let cluster = pair.create(cluster_volume("v")).await;
+    pair.attach("v").await;
+    pair.create(json!({ "Name": "v" })).await;
+    assert_eq!(pair.list("/volumes").await, "v:local v:global");
+    assert_eq!(pair.call("GET /volumes/v").await.1["Scope"], "local");
+    assert_eq!(pair.call("DELETE /volumes/v").await.0, 204);
+    let in_use = json!("rpc error: code = FailedPrecondition desc = volume is still in use");
+    assert_eq!(pair.call("DELETE /volumes/v").await, (400, in_use));
+
+    let prefix = &cluster["ClusterVolume"]["ID"].as_str().unwrap()[..2];
+    let by_chance = format!("DELETE /volumes/{prefix}?force=1");
+    assert_eq!(pair.call(&by_chance).await.0, 204);
+    assert_eq!(pair.list("/volumes").await, "v:global");
+
+    pair.create(json!({ "Name": "v" })).await;
+    assert_eq!(pair.call("DELETE /volumes/v?force=1").await.0, 204);
+    assert_eq!(pair.list("/volumes").await, "");
+    assert_eq!(pair.call("DELETE /volumes/v").await.0, 404);
+}
+
+async fn assert_only_local_volumes_work(pair: &Pair) {
+    assert_eq!(pair.call("GET /volumes/a").await.0, 404);
+    pair.create(json!({ "Name": "a" })).await;
+    assert_eq!(pair.list("/volumes").await, "a:local");
+    let warnings = pair.call("GET /volumes").await.1["Warnings"].to_string();
+    assert!(
+        warnings.contains("cannot list cluster volumes"),
+        "{warnings}"
+    );
+    for line in ["DELETE /volumes/a", "DELETE /volumes/a?force=1"] {
+        assert_eq!(pair.call(line).await.0, 204);
+    }
+}
+
+#[tokio::test]
+async fn local_volumes_work_without_a_leader_or_a_manager() {
+    let mut pair = Pair::start().await;
+    *pair.group.read_from.lock() = Err(ProposeError::LostLeadership);
+    assert_only_local_volumes_work(&pair).await;
+
+    pair.router = standalone::router(pair.engine.clone(), pair.dir.path().join("absent"));
+    assert_only_local_volumes_work(&pair).await;
+    let create = pair.send("POST /volumes/create", cluster_volume("v"));
+    assert_eq!(create.await.0, 503);
+}
+
+#[tokio::test]
+async fn limited_role_sees_no_options_flags_or_contexts() {
+    let mut pair = Pair::start().await;
+    let mut body = cluster_volume("v");
+    body["DriverOpts"] = json!({ "password": "needle" });
+    body["ClusterVolumeSpec"]["AccessMode"]["MountVolume"] = json!({ "MountFlags": ["needle"] });
+    pair.create(body).await;
+    pair.attach("v").await;
+    let (_, whole) = pair.call("GET /volumes/v").await;
+    assert_eq!(whole.to_string().matches("needle").count(), 3);
+
+    let engine = Some(Upstream::engine(pair.engine.clone()));
+    pair.router = pair.api.clone().router(engine, Some(Scope::default()));
+    for line in ["GET /volumes", "GET /volumes/v"] {
+        let shown = pair.call(line).await.1.to_string();
+        assert!(shown.contains("pending-publish"), "{shown}");
+        assert!(!shown.contains("needle"), "{shown}");
+    }
+    assert_eq!(pair.call("DELETE /volumes/v").await.0, 403);
+}

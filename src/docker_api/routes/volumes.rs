@@ -1,0 +1,114 @@
+//! Handlers for `/volumes`. They serve only cluster volumes; the proxy adds an Engine's local ones.
+
+use axum::response::Response;
+use tonic::Code;
+
+use super::response::{created, empty, json, no_content};
+use crate::api::ids::ID_PREFIX_LEN_MIN;
+use crate::api::types::*;
+use crate::docker_api::client::Client;
+use crate::docker_api::error::{Error, Result};
+use crate::docker_api::filters::{Filters, Patterns};
+use crate::docker_api::models::{self, Fields, Input, Writer, read_body};
+use crate::docker_api::request::Call;
+use crate::services::plugins::full_name;
+
+/// The response to a list request.
+struct VolumeList(Vec<Volume>);
+
+impl Fields for VolumeList {
+    fn write_fields(&self, w: &mut Writer) {
+        w.always("Volumes", &self.0);
+        w.always("Warnings", &serde_json::Value::Null);
+    }
+}
+
+/// Returns the client if the request can concern cluster volumes, which API 1.42 introduced.
+fn for_cluster(client: Option<Client>, call: &Call) -> Option<Client> {
+    client.filter(|_| call.version.at_least(42))
+}
+
+pub(crate) async fn list(client: Option<Client>, call: &Call) -> Result<Response> {
+    let filters = Filters::of(call, &["name", "label", "driver", "dangling"])?;
+    let wants_dangling = filters.dangling()?;
+    let Some(client) = for_cluster(client, call) else {
+        return Ok(json(&VolumeList(Vec::new())));
+    };
+    let names = Patterns::compile(&filters, "name").await?;
+    let mut volumes = client.list_volumes(ListVolumesRequest::default()).await?;
+    volumes.retain(|volume| {
+        let Annotations { name, labels, .. } = volume.spec().annotations();
+        let driver = full_name(&volume.spec().driver().name);
+        names.matches(name)
+            && filters.labels_match("label", labels)
+            && filters.unset_or_any("driver", |wanted| full_name(wanted) == driver)
+            && wants_dangling.is_none_or(|wanted| wanted == volume.publish_status.is_empty())
+    });
+    Ok(json(&VolumeList(volumes)))
+}
+
+pub(crate) async fn inspect(
+    client: Option<Client>,
+    call: &Call,
+    reference: &str,
+) -> Result<Response> {
+    let client = for_cluster(client, call).ok_or_else(|| no_such_volume(reference))?;
+    Ok(json(&client.volume(reference).await?))
+}
+
+pub(crate) async fn create(client: Result<Client>, call: &Call) -> Result<Response> {
+    if !models::is_cluster_volume(Input::new(&call.json()?, call.version)) {
+        return Err(Error::needs_engine("creating a local volume"));
+    }
+    let spec = Some(read_body(call, models::new_volume_spec)?);
+    let mut control = client?.control();
+    let response = control.create_volume(CreateVolumeRequest { spec }).await?;
+    Ok(created(&response.into_inner().volume))
+}
+
+pub(crate) async fn update(client: Client, call: &Call, reference: &str) -> Result<Response> {
+    let volume_version = Some(call.object_version("swarm object")?);
+    let availability = read_body(call, models::new_volume_availability)?;
+    let volume = client.volume(reference).await?;
+    let mut spec = volume.spec.unwrap_or_default();
+    spec.availability = availability.unwrap_or(spec.availability);
+    let request = UpdateVolumeRequest {
+        volume_id: volume.id,
+        volume_version,
+        spec: Some(spec),
+    };
+    client.control().update_volume(request).await?;
+    Ok(empty())
+}
+
+pub(crate) async fn remove(
+    client: Option<Client>,
+    call: &Call,
+    reference: &str,
+) -> Result<Response> {
+    let force = call.flag("force");
+    let absent = |error: Error| if force { Ok(no_content()) } else { Err(error) };
+    let Some(client) = for_cluster(client, call) else {
+        return absent(no_such_volume(reference));
+    };
+    let volume = match client.volume(reference).await {
+        Err(error) if error.status == http::StatusCode::NOT_FOUND => return absent(error),
+        result => result?,
+    };
+    // A short name, such as that of a local volume on another host, may begin an ID by chance.
+    if volume.spec().annotations().name != reference && reference.len() < ID_PREFIX_LEN_MIN {
+        return absent(Error::not_found(format!("volume {reference} not found")));
+    }
+    let volume_id = volume.id;
+    let request = RemoveVolumeRequest { volume_id, force };
+    match client.control().remove_volume(request).await {
+        Err(status) if status.code() == Code::NotFound => absent(status.into()),
+        Err(status) => Err(status.into()),
+        Ok(_) => Ok(no_content()),
+    }
+}
+
+/// Returns the error of an Engine that is no manager.
+fn no_such_volume(name: &str) -> Error {
+    Error::not_found(format!("get {name}: no such volume"))
+}
