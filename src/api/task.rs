@@ -21,7 +21,7 @@ use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{
-    Node, Resources, Service, Task, TaskSpec, TaskState, TaskStatus, Version, node_status,
+    Node, Resources, Service, Task, TaskSpec, TaskState, TaskStatus, Version, mount, node_status,
 };
 use crate::api::{defaults, time};
 
@@ -56,12 +56,21 @@ const EVICTED_ERROR: &str = "assigned node no longer meets constraints";
 /// Stop reason of an evicted task.
 const EVICTED_REASON: &str = "constraint";
 
-/// Returns true if the task was evicted because it no longer fits its node. An eviction does not
-/// count as a failure.
+/// Stop reason of a task that was evicted because of a cluster volume.
+const VOLUME_EVICTED_REASON: &str = "cluster-volume";
+
+/// Returns true if the task was evicted because it no longer fits its node, or must give up a
+/// cluster volume. An eviction does not count as a failure.
 pub(crate) fn was_evicted(task: &Task) -> bool {
+    matches!(
+        stop_reason(task),
+        Some(EVICTED_REASON | VOLUME_EVICTED_REASON)
+    ) || (observed_state(task) == REJECTED && task.status().message == EVICTED_MESSAGE)
+}
+
+fn stop_reason(task: &Task) -> Option<&str> {
     let reason = task.annotations().labels.get(labels::STOP_REASON_LABEL);
-    reason.is_some_and(|reason| reason == EVICTED_REASON)
-        || (observed_state(task) == REJECTED && task.status().message == EVICTED_MESSAGE)
+    reason.map(String::as_str)
 }
 
 /// Returns true if the task ended because its Engine or host restarted, whatever its exit code.
@@ -119,9 +128,13 @@ pub fn has_stopped(task: &Task) -> bool {
 /// Returns true if the task can write to a named volume or a bind mount, which a successor on its
 /// node would share. While that node exists, such a task is neither orphaned nor deleted until it
 /// [`has_stopped`]: an agent does not report on a task that is no longer assigned to it.
+///
+/// Every cluster mount counts, since an Engine ignores its `readonly`.
 pub(crate) fn writes_to_mount(task: &Task) -> bool {
     let mut mounts = task.spec().container().mounts.iter();
-    mounts.any(|mount| !mount.readonly && !mount.source.is_empty())
+    mounts.any(|mount| {
+        mount.r#type == mount::Type::Cluster as i32 || (!mount.readonly && !mount.source.is_empty())
+    })
 }
 
 /// Returns true if the task is running, or may have started without the manager knowing yet. A task
@@ -197,7 +210,10 @@ pub(crate) fn with_status(mut task: Task, mut status: TaskStatus) -> Task {
         status.err.clone_from(note);
     }
     if status.state == SHUTDOWN && was_evicted(&task) {
-        status.err = EVICTED_ERROR.to_owned();
+        status.err = match task.annotations().labels.get(labels::STOP_DETAIL_LABEL) {
+            Some(detail) if stop_reason(&task) == Some(VOLUME_EVICTED_REASON) => detail.clone(),
+            _ => EVICTED_ERROR.to_owned(),
+        };
     }
     task.status = Some(status);
     task

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::api::types::Task;
+use crate::api::types::{Task, Volume};
 use crate::storage::tables::{Action, AnyObject, StoreObject, Table};
 
 /// Maximum number of changes queued for one subscriber.
@@ -69,7 +69,10 @@ impl Change {
                 (Scope::TaskService, task.service_id.as_str()),
             ]
         });
-        object_keys.into_iter().chain(task_keys)
+        let volumes = self.versions().filter_map(Volume::from_any);
+        let statuses = volumes.flat_map(|volume| &volume.publish_status);
+        let volume_keys = statuses.map(|status| (Scope::VolumeNode, status.node_id.as_str()));
+        object_keys.into_iter().chain(task_keys).chain(volume_keys)
     }
 
     /// Iterates over the object and, if it is known, its previous version.
@@ -97,6 +100,8 @@ pub enum Interest {
     TaskNode(String),
     /// Tasks of this service.
     TaskService(String),
+    /// Volumes with a publish status for this node.
+    VolumeNode(String),
 }
 
 /// An [`Interest`] without its ID.
@@ -107,6 +112,7 @@ enum Scope {
     Object(Table),
     TaskNode,
     TaskService,
+    VolumeNode,
 }
 
 impl Interest {
@@ -118,6 +124,7 @@ impl Interest {
             Interest::Object(table, id) => (Scope::Object(*table), id),
             Interest::TaskNode(id) => (Scope::TaskNode, id),
             Interest::TaskService(id) => (Scope::TaskService, id),
+            Interest::VolumeNode(id) => (Scope::VolumeNode, id),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The `Assignments` stream: a node's tasks, secrets and configs, followed by their changes.
+//! The `Assignments` stream: a node's tasks, secrets, configs and volumes, and their changes.
 //!
 //! The first message is the *complete set*, from one store view. Later messages form a chain
 //! without gaps, since agents reopen the stream when they see a gap. If the store subscription
@@ -8,7 +8,10 @@
 //! An [`AssignmentSet`] tracks what one stream has sent. It stores fingerprints instead of tasks
 //! and keeps only the latest pending change per object. A task's *dependencies* are its secrets and
 //! configs. Each is sent with the first task that uses it and removed with the last. The values of
-//! secrets that come from a driver plugin are fetched just before sending. Volumes are not sent.
+//! secrets that come from a driver plugin are fetched just before sending.
+//!
+//! A [volume](volumes) is sent by its publish status, with its secrets. A task is *held* until its
+//! volumes have been sent or it is told to stop, since an Engine waits for them in a busy loop.
 //!
 //! A task is sent with the newest registry credential. That is not part of its fingerprint, so a
 //! renewal sends nothing.
@@ -19,6 +22,7 @@ use std::sync::Arc;
 
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 use prost::{DecodeError, Message as _};
+use tokio::sync::watch;
 use twox_hash::XxHash3_64;
 
 use super::active::ActiveTerm;
@@ -28,6 +32,7 @@ use super::error::DispatcherError;
 use super::feed::{Feed, FeedSender, feed};
 use super::registry::session::OpenStream;
 use super::settings::ASSIGNMENT_EVENTS_MAX;
+use super::volumes::{self, Step, UNSTAGE_SUFFIX};
 use crate::api::presence;
 use crate::api::task::{is_completed_job_task, is_runnable, is_terminal, without_internal_labels};
 use crate::api::types::assignment::Item;
@@ -35,10 +40,11 @@ use crate::api::types::assignment_change::AssignmentAction;
 use crate::api::types::assignments_message::Type as MessageType;
 use crate::api::types::{
     Assignment, AssignmentChange, AssignmentsMessage, Config, Node, ResourceType, Secret, Task,
-    TaskState,
+    TaskState, Volume, VolumeAssignment,
 };
 use crate::identity::auth::audit::warn_limited;
 use crate::runtime::blocking;
+use crate::services::csi::state::status;
 use crate::services::registries;
 use crate::storage::{
     Action, By, Change, EventBatch, Interest, ReadTx, RecvError, Store, StoreError, Subscription,
@@ -57,6 +63,7 @@ pub(crate) trait DependencySource {
 enum Kind {
     Secret,
     Config,
+    Volume,
     Task,
 }
 
@@ -70,6 +77,7 @@ enum PendingChange {
     Task(Vec<u8>),
     Secret(Arc<Secret>),
     Config(Arc<Config>),
+    Volume(Step, Box<VolumeAssignment>),
     Remove,
 }
 
@@ -91,11 +99,32 @@ struct SentTask {
     dependencies: BTreeSet<Key>,
 }
 
+/// A volume that has been sent to the agent.
+struct SentVolume {
+    step: Step,
+    assignment: VolumeAssignment,
+}
+
+impl SentVolume {
+    fn dependencies(&self) -> BTreeSet<Key> {
+        let secrets = self.assignment.secrets.iter();
+        let keys = secrets.map(|secret| (Kind::Secret, secret.secret.as_str().into()));
+        keys.collect()
+    }
+
+    fn change(&self) -> PendingChange {
+        PendingChange::Volume(self.step, Box::new(self.assignment.clone()))
+    }
+}
+
 /// The objects sent on one stream, and the changes still to send.
 #[derive(Default)]
 pub(crate) struct AssignmentSet {
     tasks: HashMap<Arc<str>, SentTask>,
-    /// For each secret or config, the IDs of the tasks that use it.
+    volumes: BTreeMap<Arc<str>, SentVolume>,
+    /// The tasks that wait for their volumes, by ID.
+    held: BTreeMap<String, Arc<Task>>,
+    /// For each secret or config, the IDs of the tasks and volumes that use it.
     users: HashMap<Key, HashSet<Arc<str>>>,
     pending: BTreeMap<Key, PendingChange>,
     /// Sequence number of the last message.
@@ -104,7 +133,7 @@ pub(crate) struct AssignmentSet {
 
 impl AssignmentSet {
     /// Records the current version of a task, unless it has not reached `ASSIGNED`. Returns whether
-    /// a change was queued.
+    /// a change was queued. Its volumes must be recorded first.
     pub(crate) fn update(
         &mut self,
         task: &Arc<Task>,
@@ -114,6 +143,11 @@ impl AssignmentSet {
         if state < TaskState::Assigned as i32 {
             return Ok(false);
         }
+        if self.must_hold(task) {
+            self.held.insert(task.id.clone(), Arc::clone(task));
+            return Ok(false);
+        }
+        self.held.remove(&task.id);
         let shown = without_internal_labels(task.clone());
         let mut encoded = shown.encode_to_vec();
         let fingerprint = fingerprint(&encoded);
@@ -148,8 +182,103 @@ impl AssignmentSet {
         Ok(resend || released)
     }
 
+    /// Returns true if the agent does not know the task yet, and lacks one of its volumes.
+    fn must_hold(&self, task: &Task) -> bool {
+        let is_published = |id: &str| {
+            let sent = self.volumes.get(id);
+            sent.is_some_and(|sent| sent.step == Step::Publish)
+        };
+        !task.volumes.iter().all(|volume| is_published(&volume.id))
+            && task.status().state == TaskState::Assigned as i32
+            && is_runnable(task)
+            && !self.tasks.contains_key(task.id.as_str())
+    }
+
+    /// Records the current version of a volume, and queues the tasks that have waited for it.
+    /// Returns whether a change was queued.
+    fn update_volume(
+        &mut self,
+        volume: &Volume,
+        node: &Node,
+        source: &impl DependencySource,
+    ) -> Result<bool, StoreError> {
+        let Some((step, assignment)) = volumes::assignment(volume, node) else {
+            return Ok(self.forget_volume(&volume.id));
+        };
+        let id: Arc<str> = volume.id.as_str().into();
+        let is_current = self.volumes.get(&id).is_some_and(|sent| match step {
+            Step::Publish => {
+                sent.step == step && sent.assignment.publish_context == assignment.publish_context
+            }
+            Step::Unpublish | Step::Unstage => sent.step != Step::Publish,
+        });
+        if is_current {
+            return Ok(false);
+        }
+        let sent = SentVolume { step, assignment };
+        self.acquire(&id, &sent.dependencies(), source)?;
+        self.pending
+            .insert((Kind::Volume, Arc::clone(&id)), sent.change());
+        self.volumes.insert(id, sent);
+        let ready = self.held.values().filter(|task| !self.must_hold(task));
+        for task in ready.cloned().collect::<Vec<_>>() {
+            self.update(&task, source)?;
+        }
+        Ok(true)
+    }
+
+    /// Stops tracking a volume, without telling the agent to remove it. Returns whether the removal
+    /// of a secret was queued.
+    fn forget_volume(&mut self, id: &str) -> bool {
+        let Some((id, sent)) = self.volumes.remove_entry(id) else {
+            return false;
+        };
+        self.pending.remove(&(Kind::Volume, Arc::clone(&id)));
+        self.release(&id, &sent.dependencies())
+    }
+
+    /// Queues the second removal of a volume whose first has been sent. Returns whether it did.
+    fn unstage_volume(&mut self, id: &str) -> bool {
+        let key = (Kind::Volume, Arc::from(id));
+        match self.volumes.get_mut(id) {
+            Some(sent) if sent.step == Step::Unpublish && !self.pending.contains_key(&key) => {
+                sent.step = Step::Unstage;
+                self.pending.insert(key, sent.change());
+                true
+            }
+            _ => false,
+        }
+    }
+
+    /// Returns true if the next message has the first removal of a volume.
+    fn will_unpublish(&self, id: &str) -> bool {
+        let pending = self.pending.get(&(Kind::Volume, Arc::from(id)));
+        matches!(pending, Some(PendingChange::Volume(Step::Unpublish, _)))
+    }
+
+    /// Replaces the set's volumes with those of the node in `view`, and queues the differences.
+    fn resync_volumes(&mut self, view: &ReadTx, node_id: &str) -> Result<(), StoreError> {
+        // The tasks are read again next.
+        self.held.clear();
+        let mut missing: BTreeSet<Arc<str>> = self.volumes.keys().cloned().collect();
+        view.try_each(By::All, |volume: Arc<Volume>| {
+            if status(&volume, node_id).is_some()
+                && let Some(node) = view.get::<Node>(node_id)?
+            {
+                missing.remove(volume.id.as_str());
+                self.update_volume(&volume, &node, view)?;
+            }
+            Ok::<(), StoreError>(())
+        })?;
+        for id in missing {
+            self.forget_volume(&id);
+        }
+        Ok(())
+    }
+
     /// Records the removal of a task. Returns whether a change was queued.
     pub(crate) fn remove(&mut self, task_id: &str) -> bool {
+        self.held.remove(task_id);
         let Some((id, sent)) = self.tasks.remove_entry(task_id) else {
             return false;
         };
@@ -194,10 +323,10 @@ impl AssignmentSet {
         })
     }
 
-    /// Adds a task as a user of its dependencies, and queues those that had no user.
+    /// Adds a task or volume as a user of its dependencies, and queues those that had no user.
     fn acquire(
         &mut self,
-        task_id: &Arc<str>,
+        user_id: &Arc<str>,
         dependencies: &BTreeSet<Key>,
         source: &impl DependencySource,
     ) -> Result<(), StoreError> {
@@ -207,21 +336,21 @@ impl AssignmentSet {
                 self.pending.insert(key.clone(), pending);
             }
             let users = self.users.entry(key.clone()).or_default();
-            users.insert(Arc::clone(task_id));
+            users.insert(Arc::clone(user_id));
         }
         Ok(())
     }
 
-    /// Removes a task as a user of its dependencies, and queues the removal of unused ones. Returns
-    /// whether a removal was queued.
+    /// Removes a task or volume as a user of its dependencies, and queues the removal of unused
+    /// ones. Returns whether a removal was queued.
     ///
     /// A removal is queued even for a dependency that was never sent on this stream, because the
     /// agent may still hold it from an earlier stream.
-    fn release(&mut self, task_id: &Arc<str>, dependencies: &BTreeSet<Key>) -> bool {
+    fn release(&mut self, user_id: &Arc<str>, dependencies: &BTreeSet<Key>) -> bool {
         let mut released = false;
         for key in dependencies {
             if let Some(users) = self.users.get_mut(key) {
-                users.remove(task_id);
+                users.remove(user_id);
                 if !users.is_empty() {
                     continue;
                 }
@@ -245,7 +374,7 @@ fn read_dependency(
             secret.map(PendingChange::Secret)
         }
         Kind::Config => source.config(id)?.map(PendingChange::Config),
-        Kind::Task => None,
+        Kind::Volume | Kind::Task => None,
     })
 }
 
@@ -292,13 +421,21 @@ fn to_wire_change(
     pending: PendingChange,
 ) -> Result<AssignmentChange, DecodeError> {
     let action = match pending {
-        PendingChange::Remove => AssignmentAction::Remove,
+        PendingChange::Remove | PendingChange::Volume(Step::Unpublish | Step::Unstage, _) => {
+            AssignmentAction::Remove
+        }
         _ => AssignmentAction::Update,
     };
     let item = match pending {
         PendingChange::Task(encoded) => Item::Task(Task::decode(encoded.as_slice())?),
         PendingChange::Secret(secret) => Item::Secret(Arc::unwrap_or_clone(secret)),
         PendingChange::Config(config) => Item::Config(Arc::unwrap_or_clone(config)),
+        PendingChange::Volume(step, mut assignment) => {
+            if step == Step::Unstage {
+                assignment.id.push_str(UNSTAGE_SUFFIX);
+            }
+            Item::Volume(*assignment)
+        }
         PendingChange::Remove => id_only_item(kind, id.to_string()),
     };
     Ok(AssignmentChange {
@@ -317,7 +454,8 @@ fn id_only_item(kind: Kind, id: String) -> Item {
             id,
             ..Default::default()
         }),
-        Kind::Task => Item::Task(Task {
+        // A volume is removed by a `PendingChange::Volume`.
+        Kind::Volume | Kind::Task => Item::Task(Task {
             id,
             ..Default::default()
         }),
@@ -336,6 +474,7 @@ pub(crate) async fn start(
         events,
         batch_timer: BatchTimer::new(ASSIGNMENT_EVENTS_MAX),
         node_id: Arc::clone(&session.node_id),
+        unpublished: session.unpublished.clone(),
         active: Arc::clone(active),
     };
     let (feed_sender, feed) = feed();
@@ -356,7 +495,9 @@ struct AssignmentStream {
     node_id: Arc<str>,
     set: AssignmentSet,
     driver_secrets: DriverSecrets,
-    /// Changes to the node's tasks.
+    /// The session's volumes that are to be unstaged.
+    unpublished: watch::Sender<BTreeSet<String>>,
+    /// Changes to the node's tasks and volumes.
     events: Subscription,
     batch_timer: BatchTimer,
 }
@@ -367,12 +508,22 @@ impl AssignmentStream {
         &mut self,
         feed_sender: &FeedSender<AssignmentsMessage>,
     ) -> Result<Infallible, DispatcherError> {
+        let mut unpublished = self.unpublished.subscribe();
         self.send(feed_sender).await?;
         loop {
             tokio::select! {
                 biased;
                 () = self.batch_timer.wait_until_due() => self.send(feed_sender).await?,
                 batch = self.events.recv() => self.handle_events(batch, feed_sender).await?,
+                Ok(()) = unpublished.changed() => self.unstage_volumes(),
+            }
+        }
+    }
+
+    fn unstage_volumes(&mut self) {
+        for id in self.unpublished.borrow().iter() {
+            if self.set.unstage_volume(id) {
+                self.batch_timer.record_event(&self.active.pacer);
             }
         }
     }
@@ -409,6 +560,15 @@ impl AssignmentStream {
 
     /// Applies a change to the set. Returns whether it is relevant to the agent.
     fn apply_change(&mut self, change: &Change) -> Result<bool, DispatcherError> {
+        if let Some(volume) = change.get::<Volume>() {
+            let store = &self.active.store;
+            return Ok(match store.view(|tx| tx.get::<Node>(&self.node_id))? {
+                Some(node) if change.action != Action::Remove => {
+                    self.set.update_volume(volume, &node, store)?
+                }
+                _ => self.set.forget_volume(&volume.id),
+            });
+        }
         let Some(task) = change.get::<Task>() else {
             return Ok(false);
         };
@@ -427,13 +587,18 @@ impl AssignmentStream {
         feed_sender: &FeedSender<AssignmentsMessage>,
     ) -> Result<(), DispatcherError> {
         self.batch_timer.reset();
+        // Only a report on the removal that is sent now can begin the unstaging.
+        self.unpublished.send_if_modified(|ids| {
+            ids.retain(|id| !self.set.will_unpublish(id));
+            false
+        });
         let mut message = self.set.take_message()?;
-        let drivers = &self.active.settings.secret_drivers;
+        let plugins = &self.active.settings.plugins;
         let users_of = |secret_id: &str| self.set.users.get(&(Kind::Secret, secret_id.into()));
         // Boxed, so that thousands of idle streams do not each hold space for a plugin call.
         Box::pin(
             self.driver_secrets
-                .resolve(&mut message.changes, users_of, drivers),
+                .resolve(&mut message.changes, users_of, plugins),
         )
         .await;
         let mut deferred = if message.r#type() == MessageType::Complete {
@@ -505,8 +670,9 @@ async fn load(
     let (store, node_id) = (active.store.clone(), node_id.to_owned());
     blocking(move || {
         let _guards = guards;
-        let (tx, events) =
-            store.view_and_watch(&[Interest::TaskNode(node_id.clone())], ReadTx::clone);
+        let interests = [Interest::TaskNode, Interest::VolumeNode].map(|of| of(node_id.clone()));
+        let (tx, events) = store.view_and_watch(&interests, ReadTx::clone);
+        set.resync_volumes(&tx, &node_id)?;
         set.resync(&tasks_to_assign(&tx, node_id, &set)?, &tx)?;
         Ok((set, events))
     })

@@ -38,8 +38,6 @@ pub enum DispatcherError {
          no client certificates in request"
     )]
     Anonymous,
-    #[error("cluster volumes are not supported")]
-    VolumesUnsupported,
     #[error("status of task {task_id} has unknown state {state}")]
     UnknownTaskState { task_id: String, state: i32 },
     /// Holds a description of the write that timed out.
@@ -74,7 +72,6 @@ impl From<DispatcherError> for Status {
             | DispatcherError::Copied(_)
             | DispatcherError::ManagersUnknown => Code::Unavailable,
             DispatcherError::ForeignTask | DispatcherError::Anonymous => Code::PermissionDenied,
-            DispatcherError::VolumesUnsupported => Code::Unimplemented,
             DispatcherError::Store(StoreError::Closed) => Code::Aborted,
             DispatcherError::Store(_) | DispatcherError::Decode(_) => Code::Internal,
         };

@@ -14,7 +14,7 @@ use super::local_path::LocalPath;
 use super::registry::session::LiveSession;
 use super::session::{self, Registration};
 use super::writes::{NodeUpdate, TaskReport, supersedes};
-use super::{Dispatcher, assignments, task_stream};
+use super::{Dispatcher, assignments, task_stream, volumes};
 use crate::api::types::dispatcher_server::Dispatcher as DispatcherApi;
 use crate::api::types::update_task_status_request::TaskStatusUpdate;
 use crate::api::types::{
@@ -181,8 +181,12 @@ impl DispatcherApi for Dispatcher {
         request: Request<UpdateVolumeStatusRequest>,
     ) -> Result<Response<UpdateVolumeStatusResponse>, Status> {
         let (caller, active) = self.accept(&request)?;
-        active.session(&caller, &request.get_ref().session_id)?;
-        Err(DispatcherError::VolumesUnsupported.into())
+        let request = request.into_inner();
+        let session = active.session(&caller, &request.session_id)?;
+        for update in request.updates.iter().filter(|update| update.unpublished) {
+            volumes::report(&active, &session, &update.id).map_err(DispatcherError::from)?;
+        }
+        Ok(Response::new(UpdateVolumeStatusResponse {}))
     }
 
     async fn tasks(

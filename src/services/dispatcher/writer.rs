@@ -42,11 +42,16 @@ struct WriteQueue {
     task_bytes: usize,
     nodes: HashMap<Arc<str>, NodeUpdate>,
     nodes_to_orphan: BTreeSet<Arc<str>>,
+    /// Node ID and volume ID, at most once for each stored publish status.
+    unpublished: BTreeSet<(Arc<str>, String)>,
 }
 
 impl WriteQueue {
     fn is_empty(&self) -> bool {
-        self.tasks.is_empty() && self.nodes.is_empty() && self.nodes_to_orphan.is_empty()
+        self.tasks.is_empty()
+            && self.nodes.is_empty()
+            && self.nodes_to_orphan.is_empty()
+            && self.unpublished.is_empty()
     }
 
     fn has_full_batch(&self) -> bool {
@@ -83,6 +88,9 @@ impl WriteQueue {
             }
             Write::Orphan(node_id, _) => {
                 self.nodes_to_orphan.insert(node_id);
+            }
+            Write::Unpublished(node_id, volume_id) => {
+                self.unpublished.insert((node_id, volume_id));
             }
         }
     }
@@ -152,6 +160,11 @@ impl Writer {
     /// Queues the orphaning of a node's tasks.
     pub(crate) fn orphan_tasks_of(&self, node_id: Arc<str>) {
         self.with_queue(|queued| queued.nodes_to_orphan.insert(node_id));
+    }
+
+    /// Queues the report that a node no longer has a volume mounted.
+    pub(crate) fn confirm_unpublished(&self, node_id: Arc<str>, volume_id: String) {
+        self.with_queue(|queued| queued.unpublished.insert((node_id, volume_id)));
     }
 
     /// Queues all of the reports or none, waiting up to [`AGENT_TIMEOUT`] for capacity.
@@ -252,6 +265,9 @@ impl Writer {
             }
             nodes = self.with_queue(|queued| std::mem::take(&mut queued.nodes));
         }
+        let unpublished = queued.unpublished.into_iter();
+        let unpublished = unpublished.map(|(node_id, id)| Write::Unpublished(node_id, id));
+        result = result.and(self.write_or_requeue(unpublished.collect()).await);
         for node_id in queued.nodes_to_orphan {
             result = result.and(self.orphan(node_id).await);
         }

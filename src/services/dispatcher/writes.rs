@@ -18,6 +18,7 @@ use super::registry::duplicate_node::Duplicate;
 use crate::api::types::node_status::State as NodeState;
 use crate::api::types::{Node, NodeDescription, NodeStatus, Task, TaskState, TaskStatus};
 use crate::api::{task, time};
+use crate::services::csi::state::confirm_unpublished;
 use crate::services::volumes::tasks::before_report;
 use crate::storage::metrics::observe;
 use crate::storage::{StoreError, Tx};
@@ -87,6 +88,8 @@ pub(crate) enum Write {
     Task(TaskReport),
     /// A node ID and the ID of its task to orphan. Skipped if the node is no longer down.
     Orphan(Arc<str>, String),
+    /// A node ID and the ID of a volume that the node no longer has mounted.
+    Unpublished(Arc<str>, String),
 }
 
 /// The effect of a write.
@@ -114,6 +117,7 @@ impl Write {
             Write::Node(node_id, _) => format!("status of node {node_id}"),
             Write::Task(report) => format!("status of task {}", report.task_id),
             Write::Orphan(_, task_id) => format!("orphaned state of task {task_id}"),
+            Write::Unpublished(_, volume_id) => format!("status of volume {volume_id}"),
         }
     }
 
@@ -133,6 +137,9 @@ impl Write {
                 update_if_changed(tx, task_id, |task| orphaned_task(task, node_id))
             }
             Write::Orphan(..) => Ok(Outcome::Done),
+            Write::Unpublished(node_id, volume_id) => {
+                confirm_unpublished(tx, volume_id, node_id).map(|()| Outcome::Done)
+            }
         }
     }
 }

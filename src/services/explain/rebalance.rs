@@ -17,6 +17,7 @@ use crate::api::types::update_config::UpdateOrder;
 use crate::api::types::{Node, Service, Task, UpdateConfig};
 use crate::api::{failures, time};
 use crate::services::control::{ControlError, ControlResult, fetch};
+use crate::services::csi::claims::claims;
 use crate::services::leader::reconcile::update_in_batches;
 use crate::services::orchestrator::history::has_exited;
 use crate::services::orchestrator::lifecycle::{SlotKey, TaskFactory};
@@ -116,7 +117,9 @@ fn plan_spread(
     for service in requested_services(context, &request.service_ids)? {
         let has_data = is_stateful(&service, &cluster);
         let has_data = has_data.then_some("the data in its local volumes would stay behind");
-        if let Some(reason) = skip_reason(&service).or(has_data) {
+        let has_claims = !claims(service.spec().task()).is_empty();
+        let has_claims = has_claims.then_some("it mounts cluster volumes");
+        if let Some(reason) = skip_reason(&service).or(has_data).or(has_claims) {
             let name = &service.spec().annotations().name;
             response.notes.push(format!("skipping {name}: {reason}"));
             continue;

@@ -1,8 +1,8 @@
 //! The reasons for stopping a task.
 //!
 //! The reason is stored in the task's labels, so it appears in `inspect` and in watch events. Only
-//! the first reason is kept. It is recorded with the desired state, except that the enforcer
-//! records [`StopReason::Constraint`] beforehand.
+//! the first reason is kept. It is recorded with the desired state, except that the enforcers
+//! record theirs beforehand.
 
 use crate::api::labels::{STOP_DETAIL_LABEL, STOP_REASON_LABEL};
 use crate::api::types::Task;
@@ -30,7 +30,7 @@ pub(crate) enum StopReason {
     /// The task ended by itself, or could not be run.
     #[strum(serialize = "ended")]
     Terminated,
-    /// Holds a text such as "NODE_ID is down since TIME". The variants below hold only the node ID.
+    /// Holds a text such as "NODE_ID is down since TIME". The next four hold only the node ID.
     NodeDown(String),
     NodeDrained(String),
     NodeRemoved(String),
@@ -39,6 +39,14 @@ pub(crate) enum StopReason {
     NodeDisconnected(String),
     /// The node no longer offers what the task needs.
     Constraint(String),
+    /// Holds the name of a cluster volume of the task, as do the variants below.
+    #[strum(serialize = "cluster-volume")]
+    VolumeDrained(String),
+    #[strum(serialize = "cluster-volume")]
+    VolumeRemoved(String),
+    /// The volume may have been detached while the node was removed.
+    #[strum(serialize = "cluster-volume")]
+    VolumeDetached(String),
 }
 
 impl StopReason {
@@ -68,6 +76,11 @@ impl StopReason {
                 format!("node {node} missed heartbeats before accepting it")
             }
             StopReason::Constraint(node) => format!("node {node} no longer meets its requirements"),
+            StopReason::VolumeDrained(volume) => format!("volume {volume} is drained"),
+            StopReason::VolumeRemoved(volume) => format!("volume {volume} was removed"),
+            StopReason::VolumeDetached(volume) => {
+                format!("volume {volume} was released when its node was removed")
+            }
         }
     }
 

@@ -1,4 +1,4 @@
-//! Commits scheduling decisions, revalidating the task and the node in each transaction.
+//! Commits scheduling decisions, revalidating the task, node and volumes in each transaction.
 //!
 //! Since the decision, the task may have been told to stop, or the node may have been drained. Such
 //! a stale placement is rejected, and the scheduler gets the task as it is now stored so that it
@@ -11,7 +11,8 @@ use prost_types::Timestamp;
 use super::requirements::Requirements;
 use crate::api::labels::NOTE_LABEL;
 use crate::api::task::{self, ASSIGNED, PENDING, SHUTDOWN};
-use crate::api::types::{GenericResource, Node, Task, TaskStatus};
+use crate::api::types::{GenericResource, Node, Task, TaskStatus, VolumeAttachment};
+use crate::services::csi::claims;
 use crate::services::leader::reconcile::update_in_batches;
 use crate::services::orchestrator::lifecycle::{self, EditOutcome};
 use crate::services::orchestrator::start;
@@ -54,6 +55,8 @@ pub struct Placement {
     pub requirements: Arc<Requirements>,
     /// The generic resources, such as GPUs, that were chosen for the task.
     pub generic: Vec<GenericResource>,
+    /// The cluster volume that was chosen for each claim.
+    pub volumes: Vec<VolumeAttachment>,
     /// The text that reports a volume whose data stays on another node.
     pub volume_note: Option<String>,
 }
@@ -112,10 +115,20 @@ fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<CommitResul
         }
     };
     let node = tx.get::<Node>(&placement.node_id)?;
-    let assign = |task: &mut Task| assign(task, placement, message, now);
-    if node.is_some_and(|node| placement.requirements.static_rejection(&node).is_none())
+    let status = TaskStatus {
+        state: ASSIGNED,
+        timestamp: Some(now),
+        message: message.to_owned(),
+        err: claims::attach_error(&*tx, &placement.volumes, &placement.node_id)?,
+        ..TaskStatus::default()
+    };
+    let assign = |task: &mut Task| assign(task, placement, status);
+    let requirements = &placement.requirements;
+    if let Some(node) = node.filter(|node| requirements.static_rejection(node).is_none())
+        && claims::can_reserve(&*tx, &requirements.claims, &placement.volumes, &node)?
         && let EditOutcome::Written = edit_pending(tx, id, current_node_id, assign)?
     {
+        claims::reserve(tx, &placement.volumes, &node)?;
         start::try_start_on_assignment(tx, id)?;
         return Ok(CommitResult::Done);
     }
@@ -136,20 +149,16 @@ fn edit_pending(
 }
 
 /// Assigns the task. Returns false, so that nothing is written, if it has been told to stop.
-fn assign(task: &mut Task, placement: &Placement, message: &str, now: Timestamp) -> bool {
+fn assign(task: &mut Task, placement: &Placement, status: TaskStatus) -> bool {
     task.node_id = placement.node_id.to_string();
     task.assigned_generic_resources
         .clone_from(&placement.generic);
+    task.volumes.clone_from(&placement.volumes);
     if let Some(note) = &placement.volume_note {
         let labels = &mut task.annotations.get_or_insert_default().labels;
         labels.insert(NOTE_LABEL.to_owned(), note.clone());
     }
-    task.status = Some(TaskStatus {
-        state: ASSIGNED,
-        timestamp: Some(now),
-        message: message.to_owned(),
-        ..TaskStatus::default()
-    });
+    task.status = Some(status);
     task::is_runnable(task)
 }
 

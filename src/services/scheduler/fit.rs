@@ -10,7 +10,9 @@ use crate::storage::{By, StoreError, Tx};
 
 /// Returns true if `new` does not fit on the node of `old`, but will once `old` has stopped.
 pub(crate) fn needs_place_of(tx: &Tx, new: &Task, old: &Task) -> Result<bool, StoreError> {
-    let requirements = Requirements::of(new);
+    let mut requirements = Requirements::of(new);
+    // Only room on the node is in question.
+    requirements.claims.clear();
     let node = tx.get::<Node>(&old.node_id)?;
     let Some(node) = node.filter(|node| requirements.static_rejection(node).is_none()) else {
         return Ok(false);

@@ -16,7 +16,8 @@
 //! - [`debounce`], [`pass`], [`commit`]: timing, making and committing decisions.
 //! - [`survey`], [`rebalance`]: read-only queries for explanations and rebalancing.
 //!
-//! Cluster volumes are not supported.
+//! A task's cluster volumes are chosen with its node, from [`Reservations`]. The transaction that
+//! assigns the task also requests their attachment.
 
 pub mod commit;
 mod debounce;
@@ -42,6 +43,7 @@ use parking_lot::Mutex;
 use prost_types::Timestamp;
 use tokio::time::Instant;
 
+use super::csi::reservations::Reservations;
 use super::leader::reconcile::{Now, Reconciler};
 use super::volumes::homes::Homes;
 use super::volumes::upkeep::{self, Chore};
@@ -114,8 +116,8 @@ impl Reconciler for SchedulerLoop {
     const NAME: &'static str = "scheduler";
 
     fn interests(&self) -> Vec<Interest> {
-        use Table::{Cluster, Node, Resource, Service, Task};
-        Vec::from([Task, Node, Service, Cluster, Resource].map(Interest::Table))
+        use Table::{Cluster, Node, Resource, Service, Task, Volume};
+        Vec::from([Task, Node, Service, Cluster, Resource, Volume].map(Interest::Table))
     }
 
     fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
@@ -123,6 +125,7 @@ impl Reconciler for SchedulerLoop {
         // Keep the record of recent task failures, which cannot be rebuilt from the store.
         *state = State::new(Nodes::default(), std::mem::take(&mut state.failures));
         state.volumes = Homes::read_records(view)?;
+        state.nodes.reservations = Reservations::read(view)?;
         view.each::<Service>(By::All, |service| {
             state.observe_service(service);
         })?;

@@ -16,6 +16,7 @@ use crate::api::generic;
 use crate::api::task::{COMPLETE, reservations};
 use crate::api::types::port_config::PublishMode;
 use crate::api::types::{GenericResource, Node, Resources, Task};
+use crate::services::csi::reservations::Reservations;
 
 /// A map with a fast hash function. Its keys must not be chosen by clients.
 pub(super) type HashMap<K, V> = std::collections::HashMap<K, V, foldhash::fast::RandomState>;
@@ -165,6 +166,8 @@ pub struct Nodes {
     service_counts: HashMap<Arc<str>, HashMap<NodeIndex, u32>>,
     /// Nodes changed since the last [`Nodes::take_changed`].
     changed_nodes: BTreeSet<NodeIndex>,
+    /// The cluster volumes, and their use on the nodes.
+    pub(super) reservations: Reservations,
     /// Number of times that the filters have run on a node.
     #[cfg(test)]
     pub evaluations: std::cell::Cell<u64>,
@@ -183,6 +186,7 @@ impl Nodes {
             order: self.order.clone(),
             ranking: self.ranking.clone(),
             service_counts: services.collect(),
+            reservations: self.reservations.clone(),
             ..Nodes::default()
         }
     }
@@ -495,6 +499,7 @@ impl Nodes {
             Some(format!("rank {} {}", rank.active_tasks, info.id))
         });
         lines.extend(ranks);
+        lines.extend(self.reservations.counts());
         lines.sort();
         lines
     }

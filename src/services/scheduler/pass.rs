@@ -16,7 +16,7 @@ use super::placement::{Candidates, SortKeyInputs};
 use super::queue::{ArrivalNumber, Blocked, Group};
 use super::requirements::{Filter, Requirements};
 use super::state::State;
-use super::volumes::{Target, is_tied, target, waiting_reason};
+use super::volumes::{Target, cluster_waiting_reason, is_tied, target, waiting_reason};
 use crate::services::volumes::decision::list;
 
 /// Maximum placements per pass, which keeps a pass and its commit to a fraction of a second. A
@@ -56,10 +56,17 @@ impl State {
             explanations_left: EXPLANATIONS_MAX,
             next_pass_at: None,
         };
+        let have_volumes_changed = self.nodes.reservations.take_changed();
+        if have_volumes_changed {
+            self.unconfirmed.recheck_claims();
+        }
         self.shut_down_outdated(&mut pass);
         self.confirm_preassigned(&mut pass);
         for id in self.queue.in_order() {
             if let Some(mut group) = self.queue.take(id) {
+                if have_volumes_changed && !group.requirements.claims.is_empty() {
+                    group.blocked = None;
+                }
                 let waiting = self.return_to_volumes(&mut group, &mut pass);
                 self.schedule_group(&mut group, &changed_nodes, &mut pass);
                 group.tasks.extend(waiting);
@@ -109,13 +116,19 @@ impl State {
         let placement = match try_node(&self.nodes, index, service, requirements) {
             Ok(placement) => placement,
             Err(filter) => {
-                let (node_id, reason) = (preassigned.node_id.clone(), filter?.describe(1));
-                let is_new =
-                    std::mem::replace(&mut preassigned.reported_rejection, filter) != filter;
+                let reason = match filter? {
+                    Filter::ClusterVolume => {
+                        cluster_waiting_reason(&self.nodes, std::iter::once(index), requirements)?
+                    }
+                    filter => filter.describe(1),
+                };
+                let node_id = preassigned.node_id.clone();
+                let reported = preassigned.reported_rejection.replace(reason.clone());
+                let is_new = reported.as_ref() != Some(&reason);
                 return is_new.then_some(DecisionKind::KeepPending { node_id, reason });
             }
         };
-        self.place_tentatively(task_id, index, usage, &placement.generic);
+        self.place_tentatively(task_id, index, usage, &placement);
         Some(DecisionKind::Confirm(placement))
     }
 
@@ -135,8 +148,14 @@ impl State {
             group.blocked = None;
             self.place_group(group, pass);
         }
-        if group.blocked.is_none() {
+        let Some(blocked) = &mut group.blocked else {
             return;
+        };
+        if !group.requirements.claims.is_empty() {
+            let nodes = self.nodes.ranking();
+            let rejected = nodes.filter(|at| blocked.is_rejected_by(*at, Filter::ClusterVolume));
+            blocked.volume_reason =
+                cluster_waiting_reason(&self.nodes, rejected, &group.requirements);
         }
         if !service.is_empty() && !self.spec_versions.contains_key(&service) {
             for task_id in std::mem::take(&mut group.tasks).into_values() {
@@ -219,13 +238,22 @@ impl State {
                     try_node(&self.nodes, index, &service, &requirements)?,
                 ))
             };
+            let volume_reason = |node_id: &str, filter: Option<Filter>| {
+                let rejected = self
+                    .nodes
+                    .find(node_id)
+                    .filter(|_| filter == Some(Filter::ClusterVolume));
+                cluster_waiting_reason(&self.nodes, rejected.into_iter(), &requirements)
+            };
             let attempt = match target(self, &task_id, &decision, &requirements, &inputs) {
-                Target::Home(home) => {
-                    try_id(&home.node_id).map_err(|filter| waiting_reason(self, home, filter))
-                }
+                Target::Home(home) => try_id(&home.node_id).map_err(|filter| {
+                    volume_reason(&home.node_id, filter)
+                        .unwrap_or_else(|| waiting_reason(self, home, filter))
+                }),
                 Target::Pin(node_id) => try_id(node_id).map_err(|filter| {
                     let cause = filter.unwrap_or(Filter::Ready).describe(/* count */ 1);
-                    format!("no suitable node ({cause})")
+                    volume_reason(node_id, filter)
+                        .unwrap_or_else(|| format!("no suitable node ({cause})"))
                 }),
                 Target::None { reason, .. } => Err(reason),
                 Target::Any(ties) => {
@@ -300,7 +328,7 @@ impl State {
     ) {
         pass.placements_left -= 1;
         let usage = placement.requirements.usage(service);
-        self.place_tentatively(&task_id, index, usage, &placement.generic);
+        self.place_tentatively(&task_id, index, usage, &placement);
         let left = self.volumes.place(&task_id, &placement.node_id);
         placement.volume_note =
             (!left.is_empty()).then(|| format!("left the data of {}", list(&left)));
@@ -358,10 +386,13 @@ fn try_node(
         rejected => return Err(rejected.and_then(|(_, filter)| filter)),
     };
     let generic = nodes.select_generic(index, &requirements.generic);
+    let (node, _) = nodes.node_and_info(index).ok_or(None)?;
+    let volumes = nodes.reservations.choose(&requirements.claims, node);
     Ok(Placement {
         node_id: Arc::clone(&info.id),
         requirements: Arc::clone(requirements),
         generic: generic.ok_or(Some(Filter::Resource))?,
+        volumes: volumes.or(Err(Some(Filter::ClusterVolume)))?,
         volume_note: None,
     })
 }

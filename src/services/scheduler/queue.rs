@@ -62,6 +62,8 @@ pub struct Blocked {
     /// dropped to stay within [`CACHE_BYTES_MAX`].
     rejections: Option<Vec<Option<Filter>>>,
     filter_counts: FilterCounts,
+    /// The explanation that replaces the counts, if a node lacks only a cluster volume.
+    pub volume_reason: Option<String>,
 }
 
 impl Blocked {
@@ -74,7 +76,14 @@ impl Blocked {
         Blocked {
             rejections: Some(rejections),
             filter_counts,
+            volume_reason: None,
         }
+    }
+
+    /// Returns true if `filter` is the first that rejects the node.
+    pub(crate) fn is_rejected_by(&self, index: NodeIndex, filter: Filter) -> bool {
+        let rejections = self.rejections.as_deref().unwrap_or_default();
+        rejections.get(index.position()) == Some(&Some(filter))
     }
 
     fn bytes(&self) -> usize {
@@ -134,9 +143,10 @@ impl Group {
         let Some(blocked) = &self.blocked else {
             return explanations;
         };
-        let text = match blocked.filter_counts.to_string() {
-            counts if counts.is_empty() => "no suitable node".to_owned(),
-            counts => format!("no suitable node ({counts})"),
+        let text = match (&blocked.volume_reason, blocked.filter_counts.to_string()) {
+            (Some(reason), _) => reason.clone(),
+            (None, counts) if counts.is_empty() => "no suitable node".to_owned(),
+            (None, counts) => format!("no suitable node ({counts})"),
         };
         if text != self.explanation.text {
             match self.explanation.next_rewrite {

@@ -12,13 +12,14 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
+use super::commit::Placement;
 use super::debounce::Debounce;
 use super::failures::RecentFailures;
 use super::nodes::{HashMap, NodeIndex, Nodes, TaskUsage};
 use super::queue::{ArrivalNumber, GroupId, GroupKey, Queue};
-use super::requirements::{Filter, Requirements};
+use super::requirements::Requirements;
 use crate::api::task::{self, PENDING, RUNNING};
-use crate::api::types::{GenericResource, Node, Resource, Service, Task};
+use crate::api::types::{Node, Resource, Service, Task};
 use crate::services::volumes::homes::Homes;
 use crate::storage::{Action, AnyObject, Change};
 
@@ -81,8 +82,8 @@ pub(crate) struct Preassigned {
     pub node_id: String,
     pub service: Arc<str>,
     pub requirements: Arc<Requirements>,
-    /// The rejecting filter that was last written to the task's status, to avoid writing it again.
-    pub reported_rejection: Option<Filter>,
+    /// The reason that was last written to the task's status, to avoid writing it again.
+    pub reported_rejection: Option<String>,
 }
 
 impl Unconfirmed {
@@ -97,6 +98,14 @@ impl Unconfirmed {
         };
         self.to_check.extend(on_node.iter().cloned());
         true
+    }
+
+    /// Schedules the tasks that mount cluster volumes for reevaluation.
+    pub(crate) fn recheck_claims(&mut self) {
+        let tasks = self.tasks.iter();
+        let with_claims = tasks.filter(|(_, task)| !task.requirements.claims.is_empty());
+        self.to_check
+            .extend(with_claims.map(|(id, _)| Arc::clone(id)));
     }
 
     fn insert(&mut self, task_id: &Arc<str>, task: Preassigned) {
@@ -148,7 +157,16 @@ impl State {
             }
             AnyObject::Service(service) => self.observe_service(service),
             AnyObject::Cluster(cluster) => self.volumes.observe_cluster(cluster),
+            AnyObject::Volume(volume) => {
+                if removed {
+                    self.nodes.reservations.remove_volume(&volume.id);
+                } else {
+                    self.nodes.reservations.observe_volume(volume);
+                }
+                false
+            }
             AnyObject::Resource(resource) => {
+                self.nodes.reservations.observe_record(resource);
                 let (old, new) = if removed {
                     (Some(&**resource), None)
                 } else {
@@ -158,7 +176,8 @@ impl State {
             }
             _ => false,
         };
-        if needs_pass {
+        let has_waiting_tasks = !self.queue.is_empty() || !self.unconfirmed.tasks.is_empty();
+        if needs_pass || (has_waiting_tasks && self.nodes.reservations.has_changed()) {
             self.debounce.record_change(now);
         }
     }
@@ -219,7 +238,11 @@ impl State {
             (PENDING, _) => self.await_confirmation(&id, task),
             // A task without a node holds no resources.
             (_, "") => self.forget(&id),
-            _ => self.track_assigned(&id, task),
+            _ => {
+                let needs_pass = self.track_assigned(&id, task);
+                self.nodes.reservations.observe_task(&id, task);
+                needs_pass
+            }
         }
     }
 
@@ -242,6 +265,7 @@ impl State {
             Stage::Placed { index, usage, .. } => {
                 let node = self.nodes.info(index).map(|info| Arc::clone(&info.id));
                 self.nodes.remove_task(index, task_id, &usage);
+                self.nodes.reservations.forget(task_id);
                 let has_unconfirmed = node.is_some_and(|node| self.unconfirmed.recheck_node(&node));
                 return has_unconfirmed || !self.queue.is_empty();
             }
@@ -266,15 +290,20 @@ impl State {
         })
     }
 
-    /// Charges a task's usage and its `generic` resources to the node that a pass has chosen.
+    /// Charges a task's usage, generic resources and cluster volumes to the node that a pass has chosen.
     pub(crate) fn place_tentatively(
         &mut self,
         task_id: &Arc<str>,
         index: NodeIndex,
         usage: TaskUsage,
-        generic: &[GenericResource],
+        placement: &Placement,
     ) {
-        self.nodes.add_task(index, task_id, &usage, generic);
+        self.nodes
+            .add_task(index, task_id, &usage, &placement.generic);
+        let claims = &placement.requirements.claims;
+        self.nodes
+            .reservations
+            .place(task_id, &placement.node_id, claims, &placement.volumes);
         let stage = Stage::Placed {
             index,
             usage,
@@ -394,7 +423,13 @@ impl State {
         {
             let version = task.spec_version.map_or(0, |version| version.index);
             let service_version = (Arc::clone(&usage.service), version);
-            self.failures.record(service_version, &info.id, now);
+            self.failures.record(service_version.clone(), &info.id, now);
+            if !task.volumes.is_empty() {
+                let faulty = self.failures.faulty_nodes(&service_version, now);
+                if faulty.iter().any(|(id, _)| **id == task.node_id) {
+                    self.nodes.reservations.shun_node_of(task);
+                }
+            }
         }
     }
 

@@ -178,7 +178,8 @@ fn survey(
             survey.suitable += 1;
             continue;
         };
-        let (reason, shortages) = requirements.rejection_reason(filter, node, info);
+        let (reason, shortages) =
+            requirements.rejection_reason(filter, node, info, &nodes.reservations);
         let group = groups.entry(reason.clone()).or_insert(RejectionGroup {
             filter,
             reason,

@@ -1,14 +1,19 @@
-//! The application of a volume [`Decision`] to the present state of the nodes.
+//! The application of a volume [`Decision`] to the present state of the nodes, and the errors of
+//! tasks that wait for a volume.
 
 use std::sync::Arc;
 
-use super::nodes::NodeIndex;
+use super::nodes::{NodeIndex, Nodes};
 use super::placement::SortKeyInputs;
 use super::requirements::{Filter, Requirements};
 use super::state::State;
 use crate::api::task;
 use crate::api::types::Node;
+use crate::services::csi::claims::{Cause, Obstacle};
 use crate::services::volumes::decision::{Decision, Home, list};
+
+/// Maximum number of nodes that are examined for the error of a task that waits for a cluster volume.
+const EXAMINED_NODES_MAX: usize = 64;
 
 /// The node that a task's volumes leave it now.
 pub(super) enum Target<'a> {
@@ -57,8 +62,8 @@ pub(super) fn target<'a>(
 }
 
 /// Returns true if a preferred home can take the task, or its obstacle is about to end: the node is
-/// neither ready nor down, as after a leader change, or the ports and resources are held by a
-/// stopping task or by the task's own predecessor.
+/// neither ready nor down, as after a leader change, the ports and resources are held by a
+/// stopping task or by the task's own predecessor, or a cluster volume is not free yet.
 fn is_available(
     state: &State,
     task_id: &str,
@@ -75,6 +80,12 @@ fn is_available(
     match requirements.run_filters(&state.nodes, index, &inputs.service) {
         Some((_, None)) => true,
         Some((_, Some(Filter::Ready))) => closure(node).is_none(),
+        Some((_, Some(Filter::ClusterVolume))) => {
+            let obstacle = obstacle(&state.nodes, index, requirements);
+            obstacle.is_some_and(|it| {
+                !matches!(it.cause, Cause::Limit | Cause::Topology | Cause::NoDriver)
+            })
+        }
         Some((info, Some(Filter::Resource | Filter::HostPort | Filter::MaxReplicas))) => {
             info.has_stopping_task() || state.volumes.has_predecessor_on(task_id, &home.node_id)
         }
@@ -99,6 +110,27 @@ pub(super) fn waiting_reason(state: &State, home: &Home, filter: Option<Filter>)
         ),
         None => reason,
     }
+}
+
+/// Returns the error of a task that only its cluster volumes keep from the `rejected` nodes, or
+/// `None` if there are no such nodes.
+pub(super) fn cluster_waiting_reason(
+    nodes: &Nodes,
+    rejected: impl Iterator<Item = NodeIndex>,
+    requirements: &Requirements,
+) -> Option<String> {
+    let rejected = rejected.take(EXAMINED_NODES_MAX);
+    let obstacle = rejected
+        .filter_map(|index| obstacle(nodes, index, requirements))
+        .min()?;
+    let holder = nodes.find(&obstacle.node_id);
+    let holder = holder.and_then(|index| nodes.node_and_info(index));
+    Some(obstacle.describe(holder.map(|(node, _)| &**node)))
+}
+
+fn obstacle(nodes: &Nodes, index: NodeIndex, requirements: &Requirements) -> Option<Obstacle> {
+    let (node, _) = nodes.node_and_info(index)?;
+    nodes.reservations.choose(&requirements.claims, node).err()
 }
 
 /// Returns true if a node is no worse for the spread of the service than `best`, on which it had

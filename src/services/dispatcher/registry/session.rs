@@ -1,9 +1,10 @@
 //! Session handles shared by the registry and the streams.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use tokio::sync::SetOnce;
+use tokio::sync::{SetOnce, watch};
 
 use crate::api::ids;
 use crate::services::dispatcher::error::DispatcherError;
@@ -37,6 +38,8 @@ pub(crate) struct LiveSession {
     pub node_id: Arc<str>,
     /// 25 random characters, kept only in memory.
     pub id: String,
+    /// The IDs of the volumes that the node has unpublished, and has yet to unstage.
+    pub unpublished: watch::Sender<BTreeSet<String>>,
     ended: SetOnce<EndReason>,
     open_streams: AtomicUsize,
 }
@@ -46,6 +49,7 @@ impl LiveSession {
         LiveSession {
             node_id,
             id: ids::new_id(),
+            unpublished: watch::Sender::default(),
             ended: SetOnce::new(),
             open_streams: AtomicUsize::new(0),
         }

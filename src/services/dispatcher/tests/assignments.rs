@@ -16,7 +16,7 @@ use crate::services::testutil::scaled;
 const ONE_NODE: &[(&str, NodeState)] = &[("n1", NodeState::Unknown)];
 
 /// Returns `+id` for each update and `-id` for each removal.
-fn changes(message: &AssignmentsMessage) -> Vec<String> {
+pub(super) fn changes(message: &AssignmentsMessage) -> Vec<String> {
     let summarize = |change: &crate::api::types::AssignmentChange| {
         let sign = match change.action() {
             AssignmentAction::Update => '+',
@@ -40,7 +40,7 @@ fn annotations(name: &str) -> Option<Annotations> {
     })
 }
 
-fn secret(id: &str) -> Secret {
+pub(super) fn secret(id: &str) -> Secret {
     Secret {
         id: id.to_owned(),
         spec: Some(crate::api::types::SecretSpec {
@@ -85,7 +85,9 @@ fn with_secret_and_config(mut task: Task) -> Task {
 impl Harness {
     /// Registers `n1`, opens its assignment stream and returns the first message, the stream and
     /// the session ID.
-    async fn open_assignments(&self) -> (AssignmentsMessage, Feed<AssignmentsMessage>, String) {
+    pub(super) async fn open_assignments(
+        &self,
+    ) -> (AssignmentsMessage, Feed<AssignmentsMessage>, String) {
         let (session_id, _) = self.register("n1").await;
         let mut feed = self.assignments("n1", &session_id).await.unwrap();
         let first = next(&mut feed).await;
@@ -451,7 +453,7 @@ async fn driver_secrets_are_fetched_shared_and_released() {
         let dir = tempfile::tempdir().unwrap();
         serve_secret_plugin(dir.path(), error, task_specific);
         let mut settings = without_rate_limit();
-        settings.secret_drivers.dir = dir.path().into();
+        settings.plugins = crate::services::plugins::Plugins::in_dir(dir.path().into());
         let harness = Harness::leading(settings, ONE_NODE).await;
         let mut stored = secret("secret");
         stored

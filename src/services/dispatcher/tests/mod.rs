@@ -8,6 +8,7 @@ mod local_path;
 mod nodes;
 mod sessions;
 mod status;
+mod volumes;
 mod wire;
 
 use std::sync::Arc;

@@ -7,6 +7,7 @@
 mod eviction;
 #[cfg(test)]
 mod tests;
+pub(crate) mod volumes;
 
 use std::collections::BTreeSet;
 

@@ -25,6 +25,7 @@ use crate::api::types::node_spec::Availability;
 use crate::api::types::placement_preference::Preference;
 use crate::api::types::task_spec::Runtime;
 use crate::api::types::{GenericResource, Node, Placement, Platform, Task, TaskSpec, node_status};
+use crate::services::csi::claims::{Claim, claims};
 
 /// Maximum number of spread preferences that are applied. A spec may list any number, and each
 /// costs memory per node.
@@ -52,6 +53,8 @@ pub enum Filter {
     HostPort,
     #[strum(serialize = "max replicas")]
     MaxReplicas,
+    #[strum(serialize = "cluster volume")]
+    ClusterVolume,
 }
 
 impl Filter {
@@ -67,6 +70,7 @@ impl Filter {
             Filter::Platform => "unsupported platform",
             Filter::HostPort => "host-mode port already in use",
             Filter::MaxReplicas => "max replicas per node limit exceed",
+            Filter::ClusterVolume => "cannot fulfill requested CSI volume mounts",
         }
     }
 
@@ -145,6 +149,8 @@ pub struct Requirements {
     /// The name of a volume, and the ID of the node to which it binds the task, if any node will
     /// do. Only surveys set this; a pass tries no other node for such a task.
     pub volume: Option<(String, Option<String>)>,
+    /// The mounts of cluster volumes.
+    pub claims: Vec<Claim>,
     /// Whether the task needs the process executor.
     is_process: bool,
     /// Whether the task attaches a standalone container, which a drain or pause does not concern.
@@ -190,6 +196,7 @@ impl Requirements {
             host_ports: Vec::new(),
             spread: spread_labels(placement),
             volume: None,
+            claims: claims(spec),
             is_process: is_host_image(&spec.container().image),
             is_attachment: matches!(spec.runtime, Some(Runtime::Attachment(_))),
             plugins: required_plugins(spec),
@@ -222,11 +229,17 @@ impl Requirements {
         #[cfg(test)]
         nodes.evaluations.set(nodes.evaluations.get() + 1);
         let service_tasks = nodes.service_tasks(service, index);
-        Some((info, self.rejected_by(node, info, service_tasks)))
+        let lacks_volume =
+            || !self.claims.is_empty() && nodes.reservations.choose(&self.claims, node).is_err();
+        let filter = self.rejected_by(node, info, service_tasks);
+        Some((
+            info,
+            filter.or_else(|| lacks_volume().then_some(Filter::ClusterVolume)),
+        ))
     }
 
-    /// Returns the first filter that rejects the node. `service_tasks` is the number of the
-    /// service's active tasks on that node.
+    /// Returns the first filter that rejects the node, apart from [`Filter::ClusterVolume`].
+    /// `service_tasks` is the number of the service's active tasks on that node.
     pub(crate) fn rejected_by(
         &self,
         node: &Node,
@@ -260,7 +273,9 @@ impl Requirements {
             Filter::Plugin => self.plugins.iter().all(|plugin| has_plugin(node, plugin)),
             Filter::Constraint => matches_all(&self.constraints, node),
             Filter::Platform => self.platforms.is_empty() || self.has_platform(node),
-            Filter::Resource | Filter::HostPort | Filter::MaxReplicas => true,
+            Filter::Resource | Filter::HostPort | Filter::MaxReplicas | Filter::ClusterVolume => {
+                true
+            }
         }
     }
 

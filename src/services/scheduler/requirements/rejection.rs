@@ -4,6 +4,8 @@ use super::{
     Availability, Filter, HostPort, Plugin, Requirements, generic, has_plugin, node_status,
 };
 use crate::api::types::{Node, Platform};
+use crate::services::csi::claims::Obstacle;
+use crate::services::csi::reservations::Reservations;
 use crate::services::scheduler::nodes::NodeInfo;
 
 /// A node resource that tasks can reserve.
@@ -51,6 +53,7 @@ pub enum Reason {
     HostPort(HostPort),
     /// The node already runs this many tasks of the service, which is the limit.
     MaxReplicas(u64),
+    ClusterVolume(Obstacle),
 }
 
 impl Requirements {
@@ -60,6 +63,7 @@ impl Requirements {
         filter: Filter,
         node: &Node,
         info: &NodeInfo,
+        reservations: &Reservations,
     ) -> (Reason, Vec<Shortage>) {
         let reason = match filter {
             Filter::Volume => Reason::Volume(self.volume.clone().unwrap_or_default().0),
@@ -92,6 +96,10 @@ impl Requirements {
                 Reason::HostPort(used.copied().unwrap_or_default())
             }
             Filter::MaxReplicas => Reason::MaxReplicas(self.max_replicas),
+            Filter::ClusterVolume => {
+                let obstacle = reservations.choose(&self.claims, node).err();
+                Reason::ClusterVolume(obstacle.unwrap_or_default())
+            }
         };
         (reason, Vec::new())
     }

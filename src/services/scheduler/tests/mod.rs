@@ -1,5 +1,6 @@
 //! Tests of the scheduler's in-memory state and scheduling passes.
 
+mod cluster_volumes;
 mod commits;
 mod outcomes;
 mod placement;
