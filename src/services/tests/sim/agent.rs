@@ -10,12 +10,14 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::Request;
 
 use super::SharedModel;
+use super::disks::{CSI_NODE_PREFIX, DRIVERS};
 use super::host::Host;
 use crate::api::time;
 use crate::api::types::dispatcher_server::Dispatcher as _;
+use crate::api::types::update_volume_status_request::VolumeStatusUpdate;
 use crate::api::types::{
-    AssignmentsRequest, EngineDescription, HeartbeatRequest, NodeDescription, Platform, Resources,
-    SessionRequest, UpdateTaskStatusRequest,
+    AssignmentsRequest, EngineDescription, HeartbeatRequest, NodeCsiInfo, NodeDescription,
+    Platform, Resources, SessionRequest, UpdateTaskStatusRequest, UpdateVolumeStatusRequest,
 };
 use crate::identity::Caller;
 use crate::runtime::Backoff;
@@ -86,6 +88,19 @@ impl Agent {
                 dispatcher.update_task_status(request).await.ok()?;
                 continue;
             }
+            let ids = self.with_host(|host| std::mem::take(&mut host.mounts.reports));
+            if !ids.is_empty() {
+                let unpublished = true;
+                let updates = ids
+                    .into_iter()
+                    .map(|id| VolumeStatusUpdate { id, unpublished });
+                let request = self.request(UpdateVolumeStatusRequest {
+                    session_id,
+                    updates: updates.collect(),
+                });
+                dispatcher.update_volume_status(request).await.ok()?;
+                continue;
+            }
             tokio::select! {
                 biased;
                 () = self.wake.notified() => {}
@@ -131,6 +146,14 @@ impl Agent {
 }
 
 fn describe(host: &Host) -> NodeDescription {
+    let csi_info = DRIVERS.into_iter().filter_map(|driver| {
+        Some(NodeCsiInfo {
+            plugin_name: driver.to_owned(),
+            node_id: format!("{CSI_NODE_PREFIX}{}", host.id),
+            max_volumes_per_node: host.volumes_max?,
+            accessible_topology: None,
+        })
+    });
     NodeDescription {
         hostname: host.hostname.clone(),
         platform: Some(Platform {
@@ -141,6 +164,7 @@ fn describe(host: &Host) -> NodeDescription {
             nano_cpus: host.cpus * 1_000_000_000,
             ..Default::default()
         }),
+        csi_info: csi_info.collect(),
         engine: Some(EngineDescription::default()),
         ..Default::default()
     }

@@ -1,14 +1,17 @@
 //! An operator who follows doctor's advice.
 
-use tonic::{Result, Status};
+use tonic::{Code, Result, Status};
 
 use super::Simulation;
 use super::host::Power;
 use super::operator::Operator;
 use super::oracle::AFFINITY;
+use super::volumes::default_spec;
 use crate::api::time;
 use crate::api::types::ServiceSpec;
 use crate::api::types::node_spec::Availability;
+use crate::api::types::update_config::UpdateOrder;
+use crate::api::types::volume_spec::VolumeAvailability;
 use crate::services::monitor::{Problem, diagnose_store};
 use crate::services::remedy::Remedy;
 
@@ -23,7 +26,7 @@ pub(super) fn consult(sim: &Simulation, service: &str) -> Vec<Problem> {
     problems
 }
 
-/// Runs the first remedy or, if the data is gone, the last. Returns the text of that remedy.
+/// Runs the first remedy or, if the host is gone, one without it. Returns the text of that remedy.
 pub(super) async fn follow(sim: &Simulation, problem: &Problem) -> Result<String> {
     let remedy = match problem.remedies.as_slice() {
         [] => return Err(Status::internal("there is no remedy")),
@@ -31,6 +34,7 @@ pub(super) async fn follow(sim: &Simulation, problem: &Problem) -> Result<String
             return Err(Status::internal("the first remedy gives up data"));
         }
         [.., last @ Remedy::ReleaseVolumes { node, .. }] if is_destroyed(sim, &node.id) => last,
+        [_, removal @ Remedy::RemoveNode { node }, ..] if is_destroyed(sim, &node.id) => removal,
         [first, ..] => first,
     };
     sim.log(remedy);
@@ -108,8 +112,36 @@ async fn run(sim: &Simulation, remedy: &Remedy) -> Result<()> {
                 operator.release(volume, Some(&node.id)).await?;
             }
         }
+        Remedy::CreateVolume { volume } => match operator.create_volume(default_spec(volume)).await
+        {
+            // A volume of that name is still being removed.
+            Err(status) if status.code() == Code::AlreadyExists => {}
+            result => result?,
+        },
+        Remedy::AddToGroup { group } => {
+            let mut spec = default_spec(&format!("{group}{}", sim.managers.store.applied()));
+            spec.group.clone_from(group);
+            operator.create_volume(spec).await?;
+        }
+        Remedy::ActivateVolume { volume } => {
+            let active = VolumeAvailability::Active;
+            operator.set_availability(volume, active).await?;
+        }
+        Remedy::StopFirst { service } => {
+            let stop_first = |spec: &mut ServiceSpec| {
+                for config in [&mut spec.update, &mut spec.rollback].into_iter().flatten() {
+                    config.set_order(UpdateOrder::StopFirst);
+                }
+            };
+            operator.update(service, stop_first).await?;
+        }
+        Remedy::StopRival { task, .. } => {
+            let service = task.split('.').next().unwrap_or_default();
+            operator.remove(service).await?;
+        }
+        Remedy::RemoveNode { node } => operator.remove_node(&node.id).await?,
         // The cause is a fault that has ended, or a service with a finding of its own.
-        Remedy::Explain { .. } => {}
+        Remedy::Explain { .. } | Remedy::RepairDriver { .. } | Remedy::ReadEngineLog { .. } => {}
         _ => return Err(Status::unimplemented(format!("cannot simulate: {remedy}"))),
     }
     Ok(())

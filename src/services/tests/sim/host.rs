@@ -20,6 +20,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::Trace;
+use super::mounts::Mounts;
 use crate::api::time;
 use crate::api::types::assignment::Item;
 use crate::api::types::assignment_change::AssignmentAction;
@@ -135,11 +136,15 @@ impl Container {
     }
 
     /// Enters the next phase, if it is time to.
-    fn step(&mut self, images: &mut BTreeSet<String>, used_ports: &BTreeSet<u32>) {
+    fn step(&mut self, images: &mut BTreeSet<String>, used_ports: &BTreeSet<u32>, mounts: &Mounts) {
         let task = self.task.clone();
         let spec = task.spec().container();
         let image = spec.image.as_str();
         let is_due = self.until.is_some_and(|until| until <= Instant::now());
+        let has_volumes = task
+            .volumes
+            .iter()
+            .all(|it| mounts.published(&it.id).is_some());
         match self.phase {
             Phase::Preparing | Phase::Prepared if self.must_stop() => {
                 self.end(TaskState::Shutdown, "")
@@ -147,6 +152,10 @@ impl Container {
             Phase::Starting | Phase::Running if self.must_stop() => {
                 let grace = time::to_std_or_zero(spec.stop_grace_period.as_ref());
                 self.enter(Phase::Stopping, Some(grace.max(STEP_TIME)));
+            }
+            Phase::Preparing | Phase::Prepared if !has_volumes => self.until = None,
+            Phase::Preparing if self.until.is_none() => {
+                self.until = Some(Instant::now() + STEP_TIME)
             }
             Phase::Prepared if task.desired_state < TaskState::Running as i32 => {}
             Phase::Prepared if host_ports(&task).any(|port| used_ports.contains(&port)) => {
@@ -219,6 +228,10 @@ pub(super) struct Host {
     pub session_id: String,
     pub cpus: i64,
     pub volumes: BTreeMap<String, BTreeSet<Row>>,
+    pub mounts: Mounts,
+    /// The number of cluster volumes that its plugins can attach, where 0 means any. `None` if it
+    /// has no plugins.
+    pub volumes_max: Option<i64>,
     /// The names of the services of which a container has ended by itself.
     pub exited_services: BTreeSet<String>,
     /// The ports of processes that are not tasks.
@@ -244,6 +257,8 @@ impl Host {
             session_id: String::new(),
             cpus: Host::CPUS,
             volumes: BTreeMap::new(),
+            mounts: Mounts::default(),
+            volumes_max: Some(0),
             exited_services: BTreeSet::new(),
             foreign_ports: BTreeSet::new(),
             images: BTreeSet::new(),
@@ -286,6 +301,7 @@ impl Host {
             for container in self.containers.iter_mut().filter(|it| it.is_live()) {
                 container.end(TaskState::Failed, "task: non-zero exit (255)");
             }
+            self.mounts = Mounts::default();
             self.session_id.clear();
             self.break_connection();
         }
@@ -319,7 +335,16 @@ impl Host {
         }
     }
 
+    /// Enables or disables the plugins, which the agent reports in a new session.
+    pub(super) fn set_plugins(&mut self, volumes_max: Option<i64>) {
+        if self.volumes_max != volumes_max {
+            self.volumes_max = volumes_max;
+            self.break_connection();
+        }
+    }
+
     fn break_connection(&mut self) {
+        self.mounts.reports.clear();
         self.outages += 1;
         self.wake_agent.notify_one();
     }
@@ -346,9 +371,15 @@ impl Host {
             }
         }
         for change in message.changes {
-            let is_removal = change.action == AssignmentAction::Remove as i32;
-            let Some(Item::Task(task)) = change.assignment.and_then(|it| it.item) else {
-                continue;
+            let action = change.action();
+            let is_removal = action == AssignmentAction::Remove;
+            let task = match change.assignment.and_then(|it| it.item) {
+                Some(Item::Task(task)) => task,
+                Some(Item::Volume(volume)) => {
+                    self.mounts.assign(action, volume);
+                    continue;
+                }
+                _ => continue,
             };
             let task: Arc<Task> = Arc::from(task);
             match self.containers.iter_mut().find(|it| it.task.id == task.id) {
@@ -400,7 +431,7 @@ impl Host {
         for container in &mut self.containers {
             while container.phase != Phase::Ended {
                 let before = container.phase;
-                container.step(&mut self.images, &used_ports);
+                container.step(&mut self.images, &used_ports, &self.mounts);
                 if container.phase == before {
                     break;
                 }
@@ -420,7 +451,8 @@ impl Host {
     }
 
     pub(super) fn next_due(&self) -> Option<Instant> {
-        self.containers.iter().filter_map(|it| it.until).min()
+        let of_containers = self.containers.iter().filter_map(|it| it.until);
+        of_containers.chain(self.mounts.next_due()).min()
     }
 
     /// Returns the newest status of each task that has changed in this session.

@@ -11,6 +11,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
+use super::disks::Plugins;
 use super::{Model, Rule, SharedModel, Trace};
 use crate::api::roles::Role;
 use crate::api::types::node_spec::Availability;
@@ -19,11 +20,13 @@ use crate::identity::testutil::TestCluster;
 use crate::services::allocator::Allocator;
 use crate::services::bootstrap::{BootstrapConfig, ensure_initial_objects};
 use crate::services::control::{ControlOptions, ControlService, VersionGc, sweep_orphans};
+use crate::services::csi;
 use crate::services::dispatcher::{ColdStart, Dispatcher, MANAGER_WEIGHT, Settings};
 use crate::services::explain::Explainer;
 use crate::services::leader::reconcile::{Now, Reconciler as _, control_loop};
 use crate::services::leader::{LeaderService, Term, TermEnd, background, run_term};
 use crate::services::orchestrator::enforcer::Enforcer;
+use crate::services::orchestrator::enforcer::volumes::VolumeEnforcer;
 use crate::services::orchestrator::global::GlobalOrchestrator;
 use crate::services::orchestrator::jobs::JobOrchestrator;
 use crate::services::orchestrator::jobs::schedule::JobTimer;
@@ -182,8 +185,10 @@ impl Managers {
             control_loop(|_| GlobalOrchestrator::default()),
             control_loop(|_| JobTimer::default()),
             control_loop(|_| VersionGc::default()),
+            csi::service::leader_service(Arc::new(Plugins(self.model.clone()))),
             Arc::new(dispatcher),
             control_loop(|_| Enforcer::default()),
+            control_loop(|_| VolumeEnforcer::default()),
         ]
     }
 

@@ -3,7 +3,8 @@
 //! The real Control service, dispatcher and leader loops ([`managers`]) run on one thread against
 //! model hosts ([`host`], [`agent`]). The hosts hold the truth: containers that run on while they
 //! are cut off and that stop slowly, volumes with rows, ports and images. The [`oracle`] judges
-//! every start of a container and every commit, and [`recovery`] judges the end state.
+//! every start of a container and every commit, and [`recovery`] judges the end state. Cluster
+//! volumes have a model disk service ([`disks`]) and node side ([`mounts`]).
 //!
 //! Every run is a [`script`]. [`random`] derives one from a seed, and shrinks it if it fails.
 //!
@@ -17,9 +18,11 @@
 //! is a [`Rule`], and a check in the [`oracle`].
 
 mod agent;
+mod disks;
 mod doctor;
 mod host;
 mod managers;
+mod mounts;
 mod notifications;
 mod operator;
 mod oracle;
@@ -27,6 +30,7 @@ mod random;
 mod recovery;
 mod rollouts;
 mod script;
+mod volumes;
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display, Write as _};
@@ -41,6 +45,7 @@ use crate::api::types::node_spec::Membership;
 use crate::api::types::{Node, NodeSpec};
 use crate::runtime::sleep_until;
 use crate::storage::testutil::TestStore;
+use disks::Disks;
 use host::{Container, Host, Power};
 use managers::Managers;
 use oracle::Oracle;
@@ -79,6 +84,14 @@ enum Rule {
     RunsWhenAsked,
     /// Only the program's own failures use up restart attempts.
     KeepsAttempts,
+    /// A single-node cluster volume is attached to one node at a time.
+    AttachedOnce,
+    /// Tasks share a cluster volume only as its access mode allows.
+    SharesAsAllowed,
+    /// A disk is mounted only while it is attached, and is taken from no task that runs.
+    CallsInOrder,
+    /// No disk or attachment outlasts its volume, unless that was removed by force.
+    NoLeak,
     /// Once faults end, every service reaches full scale, if need be through doctor's remedies.
     Recovers,
     /// The leader's memory and the indexes match the stored objects.
@@ -132,6 +145,7 @@ fn live_containers(hosts: &Hosts) -> impl Iterator<Item = &Container> {
 /// Everything outside the managers.
 struct Model {
     hosts: Hosts,
+    disks: Disks,
     oracle: Oracle,
     trace: Trace,
 }
@@ -145,17 +159,20 @@ impl Model {
 
     /// Advances the containers of a host, and returns when to do so again.
     fn step_host(&mut self, id: &str) -> Option<Instant> {
+        if self.hosts[id].power != Power::On {
+            return None;
+        }
+        self.step_mounts(id);
         let Model {
             hosts,
+            disks,
             oracle,
             trace,
         } = self;
-        if hosts[id].power != Power::On {
-            return None;
-        }
         oracle.observe_hosts(hosts);
         while let Some(started) = hosts.get_mut(id)?.step(trace) {
             oracle.judge_start(&started, hosts, trace);
+            disks::judge_start(&started, disks, hosts, trace);
         }
         hosts[id].next_due()
     }
@@ -175,6 +192,7 @@ impl Simulation {
         let store = TestStore::new();
         let model = Arc::new(Mutex::new(Model {
             hosts: Hosts::new(),
+            disks: Disks::default(),
             oracle: Oracle::new(&store),
             trace: Trace {
                 started: Instant::now(),
@@ -229,6 +247,7 @@ impl Simulation {
                 hosts,
                 oracle,
                 trace,
+                ..
             } = &mut *self.model.lock();
             oracle.judge_steady_state(hosts, trace);
             self.managers.check_scheduler(trace);

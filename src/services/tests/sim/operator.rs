@@ -35,7 +35,7 @@ const ATTEMPTS: usize = 5;
 /// Time for which an image updater consults the registry between its read and its update.
 const LOOKUP_TIME: Duration = Duration::from_secs(2);
 
-fn request<T>(message: T) -> Request<T> {
+pub(super) fn request<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.extensions_mut().insert(Actor {
         node_id: MANAGER_ID.to_owned(),
@@ -78,7 +78,7 @@ impl Operator<'_> {
         node.ok_or_else(|| Status::not_found(format!("node {id} not found")))
     }
 
-    async fn retry(self, attempt: impl AsyncFn() -> Result<()>) -> Result<()> {
+    pub(super) async fn retry(self, attempt: impl AsyncFn() -> Result<()>) -> Result<()> {
         for _ in 1..ATTEMPTS {
             match attempt().await {
                 Err(status) if status.message().contains("out of sequence") => {}
@@ -279,9 +279,9 @@ impl Operator<'_> {
             node_id: id.to_owned(),
             force: true,
         });
-        Control::remove_node(&self.0.managers.control, request)
-            .await
-            .map(drop)
+        Control::remove_node(&self.0.managers.control, request).await?;
+        self.0.model.lock().give_up_node(id, None);
+        Ok(())
     }
 
     pub(super) async fn restore_node(self, id: &str) -> Result<()> {
@@ -316,6 +316,9 @@ impl Operator<'_> {
             node_id: node_id.unwrap_or_default().to_owned(),
         });
         Nodes::release_volume(&self.0.managers.control, request).await?;
+        if let Some(node_id) = node_id {
+            self.0.model.lock().give_up_node(node_id, Some(volume));
+        }
         self.0.model.lock().oracle.consent(Consent::Release {
             volume: volume.to_owned(),
             node_id: node_id.map(str::to_owned),

@@ -98,6 +98,81 @@ const EVENTS: [&str; 40] = [
     "{power-off|shut-down} $node; wait 2s; boot $node; wait 12s; {power-off|shut-down} $node; wait 2s; boot $node",
 ];
 
+/// The cluster volumes of [`DISK_SERVICES`].
+const DISKS: &str = "volume create one {||driver=share} {|||zone=a}; \
+    volume create local sharing=all; \
+    volume create log scope=multi sharing=onewriter {|driver=share}; \
+    volume create media scope=multi sharing=all; \
+    volume create p1 group=pool; volume create p2 group=pool; volume create p3 group=pool";
+
+/// The services that mount cluster volumes. Together, they fit into those.
+const DISK_SERVICES: [(&str, &str); 7] = [
+    ("db", "disk=one {|||disk=media|volume=data} {|||zone=a}"),
+    ("db", "disk=one {|disk=local}"),
+    ("shards", "disk=pool@ replicas={2|3}"),
+    (
+        "web",
+        "replicas={1|2|3} {disk=local|disk=media|read-disk=log}",
+    ),
+    ("writer", "disk=log"),
+    ("agent", "mode=global {disk=media|read-disk=log}"),
+    ("import", "mode={1/2|2/3} {disk=local|disk=media}"),
+];
+
+/// The kinds of event for [`DISK_SERVICES`].
+const DISK_EVENTS: [&str; 28] = [
+    "volume fault {create|attach|detach|delete} {fail|hang|lose|slow|late}",
+    "volume fault attach {fail|hang|lose|slow|late}; {drain $node|force $service} then volume fault attach none",
+    "volume fault detach {fail|hang|lose|slow|late}; {drain $node|remove $service} then volume fault detach none",
+    "volume fault attach {slow|lose}; drain $node; wait {1s|3s|7s}; fail-over 1s then activate $node",
+    "volume fault connect {fail|hang}; fail-over 1s then volume fault connect none",
+    "volume fault create {fail|hang|lose|slow|late}; volume create spare; wait {5ms|1s|65s}; volume remove spare then volume fault create none",
+    "volume {drain|pause} one then {|volume activate one}",
+    "volume drain {media|log|local|p1} then volume activate media; volume activate log",
+    "remove db; wait {200ms|3s|25s}; volume remove one then volume create one; restore db",
+    "volume force-remove one then {|volume create one}",
+    "no-plugins $node then plugins $node",
+    "plugins $node {1|2}",
+    "update $service image={v1|v2|v3}",
+    "update $service image={missing|unhealthy|crashes|exits} then {rollback $service|update $service image=v4}",
+    "update $service replicas=0 then update $service replicas=1",
+    "update $service {on=$node|not-on=$node|zone=a} then update $service on=any",
+    "remove $service then {restore $service|$deploy}",
+    "{crash|exit|remove-task} $service",
+    "{drain|drain|pause} $node then {|activate $node|activate $node}",
+    "zone $node {a|b} then zone $node a",
+    "{power-off|shut-down} $node; wait {2s|5s|30s|60s} then boot $node",
+    "unplug $node; wait {1s|12s|25s|150s} then plug-in $node",
+    "{|unplug $node|power-off $node}; remove-node $node then {|restore-node $node}",
+    "destroy $node; wait {1s|25s}; {|remove-node $node}; join $new",
+    "unplug $node; wait 25s; release {one|log|local|p1} node=$node then plug-in $node",
+    "force $service; wait {5ms|200ms|1s|3s}; fail-over {0s|2s|40s}",
+    "drain $node; wait {200ms|300ms|400ms|1s}; {fail-over 0s|unplug $node|power-off $node} then plug-in $node; boot $node; activate $node",
+    "power-cut 20s; boot $others; wait {1s|17s|60s} then boot $node",
+];
+
+/// The templates from which a seed draws.
+struct Theme {
+    prelude: &'static str,
+    services: &'static [(&'static str, &'static str)],
+    events: &'static [&'static str],
+    ending: &'static str,
+}
+
+const GENERAL: Theme = Theme {
+    prelude: "",
+    services: &SERVICES,
+    events: &EVENTS,
+    ending: "check",
+};
+
+const CLUSTER_VOLUMES: Theme = Theme {
+    prelude: DISKS,
+    services: &DISK_SERVICES,
+    events: &DISK_EVENTS,
+    ending: "check; volume clean-up",
+};
+
 /// The time between two events. The values fall within a pass, and on both sides of the restart
 /// delay, the monitor period and the heartbeat deadline.
 const PAUSE: &str = "{|wait 5ms|wait 200ms|wait 1s|wait 3s|wait 7s|wait 12s|wait 25s}";
@@ -113,7 +188,7 @@ struct Generator {
 }
 
 impl Generator {
-    fn generate(seed: u64) -> Vec<String> {
+    fn generate(theme: &Theme, seed: u64) -> Vec<String> {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut generator = Generator {
             hosts: rng.random_range(2..=4),
@@ -121,18 +196,19 @@ impl Generator {
             services: Vec::new(),
             script: Vec::new(),
         };
-        generator.set_up();
-        generator.add_events();
-        generator.add("check");
+        generator.set_up(theme);
+        generator.add_events(theme);
+        generator.add(theme.ending);
         generator.script
     }
 
-    fn set_up(&mut self) {
+    fn set_up(&mut self, theme: &Theme) {
         let settings = "{|history=0|history=1|history=2} {||commit=20ms|commit=100ms}";
         self.add(&format!("cluster hosts={} {settings}", self.hosts));
         self.add("zone $node a");
+        self.add(theme.prelude);
         let count = self.rng.random_range(1..=3);
-        for &(name, template) in SERVICES.choose_multiple(&mut self.rng, count) {
+        for &(name, template) in theme.services.choose_multiple(&mut self.rng, count) {
             let is_job = template.contains('/');
             let rollout = if is_job {
                 String::new()
@@ -146,9 +222,10 @@ impl Generator {
         }
     }
 
-    fn add_events(&mut self) {
+    fn add_events(&mut self, theme: &Theme) {
         let count = self.rng.random_range(2..=8);
-        let kinds: Vec<&str> = EVENTS
+        let kinds: Vec<&str> = theme
+            .events
             .choose_multiple(&mut self.rng, count)
             .copied()
             .collect();
@@ -252,10 +329,10 @@ fn selected_seeds() -> Option<Range<u64>> {
 }
 
 /// Runs seeds, and fails with a short script for each rule that was broken.
-fn run_seeds(seeds: impl Iterator<Item = u64>) {
+fn run_seeds(theme: &Theme, seeds: impl Iterator<Item = u64>) {
     let mut failures = Vec::new();
     for seed in seeds {
-        let script = Generator::generate(seed);
+        let script = Generator::generate(theme, seed);
         if std::env::var_os("SWARM_TEST_PRINT").is_some() {
             println!("seed {seed}: {}", script.join("; "));
         } else if let Err(violation) = run(&script) {
@@ -271,7 +348,7 @@ fn run_seeds(seeds: impl Iterator<Item = u64>) {
     let mut report = String::new();
     for (seed, rule) in failures {
         if rules.insert(rule) {
-            let script = shrink(Generator::generate(seed), rule).join("\n");
+            let script = shrink(Generator::generate(theme, seed), rule).join("\n");
             writeln!(report, "# Seed {seed} breaks {rule:?}.\n{script}\n").unwrap();
         }
     }
@@ -294,12 +371,18 @@ mod counted {
 
     #[test]
     fn rules_hold_for_even_seeds() {
-        run_seeds(seeds().filter(|seed| seed.is_multiple_of(2)));
+        run_seeds(&GENERAL, seeds().filter(|seed| seed.is_multiple_of(2)));
     }
 
     #[test]
     fn rules_hold_for_odd_seeds() {
-        run_seeds(seeds().filter(|seed| !seed.is_multiple_of(2)));
+        run_seeds(&GENERAL, seeds().filter(|seed| !seed.is_multiple_of(2)));
+    }
+
+    #[test]
+    fn rules_hold_for_cluster_volumes() {
+        let seeds = selected_seeds().unwrap_or(0..short_or_full(50, 10_000));
+        run_seeds(&CLUSTER_VOLUMES, seeds);
     }
 
     /// Tasks that have outlasted the monitor period, and their replacements, fail at random while

@@ -47,7 +47,9 @@ pub(super) async fn check(sim: &mut Simulation) -> String {
 /// Repairs the hosts that still exist. Writes nothing to the store: that would wake the leader
 /// loops, and could hide that they have missed an event.
 fn end_faults(sim: &Simulation) {
+    sim.model.lock().disks.faults.clear();
     for host in sim.model.lock().hosts.values_mut() {
+        host.set_plugins(Some(0));
         host.boot();
         host.plug_in();
         host.resize(Host::CPUS);
@@ -182,6 +184,12 @@ fn eligible_nodes<'a>(service: &'a Service, model: &'a Model) -> impl Iterator<I
 
 /// Returns true if a host could run one more task of the service.
 fn has_room(service: &Service, model: &Model) -> bool {
+    let is_in_other_zone =
+        |task: &Task| task.service_id == service.id && task.status().err.contains("not accessible");
+    let mut tasks = model.oracle.facts.tasks.values();
+    if tasks.any(|task| is_wanted(task) && is_in_other_zone(task)) {
+        return false;
+    }
     eligible_nodes(service, model).any(|node| {
         let mut containers = model.hosts[&node.id].live_containers();
         let has_host_port = service.spec().endpoint.is_some();

@@ -23,6 +23,8 @@
 //! | `join NODE [hostname=NAME] [arch=MACHINE]` | adds a host |
 //! | `unplug`, `plug-in`, `power-off`, `shut-down`, `boot`, `destroy NODE...` | changes hosts |
 //! | `take-port NODE PORT`, `resize NODE CPUS` | takes a port or processors from tasks |
+//! | `plugins NODE [LIMIT]`, `no-plugins NODE` | enables its CSI plugins, or disables them |
+//! | `volume ...` | acts on cluster volumes; see [`volumes`] |
 //! | `fail-over TIME` | kills the leader; the election takes this long |
 //! | `power-cut TIME` | turns everything off; only the managers return, after this time |
 //!
@@ -41,7 +43,7 @@ use tonic::Status;
 use super::host::{Host, SLOT_TEMPLATE, service_name, volume_mounts};
 use super::operator::{Operator, container_mut};
 use super::oracle::{AFFINITY, is_wanted};
-use super::{Rule, Simulation, Violation, doctor, live_containers, recovery, rollouts};
+use super::{Rule, Simulation, Violation, doctor, live_containers, recovery, rollouts, volumes};
 use crate::api::admin::RestoreHistoryRequest;
 use crate::api::labels::{PREFIX, SCHEDULE_LABEL};
 use crate::api::naming::STACK_LABEL;
@@ -52,7 +54,7 @@ use crate::determinism::Determinism;
 use crate::services::testutil::START_UNIX_SECS;
 use crate::services::testutil::objects::{self, parse_duration, set_service_key};
 
-type ScriptResult<T> = Result<T, Box<dyn Error>>;
+pub(super) type ScriptResult<T> = Result<T, Box<dyn Error>>;
 
 /// Virtual time after which a command is taken to hang.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(3 * 3600);
@@ -124,11 +126,11 @@ impl Runner for ScriptRunner {
     }
 }
 
-fn word<'a>(args: &mut ArgumentConsumer<'a>) -> ScriptResult<&'a str> {
+pub(super) fn word<'a>(args: &mut ArgumentConsumer<'a>) -> ScriptResult<&'a str> {
     Ok(&args.next_pos().ok_or("argument missing")?.value)
 }
 
-fn option<'a>(args: &mut ArgumentConsumer<'a>, key: &str) -> Option<&'a str> {
+pub(super) fn option<'a>(args: &mut ArgumentConsumer<'a>, key: &str) -> Option<&'a str> {
     args.lookup(key).map(|argument| argument.value.as_str())
 }
 
@@ -146,6 +148,7 @@ async fn run_command(sim: &mut Simulation, command: &Command) -> ScriptResult<St
             return Ok(output);
         }
         "check" => return Ok(recovery::check(sim).await),
+        "volume" => return volumes::run_command(sim, args).await,
         "wait" => sim.wait(parse_duration(word(args)?)?).await,
         "cluster" => set_up(sim, args).await?,
         "join" => {
@@ -174,6 +177,11 @@ async fn run_command(sim: &mut Simulation, command: &Command) -> ScriptResult<St
             let (id, port) = (word(args)?, word(args)?.parse::<u32>()?);
             change_host(sim, id, |host| host.foreign_ports.extend([port]));
         }
+        "plugins" => {
+            let (id, limit) = (word(args)?, word(args).unwrap_or("0").parse::<i64>()?);
+            change_host(sim, id, |host| host.set_plugins(Some(limit)));
+        }
+        "no-plugins" => change_hosts(sim, args, |host| host.set_plugins(None)),
         "resize" => {
             let (id, cpus) = (word(args)?, word(args)?.parse::<i64>()?);
             change_host(sim, id, |host| host.resize(cpus));
@@ -324,6 +332,7 @@ async fn send_request(
 /// | Key | Sets |
 /// |---|---|
 /// | `volume`, `read`, `bind`, `unmount` | a mount; `@` in a name stands for the slot |
+/// | `disk`, `read-disk` | a mount of a cluster volume; `G@` stands for the group G |
 /// | `on`, `not-on`, `zone` | the only constraint; `on=any` removes it |
 /// | `start`, `stop` | the time that a container takes to become healthy, and to stop |
 /// | `order`, `failure`, `parallelism`, `monitor` | that setting of both updates and rollbacks |
@@ -342,20 +351,24 @@ fn configure(service: &mut Service, argument: &Argument) -> ScriptResult<()> {
     let spec = service.spec.get_or_insert_default();
     match key {
         "image" => container_mut(spec).image = value.to_owned(),
-        "volume" | "read" | "bind" | "unmount" => {
+        "volume" | "read" | "bind" | "disk" | "read-disk" | "unmount" => {
             let target = format!("/{value}");
             let mounts = &mut container_mut(spec).mounts;
             mounts.retain(|mount| mount.target != target);
             let (kind, source) = match key {
                 "unmount" => return Ok(()),
                 "bind" => (mount::Type::Bind, target.clone()),
+                "disk" | "read-disk" => match value.strip_suffix('@') {
+                    Some(group) => (mount::Type::Cluster, format!("group:{group}")),
+                    None => (mount::Type::Cluster, value.to_owned()),
+                },
                 _ => (mount::Type::Volume, value.replace('@', SLOT_TEMPLATE)),
             };
             mounts.push(Mount {
                 r#type: kind as i32,
                 source,
                 target,
-                readonly: key == "read",
+                readonly: matches!(key, "read" | "read-disk"),
                 ..Default::default()
             });
             // As `docker service update` does.
@@ -426,7 +439,7 @@ fn configure(service: &mut Service, argument: &Argument) -> ScriptResult<()> {
 }
 
 /// Lists each process with the number of tasks that have written to its volumes, and each task that
-/// has no node with the reason.
+/// has no node or waits for an attach, with the reason.
 fn show(sim: &Simulation, service: Option<&str>) -> String {
     let model = sim.model.lock();
     let replica = |task: &Task| format!("{}.{}", service_name(task), task.slot);
@@ -452,7 +465,8 @@ fn show(sim: &Simulation, service: Option<&str>) -> String {
         lines.push(line);
     }
     for task in model.oracle.facts.tasks.values() {
-        if is_wanted(task) && task.status().state() < TaskState::Assigned {
+        let is_held = task.status().state() == TaskState::Assigned && !task.volumes.is_empty();
+        if is_wanted(task) && (task.status().state() < TaskState::Assigned || is_held) {
             lines.push(format!("{} waits: {}", replica(task), task.status().err));
         }
     }

@@ -40,6 +40,7 @@ impl Rollouts {
                     if is_wanted(task)
                         && task.status().state() == TaskState::Assigned
                         && !task.status().err.is_empty()
+                        && !task.status().err.starts_with("cannot attach")
                     {
                         trace.violate(Rule::NoStaleError, task_name(task));
                     }
