@@ -111,7 +111,7 @@ impl Client {
             cluster: clusters.into_inner().clusters.pop().unwrap_or_default(),
             services: services.into_inner().services,
             networks: networks.into_inner().networks,
-            driver_uses: DriverUse::list(&volumes, &secrets.into_inner().secrets).await,
+            driver_uses: DriverUse::list(&volumes, &secrets.into_inner().secrets),
             volumes,
             unknown_fields: match direction {
                 Direction::ToSwarmd => self.unknown_fields().await?,

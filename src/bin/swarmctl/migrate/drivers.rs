@@ -17,7 +17,7 @@ pub struct DriverUse {
 impl DriverUse {
     /// Lists the objects that need a managed plugin. A driver that has a socket of its own on this
     /// host is assumed to have one on every manager, because Engines do not report those.
-    pub async fn list(volumes: &[Volume], secrets: &[Secret]) -> Vec<DriverUse> {
+    pub fn list(volumes: &[Volume], secrets: &[Secret]) -> Vec<DriverUse> {
         let volumes = volumes.iter().map(|volume| DriverUse {
             object: format!("volume {}", volume.spec().annotations().name),
             driver: volume.spec().driver().name.clone(),
@@ -28,13 +28,11 @@ impl DriverUse {
             driver: secret.spec().driver().name.clone(),
             kind: PluginType::SecretProvider,
         });
-        let (sockets, mut uses) = (Plugins::default(), Vec::new());
-        for each in volumes.chain(secrets) {
-            if !each.driver.is_empty() && sockets.resolve(&each.driver, each.kind).await.is_err() {
-                uses.push(each);
-            }
-        }
-        uses
+        let plugins = Plugins::default();
+        let uses = volumes.chain(secrets);
+        uses.filter(|each| !each.driver.is_empty())
+            .filter(|each| plugins.unmanaged_socket(&each.driver).is_none())
+            .collect()
     }
 
     /// Describes this use and the Engine managers that lack its driver, if there are any.
