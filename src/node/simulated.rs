@@ -17,11 +17,14 @@ use crate::agent::connect::Broker;
 use crate::agent::exec::Executor;
 use crate::agent::remotes::{Remote, SharedRemotes};
 use crate::agent::{Agent, AgentConfig};
-use crate::api::types::NodeDescription;
 use crate::api::types::node_spec::Availability;
+use crate::api::types::{NodeCsiInfo, NodeDescription};
 use crate::identity::enroll::join::{self, JoinCredential};
 use crate::identity::tls::connect::Address;
 use crate::identity::{Clock, JoinToken, RootCa, SecurityConfig};
+
+/// The CSI driver that the nodes report. They make no calls to it, and never release a volume.
+pub const CSI_DRIVER: &str = "swarm-bench";
 
 const FIRST_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 1, 0, 1);
 /// The number of concurrent joins; more would only queue at the managers.
@@ -115,6 +118,11 @@ impl JoinContext<'_> {
         let (_, description) = watch::channel(NodeDescription {
             hostname: name.clone(),
             tls_info: Some(security.current().tls_info()),
+            csi_info: vec![NodeCsiInfo {
+                plugin_name: CSI_DRIVER.to_owned(),
+                node_id: name.clone(),
+                ..Default::default()
+            }],
             ..Executor::Sim.describe()
         });
         let id = security.current().node_id().to_owned();

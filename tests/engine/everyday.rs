@@ -137,7 +137,7 @@ fn check(machine: &Machine, line: &str, body: &str, status: u16, text: &str) {
 }
 
 /// Answers every request at `socket` with the JSON `body`, as a server of API 1.99.
-fn serve_constant(socket: &Path, body: &'static str) -> tokio::runtime::Runtime {
+pub(crate) fn serve_constant(socket: &Path, body: &'static str) -> tokio::runtime::Runtime {
     let listener = UnixListener::bind(socket).unwrap();
     listener.set_nonblocking(true).unwrap();
     let answer = move || async move { ([("api-version", "1.99")], body) };

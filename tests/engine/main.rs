@@ -7,6 +7,7 @@ mod harness;
 mod access;
 mod attachments;
 mod bench;
+mod cluster_volumes;
 mod compare;
 mod confinement;
 mod docker_cli;

@@ -1,23 +1,55 @@
 //! A running swarm that moves to `swarmd`. `make test-compat` adds failures along the way.
 
+use crate::everyday::serve_constant;
 use crate::harness::lan::Lan;
 use crate::harness::machine::{Machine, Setup};
+use crate::harness::plugin::Plugin;
 use crate::harness::{TIMEOUT, assert_contains, engine_available, pair};
 
 const NODES: &str = "docker node ls --format {{.Hostname}}:{{.Status}} | xargs";
 const REPLICAS: &str = "docker service ls --format {{.Replicas}}";
-const BACKUPS: &str = "--backup-dir $STATE-backups";
+pub(crate) const BACKUPS: &str = "--backup-dir $STATE-backups";
+
+/// Returns the arguments of `docker` that join the swarm of the Engine on `host1`.
+fn join_arguments(first: &Machine, role: &str) -> String {
+    let token = first.sh(&format!("docker -H $ENGINE swarm join-token -q {role}"));
+    format!("swarm join --token {token} 192.0.2.1")
+}
+
+/// Creates a swarm whose managers are the Engines of these pairs.
+pub(crate) fn create_docker_swarm(managers: &[Machine], worker: &Machine) {
+    managers[0].sh("docker -H $ENGINE swarm init --advertise-addr 192.0.2.1");
+    let join = |role| format!("docker -H $ENGINE {}", join_arguments(&managers[0], role));
+    for manager in &managers[1..] {
+        manager.sh(&join("manager"));
+    }
+    worker.sh(&join("worker"));
+}
+
+/// Runs a subcommand of `swarmctl migrate`, and returns all of its output.
+pub(crate) fn swarmctl_migrate(manager: &Machine, command: &str) -> Result<String, String> {
+    let socket = manager.engine.control_socket();
+    manager.try_sh(&format!(
+        "swarmctl migrate {command} --engine-control-socket {} 2>&1",
+        socket.display()
+    ))
+}
+
+pub(crate) fn migrate_managers(managers: &mut [Machine]) {
+    let join = join_arguments(&managers[0], "manager");
+    for manager in managers.iter_mut() {
+        let swarmd = manager.swarmd();
+        swarmd.kill();
+        swarmd.flags.push("--allow-engine-managers".into());
+        pair::spawn(swarmd);
+        manager.sh(&format!("docker {join} --listen-addr 0.0.0.0:2378"));
+    }
+    managers[0].sh(&format!("swarmctl migrate run {BACKUPS}"));
+}
 
 /// Creates a Docker swarm with a task on each host, and migrates its managers.
 fn migrate(managers: &mut [Machine], worker: &Machine) {
-    managers[0].sh("docker -H $ENGINE swarm init --advertise-addr 192.0.2.1");
-    let token = |role| managers[0].sh(&format!("docker -H $ENGINE swarm join-token -q {role}"));
-    let join = |role| format!("swarm join --token {} 192.0.2.1", token(role));
-    let (join_manager, join_worker) = (join("manager"), join("worker"));
-    for manager in &managers[1..] {
-        manager.sh(&format!("docker -H $ENGINE {join_manager}"));
-    }
-    worker.sh(&format!("docker {join_worker}"));
+    create_docker_swarm(managers, worker);
     managers[0].sh(
         "docker -H $ENGINE service create -d --no-resolve-image --name agent --mode global \
          --stop-grace-period 0s $IMAGE sleep 100000",
@@ -27,14 +59,7 @@ fn migrate(managers: &mut [Machine], worker: &Machine) {
         Vec::from_iter(machines.map(|machine| machine.engine.wait_running(1, TIMEOUT)))
     };
     let before = containers(managers);
-    for manager in managers.iter_mut() {
-        let swarmd = manager.swarmd();
-        swarmd.kill();
-        swarmd.flags.push("--allow-engine-managers".into());
-        pair::spawn(swarmd);
-        manager.sh(&format!("docker {join_manager} --listen-addr 0.0.0.0:2378"));
-    }
-    managers[0].sh(&format!("swarmctl migrate run {BACKUPS}"));
+    migrate_managers(managers);
     assert_eq!(containers(managers), before);
 }
 
@@ -63,11 +88,7 @@ fn migrate_and_revert(in_between: &str) {
     manager.sh("echo kept | docker config create migrated -");
     let flags = manager.sh(in_between);
 
-    let socket = manager.engine.control_socket();
-    let output = manager.sh(&format!(
-        "swarmctl migrate revert {BACKUPS} --engine-control-socket {} 2>&1",
-        socket.display()
-    ));
+    let output = swarmctl_migrate(manager, &format!("revert {BACKUPS}")).unwrap();
     assert_contains(&output, "Docker keeps no history of changes");
     let history = manager.sh(&format!(
         "swarm-db history {flags} $(ls -d $STATE-backups/backup-* | tail -n 1)"
@@ -91,6 +112,38 @@ mod slow {
             "docker swarm update --autolock >/dev/null
              echo --unlock-key $(docker swarm unlock-key -q)",
         );
+    }
+
+    #[test]
+    fn service_with_a_managed_secret_plugin_gets_new_tasks_after_a_migration() {
+        const SECRETS: &str =
+            "for id in $(docker ps -q); do docker exec $id cat /run/secrets/key; done";
+        if !engine_available() {
+            return;
+        }
+        let lan = Lan::new();
+        let mut managers = [Machine::start(&lan, Setup::Pair)];
+        let worker = Machine::start(&lan, Setup::Engine);
+        let socket = managers[0].swarmd().dir.path().join("vault.sock");
+        // The value is "x" in base64.
+        let _server = serve_constant(&socket, r#"{"Value":"eA=="}"#);
+        let types = ["docker.secretprovider/1.0"];
+        let _plugin = Plugin::create(&managers[0], "vault", &types, &socket);
+        managers[0].sh("docker plugin enable vault");
+        create_docker_swarm(&managers, &worker);
+        managers[0].sh("export DOCKER_HOST=$ENGINE
+             docker secret create --driver vault key
+             docker secret create --driver absent unusable
+             docker service create -d --no-resolve-image --name app --secret key \
+                 --constraint node.role==worker --stop-grace-period 0s $IMAGE sleep 100000");
+        worker.wait_output(SECRETS, "x");
+
+        let plan = swarmctl_migrate(&managers[0], "plan").unwrap_err();
+        assert_contains(&plan, "secret unusable (absent on host1)\n");
+        managers[0].sh("docker -H $ENGINE secret rm unusable");
+        migrate_managers(&mut managers);
+        managers[0].sh("docker service scale -d app=2");
+        worker.wait_output(SECRETS, "xx");
     }
 
     #[test]

@@ -5,9 +5,8 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Command;
 
-/// Writes `image.tar` into `dir`: a root file system with busybox.
-pub fn write_tar(dir: &Path) -> std::path::PathBuf {
-    let root = dir.join("image-root");
+/// Creates a root file system with busybox.
+pub fn write_root(root: &Path) {
     let bin = root.join("bin");
     std::fs::create_dir_all(&bin).expect("create the bin directory");
     std::fs::create_dir_all(root.join("tmp")).expect("create the tmp directory");
@@ -18,6 +17,12 @@ pub fn write_tar(dir: &Path) -> std::path::PathBuf {
     for applet in applets.lines().filter(|applet| *applet != "busybox") {
         symlink("busybox", bin.join(applet)).expect("the applet is linked");
     }
+}
+
+/// Writes `image.tar` into `dir`.
+pub fn write_tar(dir: &Path) -> std::path::PathBuf {
+    let root = dir.join("image-root");
+    write_root(&root);
     let tar = dir.join("image.tar");
     let status = Command::new("tar")
         .args(["-C"])

@@ -5,6 +5,7 @@
 pub mod authority;
 pub mod checker;
 pub mod cleanup;
+pub mod csi;
 pub mod engine;
 pub mod group;
 pub mod history;
@@ -15,6 +16,7 @@ pub mod members;
 pub mod mounts;
 pub mod network;
 pub mod pair;
+pub mod plugin;
 pub mod postgres;
 pub mod process;
 pub mod recipe;
