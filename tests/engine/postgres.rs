@@ -213,7 +213,7 @@ impl Shop {
 
     /// Runs the commands of the guide's recipe, each on the host of its prompt.
     fn move_as_documented(&mut self) {
-        let guide = include_str!("../../docs/stacks.md");
+        let guide = include_str!("../../docs/volumes.md");
         let (_, recipe) = guide.split_once("### Move a database").unwrap();
         let (recipe, _) = recipe.split_once("\n#").unwrap();
         let prompts = ["worker-1", "worker-2", "manager"];
