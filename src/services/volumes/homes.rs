@@ -798,9 +798,8 @@ impl Homes {
             let is_unbound = copy.is_hint
                 && (service == facts.replica.service || !writer.is_some_and(is_stateful));
             if is_unbound || owner.is_some_and(|it| it.policy.scale == Scale::Job) {
-                let is_followed = slot == FIRST_JOB_SLOT
-                    && service != facts.replica.service
-                    && !self.excludes(facts.replica, &copy.node_id);
+                let is_followed =
+                    slot == FIRST_JOB_SLOT && !self.excludes(facts.replica, &copy.node_id);
                 let data = if is_followed {
                     NeighborData::Filled(Home::new(volume, &copy))
                 } else {

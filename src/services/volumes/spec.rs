@@ -135,7 +135,12 @@ impl Replica {
         Replica::of_spec(&service.id, service.spec(), slot)
     }
 
+    /// Returns `None` for slot 0 of a replicated service, whose slots start at 1. A removed job of
+    /// the same name may have left a record there.
     pub(crate) fn of_spec(service_id: &str, spec: &ServiceSpec, slot: u64) -> Option<Replica> {
+        if slot == 0 && matches!(spec.mode, Some(Mode::Replicated(_))) {
+            return None;
+        }
         Replica::new(service_id, spec.annotations(), spec.task(), slot)
     }
 
