@@ -216,21 +216,20 @@ impl State {
         if !self.has_volumes(group) {
             return;
         }
-        let (service, requirements) = (group.key.0.clone(), group.requirements.clone());
-        let inputs = self.sort_key_inputs(&service, group.key.1.unwrap_or(0), pass.now);
-        for (arrival, task_id) in std::mem::take(&mut group.tasks) {
+        let (service, requirements) = (&group.key.0, &group.requirements);
+        let inputs = self.sort_key_inputs(service, group.key.1.unwrap_or(0), pass.now);
+        group.tasks.retain(|_, task_id| {
             if pass.placements_left > 0
-                && let Some(decision) = self.volumes.decide_tracked(&task_id)
-                && let Target::Home(home) =
-                    target(self, &task_id, &decision, &requirements, &inputs)
+                && let Some(decision) = self.volumes.decide_tracked(task_id)
+                && let Target::Home(home) = target(self, task_id, &decision, requirements, &inputs)
                 && let Some(index) = self.nodes.find(&home.node_id)
-                && let Ok(placement) = try_node(&self.nodes, index, &service, &requirements)
+                && let Ok(placement) = try_node(&self.nodes, index, service, requirements)
             {
-                self.assign(task_id, &service, index, placement, pass);
-            } else {
-                group.tasks.insert(arrival, task_id);
+                self.assign(Arc::clone(task_id), service, index, placement, pass);
+                return false;
             }
-        }
+            true
+        });
     }
 
     /// Returns true if the tasks of a group, which have the same mounts, use local volumes.

@@ -1,5 +1,6 @@
 //! The decision where a task may run, as a pure function of what is known about its volumes.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
@@ -73,7 +74,7 @@ pub(super) struct Facts<'a> {
     pub replica: &'a Replica,
     pub policy: &'a Policy,
     /// The name and the copies of each writable volume, the current copy first.
-    pub copies: Vec<(&'a str, Vec<VolumeCopy>)>,
+    pub copies: Vec<(&'a str, Cow<'a, [VolumeCopy]>)>,
     /// The service's pin, if it applies to the task.
     pub pin: Option<&'a VolumePin>,
 }

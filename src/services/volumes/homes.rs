@@ -3,6 +3,7 @@
 //! The index gathers the facts for [`decide`], and notes the [`Chore`]s that the records need. It
 //! mirrors the store, except that it knows the scheduler's placements before they are committed.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
@@ -709,7 +710,7 @@ impl Homes {
             let entry = self
                 .entries
                 .get(&Key::new(volume, &replica.service, replica.slot))?;
-            Some((volume.as_str(), entry.copies.clone()))
+            Some((volume.as_str(), Cow::Borrowed(entry.copies.as_slice())))
         });
         let pin = self.pins.get(&replica.service).filter(|pin| {
             let node = self.nodes.get(&pin.node_id);

@@ -106,7 +106,8 @@ pub(crate) fn set_copies(
         copy.left_by_pin &= copy.left_behind;
         copy.is_tentative &= !copy.left_behind;
     }
-    if copies == copies_of(volume, service) {
+    let stored = volume.copies.iter().filter(|copy| copy.service == service);
+    if stored.eq(&copies) {
         return false;
     }
     let position = volume

@@ -4,6 +4,8 @@
 //! from the record of its home. Records are written first: an observer that sees the task has then
 //! seen them.
 
+use std::borrow::Cow;
+
 use prost_types::Timestamp;
 
 use super::decision::{Decision, Facts, decide};
@@ -367,8 +369,10 @@ impl Slot {
     fn facts(&self) -> Facts<'_> {
         let service = &self.replica.service;
         let volumes = self.volumes.iter();
-        let copies =
-            volumes.map(|volume| (volume.name.as_str(), stored::copies_of(volume, service)));
+        let copies = volumes.map(|volume| {
+            let copies = stored::copies_of(volume, service);
+            (volume.name.as_str(), Cow::Owned(copies))
+        });
         Facts {
             replica: &self.replica,
             policy: &self.policy,
@@ -429,8 +433,8 @@ impl Slot {
             }
             let spent_id = spent_first_task_id(tx, &copies, &new.node_id)?;
             let mut copies = with_current(copies, new.clone(), occasion);
-            if let Some((id, current)) = spent_id.zip(copies.first_mut()) {
-                current.first_task_id = id;
+            if let Some(id) = spent_id {
+                copies[0].first_task_id = id;
             }
             if stored::set_copies(volume, &new.service, copies) {
                 stored::put(tx, volume)?;
