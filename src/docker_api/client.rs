@@ -3,6 +3,7 @@
 use std::sync::{Arc, Weak};
 
 use futures::{StreamExt as _, TryStreamExt as _};
+use tonic::metadata::MetadataValue;
 use tonic::service::interceptor::{InterceptedService, Interceptor};
 use tonic::transport::Channel;
 use tonic::{Code, Request};
@@ -18,7 +19,8 @@ use crate::api::types::control_client::ControlClient;
 use crate::api::types::control_server::Control;
 use crate::api::types::*;
 use crate::identity::auth::actor;
-use crate::services::control::{DirectReader, Scan};
+use crate::services::control::{DirectReader, METADATA_READ, Scan};
+use crate::services::server::proxy::READ_LOCAL;
 use crate::storage::{StoreObject, Table};
 
 /// A connection to the local manager, which forwards requests to the leader. The objects that its
@@ -210,6 +212,15 @@ impl Client {
             );
         }
         Ok((managers, node_count))
+    }
+
+    /// Lists the volumes in this manager's own copy of the store, which needs no quorum.
+    pub(crate) async fn stale_volumes(&self) -> Result<Vec<Volume>> {
+        let mut request = Request::new(ListVolumesRequest::default());
+        let local = MetadataValue::from_static(READ_LOCAL);
+        request.metadata_mut().insert(METADATA_READ, local);
+        let response = self.control().list_volumes(request).await?;
+        Ok(redacted(response.into_inner().volumes, &self.actor))
     }
 
     list_and_lookup! { Node, node, get_node(GetNodeRequest { node_id }),

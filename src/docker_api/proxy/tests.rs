@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use axum::Router;
 use axum::extract::Request;
@@ -12,6 +13,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::net::UnixListener;
 use tokio::sync::watch;
+use tonic::service::InterceptorLayer;
 use tower::ServiceExt as _;
 
 use super::{Upstream, decode, standalone, upstream};
@@ -24,10 +26,10 @@ use crate::docker_api::request::Call;
 use crate::docker_api::routes::response::{created, json, no_content};
 use crate::docker_api::{Api, Error, LocalNode, NodeState};
 use crate::identity::testutil::TestCluster;
-use crate::services::control::{ControlOptions, ControlService};
+use crate::services::control::{ControlOptions, ControlService, METADATA_READ};
 use crate::services::testutil::group::FakeGroup;
 use crate::storage::testutil::TestStore;
-use crate::storage::{By, ProposeError, StoreError, Tx};
+use crate::storage::{By, StoreError, Tx};
 
 /// The body that `docker volume create -d disk --type mount NAME` sends.
 fn cluster_volume(name: &str) -> Value {
@@ -64,7 +66,7 @@ async fn fake_engine(names: Arc<Mutex<BTreeSet<String>>>, request: Request) -> R
 
 struct Pair {
     store: TestStore,
-    group: Arc<FakeGroup>,
+    has_quorum: Arc<AtomicBool>,
     api: Api,
     engine: PathBuf,
     router: Router,
@@ -77,7 +79,7 @@ impl Pair {
         let (dir, store, group) = (TempDir::new().unwrap(), TestStore::new(), FakeGroup::new(1));
         let security = TestCluster::new().node("manager", Role::Manager).security;
         let options = ControlOptions::default();
-        let control = ControlService::new(store.store(), security, group.clone(), options);
+        let control = ControlService::new(store.store(), security, group, options);
         let [manager, engine] = ["manager", "engine"].map(|name| dir.path().join(name));
 
         let listener = UnixListener::bind(&manager).unwrap();
@@ -85,7 +87,19 @@ impl Pair {
             let accepted = listener.poll_accept(cx);
             accepted.map(|result| Some(result.map(|(stream, _)| stream)))
         });
-        let server = tonic::transport::Server::builder().add_routes(control.routes());
+        let has_quorum = Arc::new(AtomicBool::new(true));
+        let quorum = Arc::clone(&has_quorum);
+        // Like a manager's listener, which serves only stale reads without a leader.
+        let require_leader = move |request: tonic::Request<()>| {
+            if quorum.load(Ordering::Relaxed) || request.metadata().contains_key(METADATA_READ) {
+                Ok(request)
+            } else {
+                Err(tonic::Status::unavailable("no leader"))
+            }
+        };
+        let server = tonic::transport::Server::builder()
+            .layer(InterceptorLayer::new(require_leader))
+            .add_routes(control.routes());
         tokio::spawn(server.serve_with_incoming(incoming));
 
         let names = Arc::default();
@@ -102,7 +116,7 @@ impl Pair {
         Pair {
             router: api.clone().router(Some(upstream), None),
             store,
-            group,
+            has_quorum,
             api,
             engine,
             _node: node,
@@ -293,8 +307,10 @@ async fn assert_only_local_volumes_work(pair: &Pair) {
 #[tokio::test]
 async fn local_volumes_work_without_a_leader_or_a_manager() {
     let mut pair = Pair::start().await;
-    *pair.group.read_from.lock() = Err(ProposeError::LostLeadership);
+    pair.create(cluster_volume("v")).await;
+    pair.has_quorum.store(false, Ordering::Relaxed);
     assert_only_local_volumes_work(&pair).await;
+    assert_eq!(pair.call("DELETE /volumes/v?force=1").await.0, 503);
 
     pair.router = standalone::router(pair.engine.clone(), pair.dir.path().join("absent"));
     assert_only_local_volumes_work(&pair).await;

@@ -11,9 +11,10 @@ use http::{Method, StatusCode};
 use serde_json::{Value, json};
 
 use super::backends::{Backends, array_elements};
+use crate::api::types::Volume;
 use crate::docker_api::models::{Input, is_cluster_volume};
 use crate::docker_api::request::Call;
-use crate::docker_api::routes::response::json;
+use crate::docker_api::routes::response::{json, no_content};
 use crate::docker_api::{Error, Result};
 
 /// Time after which a request that the Engine can answer goes on without the cluster.
@@ -101,24 +102,41 @@ async fn remove(backends: &Backends, name: &str, request: Request) -> Result<Res
         Ok(volume) => !is_local(volume),
         Err(error) => error.status == StatusCode::NOT_FOUND,
     };
-    if is_absent {
-        return match ask_cluster(backends, &path).await {
-            // Scripts remove local volumes that may not exist, and must go on working.
-            Err(error) if error.status.is_server_error() && call.flag("force") => {
-                backends.engine.forward(request).await
-            }
-            _ => Ok(backends.api.handle(request).await),
+    if !call.flag("force") {
+        return if is_absent {
+            Ok(backends.api.handle(request).await)
+        } else {
+            backends.engine.forward(request).await
         };
     }
-    let response = backends.engine.forward(request).await?;
-    if response.status().is_success()
-        && call.flag("force")
-        && let Ok(namesake) = ask_cluster(backends, &path).await
-        && namesake["Name"] == name
-    {
-        return backends.swarm_request(Method::DELETE, &uri).await;
+    if !is_absent {
+        let response = backends.engine.forward(request).await?;
+        if !response.status().is_success() {
+            return Ok(response);
+        }
     }
-    Ok(response)
+    match ask_cluster(backends, &path).await {
+        Ok(volume) if is_absent || volume["Name"] == name => {
+            backends.swarm_request(Method::DELETE, &uri).await
+        }
+        Err(error) if error.status.is_server_error() && is_stored(backends, name).await => {
+            let message = format!("cannot remove cluster volume {name}: {error}");
+            Err(Error::new(error.status, message))
+        }
+        // Scripts remove local volumes that may not exist, and must go on working without a quorum.
+        _ => Ok(no_content()),
+    }
+}
+
+/// Returns true if this manager's own copy of the store has a volume with this name or ID.
+async fn is_stored(backends: &Backends, reference: &str) -> bool {
+    let Ok(client) = backends.api.context.client() else {
+        return false;
+    };
+    let listed = tokio::time::timeout(CLUSTER_TIMEOUT, client.stale_volumes()).await;
+    let is_meant =
+        |volume: &Volume| volume.id == reference || volume.spec().annotations().name == reference;
+    matches!(listed, Ok(Ok(volumes)) if volumes.iter().any(is_meant))
 }
 
 /// Returns false for a cluster volume, which an Engine knows while it is a manager in a migration.
