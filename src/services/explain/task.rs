@@ -285,8 +285,9 @@ fn explain_start_delay(
 
 fn explain_starting(context: &ExplainContext<'_>, task: &Task, explanation: &mut TaskExplanation) {
     let message = task.status().message.as_str();
+    let awaited = csi::diagnosis::awaited_volume(context.view, task);
     explanation.summary = match task::observed_state(task) {
-        ASSIGNED if !task.volumes.is_empty() => format!(
+        ASSIGNED if matches!(awaited, Ok(Some(_))) => format!(
             "node {} starts it once its volumes are attached",
             explanation.node_name
         ),
