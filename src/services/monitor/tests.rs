@@ -610,6 +610,35 @@ async fn page_shows_a_service_without_a_task_as_down_and_a_job_with_its_runs() {
 }
 
 #[tokio::test]
+async fn page_shows_a_wait_for_a_cluster_volume() {
+    let test_store = store_with_service().await;
+    let store = test_store.store();
+    let spec = TaskSpec {
+        runtime: Some(task_spec::Runtime::Container(ContainerSpec {
+            mounts: vec![Mount {
+                r#type: mount::Type::Cluster.into(),
+                source: "data".into(),
+                ..Default::default()
+            }],
+            ..Default::default()
+        })),
+        ..Default::default()
+    };
+    let stored = store.view(|view| view.get::<Service>("web")).unwrap();
+    let mut service = Arc::unwrap_or_clone(stored.unwrap());
+    service.spec.get_or_insert_default().task = Some(spec.clone());
+    store.update(|tx| tx.update(service)).await.unwrap();
+    let mut task = Task::clone(&*add_task(&store, TaskState::Pending, 1).await);
+    task.spec = Some(spec);
+    store.update(|tx| tx.update(task)).await.unwrap();
+
+    let row = page::status(&facts_at(&store, 100), &Default::default())["services"][0].take();
+    let text = "waits for volume data (it does not exist)";
+    let expected = serde_json::json!([{ "label": "1 waiting", "text": text }]);
+    assert_eq!(row["data"], expected);
+}
+
+#[tokio::test]
 async fn page_expects_no_task_of_a_command_that_has_succeeded() {
     let test_store = store_with_service().await;
     let store = test_store.store();

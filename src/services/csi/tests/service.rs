@@ -156,6 +156,8 @@ async fn volume_waits_for_a_plugin_that_is_not_ready() {
     wait_for_retry().await;
     assert_eq!(f.calls(), ["create v"]);
     assert_eq!(f.errors(), NONE);
+    f.assign("t1", "n1").await;
+    assert_eq!(f.calls(), ["attach V N1"]);
 }
 
 #[tokio::test(start_paused = true)]
