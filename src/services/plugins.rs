@@ -1,7 +1,7 @@
 //! The lookup of Docker plugins on this host.
 //!
-//! A *managed* plugin is one that the paired Engine runs. Its socket is in a directory that is named
-//! after its ID, which differs on each host. Any other plugin listens on `NAME.sock` or
+//! A *managed* plugin is one that the paired Engine runs. Its socket is in a directory that is
+//! named after its ID, which differs on each host. Any other plugin listens on `NAME.sock` or
 //! `NAME/NAME.sock`. Any manager can become leader, so a plugin must run on all of them.
 
 use std::borrow::Cow;
@@ -39,7 +39,7 @@ pub enum PluginType {
 
 impl PluginType {
     /// Returns the type's name in a plugin's `Config.Interface.Types`.
-    pub fn interface(self) -> &'static str {
+    fn interface(self) -> &'static str {
         match self {
             PluginType::CsiController => "docker.csicontroller/1.0",
             PluginType::SecretProvider => "docker.secretprovider/1.0",

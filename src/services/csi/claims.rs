@@ -18,7 +18,7 @@ use crate::api::types::{
 use crate::storage::{By, Source, StoreError, Tx};
 
 /// The beginning of a mount's source that names a group instead of a volume.
-const GROUP_PREFIX: &str = "group:";
+pub(crate) const GROUP_PREFIX: &str = "group:";
 
 /// A mount of a cluster volume.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -167,8 +167,8 @@ fn suggestion(group: &RejectionGroup, spec: &TaskSpec) -> Option<String> {
     })
 }
 
-/// Suggests how to make nodes suitable for a cluster volume. A cause that lies with the volume has a
-/// diagnosis instead.
+/// Suggests how to make nodes suitable for a cluster volume. A cause that lies with the volume has
+/// a diagnosis instead.
 fn volume_suggestion(obstacle: &Obstacle, examples: &[ExampleNode]) -> Option<String> {
     let Obstacle { volume, detail, .. } = obstacle;
     let outdated = examples.iter().find_map(|example| {

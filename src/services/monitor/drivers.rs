@@ -1,6 +1,7 @@
 //! The state of cluster volumes and of the plugins that managers call.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use futures::future::join_all;
 
@@ -30,7 +31,7 @@ pub(super) enum VolumeFault {
 /// Returns the cluster volumes that have a fault.
 pub(super) fn faulty_volumes(view: &ReadTx) -> Result<Vec<VolumeFacts>, StoreError> {
     let mut faulty = Vec::new();
-    view.try_each(By::All, |volume: std::sync::Arc<Volume>| {
+    view.try_each(By::All, |volume: Arc<Volume>| {
         let (spec, record) = (volume.spec(), stored::get(view, &volume.id)?);
         let mut add = |fault| {
             let name = spec.annotations().name.clone();

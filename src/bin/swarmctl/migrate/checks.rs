@@ -189,8 +189,8 @@ fn check_to_swarmd(findings: &mut Findings, state: &State, inventory: &Inventory
         Severity::Blocker,
         "swarmd would not find the drivers of",
         uses.filter_map(|each| each.missing(state)),
-        "Install and enable each plugin there, or remove the object. An Engine reports a new plugin \
-         within 20 s.",
+        "Install and enable each plugin there, or remove the object. An Engine reports a new \
+         plugin within 20 s.",
     );
     findings.add(
         Severity::Risk,

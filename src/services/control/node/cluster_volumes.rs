@@ -50,8 +50,8 @@ fn summarize(status: &VolumePublishStatus) -> ClusterVolumeAttachment {
     }
 }
 
-/// Has a volume detached without waiting for its nodes: those that are down, or the requested one if
-/// it fails to unmount the volume. Returns their IDs, or `NotFound` if no such node has the volume.
+/// Has a volume detached without waiting for its nodes: those that are down, or the requested one
+/// if it fails to unmount the volume. Returns their IDs, or `NotFound` if no such node has it.
 pub(super) fn release(tx: &mut Tx, request: &ReleaseVolumeRequest) -> ControlResult<Vec<String>> {
     let volume = tx.find::<Volume>(By::Name(request.name.clone()))?.pop();
     let volume = volume.unwrap_or_default();

@@ -4,6 +4,7 @@ use crate::api::types::volume_access_mode::{Scope, Sharing};
 use crate::api::types::volume_spec::VolumeAvailability;
 use crate::api::types::{CapacityRange, VolumeAccessMode, VolumeSpec};
 use crate::services::control::{ControlError, ControlResult, known_enum};
+use crate::services::csi::claims::GROUP_PREFIX;
 
 /// The limit of the CSI specification for a string.
 const NAME_BYTES_MAX: usize = 128;
@@ -55,11 +56,11 @@ fn check_name(name: &str) -> ControlResult<()> {
     // A route could not address a name with a slash, nor a mount one that looks like a group.
     if name.len() > NAME_BYTES_MAX
         || name.contains(|c: char| c == '/' || c.is_control())
-        || name.starts_with("group:")
+        || name.starts_with(GROUP_PREFIX)
     {
         return Err(ControlError::invalid(format!(
             "invalid volume name: use at most {NAME_BYTES_MAX} bytes, without slashes, control \
-             characters or the prefix group:"
+             characters or the prefix {GROUP_PREFIX}"
         )));
     }
     Ok(())

@@ -108,7 +108,9 @@ fn find_unused<T: Versioned>(view: &ReadTx) -> Result<Vec<String>, StoreError> {
             keep_references(&mut unused, service.previous_spec().task());
         })?;
         view.each::<Volume>(By::All, |volume| {
-            secrets_of(volume).for_each(|id| _ = unused.remove(id));
+            for id in secrets_of(volume) {
+                unused.remove(id);
+            }
         })?;
     }
     if !unused.is_empty() {
