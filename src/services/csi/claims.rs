@@ -26,10 +26,12 @@ pub struct Claim {
     pub source: String,
     pub target: String,
     pub is_writer: bool,
+    /// For a group, the replica that can [own](super::owners) a member.
+    pub replica: Option<String>,
 }
 
 impl Claim {
-    /// Returns the name of the group, if any of its volumes will do.
+    /// Returns the name of the group, if the source is one.
     pub(crate) fn group(&self) -> Option<&str> {
         self.source.strip_prefix(GROUP_PREFIX)
     }
@@ -43,8 +45,24 @@ pub(crate) fn claims(spec: &TaskSpec) -> Vec<Claim> {
         source: mount.source.clone(),
         target: mount.target.clone(),
         is_writer: !mount.readonly,
+        replica: None,
     });
     claims.collect()
+}
+
+/// Returns a task's cluster mounts, in order and with its replica.
+pub(crate) fn of_task(task: &Task) -> Vec<Claim> {
+    let mut claims = claims(task.spec());
+    let service = &task.service_annotations().name;
+    if task.job_iteration.is_none() && !service.is_empty() {
+        for claim in claims.iter_mut().filter(|claim| claim.group().is_some()) {
+            claim.replica = Some(match task.slot {
+                0 => format!("{service}.{}", task.node_id),
+                slot => format!("{service}.{slot}"),
+            });
+        }
+    }
+    claims
 }
 
 /// Returns the volume that a claim names, or the members of its group.
@@ -58,8 +76,8 @@ pub(crate) fn candidates(
     })
 }
 
-/// The reason why a volume cannot serve a claim on a node. If nodes or the members of a group have
-/// different ones, the first in this order is reported.
+/// The reason why a volume cannot serve a claim on a node. If nodes have different ones,
+/// the first in this order is reported.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Cause {
     /// No volume has the name, or the group has no members.
@@ -79,13 +97,22 @@ pub enum Cause {
     Topology,
     NoDriver,
     Deleting,
+    /// The member of a group belongs to another replica.
+    Taken,
+}
+
+impl Cause {
+    /// Orders the causes of a group's members. Those that serve other tasks say least about a wait.
+    pub(super) fn rank_in_group(self) -> (bool, Cause) {
+        (matches!(self, Cause::InUse | Cause::Taken), self)
+    }
 }
 
 /// A [`Cause`] with the objects that it concerns.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Obstacle {
     pub cause: Cause,
-    /// The volume's name, or the claim's source if it is missing.
+    /// The volume's name, or the claim's source if it is missing or taken.
     pub volume: String,
     /// For [`Cause::Attached`] and [`Cause::InUse`], the node that has the volume.
     pub node_id: String,
@@ -124,6 +151,7 @@ impl Obstacle {
             Cause::Topology => "it is not accessible from a suitable node".to_owned(),
             Cause::NoDriver => format!("suitable nodes lack the plugin {}", self.detail),
             Cause::Deleting => "it is being removed".to_owned(),
+            Cause::Taken => "its volumes belong to other replicas".to_owned(),
         }
     }
 }

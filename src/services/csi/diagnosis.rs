@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use super::claims::{self, Cause, Claim, Obstacle, User};
-use super::{state, stored};
+use super::{owners, state, stored};
 use crate::api::constraint::Constraint;
 use crate::api::naming::{node_display_name, short_task_name};
 use crate::api::task::{self, ASSIGNED, PENDING};
@@ -69,12 +69,18 @@ fn of_pending(
     service: &Service,
     task: &Task,
 ) -> Result<Option<Diagnosis>, StoreError> {
-    let claims = claims::claims(task.spec());
+    let claims = claims::of_task(task);
     if claims.is_empty() {
         return Ok(None);
     }
     let nodes = permitted_nodes(view, task)?;
     for claim in &claims {
+        // A replica waits for its own member as if its mount named that volume.
+        let named = owners::own_member(view, claim, &claims)?.map(|own| Claim {
+            source: name_of(&own).to_owned(),
+            ..claim.clone()
+        });
+        let claim = named.as_ref().unwrap_or(claim);
         let candidates = claims::candidates(view, claim)?;
         if candidates.is_empty() {
             return Ok(Some(of_missing(claim)));
@@ -143,10 +149,10 @@ impl Wait<'_> {
         self.holder.as_deref().is_some_and(task::is_down)
     }
 
-    /// Orders waits as the scheduler does. In a group, the volume on a down node comes first: it has
-    /// the data of the replica that waits, while the others have their tasks.
-    fn rank(&self) -> (bool, Cause) {
-        (!self.is_stranded(), self.cause)
+    /// Orders waits as the scheduler does. In a group, the volume on a down node comes first: the
+    /// others have their tasks.
+    fn rank(&self) -> (bool, (bool, Cause)) {
+        (!self.is_stranded(), self.cause.rank_in_group())
     }
 
     fn diagnose(
@@ -163,6 +169,10 @@ impl Wait<'_> {
         };
         let remedies = match (self.cause, &self.holder) {
             (Cause::Missing | Cause::Deleting, _) => vec![create(self.claim)],
+            (Cause::Taken, _) => {
+                obstacle.volume.clone_from(&self.claim.source);
+                vec![create(self.claim)]
+            }
             (Cause::NotCreated, _) => {
                 obstacle.detail = stored::get(view, &self.volume.id)?.error;
                 vec![repair_driver(&self.volume)]
@@ -246,6 +256,15 @@ fn closest_candidate<'a>(
 ) -> Result<Option<Wait<'a>>, StoreError> {
     let mut waits = Vec::new();
     for volume in candidates {
+        if owners::is_taken(&volume, &stored::get(view, &volume.id)?.owner, claim) {
+            waits.push(Wait {
+                claim,
+                volume,
+                cause: Cause::Taken,
+                holder: None,
+            });
+            continue;
+        }
         let holders = state::holders(view, &volume)?;
         let users = Vec::from_iter(holders.iter().map(|task| User::of(task, &volume.id)));
         let check = |node: &Arc<Node>| {

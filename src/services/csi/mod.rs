@@ -15,7 +15,7 @@
 //! | no status | The volume is detached | `worker` |
 //!
 //! - `state`, `stored`: the rules that all components share, and each volume's record.
-//! - `claims`, `reservations`: the scheduler's choice of a task's volumes.
+//! - `claims`, `owners`, `reservations`: the scheduler's choice of a task's volumes.
 //! - `controller`, `client`: the interface of a plugin's controller, and its gRPC implementation.
 //! - `service`: the leader service, which runs one `worker` for each volume.
 //! - `transitions`, `calls`: a worker's decisions, without and with the plugin.
@@ -26,6 +26,7 @@ pub(crate) mod claims;
 mod client;
 pub(crate) mod controller;
 pub(crate) mod diagnosis;
+pub(crate) mod owners;
 pub(crate) mod reservations;
 pub(crate) mod service;
 pub(crate) mod state;

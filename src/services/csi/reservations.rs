@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use super::claims::{Cause, Claim, Obstacle, Refusal, User, check};
+use super::owners::{self, Member};
 use super::state;
 use crate::api::admin::ClusterVolumeState;
 use crate::api::types::{Node, NodeCsiInfo, Resource, Task, Volume, VolumeAttachment};
@@ -21,6 +22,8 @@ pub(crate) struct Reservations {
     /// Volume IDs by name in lower case, as in the store.
     by_name: HashMap<String, Arc<str>>,
     by_group: HashMap<String, BTreeSet<Arc<str>>>,
+    /// By replica, the members of groups that it owns.
+    by_owner: HashMap<String, BTreeSet<Arc<str>>>,
     /// By node ID, the volumes that have a publish status or a user there.
     by_node: HashMap<String, BTreeSet<Arc<str>>>,
     /// The IDs of each task's volumes.
@@ -35,6 +38,9 @@ struct Entry {
     users: BTreeMap<Arc<str>, User>,
     /// The error of the last attempt to create the volume.
     error: String,
+    /// As in the volume's record.
+    owner: String,
+    owner_target: String,
     /// Nodes on which its tasks keep failing, until it has been detached from them.
     shunned: BTreeSet<Arc<str>>,
 }
@@ -70,9 +76,7 @@ impl Reservations {
         let mut reservations = Reservations::default();
         for volume in view.find::<Volume>(By::All)? {
             reservations.observe_volume(&volume);
-            if !state::is_created(&volume)
-                && let Some(record) = view.get::<Resource>(&volume.id)?
-            {
+            if let Some(record) = view.get::<Resource>(&volume.id)? {
                 reservations.observe_record(&record);
             }
         }
@@ -116,6 +120,7 @@ impl Reservations {
         let spec = entry.volume.spec();
         self.by_name.remove(&spec.annotations().name.to_lowercase());
         remove_member(&mut self.by_group, &spec.group, &id);
+        remove_member(&mut self.by_owner, &entry.owner, &id);
         let with_users = entry.users.values().map(|user| &*user.node_id);
         for node_id in node_ids(&entry.volume).into_iter().chain(with_users) {
             remove_member(&mut self.by_node, node_id, &id);
@@ -123,13 +128,22 @@ impl Reservations {
         self.has_changed = true;
     }
 
-    /// Notes the error in a volume's record. Ignores other resources.
+    /// Notes the error and the owner in a volume's record. Ignores other resources.
     pub(crate) fn observe_record(&mut self, resource: &Resource) {
         if let Some(entry) = self.volumes.get_mut(resource.id.as_str())
             && let Some(record) = records::read::<ClusterVolumeState>(resource)
-            && entry.error != record.error
+            && (entry.error != record.error
+                || entry.owner != record.owner
+                || entry.owner_target != record.owner_target)
         {
+            // An owner is never replaced.
+            if !record.owner.is_empty() {
+                let owned = self.by_owner.entry(record.owner.clone()).or_default();
+                owned.insert(resource.id.as_str().into());
+            }
             entry.error = record.error;
+            entry.owner = record.owner;
+            entry.owner_target = record.owner_target;
             self.has_changed = true;
         }
     }
@@ -220,7 +234,14 @@ impl Reservations {
     ) -> Result<Vec<VolumeAttachment>, Obstacle> {
         let mut picks: Vec<Pick<'_>> = Vec::new();
         for claim in claims {
-            let entry = self.choose_one(claim, node, &picks)?;
+            let entry = match self.own_member(claim, claims) {
+                Some(own) => {
+                    let checked = self.check(own, claim, node, &picks);
+                    checked.map_err(|refusal| own.obstacle(refusal))?;
+                    own
+                }
+                None => self.choose_one(claim, node, &picks)?,
+            };
             let user = User {
                 node_id: node.id.as_str().into(),
                 is_writer: claim.is_writer,
@@ -237,35 +258,60 @@ impl Reservations {
         Ok(chosen.collect())
     }
 
-    /// Chooses the candidate with the fewest users. Among those, one that the node already has
-    /// comes first, and then the lowest ID.
+    /// Returns true if the replica of a task with these claims owns a member of a group.
+    pub(crate) fn has_member(&self, claims: &[Claim]) -> bool {
+        let mut replicas = claims.iter().filter_map(|claim| claim.replica.as_ref());
+        replicas.any(|replica| self.by_owner.contains_key(replica))
+    }
+
+    /// Returns the member of a group that belongs to one of a task's `claims`.
+    fn own_member(&self, claim: &Claim, claims: &[Claim]) -> Option<&Entry> {
+        let ids = self.by_owner.get(claim.replica.as_ref()?)?;
+        let entries = ids.iter().filter_map(|id| self.volumes.get(id));
+        let owned = entries.map(|entry| Member {
+            volume: Arc::clone(&entry.volume),
+            target: entry.owner_target.clone(),
+        });
+        let volume = owners::select(claim, claims, owned.collect())?;
+        self.volumes.get(volume.id.as_str())
+    }
+
+    /// Chooses the candidate with the fewest users. Among those, one without an owner comes first,
+    /// then one that the node already has, and then the lowest ID.
     fn choose_one(
         &self,
         claim: &Claim,
         node: &Node,
         picks: &[Pick<'_>],
     ) -> Result<&Entry, Obstacle> {
-        let mut best: Option<(&Entry, (usize, bool))> = None;
+        let mut best: Option<(&Entry, (usize, bool, bool))> = None;
         let mut closest: Option<(&Entry, Refusal<'_>)> = None;
+        let mut without_candidate = Cause::Missing;
         for entry in self.candidates(claim) {
+            if owners::is_taken(&entry.volume, &entry.owner, claim) {
+                without_candidate = Cause::Taken;
+                continue;
+            }
             match self.check(entry, claim, node, picks) {
                 Ok(users) => {
-                    let rank = (users, !self.is_on(entry, node));
+                    let rank = (users, !entry.owner.is_empty(), !self.is_on(entry, node));
                     if best.is_none_or(|(_, best)| rank < best) {
                         best = Some((entry, rank));
                     }
                 }
-                Err(refusal) if closest.is_none_or(|(_, other)| refusal.0 < other.0) => {
-                    closest = Some((entry, refusal));
+                Err(refusal) => {
+                    let rank = refusal.0.rank_in_group();
+                    if closest.is_none_or(|(_, other)| rank < other.0.rank_in_group()) {
+                        closest = Some((entry, refusal));
+                    }
                 }
-                Err(_) => {}
             }
         }
         match (best, closest) {
             (Some((entry, _)), _) => Ok(entry),
             (None, Some((entry, refusal))) => Err(entry.obstacle(refusal)),
             (None, None) => Err(Obstacle {
-                cause: Cause::Missing,
+                cause: without_candidate,
                 volume: claim.source.clone(),
                 ..Obstacle::default()
             }),
@@ -332,7 +378,7 @@ impl Reservations {
     #[cfg(test)]
     pub(crate) fn counts(&self) -> impl Iterator<Item = String> {
         let volumes = self.volumes.iter();
-        let users = volumes.map(|(id, entry)| format!("volume {id}: {:?}", entry.users));
+        let users = volumes.map(|(id, it)| format!("volume {id} {}: {:?}", it.owner, it.users));
         let nodes = self.by_node.iter();
         users.chain(nodes.map(|(id, volumes)| format!("volumes on {id}: {volumes:?}")))
     }

@@ -1,14 +1,33 @@
 //! The stored [`ClusterVolumeState`] records. Each has the ID of its volume.
 
 use crate::api::admin::ClusterVolumeState;
-use crate::api::types::{Resource, Volume};
+use crate::api::types::{IndexEntry, Resource, Volume};
 use crate::services::records::{self, Record};
-use crate::storage::{Source, StoreError};
+use crate::storage::{By, Source, StoreError};
+
+/// The custom index of the records by their owner.
+pub(super) const OWNER_INDEX: &str = "swarmmanager.volume-owner";
 
 impl Record for ClusterVolumeState {
     const KIND: &'static str = "swarmmanager.cluster-volume";
     const TYPE_URL: &'static str = "type.googleapis.com/swarmmanager.v1.ClusterVolumeState";
     const DESCRIPTION: &'static str = "attachments and errors of cluster volumes";
+
+    fn indices(&self) -> Vec<IndexEntry> {
+        let entry = || IndexEntry {
+            key: OWNER_INDEX.to_owned(),
+            val: self.owner.clone(),
+        };
+        Vec::from_iter((!self.owner.is_empty()).then(entry))
+    }
+}
+
+/// Returns the selector of the records whose owner is `replica`.
+pub(super) fn by_owner(replica: &str) -> By {
+    By::Custom {
+        index: OWNER_INDEX.to_owned(),
+        value: replica.to_owned(),
+    }
 }
 
 /// Returns a volume's record, which is empty if none is stored.

@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::{state, stored};
+use super::claims::{self, Claim};
+use super::{owners, state, stored};
 use crate::api::admin::ClusterVolumeState;
 use crate::api::task::is_down_drained_or_removed;
 use crate::api::types::volume_publish_status::State;
 use crate::api::types::volume_spec::VolumeAvailability;
-use crate::api::types::{Node, Volume};
+use crate::api::types::{Node, Task, Volume};
 use crate::services::records;
 use crate::storage::{Source, StoreError, Tx};
 
@@ -58,6 +59,8 @@ pub(super) struct Facts {
     held_on: BTreeSet<String>,
     /// Those nodes and the ones with a publish status, unless they are removed.
     nodes: BTreeMap<String, Arc<Node>>,
+    /// The claim of a holder that can own the volume. SwarmKit records no owners.
+    owning_claim: Option<Claim>,
 }
 
 impl Facts {
@@ -78,6 +81,7 @@ impl Facts {
             stored,
             held_on,
             nodes,
+            owning_claim: holders.iter().find_map(|task| owning_claim(task, id)),
         }))
     }
 
@@ -103,6 +107,9 @@ impl Facts {
         self.retire_statuses(&mut next.volume, lingering);
         self.add_missing_statuses(&mut next.volume);
         self.record_node_ids(&mut next);
+        if let Some(claim) = &self.owning_claim {
+            owners::take_ownership(&mut next.record, claim);
+        }
         if next == self.stored {
             Transition::None
         } else {
@@ -155,4 +162,11 @@ impl Facts {
             }
         }
     }
+}
+
+/// Returns the claim by which a task writes to a volume as a member of its group.
+fn owning_claim(task: &Task, volume_id: &str) -> Option<Claim> {
+    let attachment = task.volumes.iter().find(|it| it.id == volume_id)?;
+    let mut claims = claims::of_task(task).into_iter();
+    claims.find(|it| it.target == attachment.target && it.is_writer && it.replica.is_some())
 }

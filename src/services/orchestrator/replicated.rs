@@ -20,6 +20,7 @@ use super::stop::{StopReason, reason_of};
 use super::updater::is_in_progress;
 use crate::api::task::{self, REMOVE};
 use crate::api::types::{Service, Task};
+use crate::services::csi::owners;
 use crate::services::leader::reconcile::{read, update_items};
 use crate::services::volumes::stored::{SlotData, slots_with_data};
 use crate::storage::{Action, Batch, By, ReadTx, Store, StoreError, StoreObject as _};
@@ -99,7 +100,7 @@ impl ServiceMode for ReplicatedMode {
         let mut data = BTreeMap::new();
         if desired != occupied && !service.spec().task().container().mounts.is_empty() {
             let service = Arc::clone(&service);
-            data = read(store, move |view| slots_with_data(view, &service)).await?;
+            data = read(store, move |view| read_slot_data(view, &service)).await?;
         }
         // The occupied slots. For a scale-down, the slots to remove come last.
         let mut remaining = if desired < occupied {
@@ -123,6 +124,14 @@ impl ServiceMode for ReplicatedMode {
         }
         Ok(())
     }
+}
+
+/// Returns the slots that have data in a local volume or in a member of a group of cluster volumes.
+fn read_slot_data(view: &ReadTx, service: &Service) -> Result<BTreeMap<u64, SlotData>, StoreError> {
+    let mut data = slots_with_data(view, service)?;
+    let owning = owners::slots(view, service)?;
+    data.extend(owning.into_iter().map(|slot| (slot, SlotData::Home)));
+    Ok(data)
 }
 
 /// The tasks of a service, in as much detail as its reconciliation needs.

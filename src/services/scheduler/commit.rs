@@ -12,7 +12,7 @@ use super::requirements::Requirements;
 use crate::api::labels::NOTE_LABEL;
 use crate::api::task::{self, ASSIGNED, PENDING, SHUTDOWN};
 use crate::api::types::{GenericResource, Node, Task, TaskStatus, VolumeAttachment};
-use crate::services::csi::claims;
+use crate::services::csi::{claims, owners};
 use crate::services::leader::reconcile::update_in_batches;
 use crate::services::orchestrator::lifecycle::{self, EditOutcome};
 use crate::services::orchestrator::start;
@@ -126,9 +126,11 @@ fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<CommitResul
     let requirements = &placement.requirements;
     if let Some(node) = node.filter(|node| requirements.static_rejection(node).is_none())
         && claims::can_reserve(&*tx, &requirements.claims, &placement.volumes, &node)?
+        && owners::allow(&*tx, id, &placement.volumes)?
         && let EditOutcome::Written = edit_pending(tx, id, current_node_id, assign)?
     {
         claims::reserve(tx, &placement.volumes, &node)?;
+        owners::assign(tx, id, &placement.volumes)?;
         start::try_start_on_assignment(tx, id)?;
         return Ok(CommitResult::Done);
     }

@@ -60,6 +60,7 @@ impl State {
         if have_volumes_changed {
             self.unconfirmed.recheck_claims();
         }
+        self.separate_owners();
         self.shut_down_outdated(&mut pass);
         self.confirm_preassigned(&mut pass);
         for id in self.queue.in_order() {

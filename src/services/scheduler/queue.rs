@@ -219,6 +219,10 @@ impl Queue {
         (id, arrival)
     }
 
+    pub(super) fn get(&self, id: GroupId) -> Option<&Group> {
+        self.groups.get(&id)
+    }
+
     /// Removes a task from its group, and the group if it is now empty.
     pub fn remove(&mut self, id: GroupId, arrival: ArrivalNumber) {
         let Some(group) = self.groups.get_mut(&id) else {

@@ -20,6 +20,7 @@ use super::queue::{ArrivalNumber, GroupId, GroupKey, Queue};
 use super::requirements::Requirements;
 use crate::api::task::{self, PENDING, RUNNING};
 use crate::api::types::{Node, Resource, Service, Task};
+use crate::services::csi::claims::{self, Claim};
 use crate::services::volumes::homes::Homes;
 use crate::storage::{Action, AnyObject, Change};
 
@@ -37,6 +38,9 @@ pub struct State {
     pub debounce: Debounce,
     pub(super) volumes: Homes,
     tasks: HashMap<Arc<str>, TrackedTask>,
+    /// The claims of the tasks that mount a group of cluster volumes and were queued without their
+    /// replica, by task ID. They are interchangeable until that owns a member.
+    without_member: BTreeMap<Arc<str>, Vec<Claim>>,
     /// The current spec version by service ID. Every service has an entry.
     pub spec_versions: HashMap<Arc<str>, Option<u64>>,
     pub unconfirmed: Unconfirmed,
@@ -337,11 +341,38 @@ impl State {
             return false;
         }
         self.forget(id);
-        let key = group_key(task);
-        let (group, arrival) = self.queue.push(id, &key, Requirements::of(task));
+        let mut requirements = Requirements::of(task);
+        if requirements.claims.iter().any(|it| it.replica.is_some()) {
+            let own = std::mem::replace(&mut requirements.claims, claims::claims(task.spec()));
+            self.without_member.insert(Arc::clone(id), own);
+        }
+        self.push(id, &group_key(task), requirements);
+        true
+    }
+
+    fn push(&mut self, id: &Arc<str>, key: &GroupKey, requirements: Requirements) {
+        let (group, arrival) = self.queue.push(id, key, requirements);
         let stage = Stage::Queued(group, arrival);
         self.insert(id, stage, /* preassigned */ false);
-        true
+    }
+
+    /// Queues each task whose replica owns a member of a group apart from the other tasks.
+    pub(super) fn separate_owners(&mut self) {
+        for (id, own) in std::mem::take(&mut self.without_member) {
+            let stage = self.tasks.get(&id).map(|tracked| &tracked.stage);
+            let Some(&Stage::Queued(group_id, arrival)) = stage else {
+                continue;
+            };
+            if !self.nodes.reservations.has_member(&own) {
+                self.without_member.insert(id, own);
+            } else if let Some(group) = self.queue.get(group_id) {
+                let key = group.key.clone();
+                let mut requirements = Requirements::clone(&group.requirements);
+                requirements.claims = own;
+                self.queue.remove(group_id, arrival);
+                self.push(&id, &key, requirements);
+            }
+        }
     }
 
     fn await_confirmation(&mut self, id: &Arc<str>, task: &Task) -> bool {

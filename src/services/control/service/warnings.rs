@@ -118,14 +118,10 @@ fn cluster_mounts(
         }
         let is_exclusive = |volume: &Arc<Volume>| claims::is_exclusive(volume, claim.is_writer);
         if updates_start_first(spec) && volumes.iter().any(is_exclusive) {
-            let effect = match claim.group() {
-                Some(_) => "gets another volume of the group, or waits for ever",
-                None => "waits for ever",
-            };
             let service = name.clone();
             texts.push(format!(
                 "service {name} updates start-first, but cannot share cluster volume {source}, so \
-                 a new task {effect}; {}",
+                 a new task waits for ever; {}",
                 Remedy::StopFirst { service }
             ));
         }

@@ -212,6 +212,43 @@ async fn disk_that_may_exist_is_created_and_deleted() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn inherited_task_owns_its_member_of_a_group() {
+    use crate::api::types::task_spec::Runtime;
+    use crate::api::types::{ContainerSpec, Mount, mount};
+    use crate::services::csi::{claims, owners};
+
+    let f = Fixture::new().await;
+    let mut member = volume("v");
+    member.spec.get_or_insert_default().group = "pool".into();
+    f.create(member).await;
+    let replica = |slot, target: &str| {
+        let mut task = task("t1", "n1");
+        task.slot = slot;
+        task.service_annotations.get_or_insert_default().name = "db".into();
+        task.volumes[0].target = target.to_owned();
+        let mounts = vec![Mount {
+            r#type: mount::Type::Cluster.into(),
+            source: "group:pool".into(),
+            target: target.to_owned(),
+            ..Mount::default()
+        }];
+        task.spec.get_or_insert_default().runtime = Some(Runtime::Container(ContainerSpec {
+            mounts,
+            ..ContainerSpec::default()
+        }));
+        task
+    };
+    f.create(replica(2, "/data")).await;
+    for (slot, target, is_owner) in [(2, "/data", true), (2, "/moved", true), (1, "/data", false)] {
+        let claims = claims::of_task(&replica(slot, target));
+        let own = f
+            .store
+            .view(|view| owners::own_member(view, &claims[0], &claims));
+        assert_eq!(own.unwrap().is_some(), is_owner, "{slot} {target}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn hung_call_or_driver_delays_no_other_volume() {
     let f = Fixture::new().await;
     f.inject("create hung", Fault::Hang);

@@ -25,7 +25,7 @@ use crate::api::types::node_spec::Availability;
 use crate::api::types::placement_preference::Preference;
 use crate::api::types::task_spec::Runtime;
 use crate::api::types::{GenericResource, Node, Placement, Platform, Task, TaskSpec, node_status};
-use crate::services::csi::claims::{Claim, claims};
+use crate::services::csi::claims::{self, Claim};
 
 /// Maximum number of spread preferences that are applied. A spec may list any number, and each
 /// costs memory per node.
@@ -175,6 +175,7 @@ impl Requirements {
     pub fn of(task: &Task) -> Requirements {
         let mut requirements = Requirements::of_spec(task.spec());
         requirements.host_ports = host_ports(task);
+        requirements.claims = claims::of_task(task);
         for attachment in &task.networks {
             let driver = &attachment.network().driver_state().name;
             if !driver.is_empty() {
@@ -196,7 +197,7 @@ impl Requirements {
             host_ports: Vec::new(),
             spread: spread_labels(placement),
             volume: None,
-            claims: claims(spec),
+            claims: claims::claims(spec),
             is_process: is_host_image(&spec.container().image),
             is_attachment: matches!(spec.runtime, Some(Runtime::Attachment(_))),
             plugins: required_plugins(spec),

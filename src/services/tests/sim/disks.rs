@@ -22,7 +22,7 @@ use futures::future::BoxFuture;
 use strum_macros::{Display, EnumString};
 use tokio::time::sleep;
 
-use super::host::task_name;
+use super::host::{service_name, task_name};
 use super::{Hosts, Model, Rule, SharedModel, Trace, live_containers};
 use crate::api::csi;
 use crate::api::csi::volume_capability::access_mode::Mode;
@@ -72,6 +72,8 @@ struct Disk {
 pub(super) struct Disks {
     disks: BTreeMap<String, Disk>,
     pub faults: BTreeMap<Call, Fault>,
+    /// The disk of each replica that has mounted a group, by service name, slot and target.
+    members: BTreeMap<(String, u64, String), String>,
     /// The disks with a call in progress.
     busy: BTreeSet<String>,
     /// The disks whose volumes were removed by force. No rule holds for them.
@@ -93,6 +95,14 @@ impl Disks {
         let disk = self.disks.get(name);
         !self.abandoned.contains(name)
             && disk.is_some_and(|disk| disk.attached.get(node_id) == Some(&false))
+    }
+
+    /// Notes the disk on which a replica starts. Returns its earlier one, if that still exists.
+    fn change_member(&mut self, task: &Task, target: &str, disk: &str) -> Option<String> {
+        let key = (service_name(task).to_owned(), task.slot, target.to_owned());
+        let old = self.members.insert(key, disk.to_owned())?;
+        let exists = self.disks.contains_key(&old) && !self.abandoned.contains(&old);
+        (exists && old != disk).then_some(old)
     }
 
     pub(super) fn log(&mut self, call: String, trace: &mut Trace) {
@@ -190,8 +200,9 @@ impl Model {
     }
 }
 
-/// Checks that a task whose process has just started shares its volumes only as they allow.
-pub(super) fn judge_start(task: &Task, disks: &Disks, hosts: &Hosts, trace: &mut Trace) {
+/// Checks that a task whose process has just started has its own volumes, and shares them only as
+/// they allow.
+pub(super) fn judge_start(task: &Task, disks: &mut Disks, hosts: &Hosts, trace: &mut Trace) {
     let writes_to = |task: &Task, attachment: &VolumeAttachment| {
         let mut mounts = task.spec().container().mounts.iter();
         mounts.any(|mount| mount.target == attachment.target && !mount.readonly)
@@ -200,6 +211,14 @@ pub(super) fn judge_start(task: &Task, disks: &Disks, hosts: &Hosts, trace: &mut
         let Some(volume) = hosts[&task.node_id].mounts.published(&own.id) else {
             continue;
         };
+        let is_replica = task.slot > 0 && task.job_iteration.is_none();
+        if is_replica
+            && own.source.starts_with("group:")
+            && let Some(old) = disks.change_member(task, &own.target, &volume.volume_id)
+        {
+            let detail = format!("{} starts without {old}", task_name(task));
+            trace.violate(Rule::KeepsMember, detail);
+        }
         let access = volume.access_mode.clone().unwrap_or_default();
         let is_single_node = access.scope() == Scope::SingleNode;
         let excludes = |other: &Task, theirs: &VolumeAttachment| match access.sharing() {

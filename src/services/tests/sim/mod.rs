@@ -88,6 +88,8 @@ enum Rule {
     AttachedOnce,
     /// Tasks share a cluster volume only as its access mode allows.
     SharesAsAllowed,
+    /// A replica starts only on the member of a group on which it has started before.
+    KeepsMember,
     /// A disk is mounted only while it is attached, and is taken from no task that runs.
     CallsInOrder,
     /// No disk or attachment outlasts its volume, unless that was removed by force.
