@@ -312,6 +312,10 @@ impl Call {
         };
         let mut message = format!("cannot {}: {error}", self.describe(tx, &old.volume)?);
         truncate_error(&mut message);
+        if *self == Call::Create && old.volume.pending_delete {
+            message += "; its removal needs the ID of a disk that may exist, unless you run \
+                        `docker volume rm --force`";
+        }
         let mut new = old.clone();
         if let Some(intent) = intent
             && !matches!(error, CallError::Uncertain(_))

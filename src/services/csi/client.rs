@@ -117,14 +117,22 @@ impl Client {
     }
 }
 
-/// Returns true if the plugin itself sent the status, and its code says that the operation is not
-/// still in progress. Kubernetes draws the same line.
+/// Returns true if the plugin itself sent the status, and its code says that it has declined the
+/// request. An internal or unknown error can follow the creation of a disk.
 fn is_final(status: &Status) -> bool {
-    let may_continue = matches!(
+    let is_declined = matches!(
         status.code(),
-        Code::Cancelled | Code::DeadlineExceeded | Code::Unavailable | Code::Aborted
+        Code::InvalidArgument
+            | Code::NotFound
+            | Code::AlreadyExists
+            | Code::PermissionDenied
+            | Code::ResourceExhausted
+            | Code::FailedPrecondition
+            | Code::OutOfRange
+            | Code::Unimplemented
+            | Code::Unauthenticated
     );
-    status.source().is_none() && !may_continue
+    status.source().is_none() && is_declined
 }
 
 fn describe(status: &Status) -> String {

@@ -102,7 +102,8 @@ async fn only_a_final_error_of_the_plugin_counts_as_refused() {
     for (answer, expected) in [
         (message(&[b"\x0a\x04\x12\x02id"]), "volume_id: \"id\""),
         (Answer::Error(Code::InvalidArgument), "Refused"),
-        (Answer::Error(Code::Internal), "Refused"),
+        (Answer::Error(Code::Internal), "Uncertain"),
+        (Answer::Error(Code::Unknown), "Uncertain"),
         (Answer::Error(Code::Aborted), "Uncertain"),
         (Answer::Error(Code::Unavailable), "Uncertain"),
         (Answer::None, "Uncertain"),

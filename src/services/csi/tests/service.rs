@@ -203,6 +203,8 @@ async fn disk_that_may_exist_is_created_and_deleted() {
         f.inject("create v", Fault::Refuse);
         f.change_leader().await;
         f.remove_volume().await;
+        wait_for_retry().await;
+        assert!(f.errors()[0].contains("docker volume rm --force"));
         f.calls();
         f.heal();
         wait_for_retry().await;
