@@ -8,14 +8,13 @@ use super::state;
 use super::transitions::Stored;
 use crate::api::csi;
 use crate::api::csi::volume_capability::access_mode::Mode;
-use crate::api::labels::VERSION_OF_LABEL;
 use crate::api::naming::node_display_name;
 use crate::api::types::volume_access_mode::{AccessType, Scope, Sharing};
 use crate::api::types::volume_publish_status::State;
-use crate::api::types::{Node, Secret, Topology, Volume, VolumeInfo, VolumeSpec};
+use crate::api::types::{Node, Topology, Volume, VolumeInfo, VolumeSpec};
 use crate::services::node_limits::truncate_error;
 use crate::services::records;
-use crate::storage::{By, StoreError, Tx};
+use crate::storage::{StoreError, Tx};
 
 /// A step that needs the plugin.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -112,23 +111,12 @@ pub(super) fn begin(
 fn secrets(tx: &Tx, spec: &VolumeSpec) -> Result<BTreeMap<String, String>, StoreError> {
     let mut values = BTreeMap::new();
     for reference in &spec.secrets {
-        if let Some(secret) = tx.get::<Secret>(&reference.secret)? {
-            let secret = current_version(tx, secret)?;
+        if let Some(secret) = state::current_secret(tx, &reference.secret)? {
             let value = String::from_utf8_lossy(&secret.spec().data);
             values.insert(reference.key.clone(), value.into_owned());
         }
     }
     Ok(values)
-}
-
-/// Follows the rotations of a secret. A volume's spec cannot change, and a revoked key would keep
-/// it from being detached.
-fn current_version(tx: &Tx, secret: Arc<Secret>) -> Result<Arc<Secret>, StoreError> {
-    let Some(name) = secret.spec().annotations().labels.get(VERSION_OF_LABEL) else {
-        return Ok(secret);
-    };
-    let current = tx.find::<Secret>(By::Name(name.clone()))?.pop();
-    Ok(current.unwrap_or(secret))
 }
 
 impl Intent {

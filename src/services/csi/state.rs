@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use super::stored;
 use crate::api::admin::ClusterVolumeState;
+use crate::api::labels::VERSION_OF_LABEL;
 use crate::api::task::{has_stopped, is_runnable};
 use crate::api::types::volume_access_mode::Scope;
 use crate::api::types::volume_publish_status::State;
-use crate::api::types::{Node, NodeCsiInfo, Task, Volume, VolumePublishStatus};
+use crate::api::types::{Node, NodeCsiInfo, Secret, Task, Volume, VolumePublishStatus};
 use crate::services::plugins::full_name;
 use crate::services::records;
 use crate::storage::{By, Source, StoreError, Tx};
@@ -49,6 +50,22 @@ pub(crate) fn node_info<'a>(node: &'a Node, driver: &str) -> Option<&'a NodeCsiI
     let driver = full_name(driver);
     let mut reports = node.description().csi_info.iter();
     reports.find(|info| full_name(&info.plugin_name) == driver && !info.node_id.is_empty())
+}
+
+/// Returns the current version of a secret that a volume lists. A volume's spec cannot change, and a
+/// revoked key would keep it from being mounted or detached.
+pub(crate) fn current_secret(
+    source: &impl Source,
+    id: &str,
+) -> Result<Option<Arc<Secret>>, StoreError> {
+    let Some(listed) = source.get::<Secret>(id)? else {
+        return Ok(None);
+    };
+    let current = match listed.spec().annotations().labels.get(VERSION_OF_LABEL) {
+        Some(name) => source.find::<Secret>(By::Name(name.clone()))?.pop(),
+        None => None,
+    };
+    Ok(current.or(Some(listed)))
 }
 
 /// Returns true if the task may use the volume, now or later. That lasts until it has stopped,

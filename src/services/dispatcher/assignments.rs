@@ -44,7 +44,7 @@ use crate::api::types::{
 };
 use crate::identity::auth::audit::warn_limited;
 use crate::runtime::blocking;
-use crate::services::csi::state::status;
+use crate::services::csi::state::{current_secret, status};
 use crate::services::registries;
 use crate::storage::{
     Action, By, Change, EventBatch, Interest, ReadTx, RecvError, Store, StoreError, Subscription,
@@ -200,15 +200,22 @@ impl AssignmentSet {
         &mut self,
         volume: &Volume,
         node: &Node,
-        source: &impl DependencySource,
+        view: &ReadTx,
     ) -> Result<bool, StoreError> {
-        let Some((step, assignment)) = volumes::assignment(volume, node) else {
+        let Some((step, mut assignment)) = volumes::assignment(volume, node) else {
             return Ok(self.forget_volume(&volume.id));
         };
+        for listed in &mut assignment.secrets {
+            if let Some(current) = current_secret(view, &listed.secret)? {
+                listed.secret.clone_from(&current.id);
+            }
+        }
         let id: Arc<str> = volume.id.as_str().into();
         let is_current = self.volumes.get(&id).is_some_and(|sent| match step {
             Step::Publish => {
-                sent.step == step && sent.assignment.publish_context == assignment.publish_context
+                sent.step == step
+                    && sent.assignment.publish_context == assignment.publish_context
+                    && sent.assignment.secrets == assignment.secrets
             }
             Step::Unpublish | Step::Unstage => sent.step != Step::Publish,
         });
@@ -216,13 +223,16 @@ impl AssignmentSet {
             return Ok(false);
         }
         let sent = SentVolume { step, assignment };
-        self.acquire(&id, &sent.dependencies(), source)?;
+        let dependencies = sent.dependencies();
+        self.acquire(&id, &dependencies, view)?;
         self.pending
             .insert((Kind::Volume, Arc::clone(&id)), sent.change());
-        self.volumes.insert(id, sent);
+        if let Some(previous) = self.volumes.insert(Arc::clone(&id), sent) {
+            self.release(&id, &(&previous.dependencies() - &dependencies));
+        }
         let ready = self.held.values().filter(|task| !self.must_hold(task));
         for task in ready.cloned().collect::<Vec<_>>() {
-            self.update(&task, source)?;
+            self.update(&task, view)?;
         }
         Ok(true)
     }
@@ -561,10 +571,10 @@ impl AssignmentStream {
     /// Applies a change to the set. Returns whether it is relevant to the agent.
     fn apply_change(&mut self, change: &Change) -> Result<bool, DispatcherError> {
         if let Some(volume) = change.get::<Volume>() {
-            let store = &self.active.store;
-            return Ok(match store.view(|tx| tx.get::<Node>(&self.node_id))? {
+            let view = self.active.store.view(ReadTx::clone);
+            return Ok(match view.get::<Node>(&self.node_id)? {
                 Some(node) if change.action != Action::Remove => {
-                    self.set.update_volume(volume, &node, store)?
+                    self.set.update_volume(volume, &node, &view)?
                 }
                 _ => self.set.forget_volume(&volume.id),
             });

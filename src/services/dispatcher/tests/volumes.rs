@@ -3,6 +3,7 @@
 use super::assignments::{changes, secret};
 use super::*;
 use crate::api::admin::ClusterVolumeState;
+use crate::api::labels::VERSION_OF_LABEL;
 use crate::api::types::assignment::Item;
 use crate::api::types::update_volume_status_request::VolumeStatusUpdate;
 use crate::api::types::volume_publish_status::State;
@@ -115,6 +116,23 @@ async fn task_is_held_until_its_volume_is_published_or_it_must_stop() {
     let (first, _, _) = harness.open_assignments().await;
     let all = ["+key", "+v", "+held", "+known", "+stopped"];
     assert_eq!(changes(&first), all);
+}
+
+#[tokio::test(start_paused = true)]
+async fn volume_is_sent_with_the_current_version_of_its_secret() {
+    let harness = Harness::with_volume(State::Published, true).await;
+    let (_, mut feed, _) = harness.open_assignments().await;
+    harness.create(secret("new")).await;
+    let retire = |old: &mut crate::api::types::Secret| {
+        let spec = old.spec.get_or_insert_default();
+        let labels = &mut spec.annotations.get_or_insert_default().labels;
+        labels.insert(VERSION_OF_LABEL.to_owned(), "new".to_owned());
+    };
+    harness.change("key", retire).await;
+    harness.set_volume_state(State::PendingNodeUnpublish).await;
+    let message = next(&mut feed).await;
+    assert_eq!(changes(&message), ["-key", "+new", "-v"]);
+    assert_eq!(volume_in(&message).secrets[0].secret, "new");
 }
 
 #[tokio::test(start_paused = true)]
