@@ -49,7 +49,21 @@ fn of_assigned(view: &ReadTx, task: &Task) -> Result<Option<Diagnosis>, StoreErr
     let Some(volume) = awaited_volume(view, task)? else {
         return Ok(None);
     };
-    let why = match state::status(&volume, &task.node_id) {
+    let status = state::status(&volume, &task.node_id);
+    if status.is_some_and(|it| it.state() == State::PendingNodeUnpublish)
+        && let Some(node) = view.get::<Node>(&task.node_id)?
+    {
+        let (volume, node) = (name_of(&volume).to_owned(), NodeRef::from(&*node));
+        let name = &node.name;
+        let text = format!("waits for volume {volume} ({name} must first unmount it)");
+        let read_log = Remedy::ReadEngineLog { node: node.clone() };
+        return Ok(Some(Diagnosis {
+            text,
+            remedies: vec![read_log, Remedy::ReleaseClusterVolume { volume, node }],
+            may_pass: true,
+        }));
+    }
+    let why = match status {
         Some(status) if !status.message.is_empty() => status.message.clone(),
         _ => {
             let node = view.get::<Node>(&task.node_id)?;

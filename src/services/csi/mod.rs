@@ -9,6 +9,7 @@
 //! | `PENDING_PUBLISH` | A task is assigned to the node | the scheduler |
 //! | `PUBLISHED` | The volume is attached | `worker` |
 //! | `PENDING_NODE_UNPUBLISH` | No task on the node holds it | `worker` |
+//! | | A task is assigned to a node that may have a stale mount | the scheduler |
 //! | `PENDING_UNPUBLISH` | The node has unmounted it | the dispatcher |
 //! | | The node never got it, or is removed | `worker` |
 //! | | An operator releases it | the Control API |

@@ -13,6 +13,9 @@ use crate::services::plugins::full_name;
 use crate::services::records;
 use crate::storage::{By, Source, StoreError, Tx};
 
+/// Maximum number of nodes with a stale mount in a volume's record.
+const STALE_MOUNTS_MAX: usize = 16;
+
 /// Returns the volume's publish status on a node.
 pub(crate) fn status<'a>(volume: &'a Volume, node_id: &str) -> Option<&'a VolumePublishStatus> {
     let mut statuses = volume.publish_status.iter();
@@ -125,6 +128,9 @@ pub(super) fn pending_status(node_id: &str) -> VolumePublishStatus {
 
 /// Has the volume attached to a node, unless it already is. It stays there only while a task holds
 /// it, so the same transaction must assign that task.
+///
+/// A node with a stale mount first gives the volume up in the ordinary way, or its Engine would
+/// take that mount for the new one. The worker then publishes the volume for the task.
 pub(crate) fn request_publish(
     tx: &mut Tx,
     mut volume: Volume,
@@ -141,8 +147,12 @@ pub(crate) fn request_publish(
     let mut record = stored::get(&*tx, &volume.id)?;
     let csi_node_ids = &mut record.csi_node_ids;
     csi_node_ids.insert(node.id.clone(), info.node_id.clone());
+    let mut status = pending_status(&node.id);
+    if record.stale_mount_node_ids.contains(&node.id) {
+        enter(&mut status, State::PendingNodeUnpublish);
+    }
     records::put(tx, &volume.id, &record)?;
-    volume.publish_status.push(pending_status(&node.id));
+    volume.publish_status.push(status);
     tx.update(volume).map(drop)
 }
 
@@ -155,7 +165,12 @@ pub(crate) fn confirm_unpublished(
     let is_awaited = |status: &VolumePublishStatus| status.state() == State::PendingNodeUnpublish;
     match tx.get::<Volume>(volume_id)? {
         Some(volume) if status(&volume, node_id).is_some_and(is_awaited) => {
-            release(tx, Arc::unwrap_or_clone(volume), node_id)
+            let mut record = stored::get(&*tx, volume_id)?;
+            if record.stale_mount_node_ids.iter().any(|id| id == node_id) {
+                record.stale_mount_node_ids.retain(|id| id != node_id);
+                records::put(tx, volume_id, &record)?;
+            }
+            begin_detach(tx, Arc::unwrap_or_clone(volume), node_id)
         }
         _ => Ok(()),
     }
@@ -163,7 +178,28 @@ pub(crate) fn confirm_unpublished(
 
 /// Has the volume detached from a node without waiting for it. The node's tasks that hold the volume
 /// must have been told to stop, or it is attached there again.
-pub(crate) fn release(tx: &mut Tx, mut volume: Volume, node_id: &str) -> Result<(), StoreError> {
+pub(crate) fn release(tx: &mut Tx, volume: Volume, node_id: &str) -> Result<(), StoreError> {
+    if let Some(status) = status(&volume, node_id) {
+        let mut record = stored::get(&*tx, &volume.id)?;
+        note_stale_mount(&mut record, status);
+        records::put(tx, &volume.id, &record)?;
+    }
+    begin_detach(tx, volume, node_id)
+}
+
+/// Notes a node that is about to lose the volume without being asked, if it may have mounted it.
+pub(super) fn note_stale_mount(record: &mut ClusterVolumeState, status: &VolumePublishStatus) {
+    let ids = &mut record.stale_mount_node_ids;
+    let was_sent = [State::Published, State::PendingNodeUnpublish].contains(&status.state());
+    if was_sent && !ids.contains(&status.node_id) {
+        ids.push(status.node_id.clone());
+        if ids.len() > STALE_MOUNTS_MAX {
+            ids.remove(0);
+        }
+    }
+}
+
+fn begin_detach(tx: &mut Tx, mut volume: Volume, node_id: &str) -> Result<(), StoreError> {
     let Some(status) = status_mut(&mut volume, node_id) else {
         return Ok(());
     };

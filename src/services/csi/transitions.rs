@@ -104,6 +104,12 @@ impl Facts {
             return Transition::Delete;
         }
         let mut next = self.stored.clone();
+        // A removed node can be restored.
+        for status in &volume.publish_status {
+            if !self.nodes.contains_key(&status.node_id) {
+                state::note_stale_mount(&mut next.record, status);
+            }
+        }
         self.retire_statuses(&mut next.volume, lingering);
         self.add_missing_statuses(&mut next.volume);
         self.record_node_ids(&mut next);
@@ -135,7 +141,7 @@ impl Facts {
         }
     }
 
-    /// Publishes the volume for tasks that SwarmKit assigned while their node was giving it up.
+    /// Publishes the volume for tasks that were assigned while their node was giving it up.
     fn add_missing_statuses(&self, volume: &mut Volume) {
         for id in &self.held_on {
             if self.nodes.contains_key(id)

@@ -214,6 +214,21 @@ async fn disk_that_may_exist_is_created_and_deleted() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn released_node_unmounts_before_it_gets_the_volume_again() {
+    let f = Fixture::attached().await;
+    f.tell_to_stop("t1").await;
+    f.update(|tx| state::release(tx, f.volume(), "n1")).await;
+    assert_eq!(f.calls(), ["detach V N1"]);
+
+    f.report_stopped("t1").await;
+    f.assign("t2", "n1").await;
+    assert_eq!(f.statuses(), ["n1 PendingNodeUnpublish"]);
+    f.report_unpublished("n1").await;
+    assert_eq!(f.calls(), ["detach V N1", "attach V N1"]);
+    assert_eq!(f.statuses(), ["n1 Published"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn inherited_task_owns_its_member_of_a_group() {
     use crate::api::types::task_spec::Runtime;
     use crate::api::types::{ContainerSpec, Mount, mount};
