@@ -16,7 +16,7 @@ use super::reconciler::Orchestrator;
 use super::restart::keeps_slot;
 use super::slots::{self, Slots};
 use super::steady::SteadyCheck;
-use super::stop::{StopReason, reason_of};
+use super::stop::{StopReason, is_removed_on_request};
 use super::updater::is_in_progress;
 use crate::api::task::{self, REMOVE};
 use crate::api::types::{Service, Task};
@@ -55,9 +55,7 @@ impl ServiceMode for ReplicatedMode {
     /// Queues the service for reconciliation if a deleted task may have occupied one of its slots.
     fn queue_for_task(pending: &mut Pending, task: &Task, action: Action) {
         let occupied_slot = task::is_runnable(task) || task.desired_state == REMOVE;
-        let is_being_removed =
-            reason_of(task).is_some_and(|(code, _)| code == StopReason::TaskRemoved.code());
-        if (action == Action::Remove && occupied_slot) || is_being_removed {
+        if (action == Action::Remove && occupied_slot) || is_removed_on_request(task) {
             pending.services.insert(task.service_id.clone());
         }
     }

@@ -94,6 +94,11 @@ impl StopReason {
     }
 }
 
+/// Returns true if an operator has removed a task that stays until its agent reports its end.
+pub(super) fn is_removed_on_request(task: &Task) -> bool {
+    reason_of(task).is_some_and(|(code, _)| code == StopReason::TaskRemoved.code())
+}
+
 /// Returns the recorded reason code and detail.
 pub(crate) fn reason_of(task: &Task) -> Option<(&str, &str)> {
     let labels = &task.annotations.as_ref()?.labels;

@@ -20,17 +20,17 @@ use tracing::info;
 use super::eligibility::{Eligibility, NodeRequirements, is_eligible};
 use super::jobs::{is_expired, slot_state, stop_unwanted_tasks};
 use super::lifecycle::{self, TaskFactory};
-use super::mode::{Pass, ServiceMode, read_node_and_tasks};
+use super::mode::{Pass, Pending, ServiceMode, read_node_and_tasks};
 use super::reconciler::Orchestrator;
 use super::restart::{RestartContext, keeps_slot, restart};
 use super::start::DelayedStart;
-use super::stop::StopReason;
+use super::stop::{StopReason, is_removed_on_request};
 use super::updater::{is_in_progress, is_outdated};
 use super::{slots, start};
 use crate::api::task::{self, REMOVE, SHUTDOWN};
 use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::{read, update_in_batches, update_item};
-use crate::storage::{Batch, By, ReadTx, Store, StoreError, Tx};
+use crate::storage::{Action, Batch, By, ReadTx, Store, StoreError, Tx};
 
 /// Limits on the tasks created in one transaction (a *chunk*), which keep its raft entry below the
 /// maximum of 1.5 MiB. A task's size is estimated by the size of its service.
@@ -53,6 +53,14 @@ impl ServiceMode for GlobalMode {
 
     fn owns(service: &Service) -> bool {
         task::is_global(service)
+    }
+
+    /// Queues the node of a task that is removed while it occupies its slot there.
+    fn queue_for_task(pending: &mut Pending, task: &Task, action: Action) {
+        let is_deleted_early = action == Action::Remove && task::is_runnable(task);
+        if task.slot == 0 && (is_deleted_early || is_removed_on_request(task)) {
+            pending.nodes.insert(task.node_id.clone());
+        }
     }
 
     fn forget(&mut self, service_id: &str) {
