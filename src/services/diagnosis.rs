@@ -21,6 +21,12 @@ pub(crate) struct Diagnosis {
 }
 
 impl Diagnosis {
+    /// Returns true if it names no cause, and leaves that to `explain`. A wait for a cluster volume
+    /// then takes its place.
+    pub(crate) fn is_vague(&self) -> bool {
+        matches!(self.remedies.first(), Some(Remedy::Explain { .. }))
+    }
+
     /// Diagnoses an active task that its volumes keep pending, or on a down node.
     pub(crate) fn of_wait_for_data(
         homes: &Homes,

@@ -146,7 +146,11 @@ fn explain_volumes(
     };
     let scheduler = context.scheduler;
     let wait = scheduler.with_homes(|homes| Diagnosis::of_wait_for_data(homes, &service, task));
-    let Some(wait) = wait.or(csi::diagnosis::of_wait(context.view, &service, task)?) else {
+    let wait = match wait {
+        Some(wait) if !wait.is_vague() => Some(wait),
+        vague => csi::diagnosis::of_wait(context.view, &service, task)?.or(vague),
+    };
+    let Some(wait) = wait else {
         let decision = scheduler.decide(task);
         if !matches!(decision, Decision::Anywhere { .. }) {
             explanation.summary += &format!("; it {decision}");

@@ -68,9 +68,11 @@ impl DataFacts {
             ..facts
         };
         if progress.running < progress.active {
+            let has_cluster_wait = !facts.waits.is_empty();
             view.each::<Task>(By::ServiceId(service.id.clone()), |task| {
                 if is_active(task, service)
                     && let Some(diagnosis) = Diagnosis::of_wait_for_data(homes, service, task)
+                    && !(has_cluster_wait && diagnosis.is_vague())
                 {
                     facts.add_wait(Kind::VolumeUnavailable, task, diagnosis, 1);
                 }
