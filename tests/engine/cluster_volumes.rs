@@ -1,167 +1,169 @@
 //! Cluster volumes on real Engines, with a driver that refuses every call that is out of order.
 
-mod current_engine {
-    use std::time::Duration;
+use std::time::Duration;
 
-    use crate::harness::csi::{Call, Driver, FAILURE, Fault};
-    use crate::harness::lan::Lan;
-    use crate::harness::machine::{Machine, Setup};
-    use crate::harness::plugin::Plugin;
-    use crate::harness::{TIMEOUT, assert_contains, engine_available, pair, recipe, wait_for};
-    use crate::migration::{BACKUPS, create_docker_swarm, migrate_managers, swarmctl_migrate};
+use crate::harness::csi::{Call, Driver, FAILURE, Fault};
+use crate::harness::lan::Lan;
+use crate::harness::machine::{Machine, Setup};
+use crate::harness::plugin::Plugin;
+use crate::harness::{TIMEOUT, assert_contains, csi_engine_available, pair, recipe, wait_for};
 
-    const CREATE_VOLUME: &str = "docker volume create -d disk:latest --type mount";
-    /// Creates the service `db`. Each of its tasks adds its hostname to the volume's file `starts`.
-    const CREATE_DB: &str = "docker service create -d --no-resolve-image --name db --network host \
-        --stop-grace-period 0s --restart-delay 0s --mount type=cluster,src=data,dst=/data \
-        --env NODE={{.Node.Hostname}} $IMAGE sh -c 'echo $NODE >>/data/starts; exec sleep 1d'";
-    const CONTAINER: &str = "docker ps -q -f name=db";
+const CREATE_VOLUME: &str = "docker volume create -d disk:latest --type mount";
+/// Creates the service `db`. Each of its tasks adds its hostname to the volume's file `starts`.
+const CREATE_DB: &str = "docker service create -d --no-resolve-image --name db --network host \
+    --stop-grace-period 0s --restart-delay 0s --mount type=cluster,src=data,dst=/data \
+    --env NODE={{.Node.Hostname}} $IMAGE sh -c 'echo $NODE >>/data/starts; exec sleep 1d'";
+const CONTAINER: &str = "docker ps -q -f name=db";
 
-    /// Machines that have the driver. The fields are dropped in this order, so that the Engines
-    /// stop before their plugins.
-    struct Site {
-        machines: Vec<Machine>,
-        _plugins: Vec<Plugin>,
-        driver: Driver,
-    }
+/// Machines that have the driver. The fields are dropped in this order, so that the Engines
+/// stop before their plugins.
+struct Site {
+    machines: Vec<Machine>,
+    _plugins: Vec<Plugin>,
+    driver: Driver,
+}
 
-    impl Site {
-        fn start(setups: &[Setup]) -> Site {
-            let (lan, driver) = (Lan::new(), Driver::new(Duration::ZERO));
-            let machines = Vec::from_iter(setups.iter().map(|&setup| Machine::start(&lan, setup)));
-            Site {
-                _plugins: machines.iter().map(|each| driver.install(each)).collect(),
-                machines,
-                driver,
-            }
-        }
-
-        /// Creates a cluster on `host1`, which the others join with this role.
-        fn form_cluster(&self, role: &str) {
-            let first = self.host(1);
-            first.sh("docker swarm init --advertise-addr 192.0.2.1");
-            for machine in &self.machines[1..] {
-                machine.join(first, role);
-            }
-            first.wait_output(
-                "docker node ls --format {{.Status}} | grep -c Ready",
-                &self.machines.len().to_string(),
-            );
-        }
-
-        fn host(&self, number: usize) -> &Machine {
-            &self.machines[number - 1]
-        }
-
-        /// Makes one node the only one that accepts new tasks.
-        fn accept_tasks_on(&self, number: usize) {
-            self.host(1).sh(&format!(
-                "for node in $(docker node ls -q); do docker node update --availability pause $node; done
-                 docker node update --availability active host{number}"
-            ));
-        }
-
-        /// Waits until the volume `data` records starts of `db` on exactly these hosts.
-        #[track_caller]
-        fn wait_starts(&self, hosts: &str) {
-            // An Engine that is promoted or has lost its manager can take long to report.
-            wait_for(&format!("db has started on {hosts}"), 2 * TIMEOUT, || {
-                let starts = self.driver.read("data", "starts");
-                (starts == hosts).then_some(()).ok_or(starts)
-            });
-        }
-
-        #[track_caller]
-        fn wait_task_error(&self, service: &str, text: &str) {
-            let errors = format!("docker service ps --no-trunc --format {{{{.Error}}}} {service}");
-            wait_for(&format!("{service} shows {text:?}"), TIMEOUT, || {
-                let errors = self.host(1).try_sh(&errors)?;
-                errors.contains(text).then_some(()).ok_or(errors)
-            });
-        }
-
-        /// Removes the service `db` and its volume, and checks that no disk is left.
-        fn remove_db(&self) {
-            let manager = self.host(1);
-            manager.sh("docker service rm db");
-            manager.wait_output("docker volume rm data", "data");
-            manager.wait_output("docker volume ls -q", "");
-            assert_eq!(self.driver.disk_ids(), [""; 0]);
+impl Site {
+    fn start(setups: &[Setup]) -> Site {
+        let (lan, driver) = (Lan::new(), Driver::new(Duration::ZERO));
+        let machines = Vec::from_iter(setups.iter().map(|&setup| Machine::start(&lan, setup)));
+        Site {
+            _plugins: machines.iter().map(|each| driver.install(each)).collect(),
+            machines,
+            driver,
         }
     }
 
-    fn mount(node: &str) -> String {
-        format!("Attach {node}, Stage {node}, Publish {node}")
-    }
-
-    fn unmount(node: &str) -> String {
-        format!("Unpublish {node}, Unstage {node}, Detach {node}")
-    }
-
-    #[test]
-    fn file_follows_its_task_through_a_drain_a_leader_kill_and_a_dead_node() {
-        if !engine_available() {
-            return;
+    /// Creates a cluster on `host1`, which the others join with this role.
+    fn form_cluster(&self, role: &str) {
+        let first = self.host(1);
+        first.sh("docker swarm init --advertise-addr 192.0.2.1");
+        for machine in &self.machines[1..] {
+            machine.join(first, role);
         }
-        let mut site = Site::start(&[Setup::Pair; 3]);
-        site.form_cluster("manager");
-        let voters = "swarmctl cluster status | grep -o '. of . reachable'";
-        site.host(1).wait_output(voters, "3 of 3 reachable");
-        site.accept_tasks_on(1);
-        site.host(1).sh(&format!(
-            "echo hunter2 | docker secret create api-key -
-             {CREATE_VOLUME} --secret key=api-key data
-             {CREATE_DB}"
-        ));
-        site.wait_starts("host1");
-        let calls = site.driver.take_calls();
-        assert_eq!(calls, format!("Create, {}", mount("host1")));
-
-        site.accept_tasks_on(2);
-        site.host(1).sh("swarmctl node drain host1");
-        site.wait_starts("host1 host2");
-        let calls = site.driver.take_calls();
-        assert_eq!(calls, [unmount("host1"), mount("host2")].join(", "));
-
-        // The attach takes effect, but the leader that asked for it never learns that.
-        site.driver.inject(Call::Attach, Fault::Hang);
-        site.accept_tasks_on(3);
-        site.host(1).sh("swarmctl node drain host2");
-        site.driver.wait_for_call(Call::Attach);
-        let leader = site.host(1).sh(
-            "docker node ls --format '{{.Hostname}} {{.ManagerStatus}}' | sed -n 's/ Leader//p'",
+        first.wait_output(
+            "docker node ls --format {{.Status}} | grep -c Ready",
+            &self.machines.len().to_string(),
         );
-        let mut machines = site.machines.iter_mut();
-        let leader = machines.find(|each| each.host.name == leader).unwrap();
-        leader.swarmd().kill();
-        site.driver.heal();
-        pair::spawn(leader.swarmd());
-        site.wait_starts("host1 host2 host3");
-        let calls = site.driver.take_calls();
-        assert_eq!(calls, [unmount("host2"), mount("host3")].join(", "));
-
-        site.host(1).wait_output(voters, "3 of 3 reachable");
-        site.accept_tasks_on(1);
-        site.machines[2].power_off();
-        let manager = site.host(1);
-        manager.wait_output("docker node ls | grep -c Down", "1");
-        let finding = "swarmctl doctor | grep -A2 volume_unavailable";
-        manager.wait_output(&format!("{finding} | grep -c 'node rm'"), "1");
-        assert_eq!(site.driver.take_calls(), "");
-        site.driver.abandon("host3");
-        manager.sh("swarmctl node demote --wait host3; docker node rm host3");
-        site.wait_starts("host1 host2 host3 host1");
-        let calls = site.driver.take_calls();
-        assert_eq!(calls, format!("Detach host3, {}", mount("host1")));
-
-        site.remove_db();
-        let calls = site.driver.take_calls();
-        assert_eq!(calls, format!("{}, Delete", unmount("host1")));
     }
+
+    fn host(&self, number: usize) -> &Machine {
+        &self.machines[number - 1]
+    }
+
+    /// Makes one node the only one that accepts new tasks.
+    fn accept_tasks_on(&self, number: usize) {
+        self.host(1).sh(&format!(
+            "for node in $(docker node ls -q); do docker node update --availability pause $node; done
+             docker node update --availability active host{number}"
+        ));
+    }
+
+    /// Waits until the volume `data` records starts of `db` on exactly these hosts.
+    #[track_caller]
+    fn wait_starts(&self, hosts: &str) {
+        // An Engine that is promoted or has lost its manager can take long to report.
+        wait_for(&format!("db has started on {hosts}"), 2 * TIMEOUT, || {
+            let starts = self.driver.read("data", "starts");
+            (starts == hosts).then_some(()).ok_or(starts)
+        });
+    }
+
+    #[track_caller]
+    fn wait_task_error(&self, service: &str, text: &str) {
+        let errors = format!("docker service ps --no-trunc --format {{{{.Error}}}} {service}");
+        wait_for(&format!("{service} shows {text:?}"), TIMEOUT, || {
+            let errors = self.host(1).try_sh(&errors)?;
+            errors.contains(text).then_some(()).ok_or(errors)
+        });
+    }
+
+    /// Removes the service `db` and its volume, and checks that no disk is left.
+    fn remove_db(&self) {
+        let manager = self.host(1);
+        manager.sh("docker service rm db");
+        manager.wait_output("docker volume rm data", "data");
+        manager.wait_output("docker volume ls -q", "");
+        assert_eq!(self.driver.disk_ids(), [""; 0]);
+    }
+}
+
+fn mount(node: &str) -> String {
+    format!("Attach {node}, Stage {node}, Publish {node}")
+}
+
+fn unmount(node: &str) -> String {
+    format!("Unpublish {node}, Unstage {node}, Detach {node}")
+}
+
+#[test]
+fn file_follows_its_task_through_a_drain_a_leader_kill_and_a_dead_node() {
+    if !csi_engine_available() {
+        return;
+    }
+    let mut site = Site::start(&[Setup::Pair; 3]);
+    site.form_cluster("manager");
+    let voters = "swarmctl cluster status | grep -o '. of . reachable'";
+    site.host(1).wait_output(voters, "3 of 3 reachable");
+    site.accept_tasks_on(1);
+    site.host(1).sh(&format!(
+        "echo hunter2 | docker secret create api-key -
+         {CREATE_VOLUME} --secret key=api-key data
+         {CREATE_DB}"
+    ));
+    site.wait_starts("host1");
+    let calls = site.driver.take_calls();
+    assert_eq!(calls, format!("Create, {}", mount("host1")));
+
+    site.accept_tasks_on(2);
+    site.host(1).sh("swarmctl node drain host1");
+    site.wait_starts("host1 host2");
+    let calls = site.driver.take_calls();
+    assert_eq!(calls, [unmount("host1"), mount("host2")].join(", "));
+
+    // The attach takes effect, but the leader that asked for it never learns that.
+    site.driver.inject(Call::Attach, Fault::Hang);
+    site.accept_tasks_on(3);
+    site.host(1).sh("swarmctl node drain host2");
+    site.driver.wait_for_call(Call::Attach);
+    let leader = site
+        .host(1)
+        .sh("docker node ls --format '{{.Hostname}} {{.ManagerStatus}}' | sed -n 's/ Leader//p'");
+    let mut machines = site.machines.iter_mut();
+    let leader = machines.find(|each| each.host.name == leader).unwrap();
+    leader.swarmd().kill();
+    site.driver.heal();
+    pair::spawn(leader.swarmd());
+    site.wait_starts("host1 host2 host3");
+    let calls = site.driver.take_calls();
+    assert_eq!(calls, [unmount("host2"), mount("host3")].join(", "));
+
+    site.host(1).wait_output(voters, "3 of 3 reachable");
+    site.accept_tasks_on(1);
+    site.machines[2].power_off();
+    let manager = site.host(1);
+    manager.wait_output("docker node ls | grep -c Down", "1");
+    let finding = "swarmctl doctor | grep -A2 volume_unavailable";
+    manager.wait_output(&format!("{finding} | grep -c 'node rm'"), "1");
+    assert_eq!(site.driver.take_calls(), "");
+    site.driver.abandon("host3");
+    manager.sh("swarmctl node demote --wait host3; docker node rm host3");
+    site.wait_starts("host1 host2 host3 host1");
+    let calls = site.driver.take_calls();
+    assert_eq!(calls, format!("Detach host3, {}", mount("host1")));
+
+    site.remove_db();
+    let calls = site.driver.take_calls();
+    assert_eq!(calls, format!("{}, Delete", unmount("host1")));
+}
+
+mod slow {
+    use super::*;
+    use crate::migration::{BACKUPS, create_docker_swarm, migrate_managers, swarmctl_migrate};
 
     #[test]
     fn volume_stays_through_an_update_and_a_reboot_and_leaves_a_released_node() {
-        if !engine_available() {
+        if !csi_engine_available() {
             return;
         }
         let mut site = Site::start(&[Setup::Pair, Setup::Engine]);
@@ -203,7 +205,7 @@ mod current_engine {
 
     #[test]
     fn failing_drivers_affect_only_their_volumes_and_show_in_service_ps() {
-        if !engine_available() {
+        if !csi_engine_available() {
             return;
         }
         let site = Site::start(&[Setup::Pair]);
@@ -229,7 +231,7 @@ mod current_engine {
 
     #[test]
     fn commands_of_the_guide_work() {
-        if !engine_available() {
+        if !csi_engine_available() {
             return;
         }
         let site = Site::start(&[Setup::Pair]);
@@ -244,7 +246,7 @@ mod current_engine {
 
     #[test]
     fn migration_and_revert_carry_a_volume_that_is_in_use() {
-        if !engine_available() {
+        if !csi_engine_available() {
             return;
         }
         let mut site = Site::start(&[Setup::Pair, Setup::Engine]);
@@ -273,7 +275,7 @@ mod current_engine {
         assert_contains(&output, "skip attaching volumes: data");
         let on_engine = |script: &str| format!("export DOCKER_HOST=$ENGINE; {script}");
         manager.wait_output(
-            &on_engine("docker volume ls --cluster --format {{.Status}}"),
+            &on_engine("docker volume ls --cluster | grep -o 'in use.*'"),
             "in use (1 node)",
         );
         assert_eq!(manager.sh(CONTAINER), container);

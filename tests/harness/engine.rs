@@ -3,6 +3,8 @@
 use super::lan::{Host, command_on, is_isolated};
 use super::swarmd::Swarmd;
 use super::{TIMEOUT, bounded_command, image, wait_for, which};
+use std::cell::RefCell;
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
@@ -14,9 +16,41 @@ pub const IMAGE: &str = "busybox-test:1";
 /// Environment variable naming a directory with the programs of another Engine release.
 const ENGINE_DIR_VARIABLE: &str = "SWARM_TEST_ENGINE_DIR";
 
+thread_local! {
+    /// The same, for a test that needs a particular release.
+    static SELECTED_DIR: RefCell<Option<PathBuf>> = const { RefCell::new(None) };
+}
+
+/// Makes this thread use the Engine of Debian sid. Returns false if `scripts/deps` has not
+/// downloaded it.
+pub(super) fn select_newest() -> bool {
+    let default = || {
+        std::env::home_dir()
+            .unwrap_or_default()
+            .join(".cache/swarm/compat")
+    };
+    let cache = std::env::var_os("SWARM_COMPAT_CACHE").map_or_else(default, PathBuf::from);
+    let dir = cache.join("engine-sid/usr/bin");
+    let exists = dir.join("dockerd").exists();
+    SELECTED_DIR.set(Some(dir));
+    exists
+}
+
+fn release_dir() -> Option<PathBuf> {
+    let selected = SELECTED_DIR.with_borrow(Clone::clone);
+    selected.or_else(|| std::env::var_os(ENGINE_DIR_VARIABLE).map(PathBuf::from))
+}
+
+/// Returns the `PATH` on which an Engine finds the containerd of its own release.
+fn search_path() -> OsString {
+    let inherited = std::env::var_os("PATH").unwrap_or_default();
+    let dirs = release_dir().into_iter();
+    std::env::join_paths(dirs.chain(std::env::split_paths(&inherited))).expect("valid paths")
+}
+
 pub fn program(name: &str) -> PathBuf {
-    match std::env::var_os(ENGINE_DIR_VARIABLE) {
-        Some(dir) => PathBuf::from(dir).join(name),
+    match release_dir() {
+        Some(dir) => dir.join(name),
         None => which(name).expect("an installed Docker Engine"),
     }
 }
@@ -74,6 +108,7 @@ impl Engine {
             .arg("-H")
             .arg(self.socket_url())
             .arg("--storage-driver=vfs")
+            .env("PATH", search_path())
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log)

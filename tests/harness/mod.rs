@@ -141,6 +141,19 @@ pub fn engine_available() -> bool {
     }
 }
 
+/// Like [`engine_available`], and selects a release that can use CSI drivers. Those of Debian 12 and
+/// 13 cannot.
+pub fn csi_engine_available() -> bool {
+    if !engine_available() {
+        return false;
+    }
+    let is_downloaded = engine::select_newest();
+    if !is_downloaded {
+        mounts::skip("needs the Engine of Debian sid");
+    }
+    is_downloaded
+}
+
 /// Finds an installed program, preferring Debian's directories.
 pub fn which(program: &str) -> Option<std::path::PathBuf> {
     ["/usr/bin", "/usr/sbin", "/bin", "/sbin", "/usr/local/bin"]
