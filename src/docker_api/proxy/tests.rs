@@ -232,6 +232,8 @@ async fn invalid_spec_is_refused() {
 #[tokio::test]
 async fn update_by_name_takes_only_the_availability() {
     let pair = Pair::start().await;
+    // The first object of a test store has version 0, which JSON omits.
+    pair.create(cluster_volume("first")).await;
     let created = pair.create(cluster_volume("v")).await;
     let version = &created["ClusterVolume"]["Version"]["Index"];
     let line = format!("PUT /volumes/v?version={version}");
