@@ -338,7 +338,8 @@ fn role_table_matches_schema() {
 #[test]
 fn every_method_has_an_authorization_rule() {
     let mut methods = 0;
-    for file in descriptors() {
+    // Managers call CSI drivers, but do not serve that protocol.
+    for file in descriptors().iter().filter(|it| it.package() != "csi.v1") {
         for service in &file.service {
             for method in &service.method {
                 let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
