@@ -241,7 +241,8 @@ impl fmt::Display for Remedy {
             Remedy::StopRival { task, volume } => write!(
                 f,
                 "scale down or move the service of task {task}, or mount `group:NAME` instead of \
-                 volume {volume} to give each task its own"
+                 volume {volume} to give each task its own; a backup can dump over the network, or \
+                 mount a volume with `--sharing onewriter` read-only"
             ),
             Remedy::RemoveNode {
                 node: NodeRef { id, name },

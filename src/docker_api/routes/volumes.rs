@@ -1,6 +1,9 @@
 //! Handlers for `/volumes`. They serve only cluster volumes; the proxy adds an Engine's local ones.
 
+use std::collections::HashSet;
+
 use axum::response::Response;
+use futures::TryStreamExt as _;
 use tonic::Code;
 
 use super::response::{created, empty, json, no_content};
@@ -11,6 +14,8 @@ use crate::docker_api::error::{Error, Result};
 use crate::docker_api::filters::{Filters, Patterns};
 use crate::docker_api::models::{self, Fields, Input, Writer, read_body};
 use crate::docker_api::request::Call;
+use crate::services::csi::claims::{self, GROUP_PREFIX};
+use crate::services::csi::state;
 use crate::services::plugins::full_name;
 
 /// The response to a list request.
@@ -36,15 +41,41 @@ pub(crate) async fn list(client: Option<Client>, call: &Call) -> Result<Response
     };
     let names = Patterns::compile(&filters, "name").await?;
     let mut volumes = client.list_volumes(ListVolumesRequest::default()).await?;
+    let mut sources = HashSet::new();
+    if wants_dangling.is_some() && !volumes.is_empty() {
+        sources = mounted_sources(&client).await?;
+    }
     volumes.retain(|volume| {
         let Annotations { name, labels, .. } = volume.spec().annotations();
         let driver = full_name(&volume.spec().driver().name);
         names.matches(name)
             && filters.labels_match("label", labels)
             && filters.unset_or_any("driver", |wanted| full_name(wanted) == driver)
-            && wants_dangling.is_none_or(|wanted| wanted == volume.publish_status.is_empty())
+            && wants_dangling.is_none_or(|wanted| wanted == is_dangling(volume, &sources))
     });
     Ok(json(&VolumeList(volumes)))
+}
+
+/// Returns the sources of all services' cluster mounts, in lower case.
+async fn mounted_sources(client: &Client) -> Result<HashSet<String>> {
+    let mut sources = HashSet::new();
+    let mut pages = client.pages(ListServicesRequest::default()).await?;
+    while let Some(services) = pages.try_next().await? {
+        for service in &services {
+            let mounts = claims::claims(service.spec().task());
+            sources.extend(mounts.iter().map(|claim| claim.source.to_lowercase()));
+        }
+    }
+    Ok(sources)
+}
+
+/// Returns true if no node has the volume, and it has no disk that one of `sources` can select.
+fn is_dangling(volume: &Volume, sources: &HashSet<String>) -> bool {
+    let spec = volume.spec();
+    let group = format!("{GROUP_PREFIX}{}", spec.group);
+    let is_mounted = |source: &str| sources.contains(&source.to_lowercase());
+    let is_wanted = is_mounted(&spec.annotations().name) || is_mounted(&group);
+    volume.publish_status.is_empty() && !(is_wanted && state::is_created(volume))
 }
 
 pub(crate) async fn inspect(
@@ -111,4 +142,27 @@ pub(crate) async fn remove(
 /// Returns the error of an Engine that is no manager.
 fn no_such_volume(name: &str) -> Error {
     Error::not_found(format!("get {name}: no such volume"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn disk_that_a_service_mounts_is_not_dangling() {
+        for (source, disk_id, expected) in [
+            ("data", "disk-1", false),
+            ("group:g", "disk-1", false),
+            ("other", "disk-1", true),
+            ("data", "", true),
+        ] {
+            let mut volume = Volume::default();
+            volume.volume_info.get_or_insert_default().volume_id = disk_id.into();
+            let spec = volume.spec.get_or_insert_default();
+            spec.annotations.get_or_insert_default().name = "Data".into();
+            spec.group = "g".into();
+            let sources = HashSet::from([source.to_owned()]);
+            assert_eq!(is_dangling(&volume, &sources), expected, "{source}");
+        }
+    }
 }

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::api::ids;
 use crate::api::types::*;
-use crate::services::csi::state;
+use crate::services::csi::{owners, state, stored};
 use crate::storage::{By, ReadTx, Tx};
 
 impl ControlService {
@@ -68,6 +68,7 @@ impl ControlService {
             if request.force {
                 return Ok(state::delete(tx, &volume.id)?);
             }
+            check_unmounted(tx, &volume)?;
             if !volume.publish_status.is_empty() || !state::holders(&*tx, &volume)?.is_empty() {
                 return Err(ControlError::precondition("volume is still in use"));
             }
@@ -93,6 +94,24 @@ impl ControlService {
 /// Returns a field of a request, or SwarmKit's error if it is missing.
 fn field<T>(value: Option<T>, name: &str) -> ControlResult<T> {
     value.ok_or_else(|| ControlError::invalid(format!("{name} must not be empty")))
+}
+
+/// Fails if the volume has a disk that a service mounts, even one without tasks.
+fn check_unmounted(tx: &Tx, volume: &Volume) -> ControlResult<()> {
+    if !state::is_created(volume) || volume.pending_delete {
+        return Ok(());
+    }
+    let owner = stored::get(tx, &volume.id)?.owner;
+    for service in tx.find::<Service>(By::All)? {
+        if !owners::tied_claims(&service, volume, &owner).is_empty() {
+            let name = &service.spec().annotations().name;
+            return Err(ControlError::precondition(format!(
+                "volume is still in use by service {name}; to delete its data, first remove that \
+                 mount or run `docker service rm {name}`"
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Replaces the names of secrets with their IDs.

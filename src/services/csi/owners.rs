@@ -145,6 +145,20 @@ pub(super) fn take_ownership(record: &mut ClusterVolumeState, claim: &Claim) -> 
     }
 }
 
+/// Returns the mounts of a service that are tied to a volume: those that name it, and those of its
+/// group if `owner` is one of the service's replicas.
+pub(crate) fn tied_claims(service: &Service, volume: &Volume, owner: &str) -> Vec<Claim> {
+    let name = &service.spec().annotations().name;
+    let is_owner = owner.rsplit_once('.').is_some_and(|(it, _)| it == name);
+    let spec = volume.spec();
+    let mut claims = claims::claims(service.spec().task());
+    claims.retain(|claim| match claim.group() {
+        Some(group) => is_owner && group == spec.group,
+        None => claim.source.eq_ignore_ascii_case(&spec.annotations().name),
+    });
+    claims
+}
+
 /// Returns the slots in which a service that mounts a group owns a member.
 pub(crate) fn slots(source: &impl Source, service: &Service) -> Result<Vec<u64>, StoreError> {
     let claims = claims::claims(service.spec().task());

@@ -8,10 +8,11 @@ use tonic::Response;
 
 use crate::api::change::has_same_mounts;
 use crate::api::labels::{AFFINITY_LABEL, VERSION_OF_LABEL};
-use crate::api::types::{Node, Secret, Service, ServiceSpec, Volume};
+use crate::api::types::volume_access_mode::Sharing;
+use crate::api::types::{Node, Secret, Service, ServiceSpec, Volume, mount};
 use crate::api::{pair, task, warnings};
 use crate::runtime::blocking;
-use crate::services::csi::{self, claims};
+use crate::services::csi::{self, claims, owners};
 use crate::services::diagnosis;
 use crate::services::remedy::Remedy;
 use crate::services::volumes::decision::{Decision, Home, by_node, list};
@@ -59,7 +60,9 @@ fn collect(
     if let Some(old) = old {
         texts.extend(replaced_secrets(view, service.spec(), old)?);
     }
-    texts.extend(cluster_mounts(view, service.spec(), old)?);
+    texts.extend(mistaken_local_mounts(view, service.spec())?);
+    texts.extend(cluster_mounts(view, service, old)?);
+    texts.extend(rivals(view, service)?);
     let policy = stored::policy(view, service)?;
     let has_affinity = policy.affinity() != Affinity::None && policy.scale != Scale::Global;
     let Some(replica) = Replica::of_service(service, 1).filter(|_| has_affinity) else {
@@ -94,9 +97,10 @@ fn collect(
 /// Warns of the mounts of cluster volumes that will not work as they are written.
 fn cluster_mounts(
     view: &ReadTx,
-    spec: &ServiceSpec,
+    service: &Service,
     old: Option<&ServiceSpec>,
 ) -> Result<Vec<String>, StoreError> {
+    let spec = service.spec();
     let name = &spec.annotations().name;
     let before = old
         .map(|old| claims::claims(old.task()))
@@ -123,6 +127,72 @@ fn cluster_mounts(
                 "service {name} updates start-first, but cannot share cluster volume {source}, so \
                  a new task waits for ever; {}",
                 Remedy::StopFirst { service }
+            ));
+        }
+        let is_shared = |it: &Arc<Volume>| it.spec().access_mode().sharing() == Sharing::All;
+        let is_sole_writer = claim.is_writer && task::replicas(service) == 1;
+        if updates_start_first(spec) && is_sole_writer && volumes.iter().any(is_shared) {
+            let service = name.clone();
+            texts.push(format!(
+                "service {name} updates start-first, so two tasks will share cluster volume \
+                 {source}, which corrupts a database; {}",
+                Remedy::StopFirst { service }
+            ));
+        }
+    }
+    Ok(texts)
+}
+
+/// Warns of the mounts of local volumes that have the name of a cluster volume.
+fn mistaken_local_mounts(view: &ReadTx, spec: &ServiceSpec) -> Result<Vec<String>, StoreError> {
+    let name = &spec.annotations().name;
+    let mounts = spec.task().container().mounts.iter();
+    let named = mounts.filter(|it| it.r#type() == mount::Type::Volume && !it.source.is_empty());
+    let mut texts = Vec::new();
+    for source in named.map(|it| &it.source).take(CLAIMS_MAX) {
+        if view.count::<Volume>(By::Name(source.clone()))? > 0 {
+            texts.push(format!(
+                "service {name} mounts a local volume {source}, which starts empty; for the \
+                 cluster volume of that name, give the mount type=cluster"
+            ));
+        }
+    }
+    Ok(texts)
+}
+
+/// Warns of other services that are tied to a cluster volume which they cannot share with this one.
+fn rivals(view: &ReadTx, service: &Service) -> Result<Vec<String>, StoreError> {
+    let mut exclusive = Vec::new();
+    let mounts = claims::claims(service.spec().task());
+    for claim in mounts.iter().take(CLAIMS_MAX) {
+        if claim.group().is_none()
+            && let Some(volume) = claims::candidates(view, claim)?.pop()
+            && claims::is_exclusive(&volume, claim.is_writer)
+        {
+            exclusive.push(volume);
+        }
+    }
+    if exclusive.is_empty() {
+        return Ok(Vec::new());
+    }
+    let services = view.find::<Service>(By::All)?;
+    let name = &service.spec().annotations().name;
+    let mut texts = Vec::new();
+    for volume in &exclusive {
+        let owner = csi::stored::get(view, &volume.id)?.owner;
+        let is_rival = |other: &Service| {
+            let tied = owners::tied_claims(other, volume, &owner);
+            let excludes = |claim: &claims::Claim| claims::is_exclusive(volume, claim.is_writer);
+            other.id != service.id && tied.iter().any(excludes)
+        };
+        if let Some(other) = services.iter().find(|other| is_rival(other)) {
+            let other = &other.spec().annotations().name;
+            let source = &volume.spec().annotations().name;
+            texts.push(format!(
+                "service {name} cannot share cluster volume {source} with service {other}: one \
+                 waits while the other runs, and can take the volume when that is updated; for a \
+                 backup, dump over the network, or use a volume with `--sharing onewriter` and a \
+                 read-only mount"
             ));
         }
     }

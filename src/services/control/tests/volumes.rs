@@ -270,7 +270,8 @@ async fn only_labels_and_availability_can_be_updated() {
 #[tokio::test]
 async fn volume_in_use_is_removed_only_by_force() {
     let f = cluster_running(mounting("v")).await;
-    let in_use = "FailedPrecondition: volume is still in use";
+    let in_use = "FailedPrecondition: volume is still in use by service db; to delete its data, \
+                  first remove that mount or run `docker service rm db`";
     assert_eq!(f.remove_volume(false).await, in_use);
     assert_eq!(f.remove_volume(true).await, "OK");
     assert!(f.all::<Volume>().is_empty());
@@ -278,6 +279,35 @@ async fn volume_in_use_is_removed_only_by_force() {
     f.try_create_volume(volume_spec("v")).await;
     assert_eq!(f.remove_volume(false).await, "OK");
     assert!(f.volume().pending_delete);
+}
+
+#[tokio::test]
+async fn disk_of_a_service_without_tasks_is_not_removed() {
+    for (source, owner, is_kept) in [
+        ("v", "", true),
+        ("group:g", "db.2", true),
+        ("group:g", "db2.1", false),
+        ("group:g", "", false),
+        ("other", "db.1", false),
+    ] {
+        let f = cluster_with(mounting(source)).await;
+        let mut spec = volume_spec("v");
+        spec.group = "g".into();
+        f.try_create_volume(spec).await;
+        let id = f.volume().id;
+        f.publish(State::Published, "").await;
+        let detach = |volume: &mut Volume| volume.publish_status.clear();
+        f.change(&id, detach).await;
+        let record = ClusterVolumeState {
+            owner: owner.into(),
+            ..Default::default()
+        };
+        let put = |tx: &mut Tx| records::put(tx, &id, &record);
+        f.store.update(put).await.unwrap();
+        let result = f.remove_volume(false).await;
+        assert_eq!(result.contains("by service db;"), is_kept, "{result}");
+        assert_eq!(f.volume().pending_delete, !is_kept, "{source} {owner}");
+    }
 }
 
 #[tokio::test]
@@ -397,8 +427,16 @@ async fn changes_are_recorded_and_do_not_block_the_restore_of_a_stack() {
 async fn mounts_that_will_not_work_as_written_get_a_warning() {
     let mut read_only = mounting("v");
     container_mut(&mut read_only).mounts[0].readonly = true;
+    let mut local = mounting("v");
+    container_mut(&mut local).mounts[0].set_type(mount::Type::Volume);
     for (spec, expected) in [
         (mounting("v"), None),
+        (local, Some("give the mount type=cluster")),
+        (mounting("shared"), None),
+        (
+            start_first(mounting("shared")),
+            Some("two tasks will share"),
+        ),
         (
             mounting("absent"),
             Some("cluster volume absent does not exist"),
@@ -412,6 +450,9 @@ async fn mounts_that_will_not_work_as_written_get_a_warning() {
     ] {
         let f = Fixture::new();
         f.try_create_volume(volume_spec("v")).await;
+        let mut shared = volume_spec("shared");
+        mode(&mut shared).set_sharing(Sharing::All);
+        f.try_create_volume(shared).await;
         let request = Request::new(CreateServiceRequest { spec: Some(spec) });
         let response = Control::create_service(&f.control, request).await.unwrap();
         let texts = warnings::read(response.metadata());
@@ -420,6 +461,29 @@ async fn mounts_that_will_not_work_as_written_get_a_warning() {
             expected.is_none_or(|part| texts[0].contains(part)),
             "{texts:?}"
         );
+    }
+}
+
+#[tokio::test]
+async fn second_service_on_an_unshared_volume_gets_a_warning() {
+    for (sharing, readonly, expected) in [
+        (Sharing::None, true, true),
+        (Sharing::OneWriter, false, true),
+        (Sharing::OneWriter, true, false),
+        (Sharing::All, false, false),
+    ] {
+        let f = cluster_with(mounting("v")).await;
+        let mut volume = volume_spec("v");
+        mode(&mut volume).set_sharing(sharing);
+        f.try_create_volume(volume).await;
+        let mut dump = mounting("v");
+        dump.annotations = named("dump");
+        container_mut(&mut dump).mounts[0].readonly = readonly;
+        let request = Request::new(CreateServiceRequest { spec: Some(dump) });
+        let response = Control::create_service(&f.control, request).await.unwrap();
+        let text = warnings::read(response.metadata()).join("\n");
+        let has_warning = text.contains("cannot share cluster volume v with service db");
+        assert_eq!(has_warning, expected, "{sharing:?}: {text}");
     }
 }
 
