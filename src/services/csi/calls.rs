@@ -280,6 +280,7 @@ impl Call {
                 let statuses = &mut new.volume.publish_status;
                 statuses.retain(|status| status.node_id != *node_id);
                 new.record.csi_node_ids.remove(node_id);
+                new.record.released_node_ids.retain(|id| id != node_id);
             }
             _ => {}
         }

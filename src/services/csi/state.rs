@@ -182,16 +182,39 @@ pub(crate) fn release(tx: &mut Tx, volume: Volume, node_id: &str) -> Result<(), 
     if let Some(status) = status(&volume, node_id) {
         let mut record = stored::get(&*tx, &volume.id)?;
         note_stale_mount(&mut record, status);
+        if was_sent(status) {
+            record.released_node_ids.push(node_id.to_owned());
+        }
         records::put(tx, &volume.id, &record)?;
     }
     begin_detach(tx, volume, node_id)
 }
 
+/// Returns true if a released node can unmount the volume, because its agent has reported the end
+/// of every task that used it there.
+pub(crate) fn can_unmount_released(
+    source: &impl Source,
+    volume_id: &str,
+    node_id: &str,
+) -> Result<bool, StoreError> {
+    let released = stored::get(source, volume_id)?.released_node_ids;
+    if !released.iter().any(|id| id == node_id) {
+        return Ok(false);
+    }
+    let tasks = source.find::<Task>(By::VolumeAttachment(volume_id.to_owned()))?;
+    let mut on_node = tasks.iter().filter(|task| task.node_id == node_id);
+    Ok(on_node.all(|task| has_stopped(task)))
+}
+
+/// Returns true if the node may have mounted the volume, and has not been relieved of it.
+fn was_sent(status: &VolumePublishStatus) -> bool {
+    [State::Published, State::PendingNodeUnpublish].contains(&status.state())
+}
+
 /// Notes a node that is about to lose the volume without being asked, if it may have mounted it.
 pub(super) fn note_stale_mount(record: &mut ClusterVolumeState, status: &VolumePublishStatus) {
     let ids = &mut record.stale_mount_node_ids;
-    let was_sent = [State::Published, State::PendingNodeUnpublish].contains(&status.state());
-    if was_sent && !ids.contains(&status.node_id) {
+    if was_sent(status) && !ids.contains(&status.node_id) {
         ids.push(status.node_id.clone());
         if ids.len() > STALE_MOUNTS_MAX {
             ids.remove(0);

@@ -110,6 +110,9 @@ impl Facts {
                 state::note_stale_mount(&mut next.record, status);
             }
         }
+        // The tasks of a removed node are gone, although their containers may run.
+        let released = &mut next.record.released_node_ids;
+        released.retain(|id| self.nodes.contains_key(id));
         self.retire_statuses(&mut next.volume, lingering);
         self.add_missing_statuses(&mut next.volume);
         self.record_node_ids(&mut next);

@@ -44,7 +44,7 @@ use crate::api::types::{
 };
 use crate::identity::auth::audit::warn_limited;
 use crate::runtime::blocking;
-use crate::services::csi::state::{current_secret, status};
+use crate::services::csi::state::{can_unmount_released, current_secret, status};
 use crate::services::registries;
 use crate::storage::{
     Action, By, Change, EventBatch, Interest, ReadTx, RecvError, Store, StoreError, Subscription,
@@ -202,7 +202,8 @@ impl AssignmentSet {
         node: &Node,
         view: &ReadTx,
     ) -> Result<bool, StoreError> {
-        let Some((step, mut assignment)) = volumes::assignment(volume, node) else {
+        let can_unmount = can_unmount_released(view, &volume.id, &node.id)?;
+        let Some((step, mut assignment)) = volumes::assignment(volume, node, can_unmount) else {
             return Ok(self.forget_volume(&volume.id));
         };
         for listed in &mut assignment.secrets {
@@ -586,9 +587,31 @@ impl AssignmentStream {
         match change.action {
             // A new task is not yet in state `ASSIGNED`, even if it already names a node.
             Action::Create => Ok(false),
-            Action::Update if is_on_node => Ok(self.set.update(task, &self.active.store)?),
+            Action::Update if is_on_node => {
+                let is_queued = self.set.update(task, &self.active.store)?;
+                Ok(self.unmount_released(task)? || is_queued)
+            }
             Action::Update | Action::Remove => Ok(self.set.remove(&task.id)),
         }
+    }
+
+    /// Queues the removal of the released volumes that have waited for a task to stop. Returns
+    /// whether it did.
+    fn unmount_released(&mut self, task: &Task) -> Result<bool, StoreError> {
+        if task.volumes.is_empty() || !is_terminal(task) {
+            return Ok(false);
+        }
+        let view = self.active.store.view(ReadTx::clone);
+        let mut is_queued = false;
+        for used in &task.volumes {
+            if can_unmount_released(&view, &used.id, &self.node_id)?
+                && let Some(volume) = view.get::<Volume>(&used.id)?
+                && let Some(node) = view.get::<Node>(&self.node_id)?
+            {
+                is_queued |= self.set.update_volume(&volume, &node, &view)?;
+            }
+        }
+        Ok(is_queued)
     }
 
     /// Sends the pending changes, in several messages if they are too large for one.

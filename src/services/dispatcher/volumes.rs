@@ -8,6 +8,9 @@
 //! mounted. It does unstage one that it does not know, and it normalizes paths. If the driver
 //! attaches, the first report is therefore answered with a second removal, whose ID ends in
 //! [`UNSTAGE_SUFFIX`]. Only the report on that one lets the controller detach the volume.
+//!
+//! A released node gets both removals in PENDING_UNPUBLISH, once its tasks have stopped, since a
+//! driver may refuse to detach a mounted disk. Its reports change no state.
 
 use std::sync::Arc;
 
@@ -17,7 +20,7 @@ use crate::api::types::volume_publish_status::State;
 use crate::api::types::{Driver, Node, Volume, VolumeAssignment};
 use crate::services::csi::{state, stored};
 use crate::services::plugins::full_name;
-use crate::storage::StoreError;
+use crate::storage::{ReadTx, StoreError};
 
 pub(super) const UNSTAGE_SUFFIX: &str = "/";
 
@@ -30,12 +33,17 @@ pub(super) enum Step {
 }
 
 /// Returns the first step for a volume on the node, and its assignment. Returns `None` if the node
-/// has nothing to do with it.
-pub(super) fn assignment(volume: &Volume, node: &Node) -> Option<(Step, VolumeAssignment)> {
+/// has nothing to do with it. `can_unmount` is the result of [`state::can_unmount_released`].
+pub(super) fn assignment(
+    volume: &Volume,
+    node: &Node,
+    can_unmount: bool,
+) -> Option<(Step, VolumeAssignment)> {
     let status = state::status(volume, &node.id)?;
     let step = match status.state() {
         State::Published => Step::Publish,
         State::PendingNodeUnpublish => Step::Unpublish,
+        State::PendingUnpublish if can_unmount => Step::Unpublish,
         State::PendingPublish | State::PendingUnpublish => return None,
     };
     let (spec, info) = (volume.spec(), volume.volume_info());
@@ -72,20 +80,22 @@ pub(super) fn report(
         return Ok(());
     };
     let status = state::status(&volume, &session.node_id);
-    if status.is_none_or(|status| status.state() != State::PendingNodeUnpublish) {
+    let is_awaited = status.is_some_and(|status| status.state() == State::PendingNodeUnpublish);
+    let view = active.store.view(ReadTx::clone);
+    if !is_awaited && !state::can_unmount_released(&view, id, &session.node_id)? {
         return Ok(());
     }
     let unpublished = &session.unpublished;
     let is_finished = if unstaged_id.is_some() {
         // A report without the first answers an earlier stream, and the node has begun again.
         unpublished.send_if_modified(|ids| ids.remove(id))
-    } else if active.store.view(|view| stored::get(view, id))?.attaches {
+    } else if stored::get(&view, id)?.attaches {
         unpublished.send_if_modified(|ids| ids.insert(id.to_owned()));
         false
     } else {
         true
     };
-    if is_finished {
+    if is_finished && is_awaited {
         let node_id = Arc::clone(&session.node_id);
         active.writer.confirm_unpublished(node_id, id.to_owned());
     }

@@ -11,6 +11,7 @@ use crate::api::types::{
     Annotations, Driver, NodeCsiInfo, UpdateVolumeStatusRequest, Volume, VolumeAssignment,
     VolumeAttachment, VolumeInfo, VolumePublishStatus, VolumeSecret, VolumeSpec,
 };
+use crate::services::csi::state::release;
 use crate::services::records;
 
 const NODES: &[(&str, NodeState)] = &[("n1", NodeState::Unknown), ("n2", NodeState::Unknown)];
@@ -210,4 +211,39 @@ async fn forced_removal_unmounts_nothing() {
     assert_eq!(changes(&next(&mut feed).await), ["-key"]);
     let (first, _, _) = harness.open_assignments().await;
     assert_eq!(changes(&first), ["+t1"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn released_node_unmounts_once_its_task_has_stopped() {
+    let harness = Harness::with_volume(State::Published, true).await;
+    harness.create_user("t1", TaskState::Running).await;
+    let volume = Volume::clone(&harness.get::<Volume>("v"));
+    let released = harness.store.update(|tx| release(tx, volume, "n1"));
+    released.await.unwrap();
+    let (first, mut feed, session) = harness.open_assignments().await;
+    assert_eq!(changes(&first), ["+t1"]);
+
+    let end = |task: &mut Task| {
+        let status = task.status.get_or_insert_default();
+        status.set_state(TaskState::Shutdown);
+    };
+    harness.change::<Task>("t1", end).await;
+    assert_eq!(changes(&next(&mut feed).await), ["+key", "-v"]);
+    harness.report_volume("n1", &session, "v").await;
+    assert_eq!(changes(&next(&mut feed).await), ["-v/"]);
+    let state = harness.report_volume("n1", &session, "v/").await;
+    assert_eq!(state, State::PendingUnpublish);
+}
+
+#[tokio::test(start_paused = true)]
+async fn restored_node_is_not_told_to_unmount_during_the_detach() {
+    let harness = Harness::with_volume(State::PendingUnpublish, true).await;
+    let record = ClusterVolumeState {
+        stale_mount_node_ids: vec!["n1".to_owned()],
+        ..Default::default()
+    };
+    let stored = harness.store.update(|tx| records::put(tx, "v", &record));
+    stored.await.unwrap();
+    let (first, _, _) = harness.open_assignments().await;
+    assert_eq!(first.changes.len(), 0);
 }
