@@ -9,6 +9,7 @@ use std::fmt;
 use crate::api::labels::AFFINITY_LABEL;
 use crate::api::naming::node_display_name;
 use crate::api::types::Node;
+use crate::api::types::volume_publish_status::State as PublishState;
 use crate::storage::dir::remedy::shell_word;
 
 /// A deploy that brought a removed constraint back could be a pin to a node without the data.
@@ -90,6 +91,11 @@ pub enum Remedy {
     AddToGroup {
         group: String,
     },
+    /// Use the member of a group that belongs to a removed service.
+    TakeOverMember {
+        volume: String,
+        service: String,
+    },
     ActivateVolume {
         volume: String,
     },
@@ -99,6 +105,8 @@ pub enum Remedy {
     /// Remove the cause for which calls to a CSI plugin fail or hang.
     RepairDriver {
         driver: String,
+        /// The state of the publish status whose call has failed, if any.
+        failed_in: Option<PublishState>,
     },
     /// Find out why a node does not let go of a cluster volume.
     ReadEngineLog {
@@ -122,6 +130,21 @@ pub enum Remedy {
         volume: String,
         node: NodeRef,
     },
+}
+
+/// Returns the advice for a driver that works, but refuses to attach or detach a disk.
+fn refusal_advice(failed_in: Option<PublishState>) -> &'static str {
+    match failed_in {
+        Some(PublishState::PendingPublish) => {
+            "; if the disk is attached to another node, as after the restore of a backup, \
+             constrain the service to that node until its task runs"
+        }
+        Some(PublishState::PendingUnpublish) => {
+            "; if the old host still has the disk mounted, stop its containers and unmount the \
+             disk there, or reboot that host"
+        }
+        _ => "",
+    }
 }
 
 impl fmt::Display for Remedy {
@@ -215,6 +238,13 @@ impl fmt::Display for Remedy {
                  task that has no volume",
                 shell_word(group)
             ),
+            Remedy::TakeOverMember { volume, service } => write!(
+                f,
+                "to take over the data of the removed service {service}, use that service name, \
+                 mount volume {volume} by name, or run `docker volume rm --force {}`, which keeps \
+                 the disk, and create it as before",
+                shell_word(volume)
+            ),
             Remedy::ActivateVolume { volume } => write!(
                 f,
                 "run `docker volume update --availability active {}`",
@@ -223,10 +253,11 @@ impl fmt::Display for Remedy {
             Remedy::MountReadOnly { volume } => {
                 write!(f, "add `readonly` to the mount of volume {volume}")
             }
-            Remedy::RepairDriver { driver } => write!(
+            Remedy::RepairDriver { driver, failed_in } => write!(
                 f,
                 "check plugin {driver} on the leader with `docker plugin ls` and `journalctl -u \
-                 docker`; the call is retried"
+                 docker`{}; the call is retried",
+                refusal_advice(*failed_in)
             ),
             Remedy::ReadEngineLog { node } => write!(
                 f,

@@ -9,7 +9,7 @@ use crate::api::constraint::Constraint;
 use crate::api::naming::{node_display_name, short_task_name};
 use crate::api::task::{self, ASSIGNED, PENDING};
 use crate::api::types::volume_publish_status::State;
-use crate::api::types::{Node, Service, Task, Volume};
+use crate::api::types::{Node, Service, Task, Volume, VolumePublishStatus};
 use crate::services::diagnosis::Diagnosis;
 use crate::services::remedy::{NodeRef, Remedy};
 use crate::services::volumes::spec::updates_start_first;
@@ -134,6 +134,24 @@ pub(crate) fn create(claim: &Claim) -> Remedy {
     }
 }
 
+/// Returns the remedy for a group with a member whose owner's service is gone.
+fn take_over(view: &ReadTx, claim: &Claim) -> Result<Option<Remedy>, StoreError> {
+    for volume in claims::candidates(view, claim)? {
+        let owner = stored::get(view, &volume.id)?.owner;
+        if let Some((service, _)) = owner.rsplit_once('.')
+            && view
+                .find::<Service>(By::Name(service.to_owned()))?
+                .is_empty()
+        {
+            return Ok(Some(Remedy::TakeOverMember {
+                volume: name_of(&volume).to_owned(),
+                service: service.to_owned(),
+            }));
+        }
+    }
+    Ok(None)
+}
+
 /// Returns the nodes that take tasks and meet the task's constraints.
 fn permitted_nodes(view: &ReadTx, task: &Task) -> Result<Vec<Arc<Node>>, StoreError> {
     if !task.node_id.is_empty() {
@@ -185,7 +203,9 @@ impl Wait<'_> {
             (Cause::Missing | Cause::Deleting, _) => vec![create(self.claim)],
             (Cause::Taken, _) => {
                 obstacle.volume.clone_from(&self.claim.source);
-                vec![create(self.claim)]
+                let mut remedies = vec![create(self.claim)];
+                remedies.extend(take_over(view, self.claim)?);
+                remedies
             }
             (Cause::NotCreated, _) => {
                 obstacle.detail = stored::get(view, &self.volume.id)?.error;
@@ -301,8 +321,11 @@ fn closest_candidate<'a>(
 
 /// Returns the remedy for a call to the volume's driver that fails or hangs.
 pub(crate) fn repair_driver(volume: &Volume) -> Remedy {
+    let mut statuses = volume.publish_status.iter();
+    let failed = statuses.find(|status| !status.message.is_empty());
     Remedy::RepairDriver {
         driver: volume.spec().driver().name.clone(),
+        failed_in: failed.map(VolumePublishStatus::state),
     }
 }
 

@@ -517,6 +517,39 @@ async fn doctor_follows_a_volume_until_it_is_attached() {
 }
 
 #[tokio::test]
+async fn doctor_advises_on_a_refused_attach_or_detach() {
+    let f = cluster_with(mounting("v")).await;
+    f.try_create_volume(volume_spec("v")).await;
+    for (state, advice) in [
+        (State::PendingPublish, "constrain the service to that node"),
+        (State::PendingUnpublish, "or reboot that host"),
+    ] {
+        f.publish(state, "refused").await;
+        f.assert_finding("volume_failed", &["refused", advice]);
+    }
+}
+
+#[tokio::test]
+async fn doctor_offers_the_data_of_a_removed_service() {
+    let f = cluster_with(mounting("group:g")).await;
+    let member = VolumeSpec {
+        group: "g".into(),
+        ..volume_spec("v")
+    };
+    f.try_create_volume(member).await;
+    let record = ClusterVolumeState {
+        owner: "old.1".into(),
+        ..Default::default()
+    };
+    let id = f.volume().id;
+    let put = |tx: &mut Tx| records::put(tx, &id, &record);
+    f.store.update(put).await.unwrap();
+    f.add_task("new", "", TaskState::Pending).await;
+    let ways = ["--group g", "removed service old", "rm --force v`"];
+    f.assert_finding("volume_unavailable", &ways);
+}
+
+#[tokio::test]
 async fn doctor_names_both_ways_to_free_the_volume_of_a_down_node() {
     let f = cluster_running(mounting("v")).await;
     f.set_node_state("a", Down).await;
