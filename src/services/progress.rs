@@ -191,6 +191,9 @@ pub(crate) struct TaskScan {
     pub succeeded: u64,
     /// The last task of an unfilled slot, preferably a failed one.
     pub ended: Option<Arc<Task>>,
+    /// `ended`, if it is not outdated and exited without success, so that it is the restart policy
+    /// that leaves its slot empty.
+    pub abandoned: Option<Arc<Task>>,
 }
 
 impl TaskScan {
@@ -270,7 +273,7 @@ impl TaskScan {
         }
     }
 
-    /// Finds `ended` and `succeeded`.
+    /// Finds `ended`, `abandoned` and `succeeded`.
     fn add_ended(
         &mut self,
         view: &ReadTx,
@@ -283,16 +286,11 @@ impl TaskScan {
             .iter()
             .max_by_key(|end| (end.has_failed, !end.has_succeeded, end.order));
         self.ended = last.map_or(Ok(None), |end| view.get(&end.task_id))?;
+        self.abandoned = self.ended.clone().filter(|task| {
+            let node = nodes.of_task(task);
+            has_exited(task) && !has_succeeded(task) && !is_outdated(service, task, node)
+        });
         Ok(())
-    }
-
-    /// Returns `ended` if it had the current spec and exited without success, so that it is the
-    /// restart policy that leaves its slot empty.
-    pub(crate) fn abandoned(&self, service: &Service) -> Option<&Task> {
-        let ended = self.ended.as_deref();
-        ended.filter(|task| {
-            has_exited(task) && !has_succeeded(task) && !is_outdated(service, task, None)
-        })
     }
 }
 

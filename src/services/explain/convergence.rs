@@ -43,7 +43,7 @@ pub(super) fn assess(
         Phase::Blocked
     } else if is_updating {
         Phase::Progressing
-    } else if scan.abandoned(service).is_some() || (is_job && has_no_node) {
+    } else if scan.abandoned.is_some() || (is_job && has_no_node) {
         Phase::Abandoned
     } else if done < total || running > total {
         Phase::Blocked
@@ -56,7 +56,7 @@ pub(super) fn assess(
         .restarting
         .as_ref()
         .filter(|(task, _)| !is_updating && task.spec().restart().max_attempts == 0);
-    let obstacle = obstacle(service, &scan, &nodes);
+    let obstacle = obstacle(&scan, &nodes);
     let obstacle = obstacle.or_else(|| has_no_node.then(|| "no node is eligible".to_owned()));
     Ok(ServiceProgress {
         phase: phase.into(),
@@ -69,13 +69,13 @@ pub(super) fn assess(
 }
 
 /// Describes the task that best explains a delay.
-fn obstacle(service: &Service, scan: &TaskScan, nodes: &Nodes) -> Option<String> {
+fn obstacle(scan: &TaskScan, nodes: &Nodes) -> Option<String> {
     let (task, state) = if let Some(task) = scan.blocked.as_deref() {
         (task, format!("is pending: {}", task.status().err))
     } else if let Some((task, failures)) = &scan.restarting {
         // The node is left out, because the failures may have been on other nodes.
         return Some(format!("task {} {failures}", short_task_name(task)));
-    } else if let Some(task) = scan.abandoned(service) {
+    } else if let Some(task) = scan.abandoned.as_deref() {
         (task, Failures::up_to_and_including(task).to_string())
     } else {
         (scan.stopping.as_deref()?, "is stopping".to_owned())

@@ -1007,7 +1007,8 @@ impl Checks<'_> {
         }
         let updated_at = object.meta().updated_at.unwrap_or_default().seconds;
         if let Some(task) = scan
-            .abandoned(object)
+            .abandoned
+            .as_deref()
             .filter(|task| !failures::seems_finished(task))
             && self.facts.workload.now.saturating_sub(updated_at) > PENDING_SECS_MAX
         {

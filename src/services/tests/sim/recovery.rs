@@ -149,6 +149,7 @@ async fn treat(sim: &mut Simulation, name: &str) -> tonic::Result<String> {
         sim.join(&id, &id).await;
         "add a node"
     } else {
+        remove_short_deadline(Operator(sim), name).await?;
         Operator(sim)
             .update(name, |spec| constraints_mut(spec).clear())
             .await?;
@@ -158,14 +159,17 @@ async fn treat(sim: &mut Simulation, name: &str) -> tonic::Result<String> {
     Ok(format!("{}: {remedy}\n", problem.finding.check))
 }
 
-/// Removes an update deadline that does not allow for an old task to stop, and would therefore pause
-/// every further attempt too.
+/// Removes an update deadline that would end every further attempt too: it does not allow for an old
+/// task to stop, or for doctor to report why a task is pending.
 async fn remove_short_deadline(operator: Operator<'_>, name: &str) -> tonic::Result<()> {
     let service = operator.service(name)?;
     let spec = service.spec();
     let stop_time = time::to_std_or_zero(spec.task().container().stop_grace_period.as_ref());
     let deadline = labels::deadline(spec.annotations(), UPDATE_DEADLINE_LABEL);
-    if deadline.is_some_and(|deadline| deadline <= stop_time) {
+    let is_pending = pending_tasks(&service, &operator.0.model.lock())
+        .next()
+        .is_some();
+    if deadline.is_some_and(|deadline| is_pending || deadline <= stop_time) {
         operator.0.log(format!("remove the deadline of {name}"));
         let removed = operator.update(name, |spec| {
             let annotations = spec.annotations.get_or_insert_default();
@@ -181,14 +185,16 @@ fn has_exited(service: &str, model: &Model) -> bool {
     hosts.any(|host| host.exited_services.contains(service))
 }
 
+fn pending_tasks<'a>(service: &'a Service, model: &'a Model) -> impl Iterator<Item = &'a Task> {
+    let tasks = model.oracle.facts.tasks.values().map(|task| &**task);
+    tasks
+        .filter(|task| task.service_id == service.id && task.status().state() == TaskState::Pending)
+}
+
 /// Returns a node that was paused between the creation and the assignment of a global task.
 fn paused_node_of_pending_task(service: &Service, model: &Model) -> Option<String> {
-    let facts = &model.oracle.facts;
-    facts
-        .tasks
-        .values()
-        .filter(|task| task.service_id == service.id && task.status().state() == TaskState::Pending)
-        .filter_map(|task| facts.nodes.get(&task.node_id))
+    pending_tasks(service, model)
+        .filter_map(|task| model.oracle.facts.nodes.get(&task.node_id))
         .find(|node| node.spec().availability() == Availability::Pause)
         .map(|node| node.id.clone())
 }
