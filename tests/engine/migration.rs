@@ -128,12 +128,14 @@ mod slow {
         // The value is "x" in base64.
         let _server = serve_constant(&socket, r#"{"Value":"eA=="}"#);
         let types = ["docker.secretprovider/1.0"];
-        let _plugin = Plugin::create(&managers[0], "vault", &types, &socket);
-        managers[0].sh("docker plugin enable vault");
+        let create = |name| Plugin::create(&managers[0], name, &types, &socket);
+        let _plugins = ["vault", "absent"].map(create);
+        managers[0].sh("docker plugin enable vault; docker plugin enable absent");
         create_docker_swarm(&managers, &worker);
         managers[0].sh("export DOCKER_HOST=$ENGINE
              docker secret create --driver vault key
              docker secret create --driver absent unusable
+             docker plugin disable --force absent
              docker service create -d --no-resolve-image --name app --secret key \
                  --constraint node.role==worker --stop-grace-period 0s $IMAGE sleep 100000");
         worker.wait_output(SECRETS, "x");
