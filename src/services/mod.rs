@@ -19,6 +19,7 @@ mod diagnosis;
 pub(crate) mod dispatcher;
 pub(crate) mod engine_key;
 pub mod explain;
+pub mod filters;
 pub(crate) mod gossip;
 pub mod history;
 pub(crate) mod keys;

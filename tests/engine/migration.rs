@@ -139,6 +139,12 @@ mod slow {
              docker service create -d --no-resolve-image --name app --secret key \
                  --constraint node.role==worker --stop-grace-period 0s $IMAGE sleep 100000");
         worker.wait_output(SECRETS, "x");
+        // An Engine reports a change of its plugins up to 20 s later.
+        managers[0].wait_output(
+            "docker -H $ENGINE node inspect self -f '{{json .Description.Engine.Plugins}}' |
+                 grep -oE 'absent|vault'",
+            "vault",
+        );
 
         let plan = swarmctl_migrate(&managers[0], "plan").unwrap_err();
         assert_contains(&plan, "secret unusable (absent on host1)\n");

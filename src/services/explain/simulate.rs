@@ -15,7 +15,7 @@ use crate::api::task::{self, PENDING};
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{Service, ServiceSpec, Task, Version};
 use crate::services::control::ControlResult;
-use crate::services::scheduler::requirements::Requirements;
+use crate::services::filters::Requirements;
 use crate::services::scheduler::survey::DryRunModel;
 use crate::storage::By;
 

@@ -7,7 +7,7 @@ use crate::api::constraint::unknown_key_warning;
 use crate::api::naming::node_display_name;
 use crate::api::types::TaskSpec;
 use crate::services::csi::claims::{Cause, Obstacle};
-use crate::services::scheduler::requirements::rejection::{Reason, Resource, Shortage};
+use crate::services::filters::rejection::{Reason, Resource, Shortage};
 use crate::services::scheduler::survey::{ExampleNode, RejectionGroup};
 use crate::storage::dir::remedy::shell_word;
 

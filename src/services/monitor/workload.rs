@@ -26,9 +26,9 @@ use crate::services::bootstrap::default_cluster;
 use crate::services::csi::diagnosis::awaited_volume;
 use crate::services::diagnosis::Diagnosis;
 use crate::services::dispatcher::Duplicate;
+use crate::services::filters::{self, PENDING_REASONS};
 use crate::services::orchestrator::jobs::{cron, schedule};
 use crate::services::progress::{Nodes, Progress, TaskScan};
-use crate::services::scheduler::requirements::{self, PENDING_REASONS};
 use crate::services::volumes::homes::Homes;
 use crate::storage::tables::counts::TaskCounts;
 use crate::storage::{By, ReadTx, StoreError};
@@ -306,7 +306,7 @@ fn pending_reason(task: &Task) -> &'static str {
         "" => REASON_QUEUED,
         error if allocator::is_address_shortage(error) => REASON_ADDRESSES,
         _ if task::observed_state(task) == NEW => REASON_ALLOCATION,
-        error => requirements::pending_reason(error).unwrap_or(REASON_NO_NODE),
+        error => filters::pending_reason(error).unwrap_or(REASON_NO_NODE),
     }
 }
 

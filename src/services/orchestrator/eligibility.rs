@@ -3,7 +3,7 @@
 use crate::api::task;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::{Node, Service, node_status};
-use crate::services::scheduler::requirements::{Filter, Requirements};
+use crate::services::filters::{Filter, Requirements};
 
 /// The eligibility of a node for a global service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

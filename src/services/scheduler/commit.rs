@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use prost_types::Timestamp;
 
-use super::requirements::Requirements;
 use crate::api::labels::NOTE_LABEL;
 use crate::api::task::{self, ASSIGNED, PENDING, SHUTDOWN};
 use crate::api::types::{GenericResource, Node, Task, TaskStatus, VolumeAttachment};
 use crate::services::csi::{claims, owners};
+use crate::services::filters::Requirements;
 use crate::services::leader::reconcile::update_in_batches;
 use crate::services::orchestrator::lifecycle::{self, EditOutcome};
 use crate::services::orchestrator::start;

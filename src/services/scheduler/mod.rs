@@ -8,9 +8,8 @@
 //! *pass*, makes decisions on the model without I/O, and the decisions are then revalidated and
 //! committed in batches.
 //!
-//! - [`state`], [`nodes`], [`order`]: the model of tasks and node usage.
+//! - [`state`]: the model of tasks, on top of the node usage and filters of [`super::filters`].
 //! - [`queue`]: pending tasks, in groups of interchangeable ones.
-//! - [`requirements`]: the node filters and their explanations.
 //! - [`placement`], [`failures`]: node ranking.
 //! - `volumes`: the node that a task's local volumes leave it.
 //! - [`debounce`], [`pass`], [`commit`]: timing, making and committing decisions.
@@ -22,14 +21,10 @@
 pub mod commit;
 mod debounce;
 mod failures;
-pub(crate) mod fit;
-mod nodes;
-mod order;
 mod pass;
 mod placement;
 mod queue;
 pub(crate) mod rebalance;
-pub mod requirements;
 pub mod state;
 pub(crate) mod survey;
 #[cfg(test)]
@@ -44,6 +39,7 @@ use prost_types::Timestamp;
 use tokio::time::Instant;
 
 use super::csi::reservations::Reservations;
+use super::filters::nodes::Nodes;
 use super::leader::reconcile::{Now, Reconciler};
 use super::volumes::homes::Homes;
 use super::volumes::upkeep::{self, Chore};
@@ -51,7 +47,6 @@ use crate::api::task::{PENDING, RUNNING};
 use crate::api::types::{Node, Service};
 use crate::storage::{By, EventBatch, Interest, ReadTx, Store, StoreError, Table};
 use commit::{CommitResult, Decision};
-use nodes::Nodes;
 use state::State;
 
 /// Time for which edits of volume records accumulate before a pass stores them.

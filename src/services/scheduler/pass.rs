@@ -11,12 +11,12 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::commit::{Decision, DecisionKind, Placement};
-use super::nodes::{NodeIndex, Nodes};
 use super::placement::{Candidates, SortKeyInputs};
 use super::queue::{ArrivalNumber, Blocked, Group};
-use super::requirements::{Filter, Requirements};
 use super::state::State;
 use super::volumes::{Target, cluster_waiting_reason, is_tied, target, waiting_reason};
+use crate::services::filters::nodes::{NodeIndex, Nodes};
+use crate::services::filters::{Filter, Requirements};
 use crate::services::volumes::decision::list;
 
 /// Maximum placements per pass, which keeps a pass and its commit to a fraction of a second. A

@@ -15,8 +15,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, VecDeque};
 use std::sync::Arc;
 
-use super::nodes::{NodeIndex, Nodes, Rank};
-use super::requirements::SpreadLabel;
+use crate::services::filters::SpreadLabel;
+use crate::services::filters::nodes::{NodeIndex, Nodes, Rank};
 
 /// A node's sort key for one service. Lower is better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::nodes::{NodeIndex, Nodes};
-use super::requirements::{Filter, FilterCounts, Requirements};
+use crate::services::filters::nodes::{NodeIndex, Nodes};
+use crate::services::filters::{Filter, FilterCounts, Requirements};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GroupId(u64);

@@ -10,11 +10,11 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::SchedulerView;
-use super::nodes::{NodeIndex, Nodes, TaskUsage};
 use super::placement::Candidates;
-use super::requirements::{Requirements, SpreadLabel};
 use super::state::State;
 use crate::api::types::Task;
+use crate::services::filters::nodes::{NodeIndex, Nodes, TaskUsage};
+use crate::services::filters::{Requirements, SpreadLabel};
 
 /// One service's movable tasks, which are interchangeable.
 #[derive(Debug)]

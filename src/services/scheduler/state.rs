@@ -15,12 +15,12 @@ use tokio::time::Instant;
 use super::commit::Placement;
 use super::debounce::Debounce;
 use super::failures::RecentFailures;
-use super::nodes::{HashMap, NodeIndex, Nodes, TaskUsage};
 use super::queue::{ArrivalNumber, GroupId, GroupKey, Queue};
-use super::requirements::Requirements;
 use crate::api::task::{self, PENDING, RUNNING};
 use crate::api::types::{Node, Resource, Service, Task};
 use crate::services::csi::claims::{self, Claim};
+use crate::services::filters::Requirements;
+use crate::services::filters::nodes::{HashMap, NodeIndex, Nodes, TaskUsage};
 use crate::services::volumes::homes::Homes;
 use crate::storage::{Action, AnyObject, Change};
 

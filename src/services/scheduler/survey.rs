@@ -13,12 +13,12 @@ use tokio::time::Instant;
 
 use super::SchedulerView;
 use super::commit::DecisionKind;
-use super::nodes::Nodes;
-use super::requirements::rejection::{Reason, Shortage};
-use super::requirements::{Filter, Requirements};
 use super::state::State;
 use super::volumes::{Target, target};
 use crate::api::types::{Node, Service, Task};
+use crate::services::filters::nodes::Nodes;
+use crate::services::filters::rejection::{Reason, Shortage};
+use crate::services::filters::{Filter, Requirements};
 use crate::services::volumes::decision::Decision;
 use crate::services::volumes::homes::Homes;
 

@@ -3,13 +3,13 @@
 
 use std::sync::Arc;
 
-use super::nodes::{NodeIndex, Nodes};
 use super::placement::SortKeyInputs;
-use super::requirements::{Filter, Requirements};
 use super::state::State;
 use crate::api::task;
 use crate::api::types::Node;
 use crate::services::csi::claims::{Cause, Obstacle};
+use crate::services::filters::nodes::{NodeIndex, Nodes};
+use crate::services::filters::{Filter, Requirements};
 use crate::services::volumes::decision::{Decision, Home, list};
 
 /// Maximum number of nodes that are examined for the error of a task that waits for a cluster volume.

@@ -11,8 +11,8 @@ use super::{slot, status};
 use crate::api::task::{self, ASSIGNED, COMPLETE, PENDING, READY, RUNNING};
 use crate::api::types::{Service, Task};
 use crate::api::{defaults, time};
+use crate::services::filters::fit::needs_place_of;
 use crate::services::orchestrator::lifecycle::SlotKey;
-use crate::services::scheduler::fit::needs_place_of;
 use crate::services::volumes::tasks::{Binding, binding};
 use crate::storage::{StoreError, Tx};
 

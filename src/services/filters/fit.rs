@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use super::Requirements;
 use super::nodes::{Nodes, TaskUsage};
-use super::requirements::Requirements;
 use crate::api::task;
 use crate::api::types::{Node, Task};
 use crate::storage::{By, StoreError, Tx};

@@ -6,7 +6,7 @@ use super::{
 use crate::api::types::{Node, Platform};
 use crate::services::csi::claims::Obstacle;
 use crate::services::csi::reservations::Reservations;
-use crate::services::scheduler::nodes::NodeInfo;
+use crate::services::filters::nodes::NodeInfo;
 
 /// A node resource that tasks can reserve.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -2,8 +2,12 @@
 //!
 //! Filters are pure and run in a fixed order. A rejection is attributed to the first one that
 //! fails, so the order determines which reason a pending task's status gives. A *static* filter
-//! depends only on the node object, not on the tasks that the node runs.
+//! depends only on the node object, not on the tasks that the node runs. The others also
+//! read the usage in [`nodes`]. The scheduler and the orchestrators share all of them.
 
+pub(crate) mod fit;
+pub(crate) mod nodes;
+mod order;
 pub mod rejection;
 #[cfg(test)]
 mod tests;
@@ -14,7 +18,7 @@ use std::sync::Arc;
 use strum::VariantArray as _;
 use strum_macros::{IntoStaticStr, VariantArray};
 
-use super::nodes::{HostPort, NodeIndex, NodeInfo, Nodes, TaskUsage, host_ports};
+use self::nodes::{HostPort, NodeIndex, NodeInfo, Nodes, TaskUsage, host_ports};
 use crate::api::constraint::label_after_prefix;
 use crate::api::constraint::{Constraint, matches_all, parse_all};
 use crate::api::generic;
@@ -75,7 +79,7 @@ impl Filter {
     }
 
     /// Describes `count` rejections.
-    pub(super) fn describe(self, count: u32) -> String {
+    pub(crate) fn describe(self, count: u32) -> String {
         let (text, nodes) = (self.text(), if count == 1 { "node" } else { "nodes" });
         match self {
             Filter::Ready => format!("{count} {nodes} {text}"),

@@ -214,7 +214,7 @@ fn used_host_port_and_replica_limit_reject_a_node() {
     let port_holder = task(vec![port(0, PublishMode::Host, 58)]);
     let mut nodes = Nodes::default();
     let index = nodes.set_node(&Arc::new(objects::node("n")));
-    let usage = crate::services::scheduler::nodes::TaskUsage::of("web".into(), &port_holder);
+    let usage = crate::services::filters::nodes::TaskUsage::of("web".into(), &port_holder);
     nodes.add_task(index, &"port_holder".into(), &usage, &[]);
     let evaluate = |task: &Task, service_tasks: u32| {
         let (node, info) = nodes.node_and_info(index).expect("the node exists");

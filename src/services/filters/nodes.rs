@@ -19,7 +19,7 @@ use crate::api::types::{GenericResource, Node, Resources, Task};
 use crate::services::csi::reservations::Reservations;
 
 /// A map with a fast hash function. Its keys must not be chosen by clients.
-pub(super) type HashMap<K, V> = std::collections::HashMap<K, V, foldhash::fast::RandomState>;
+pub(crate) type HashMap<K, V> = std::collections::HashMap<K, V, foldhash::fast::RandomState>;
 
 /// The position of a node in `Nodes`. It is reused once the node is removed and its tasks have
 /// terminated.
@@ -58,10 +58,10 @@ pub(crate) fn host_ports(task: &Task) -> Vec<HostPort> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TaskUsage {
     pub service: Arc<str>,
-    pub(super) nano_cpus: i64,
-    pub(super) memory_bytes: i64,
-    pub(super) host_ports: Box<[HostPort]>,
-    pub(super) active: bool,
+    pub(crate) nano_cpus: i64,
+    pub(crate) memory_bytes: i64,
+    pub(crate) host_ports: Box<[HostPort]>,
+    pub(crate) active: bool,
 }
 
 impl TaskUsage {
@@ -167,7 +167,7 @@ pub struct Nodes {
     /// Nodes changed since the last [`Nodes::take_changed`].
     changed_nodes: BTreeSet<NodeIndex>,
     /// The cluster volumes, and their use on the nodes.
-    pub(super) reservations: Reservations,
+    pub(crate) reservations: Reservations,
     /// Number of times that the filters have run on a node.
     #[cfg(test)]
     pub evaluations: std::cell::Cell<u64>,
