@@ -25,6 +25,7 @@ pub mod history;
 pub(crate) mod keys;
 pub mod leader;
 pub mod logbroker;
+mod masking;
 pub(crate) mod members;
 pub(crate) mod migration;
 pub mod monitor;

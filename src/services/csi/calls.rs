@@ -12,6 +12,7 @@ use crate::api::naming::node_display_name;
 use crate::api::types::volume_access_mode::{AccessType, Scope, Sharing};
 use crate::api::types::volume_publish_status::State;
 use crate::api::types::{Node, Topology, Volume, VolumeInfo, VolumeSpec};
+use crate::services::masking::{mask, values_of};
 use crate::services::node_limits::truncate_error;
 use crate::services::records;
 use crate::storage::{StoreError, Tx};
@@ -167,6 +168,17 @@ impl Intent {
         }
     }
 
+    /// Hides the request's secrets and the values of its mount flags where an error quotes them.
+    /// The error is logged, and shown to clients that may not read secrets and on the status page.
+    fn mask(&self, error: &CallError) -> String {
+        let flags = match &self.before.volume.spec().access_mode().access_type {
+            Some(AccessType::Mount(mount)) => mount.mount_flags.as_slice(),
+            _ => &[],
+        };
+        let secrets = self.secrets.values().map(String::as_str);
+        mask(&error.to_string(), secrets.chain(values_of(flags)))
+    }
+
     /// Returns the plugin's ID of a node. A detach without one would apply to every node.
     fn csi_node_id(&self, node_id: &str) -> Result<String, CallError> {
         let Stored { volume, record } = &self.before;
@@ -299,7 +311,8 @@ impl Call {
         let Some(old) = Stored::read(&*tx, id)? else {
             return Ok(None);
         };
-        let mut message = format!("cannot {}: {error}", self.describe(tx, &old.volume)?);
+        let cause = intent.map_or_else(|| error.to_string(), |intent| intent.mask(error));
+        let mut message = format!("cannot {}: {cause}", self.describe(tx, &old.volume)?);
         truncate_error(&mut message);
         if *self == Call::Create && old.volume.pending_delete {
             message += "; its removal needs the ID of a disk that may exist, unless you run \

@@ -24,6 +24,7 @@ use crate::storage::{StoreError, StoreObject, Tx};
 #[derive(Clone, Copy)]
 pub(super) enum Fault {
     Refuse,
+    RefuseWith(&'static str),
     LoseAnswer,
     Hang,
 }
@@ -53,6 +54,7 @@ impl Plugin {
         match fault {
             None => Ok(()),
             Some(Fault::Refuse) => Err(CallError::Refused("refused".into())),
+            Some(Fault::RefuseWith(text)) => Err(CallError::Refused(text.into())),
             Some(Fault::LoseAnswer) => Err(CallError::Uncertain("lost".into())),
             Some(Fault::Hang) => std::future::pending().await,
         }

@@ -352,6 +352,27 @@ async fn requests_have_one_capability_current_secrets_and_no_empty_messages() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn error_that_quotes_a_secret_or_a_mount_flag_is_masked() {
+    let f = Fixture::new().await;
+    f.create(secret("s1", "token", "hunter2\n")).await;
+    let mut volume = volume("v");
+    let spec = volume.spec.get_or_insert_default();
+    spec.secrets = vec![VolumeSecret {
+        key: "key".into(),
+        secret: "s1".into(),
+    }];
+    spec.access_mode.get_or_insert_default().access_type = Some(AccessType::Mount(MountVolume {
+        mount_flags: vec!["password=swordfish".into()],
+        ..MountVolume::default()
+    }));
+    let refusal = Fault::RefuseWith("bad key hunter2 or password=swordfish");
+    f.inject("create v", refusal);
+    f.create(volume).await;
+    let masked = "cannot create volume v: bad key ••• or password=•••";
+    assert_eq!(f.errors(), [masked]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn forced_removal_ends_the_calls_and_later_reports_are_ignored() {
     let f = Fixture::attached().await;
     f.report_stopped("t1").await;

@@ -1,7 +1,7 @@
 //! The document behind the detail view of one service.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
@@ -10,6 +10,7 @@ use crate::api::task::{self, RUNNING};
 use crate::api::types::{Service, Task};
 use crate::api::{failures, naming};
 use crate::services::history::query::{actor_text, records_of};
+use crate::services::masking::{mask, values_of};
 use crate::storage::{By, ReadTx, StoreError};
 
 /// Maximum number of current tasks that are sent, and of ended ones.
@@ -69,65 +70,13 @@ fn select_tasks(view: &ReadTx, service_id: &str) -> Result<Vec<Arc<Task>>, Store
 }
 
 fn task_json(task: &Task) -> Value {
+    let env = &task.spec().container().env;
     json!({
         "name": naming::short_task_name(task),
         "node": task.node_id,
         "state": task.status().state().as_str_name().to_lowercase(),
         "desired": task.desired_state().as_str_name().to_lowercase(),
         "time": task::status_time(task).unwrap_or_default().seconds,
-        "error": mask(&failures::cause(task), &task.spec().container().env),
+        "error": mask(&failures::cause(task), values_of(env)),
     })
-}
-
-/// Hides each word of `error` that occurs in a value of `env`, whose entries are `NAME=VALUE`. Words
-/// are compared instead of whole values, because an Engine may quote a part or escape characters.
-fn mask(error: &str, env: &[String]) -> String {
-    /// The letters and digits that an escape adds to the next word: none, `\n`, `\x00` or `\u0000`.
-    const ESCAPE_LENGTHS: [usize; 4] = [0, 1, 3, 5];
-    let is_separator = |c: char| !c.is_alphanumeric();
-    let values = env
-        .iter()
-        .filter_map(|entry| Some(entry.split_once('=')?.1));
-    let mut hidden: HashSet<&str> = values.flat_map(|value| value.split(is_separator)).collect();
-    hidden.remove("");
-    let pieces = error.split_inclusive(is_separator).map(|piece| {
-        let word = piece.trim_end_matches(is_separator);
-        let mut forms = ESCAPE_LENGTHS
-            .iter()
-            .filter_map(|length| word.get(*length..));
-        if forms.any(|form| hidden.contains(form)) {
-            piece.replacen(word, "•••", 1)
-        } else {
-            piece.to_owned()
-        }
-    });
-    pieces.collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::mask;
-
-    #[test]
-    fn environment_values_are_masked_also_in_part_or_escaped() {
-        let env = [
-            "URL=pg://app:hunter2@db",
-            "KEY=first\nsecond\0third",
-            "EMPTY=",
-            "UNSET",
-        ];
-        let env = env.map(String::from);
-        for (error, expected) in [
-            ("task: non-zero exit (1)", "task: non-zero exit (1)"),
-            ("bad URL=pg://app:hunter2@db", "bad URL=•••://•••:•••@•••"),
-            ("password \"hunter2\" is wrong", "password \"•••\" is wrong"),
-            (
-                r"invalid KEY=first\nsecond\x00third",
-                r"invalid KEY=•••\•••\•••",
-            ),
-            ("überlänge → é", "überlänge → é"),
-        ] {
-            assert_eq!(mask(error, &env), expected);
-        }
-    }
 }
