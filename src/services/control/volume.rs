@@ -96,14 +96,16 @@ fn field<T>(value: Option<T>, name: &str) -> ControlResult<T> {
     value.ok_or_else(|| ControlError::invalid(format!("{name} must not be empty")))
 }
 
-/// Fails if the volume has a disk that a service mounts, even one without tasks.
+/// Fails if the volume may have a disk that a service mounts, even one without tasks. A create
+/// whose outcome is unknown counts, since it may adopt an existing disk of that name.
 fn check_unmounted(tx: &Tx, volume: &Volume) -> ControlResult<()> {
-    if !state::is_created(volume) || volume.pending_delete {
+    let record = stored::get(tx, &volume.id)?;
+    let may_have_disk = state::is_created(volume) || record.may_exist;
+    if !may_have_disk || volume.pending_delete {
         return Ok(());
     }
-    let owner = stored::get(tx, &volume.id)?.owner;
     for service in tx.find::<Service>(By::All)? {
-        if !owners::tied_claims(&service, volume, &owner).is_empty() {
+        if !owners::tied_claims(&service, volume, &record.owner).is_empty() {
             let name = &service.spec().annotations().name;
             return Err(ControlError::precondition(format!(
                 "volume is still in use by service {name}; to delete its data, first remove that \

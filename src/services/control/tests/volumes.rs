@@ -311,6 +311,22 @@ async fn disk_of_a_service_without_tasks_is_not_removed() {
 }
 
 #[tokio::test]
+async fn disk_that_is_being_adopted_for_a_service_is_not_removed() {
+    let f = cluster_with(mounting("v")).await;
+    f.try_create_volume(volume_spec("v")).await;
+    let id = f.volume().id;
+    let record = ClusterVolumeState {
+        may_exist: true,
+        ..Default::default()
+    };
+    let put = |tx: &mut Tx| records::put(tx, &id, &record);
+    f.store.update(put).await.unwrap();
+    let result = f.remove_volume(false).await;
+    assert!(result.contains("by service db;"), "{result}");
+    assert!(!f.volume().pending_delete);
+}
+
+#[tokio::test]
 async fn secret_is_found_by_name_and_its_version_is_kept() {
     let f = Fixture::new();
     let spec = |data: &[u8]| {
