@@ -481,6 +481,21 @@ async fn mounts_that_will_not_work_as_written_get_a_warning() {
 }
 
 #[tokio::test]
+async fn update_to_start_first_gets_a_warning() {
+    let f = cluster_running(mounting("v")).await;
+    let service = Service::clone(&f.all()[0]);
+    let request = Request::new(UpdateServiceRequest {
+        service_version: version_of(&service.meta),
+        service_id: service.id,
+        spec: Some(start_first(mounting("v"))),
+        ..Default::default()
+    });
+    let response = Control::update_service(&f.control, request).await.unwrap();
+    let text = warnings::read(response.metadata()).join("\n");
+    assert!(text.contains("cannot share cluster volume v"), "{text}");
+}
+
+#[tokio::test]
 async fn second_service_on_an_unshared_volume_gets_a_warning() {
     for (sharing, readonly, expected) in [
         (Sharing::None, true, true),

@@ -3,6 +3,7 @@
 use super::*;
 use crate::api::types::task_spec::Runtime;
 use crate::api::types::volume_access_mode::{Scope, Sharing};
+use crate::api::types::volume_spec::VolumeAvailability;
 use crate::api::types::{
     Annotations, ContainerSpec, Driver, Mount, NodeCsiInfo, Topology, Volume, VolumeAccessMode,
     VolumeInfo, VolumeSpec, mount,
@@ -94,6 +95,23 @@ fn access_mode_limits_the_tasks_and_their_nodes() {
         let tasks = ["w1", "w2", "r1", "r2"].map(|id| user(id, &[id.starts_with('r')]));
         let placed = place(nodes.into(), volume(scope, sharing), tasks.into());
         assert_eq!(placed, expected, "{scope:?} {sharing:?}");
+    }
+}
+
+#[test]
+fn volume_that_was_created_paused_is_used_once_it_is_active() {
+    let nodes = vec![node_with_driver("n1", &[], None)];
+    let mut state = state(nodes, vec![user("t", &[false])]);
+    for (availability, expected) in [
+        (VolumeAvailability::Pause, 0),
+        (VolumeAvailability::Active, 1),
+    ] {
+        let mut volume = volume(Scope::SingleNode, Sharing::None);
+        let spec = volume.spec.get_or_insert_default();
+        spec.set_availability(availability);
+        state.nodes.reservations.observe_volume(&Arc::new(volume));
+        let (placed, _) = summarize(&state.pass(Instant::now()).0);
+        assert_eq!(placed.len(), expected, "{availability:?}");
     }
 }
 
