@@ -15,6 +15,7 @@ use crate::api::types::{
     Node, NodeCsiInfo, Task, TaskSpec, Topology, Volume, VolumeAttachment, VolumePublishStatus,
     mount,
 };
+use crate::services::plugins::full_name;
 use crate::storage::{By, Source, StoreError, Tx};
 
 /// The beginning of a mount's source that names a group instead of a volume.
@@ -121,6 +122,36 @@ pub struct Obstacle {
 }
 
 impl Obstacle {
+    /// Describes a volume's refusal. `create_error` is the error in its record.
+    pub(super) fn new(
+        volume: &Volume,
+        (cause, node_id): Refusal<'_>,
+        create_error: &str,
+    ) -> Obstacle {
+        let status = node_id.and_then(|node_id| state::status(volume, node_id));
+        let detail = match (cause, status) {
+            (Cause::NotCreated, _) => create_error.to_owned(),
+            (Cause::NoDriver, _) => full_name(&volume.spec().driver().name).into_owned(),
+            (Cause::Attached, Some(status)) => status.message.clone(),
+            _ => String::new(),
+        };
+        Obstacle {
+            cause,
+            volume: volume.spec().annotations().name.clone(),
+            node_id: node_id.unwrap_or_default().to_owned(),
+            detail,
+        }
+    }
+
+    /// Describes a claim whose volumes are missing or taken.
+    pub(super) fn without_candidate(cause: Cause, claim: &Claim) -> Obstacle {
+        Obstacle {
+            cause,
+            volume: claim.source.clone(),
+            ..Obstacle::default()
+        }
+    }
+
     /// Returns the error of a task that waits. `node` is the one that has the volume.
     pub(crate) fn describe(&self, node: Option<&Node>) -> String {
         format!("waiting for volume {} ({})", self.volume, self.why(node))
@@ -179,7 +210,8 @@ impl User {
     }
 
     /// Returns false if the task can no longer write beside one on `node`: it was told to stop,
-    /// and an operator has had the volume detached from its node.
+    /// and an operator has had the volume detached from its node. This is stricter than
+    /// [`state::holds`], which ends when the detach begins, although the task can still write.
     fn counts_on(&self, node: &Node, volume: &Volume) -> bool {
         self.is_runnable
             || *self.node_id == node.id

@@ -37,7 +37,7 @@ pub(crate) fn awaited_volume(
 ) -> Result<Option<Arc<Volume>>, StoreError> {
     for attachment in &task.volumes {
         if let Some(volume) = view.get::<Volume>(&attachment.id)?
-            && state::status(&volume, &task.node_id).is_none_or(|it| it.state() != State::Published)
+            && !state::is_in_state(&volume, &task.node_id, State::Published)
         {
             return Ok(Some(volume));
         }
@@ -49,13 +49,11 @@ fn of_assigned(view: &ReadTx, task: &Task) -> Result<Option<Diagnosis>, StoreErr
     let Some(volume) = awaited_volume(view, task)? else {
         return Ok(None);
     };
-    let status = state::status(&volume, &task.node_id);
-    if status.is_some_and(|it| it.state() == State::PendingNodeUnpublish)
+    if state::is_in_state(&volume, &task.node_id, State::PendingNodeUnpublish)
         && let Some(node) = view.get::<Node>(&task.node_id)?
     {
         let (volume, node) = (name_of(&volume).to_owned(), NodeRef::from(&*node));
-        let name = &node.name;
-        let text = format!("waits for volume {volume} ({name} must first unmount it)");
+        let text = waits_for(&volume, &format!("{} must first unmount it", node.name));
         let read_log = Remedy::ReadEngineLog { node: node.clone() };
         return Ok(Some(Diagnosis {
             text,
@@ -63,7 +61,7 @@ fn of_assigned(view: &ReadTx, task: &Task) -> Result<Option<Diagnosis>, StoreErr
             may_pass: true,
         }));
     }
-    let why = match status {
+    let why = match state::status(&volume, &task.node_id) {
         Some(status) if !status.message.is_empty() => status.message.clone(),
         _ => {
             let node = view.get::<Node>(&task.node_id)?;
@@ -72,7 +70,7 @@ fn of_assigned(view: &ReadTx, task: &Task) -> Result<Option<Diagnosis>, StoreErr
         }
     };
     Ok(Some(Diagnosis {
-        text: format!("waits for volume {} ({why})", name_of(&volume)),
+        text: waits_for(name_of(&volume), &why),
         remedies: vec![repair_driver(&volume)],
         may_pass: true,
     }))
@@ -108,15 +106,14 @@ fn of_pending(
     Ok(None)
 }
 
+fn waits_for(volume: &str, why: &str) -> String {
+    format!("waits for volume {volume} ({why})")
+}
+
 fn of_missing(claim: &Claim) -> Diagnosis {
-    let volume = claim.source.clone();
-    let why = Obstacle {
-        volume: volume.clone(),
-        ..Obstacle::default()
-    }
-    .why(None);
+    let why = Obstacle::without_candidate(Cause::Missing, claim).why(None);
     Diagnosis {
-        text: format!("waits for volume {volume} ({why})"),
+        text: waits_for(&claim.source, &why),
         remedies: vec![create(claim)],
         may_pass: true,
     }
@@ -138,7 +135,7 @@ pub(crate) fn create(claim: &Claim) -> Remedy {
 fn take_over(view: &ReadTx, claim: &Claim) -> Result<Option<Remedy>, StoreError> {
     for volume in claims::candidates(view, claim)? {
         let owner = stored::get(view, &volume.id)?.owner;
-        if let Some((service, _)) = owner.rsplit_once('.')
+        if let Some(service) = owners::service_of(&owner)
             && view
                 .find::<Service>(By::Name(service.to_owned()))?
                 .is_empty()
@@ -171,7 +168,7 @@ fn permitted_nodes(view: &ReadTx, task: &Task) -> Result<Vec<Arc<Node>>, StoreEr
 struct Wait<'a> {
     claim: &'a Claim,
     volume: Arc<Volume>,
-    cause: Cause,
+    obstacle: Obstacle,
     /// The node that has the volume, if that is part of the cause.
     holder: Option<Arc<Node>>,
 }
@@ -184,7 +181,7 @@ impl Wait<'_> {
     /// Orders waits as the scheduler does. In a group, the volume on a down node comes first: the
     /// others have their tasks.
     fn rank(&self) -> (bool, (bool, Cause)) {
-        (!self.is_stranded(), self.cause.rank_in_group())
+        (!self.is_stranded(), self.obstacle.cause.rank_in_group())
     }
 
     fn diagnose(
@@ -194,34 +191,22 @@ impl Wait<'_> {
         task: &Task,
     ) -> Result<Option<Diagnosis>, StoreError> {
         let name = name_of(&self.volume).to_owned();
-        let mut obstacle = Obstacle {
-            cause: self.cause,
-            volume: name.clone(),
-            ..Obstacle::default()
-        };
-        let remedies = match (self.cause, &self.holder) {
+        let mut obstacle = self.obstacle.clone();
+        let remedies = match (obstacle.cause, &self.holder) {
             (Cause::Missing | Cause::Deleting, _) => vec![create(self.claim)],
             (Cause::Taken, _) => {
-                obstacle.volume.clone_from(&self.claim.source);
                 let mut remedies = vec![create(self.claim)];
                 remedies.extend(take_over(view, self.claim)?);
                 remedies
             }
-            (Cause::NotCreated, _) => {
-                obstacle.detail = stored::get(view, &self.volume.id)?.error;
-                vec![repair_driver(&self.volume)]
-            }
+            (Cause::NotCreated, _) => vec![repair_driver(&self.volume)],
             (Cause::Drained | Cause::Paused, _) => vec![Remedy::ActivateVolume { volume: name }],
             (Cause::ReadOnly, _) => vec![Remedy::MountReadOnly { volume: name }],
             (Cause::Attached | Cause::InUse, Some(node)) => {
-                let status = state::status(&self.volume, &node.id);
-                obstacle.detail = status.map(|it| it.message.clone()).unwrap_or_default();
                 self.free_from(view, service, task, node)?
             }
             // The node was removed, so only the detach remains.
             (Cause::Attached | Cause::InUse, None) => {
-                let status = self.volume.publish_status.first();
-                obstacle.detail = status.map(|it| it.message.clone()).unwrap_or_default();
                 obstacle.node_id = "a removed node".to_owned();
                 vec![repair_driver(&self.volume)]
             }
@@ -229,7 +214,7 @@ impl Wait<'_> {
         };
         let why = obstacle.why(self.holder.as_deref());
         Ok(Some(Diagnosis {
-            text: format!("waits for volume {} ({why})", obstacle.volume),
+            text: waits_for(&obstacle.volume, &why),
             may_pass: !matches!(remedies.first(), Some(Remedy::StartNode { .. })),
             remedies,
         }))
@@ -290,30 +275,32 @@ fn closest_candidate<'a>(
 ) -> Result<Option<Wait<'a>>, StoreError> {
     let mut waits = Vec::new();
     for volume in candidates {
-        if owners::is_taken(&volume, &stored::get(view, &volume.id)?.owner, claim) {
+        let record = stored::get(view, &volume.id)?;
+        if owners::is_taken(&volume, &record.owner, claim) {
             waits.push(Wait {
                 claim,
                 volume,
-                cause: Cause::Taken,
+                obstacle: Obstacle::without_candidate(Cause::Taken, claim),
                 holder: None,
             });
             continue;
         }
         let holders = state::holders(view, &volume)?;
         let users = Vec::from_iter(holders.iter().map(|task| User::of(task, &volume.id)));
-        let check = |node: &Arc<Node>| {
-            let refusal = claims::check(&volume, users.iter(), claim.is_writer, node).err();
-            refusal.map(|(cause, node_id)| (cause, node_id.map(str::to_owned)))
-        };
+        let refusals = nodes
+            .iter()
+            .map(|node| claims::check(&volume, users.iter(), claim.is_writer, node).err());
         // A node without a refusal sorts first.
-        let Some((cause, node_id)) = nodes.iter().map(check).min().flatten() else {
+        let Some(refusal @ (_, holder_id)) = refusals.min().flatten() else {
             return Ok(None);
         };
+        let obstacle = Obstacle::new(&volume, refusal, &record.error);
+        let holder = holder_id.map_or(Ok(None), |id| view.get(id))?;
         waits.push(Wait {
             claim,
             volume,
-            cause,
-            holder: node_id.map_or(Ok(None), |id| view.get(&id))?,
+            obstacle,
+            holder,
         });
     }
     Ok(waits.into_iter().min_by_key(Wait::rank))

@@ -36,9 +36,11 @@ pub(super) fn select(
     if let Some(member) = at(&claim.target) {
         return Some(Arc::clone(&member.volume));
     }
-    let of_group = claims.iter().filter(|it| it.source == claim.source);
-    let mut moved = of_group.filter(|it| at(&it.target).is_none());
-    let position = moved.position(|it| it.target == claim.target)?;
+    // The claims that have no member at their target get the unused members, in order.
+    let position = claims
+        .iter()
+        .filter(|other| other.source == claim.source && at(&other.target).is_none())
+        .position(|other| other.target == claim.target)?;
     let mut unused = owned
         .iter()
         .filter(|member| !is_mounted_at(&member.target, claim, claims));
@@ -108,16 +110,21 @@ pub(crate) fn assign(
     let claims = stored_claims(&*tx, task_id, chosen)?;
     for (claim, attachment) in claims.iter().zip(chosen) {
         let mut record = stored::get(&*tx, &attachment.id)?;
-        if claim.replica.as_ref() == Some(&record.owner)
-            && !is_mounted_at(&record.owner_target, claim, &claims)
-        {
-            record.owner_target.clone_from(&claim.target);
-            records::put(tx, &attachment.id, &record)?;
-        } else if take_ownership(&mut record, claim) {
+        if follow_target(&mut record, claim, &claims) || take_ownership(&mut record, claim) {
             records::put(tx, &attachment.id, &record)?;
         }
     }
     Ok(())
+}
+
+/// Records the target of a claim by which the owner has moved its mount. Returns whether it did.
+fn follow_target(record: &mut ClusterVolumeState, claim: &Claim, claims: &[Claim]) -> bool {
+    let has_moved = claim.replica.as_ref() == Some(&record.owner)
+        && !is_mounted_at(&record.owner_target, claim, claims);
+    if has_moved {
+        record.owner_target.clone_from(&claim.target);
+    }
+    has_moved
 }
 
 /// Returns the claims of a task. Does not read one without volumes.
@@ -145,11 +152,16 @@ pub(super) fn take_ownership(record: &mut ClusterVolumeState, claim: &Claim) -> 
     }
 }
 
+/// Returns the name of an owner's service. An owner is `SERVICE.SLOT`, or `SERVICE.NODE_ID`.
+pub(super) fn service_of(owner: &str) -> Option<&str> {
+    owner.rsplit_once('.').map(|(service, _)| service)
+}
+
 /// Returns the mounts of a service that are tied to a volume: those that name it, and those of its
 /// group if `owner` is one of the service's replicas.
 pub(crate) fn tied_claims(service: &Service, volume: &Volume, owner: &str) -> Vec<Claim> {
     let name = &service.spec().annotations().name;
-    let is_owner = owner.rsplit_once('.').is_some_and(|(it, _)| it == name);
+    let is_owner = service_of(owner) == Some(name.as_str());
     let spec = volume.spec();
     let mut claims = claims::claims(service.spec().task());
     claims.retain(|claim| match claim.group() {

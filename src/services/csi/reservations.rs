@@ -50,20 +50,8 @@ impl Entry {
         self.users.values().any(|user| &*user.node_id == node_id)
     }
 
-    fn obstacle(&self, (cause, node_id): Refusal<'_>) -> Obstacle {
-        let status = node_id.and_then(|node_id| state::status(&self.volume, node_id));
-        let detail = match (cause, status) {
-            (Cause::NotCreated, _) => self.error.clone(),
-            (Cause::NoDriver, _) => full_name(&self.volume.spec().driver().name).into_owned(),
-            (Cause::Attached, Some(status)) => status.message.clone(),
-            _ => String::new(),
-        };
-        Obstacle {
-            cause,
-            volume: self.volume.spec().annotations().name.clone(),
-            node_id: node_id.unwrap_or_default().to_owned(),
-            detail,
-        }
+    fn obstacle(&self, refusal: Refusal<'_>) -> Obstacle {
+        Obstacle::new(&self.volume, refusal, &self.error)
     }
 }
 
@@ -310,11 +298,7 @@ impl Reservations {
         match (best, closest) {
             (Some((entry, _)), _) => Ok(entry),
             (None, Some((entry, refusal))) => Err(entry.obstacle(refusal)),
-            (None, None) => Err(Obstacle {
-                cause: without_candidate,
-                volume: claim.source.clone(),
-                ..Obstacle::default()
-            }),
+            (None, None) => Err(Obstacle::without_candidate(without_candidate, claim)),
         }
     }
 

@@ -22,6 +22,11 @@ pub(crate) fn status<'a>(volume: &'a Volume, node_id: &str) -> Option<&'a Volume
     statuses.find(|status| status.node_id == node_id)
 }
 
+/// Returns true if the volume has a publish status on the node, and that is in `state`.
+pub(crate) fn is_in_state(volume: &Volume, node_id: &str, state: State) -> bool {
+    status(volume, node_id).is_some_and(|status| status.state() == state)
+}
+
 pub(super) fn status_mut<'a>(
     volume: &'a mut Volume,
     node_id: &str,
@@ -72,7 +77,8 @@ pub(crate) fn current_secret(
 }
 
 /// Returns true if the task may use the volume, now or later. That lasts until it has stopped,
-/// unless it was told to stop and the volume has been taken from its node.
+/// unless it was told to stop and the volume is being taken from its node. A holder keeps the
+/// volume on its node; `claims::check` decides whether it excludes another task.
 pub(crate) fn holds(task: &Task, volume: &Volume) -> bool {
     let is_on_node = |status: &VolumePublishStatus| status.state() < State::PendingUnpublish;
     task.volumes.iter().any(|used| used.id == volume.id)
@@ -162,9 +168,8 @@ pub(crate) fn confirm_unpublished(
     volume_id: &str,
     node_id: &str,
 ) -> Result<(), StoreError> {
-    let is_awaited = |status: &VolumePublishStatus| status.state() == State::PendingNodeUnpublish;
     match tx.get::<Volume>(volume_id)? {
-        Some(volume) if status(&volume, node_id).is_some_and(is_awaited) => {
+        Some(volume) if is_in_state(&volume, node_id, State::PendingNodeUnpublish) => {
             let mut record = stored::get(&*tx, volume_id)?;
             if record.stale_mount_node_ids.iter().any(|id| id == node_id) {
                 record.stale_mount_node_ids.retain(|id| id != node_id);

@@ -76,12 +76,11 @@ pub(super) fn report(
 ) -> Result<(), StoreError> {
     let unstaged_id = reported_id.strip_suffix(UNSTAGE_SUFFIX);
     let id = unstaged_id.unwrap_or(reported_id);
-    let Some(volume) = active.store.view(|view| view.get::<Volume>(id))? else {
+    let view = active.store.view(ReadTx::clone);
+    let Some(volume) = view.get::<Volume>(id)? else {
         return Ok(());
     };
-    let status = state::status(&volume, &session.node_id);
-    let is_awaited = status.is_some_and(|status| status.state() == State::PendingNodeUnpublish);
-    let view = active.store.view(ReadTx::clone);
+    let is_awaited = state::is_in_state(&volume, &session.node_id, State::PendingNodeUnpublish);
     if !is_awaited && !state::can_unmount_released(&view, id, &session.node_id)? {
         return Ok(());
     }

@@ -1,12 +1,12 @@
 //! Detailed reasons for a filter's rejection, used only for explanations.
 
+use super::nodes::NodeInfo;
 use super::{
     Availability, Filter, HostPort, Plugin, Requirements, generic, has_plugin, node_status,
 };
 use crate::api::types::{Node, Platform};
 use crate::services::csi::claims::Obstacle;
 use crate::services::csi::reservations::Reservations;
-use crate::services::filters::nodes::NodeInfo;
 
 /// A node resource that tasks can reserve.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
