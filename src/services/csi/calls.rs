@@ -168,15 +168,18 @@ impl Intent {
         }
     }
 
-    /// Hides the request's secrets and the values of its mount flags where an error quotes them.
-    /// The error is logged, and shown to clients that may not read secrets and on the status page.
+    /// Hides the parts of the request that may hold credentials, where an error quotes them. The
+    /// error is logged, and shown to every role and on the status page.
     fn mask(&self, error: &CallError) -> String {
-        let flags = match &self.before.volume.spec().access_mode().access_type {
+        let (spec, info) = (self.before.volume.spec(), self.before.volume.volume_info());
+        let flags = match &spec.access_mode().access_type {
             Some(AccessType::Mount(mount)) => mount.mount_flags.as_slice(),
             _ => &[],
         };
-        let secrets = self.secrets.values().map(String::as_str);
-        mask(&error.to_string(), secrets.chain(values_of(flags)))
+        let maps = [&self.secrets, &spec.driver().options, &info.volume_context];
+        let values = maps.into_iter().flat_map(BTreeMap::values);
+        let values = values.map(String::as_str).chain(values_of(flags));
+        mask(&error.to_string(), values)
     }
 
     /// Returns the plugin's ID of a node. A detach without one would apply to every node.

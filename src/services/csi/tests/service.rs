@@ -352,7 +352,7 @@ async fn requests_have_one_capability_current_secrets_and_no_empty_messages() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn error_that_quotes_a_secret_or_a_mount_flag_is_masked() {
+async fn error_that_quotes_a_credential_of_the_volume_is_masked() {
     let f = Fixture::new().await;
     f.create(secret("s1", "token", "hunter2\n")).await;
     let mut volume = volume("v");
@@ -365,10 +365,11 @@ async fn error_that_quotes_a_secret_or_a_mount_flag_is_masked() {
         mount_flags: vec!["password=swordfish".into()],
         ..MountVolume::default()
     }));
-    let refusal = Fault::RefuseWith("bad key hunter2 or password=swordfish");
+    spec.driver.get_or_insert_default().options = [("pin".into(), "4711".into())].into();
+    let refusal = Fault::RefuseWith("bad key hunter2, pin 4711 or password=swordfish");
     f.inject("create v", refusal);
     f.create(volume).await;
-    let masked = "cannot create volume v: bad key ••• or password=•••";
+    let masked = "cannot create volume v: bad key •••, pin ••• or password=•••";
     assert_eq!(f.errors(), [masked]);
 }
 
