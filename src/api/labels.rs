@@ -1,7 +1,7 @@
 //! The `swarmmanager.*` labels, which hold what SwarmKit's objects have no field for.
 //!
 //! One table gives each label's name, objects, type and default. The Control API validates labels
-//! against it, and `docs/labels.md` is generated from it.
+//! against it, and `docs/reference/labels.md` is generated from it.
 
 use std::time::Duration;
 
@@ -262,7 +262,7 @@ mod tests {
     #[test]
     fn reference_matches_the_table() {
         const HEADER: &str = "| Label | On | Value | Default | Meaning |\n|---|---|---|---|---|\n";
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/labels.md");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/labels.md");
         let reference = std::fs::read_to_string(path).unwrap();
         let (introduction, found) = reference.split_once(HEADER).unwrap();
         let rows: String = TABLE.iter().map(reference_row).collect();
