@@ -12,7 +12,7 @@ PROGRAMS = swarmd swarmctl swarm-db
 export SWARMD_CONFIG = /dev/null
 
 .PHONY: help demo test soak fuzz bench bench-compare bench-docker-api lint doc build check-build release dist test-dist audit deps deps-test
-.PHONY: check unit bins cluster engine store wire test-slow test-compat
+.PHONY: check unit bins cluster engine store wire test-slow test-compat reference book
 
 help:
 	@echo "make demo         five nodes survive the loss of their leader and of their quorum (no root, no Docker)"
@@ -30,6 +30,8 @@ help:
 	@echo "make bench-compare  swarmd beside Docker Engine managers (root; WORKLOADS chooses the commands)"
 	@echo "make bench-docker-api  docker commands on a pair beside an Engine manager (root)"
 	@echo "make lint         formatting, clippy, shellcheck, documentation"
+	@echo "make reference    rewrite docs/reference from the code"
+	@echo "make book         the guides as a website, with a check of their links (downloads mdBook and lychee)"
 	@echo "make audit        advisories, licences and sources of the dependencies (needs the internet)"
 	@echo "make check-build  build as a new machine does: from nothing, without network and protoc (some minutes)"
 	@echo "make release      optimised binaries"
@@ -163,6 +165,12 @@ audit:
 
 doc: deps
 	RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links --document-private-items" $(CARGO) doc $(DEV) --no-deps --quiet
+
+reference: deps
+	UPDATE_GOLDENFILES=1 $(CARGO) test $(DEV) --lib $(PROGRAMS:%=--bin %) reference_is_current
+
+book:
+	@scripts/book $(TARGET_DIR)/book
 
 # A clean build must finish in ten minutes, offline and with an unusable protoc. A second clone that
 # shares its target directory must compile only this package.

@@ -34,6 +34,9 @@ pub mod identity;
 pub mod manager;
 pub mod node;
 pub mod raft;
+#[cfg(test)]
+#[path = "testutil/reference/page.rs"]
+mod reference;
 mod runtime;
 #[cfg(test)]
 #[path = "testutil/scale.rs"]

@@ -214,6 +214,7 @@ pub(crate) fn is_true(annotations: &Annotations, name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::reference::{self, code_list};
 
     #[test]
     fn names_are_unique_and_defaults_are_valid() {
@@ -243,33 +244,25 @@ mod tests {
         }
     }
 
-    fn reference_row(label: &Label) -> String {
+    fn reference_row(label: &Label) -> [String; 5] {
         let objects: Vec<_> = label.objects.iter().map(Object::to_string).collect();
         let value = match label.value {
-            Type::Choice(choices) => format!("`{}`", choices.join("`, `")),
+            Type::Choice(choices) => code_list(choices),
             other => format!("{other:?}").to_lowercase(),
         };
-        let default = label.default.map(|text| format!("`{text}`"));
-        format!(
-            "| `{}` | {} | {value} | {} | {} |\n",
-            label.name,
+        [
+            format!("`{}`", label.name),
             objects.join(", "),
-            default.unwrap_or_default(),
-            label.description.trim().trim_end_matches('.'),
-        )
+            value,
+            code_list(label.default),
+            label.description.to_owned(),
+        ]
     }
 
     #[test]
-    fn reference_matches_the_table() {
-        const HEADER: &str = "| Label | On | Value | Default | Meaning |\n|---|---|---|---|---|\n";
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/labels.md");
-        let reference = std::fs::read_to_string(path).unwrap();
-        let (introduction, found) = reference.split_once(HEADER).unwrap();
-        let rows: String = TABLE.iter().map(reference_row).collect();
-        if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
-            std::fs::write(path, [introduction, HEADER, &rows].concat()).unwrap();
-        } else {
-            assert_eq!(found, rows, "run this test with UPDATE_GOLDENFILES=1");
-        }
+    fn reference_is_current() {
+        let header = ["Label", "On", "Value", "Default", "Meaning"];
+        let rows = TABLE.iter().map(reference_row);
+        reference::check("labels", &reference::table(header, rows));
     }
 }

@@ -51,7 +51,7 @@ const ACTIONS: &[&str] = &[
 
 static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
-static REQUEST_DURATION: LazyLock<Option<HistogramVec>> = LazyLock::new(|| {
+pub(crate) static REQUEST_DURATION: LazyLock<Option<HistogramVec>> = LazyLock::new(|| {
     registered(prometheus::register_histogram_vec!(
         "swarm_docker_api_request_duration_seconds",
         "Time until the response headers of a Docker API request",

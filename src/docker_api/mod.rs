@@ -14,7 +14,7 @@ mod events;
 mod filters;
 pub mod lifecycle;
 mod listener;
-mod metrics;
+pub(crate) mod metrics;
 mod models;
 pub(crate) mod proxy;
 mod redact;

@@ -13,6 +13,9 @@ mod node_files;
 mod print;
 mod records;
 mod redact;
+#[cfg(test)]
+#[path = "../../testutil/reference/commands.rs"]
+mod reference;
 
 use std::process::ExitCode;
 

@@ -15,6 +15,9 @@ mod migrate;
 mod network;
 mod node;
 mod progress;
+#[cfg(test)]
+#[path = "../../testutil/reference/commands.rs"]
+mod reference;
 mod resolve;
 mod service;
 mod task;

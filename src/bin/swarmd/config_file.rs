@@ -149,6 +149,7 @@ mod tests {
 
     use super::*;
     use crate::args;
+    use crate::reference::{self, page};
 
     fn parse(flags: &str, text: &str) -> anyhow::Result<Cli> {
         let dir = tempfile::tempdir()?;
@@ -241,6 +242,31 @@ mod tests {
     #[test]
     fn explicit_file_must_exist() {
         assert!(load(Some(Path::new("/nonexistent/swarmd.toml"))).is_err());
+    }
+
+    #[test]
+    fn reference_is_current() {
+        let mut command = Cli::command();
+        command.build();
+        let is_key = |flag: &Arg| !COMMAND_LINE_ONLY.contains(&flag.get_long().unwrap());
+        let mut text = String::new();
+        for (heading, flags) in reference::by_heading(&command, is_key) {
+            let rows = flags.into_iter().map(|flag| {
+                let key = format!("`{}`", flag.get_long().unwrap());
+                let value = || page::code_list(flag.get_value_names().unwrap());
+                let (value, default) = match flag.get_action() {
+                    ArgAction::SetTrue => ("boolean".to_owned(), "`false`".to_owned()),
+                    ArgAction::Append => {
+                        (format!("array of {}", value()), reference::default(flag))
+                    }
+                    _ => (value(), reference::default(flag)),
+                };
+                [key, value, default, reference::meaning(flag)]
+            });
+            text += &format!("## {}\n\n", heading.unwrap_or("General"));
+            text += &page::table(["Key", "Value", "Default", "Meaning"], rows);
+        }
+        page::check("settings", &text);
     }
 
     #[test]

@@ -10,6 +10,9 @@ mod crash;
 mod dev;
 mod leave;
 mod notify;
+#[cfg(test)]
+#[path = "../../testutil/reference/commands.rs"]
+mod reference;
 mod settings;
 
 use std::io::IsTerminal as _;

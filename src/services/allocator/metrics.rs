@@ -6,7 +6,7 @@ use prometheus::{IntCounter, IntCounterVec};
 
 use crate::storage::metrics::registered;
 
-pub(super) static FAILURES: LazyLock<Option<IntCounterVec>> = LazyLock::new(|| {
+pub(crate) static FAILURES: LazyLock<Option<IntCounterVec>> = LazyLock::new(|| {
     registered(prometheus::register_int_counter_vec!(
         "swarm_allocator_failures_total",
         "Failed attempts to allocate a network, service, task or node",
@@ -14,7 +14,7 @@ pub(super) static FAILURES: LazyLock<Option<IntCounterVec>> = LazyLock::new(|| {
     ))
 });
 
-pub(super) static AUDIT_REPAIRS: LazyLock<Option<IntCounter>> = LazyLock::new(|| {
+pub(crate) static AUDIT_REPAIRS: LazyLock<Option<IntCounter>> = LazyLock::new(|| {
     registered(prometheus::register_int_counter!(
         "swarm_allocator_audit_repairs_total",
         "Audits that found the allocator's state to differ from the store"

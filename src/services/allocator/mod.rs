@@ -16,7 +16,7 @@
 mod error;
 mod ipam;
 mod ledger;
-mod metrics;
+pub(super) mod metrics;
 mod networks;
 mod planner;
 mod pool;

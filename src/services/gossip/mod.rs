@@ -11,7 +11,7 @@
 mod swim;
 #[cfg(test)]
 mod tests;
-mod transport;
+pub(super) mod transport;
 mod wire;
 
 use std::collections::HashMap;

@@ -32,7 +32,7 @@ const JOIN_FANOUT: usize = 3;
 /// Interval between full state exchanges with a random member.
 const SYNC_INTERVAL: Duration = Duration::from_secs(30);
 
-static DROPPED: LazyLock<Option<IntCounterVec>> = LazyLock::new(|| {
+pub(crate) static DROPPED: LazyLock<Option<IntCounterVec>> = LazyLock::new(|| {
     registered(prometheus::register_int_counter_vec!(
         "swarm_gossip_dropped_total",
         "Gossip packets and frames that were dropped",
@@ -40,7 +40,7 @@ static DROPPED: LazyLock<Option<IntCounterVec>> = LazyLock::new(|| {
     ))
 });
 
-static PEERS: LazyLock<Option<IntGauge>> = LazyLock::new(|| {
+pub(crate) static PEERS: LazyLock<Option<IntGauge>> = LazyLock::new(|| {
     registered(prometheus::register_int_gauge!(
         "swarm_gossip_peers",
         "Live gossip members known to this manager, excluding itself"

@@ -4,6 +4,7 @@
 //! histograms of events live in the default registry, beside the code that they measure. The
 //! dispatcher's counters are the exception: they are copied here for each scrape.
 
+use prometheus::proto::MetricFamily;
 use prometheus::{Gauge, GaugeVec, IntCounter, Opts, Registry, Result};
 
 use super::checks::{self, CRITICAL, WARNING};
@@ -32,7 +33,7 @@ impl Gauges {
     }
 
     pub(crate) fn add_caches(&self, store: &Store) -> Result<()> {
-        let help = "Memory used by a cache";
+        let help = "Memory in RocksDB's `block` cache and the decoded `object` cache";
         let set_size = self.register("swarm_store_cache_bytes", help, ["cache"])?;
         let (_, object_bytes) = store.cached_objects();
         set_size(["block"], store.block_cache_bytes() as f64);
@@ -40,9 +41,14 @@ impl Gauges {
         Ok(())
     }
 
+    /// Returns the metrics that have a series.
+    pub(crate) fn gather(&self) -> Vec<MetricFamily> {
+        self.0.gather()
+    }
+
     /// Returns the metrics in the Prometheus text format.
     pub(crate) fn encode(&self) -> Result<String> {
-        prometheus::TextEncoder::new().encode_to_string(&self.0.gather())
+        prometheus::TextEncoder::new().encode_to_string(&self.gather())
     }
 
     /// Registers a metric. Returns a function that sets the series with the given label values.
@@ -66,7 +72,7 @@ impl Gauges {
 
     fn add_manager(&self, facts: &Facts) -> Result<()> {
         let (manager, status) = (&facts.local, &facts.local.status);
-        let help = "Identity of this node";
+        let help = "Identity of this node; always 1";
         let set_info = self.register("swarm_node_info", help, ["swarm_id", "node_id"])?;
         set_info([&status.cluster_id, &status.host_id], 1.0);
         self.set(
@@ -89,7 +95,7 @@ impl Gauges {
         }
         let set_expiry = self.register(
             "swarm_certificate_expiry_timestamp_seconds",
-            "End of a certificate's validity",
+            "Expiry of the `node` and `root` certificates",
             ["certificate"],
         )?;
         if let Some(validity) = manager.node_certificate {
@@ -134,7 +140,7 @@ impl Gauges {
         )?;
         self.set(
             "swarm_raft_quorum_margin",
-            "Reachable voters minus the quorum",
+            "Further managers that may fail; negative without a quorum",
             quorum.reachable as f64 - quorum.needed as f64,
         )?;
         self.set(
@@ -149,7 +155,7 @@ impl Gauges {
         )?;
         let set_lag = self.register(
             "swarm_raft_follower_lag_entries",
-            "Committed entries that a follower lacks",
+            "Committed entries that a follower lacks (leader)",
             ["node_id", "node"],
         )?;
         for member in status.members.iter().filter(|member| !member.leader) {
@@ -167,7 +173,8 @@ impl Gauges {
             let name = format!("swarm_manager_{table}s_total");
             self.set(&name, &format!("Number of {table}s"), *count as f64)?;
         }
-        let set_nodes = self.register("swarm_manager_nodes", "Number of nodes", ["state"])?;
+        let help = "Number of nodes; a paired host counts twice";
+        let set_nodes = self.register("swarm_manager_nodes", help, ["state"])?;
         for state in [
             State::Unknown,
             State::Down,
@@ -182,14 +189,15 @@ impl Gauges {
             let count = workload.tasks.observed(state);
             set_tasks([&state.as_str_name().to_lowercase()], count as f64);
         }
-        let help = "Tasks that wait for the allocator or the scheduler";
-        let set_pending = self.register("swarm_manager_pending_tasks", help, ["reason"])?;
+        let reasons = Vec::from_iter(pending_reasons()).join("`, `");
+        let help = format!("Tasks that wait for the allocator or the scheduler: `{reasons}`");
+        let set_pending = self.register("swarm_manager_pending_tasks", &help, ["reason"])?;
         for reason in pending_reasons() {
             let services = workload.services.values();
             let counts = services.filter_map(|service| Some(service.pending.get(reason)?.count));
             set_pending([reason], counts.sum::<u64>() as f64);
         }
-        let help = "Scheduled jobs whose last run failed or was missed";
+        let help = "Scheduled jobs whose last run `failed` or was `missed`";
         let set_jobs = self.register("swarm_manager_failing_jobs", help, ["reason"])?;
         let states = workload.services.values().map(|service| &service.schedule);
         let failed = states.clone().filter(|state| !state.failure.is_empty());
@@ -200,7 +208,7 @@ impl Gauges {
     }
 
     fn add_addresses(&self, facts: &Facts) -> Result<()> {
-        let help = "IPv4 addresses of a network";
+        let help = "IPv4 addresses of a network that are `used` and `free` (leader)";
         let set_addresses = self.register("swarm_network_addresses", help, ["network", "state"])?;
         for network in &facts.local.networks {
             set_addresses([&network.name, "used"], network.used as f64);
@@ -254,7 +262,7 @@ impl Gauges {
         }
         self.set(
             "swarm_dispatcher_sessions",
-            "Nodes with a session",
+            "Nodes with a session (leader)",
             dispatcher.registered_count().unwrap_or(0) as f64,
         )
     }

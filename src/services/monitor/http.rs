@@ -35,10 +35,10 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval between walks of the state directory.
 const DISK_USAGE_INTERVAL: Duration = Duration::from_secs(60);
 
-static STATE_BYTES: LazyLock<Option<IntGauge>> = LazyLock::new(|| {
+pub(super) static STATE_BYTES: LazyLock<Option<IntGauge>> = LazyLock::new(|| {
     registered(prometheus::register_int_gauge!(
         "swarm_manager_state_bytes",
-        "Disk usage of the state directory: raft log and database"
+        "Disk usage of the state directory, measured once a minute"
     ))
 });
 

@@ -3,77 +3,146 @@
 use strum_macros::IntoStaticStr;
 
 /// A kind of finding. Kinds whose causes have different remedies may share the name of a check.
+///
+/// A variant's doc is its row in `docs/reference/findings.md`: the severity, then the condition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr)]
-#[cfg_attr(test, derive(strum_macros::EnumIter))]
+#[cfg_attr(test, derive(strum_macros::EnumIter, strum_macros::EnumMessage))]
 #[strum(serialize_all = "snake_case")]
 pub(super) enum Kind {
+    /// Critical. No leader, and too few managers are reachable or 30 s have passed.
     QuorumLost,
+    /// Critical. A manager of this cluster runs in another recovery epoch.
     SplitBrain,
+    /// Critical. This manager is fenced, because another one was recovered or its fence file is
+    /// damaged.
     #[strum(serialize = "split_brain")]
     Fenced,
+    /// Critical. A forced recovery has left another manager behind.
     #[strum(serialize = "split_brain")]
     PeerLeftBehind,
+    /// Critical. The last consistency check found different data.
     StateDiverged,
+    /// Critical. This manager waits for its unlock key.
     ManagerLocked,
+    /// Warning. A voter is down or cut off.
     ManagerUnreachable,
+    /// Warning. Another manager waits for its unlock key.
     #[strum(serialize = "manager_unreachable")]
     PeerLocked,
+    /// Warning. A manager waits for disk space.
     #[strum(serialize = "manager_unhealthy")]
     DiskFull,
+    /// Warning. A manager reports a fault of its disk or data.
     #[strum(serialize = "manager_unhealthy")]
     StorageFault,
+    /// Warning. TLS with a manager fails, because a certificate has expired or predates a root CA
+    /// rotation.
     #[strum(serialize = "manager_unhealthy")]
     Untrusted,
+    /// Warning. A demotion waits, because the remaining managers would have no quorum.
     #[strum(serialize = "manager_unhealthy")]
     DemotionDeferred,
+    /// Warning. The managers have different values of `raft-tick`.
     #[strum(serialize = "manager_unhealthy")]
     TicksDiffer,
+    /// Critical. A component of a manager is stalled.
     #[strum(serialize = "manager_unhealthy")]
     ComponentStalled,
+    /// Warning. A manager has dropped a corrupt, already applied entry from its raft log.
     #[strum(serialize = "manager_unhealthy")]
     LogRepaired,
+    /// Critical. This manager cannot read its store.
     #[strum(serialize = "manager_unhealthy")]
     StoreUnreadable,
+    /// Warning. A voter lacks more than 5,000 entries.
     FollowerLag,
+    /// Warning, or critical below 256 MiB. Less than 1 GiB is free.
     LowDisk,
+    /// Warning. The last attempt, or its `--backup-command`, failed.
     BackupFailed,
+    /// Warning. No scheduled backup succeeded for two intervals (at least 10 minutes), or the last
+    /// backup predates the root CA or unlock key.
     BackupStale,
+    /// Warning. Autolock is on, but an earlier backup on a manager needs no key or passphrase.
+    /// Covers the directories that the manager has written to, and `/var/backups/swarmd`.
     BackupUnprotected,
+    /// Warning, or critical at a fifth of that. A manager's certificate has less than 15% of its
+    /// lifetime, and 90 days, left. Workers' certificates are not checked.
     CertificateExpiring,
+    /// Warning, or critical at a fifth of that. The root certificate has less than 15% of its
+    /// lifetime, and 90 days, left.
     #[strum(serialize = "certificate_expiring")]
     RootExpiring,
+    /// Warning. The last [notification](../monitoring.md#notifications) to a receiver failed, or
+    /// only other managers have a receiver.
     NotifyFailed,
+    /// Critical. A manager's Engine is stopped, cannot join, or knows only a former port.
     PairingFailed,
+    /// Warning. A paired Engine has authorization plugins, which do not see swarm commands.
     PluginBypassed,
+    /// Warning. A manager lacks the driver of a cluster volume or of a secret.
     PluginMissing,
+    /// Warning. A container on a manager, other than a job's, mounts a former Docker socket.
     StaleSocket,
+    /// Note. Services mount the full Docker socket instead of [`view`](../access.md).
     DockerSocket,
+    /// Warning. A node is down and not drained.
     NodeDown,
+    /// Warning. The Engine of a reachable manager is down and not drained.
     #[strum(serialize = "node_down")]
     EngineDown,
+    /// Warning. A former manager has not rejoined.
     #[strum(serialize = "node_down")]
     FormerManagerDown,
+    /// Warning. A ready node has not accepted an assigned task for 2 minutes.
     NodeStuck,
+    /// Warning. A second host with the identity of a node has called within the last minute.
     NodeCopied,
+    /// Warning. Running tasks share an address, as Docker's manager may leave them.
     AddressConflict,
+    /// Warning. 90% of a network or of the default address pool is in use.
     AddressesLow,
+    /// Critical. A task cannot get an address.
     SubnetExhausted,
+    /// Warning. A task has been pending for 30 s.
     TasksPending,
+    /// Critical. A task waits for the node that has its
+    /// [local volume](../volumes.md#local-volumes).
     VolumeUnavailable,
+    /// Critical, or a warning for 5 minutes while the volume may be moving. A task waits for a
+    /// [cluster volume](../volumes.md#cluster-volumes).
     #[strum(serialize = "volume_unavailable")]
     ClusterVolumeUnavailable,
+    /// Warning. The last call to create, attach, detach or delete a cluster volume has failed.
     VolumeFailed,
+    /// Warning. A cluster volume from Docker's manager has scope `multi` with sharing `none`.
     VolumeInvalid,
+    /// Critical. A task has moved away from its data, and no constraint asked for that.
     VolumeLeftBehind,
+    /// Warning. A scheduled job is constrained to another node than the data that it mounts, or a
+    /// service reads a volume that is written on another node. If that is intended, give it or the
+    /// writer the volume affinity `none`.
     VolumeMissed,
+    /// Warning. A stateful service updates start-first.
     VolumeShared,
+    /// Warning. There are stateful services, and the cluster has no default affinity.
     VolumeUnprotected,
+    /// Warning. There are stateful services, and a manager is an Engine or of an older release.
     #[strum(serialize = "volume_unprotected")]
     OlderManager,
+    /// Warning. A slot's tasks exited three times in a row, and the current one has not run for
+    /// five minutes. A service that exits with code 0 and has a restart delay of a minute or more
+    /// counts as periodic instead.
     CrashLoop,
+    /// Warning. The restart policy leaves a failed task of a service or job down, and the service
+    /// has not changed for 30 s.
     RestartsExhausted,
+    /// Warning. An update is paused, or a new task is pending for 30 s or starting for five
+    /// minutes.
     UpdateBlocked,
+    /// Warning. The last run of a [scheduled job](../stacks.md#scheduled-jobs) failed.
     JobFailed,
+    /// Warning. A scheduled time got no run, and no later run has ended since.
     JobMissed,
 }
 
@@ -86,9 +155,10 @@ impl Kind {
 
 #[cfg(test)]
 mod tests {
-    use strum::IntoEnumIterator as _;
+    use strum::{EnumMessage as _, IntoEnumIterator as _};
 
     use super::Kind;
+    use crate::reference;
     use Trial::{NoCommand, Run};
 
     /// The evidence that the first remedy of a finding works.
@@ -182,13 +252,27 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_has_a_trial_an_alert_and_documentation() {
+    fn reference_is_current() {
+        let mut kinds = Vec::from_iter(Kind::iter());
+        kinds.sort_by_key(|kind| kind.check());
+        let rows = kinds.into_iter().map(|kind| {
+            let doc = kind.get_documentation().unwrap_or_default();
+            let Some((severity, condition)) = doc.split_once('.') else {
+                panic!("{kind:?} needs a doc with its severity and condition");
+            };
+            let check = format!("`{}`", kind.check());
+            [check, condition.to_owned(), severity.to_owned()]
+        });
+        let header = ["Check", "Condition", "Severity"];
+        reference::check("findings", &reference::table(header, rows));
+    }
+
+    #[test]
+    fn every_kind_has_a_trial_and_an_alert() {
         let read = |path: &str| std::fs::read_to_string(path).unwrap();
         let alerts = read("packaging/monitoring/alerts.yml");
-        let guide = read("docs/monitoring.md");
         for kind in Kind::iter() {
             let check = kind.check();
-            assert!(guide.contains(&format!("| `{check}` |")), "{kind:?}");
             let has_alert = alerts.contains(&format!("check=\"{check}\""));
             assert!(has_alert || kind == Kind::DockerSocket, "{kind:?}");
             match trial(kind) {

@@ -23,6 +23,8 @@ mod kinds;
 pub mod notify;
 mod page;
 #[cfg(test)]
+mod reference;
+#[cfg(test)]
 mod tests;
 mod workload;
 

@@ -19,7 +19,7 @@ use crate::storage::metrics::registered;
 const HEAD_BYTES: usize = 1536;
 const TAIL_BYTES: usize = 512;
 
-pub(super) static REFUSALS: LazyLock<Option<prometheus::IntCounterVec>> = LazyLock::new(|| {
+pub(crate) static REFUSALS: LazyLock<Option<prometheus::IntCounterVec>> = LazyLock::new(|| {
     registered(prometheus::register_int_counter_vec!(
         "swarm_manager_refusals_total",
         "Calls and connections refused as invalid or over a limit",

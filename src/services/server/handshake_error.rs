@@ -13,7 +13,7 @@ use rustls::{AlertDescription, CertificateError, Error};
 
 use crate::storage::metrics::registered;
 
-pub(super) static FAILURES: LazyLock<Option<prometheus::IntCounterVec>> = LazyLock::new(|| {
+pub(crate) static FAILURES: LazyLock<Option<prometheus::IntCounterVec>> = LazyLock::new(|| {
     registered(prometheus::register_int_counter_vec!(
         "swarm_manager_join_failures_total",
         "TLS handshakes that failed certificate verification",

@@ -128,6 +128,16 @@ impl Drop for Call {
     }
 }
 
+/// Records a call of the method at `path`, so that each of its metrics has a series.
+#[cfg(test)]
+pub(crate) fn record_call(path: &str) {
+    drop(Call {
+        method: MethodMetrics::get(path).unwrap(),
+        start: Instant::now(),
+        code: Code::Ok,
+    });
+}
+
 /// A counter of gRPC messages in a byte stream. Each message is prefixed with a flag byte and a
 /// 32-bit length.
 #[derive(Default)]

@@ -15,11 +15,11 @@
 
 pub(crate) mod accept;
 pub(crate) mod control_socket;
-mod errors;
-mod handshake_error;
+pub(super) mod errors;
+pub(super) mod handshake_error;
 pub(crate) mod health;
 pub(super) mod limits;
-mod metrics;
+pub(super) mod metrics;
 pub mod proxy;
 pub(crate) mod quota;
 pub(crate) mod streaming;

@@ -508,7 +508,7 @@ fn exported_metrics_match_the_documentation() {
         wait_metric(&node, &format!("grpc_server_{name}{{{labels}}} 1\n"));
     }
     // In the documentation, † marks the metrics that are exported only once they have a value.
-    let docs = include_str!("../../../docs/monitoring.md");
+    let docs = include_str!("../../../docs/reference/metrics.md");
     let rows = docs
         .lines()
         .filter(|line| line.starts_with("| `swarm_") && !line.contains('†'));

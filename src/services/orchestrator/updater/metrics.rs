@@ -12,14 +12,14 @@ pub(crate) type Gauge = LazyLock<Option<IntGauge>>;
 pub(crate) static RUNNING: Gauge = LazyLock::new(|| {
     registered(prometheus::register_int_gauge!(
         "swarm_manager_updates_running",
-        "Service updates and rollbacks in progress"
+        "Service updates and rollbacks in progress (leader)"
     ))
 });
 
 pub(crate) static STALLED: Gauge = LazyLock::new(|| {
     registered(prometheus::register_int_gauge!(
         "swarm_manager_updates_stalled",
-        "Updates whose new tasks have not started for a minute"
+        "Updates whose new tasks have not started for a minute (leader)"
     ))
 });
 

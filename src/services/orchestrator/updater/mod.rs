@@ -24,7 +24,7 @@
 //! - A task event never causes a scan of the service's tasks.
 
 mod make_room;
-mod metrics;
+pub(crate) mod metrics;
 mod monitor;
 mod outdated;
 mod policy;
