@@ -4,6 +4,7 @@ use std::io::IsTerminal as _;
 
 use console::style;
 use serde_json::{Value, json};
+use tonic::transport::Channel;
 
 use crate::context::Context;
 use swarm_manager::api::admin::monitoring_client::MonitoringClient;
@@ -31,15 +32,29 @@ pub struct Args {
 
 /// Prints the findings. If there are any, exits with the code of the most severe one.
 pub async fn run(context: &Context, args: &Args) -> anyhow::Result<()> {
-    let mut client = MonitoringClient::new(context.channel.clone());
     if args.notify_test {
+        let mut client = MonitoringClient::new(context.channel.clone());
         client.notify_test(NotifyTestRequest {}).await?;
         eprintln!("Sent a test notification.");
         return Ok(());
     }
+    let findings = report(context.channel.clone(), context.format).await?;
+    // The manager lists critical findings first.
+    match findings.iter().find(|finding| finding.severity != "note") {
+        Some(worst) if is_critical(worst) => std::process::exit(EXIT_CRITICAL),
+        Some(_) => std::process::exit(EXIT_WARNING),
+        None if std::io::stdout().is_terminal() => eprintln!("No problems found."),
+        None => {}
+    }
+    Ok(())
+}
+
+/// Prints the findings and returns them.
+pub async fn report(channel: Channel, format: Format) -> anyhow::Result<Vec<Finding>> {
+    let mut client = MonitoringClient::new(channel);
     let response = client.diagnose(DiagnoseRequest {}).await?.into_inner();
     let findings = response.findings;
-    if context.format == Format::Json {
+    if format == Format::Json {
         print_json(&Value::from_iter(findings.iter().map(to_json)))?;
     } else {
         print_text(&findings.iter().map(to_text).collect::<Vec<_>>().join("\n"))?;
@@ -50,14 +65,7 @@ pub async fn run(context: &Context, args: &Args) -> anyhow::Result<()> {
             sanitize(name)
         );
     }
-    // The manager lists critical findings first.
-    match findings.iter().find(|finding| finding.severity != "note") {
-        Some(worst) if is_critical(worst) => std::process::exit(EXIT_CRITICAL),
-        Some(_) => std::process::exit(EXIT_WARNING),
-        None if std::io::stdout().is_terminal() => eprintln!("No problems found."),
-        None => {}
-    }
-    Ok(())
+    Ok(findings)
 }
 
 fn is_critical(finding: &Finding) -> bool {

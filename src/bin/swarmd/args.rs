@@ -242,7 +242,7 @@ pub struct NodeFlags {
     #[arg(long, requires = "force_new_cluster")]
     pub dry_run: bool,
     /// Allow Docker Engines to be managers alongside swarmd, as `swarmctl migrate` requires
-    #[arg(long)]
+    #[arg(long, env = "SWARMD_ALLOW_ENGINE_MANAGERS")]
     pub allow_engine_managers: bool,
     /// Gossip listener on port 7946, through which Engines find each other for overlay networks
     #[arg(long, value_enum, default_value_t)]

@@ -74,7 +74,8 @@ pub fn validate_flags(flags: &NodeFlags, backups: &BackupFlags) -> anyhow::Resul
         if flags.allow_engine_managers && scope.as_ref().is_some_and(|s| !s.stacks.is_empty()) {
             bail!(
                 "--listen-docker-api {address}: an Engine manager would not enforce role=deploy; \
-                 remove this listener or --allow-engine-managers"
+                 remove this listener or --allow-engine-managers, which `swarmctl migrate` sets in \
+                 /etc/swarmd/migration.env"
             );
         }
     }

@@ -21,7 +21,7 @@ use axum::extract::Request;
 use axum::response::Response;
 
 pub(super) use events::lines as event_lines;
-pub(crate) use upstream::Upstream;
+pub use upstream::Upstream;
 pub(super) use upstream::decode;
 
 use super::{Api, Result};

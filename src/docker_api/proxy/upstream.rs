@@ -26,7 +26,7 @@ const MAX_JSON_BYTES: usize = 64 << 20;
 /// The Docker Engine or the manager of this host. Each request uses a new connection, so a restart
 /// leaves no stale state. All methods fail with status 503 if the server is unreachable.
 #[derive(Clone, Debug)]
-pub(crate) struct Upstream {
+pub struct Upstream {
     name: &'static str,
     socket: PathBuf,
     /// See [`Upstream::without_starting`].
@@ -37,7 +37,7 @@ pub(crate) struct Upstream {
 
 impl Upstream {
     /// Creates a client of a Docker Engine, without connecting.
-    pub(crate) fn engine(socket: PathBuf) -> Upstream {
+    pub fn engine(socket: PathBuf) -> Upstream {
         Upstream {
             name: "the Docker Engine",
             socket,
@@ -47,7 +47,7 @@ impl Upstream {
     }
 
     /// Creates a client of a `swarmd`, without connecting.
-    pub(super) fn manager(socket: PathBuf) -> Upstream {
+    pub fn manager(socket: PathBuf) -> Upstream {
         Upstream {
             name: "swarmd",
             ..Upstream::engine(socket)
@@ -85,12 +85,12 @@ impl Upstream {
     }
 
     /// Sends a GET request and decodes the response.
-    pub(crate) async fn get(&self, uri: &str) -> Result<Value> {
+    pub async fn get(&self, uri: &str) -> Result<Value> {
         self.call(request(Method::GET, uri, Body::empty())?).await
     }
 
     /// Sends a POST request and decodes the response. An empty response is `null`.
-    pub(crate) async fn post(&self, uri: &str, body: Option<Value>) -> Result<Value> {
+    pub async fn post(&self, uri: &str, body: Option<Value>) -> Result<Value> {
         let body = body.map_or_else(Body::empty, |body| body.to_string().into());
         self.call(request(Method::POST, uri, body)?).await
     }

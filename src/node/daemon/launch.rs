@@ -155,6 +155,7 @@ impl Launch {
 
     fn use_manager(&mut self, manager: String, source: IpAddr) -> Result<()> {
         self.settings.source_addr = Some(source);
+        self.settings.cluster_port = port_to_share(&manager, source);
         self.settings.join_addr = Some(manager);
         self.silent_managers.clear();
         self.check_advertise_addr().map(drop)
@@ -242,6 +243,16 @@ impl Launch {
     }
 }
 
+/// Returns the port of `manager`, unless it runs on this host. Firewalls are open for that port, and
+/// in a migrated cluster the default one must stay free for an Engine that is promoted again.
+fn port_to_share(manager: &str, source: IpAddr) -> Option<u16> {
+    let addr = manager.parse::<SocketAddr>();
+    if source.is_loopback() || addr.is_ok_and(|addr| addr.ip() == source) {
+        return None;
+    }
+    manager.parse::<http::uri::Authority>().ok()?.port_u16()
+}
+
 fn check_data_path_addr(text: &str) -> Result<()> {
     match parse_socket_addr("DataPathAddr", text) {
         Ok(addr) if !addr.ip().is_unspecified() && !addresses::has_port(text) => Ok(()),
@@ -284,4 +295,23 @@ pub(super) async fn find_manager(managers: &[String]) -> Result<Option<(String, 
         "cannot connect to manager {}",
         failures.join("; ")
     )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn joiner_takes_the_port_of_a_manager_on_another_host() {
+        for (manager, source, port) in [
+            ("192.0.2.1:2378", "192.0.2.2", Some(2378)),
+            ("[fd00::1]:2378", "fd00::2", Some(2378)),
+            ("manager.example:2400", "192.0.2.2", Some(2400)),
+            ("192.0.2.2:2378", "192.0.2.2", None),
+            ("localhost:2378", "127.0.0.1", None),
+        ] {
+            let source = source.parse().unwrap();
+            assert_eq!(port_to_share(manager, source), port, "{manager}");
+        }
+    }
 }

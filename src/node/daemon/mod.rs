@@ -55,6 +55,7 @@ use crate::storage::dir::state_dir::StateDir;
 use crate::storage::dir::{ballast, quarantine};
 use crate::storage::recovery::OPEN_BYTES_MIN;
 use launch::Launch;
+pub use mounts::stale_containers;
 use pairing::Pairing;
 use settings::Settings;
 pub use settings::adopt_address;

@@ -17,8 +17,10 @@ use crate::storage::dir::state_dir::{FILE_MODE, StateDir, write_atomic};
 pub(crate) struct Settings {
     pub listen_addr: Option<SocketAddr>,
     pub advertise_addr: Option<String>,
-    /// The port that the workers of a restored backup know. Used unless a port is given.
-    pub restored_port: Option<u16>,
+    /// The port of the manager that this node joined through, or the one that the workers of a
+    /// restored backup know. Used unless a port is given.
+    #[serde(rename = "restored_port")]
+    pub cluster_port: Option<u16>,
     /// This host's address on the route to the manager that it joined through, or the one that the
     /// workers of a restored backup know.
     pub source_addr: Option<IpAddr>,
@@ -64,7 +66,7 @@ impl Settings {
         if listen.port() == DEFAULT_REMOTE_PORT
             && !advertise.is_some_and(|a| addresses::has_port(a))
         {
-            listen.set_port(self.restored_port.unwrap_or(DEFAULT_REMOTE_PORT));
+            listen.set_port(self.cluster_port.unwrap_or(DEFAULT_REMOTE_PORT));
         }
         self.listen_addr.unwrap_or(listen)
     }
@@ -105,7 +107,7 @@ pub fn adopt_address(dir: &Path, managers: &[SocketAddr]) -> anyhow::Result<Opti
         settings.data_path_addr = None;
     }
     settings.source_addr = local.map(SocketAddr::ip).filter(|ip| !ip.is_loopback());
-    settings.restored_port = local.or(managers.first()).map(SocketAddr::port);
+    settings.cluster_port = local.or(managers.first()).map(SocketAddr::port);
     settings.save(&dir)?;
     Ok(local.copied())
 }
@@ -123,7 +125,7 @@ mod tests {
             std::fs::write(dir.path().join("node.json"), saved).unwrap();
             let adopted = adopt_address(dir.path(), managers).unwrap();
             let settings = Settings::load(&StateDir::open(dir.path()).unwrap()).unwrap();
-            (adopted, settings.advertise_addr, settings.restored_port)
+            (adopted, settings.advertise_addr, settings.cluster_port)
         };
         assert_eq!(restore(&[own, local]), (Some(local), None, Some(2378)));
         // The address may be that of a NAT gateway.

@@ -961,7 +961,7 @@ impl Checks<'_> {
         }
         for member in &facts.raft_status().members {
             let fix = if member.engine {
-                "finish the migration with `swarmctl migrate run`"
+                "finish the migration with `swarmctl migrate`"
             } else if self.is_older_release(&member.version) {
                 "upgrade the package `swarmd` there"
             } else {

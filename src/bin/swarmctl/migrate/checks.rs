@@ -22,9 +22,8 @@ use super::drivers::DriverUse;
 use super::steps::{Direction, State, is_manager, is_swarmd, is_unreachable, raft_addr};
 
 const NAMES_SHOWN_MAX: usize = 50;
-/// The port that `docs/migration.md` recommends for `swarmd`. It is checked for conflicts until a
-/// `swarmd` manager has joined and its real port is known.
-const ASSUMED_SWARMD_PORT: u16 = 2378;
+/// The port of the first `swarmd` of a migration, unless `--port` names another.
+const FIRST_SWARMD_PORT: u16 = 2378;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -76,9 +75,27 @@ pub struct Inventory {
     pub tcp_listeners: Vec<String>,
     /// The IDs of all nodes whose certificates `swarmd` rejects; `None` if they were not listed.
     pub removed_nodes: Option<Vec<String>>,
+    /// The value of `--port`.
+    pub requested_port: Option<u16>,
+    /// The address for this host's `swarmd`, with the error, if it cannot listen there.
+    pub taken_addr: Option<String>,
+    /// The addresses of `swarmd` managers to which this host cannot connect, with the errors.
+    pub closed_addrs: Vec<String>,
 }
 
 impl Inventory {
+    /// Returns the port for the next `swarmd`: by default, that of the others.
+    pub fn swarmd_port(&self, state: &State) -> u16 {
+        let existing = state.swarmd_managers().find_map(raft_addr);
+        let port = self.requested_port.or(existing.map(|addr| addr.port()));
+        port.unwrap_or(FIRST_SWARMD_PORT)
+    }
+
+    /// Returns the stateful services for which no volume affinity has been chosen.
+    pub fn services_without_affinity(&self) -> Vec<String> {
+        self.service_names(|service| lacks_setting(service, &self.cluster))
+    }
+
     fn service_names(&self, matches: impl Fn(&Service) -> bool) -> Vec<String> {
         let services = self.services.iter().filter(|service| matches(service));
         services
@@ -140,22 +157,10 @@ pub fn check(direction: Direction, state: &State, inventory: &Inventory) -> Vec<
         rotation.map(|_| inventory.cluster.id.clone()),
         "Wait for it to finish.",
     );
-    let members = state.local_status.iter().flat_map(|status| &status.members);
-    findings.add(
-        Severity::Blocker,
-        "swarmd does not allow Engine managers",
-        members
-            .filter(|member| member.reachable && !member.engine && !member.allows_engine_managers)
-            .map(|member| member.addr.clone()),
-        "Restart it with --allow-engine-managers.",
-    );
     findings.add(
         Severity::Note,
         "services mount the Docker socket",
-        inventory.service_names(|service| {
-            let mut mounts = service.spec().task().container().mounts.iter();
-            mounts.any(|mount| mount.source.ends_with("/docker.sock"))
-        }),
+        inventory.service_names(mounts_socket),
         "Their tasks on managers must restart after the socket has moved.",
     );
     match direction {
@@ -168,7 +173,32 @@ pub fn check(direction: Direction, state: &State, inventory: &Inventory) -> Vec<
     findings.0
 }
 
+/// Returns the blocker that `swarmctl migrate --revert` resolves by itself, and `check` omits.
+pub fn check_engines_allowed(state: &State) -> Vec<Finding> {
+    let mut findings = Findings::default();
+    let members = state.members_rejecting_engines();
+    findings.add(
+        Severity::Blocker,
+        "swarmd does not allow Engine managers",
+        members.map(|member| member.addr.clone()),
+        "Restart it with --allow-engine-managers, as `swarmctl migrate --revert` does.",
+    );
+    findings.0
+}
+
 fn check_to_swarmd(findings: &mut Findings, state: &State, inventory: &Inventory) {
+    findings.add(
+        Severity::Blocker,
+        "swarmd cannot listen on",
+        inventory.taken_addr.clone(),
+        "Stop the program that has this port, or choose another with --port.",
+    );
+    findings.add(
+        Severity::Blocker,
+        "this host cannot connect to the swarmd at",
+        inventory.closed_addrs.clone(),
+        "Open this TCP port wherever port 2377 is open.",
+    );
     findings.add(
         Severity::Blocker,
         "FIPS mode is mandatory in cluster",
@@ -217,12 +247,20 @@ fn check_to_swarmd(findings: &mut Findings, state: &State, inventory: &Inventory
     findings.add(
         Severity::Note,
         "services have data on one node, and start empty on another if it is down",
-        inventory.service_names(|service| lacks_setting(service, &inventory.cluster)),
-        "To have them wait instead, run `swarmctl cluster update --volume-affinity require` after \
-         the migration.",
+        inventory.services_without_affinity(),
+        "With the volume affinity `require` they wait instead. `swarmctl migrate` asks for it; \
+         later, run `swarmctl cluster update --volume-affinity require`.",
     );
     let managers = node_names(state, is_manager);
     let has_no_margin = managers.len() < 3;
+    let encryption = inventory.cluster.spec().encryption_config.as_ref();
+    let is_autolocked = encryption.is_some_and(|config| config.auto_lock_managers);
+    findings.add(
+        Severity::Risk,
+        "with autolock, Docker could not recover from the loss of the swarmd beside the only manager",
+        managers.first().filter(|_| is_autolocked && managers.len() == 1).cloned(),
+        "Run `docker swarm update --autolock=false`, and turn it on again after the migration.",
+    );
     findings.add(
         Severity::Note,
         "there is no quorum margin, because the only managers are",
@@ -234,11 +272,11 @@ fn check_to_swarmd(findings: &mut Findings, state: &State, inventory: &Inventory
         Severity::Blocker,
         "services publish the port of a swarmd",
         inventory.service_names(|service| {
-            let assumed = addrs.is_empty().then_some(ASSUMED_SWARMD_PORT);
-            let mut ports = addrs.iter().map(SocketAddr::port).chain(assumed);
+            let next = inventory.swarmd_port(state);
+            let mut ports = addrs.iter().map(SocketAddr::port).chain([next]);
             ports.any(|port| publishes_port(service, port))
         }),
-        "Move swarmd or the services to another port.",
+        "Move the services to another port, or choose one for swarmd with --port.",
     );
     findings.add(
         Severity::Note,
@@ -420,6 +458,11 @@ fn stranded_engines(state: &State) -> Vec<String> {
 fn node_names(state: &State, matches: impl Fn(&Node) -> bool) -> Vec<String> {
     let nodes = state.nodes.iter().filter(|node| matches(node));
     nodes.map(node_name).collect()
+}
+
+pub fn mounts_socket(service: &Service) -> bool {
+    let mut mounts = service.spec().task().container().mounts.iter();
+    mounts.any(|mount| mount.source.ends_with("/docker.sock"))
 }
 
 fn publishes_port(service: &Service, port: u16) -> bool {

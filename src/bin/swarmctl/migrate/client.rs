@@ -11,12 +11,15 @@ use swarm_manager::api::admin::{
     DemoteEnginesRequest, FindUnknownFieldsRequest, ListLoginsRequest, ListRemovedNodesRequest,
     PromoteEnginesRequest, RequestLeadershipRequest, StatusRequest,
 };
+use swarm_manager::api::labels::AFFINITY_LABEL;
 use swarm_manager::api::naming::{is_desired_manager, node_name};
+use swarm_manager::api::task::is_job;
 use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::{
-    ListClustersRequest, ListNetworksRequest, ListNodesRequest, ListSecretsRequest,
-    ListServicesRequest, ListVolumesRequest, Node, NodeRole, UpdateNodeRequest,
+    Cluster, ListClustersRequest, ListNetworksRequest, ListNodesRequest, ListSecretsRequest,
+    ListServicesRequest, ListTasksRequest, ListVolumesRequest, Node, NodeRole, RemoveNodeRequest,
+    Service, UpdateClusterRequest, UpdateNodeRequest, UpdateServiceRequest,
 };
 use swarm_manager::api::unknown::UnknownFields;
 use swarm_manager::cli::connect::{control_socket, engine_control_socket};
@@ -24,10 +27,12 @@ use swarm_manager::node::daemon::engine_config::{EngineConfig, flag_values};
 use tonic::transport::Channel;
 use tonic::{Code, Request};
 
-use super::checks::Inventory;
+use super::checks::{Inventory, mounts_socket};
 use super::drivers::DriverUse;
+use super::plan::SocketUsers;
 use super::steps::{Direction, State, Step};
 use crate::context::RESPONSE_BYTES_MAX;
+use crate::resolve::service_filter;
 
 /// Any list response of the Control API, with its objects still encoded.
 #[derive(prost::Message)]
@@ -44,22 +49,34 @@ pub struct Client {
 
 impl Client {
     pub async fn connect(swarmd_socket: &Path, engine_socket: &Path) -> anyhow::Result<Client> {
-        let (channel, is_swarmd) = match control_socket(swarmd_socket).await {
-            Ok(channel) => (Ok(channel), true),
-            Err(_) => (engine_control_socket(engine_socket).await, false),
-        };
-        let channel = channel.with_context(|| {
-            format!(
-                "cannot reach swarmd at {} or a Docker Engine manager; run this as root on a \
+        if let Ok(channel) = control_socket(swarmd_socket).await {
+            return Ok(Client {
+                channel,
+                is_swarmd: true,
+                engine_socket: engine_socket.to_owned(),
+            });
+        }
+        Client::connect_engine(engine_socket)
+            .await
+            .with_context(|| {
+                format!(
+                    "cannot reach swarmd at {} or a Docker Engine manager; run this as root on a \
                  manager",
-                swarmd_socket.display()
-            )
-        })?;
+                    swarmd_socket.display()
+                )
+            })
+    }
+
+    pub async fn connect_engine(engine_socket: &Path) -> anyhow::Result<Client> {
         Ok(Client {
-            channel,
-            is_swarmd,
+            channel: engine_control_socket(engine_socket).await?,
+            is_swarmd: false,
             engine_socket: engine_socket.to_owned(),
         })
+    }
+
+    pub fn channel(&self) -> Channel {
+        self.channel.clone()
     }
 
     pub fn admin(&self) -> AdminClient<Channel> {
@@ -90,11 +107,72 @@ impl Client {
         })
     }
 
+    pub async fn cluster(&self) -> anyhow::Result<Cluster> {
+        let request = ListClustersRequest::default();
+        let mut response = self.control().list_clusters(request).await?.into_inner();
+        Ok(response.clusters.pop().unwrap_or_default())
+    }
+
+    pub async fn socket_users(&self) -> anyhow::Result<SocketUsers> {
+        let mut control = self.control();
+        let request = ListServicesRequest::default();
+        let mut services = control.list_services(request).await?.into_inner().services;
+        // A job ends by itself, and an update would run it again.
+        services.retain(|service| mounts_socket(service) && !is_job(service));
+        if services.is_empty() {
+            return Ok(SocketUsers::default());
+        }
+        let ids = services.iter().map(|service| service.id.clone());
+        let request = ListTasksRequest {
+            filters: Some(service_filter(ids)),
+        };
+        let tasks = control.list_tasks(request).await?.into_inner().tasks;
+        Ok(SocketUsers { services, tasks })
+    }
+
+    /// Starts a rolling update that replaces all tasks of a service.
+    pub async fn force_update(&self, service: &Service) -> anyhow::Result<()> {
+        let mut spec = service.spec().clone();
+        let task = spec.task.get_or_insert_default();
+        task.force_update = task.force_update.wrapping_add(1);
+        let request = UpdateServiceRequest {
+            service_id: service.id.clone(),
+            service_version: service.meta().version,
+            spec: Some(spec),
+            ..Default::default()
+        };
+        self.control().update_service(request).await?;
+        Ok(())
+    }
+
+    /// Sets the cluster's volume affinity. An Engine leader stores the label without acting on it.
+    pub async fn set_affinity(&self, affinity: &str) -> anyhow::Result<()> {
+        let cluster = self.cluster().await?;
+        let mut spec = cluster.spec().clone();
+        let labels = &mut spec.annotations.get_or_insert_default().labels;
+        labels.insert(AFFINITY_LABEL.to_owned(), affinity.to_owned());
+        let request = UpdateClusterRequest {
+            cluster_version: cluster.meta().version,
+            cluster_id: cluster.id,
+            spec: Some(spec),
+            rotation: Some(Default::default()),
+        };
+        self.control().update_cluster(request).await?;
+        Ok(())
+    }
+
+    /// Removes a node, even if it is not marked as down. The leader refuses that for a raft member.
+    pub async fn remove_node(&self, id: &str) -> anyhow::Result<()> {
+        let request = RemoveNodeRequest {
+            node_id: id.to_owned(),
+            force: true,
+        };
+        self.control().remove_node(request).await?;
+        Ok(())
+    }
+
     pub async fn inventory(&self, direction: Direction) -> anyhow::Result<Inventory> {
         let mut control = self.control();
-        let clusters = control
-            .list_clusters(ListClustersRequest::default())
-            .await?;
         let services = control
             .list_services(ListServicesRequest::default())
             .await?;
@@ -108,7 +186,7 @@ impl Client {
             response => response?.into_inner().volumes,
         };
         Ok(Inventory {
-            cluster: clusters.into_inner().clusters.pop().unwrap_or_default(),
+            cluster: self.cluster().await?,
             services: services.into_inner().services,
             networks: networks.into_inner().networks,
             driver_uses: DriverUse::list(&volumes, &secrets.into_inner().secrets),
@@ -126,6 +204,7 @@ impl Client {
                 Direction::ToSwarmd => Vec::new(),
                 Direction::ToEngines => self.logins().await?,
             },
+            ..Inventory::default()
         })
     }
 
@@ -202,7 +281,7 @@ impl Client {
                 self.migration()?.promote_engines(request).await?;
             }
             Step::DemoteSwarmd { id, .. } => {
-                let node = state.nodes.iter().find(|node| node.id == *id);
+                let node = state.node(id);
                 if let Some(node) = node.filter(|node| is_desired_manager(node)) {
                     self.demote_and_drain(node.clone()).await?;
                 }

@@ -2,11 +2,17 @@
 //!
 //! No progress is stored. Each iteration reads the cluster, derives the remaining steps and works
 //! on the first, so the command can be interrupted and repeated on any manager.
+//!
+//! The subcommands change only the cluster ([`steps`]). Without one, the command also changes this
+//! host ([`plan`], [`switch`]), which must run the package under systemd.
 
 mod checks;
 mod client;
 mod drivers;
+mod host;
+mod plan;
 mod steps;
+mod switch;
 #[cfg(test)]
 mod tests;
 
@@ -29,10 +35,13 @@ use steps::{Direction, RiskPolicy, State, Step};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The time after which a step reports what it is waiting for.
 const REPORT_WAIT_AFTER: Duration = Duration::from_secs(5);
+/// The default time limit of a step.
+const STEP_TIMEOUT: &str = "2m";
 /// Maximum leadership transfers per run, so that runs on two hosts cannot compete forever.
 const TRANSFERS_MAX: u32 = 2;
 
 #[derive(clap::Args)]
+#[command(args_conflicts_with_subcommands = true, after_help = switch::HELP)]
 pub struct Args {
     /// Control socket of this host's Docker Engine, used while swarmd is not a manager
     #[arg(
@@ -42,8 +51,10 @@ pub struct Args {
         default_value = "/var/run/docker/swarm/control.sock"
     )]
     engine_control_socket: PathBuf,
+    #[command(flatten)]
+    switch: switch::SwitchArgs,
     #[command(subcommand)]
-    command: Command,
+    command: Option<Command>,
 }
 
 #[derive(Subcommand)]
@@ -77,22 +88,15 @@ struct RunArgs {
     #[arg(long)]
     force: bool,
     /// Time limit for each step
-    #[arg(long, default_value = "2m")]
+    #[arg(long, default_value = STEP_TIMEOUT)]
     timeout: humantime::Duration,
 }
 
-impl RunArgs {
-    fn risk_policy(&self) -> RiskPolicy {
-        if self.force {
-            RiskPolicy::Accept
-        } else {
-            RiskPolicy::Reject
-        }
-    }
-}
-
 pub async fn run(socket: &Path, format: Format, args: &Args) -> anyhow::Result<()> {
-    let direction = match args.command {
+    let Some(command) = &args.command else {
+        return switch::run(socket, &args.engine_control_socket, &args.switch).await;
+    };
+    let direction = match command {
         Command::Plan { revert: false } | Command::Run(_) => Direction::ToSwarmd,
         Command::Plan { revert: true } | Command::Revert(_) => Direction::ToEngines,
     };
@@ -103,19 +107,20 @@ pub async fn run(socket: &Path, format: Format, args: &Args) -> anyhow::Result<(
     };
     let (client, state) = migration.read_state().await?;
     let steps = state.steps(direction);
-    let findings = if steps.is_empty() {
-        Vec::new()
-    } else {
-        checks::check(direction, &state, &client.inventory(direction).await?)
-    };
-    let (Command::Run(args) | Command::Revert(args)) = &args.command else {
+    let mut findings = Vec::new();
+    if !steps.is_empty() {
+        let inventory = client.inventory(direction).await?;
+        findings.extend(checks::check_engines_allowed(&state));
+        findings.extend(checks::check(direction, &state, &inventory));
+    }
+    let (Command::Run(args) | Command::Revert(args)) = command else {
         print_plan(format, direction, &steps, &findings)?;
         return ensure_unblocked(&findings, RiskPolicy::Reject);
     };
     for finding in &findings {
         eprintln!("{finding}");
     }
-    ensure_unblocked(&findings, args.risk_policy())?;
+    ensure_unblocked(&findings, RiskPolicy::new(args.force))?;
     if let Some(step @ Step::StartSwarmd(_)) = steps.first()
         && !args.force
     {
@@ -124,10 +129,8 @@ pub async fn run(socket: &Path, format: Format, args: &Args) -> anyhow::Result<(
     // Only a `swarmd` manager can take the backup. One that is being demoted does not count,
     // because it could stop midway.
     if !steps.is_empty() && state.local_swarmd_is_manager() {
-        let schedule = state.local_status.and_then(|status| status.backups);
-        let has_default_dir = schedule.is_some_and(|schedule| !schedule.directory.is_empty());
         ensure!(
-            args.backup_dir.is_some() || has_default_dir,
+            args.backup_dir.is_some() || state.has_backup_dir(),
             "cannot take a backup: pass --backup-dir"
         );
         print_text("==> take a backup\n")?;
@@ -140,10 +143,10 @@ pub async fn run(socket: &Path, format: Format, args: &Args) -> anyhow::Result<(
 fn print_plan(
     format: Format,
     direction: Direction,
-    steps: &[Step],
+    steps: &[impl ToString],
     findings: &[Finding],
 ) -> anyhow::Result<()> {
-    let steps: Vec<String> = steps.iter().map(Step::to_string).collect();
+    let steps: Vec<String> = steps.iter().map(ToString::to_string).collect();
     if format == Format::Json {
         return print_json(&serde_json::json!({ "steps": steps, "findings": findings }));
     }
@@ -167,6 +170,31 @@ fn ensure_unblocked(findings: &[Finding], risks: RiskPolicy) -> anyhow::Result<(
     }
 }
 
+/// Repeats `attempt` until it succeeds. Reports its errors as the reasons for the wait.
+async fn poll<T>(
+    timeout: Duration,
+    mut attempt: impl AsyncFnMut() -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
+    let started = Instant::now();
+    let mut last_reason = String::new();
+    loop {
+        let result = tokio::time::timeout(timeout, attempt()).await;
+        let reason = match result.context("the manager does not respond") {
+            Ok(Ok(value)) => return Ok(value),
+            Ok(Err(error)) | Err(error) => error_line(&error),
+        };
+        ensure!(
+            started.elapsed() < timeout,
+            "timed out: {reason}; repeat the command to continue"
+        );
+        if started.elapsed() > REPORT_WAIT_AFTER && reason != last_reason {
+            eprintln!("waiting: {reason}");
+            last_reason = reason;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
 struct Migration<'a> {
     socket: &'a Path,
     engine_socket: &'a Path,
@@ -185,7 +213,8 @@ impl Migration<'_> {
     /// Performs the remaining steps, or only the first with `--step`.
     async fn run_steps(&self, args: &RunArgs) -> anyhow::Result<()> {
         let (mut current, mut transfers) = (None, 0);
-        while let Some(next) = self.complete_step(current.as_ref(), args).await? {
+        let (risks, timeout) = (RiskPolicy::new(args.force), *args.timeout);
+        while let Some(next) = self.complete_step(current.as_ref(), risks, timeout).await? {
             if args.step && current.is_some() {
                 return print_text(&format!("Next step: {next}.\n"));
             }
@@ -205,28 +234,18 @@ impl Migration<'_> {
     async fn complete_step(
         &self,
         step: Option<&Step>,
-        args: &RunArgs,
+        risks: RiskPolicy,
+        timeout: Duration,
     ) -> anyhow::Result<Option<Step>> {
-        let (started, timeout) = (Instant::now(), *args.timeout);
-        let mut last_reason = String::new();
-        loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            let attempt =
-                tokio::time::timeout(timeout, self.perform_if_next(step, args.risk_policy())).await;
-            let reason = match attempt.context("the manager does not respond") {
-                Ok(Ok(next)) if next.as_ref() != step || next.is_none() => return Ok(next),
-                Ok(Ok(_)) => step.map_or("", Step::delay_reason).to_owned(),
-                Ok(Err(error)) | Err(error) => error_line(&error),
-            };
-            ensure!(
-                started.elapsed() < timeout,
-                "timed out: {reason}; repeat the command to continue"
-            );
-            if started.elapsed() > REPORT_WAIT_AFTER && reason != last_reason {
-                eprintln!("waiting: {reason}");
-                last_reason = reason;
+        tokio::time::sleep(POLL_INTERVAL).await;
+        poll(timeout, async || {
+            let next = self.perform_if_next(step, risks).await?;
+            match step {
+                Some(step) if next.as_ref() == Some(step) => bail!(step.delay_reason()),
+                _ => Ok(next),
             }
-        }
+        })
+        .await
     }
 
     /// Returns the first remaining step. If that is still `expected`, also performs it. With

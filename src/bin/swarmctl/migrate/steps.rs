@@ -5,7 +5,7 @@ use std::fmt;
 use std::net::SocketAddr;
 
 use anyhow::{bail, ensure};
-use swarm_manager::api::admin::StatusResponse;
+use swarm_manager::api::admin::{MemberStatus, StatusResponse};
 use swarm_manager::api::naming::{is_desired_manager, is_docker_engine, node_name};
 use swarm_manager::api::pair;
 use swarm_manager::api::types::raft_member_status::Reachability;
@@ -19,6 +19,16 @@ const LAG_MAX: u64 = 100;
 pub enum RiskPolicy {
     Reject,
     Accept,
+}
+
+impl RiskPolicy {
+    pub fn new(force: bool) -> RiskPolicy {
+        if force {
+            RiskPolicy::Accept
+        } else {
+            RiskPolicy::Reject
+        }
+    }
 }
 
 /// The kind of manager that a migration ends with.
@@ -39,9 +49,9 @@ impl Direction {
 }
 
 /// One step, with the names of the nodes that it concerns.
-#[derive(Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum Step {
-    /// Start a `swarmd` manager on the host of this Engine. The operator must do this by hand.
+    /// Start a `swarmd` manager on the host of this Engine, which only a command there can do.
     StartSwarmd(String),
     TakeLeadership,
     AwaitPairs,
@@ -105,14 +115,13 @@ impl State {
         let mut steps = Vec::new();
         let engines: Vec<_> = self.engine_managers().map(node_name).collect();
         if !engines.is_empty() {
-            let (with_swarmd, without_swarmd): (Vec<_>, Vec<_>) = self
-                .engine_managers()
-                .filter(|engine| !self.is_paired_with_manager(engine))
-                .partition(|engine| self.has_swarmd_on_host(engine));
-            let hosts = without_swarmd.into_iter().map(node_name);
+            let is_pair_pending = self.engine_managers().any(|engine| {
+                !self.is_paired_with_manager(engine) && self.has_swarmd_on_host(engine)
+            });
+            let hosts = self.engines_without_swarmd().map(node_name);
             steps.extend(hosts.map(Step::StartSwarmd));
             steps.extend(self.leadership_step());
-            steps.extend((!with_swarmd.is_empty()).then_some(Step::AwaitPairs));
+            steps.extend(is_pair_pending.then_some(Step::AwaitPairs));
             steps.push(Step::DemoteEngines(engines));
         }
         let has_manager_certificate = |node: &Node| {
@@ -177,7 +186,11 @@ impl State {
     /// latter, so it is checked only if this host's `swarmd` leads.
     pub fn ensure_managers_healthy(&self) -> anyhow::Result<()> {
         if let Some(node) = self.nodes.iter().find(|node| is_unreachable(node)) {
-            bail!("manager {} is unreachable", node_name(node));
+            bail!(
+                "manager {} is unreachable; check that it runs and that {} is open to the others",
+                node_name(node),
+                node.manager_status.as_ref().map_or("", |it| &it.addr)
+            );
         }
         if let Some(leader) = self.local_status.as_ref().filter(|status| status.is_leader) {
             for member in &leader.members {
@@ -195,6 +208,23 @@ impl State {
         self.nodes
             .iter()
             .filter(|node| is_manager(node) && is_docker_engine(node))
+    }
+
+    /// Returns the Engine managers whose host has no `swarmd` manager yet.
+    pub fn engines_without_swarmd(&self) -> impl Iterator<Item = &Node> {
+        self.engine_managers().filter(|engine| {
+            !self.is_paired_with_manager(engine) && !self.has_swarmd_on_host(engine)
+        })
+    }
+
+    /// Returns the raft members that run `swarmd` without `--allow-engine-managers`.
+    pub fn members_rejecting_engines(&self) -> impl Iterator<Item = &MemberStatus> {
+        let members = self.local_status.iter().flat_map(|status| &status.members);
+        members.filter(|each| each.reachable && !each.engine && !each.allows_engine_managers)
+    }
+
+    pub fn node(&self, id: &str) -> Option<&Node> {
+        self.nodes.iter().find(|node| node.id == id)
     }
 
     pub fn swarmd_managers(&self) -> impl Iterator<Item = &Node> {
@@ -215,6 +245,12 @@ impl State {
         self.nodes
             .iter()
             .any(|node| self.is_local(node) && is_desired_manager(node))
+    }
+
+    /// Returns whether this host's `swarmd` has a `--backup-dir`.
+    pub fn has_backup_dir(&self) -> bool {
+        let mut schedule = self.local_status.iter().flat_map(|status| &status.backups);
+        schedule.any(|schedule| !schedule.directory.is_empty())
     }
 
     fn is_local(&self, node: &Node) -> bool {
@@ -240,7 +276,7 @@ impl State {
 
     /// Returns whether a `swarmd` manager has the Engine's IP address. The two are then expected to
     /// pair, but pairs are recorded only once a `swarmd` is the leader.
-    fn has_swarmd_on_host(&self, engine: &Node) -> bool {
+    pub fn has_swarmd_on_host(&self, engine: &Node) -> bool {
         raft_addr(engine).is_some_and(|engine| {
             self.swarmd_managers()
                 .filter_map(raft_addr)

@@ -10,6 +10,7 @@ use swarm_manager::services::plugins::PluginType;
 use super::checks::{Inventory, check};
 use super::drivers::DriverUse;
 use super::ensure_unblocked;
+use super::plan::{Action, HostState, Membership, Observation, SocketUsers};
 use super::steps::Direction::{self, ToEngines, ToSwarmd};
 use super::steps::{RiskPolicy, State, Step};
 
@@ -463,4 +464,163 @@ fn engine_listeners_become_valid_settings() {
         let parsed = setting.parse::<swarm_manager::docker_api::ListenerSetting>();
         assert_eq!(parsed.unwrap().scope, None);
     }
+}
+
+/// Returns the view from the paired host of `e1`, with a service that mounts the Docker socket.
+fn observe(cluster: State) -> Observation {
+    Observation {
+        host: HostState {
+            engine_id: "e1".into(),
+            is_paired: true,
+            has_setting: true,
+            swarmd: Some(Membership::Active),
+            ..Default::default()
+        },
+        cluster,
+        socket_users: SocketUsers {
+            services: vec![Service::default()],
+            tasks: Vec::new(),
+        },
+    }
+}
+
+fn created_at(seconds: i64) -> Option<Meta> {
+    Some(Meta {
+        created_at: Some(prost_types::Timestamp { seconds, nanos: 0 }),
+        ..Default::default()
+    })
+}
+
+fn running_task(id: &str, node_id: &str, created: i64) -> Task {
+    let mut task = Task {
+        id: id.into(),
+        node_id: node_id.into(),
+        meta: created_at(created),
+        ..Default::default()
+    };
+    let status = task.status.get_or_insert_default();
+    status.set_state(TaskState::Running);
+    task
+}
+
+#[test]
+fn only_the_last_host_changes_the_cluster() {
+    let mut seen = observe(mixed_group());
+    let s2 = node(&mut seen.cluster, "s2").clone();
+    seen.cluster.nodes.retain(|node| node.id.starts_with('e'));
+    seen.cluster.local_status = None;
+    let plan = seen.plan(ToSwarmd);
+    assert_eq!(plan.actions, [Action::Join]);
+    assert_eq!(plan.awaited_hosts, ["e2"]);
+
+    seen.cluster.nodes.push(s2);
+    let plan = seen.plan(ToSwarmd);
+    assert_eq!(
+        plan.actions,
+        [
+            Action::Join,
+            Action::Cluster(Step::TakeLeadership),
+            Action::RestartServices,
+            Action::Cluster(Step::DemoteEngines(vec!["e1".into(), "e2".into()])),
+            Action::Cluster(Step::AwaitDemotions),
+        ]
+    );
+    assert!(plan.awaited_hosts.is_empty());
+}
+
+#[test]
+fn host_that_has_joined_waits_for_the_others() {
+    let mut seen = observe(mixed_group());
+    seen.cluster.nodes.retain(|node| node.id != "s2");
+    let plan = seen.plan(ToSwarmd);
+    assert_eq!(plan.actions, []);
+    assert_eq!(plan.awaited_hosts, ["e2"]);
+}
+
+#[test]
+fn only_tasks_from_before_the_pairing_are_replaced() {
+    let mut seen = observe(mixed_group());
+    node(&mut seen.cluster, "s1").meta = created_at(10);
+    node(&mut seen.cluster, "s2").meta = created_at(20);
+    seen.socket_users.tasks = vec![
+        running_task("new", "e1", 15),
+        running_task("elsewhere", "worker", 5),
+        running_task("old", "e2", 15),
+    ];
+    assert_eq!(seen.stale_tasks(ToSwarmd), [&seen.socket_users.tasks[2]]);
+    assert_eq!(seen.plan(ToSwarmd).actions[0], Action::RestartServices);
+
+    let status = seen.socket_users.tasks[2].status.get_or_insert_default();
+    status.set_state(TaskState::Shutdown);
+    let actions = seen.plan(ToSwarmd).actions;
+    assert!(!actions.contains(&Action::RestartServices));
+}
+
+#[test]
+fn revert_waits_until_every_swarmd_allows_engines() {
+    let mut seen = observe(mixed_group());
+    let member = |host| MemberStatus {
+        node_id: format!("s{host}"),
+        host_id: format!("e{host}"),
+        reachable: true,
+        ..Default::default()
+    };
+    seen.cluster.local_status.as_mut().unwrap().members = vec![member(1), member(2)];
+    let plan = seen.plan(ToEngines);
+    assert_eq!(plan.actions, [Action::AllowEngines]);
+    assert_eq!(plan.awaited_hosts, ["e2"]);
+
+    seen.cluster.local_status.as_mut().unwrap().members[1].allows_engine_managers = true;
+    let actions = seen.plan(ToEngines).actions;
+    assert_eq!(actions[0], Action::AllowEngines);
+    assert_eq!(actions[1].to_string(), "demote s2");
+}
+
+#[test]
+fn revert_of_a_host_continues_after_each_action() {
+    let mut seen = observe(mixed_group());
+    assert!(seen.has_local_member());
+    for id in ["s1", "s2"] {
+        demote(node(&mut seen.cluster, id));
+    }
+    assert!(!seen.has_local_member());
+    // An Engine leader has erased the record.
+    let swarmd = node(&mut seen.cluster, "s1");
+    pair::unlink(swarmd);
+    swarmd.description.as_mut().unwrap().hostname = "e1-swarmd".into();
+    seen.socket_users.tasks = vec![running_task("t1", "e1", 0), running_task("t2", "e2", 0)];
+    let next = |seen: &Observation| seen.plan(ToEngines).actions.into_iter().next();
+
+    assert_eq!(next(&seen), Some(Action::Leave));
+    seen.host.swarmd = Some(Membership::Inactive);
+    assert_eq!(next(&seen), Some(Action::Unpair));
+    (seen.host.swarmd, seen.host.is_paired) = (None, false);
+    seen.host.stale_containers = vec!["proxy.1.t1".into()];
+    assert_eq!(next(&seen), Some(Action::Unpair));
+    seen.host.has_setting = false;
+    assert_eq!(
+        next(&seen).unwrap().to_string(),
+        "remove the node e1-swarmd"
+    );
+    seen.cluster.nodes.retain(|node| node.id != "s1");
+    assert_eq!(next(&seen), Some(Action::RestartServices));
+    seen.host.stale_containers.clear();
+    assert_eq!(next(&seen), None);
+    assert_eq!(Vec::from_iter(seen.paired_hosts().map(|it| &it.id)), ["e2"]);
+}
+
+#[test]
+fn next_swarmd_takes_the_port_of_the_others() {
+    let (mut state, mut inventory) = (mixed_group(), Inventory::default());
+    state.nodes.retain(|node| node.id != "s2");
+    let status = node(&mut state, "s1").manager_status.as_mut().unwrap();
+    status.addr = "10.0.0.1:2400".into();
+    assert_eq!(inventory.swarmd_port(&state), 2400);
+    state.nodes.retain(|node| node.id != "s1");
+    assert_eq!(inventory.swarmd_port(&state), 2378);
+
+    inventory.services.push(service_on_port_2378());
+    assert!(ensure_unblocked(&check(ToSwarmd, &state, &inventory), RiskPolicy::Accept).is_err());
+    inventory.requested_port = Some(2379);
+    assert!(ensure_unblocked(&check(ToSwarmd, &state, &inventory), RiskPolicy::Reject).is_ok());
 }

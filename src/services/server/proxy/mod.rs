@@ -303,7 +303,7 @@ fn check_engine_support(path: &str, peer: &Peer, response: &Response<Body>) -> R
     {
         return Err(Status::unimplemented(format!(
             "{} is unavailable while a Docker Engine ({}) is the leader; finish the migration \
-             with `swarmctl migrate run`",
+             with `swarmctl migrate`",
             rpc_name(path),
             peer.addr
         )));

@@ -1,0 +1,230 @@
+//! The work that remains on this host, as a function of its state and that of the cluster.
+//!
+//! On the way to `swarmd`, each host joins, and the last one changes the cluster. On the way back,
+//! the first host changes the cluster, and each then removes its `swarmd`.
+
+use std::fmt;
+
+use swarm_manager::api::naming::node_display_name;
+use swarm_manager::api::pair;
+use swarm_manager::api::task::has_stopped;
+use swarm_manager::api::types::{Node, Service, Task};
+
+use super::steps::{Direction, State, Step, is_manager, is_swarmd};
+
+/// Whether a running `swarmd` is in a swarm.
+#[derive(Debug, PartialEq)]
+pub enum Membership {
+    Inactive,
+    /// It is starting or locked, or has failed, as the text says.
+    NotReady(String),
+    Active,
+}
+
+#[derive(Default)]
+pub struct HostState {
+    /// The node ID of this host's Engine.
+    pub engine_id: String,
+    pub is_engine_manager: bool,
+    /// Whether `swarmd-pair enable` has begun, and `swarmd-pair disable` has not finished.
+    pub is_paired: bool,
+    /// Whether the file exists that gives `swarmd` the flag `--allow-engine-managers`.
+    pub has_setting: bool,
+    /// `None` if `swarmd` does not serve the Docker API.
+    pub swarmd: Option<Membership>,
+    /// The names of the containers that mount a former Docker socket.
+    pub stale_containers: Vec<String>,
+}
+
+/// The services that mount the Docker socket, except jobs, and their tasks.
+#[derive(Default)]
+pub struct SocketUsers {
+    pub services: Vec<Service>,
+    pub tasks: Vec<Task>,
+}
+
+/// All that a plan depends on.
+pub struct Observation {
+    pub host: HostState,
+    pub cluster: State,
+    pub socket_users: SocketUsers,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub enum Action {
+    /// Pair this host, and have its `swarmd` join as a manager.
+    Join,
+    AllowEngines,
+    Cluster(Step),
+    RestartServices,
+    Leave,
+    Unpair,
+    RemoveNode {
+        id: String,
+        name: String,
+    },
+}
+
+impl fmt::Display for Action {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Action::Join => write!(f, "start swarmd on the Docker socket, and join the swarm"),
+            Action::AllowEngines => write!(f, "restart swarmd so that it allows Engine managers"),
+            Action::Cluster(step) => step.fmt(f),
+            Action::RestartServices => {
+                write!(f, "restart the services that mount the Docker socket")
+            }
+            Action::Leave => write!(f, "erase the state of swarmd on this host"),
+            Action::Unpair => write!(f, "stop swarmd, and return the Docker socket to the Engine"),
+            Action::RemoveNode { name, .. } => write!(f, "remove the node {name}"),
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct Plan {
+    /// The actions on this host, in order. Only the first is certain.
+    pub actions: Vec<Action>,
+    /// The hosts on which the command must run before the cluster can change.
+    pub awaited_hosts: Vec<String>,
+}
+
+impl Observation {
+    pub fn plan(&self, direction: Direction) -> Plan {
+        match direction {
+            Direction::ToSwarmd => self.plan_to_swarmd(),
+            Direction::ToEngines => self.plan_to_engines(),
+        }
+    }
+
+    fn plan_to_swarmd(&self) -> Plan {
+        let mut plan = Plan::default();
+        let is_this_host = |engine: &Node| engine.id == self.host.engine_id;
+        let must_join = self.cluster.engine_managers().any(is_this_host)
+            && !self.cluster.local_swarmd_is_manager();
+        plan.actions.extend(must_join.then_some(Action::Join));
+        let others = self.cluster.engines_without_swarmd();
+        let others = others.filter(|engine| !is_this_host(engine));
+        plan.awaited_hosts = others.map(node_display_name).collect();
+        if !plan.awaited_hosts.is_empty() {
+            return plan;
+        }
+
+        let mut steps = self.cluster.steps(Direction::ToSwarmd);
+        steps.retain(|step| !matches!(step, Step::StartSwarmd(_)));
+        // Tasks are known to be stale only once the pairs are recorded.
+        let are_pairs_pending = must_join || steps.contains(&Step::AwaitPairs);
+        let must_restart = (are_pairs_pending && !self.socket_users.services.is_empty())
+            || !self.stale_tasks(Direction::ToSwarmd).is_empty();
+        // A `swarmd` leader keeps the new tasks with their data, and until the Engines are demoted,
+        // the old socket still serves swarm commands.
+        let (before, after): (Vec<_>, Vec<_>) = steps
+            .into_iter()
+            .partition(|step| matches!(step, Step::TakeLeadership | Step::AwaitPairs));
+        plan.actions.extend(before.into_iter().map(Action::Cluster));
+        plan.actions
+            .extend(must_restart.then_some(Action::RestartServices));
+        plan.actions.extend(after.into_iter().map(Action::Cluster));
+        plan
+    }
+
+    fn plan_to_engines(&self) -> Plan {
+        let mut plan = Plan::default();
+        let local_id = self.cluster.local_status.as_ref().map(|it| &it.node_id);
+        for member in self.cluster.members_rejecting_engines() {
+            if Some(&member.node_id) == local_id {
+                plan.actions.push(Action::AllowEngines);
+            } else {
+                let node = self.cluster.node(&member.host_id);
+                let name = node.map_or_else(|| member.addr.clone(), node_display_name);
+                plan.awaited_hosts.push(name);
+            }
+        }
+        if !plan.awaited_hosts.is_empty() {
+            return plan;
+        }
+
+        let steps = self.cluster.steps(Direction::ToEngines);
+        plan.actions.extend(steps.into_iter().map(Action::Cluster));
+        let host = &self.host;
+        if !matches!(host.swarmd, None | Some(Membership::Inactive)) {
+            plan.actions.push(Action::Leave);
+        }
+        if host.is_paired || host.has_setting {
+            plan.actions.push(Action::Unpair);
+        }
+        let removals = self.local_swarmd_nodes().map(|node| Action::RemoveNode {
+            id: node.id.clone(),
+            name: node_display_name(node),
+        });
+        plan.actions.extend(removals);
+        if (host.is_paired && !self.socket_users.services.is_empty())
+            || !self.stale_tasks(Direction::ToEngines).is_empty()
+        {
+            plan.actions.push(Action::RestartServices);
+        }
+        plan
+    }
+
+    /// Returns the node of this host's Engine.
+    pub fn engine(&self) -> Option<&Node> {
+        self.cluster.node(&self.host.engine_id)
+    }
+
+    fn local_swarmd_nodes(&self) -> impl Iterator<Item = &Node> {
+        let engine = self.engine().into_iter();
+        engine.flat_map(|engine| self.swarmd_nodes_of(engine))
+    }
+
+    /// Returns the `swarmd` nodes of an Engine's host. An Engine leader may have erased the pair
+    /// record.
+    fn swarmd_nodes_of<'a>(&'a self, engine: &'a Node) -> impl Iterator<Item = &'a Node> {
+        let hostname = format!("{}-swarmd", engine.description().hostname);
+        let swarmds = self.cluster.nodes.iter().filter(|node| is_swarmd(node));
+        swarmds.filter(move |node| match pair::engine_id(node) {
+            Some(id) => id == engine.id,
+            None => node.description().hostname == hostname,
+        })
+    }
+
+    /// Returns the Engine managers whose host still has a `swarmd` node.
+    pub fn paired_hosts(&self) -> impl Iterator<Item = &Node> {
+        let engines = self.cluster.engine_managers();
+        engines.filter(|engine| self.swarmd_nodes_of(engine).next().is_some())
+    }
+
+    /// Returns whether the raft group has a member on this host besides the Engine, or will have.
+    pub fn has_local_member(&self) -> bool {
+        let has_swarmd = |engine| self.cluster.has_swarmd_on_host(engine);
+        self.engine().is_some_and(has_swarmd) || self.local_swarmd_nodes().any(is_manager)
+    }
+
+    /// Returns the running tasks that mount a former Docker socket: on the way to `swarmd` those
+    /// of all managers, and on the way back those of this host.
+    pub fn stale_tasks(&self, direction: Direction) -> Vec<&Task> {
+        let is_stale = |task: &Task| match direction {
+            Direction::ToSwarmd => self.predates_swarmd(task),
+            // A task's container is named SERVICE.SLOT.TASK.
+            Direction::ToEngines => {
+                let mut names = self.host.stale_containers.iter();
+                names.any(|name| name.rsplit('.').next() == Some(&task.id))
+            }
+        };
+        let tasks = self.socket_users.tasks.iter();
+        tasks
+            .filter(|task| !has_stopped(task) && is_stale(task))
+            .collect()
+    }
+
+    /// Returns whether a task is older than the `swarmd` node of its host, which is created just
+    /// after the socket has moved.
+    fn predates_swarmd(&self, task: &Task) -> bool {
+        let engine = self.cluster.node(&task.node_id);
+        let swarmd = engine.and_then(|engine| self.cluster.paired_swarmd(engine));
+        swarmd.is_some_and(|swarmd| {
+            let [task, swarmd] = [task.meta(), swarmd.meta()]
+                .map(|meta| meta.created_at.map(|time| (time.seconds, time.nanos)));
+            task < swarmd
+        })
+    }
+}

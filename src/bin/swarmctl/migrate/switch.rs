@@ -1,0 +1,510 @@
+//! `swarmctl migrate` without a subcommand: shows the [`Plan`] of this host, and carries it out.
+
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, anyhow, bail, ensure};
+use swarm_manager::api::naming::node_display_name;
+use swarm_manager::api::pair::stale_mount_command;
+use swarm_manager::api::task::has_stopped;
+use swarm_manager::api::types::update_status::UpdateState;
+use swarm_manager::api::types::{Node, Service};
+use swarm_manager::cli::output::{Format, print_line, sanitize};
+use swarm_manager::cli::passphrase::PassphraseArgs;
+
+use super::checks::{self, Inventory};
+use super::client::Client;
+use super::host::{self, Addresses, Host};
+use super::plan::{Action, Membership, Observation, Plan};
+use super::steps::{Direction, RiskPolicy, is_manager, raft_addr};
+use super::{Migration, STEP_TIMEOUT, TRANSFERS_MAX, ensure_unblocked, poll, print_plan};
+use crate::cluster::backup;
+use crate::doctor;
+use crate::errors::error_line;
+use crate::resolve::service_name;
+
+pub const HELP: &str = "\
+Run it as root on each manager, one at a time. It shows its plan and asks before it changes anything.
+If it is interrupted, run it again. The subcommands are for hosts without systemd.
+
+Examples:
+  swarmctl migrate
+  swarmctl migrate --yes --volume-affinity require
+  swarmctl migrate --revert";
+
+const BACKUP: &str = "take a backup";
+const DEFAULT_BACKUP_DIR: &str = "/var/backups/swarmd";
+/// The time that managers get to become reachable, as they may just have joined or restarted.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
+
+#[derive(clap::Args)]
+pub struct SwitchArgs {
+    /// Go back to Docker Engine managers
+    #[arg(long)]
+    revert: bool,
+    /// Do not ask
+    #[arg(short, long)]
+    yes: bool,
+    /// Whether a task waits for the node with its local volumes (default: ask; with --yes, prefer)
+    #[arg(long, value_parser = ["prefer", "require"], conflicts_with = "revert")]
+    volume_affinity: Option<String>,
+    /// TCP port of swarmd (default: that of the other managers, or 2378)
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..), conflicts_with = "revert")]
+    port: Option<u16>,
+    /// Directory for the backup (default: the manager's --backup-dir, or /var/backups/swarmd)
+    #[arg(long, value_name = "DIR")]
+    backup_dir: Option<PathBuf>,
+    #[command(flatten)]
+    passphrase: PassphraseArgs,
+    /// Proceed despite the listed risks and disconnected workers
+    #[arg(long)]
+    force: bool,
+    /// Time limit for each step
+    #[arg(long, default_value = STEP_TIMEOUT)]
+    timeout: humantime::Duration,
+}
+
+pub async fn run(socket: &Path, engine_socket: &Path, args: &SwitchArgs) -> anyhow::Result<()> {
+    let direction = if args.revert {
+        Direction::ToEngines
+    } else {
+        Direction::ToSwarmd
+    };
+    let switch = Switch {
+        migration: Migration {
+            socket,
+            engine_socket,
+            direction,
+        },
+        host: Host::lock(*args.timeout).await?,
+        direction,
+        risks: RiskPolicy::new(args.force),
+        timeout: *args.timeout,
+        args,
+    };
+    let port = switch.prepare().await?;
+    let (client, observation) = switch.perform_all(port).await?;
+    switch.conclude(&client, &observation).await
+}
+
+struct Switch<'a> {
+    migration: Migration<'a>,
+    host: Host,
+    direction: Direction,
+    risks: RiskPolicy,
+    timeout: Duration,
+    args: &'a SwitchArgs,
+}
+
+impl Switch<'_> {
+    async fn observe_once(&self) -> anyhow::Result<(Client, Observation)> {
+        let host = self.host.state().await?;
+        let (client, cluster) = self.migration.read_state().await?;
+        let observation = Observation {
+            host,
+            cluster,
+            socket_users: client.socket_users().await?,
+        };
+        ensure!(
+            observation.engine().is_some(),
+            "the Docker Engine on this host is not in the cluster of its swarmd; if that cluster is \
+             not in use, erase it with `swarmd leave --force`"
+        );
+        Ok((client, observation))
+    }
+
+    /// Reads the host and the cluster. Gives managers that have just changed some time to connect.
+    async fn observe(&self) -> anyhow::Result<(Client, Observation)> {
+        let started = Instant::now();
+        poll(self.timeout, async || {
+            let (client, observation) = self.observe_once().await?;
+            if started.elapsed() < SETTLE_TIMEOUT.min(self.timeout / 2) {
+                observation.cluster.ensure_managers_healthy()?;
+                let mut members = observation.cluster.members_rejecting_engines();
+                ensure!(
+                    members.all(|member| !member.version.is_empty()),
+                    "a manager has not reported its settings"
+                );
+            }
+            Ok((client, observation))
+        })
+        .await
+    }
+
+    /// Shows the plan, fails on a blocker, and asks the questions. Returns the port for `swarmd`.
+    async fn prepare(&self) -> anyhow::Result<u16> {
+        // Only on a paired host can this be an interrupted migration, whose errors pass.
+        if !self.host.is_paired().await? {
+            self.migration.read_state().await?;
+        }
+        let (client, observation) = self.observe().await?;
+        let (plan, cluster) = (observation.plan(self.direction), &observation.cluster);
+        let inventory = self.inventory(&client, &observation, &plan).await?;
+        let mut affinity = self.args.volume_affinity.clone();
+        if !plan.actions.is_empty() {
+            let mut findings = Vec::new();
+            if !cluster.steps(self.direction).is_empty() {
+                findings = checks::check(self.direction, cluster, &inventory);
+            }
+            print_plan(Format::Table, self.direction, &describe(&plan), &findings)?;
+            ensure_unblocked(&findings, self.risks)?;
+            if !self.args.yes {
+                if self.direction == Direction::ToSwarmd && affinity.is_none() {
+                    affinity = ask_for_affinity(&inventory.services_without_affinity())?;
+                }
+                ensure!(ask("Continue?")?, "cancelled; nothing was changed");
+            }
+        }
+        // The other hosts find the answer in the cluster, and do not ask again.
+        if let Some(affinity) = affinity {
+            print_line(format!("==> set the volume affinity to {affinity}"))?;
+            poll(self.timeout, async || client.set_affinity(&affinity).await).await?;
+        }
+        Ok(inventory.swarmd_port(cluster))
+    }
+
+    /// Returns the cluster's inventory and, if this host is to join, the state of the ports.
+    async fn inventory(
+        &self,
+        client: &Client,
+        observation: &Observation,
+        plan: &Plan,
+    ) -> anyhow::Result<Inventory> {
+        let read = async || client.inventory(self.direction).await;
+        let mut inventory = poll(self.timeout, read).await?;
+        inventory.requested_port = self.args.port;
+        let is_stopped = matches!(observation.host.swarmd, None | Some(Membership::Inactive));
+        if plan.actions.contains(&Action::Join) && is_stopped {
+            let port = inventory.swarmd_port(&observation.cluster);
+            let listen = addresses(observation, port).await?.listen;
+            let error = TcpListener::bind(listen).err();
+            inventory.taken_addr = error.map(|error| format!("{listen} ({error})"));
+            for addr in observation.cluster.swarmd_managers().filter_map(raft_addr) {
+                if let Err(error) = host::connect(addr).await {
+                    inventory.closed_addrs.push(format!("{addr} ({error})"));
+                }
+            }
+        }
+        Ok(inventory)
+    }
+
+    /// Performs the first action of the plan until it has none, and returns the final state.
+    async fn perform_all(&self, port: u16) -> anyhow::Result<(Client, Observation)> {
+        let mut performed = Vec::new();
+        loop {
+            let (client, observation) = self.observe().await?;
+            let Some(action) = observation.plan(self.direction).actions.into_iter().next() else {
+                return Ok((client, observation));
+            };
+            let repeats = performed.iter().filter(|each| **each == action).count();
+            ensure!(
+                repeats < TRANSFERS_MAX as usize,
+                "cannot {action}: the change does not last; run the command on only one manager \
+                 at a time"
+            );
+            // Only a `swarmd` manager can take the backup.
+            if is_cluster_step(&action)
+                && !performed.iter().any(is_cluster_step)
+                && observation.cluster.local_swarmd_is_manager()
+            {
+                self.back_up(&client, &observation).await?;
+            }
+            print_line(format!("==> {action}"))?;
+            match &action {
+                Action::Join => self.join(&client, &observation, port).await?,
+                Action::AllowEngines => self.allow_engines().await?,
+                Action::Cluster(step) => {
+                    let (risks, timeout) = (self.risks, self.timeout);
+                    let completion = self.migration.complete_step(Some(step), risks, timeout);
+                    completion.await?;
+                }
+                Action::RestartServices => self.restart_services(&observation).await?,
+                Action::Leave => self.leave().await?,
+                Action::Unpair => self.host.unpair().await?,
+                Action::RemoveNode { id, .. } => self.remove_node(id).await?,
+            }
+            performed.push(action);
+        }
+    }
+
+    async fn back_up(&self, client: &Client, observation: &Observation) -> anyhow::Result<()> {
+        print_line(format!("==> {BACKUP}"))?;
+        let default = (!observation.cluster.has_backup_dir()).then(|| DEFAULT_BACKUP_DIR.into());
+        let dir = self.args.backup_dir.clone().or(default);
+        backup::create(client.admin(), Format::Table, dir, &self.args.passphrase).await
+    }
+
+    /// Pairs and joins. After a failure the Engine gets its socket back, because `docker` serves no
+    /// swarm commands on a paired host whose `swarmd` is not a manager.
+    async fn join(&self, client: &Client, before: &Observation, port: u16) -> anyhow::Result<()> {
+        let Err(error) = self.try_join(client, before, port).await else {
+            return Ok(());
+        };
+        let error = error_line(&error);
+        match self.undo_join(before).await {
+            Ok(()) => bail!("cannot join, so Docker manages this host as before: {error}"),
+            Err(reason) => bail!(
+                "cannot join: {error}; this host stays paired, because {}",
+                error_line(&reason)
+            ),
+        }
+    }
+
+    async fn try_join(
+        &self,
+        client: &Client,
+        before: &Observation,
+        port: u16,
+    ) -> anyhow::Result<()> {
+        let addresses = addresses(before, port).await?;
+        self.host.pair(self.risks).await?;
+        let mut failure = "swarmd has given up, as `journalctl -u swarmd` shows".to_owned();
+        if poll(self.timeout, async || self.host.membership().await).await? == Membership::Inactive
+        {
+            let cluster = client.cluster().await?;
+            let managers = before.engine().into_iter().chain(&before.cluster.nodes);
+            let managers = Vec::from_iter(managers.filter_map(raft_addr));
+            let token = &cluster.root_ca().join_tokens().manager;
+            if let Err(error) = self.host.join(&addresses, &managers, token).await {
+                failure = error_line(&error);
+            }
+        }
+        // The inner result is final; the outer error is a reason to wait.
+        let outcome = poll(self.timeout, async || {
+            match self.host.membership().await? {
+                Membership::Inactive => Ok(Err(anyhow!(
+                    "{failure}; check that TCP port {port} of this host is open to the other managers"
+                ))),
+                Membership::NotReady(state) => bail!("swarmd has not joined; its state is {state}"),
+                Membership::Active => {
+                    let (_, cluster) = self.migration.read_state().await?;
+                    if cluster.local_swarmd_is_manager()
+                        && cluster.node(&before.host.engine_id).is_some()
+                    {
+                        return Ok(Ok(()));
+                    }
+                    Ok(Err(anyhow!(
+                        "swarmd has the state of an earlier node; move /var/lib/swarmd away"
+                    )))
+                }
+            }
+        });
+        outcome.await?
+    }
+
+    /// Unpairs this host unless its `swarmd` is a raft member, whose vote the others may need.
+    async fn undo_join(&self, before: &Observation) -> anyhow::Result<()> {
+        let engine = Client::connect_engine(self.migration.engine_socket).await?;
+        let cluster = engine.state().await?;
+        let node = cluster.node(&before.host.engine_id);
+        ensure!(
+            !node.is_some_and(|node| cluster.has_swarmd_on_host(node)),
+            "its swarmd is a raft member"
+        );
+        let is_erased = matches!(self.host.membership().await, Ok(Membership::Inactive));
+        self.host.unpair().await?;
+        // An Engine leader keeps the node of a failed join, which has never run.
+        let is_stray = |node: &&Node| {
+            before.cluster.node(&node.id).is_none()
+                && is_manager(node)
+                && node.manager_status.is_none()
+        };
+        for node in cluster.nodes.iter().filter(is_stray).filter(|_| is_erased) {
+            if let Err(error) = engine.remove_node(&node.id).await {
+                let error = error_line(&error);
+                eprintln!("Warning: cannot remove node {}: {error}", node.id);
+            }
+        }
+        Ok(())
+    }
+
+    async fn allow_engines(&self) -> anyhow::Result<()> {
+        self.host.allow_engines().await?;
+        poll(self.timeout, async || {
+            let (_, observation) = self.observe_once().await?;
+            let actions = observation.plan(self.direction).actions;
+            ensure!(
+                observation.cluster.local_swarmd_is_manager()
+                    && !actions.contains(&Action::AllowEngines),
+                "swarmd has not restarted"
+            );
+            Ok(())
+        })
+        .await
+    }
+
+    /// Updates the services that have a stale task, each by its own update settings, and waits until
+    /// those tasks have been replaced.
+    async fn restart_services(&self, before: &Observation) -> anyhow::Result<()> {
+        let stale = before.stale_tasks(self.direction);
+        for service in &before.socket_users.services {
+            let own = stale.iter().filter(|task| task.service_id == service.id);
+            let ids = Vec::from_iter(own.map(|task| task.id.as_str()));
+            if ids.is_empty() {
+                continue;
+            }
+            print_line(sanitize(service_name(service)))?;
+            // The update may replace all other tasks first.
+            let tasks = before.socket_users.tasks.iter();
+            let running = tasks.filter(|task| task.service_id == service.id && !has_stopped(task));
+            let count = u32::try_from(running.count()).unwrap_or(u32::MAX);
+            self.replace_tasks(service, &ids, self.timeout.saturating_mul(count))
+                .await?;
+        }
+        Ok(())
+    }
+
+    async fn replace_tasks(
+        &self,
+        service: &Service,
+        task_ids: &[&str],
+        timeout: Duration,
+    ) -> anyhow::Result<()> {
+        let name = service_name(service);
+        let mut is_forced = false;
+        // The inner result is final; the outer error is a reason to wait.
+        poll(timeout, async || {
+            let (client, _) = self.migration.read_state().await?;
+            let users = client.socket_users().await?;
+            let Some(current) = users.services.iter().find(|each| each.id == service.id) else {
+                return Ok(Ok(()));
+            };
+            let mut tasks = users.tasks.iter().filter(|task| !has_stopped(task));
+            let Some(stale) = tasks.find(|task| task_ids.contains(&task.id.as_str())) else {
+                return Ok(Ok(()));
+            };
+            // An interrupted command may have begun the update already.
+            let is_updating = stale.spec().force_update != current.spec().task().force_update
+                && current.update_status().state() != UpdateState::Paused;
+            if !is_updating {
+                if is_forced {
+                    return Ok(Err(anyhow!(
+                        "cannot restart service {name}: its update has failed; correct what \
+                         `docker service ps --no-trunc {name}` shows, and repeat the command"
+                    )));
+                }
+                client.force_update(current).await?;
+                is_forced = true;
+            }
+            bail!("service {name} still has a task with the former socket")
+        })
+        .await?
+    }
+
+    async fn leave(&self) -> anyhow::Result<()> {
+        poll(self.timeout, async || {
+            let (_, observation) = self.observe_once().await?;
+            // An Engine that is a worker would leave as well.
+            ensure!(
+                observation.host.is_engine_manager && !observation.has_local_member(),
+                "the Engine has not replaced swarmd as the manager on this host"
+            );
+            self.host.leave().await
+        })
+        .await
+    }
+
+    async fn remove_node(&self, id: &str) -> anyhow::Result<()> {
+        poll(self.timeout, async || {
+            let (client, cluster) = self.migration.read_state().await?;
+            match cluster.node(id) {
+                Some(_) => client.remove_node(id).await,
+                None => Ok(()),
+            }
+        })
+        .await
+    }
+
+    /// Says what remains to be done by hand or on other hosts. If nothing does, runs doctor.
+    async fn conclude(&self, client: &Client, observation: &Observation) -> anyhow::Result<()> {
+        let tasks = &observation.socket_users.tasks;
+        for name in &observation.host.stale_containers {
+            if !tasks.iter().any(|task| name.ends_with(&task.id)) {
+                let command = sanitize(&stale_mount_command(name));
+                eprintln!("Warning: a container mounts the former Docker socket; run `{command}`");
+            }
+        }
+        let awaited = observation.plan(self.direction).awaited_hosts.join(", ");
+        let goal = self.direction.goal();
+        match self.direction {
+            Direction::ToSwarmd if awaited.is_empty() => {
+                print_line("==> run doctor")?;
+                doctor::report(client.channel(), Format::Table).await?;
+                print_line(format!("Done: {goal}."))
+            }
+            Direction::ToSwarmd => print_line(format!(
+                "This host is ready. Now run `swarmctl migrate` on {awaited}."
+            )),
+            Direction::ToEngines if awaited.is_empty() => {
+                let hosts = Vec::from_iter(observation.paired_hosts().map(node_display_name));
+                if hosts.is_empty() {
+                    return print_line(format!("Done: {goal}."));
+                }
+                print_line(format!(
+                    "This host is done. Now run `swarmctl migrate --revert` on {}.",
+                    hosts.join(", ")
+                ))
+            }
+            Direction::ToEngines => print_line(format!(
+                "This host is ready. Now run `swarmctl migrate --revert` on {awaited}, and then \
+                 here again."
+            )),
+        }
+    }
+}
+
+fn is_cluster_step(action: &Action) -> bool {
+    matches!(action, Action::Cluster(_))
+}
+
+/// Returns the lines of a plan, with the backup and the work on other hosts.
+fn describe(plan: &Plan) -> Vec<String> {
+    let mut lines = Vec::from_iter(plan.actions.iter().map(Action::to_string));
+    if let Some(position) = plan.actions.iter().position(is_cluster_step) {
+        lines.insert(position, BACKUP.to_owned());
+    }
+    if !plan.awaited_hosts.is_empty() {
+        let hosts = plan.awaited_hosts.join(", ");
+        lines.push(format!("afterwards, run this command on {hosts}"));
+    }
+    lines
+}
+
+async fn addresses(observation: &Observation, port: u16) -> anyhow::Result<Addresses> {
+    let engine = observation.engine().and_then(raft_addr);
+    let engine = engine.context("cannot join: the Engine on this host is not in the raft group")?;
+    Addresses::beside_engine(engine.ip(), port).await
+}
+
+/// Asks for the cluster's volume affinity, unless no service would be affected.
+fn ask_for_affinity(services: &[String]) -> anyhow::Result<Option<String>> {
+    if services.is_empty() {
+        return Ok(None);
+    }
+    print_line(format!(
+        "\nThese services keep data in a local volume and are not tied to a node: {}\n\
+         If the node with the data is down, Docker starts such a task elsewhere, with an empty \
+         volume.",
+        sanitize(&services.join(", "))
+    ))?;
+    let waits = ask("Should these tasks wait for their data instead, as a database must?")?;
+    Ok(Some(if waits { "require" } else { "prefer" }.to_owned()))
+}
+
+/// Asks until the answer is yes or no.
+fn ask(question: &str) -> anyhow::Result<bool> {
+    const ATTEMPTS_MAX: usize = 3;
+    for _ in 0..ATTEMPTS_MAX {
+        eprint!("{question} [y/n] ");
+        let Some(answer) = std::io::stdin().lines().next() else {
+            break;
+        };
+        match answer?.trim().to_lowercase().as_str() {
+            "y" | "yes" => return Ok(true),
+            "n" | "no" => return Ok(false),
+            _ => {}
+        }
+    }
+    bail!("no answer, so nothing was changed; to proceed without questions, pass --yes")
+}
