@@ -80,9 +80,9 @@ test-slow: deps-test
 		"SWARM_COMPAT_SUITE=sid scripts/compat/newer-engine worker::"
 
 # The scripts in scripts/compat that have a rule below, or that `make test-slow test-dist` run.
-COMPAT_ELSEWHERE = lib routing-mesh docker-py migration newer-engine systemd upgrade
+COMPAT_ELSEWHERE = lib routing-mesh docker-py migration switch newer-engine systemd upgrade
 COMPAT = $(filter-out $(COMPAT_ELSEWHERE:%=scripts/compat/%),$(sort $(wildcard scripts/compat/*)))
-COMPAT_GROUPS = compat-others compat-migration compat-docker-py
+COMPAT_GROUPS = compat-others compat-migration compat-switch compat-docker-py
 .PHONY: $(COMPAT_GROUPS)
 
 # QEMU needs an idle core, and downloads the newer Engine for the others. Those mostly wait, so two
@@ -97,7 +97,7 @@ compat-others:
 	@$(PARTS) $(COMPAT)
 
 # These scripts divide themselves into parts.
-compat-migration compat-docker-py:
+compat-migration compat-switch compat-docker-py:
 	@scripts/compat/$(@:compat-%=%)
 
 SOAK_TESTS = soak-sim soak-unit soak-membership soak-cluster soak-engine
