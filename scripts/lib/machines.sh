@@ -122,7 +122,7 @@ power_off() {
 # add_host N [ADDRESS]: boots a new host that has only Docker.
 add_host() {
     boot "$@"
-    on "$1" sh -c 'mkdir -p /image/bin; cp /usr/bin/busybox /image/bin
+    on "$1" sh -c 'mkdir -p /image/bin /image/tmp; cp /usr/bin/busybox /image/bin
         /image/bin/busybox --install /image/bin
         tar -C /image -c . | docker import - busybox' >/dev/null
 }

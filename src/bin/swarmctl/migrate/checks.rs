@@ -253,8 +253,8 @@ fn check_to_swarmd(findings: &mut Findings, state: &State, inventory: &Inventory
     );
     let managers = node_names(state, is_manager);
     let has_no_margin = managers.len() < 3;
-    let encryption = inventory.cluster.spec().encryption_config.as_ref();
-    let is_autolocked = encryption.is_some_and(|config| config.auto_lock_managers);
+    let encryption = inventory.cluster.spec().encryption_config();
+    let is_autolocked = encryption.auto_lock_managers;
     findings.add(
         Severity::Risk,
         "with autolock, Docker could not recover from the loss of the swarmd beside the only manager",
