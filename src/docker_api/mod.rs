@@ -45,7 +45,6 @@ use crate::api::admin::Scope;
 use crate::identity::origin::Origin;
 use events::EventLog;
 use lifecycle::Lifecycle;
-use proxy::Upstream;
 use request::Call;
 use routes::Context;
 use routes::response::with_version_headers;
