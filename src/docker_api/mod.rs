@@ -37,6 +37,7 @@ pub use error::{Error, Result};
 pub(crate) use listener::{Capacity, Listener};
 pub use listener::{ListenAddress, ListenerSetting, TlsFiles};
 pub use models::{NetworkResource, ToJson, container_of, mode_name};
+pub use proxy::Upstream;
 pub use request::ApiVersion;
 pub use state::{LocalNode, NodeState};
 
@@ -44,7 +45,6 @@ use crate::api::admin::Scope;
 use crate::identity::origin::Origin;
 use events::EventLog;
 use lifecycle::Lifecycle;
-use proxy::Upstream;
 use request::Call;
 use routes::Context;
 use routes::response::with_version_headers;
