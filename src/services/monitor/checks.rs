@@ -303,14 +303,16 @@ impl Checks<'_> {
         message: impl Into<String>,
         fix: impl Into<String>,
     ) -> &mut Finding {
-        self.findings.push_mut(Finding {
+        let position = self.findings.len();
+        self.findings.push(Finding {
             check: kind.check().to_owned(),
             severity: severity.to_owned(),
             subject: subject.to_owned(),
             message: message.into(),
             fix: fix.into(),
             task_error: String::new(),
-        })
+        });
+        &mut self.findings[position]
     }
 
     /// Returns the positions of the findings, critical ones first. Within a check the stacks take
