@@ -11,8 +11,8 @@ PROGRAMS = swarmd swarmctl swarm-db
 # Demos and tests must not use the settings of an installed swarmd.
 export SWARMD_CONFIG = /dev/null
 
-.PHONY: help demo test soak fuzz bench bench-compare bench-docker-api lint doc build check-build release dist test-dist audit deps deps-test
-.PHONY: check unit bins cluster engine store wire test-slow test-compat
+.PHONY: help demo test soak fuzz bench bench-compare bench-docker-api lint doc build check-build release audit deps deps-test
+.PHONY: check unit bins cluster engine store wire test-slow test-compat lint-workflows
 
 help:
 	@echo "make demo         five nodes survive the loss of their leader and of their quorum (no root, no Docker)"
@@ -30,11 +30,12 @@ help:
 	@echo "make bench-compare  swarmd beside Docker Engine managers (root; WORKLOADS chooses the commands)"
 	@echo "make bench-docker-api  docker commands on a pair beside an Engine manager (root)"
 	@echo "make lint         formatting, clippy, shellcheck, documentation"
+	@echo "make lint-workflows  actionlint on the GitHub workflows (downloads)"
 	@echo "make audit        advisories, licences and sources of the dependencies (needs the internet)"
 	@echo "make check-build  build as a new machine does: from nothing, without network and protoc (some minutes)"
 	@echo "make release      optimised binaries"
-	@echo "make dist         a .deb and a tarball in dist/"
-	@echo "make test-dist    install them on Debian 12 and 13 under systemd (root; SWARM_PREVIOUS=OLD.deb adds an upgrade)"
+	@echo "make dist         a .deb, an .rpm and a tarball in dist/ for each of ARCHES ($(ARCHES); downloads)"
+	@echo "make test-dist    install them, and run arm64 under QEMU (root; SWARM_PREVIOUS=OLD.deb adds an upgrade)"
 
 deps:
 	@scripts/deps build
@@ -80,7 +81,7 @@ test-slow: deps-test
 		"SWARM_COMPAT_SUITE=sid scripts/compat/newer-engine worker::"
 
 # The scripts in scripts/compat that have a rule below, or that `make test-slow test-dist` run.
-COMPAT_ELSEWHERE = lib routing-mesh docker-py migration newer-engine systemd upgrade
+COMPAT_ELSEWHERE = lib routing-mesh docker-py migration newer-engine systemd upgrade rpm arm64
 COMPAT = $(filter-out $(COMPAT_ELSEWHERE:%=scripts/compat/%),$(sort $(wildcard scripts/compat/*)))
 COMPAT_GROUPS = compat-others compat-migration compat-docker-py
 .PHONY: $(COMPAT_GROUPS)
@@ -157,6 +158,9 @@ lint: doc
 	$(CARGO) fmt --check
 	$(CARGO) clippy $(DEV) --all-targets -- -D warnings
 
+lint-workflows:
+	@bash -c 'source scripts/lib/clients.sh; conda_install actionlint 1.7; "$$cache/actionlint-1.7/bin/actionlint"'
+
 audit:
 	@scripts/deps audit
 	$(CARGO) deny --locked check advisories licenses sources
@@ -180,17 +184,4 @@ check-build: deps
 release: deps
 	$(CARGO) build --locked --release $(if $(FEATURES),--features $(FEATURES))
 
-# Fewer codegen units inline more and duplicate less generic code, which keeps swarmd under 50 MB.
-dist:
-	@scripts/deps dist
-	$(CARGO) build --locked --release $(OUR_RELEASE).codegen-units=2 $(PROGRAMS:%=--bin %)
-	@$(MAKE) --no-print-directory package
-
 include packaging/package.mk
-
-test-dist: dist
-	@scripts/deps test-dist
-	@SWARM_DIST=$(CURDIR)/dist scripts/parts \
-		$(foreach suite,bookworm trixie,"SWARM_COMPAT_SUITE=$(suite) scripts/compat/systemd") \
-		$(if $(SWARM_PREVIOUS),"SWARM_PREVIOUS=$(SWARM_PREVIOUS) scripts/compat/upgrade")
-	@$(if $(SWARM_PREVIOUS),,echo "The upgrade was not tested, because SWARM_PREVIOUS names no package.")

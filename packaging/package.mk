@@ -1,36 +1,76 @@
-# Packages $(PROGRAMS) from $(BINARIES) as a .deb and a tarball in dist/.
+# Builds the release into dist/, and tests it.
 
-# The installation prefix. The package metadata in Cargo.toml names this path.
+# The architectures of a release, as `uname -m` names them.
+ARCHES = x86_64 aarch64
+# The architecture of $(BINARIES).
+ARCH = $(shell uname -m)
+VERSION = $(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
+STRIP ?= strip
+# The installation prefix.
 STAGE = dist/stage
 SHARE = $(STAGE)/share
-TARBALL = swarmd-$(word 2,$(shell $(BINARIES)/swarmd --version))-linux-$(shell uname -m)
+TARBALL = swarmd-$(VERSION)-linux-$(ARCH)
 
-.PHONY: package
-package:
+.PHONY: dist dist-arch package test-dist
+
+dist:
+	@scripts/deps dist
 	rm -rf dist
+	set -e; for arch in $(ARCHES); do \
+		packaging/toolchain $$arch $(MAKE) --no-print-directory dist-arch ARCH=$$arch; \
+	done
+
+# Runs under packaging/toolchain. Fewer codegen units inline more and duplicate less generic code,
+# which keeps swarmd under 50 MB.
+dist-arch: BINARIES = $(TARGET_DIR)/$(ARCH)-unknown-linux-gnu/release
+dist-arch:
+	$(CARGO) build --locked --release $(OUR_RELEASE).codegen-units=2 $(PROGRAMS:%=--bin %)
+	packaging/check-program $(PROGRAMS:%=$(BINARIES)/%)
+	@$(MAKE) --no-print-directory package BINARIES=$(BINARIES)
+
+# Packages $(PROGRAMS) from $(BINARIES) as a .deb, an .rpm and a tarball.
+package:
+	@scripts/deps package
+	rm -rf $(STAGE)
 	mkdir -p $(STAGE)/bin $(STAGE)/lib/systemd/system $(addprefix $(SHARE)/,man/man1 man/man8 swarmd \
-		doc/swarmd bash-completion/completions zsh/vendor-completions fish/vendor_completions.d)
+		doc/swarmd bash-completion/completions zsh/site-functions fish/vendor_completions.d)
 	set -e; for program in $(PROGRAMS); do \
-		binary=$(STAGE)/bin/$$program; \
-		strip -o $$binary $(BINARIES)/$$program; \
-		$$binary man-pages $(SHARE)/man/man1; \
-		$$binary completion bash >$(SHARE)/bash-completion/completions/$$program; \
-		$$binary completion zsh >$(SHARE)/zsh/vendor-completions/_$$program; \
-		$$binary completion fish >$(SHARE)/fish/vendor_completions.d/$$program.fish; \
+		$(STRIP) -o $(STAGE)/bin/$$program $(BINARIES)/$$program; \
+		run="$(EMULATOR) $(STAGE)/bin/$$program"; \
+		$$run man-pages $(SHARE)/man/man1; \
+		$$run completion bash >$(SHARE)/bash-completion/completions/$$program; \
+		$$run completion zsh >$(SHARE)/zsh/site-functions/_$$program; \
+		$$run completion fish >$(SHARE)/fish/vendor_completions.d/$$program.fish; \
 	done
 	cp packaging/swarmd-pair $(STAGE)/bin
 	cp packaging/swarmd-pair.8 $(SHARE)/man/man8
 	cp packaging/systemd/* $(STAGE)/lib/systemd/system
 	cp -r packaging/pairing packaging/monitoring packaging/swarmd.toml $(SHARE)/swarmd
 	cp -r README.md CHANGELOG.md SECURITY.md LICENSE docs $(SHARE)/doc/swarmd
-	CARGO=$(CARGO) packaging/notices $(SHARE)/doc/swarmd
+	cp LICENSE $(SHARE)/doc/swarmd/copyright
+	packaging/notices $(ARCH) $(SHARE)/doc/swarmd
 	chmod -R u=rwX,go=rX $(STAGE)
 	gzip -9nr $(SHARE)/man
-	umask 022 && $(CARGO) deb --quiet --locked --no-build --no-strip --output dist/ >/dev/null
+	packaging/build-deb $(STAGE) $(VERSION) $(ARCH) dist
+	rpmbuild -bb --quiet --target $(ARCH) -D 'swarmd_version $(VERSION)' -D 'repository $(CURDIR)' \
+		-D 'stage $(CURDIR)/$(STAGE)' -D '_topdir $(CURDIR)/dist/rpm' packaging/swarmd.spec
+	mv dist/rpm/RPMS/$(ARCH)/*.rpm dist
+	rm -r dist/rpm
 # The tarball is for /usr/local.
 	sed -i 's|=/usr/bin/|=/usr/local/bin/|' $(STAGE)/lib/systemd/system/*.service
-	mv $(SHARE)/zsh/vendor-completions $(SHARE)/zsh/site-functions
 	mv $(STAGE) dist/$(TARBALL)
 	tar -C dist --sort=name --owner=0 --group=0 --remove-files -czf dist/$(TARBALL).tar.gz $(TARBALL)
-	cd dist && sha256sum -- *.deb *.tar.gz >SHA256SUMS
+	cd dist && sha256sum -- *.deb *.rpm *.tar.gz >SHA256SUMS
 	@du -h $(CURDIR)/dist/*
+
+# The hosts of the tests install every package that they are given.
+HOST_DIST = $(abspath $(TARGET_DIR)/host-dist)
+
+test-dist: dist
+	@scripts/deps test-dist
+	rm -rf $(HOST_DIST)
+	install -D -m 644 -t $(HOST_DIST) dist/*_$$(dpkg --print-architecture).deb dist/$(TARBALL).tar.gz
+	@SWARM_DIST=$(HOST_DIST) scripts/parts scripts/compat/rpm scripts/compat/arm64 \
+		$(foreach suite,bookworm trixie,"SWARM_COMPAT_SUITE=$(suite) scripts/compat/systemd") \
+		$(if $(SWARM_PREVIOUS),"SWARM_PREVIOUS=$(SWARM_PREVIOUS) scripts/compat/upgrade")
+	@$(if $(SWARM_PREVIOUS),,echo "The upgrade was not tested, because SWARM_PREVIOUS names no package.")

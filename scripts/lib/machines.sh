@@ -71,7 +71,7 @@ package_debug_binaries() {
     cp packaging/systemd/* "$deb/usr/lib/systemd/system"
     cp -r packaging/{pairing,monitoring} "$deb/usr/share/swarmd"
     cp packaging/swarmd.toml "$deb/etc/swarmd"
-    install packaging/debian/* "$deb/DEBIAN"
+    install packaging/scripts/* "$deb/DEBIAN"
     echo /etc/swarmd/swarmd.toml >"$deb/DEBIAN/conffiles"
     printf '%s\n' 'Package: swarmd' 'Version: 0' 'Architecture: all' 'Maintainer: none' \
         'Description: debug build' >"$deb/DEBIAN/control"
