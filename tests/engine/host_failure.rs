@@ -1,4 +1,4 @@
-//! Failures of a manager or its host, with the default timing. The tasks of a silent host move
+//! Failures of a manager or its host, with the default timing. The tasks of a dead host move
 //! soon, and those of healthy nodes stay.
 
 use std::time::{Duration, SystemTime};
@@ -54,9 +54,17 @@ fn find(machines: &[Machine], role: Role) -> usize {
     }
 }
 
-/// Cuts the power of a manager's host, which closes no connection. Returns the time until all its
-/// tasks run on the other hosts.
-fn time_to_replace_tasks(setup: Setup, role: Role) -> Duration {
+/// The way in which a host dies.
+#[derive(Debug, Clone, Copy)]
+enum Death {
+    /// A power cut, which closes no connection.
+    Silent,
+    /// All processes are killed, and the kernel still answers.
+    Refusing,
+}
+
+/// Lets a manager's host die. Returns the time until all its tasks run on the other hosts.
+fn time_to_replace_tasks(setup: Setup, role: Role, death: Death) -> Duration {
     let mut machines = start_swarm(setup, 0, "");
     machines[0].sh("docker service create -d --no-resolve-image --replicas 6 $IMAGE sleep 100000");
     machines[0].wait_output(REPLICAS, "6/6");
@@ -64,7 +72,13 @@ fn time_to_replace_tasks(setup: Setup, role: Role) -> Duration {
     assert_eq!(victim.engine.running_containers().len(), 2);
 
     let failed_at = SystemTime::now();
-    victim.power_off();
+    let _kernel = match death {
+        Death::Silent => {
+            victim.power_off();
+            None
+        }
+        Death::Refusing => Some(victim.host.kill_processes()),
+    };
     wait_for("the tasks run elsewhere", 2 * TIMEOUT, || {
         let counts = machines
             .iter()
@@ -82,7 +96,9 @@ fn time_to_replace_tasks(setup: Setup, role: Role) -> Duration {
         time.unwrap().duration_since(failed_at).unwrap()
     };
     let (created, running) = (last("{{.Created}}"), last("{{.State.StartedAt}}"));
-    println!("{role:?} lost: containers created after {created:.1?}, running after {running:.1?}");
+    println!(
+        "{role:?} {death:?}: containers created after {created:.1?}, running after {running:.1?}"
+    );
     running
 }
 
@@ -188,31 +204,44 @@ fn check_healthy_nodes(faults: &[Fault], init_flags: &str) {
 #[test]
 fn tasks_of_a_dead_leader_host_run_elsewhere() {
     if engine_available() {
-        time_to_replace_tasks(Setup::Pair, Role::Leader);
+        time_to_replace_tasks(Setup::Pair, Role::Leader, Death::Silent);
     }
 }
 
 mod bench {
     use super::*;
 
-    #[test]
-    fn silent_host_with_swarmd() {
+    fn measure(setup: Setup, roles: &[Role], death: Death) {
         if !engine_available() {
             return;
         }
-        for role in [Role::Leader, Role::Follower].repeat(scaled(3)) {
-            time_to_replace_tasks(Setup::Pair, role);
+        for role in roles.repeat(scaled(3)) {
+            time_to_replace_tasks(setup, role, death);
         }
     }
 
     #[test]
+    fn silent_host_with_swarmd() {
+        measure(Setup::Pair, &[Role::Leader, Role::Follower], Death::Silent);
+    }
+
+    #[test]
     fn silent_host_with_engine_managers() {
-        if !engine_available() {
-            return;
-        }
-        for role in [Role::Leader, Role::Follower].repeat(scaled(3)) {
-            time_to_replace_tasks(Setup::Engine, role);
-        }
+        measure(
+            Setup::Engine,
+            &[Role::Leader, Role::Follower],
+            Death::Silent,
+        );
+    }
+
+    #[test]
+    fn refusing_host_with_swarmd() {
+        measure(Setup::Pair, &[Role::Leader], Death::Refusing);
+    }
+
+    #[test]
+    fn refusing_host_with_engine_managers() {
+        measure(Setup::Engine, &[Role::Leader], Death::Refusing);
     }
 }
 

@@ -148,6 +148,15 @@ impl Host {
         super::cleanup::kill_network_namespace(self.namespace.0.id());
     }
 
+    /// Kills the processes of the host and their containers. Its kernel refuses connections until
+    /// the returned handle of its network namespace is dropped.
+    pub fn kill_processes(&self) -> std::fs::File {
+        let holder = self.namespace.0.id();
+        let kernel = std::fs::File::open(format!("/proc/{holder}/ns/net"));
+        super::cleanup::kill_network_namespace(holder);
+        kernel.expect("the namespace exists")
+    }
+
     /// Returns the successor of a host that was powered off: the same name, and new namespaces.
     pub fn boot_at(&self, ip: Ipv4Addr) -> Host {
         Host::attach(&self.switch, self.name.clone(), ip)

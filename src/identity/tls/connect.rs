@@ -315,17 +315,23 @@ async fn wrap_tls(
 /// Returns whether the host of a TCP `address` neither accepts nor refuses a connection for `limit`.
 /// Its kernel does one or the other even if the process at that address is frozen or has exited.
 /// A local error, such as a lack of file descriptors, says nothing about the host and returns false.
-pub(crate) async fn is_host_silent(address: String, limit: Duration) -> bool {
+pub(crate) async fn is_host_silent(address: &str, limit: Duration) -> bool {
     use io::ErrorKind::{HostUnreachable, NetworkUnreachable};
     let is_unreachable =
         |error: io::Error| matches!(error.kind(), HostUnreachable | NetworkUnreachable);
-    let connect = || TcpStream::connect(address.as_str());
+    let connect = || TcpStream::connect(address);
     let answer = async {
         while connect().await.is_err_and(is_unreachable) {
             tokio::time::sleep(limit / 10).await;
         }
     };
     tokio::time::timeout(limit, answer).await.is_err()
+}
+
+/// Returns whether a connection to a TCP `address` is refused within `limit`.
+pub(crate) async fn is_refused(address: &str, limit: Duration) -> bool {
+    let connected = tokio::time::timeout(limit, TcpStream::connect(address)).await;
+    matches!(connected, Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
 /// Enables TCP keepalive: the first probe after 60 s, then every 15 s.
@@ -475,8 +481,8 @@ mod tests {
         // Like that of a frozen process, this listener accepts no connection.
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        assert!(!is_host_silent(address.clone(), DIAL_TIMEOUT).await);
+        assert!(!is_host_silent(&address, DIAL_TIMEOUT).await);
         drop(listener);
-        assert!(!is_host_silent(address, DIAL_TIMEOUT).await);
+        assert!(!is_host_silent(&address, DIAL_TIMEOUT).await);
     }
 }

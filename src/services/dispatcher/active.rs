@@ -24,8 +24,8 @@ use super::deadline::{NodeFacts, Since, deadline};
 use super::registry::duplicate_node::Duplicate;
 use super::registry::{Expiry, MESSAGE_LATE, Registry};
 use super::settings::{
-    AGENT_TIMEOUT, GRACE_PERIODS, NODE_CHANGES_MAX, PeriodInUse, REVISIONS_MAX, Settings,
-    WRITE_PERIOD, grace_from_label, heartbeat_period, jittered_period, registration_time,
+    AGENT_TIMEOUT, NODE_CHANGES_MAX, PeriodInUse, REVISIONS_MAX, Settings, WRITE_PERIOD,
+    grace_from_label, heartbeat_period, jittered_period, registration_time,
 };
 use super::writer::Writer;
 use super::writes::NodeUpdate;
@@ -382,12 +382,11 @@ impl ActiveTerm {
         let node = self.store.view(|tx| tx.get::<Node>(node_id)).ok().flatten();
         let labelled_grace = node.as_deref().map(grace_from_label).unwrap_or_default();
         let may_be_booting = registry.is_absent(node_id) && !self.booted_nodes.contains(node_id);
-        let window = period * GRACE_PERIODS;
         NodeFacts {
             since,
             period,
-            has_lost_forwarder: registry.has_lost_forwarder(node_id, Instant::now(), window),
-            is_host_silent: false,
+            has_lost_forwarder: registry.has_lost_forwarder(node_id, Instant::now(), period),
+            is_host_dead: false,
             was_turned_away: registry.was_turned_away(node_id),
             labelled_grace: labelled_grace.min(self.settings.orphan_tasks_after),
             migration_until: *self.migration_until.lock(),
@@ -413,7 +412,7 @@ impl ActiveTerm {
         }
     }
 
-    /// Makes the Engine of `manager` expire if both miss their heartbeats and their host is silent.
+    /// Makes the Engine of `manager` expire if both miss their heartbeats and their host is dead.
     /// `serving_at` is the time from which this leader could have served the Engine.
     async fn check_host(&self, manager: &Peer, serving_at: Instant) {
         let node = self.store.view(|tx| tx.get::<Node>(&manager.node_id));
@@ -430,17 +429,17 @@ impl ActiveTerm {
             } else {
                 return false;
             };
-            let if_silent = NodeFacts {
-                is_host_silent: true,
+            let if_dead = NodeFacts {
+                is_host_dead: true,
                 ..self.facts(registry, engine_id, since)
             };
-            registry.is_missing(&manager.node_id) && deadline(&if_silent).0 <= now
+            registry.is_missing(&manager.node_id) && deadline(&if_dead).0 <= now
         };
         let should_probe = is_suspect(&self.registry.lock());
-        if should_probe && (self.settings.is_host_silent)(manager.addr.clone()).await {
+        if should_probe && (self.settings.is_host_dead)(manager.addr.clone()).await {
             self.with_registry(|registry| {
                 if is_suspect(registry) {
-                    info!(addr = manager.addr, "manager host is silent");
+                    info!(addr = manager.addr, "manager and its Engine do not answer");
                     registry.end_grace(engine_id, Instant::now());
                 }
             });

@@ -33,8 +33,8 @@ pub(super) struct NodeFacts {
     pub period: Duration,
     /// Whether the follower that forwards the node's calls has failed.
     pub has_lost_forwarder: bool,
-    /// Whether the node is a paired Engine whose host answers no connection attempt.
-    pub is_host_silent: bool,
+    /// Whether the node is a paired Engine that has died with its manager, as a probe shows.
+    pub is_host_dead: bool,
     /// Whether the node waits for its host's locked manager, or for its former session to end.
     pub was_turned_away: bool,
     /// The value of the node's `heartbeat-grace` label.
@@ -52,7 +52,7 @@ impl NodeFacts {
             since,
             period,
             has_lost_forwarder: false,
-            is_host_silent: false,
+            is_host_dead: false,
             was_turned_away: false,
             labelled_grace: Duration::ZERO,
             migration_until: None,
@@ -66,7 +66,7 @@ impl NodeFacts {
 pub(super) enum Reason {
     MissedHeartbeats,
     NewLeader,
-    SilentHost,
+    DeadHost,
     LostForwarder,
     Unlock,
     Label,
@@ -75,7 +75,7 @@ pub(super) enum Reason {
 }
 
 /// Returns when a node is marked down unless it calls, and why. Of several extensions, only the
-/// longest counts. For a silent host, this is the time from which a probe may confirm the silence.
+/// longest counts. For a dead host, this is the time from which a probe may confirm its death.
 pub(super) fn deadline(facts: &NodeFacts) -> (Instant, Reason) {
     let period = facts.period;
     let (ordinary, reason) = match facts.since {
@@ -88,11 +88,11 @@ pub(super) fn deadline(facts: &NodeFacts) -> (Instant, Reason) {
     };
     let mut latest = match facts.since {
         // By then, a live Engine has given up its heartbeat to the previous leader.
-        Since::NewLeader(at) if facts.is_host_silent => {
+        Since::NewLeader(at) if facts.is_host_dead => {
             let wait = (period * GRACE_PERIODS_MIN).max(period + AGENT_TIMEOUT);
-            (at + wait, Reason::SilentHost)
+            (at + wait, Reason::DeadHost)
         }
-        _ if facts.is_host_silent => (ordinary, Reason::SilentHost),
+        _ if facts.is_host_dead => (ordinary, Reason::DeadHost),
         _ if facts.has_lost_forwarder => (ordinary + RECONNECT_TIME, Reason::LostForwarder),
         _ => (ordinary, reason),
     };
@@ -130,7 +130,7 @@ mod tests {
         let overdue: Fact = &|facts| facts.since = Since::Overdue(start + seconds(200));
         let short_period: Fact = &|facts| facts.period = seconds(1);
         let forwarder: Fact = &|facts| facts.has_lost_forwarder = true;
-        let silent: Fact = &|facts| facts.is_host_silent = true;
+        let dead: Fact = &|facts| facts.is_host_dead = true;
         let locked: Fact = &|facts| facts.was_turned_away = true;
         let label: Fact = &|facts| facts.labelled_grace = seconds(60);
         let migration: Fact = &|facts| facts.migration_until = Some(start + seconds(40));
@@ -140,16 +140,16 @@ mod tests {
             (&[forwarder], 35, Reason::LostForwarder),
             (&[new_leader], 30, Reason::NewLeader),
             (&[new_leader, short_period], 21, Reason::NewLeader),
-            (&[silent, forwarder], 15, Reason::SilentHost),
-            (&[silent, new_leader], 10, Reason::SilentHost),
-            (&[silent, new_leader, short_period], 6, Reason::SilentHost),
+            (&[dead, forwarder], 15, Reason::DeadHost),
+            (&[dead, new_leader], 10, Reason::DeadHost),
+            (&[dead, new_leader, short_period], 6, Reason::DeadHost),
             (&[locked], 135, Reason::Unlock),
             (&[label], 75, Reason::Label),
-            (&[label, silent, new_leader], 90, Reason::Label),
+            (&[label, dead, new_leader], 90, Reason::Label),
             (&[label, locked, forwarder], 135, Reason::Unlock),
             (&[migration], 40, Reason::Migration),
             (&[cold, new_leader], 120, Reason::ColdStart),
-            (&[cold, new_leader, silent], 120, Reason::ColdStart),
+            (&[cold, new_leader, dead], 120, Reason::ColdStart),
             (&[cold, overdue], 200, Reason::MissedHeartbeats),
         ];
         for (changes, wait, reason) in table {

@@ -9,7 +9,8 @@ use tokio::time::Instant;
 use crate::api::labels::{self, HEARTBEAT_GRACE_LABEL};
 use crate::api::time;
 use crate::api::types::{Cluster, Node, node_status};
-use crate::identity::tls::connect::is_host_silent;
+use crate::identity::tls::connect::{is_host_silent, is_refused};
+use crate::services::gossip;
 use crate::services::plugins::Plugins;
 use crate::storage::{Store, StoreObject as _, Table};
 
@@ -80,8 +81,8 @@ pub(crate) struct Settings {
     pub queued_reports_max: usize,
     /// Plugins that provide the values of driver secrets.
     pub plugins: Plugins,
-    /// Probes the host of a manager's address; see [`is_host_silent`].
-    pub is_host_silent: fn(String) -> BoxFuture<'static, bool>,
+    /// Probes the host of a manager's address; see [`is_host_dead`].
+    pub is_host_dead: fn(String) -> BoxFuture<'static, bool>,
     pub cold_start: ColdStart,
 }
 
@@ -92,10 +93,22 @@ impl Default for Settings {
             orphan_tasks_after: Duration::from_secs(24 * 60 * 60),
             queued_reports_max: 40_000,
             plugins: Plugins::default(),
-            is_host_silent: |addr| Box::pin(is_host_silent(addr, HOST_PROBE_TIME)),
+            is_host_dead: |addr| Box::pin(is_host_dead(addr, gossip::PORT)),
             cold_start: ColdStart::default(),
         }
     }
+}
+
+/// Returns true if the host of the manager at `addr` is silent, or runs neither that manager nor an
+/// Engine. An Engine in a swarm listens on `gossip_port`, with or without a session.
+async fn is_host_dead(addr: String, gossip_port: u16) -> bool {
+    let Some((host, _port)) = addr.rsplit_once(':') else {
+        return false;
+    };
+    let gossip_addr = format!("{host}:{gossip_port}");
+    is_host_silent(&addr, HOST_PROBE_TIME).await
+        || (is_refused(&addr, HOST_PROBE_TIME).await
+            && is_refused(&gossip_addr, HOST_PROBE_TIME).await)
 }
 
 /// The first election seen by a manager that found no leader when it started. Clones share it.
@@ -206,6 +219,27 @@ mod tests {
                 ..Default::default()
             }),
             ..Default::default()
+        }
+    }
+
+    #[tokio::test]
+    async fn host_that_answers_is_dead_only_without_manager_and_engine() {
+        // A bound socket refuses connections. One that listens is like that of a frozen process.
+        let bound = || {
+            let socket = tokio::net::TcpSocket::new_v4().unwrap();
+            socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+            socket
+        };
+        let (exited, frozen) = (bound(), bound().listen(8).unwrap());
+        let (exited, frozen) = (exited.local_addr().unwrap(), frozen.local_addr().unwrap());
+        for (manager, engine, is_dead) in [
+            (frozen, frozen, false),
+            (frozen, exited, false),
+            (exited, frozen, false),
+            (exited, exited, true),
+        ] {
+            let actual = is_host_dead(manager.to_string(), engine.port()).await;
+            assert_eq!(actual, is_dead, "{manager} {engine}");
         }
     }
 

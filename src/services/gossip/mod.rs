@@ -28,7 +28,7 @@ use crate::api::types::{Cluster, Node, WeightedPeer, node_status};
 use crate::storage::{Action, By, Interest, RecvError, Store, Table};
 
 /// The TCP and UDP port on which Engines expect every gossip member.
-const PORT: u16 = 7946;
+pub(crate) const PORT: u16 = 7946;
 /// Interval between attempts to bind the port or to read the nodes.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 

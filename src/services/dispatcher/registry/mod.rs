@@ -23,7 +23,7 @@ use self::duplicate_node::{Claims, Duplicate, Verdict};
 use self::session::{EndReason, LiveSession};
 use super::deadline::Reason;
 use super::error::DispatcherError;
-use super::settings::RATE_LIMIT_COUNT;
+use super::settings::{GRACE_PERIODS, RATE_LIMIT_COUNT};
 
 /// Status message after a missed heartbeat.
 pub(crate) const MESSAGE_LATE: &str = "heartbeat missed";
@@ -361,15 +361,21 @@ impl Registry {
     }
 
     /// Returns whether the follower that forwards a node's calls appears to have failed: the
-    /// follower is late, has no open stream, or had to register again within the last `window`.
-    pub(crate) fn has_lost_forwarder(&self, node_id: &str, now: Instant, window: Duration) -> bool {
+    /// follower has missed a heartbeat, has no open stream, or had to register again within the
+    /// last [`GRACE_PERIODS`].
+    pub(crate) fn has_lost_forwarder(&self, node_id: &str, now: Instant, period: Duration) -> bool {
         let entry = self.entries.get(node_id);
         let forwarder = entry.and_then(|entry| self.entries.get(entry.forwarder.as_deref()?));
         forwarder.is_some_and(|forwarder| {
             let reconnected = forwarder
                 .last_admitted_at
-                .is_some_and(|at| now < at + window);
-            self.is_missing(&forwarder.node_id) || reconnected
+                .is_some_and(|at| now < at + period * GRACE_PERIODS);
+            // The follower need not be late yet when the first of its nodes expires. With jitter, at
+            // most 1.5 periods then remain until its own deadline, and at least 1.8 if it is alive.
+            let has_missed_heartbeat = forwarder
+                .deadline
+                .is_some_and(|deadline| deadline < now + period * 8 / 5);
+            self.is_missing(&forwarder.node_id) || has_missed_heartbeat || reconnected
         })
     }
 

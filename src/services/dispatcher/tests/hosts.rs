@@ -15,11 +15,12 @@ async fn assert_down_after(harness: &Harness, expected: Range<u64>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn new_leader_waits_less_only_for_a_silent_host() {
+async fn new_leader_waits_less_only_for_a_dead_host() {
     let harness = paired(Host::Silent, false).await;
     assert_down_after(&harness, 13..14).await;
     assert_eq!(harness.node_status("worker").0, NodeState::Unknown);
 
+    assert_down_after(&paired(Host::Refuses, false).await, 10..11).await;
     assert_down_after(&paired(Host::Answers, false).await, 27..34).await;
 }
 
@@ -38,9 +39,13 @@ async fn slow_first_commit_does_not_shorten_the_wait() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn engine_of_a_follower_has_time_to_reconnect_unless_its_host_is_silent() {
+async fn engine_of_a_follower_has_time_to_reconnect_unless_its_host_is_dead() {
     // Three periods, and then the probe or `RECONNECT_TIME`.
-    for (host, expected) in [(Host::Silent, 16..21), (Host::Answers, 33..37)] {
+    for (host, expected) in [
+        (Host::Refuses, 13..18),
+        (Host::Silent, 16..21),
+        (Host::Answers, 33..37),
+    ] {
         let harness = paired(host, false).await;
         let _manager = harness.register("m2").await;
         connect(&harness, "127.0.0.1", Some("m2")).await;
@@ -81,10 +86,12 @@ async fn grace_label_applies_to_a_silent_host() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn engine_that_waits_for_an_unlock_keeps_its_grace_on_a_host_that_seems_silent() {
-    let harness = paired(Host::Silent, true).await;
-    connect(&harness, "10.0.0.2", None).await;
-    assert_down_after(&harness, 145..154).await;
+async fn engine_that_waits_for_an_unlock_keeps_its_grace_on_a_host_that_seems_dead() {
+    for host in [Host::Silent, Host::Refuses] {
+        let harness = paired(host, true).await;
+        connect(&harness, "10.0.0.2", None).await;
+        assert_down_after(&harness, 145..154).await;
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -108,7 +115,7 @@ fn begin_cold_start(harness: &Harness) {
 
 #[tokio::test(start_paused = true)]
 async fn cold_start_gives_every_host_two_minutes_to_boot() {
-    for host in [Host::Silent, Host::Answers] {
+    for host in [Host::Silent, Host::Refuses, Host::Answers] {
         let mut harness = paired(host, false).await;
         begin_cold_start(&harness);
         tokio::time::sleep(seconds(60)).await;

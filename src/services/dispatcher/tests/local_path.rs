@@ -11,15 +11,18 @@ const LOCAL: &str = "127.0.0.1:2378";
 pub(super) enum Host {
     Answers,
     Silent,
+    /// Only the kernel runs.
+    Refuses,
 }
 
 /// Starts a leader, with the Engine `e2` paired with the follower `m2`.
 pub(super) async fn paired(host: Host, autolock: bool) -> Harness {
     let mut settings = without_rate_limit();
     match host {
-        Host::Answers => settings.is_host_silent = |_| Box::pin(async { false }),
+        Host::Answers => settings.is_host_dead = |_| Box::pin(async { false }),
+        Host::Refuses => settings.is_host_dead = |_| Box::pin(async { true }),
         Host::Silent => {
-            settings.is_host_silent = |_| Box::pin(tokio::time::sleep(seconds(3)).map(|()| true))
+            settings.is_host_dead = |_| Box::pin(tokio::time::sleep(seconds(3)).map(|()| true))
         }
     }
     let mut harness = Harness::new(settings, &[("worker", NodeState::Ready)]).await;

@@ -6,6 +6,7 @@ mod hostile;
 mod hosts;
 mod local_path;
 mod nodes;
+mod outages;
 mod sessions;
 mod status;
 mod volumes;
