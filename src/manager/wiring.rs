@@ -40,6 +40,7 @@ use crate::services::keys::network;
 use crate::services::keys::root_key::RootKeyService;
 use crate::services::leader::reconcile::control_loop;
 use crate::services::leader::role_manager::role_manager;
+use crate::services::leader::scan::scanning_loop;
 use crate::services::leader::{LeaderService, background};
 use crate::services::logbroker::LogServices;
 use crate::services::migration::MigrationService;
@@ -172,15 +173,16 @@ impl Services {
             self.root_rotation.clone(),
             self.allocator.leader_service(),
             control_loop(|_| NetworkRemover::default()),
-            control_loop(move |_| SchedulerLoop::with_view(scheduler.clone())),
+            scanning_loop(move |_| SchedulerLoop::with_view(scheduler.clone())),
             csi::service::leader_service(Arc::new(self.plugins.clone())),
             background("orphan-sweep", |term| sweep_orphans(term.store)),
             background("history", |term| history::sweep_periodically(term.store)),
             background("node-gc", move |term| {
                 remove_stale_nodes(term.store, group.clone())
             }),
-            control_loop(|_| Reaper::default()),
-            control_loop(|_| ReplicatedOrchestrator::default()),
+            scanning_loop(|_| Enforcer::default()),
+            scanning_loop(|_| Reaper::default()),
+            scanning_loop(|_| ReplicatedOrchestrator::default()),
             control_loop(|_| JobOrchestrator::default()),
             control_loop(|_| GlobalOrchestrator::default()),
             control_loop(|_| JobTimer::default()),
@@ -191,7 +193,6 @@ impl Services {
             }),
             Arc::new(self.logs.clone()),
             Arc::new(self.dispatcher.clone()),
-            control_loop(|_| Enforcer::default()),
             control_loop(|_| VolumeEnforcer::default()),
         ]
     }

@@ -46,9 +46,10 @@ use self::state::State;
 use self::update::{ApplyOutcome, Update};
 use crate::api::admin::NetworkStatus;
 use crate::api::task::RUNNING;
-use crate::api::types::Service;
+use crate::api::types::{Service, Task};
 use crate::services::leader::LeaderService;
-use crate::services::leader::reconcile::{Now, Reconciler, control_loop, read, update_in_batches};
+use crate::services::leader::reconcile::{Now, Reconciler, read, update_in_batches};
+use crate::services::leader::scan::{TaskLoader, load_alone, scanning_loop};
 use crate::storage::{Change, EventBatch, Interest, ReadTx, Store, StoreError, Table};
 
 /// Time from a change of the ledger to the next audit, which rebuilds the ledger from the store and
@@ -97,7 +98,7 @@ impl Allocator {
 
     pub(crate) fn leader_service(&self) -> Arc<dyn LeaderService> {
         let allocator = self.clone();
-        control_loop(move |_| {
+        scanning_loop(move |_| {
             // The first leader allocates the ingress network, which no request has created.
             allocator.set_host_subnets(local_subnets());
             let reconciler = AllocatorLoop {
@@ -174,6 +175,38 @@ pub struct PassResult {
     rebuilt: Option<(State, u64)>,
 }
 
+/// The state while it is being loaded.
+pub(crate) struct Partial(State);
+
+impl TaskLoader for AllocatorLoop {
+    type Partial = Partial;
+
+    fn loads_tasks_in(desired: i32, observed: i32) -> bool {
+        State::needs_tasks_in(desired, observed)
+    }
+
+    fn begin_load(&mut self, view: &ReadTx, now: Now) -> Result<Partial, StoreError> {
+        State::load_without_tasks(view, now.instant).map(Partial)
+    }
+
+    fn load_task(&mut self, Partial(state): &mut Partial, task: &Arc<Task>, now: Now) {
+        state.restore(task, now.instant);
+    }
+
+    fn finish_load(
+        &mut self,
+        Partial(state): Partial,
+        _: &ReadTx,
+        now: Now,
+    ) -> Result<(), StoreError> {
+        self.audited_revision = state.revision();
+        (self.audit_due, self.audit_backlog) = (None, None);
+        *self.state.lock() = state;
+        self.update_due_times(now);
+        Ok(())
+    }
+}
+
 impl Reconciler for AllocatorLoop {
     type Work = Pass;
     type Outcome = PassResult;
@@ -186,12 +219,7 @@ impl Reconciler for AllocatorLoop {
     }
 
     fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
-        let state = State::load(view, now.instant)?;
-        self.audited_revision = state.revision();
-        (self.audit_due, self.audit_backlog) = (None, None);
-        *self.state.lock() = state;
-        self.update_due_times(now);
-        Ok(())
+        load_alone(self, view, now)
     }
 
     fn observe(&mut self, batch: &EventBatch, now: Now) {

@@ -65,6 +65,17 @@ pub(super) struct State {
 impl State {
     /// Restores every recorded allocation and queues the objects that may need one.
     pub(crate) fn load(view: &ReadTx, now: Instant) -> Result<State, StoreError> {
+        let mut state = State::load_without_tasks(view, now)?;
+        view.each_task_in_states(State::needs_tasks_in, |task| state.restore(task, now))?;
+        Ok(state)
+    }
+
+    /// Returns true if tasks in these states may hold or need an allocation.
+    pub(crate) fn needs_tasks_in(_desired: i32, observed: i32) -> bool {
+        observed <= RUNNING
+    }
+
+    pub(crate) fn load_without_tasks(view: &ReadTx, now: Instant) -> Result<State, StoreError> {
         let mut state = State {
             cluster: view.find::<Cluster>(By::All)?.pop(),
             ..State::default()
@@ -72,10 +83,6 @@ impl State {
         view.each::<Network>(By::All, |network| state.restore(network, now))?;
         view.each::<Node>(By::All, |node| state.restore(node, now))?;
         view.each::<Service>(By::All, |service| state.restore(service, now))?;
-        view.each_task_in_states(
-            |_, observed| observed <= RUNNING,
-            |task| state.restore(task, now),
-        )?;
         Ok(state)
     }
 
@@ -159,7 +166,7 @@ impl State {
     }
 
     /// Records an object that was loaded from the store.
-    fn restore<T: StoreObject>(&mut self, object: &Arc<T>, now: Instant) {
+    pub(crate) fn restore<T: StoreObject>(&mut self, object: &Arc<T>, now: Instant) {
         let object = T::into_any(object.clone());
         let claims = claims(&object);
         if let AnyObject::Task(task) = &object

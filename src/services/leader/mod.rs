@@ -9,6 +9,7 @@
 
 pub mod reconcile;
 pub(crate) mod role_manager;
+pub(crate) mod scan;
 #[cfg(test)]
 mod tests;
 
@@ -22,6 +23,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::storage::{Store, Table};
+use scan::SharedScan;
 
 /// Time allowed for a service to load its state. A timeout indicates a hang, and this limit lets
 /// another manager take over within 30 seconds.
@@ -72,6 +74,17 @@ pub trait LeaderService: Send + Sync {
     /// Runs until `term.cancel` is cancelled, calling `ready.loaded()` once the state is loaded. An
     /// error ends the term.
     fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>>;
+
+    /// Like [`LeaderService::run`], for a service that starts together with others. It may add its
+    /// load to `scan`, which begins once all of them have been called.
+    fn run_with_scan(
+        &self,
+        term: Term,
+        ready: Ready,
+        _scan: &mut SharedScan,
+    ) -> BoxFuture<'static, anyhow::Result<()>> {
+        self.run(term, ready)
+    }
 }
 
 /// Returns a service that has no state to load. Its `work` is dropped when the term ends, and may
@@ -156,6 +169,7 @@ async fn start_all(
     for group in services.chunk_by(|_, next| !next.waits_for_earlier()) {
         let deadline = Instant::now() + timeout;
         let mut loading = Vec::new();
+        let mut scan = SharedScan::default();
         for service in group {
             let name = service.name();
             let cancel = CancellationToken::new();
@@ -164,10 +178,12 @@ async fn start_all(
                 ..term.clone()
             };
             let (loaded_tx, loaded) = tokio::sync::oneshot::channel();
-            let task = tokio::spawn(service.run(service_term, Ready(loaded_tx)));
+            let task =
+                tokio::spawn(service.run_with_scan(service_term, Ready(loaded_tx), &mut scan));
             running.push(RunningService { name, cancel, task });
             loading.push((name, loaded));
         }
+        scan.start(term.store.clone());
         for (name, loaded) in loading {
             tokio::select! {
                 biased;

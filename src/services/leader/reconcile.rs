@@ -137,23 +137,39 @@ pub(crate) async fn drive<R: Reconciler>(
     ready: Ready,
     reconciler: R,
 ) -> anyhow::Result<()> {
+    let events = subscribe(&term.store, &reconciler);
+    let loading = load(term.store.clone(), reconciler);
+    drive_from(term, ready, events, loading).await
+}
+
+/// Like [`drive`], for the reconciler that `loading` yields with the applied index of its view.
+/// `events` must be older than that view.
+pub(super) async fn drive_from<R: Reconciler>(
+    term: Term,
+    ready: Ready,
+    events: Subscription,
+    loading: impl Future<Output = anyhow::Result<(R, u64)>>,
+) -> anyhow::Result<()> {
+    let running = async {
+        let (reconciler, events) = wait_for_load(events, loading).await?;
+        ready.loaded();
+        run(&term.store, reconciler, events).await
+    };
     tokio::select! {
         biased;
         () = term.cancel.cancelled() => Ok(()),
-        result = run(&term.store, ready, reconciler) => result,
+        result = running => result,
     }
 }
 
-/// Runs a reconciler, reloading it whenever needed. Returns only on a fatal error.
-async fn run<R: Reconciler>(store: &Store, ready: Ready, mut reconciler: R) -> anyhow::Result<()> {
-    let mut ready = Some(ready);
+/// Runs a loaded reconciler, reloading it whenever needed. Returns only on a fatal error.
+async fn run<R: Reconciler>(
+    store: &Store,
+    mut reconciler: R,
+    mut events: EventsAfterView,
+) -> anyhow::Result<()> {
     let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
     loop {
-        let (loaded, mut events) = load(store, reconciler).await?;
-        reconciler = loaded;
-        if let Some(ready) = ready.take() {
-            ready.loaded();
-        }
         let started = Instant::now();
         match event_loop(store, &mut reconciler, &mut events).await? {
             LoopExit::Lagged => info!(service = R::NAME, "missed events; reloading"),
@@ -167,25 +183,31 @@ async fn run<R: Reconciler>(store: &Store, ready: Ready, mut reconciler: R) -> a
                 wait_to_retry(R::NAME, failure, backoff.next_delay()).await?;
             }
         }
+        let subscription = subscribe(store, &reconciler);
+        (reconciler, events) = wait_for_load(subscription, load(store.clone(), reconciler)).await?;
     }
 }
 
-/// Loads the reconciler on the blocking pool, then replays the changes since its view. Events are
-/// buffered during the load; otherwise a busy store would overflow the subscription every time.
-async fn load<R: Reconciler>(
-    store: &Store,
-    mut reconciler: R,
-) -> anyhow::Result<(R, EventsAfterView)> {
-    let name = R::NAME;
-    let mut events = store.watch(&reconciler.interests()).with_backpressure();
-    let store = store.clone();
-    let mut loading = spawn_blocking(move || {
-        let loaded = store.view(|view| {
-            reconciler.load(view, Now::system())?;
-            Ok::<u64, StoreError>(view.applied())
-        });
-        loaded.map(|applied| (reconciler, applied))
+pub(super) fn subscribe(store: &Store, reconciler: &impl Reconciler) -> Subscription {
+    store.watch(&reconciler.interests()).with_backpressure()
+}
+
+/// Loads the reconciler on the blocking pool. Also returns the applied index of its view.
+async fn load<R: Reconciler>(store: Store, mut reconciler: R) -> anyhow::Result<(R, u64)> {
+    let loading = read(&store, move |view| {
+        reconciler.load(view, Now::system())?;
+        Ok((reconciler, view.applied()))
     });
+    Ok(loading.await?)
+}
+
+/// Waits for a load, then replays the changes since its view. Events are buffered during the load;
+/// otherwise a busy store would overflow the subscription every time.
+async fn wait_for_load<R: Reconciler>(
+    mut events: Subscription,
+    loading: impl Future<Output = anyhow::Result<(R, u64)>>,
+) -> anyhow::Result<(R, EventsAfterView)> {
+    let mut loading = std::pin::pin!(loading);
     let mut buffered = Vec::new();
     let mut buffered_changes = 0;
     let loaded = loop {
@@ -198,9 +220,8 @@ async fn load<R: Reconciler>(
             }
         }
     };
-    let (mut reconciler, view_index) = loaded
-        .with_context(|| format!("{name}: load was interrupted"))?
-        .with_context(|| format!("{name}: cannot load state from the store"))?;
+    let (mut reconciler, view_index) =
+        loaded.with_context(|| format!("{}: cannot load state from the store", R::NAME))?;
     for batch in buffered.iter().filter(|batch| batch.index > view_index) {
         reconciler.observe(batch, Now::system());
     }

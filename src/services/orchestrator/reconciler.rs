@@ -13,13 +13,15 @@ use tokio::time::Instant;
 use super::history::RestartHistory;
 use super::lifecycle::{IdSource, TaskFactory};
 use super::mode::{Pass, Pending, ServiceMode};
+use super::resume::Search;
 use super::start::{DelayedStart, DelayedStarts};
 use super::updater::{UpdateResults, Updates};
-use super::{pass, rebalance, resume};
+use super::{pass, rebalance};
 use crate::api::task::{self, ASSIGNED, READY};
 use crate::api::types::{Cluster, Node, Service, Task, node_status};
 use crate::services::bootstrap::{DEFAULT_CLUSTER, default_cluster};
 use crate::services::leader::reconcile::{Now, Reconciler};
+use crate::services::leader::scan::{TaskLoader, load_alone};
 use crate::services::volumes::tasks::is_released;
 use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, ReadTx, Store, StoreError, Table,
@@ -74,27 +76,27 @@ impl TasksAllowed {
     }
 }
 
-impl<M: ServiceMode> Reconciler for Orchestrator<M> {
-    type Work = Pass<M>;
-    type Outcome = Pass<M>;
-    const NAME: &'static str = M::NAME;
+impl<M: ServiceMode> TaskLoader for Orchestrator<M> {
+    type Partial = Search;
 
-    fn interests(&self) -> Vec<Interest> {
-        [Table::Service, Table::Task, Table::Node, Table::Cluster]
-            .map(Interest::Table)
-            .to_vec()
-    }
-
-    fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
+    fn begin_load(&mut self, view: &ReadTx, _now: Now) -> Result<Search, StoreError> {
         self.cluster = default_cluster(view)?;
         let nodes = view.find::<Node>(By::All)?.into_iter();
         self.tasks_allowed_by_node = nodes
             .map(|node| (node.id.clone(), TasksAllowed::of(&node)))
             .collect();
-        let unfinished = resume::find_unfinished_work::<M>(view, now, |task| {
+        Search::new::<M>(view)
+    }
+
+    fn load_task(&mut self, search: &mut Search, task: &Arc<Task>, now: Now) {
+        search.add(task, now, |task| {
             self.may_need_repair(task)
                 || (M::SUPPORTS_REBALANCE && rebalance::can_finish_move(task))
-        })?;
+        });
+    }
+
+    fn finish_load(&mut self, search: Search, view: &ReadTx, now: Now) -> Result<(), StoreError> {
+        let unfinished = search.finish(view)?;
         self.history = unfinished.history;
         self.mode = M::default();
         self.services = unfinished.services;
@@ -110,6 +112,31 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
         self.pending_since = None;
         self.update_pending_since(now);
         Ok(())
+    }
+}
+
+impl<M: ServiceMode> Reconciler for Orchestrator<M> {
+    type Work = Pass<M>;
+    type Outcome = Pass<M>;
+    const NAME: &'static str = M::NAME;
+
+    fn interests(&self) -> Vec<Interest> {
+        [Table::Service, Table::Task, Table::Node, Table::Cluster]
+            .map(Interest::Table)
+            .to_vec()
+    }
+
+    fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
+        if M::REMOVES_OWNERLESS_TASKS {
+            return load_alone(self, view, now);
+        }
+        let mut search = self.begin_load(view, now)?;
+        for id in search.service_ids() {
+            view.each::<Task>(By::ServiceId(id), |task| {
+                self.load_task(&mut search, task, now)
+            })?;
+        }
+        self.finish_load(search, view, now)
     }
 
     fn observe(&mut self, batch: &EventBatch, now: Now) {

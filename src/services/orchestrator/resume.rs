@@ -4,6 +4,7 @@
 //! never started, terminated tasks that were never replaced, or tasks of deleted services.
 
 use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::history::{RestartHistory, RestartRecord};
@@ -30,44 +31,72 @@ pub(crate) struct UnfinishedWork {
     pub history: RestartHistory,
 }
 
-/// Scans the tasks of the services of mode `M`, and those without a service if `M` removes them.
-/// `needs_repair` selects the tasks to queue in `pending.tasks`.
-pub(crate) fn find_unfinished_work<M: ServiceMode>(
-    view: &ReadTx,
-    now: Now,
-    needs_repair: impl Fn(&Task) -> bool,
-) -> Result<UnfinishedWork, StoreError> {
-    let all_services = view.find::<Service>(By::All)?;
-    let services: HashMap<_, _> = all_services
-        .iter()
-        .map(|service| (&service.id, service))
-        .collect();
-    let own_services = all_services.iter().filter(|service| M::owns(service));
-    let own_ids = own_services.clone().map(|service| service.id.clone());
-    let mut unfinished = UnfinishedWork::default();
-    unfinished.services.extend(own_ids);
+/// A search for the unfinished work of one service mode. It needs the tasks of the mode's services,
+/// and those of deleted services if the mode removes them.
+pub(crate) struct Search {
+    unfinished: UnfinishedWork,
+    /// Every service by ID, with `None` for those of other modes.
+    services: HashMap<String, Option<OwnService>>,
+    /// The slot, ID and remaining start delay of each task with desired state READY.
+    unstarted: Vec<(SlotKey, String, Duration)>,
+    restart_records: HashMap<SlotKey, Vec<RestartRecord>>,
+}
 
-    // The slot, ID and remaining start delay of each task with desired state READY.
-    let mut unstarted = Vec::new();
-    let mut restart_records: HashMap<SlotKey, Vec<RestartRecord>> = HashMap::new();
-    let mut steady_checks: HashMap<&String, SteadyCheck> = HashMap::new();
-    let mut examine = |task: &Task| {
-        let Some(service) = services.get(&task.service_id) else {
+struct OwnService {
+    service: Arc<Service>,
+    /// `None` unless the service is replicated and has a task.
+    steady_check: Option<SteadyCheck>,
+}
+
+impl Search {
+    pub(super) fn new<M: ServiceMode>(view: &ReadTx) -> Result<Search, StoreError> {
+        let mut unfinished = UnfinishedWork::default();
+        let mut services = HashMap::new();
+        view.each::<Service>(By::All, |service| {
+            let own = M::owns(service).then(|| OwnService {
+                service: Arc::clone(service),
+                steady_check: None,
+            });
+            if own.is_some() {
+                unfinished.services.insert(service.id.clone());
+            }
+            services.insert(service.id.clone(), own);
+        })?;
+        Ok(Search {
+            unfinished,
+            services,
+            unstarted: Vec::new(),
+            restart_records: HashMap::new(),
+        })
+    }
+
+    /// Returns the IDs of the services of the mode.
+    pub(super) fn service_ids(&self) -> Vec<String> {
+        self.unfinished.services.iter().cloned().collect()
+    }
+
+    /// Examines a task. `needs_repair` selects the tasks to queue in `pending.tasks`.
+    pub(super) fn add(&mut self, task: &Task, now: Now, needs_repair: impl Fn(&Task) -> bool) {
+        let unfinished = &mut self.unfinished;
+        let Some(own) = self.services.get_mut(&task.service_id) else {
             if !task.service_id.is_empty() {
                 unfinished.pending.ownerless_tasks.insert(task.id.clone());
             }
             return;
         };
-        if !unfinished.services.contains(&service.id) {
+        let Some(OwnService {
+            service,
+            steady_check,
+        }) = own
+        else {
             return;
-        }
+        };
         if task::is_replicated(service) {
-            let check = steady_checks.entry(&service.id).or_default();
-            check.add(service, task);
+            steady_check.get_or_insert_default().add(service, task);
         }
         if let Some(record) = RestartRecord::of(task) {
             let key = SlotKey::of(task, service);
-            restart_records.entry(key).or_default().push(record);
+            self.restart_records.entry(key).or_default().push(record);
         }
         if needs_repair(task) {
             unfinished.pending.tasks.insert(task.id.clone());
@@ -76,36 +105,37 @@ pub(crate) fn find_unfinished_work<M: ServiceMode>(
         unfinished.delayed_starts.extend(settling);
         if task.desired_state == READY && task::observed_state(task) <= COMPLETE {
             let delay = task::start_delay(task).saturating_sub(task::time_in_state(task, now.wall));
-            unstarted.push((SlotKey::of(task, service), task.id.clone(), delay));
-        }
-    };
-    if M::REMOVES_OWNERLESS_TASKS {
-        view.each::<Task>(By::All, |task| examine(task))?;
-    } else {
-        for id in unfinished.services.clone() {
-            view.each::<Task>(By::ServiceId(id), |task| examine(task))?;
+            self.unstarted
+                .push((SlotKey::of(task, service), task.id.clone(), delay));
         }
     }
-    // Queue every service, except replicated ones that have all their replicas and are steady,
-    // which means that they need no other work (see `SteadyCheck`).
-    for service in own_services {
-        let check = steady_checks.remove(&service.id);
-        let slots = check.and_then(|check| check.into_steady_slots(service));
-        if slots.is_none_or(|slots| slots.len() as u64 != task::replicas(service)) {
-            unfinished.pending.services.insert(service.id.clone());
+
+    pub(super) fn finish(self, view: &ReadTx) -> Result<UnfinishedWork, StoreError> {
+        let mut unfinished = self.unfinished;
+        // Queue every service, except replicated ones that have all their replicas and are steady,
+        // which means that they need no other work (see `SteadyCheck`).
+        for OwnService {
+            service,
+            steady_check,
+        } in self.services.into_values().flatten()
+        {
+            let slots = steady_check.and_then(|check| check.into_steady_slots(&service));
+            if slots.is_none_or(|slots| slots.len() as u64 != task::replicas(&service)) {
+                unfinished.pending.services.insert(service.id.clone());
+            }
         }
-    }
-    for (key, task_id, mut delay) in unstarted {
-        // If the slot's previous task was told to stop, as in an update, its replacement is not a
-        // restart and has no restart delay.
-        if vacancy_reason(view, &key)? == Vacancy::Stopped {
-            delay = Duration::ZERO;
+        for (key, task_id, mut delay) in self.unstarted {
+            // If the slot's previous task was told to stop, as in an update, its replacement is not
+            // a restart and has no restart delay.
+            if vacancy_reason(view, &key)? == Vacancy::Stopped {
+                delay = Duration::ZERO;
+            }
+            let start = DelayedStart::after(&task_id, delay);
+            unfinished.delayed_starts.push(start);
         }
-        let start = DelayedStart::after(&task_id, delay);
-        unfinished.delayed_starts.push(start);
+        for (key, restart_records) in self.restart_records {
+            unfinished.history.rebuild(&key, restart_records);
+        }
+        Ok(unfinished)
     }
-    for (key, restart_records) in restart_records {
-        unfinished.history.rebuild(&key, restart_records);
-    }
-    Ok(unfinished)
 }

@@ -45,10 +45,11 @@ use tokio::time::Instant;
 
 use super::csi::reservations::Reservations;
 use super::leader::reconcile::{Now, Reconciler};
+use super::leader::scan::{TaskLoader, load_alone};
 use super::volumes::homes::Homes;
 use super::volumes::upkeep::{self, Chore};
 use crate::api::task::{PENDING, RUNNING};
-use crate::api::types::{Node, Service};
+use crate::api::types::{Node, Service, Task};
 use crate::storage::{By, EventBatch, Interest, ReadTx, Store, StoreError, Table};
 use commit::{CommitResult, Decision};
 use nodes::Nodes;
@@ -110,6 +111,41 @@ pub struct Pass {
     now: Timestamp,
 }
 
+impl TaskLoader for SchedulerLoop {
+    /// The new model. It is built without the lock, so that no query waits for the load.
+    type Partial = State;
+
+    fn loads_tasks_in(_desired: i32, observed: i32) -> bool {
+        (PENDING..=RUNNING).contains(&observed)
+    }
+
+    fn begin_load(&mut self, view: &ReadTx, _now: Now) -> Result<State, StoreError> {
+        // Keep the record of recent task failures, which cannot be rebuilt from the store.
+        let failures = std::mem::take(&mut *self.state.lock()).failures;
+        let mut state = State::new(Nodes::default(), failures);
+        state.volumes = Homes::read_records(view)?;
+        state.nodes.reservations = Reservations::read(view)?;
+        view.each::<Service>(By::All, |service| {
+            state.observe_service(service);
+        })?;
+        Ok(state)
+    }
+
+    fn load_task(&mut self, state: &mut State, task: &Arc<Task>, now: Now) {
+        state.observe_task(task, now.instant);
+    }
+
+    fn finish_load(&mut self, mut state: State, view: &ReadTx, now: Now) -> Result<(), StoreError> {
+        view.each::<Node>(By::All, |node| {
+            state.observe_node(node);
+        })?;
+        state.loaded = true;
+        *self.state.lock() = state;
+        self.next_pass_at = Some(now.instant);
+        Ok(())
+    }
+}
+
 impl Reconciler for SchedulerLoop {
     type Work = Pass;
     type Outcome = Vec<(Arc<str>, CommitResult)>;
@@ -121,24 +157,7 @@ impl Reconciler for SchedulerLoop {
     }
 
     fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
-        let mut state = self.state.lock();
-        // Keep the record of recent task failures, which cannot be rebuilt from the store.
-        *state = State::new(Nodes::default(), std::mem::take(&mut state.failures));
-        state.volumes = Homes::read_records(view)?;
-        state.nodes.reservations = Reservations::read(view)?;
-        view.each::<Service>(By::All, |service| {
-            state.observe_service(service);
-        })?;
-        let is_live = |_, observed| (PENDING..=RUNNING).contains(&observed);
-        view.each_task_in_states(is_live, |task| {
-            state.observe_task(task, now.instant);
-        })?;
-        view.each::<Node>(By::All, |node| {
-            state.observe_node(node);
-        })?;
-        state.loaded = true;
-        self.next_pass_at = Some(now.instant);
-        Ok(())
+        load_alone(self, view, now)
     }
 
     fn observe(&mut self, batch: &EventBatch, now: Now) {

@@ -23,31 +23,58 @@ struct ServiceConstraints {
     has_unfinished_update: bool,
 }
 
-impl Evictor {
-    /// Returns the IDs of the nodes for which [`Evictor::tasks_to_evict`] finds any. One scan of
-    /// all tasks takes a fraction of the time of looking up those of every node.
-    pub(crate) fn nodes_to_evict_from(
-        &mut self,
-        view: &ReadTx,
-    ) -> Result<BTreeSet<String>, StoreError> {
+impl ServiceConstraints {
+    fn of(service: &Service) -> ServiceConstraints {
+        ServiceConstraints {
+            constraints: constraint::from_spec(service.spec().task.as_ref()),
+            has_unfinished_update: has_unfinished_update(service),
+        }
+    }
+}
+
+/// A search for the nodes for which [`Evictor::tasks_to_evict`] finds any. One scan of all tasks
+/// takes a fraction of the time of looking up those of every node.
+pub(crate) struct NodeSearch {
+    /// Has the constraints of all services.
+    evictor: Evictor,
+    /// Each node and its remaining capacity, by ID.
+    nodes: HashMap<String, (Arc<Node>, Resources)>,
+    found: BTreeSet<String>,
+}
+
+impl NodeSearch {
+    pub(super) fn new(view: &ReadTx) -> Result<NodeSearch, StoreError> {
+        let mut services = HashMap::new();
+        view.each::<Service>(By::All, |service| {
+            services.insert(service.id.clone(), Some(ServiceConstraints::of(service)));
+        })?;
         let mut nodes = HashMap::new();
         view.each::<Node>(By::All, |node| {
             let available = node.description().resources().clone();
             nodes.insert(node.id.clone(), (Arc::clone(node), available));
         })?;
-        let mut node_ids = BTreeSet::new();
-        view.try_each(By::All, |task: Arc<Task>| {
-            if let Some((node, available)) = nodes.get_mut(&task.node_id)
-                && is_evictable(&task)
-                && !(self.may_stay(view, &task, node)? && try_reserve(available, &task))
-            {
-                node_ids.insert(task.node_id.clone());
-            }
-            Ok::<(), StoreError>(())
-        })?;
-        Ok(node_ids)
+        Ok(NodeSearch {
+            evictor: Evictor { services },
+            nodes,
+            found: BTreeSet::new(),
+        })
     }
 
+    pub(super) fn add(&mut self, task: &Task) {
+        if is_evictable(task)
+            && let Some((node, available)) = self.nodes.get_mut(&task.node_id)
+            && !(self.evictor.may_stay(task, node) && try_reserve(available, task))
+        {
+            self.found.insert(task.node_id.clone());
+        }
+    }
+
+    pub(super) fn into_node_ids(self) -> BTreeSet<String> {
+        self.found
+    }
+}
+
+impl Evictor {
     /// Returns the IDs of the tasks that violate a constraint or exceed the node's capacity. Older
     /// tasks get capacity first. Tasks that were created for this node but are still pending, such
     /// as those of global services, hold no capacity yet and come last.
@@ -66,34 +93,36 @@ impl Evictor {
         let mut available = node.description().resources.clone().unwrap_or_default();
         let mut tasks_to_evict = Vec::new();
         for task in tasks {
-            if !self.may_stay(view, &task, node)? || !try_reserve(&mut available, &task) {
+            self.read_service(view, &task.service_id)?;
+            if !self.may_stay(&task, node) || !try_reserve(&mut available, &task) {
                 tasks_to_evict.push(task.id.clone());
             }
         }
         Ok(tasks_to_evict)
     }
 
+    fn read_service(&mut self, view: &ReadTx, id: &str) -> Result<(), StoreError> {
+        if !self.services.contains_key(id) {
+            let service = view.get::<Service>(id)?;
+            let entry = service.as_deref().map(ServiceConstraints::of);
+            self.services.insert(id.to_owned(), entry);
+        }
+        Ok(())
+    }
+
     /// Checks the node against the service's current constraints, or the task's if the service is
     /// gone. During an update it is enough to meet either the service's or the task's, so that new
     /// constraints move tasks at the pace of the update instead of evicting them all at once.
-    fn may_stay(&mut self, view: &ReadTx, task: &Task, node: &Node) -> Result<bool, StoreError> {
-        if !self.services.contains_key(&task.service_id) {
-            let service = view.get::<Service>(&task.service_id)?;
-            let entry = service.map(|service| ServiceConstraints {
-                constraints: constraint::from_spec(service.spec().task.as_ref()),
-                has_unfinished_update: has_unfinished_update(&service),
-            });
-            self.services.insert(task.service_id.clone(), entry);
-        }
+    fn may_stay(&self, task: &Task, node: &Node) -> bool {
         let matches_task_spec =
             || constraint::matches_all(&constraint::from_spec(task.spec.as_ref()), node);
-        Ok(match self.services.get(&task.service_id) {
+        match self.services.get(&task.service_id) {
             Some(Some(service)) => {
                 constraint::matches_all(&service.constraints, node)
                     || (service.has_unfinished_update && matches_task_spec())
             }
             _ => matches_task_spec(),
-        })
+        }
     }
 }
 

@@ -10,6 +10,7 @@ mod tests;
 pub(crate) mod volumes;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use tokio::time::Instant;
 use tracing::info;
@@ -20,10 +21,11 @@ use crate::api::task;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::{Node, Task};
 use crate::services::leader::reconcile::{Now, Reconciler, read, update_in_batches};
+use crate::services::leader::scan::{TaskLoader, load_alone};
 use crate::storage::{
     Action, AnyObject, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx,
 };
-use eviction::{Evictor, is_evictable};
+use eviction::{Evictor, NodeSearch, is_evictable};
 
 /// Number of nodes checked per store view.
 const NODES_PER_VIEW: usize = 64;
@@ -34,6 +36,29 @@ pub(crate) struct Enforcer {
     changed_nodes: BTreeSet<String>,
     /// The time of the next pass, or `None` if no node has changed.
     due: Option<Instant>,
+}
+
+impl TaskLoader for Enforcer {
+    type Partial = NodeSearch;
+
+    fn begin_load(&mut self, view: &ReadTx, _now: Now) -> Result<NodeSearch, StoreError> {
+        NodeSearch::new(view)
+    }
+
+    fn load_task(&mut self, search: &mut NodeSearch, task: &Arc<Task>, _now: Now) {
+        search.add(task);
+    }
+
+    fn finish_load(
+        &mut self,
+        search: NodeSearch,
+        _view: &ReadTx,
+        now: Now,
+    ) -> Result<(), StoreError> {
+        self.changed_nodes = search.into_node_ids();
+        self.due = (!self.changed_nodes.is_empty()).then_some(now.instant);
+        Ok(())
+    }
 }
 
 impl Reconciler for Enforcer {
@@ -47,9 +72,7 @@ impl Reconciler for Enforcer {
     }
 
     fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
-        self.changed_nodes = Evictor::default().nodes_to_evict_from(view)?;
-        self.due = (!self.changed_nodes.is_empty()).then_some(now.instant);
-        Ok(())
+        load_alone(self, view, now)
     }
 
     fn observe(&mut self, batch: &EventBatch, now: Now) {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::Enforcer;
 use super::eviction::Evictor;
 use crate::api::generic;
 use crate::api::task::{COMPLETE, PENDING, RUNNING};
@@ -9,6 +10,7 @@ use crate::api::types::{
     GenericResource, Meta, Node, Placement, ResourceRequirements, Resources, Task, TaskSpec,
     TaskStatus,
 };
+use crate::services::leader::reconcile::{Now, Reconciler as _};
 use crate::services::testutil::objects;
 use crate::storage::testutil::TestStore;
 use crate::storage::{StoreError, Tx};
@@ -154,9 +156,11 @@ async fn scan_finds_the_nodes_with_tasks_to_evict() {
         })
         .await;
     stored.expect("create");
-    let node_ids = store.view(|view| Evictor::default().nodes_to_evict_from(view));
+    let mut enforcer = Enforcer::default();
+    let loaded = store.view(|view| enforcer.load(view, Now::system()));
+    loaded.expect("load");
     assert_eq!(
-        Vec::from_iter(node_ids.expect("read")),
+        Vec::from_iter(enforcer.changed_nodes),
         ["relabelled", "shrunk"]
     );
 }

@@ -22,10 +22,11 @@ use tracing::debug;
 use super::history::RestartHistory;
 use super::lifecycle::{self, SlotKey};
 use crate::api::labels::{self, FAILED_TASK_RETENTION_LABEL};
-use crate::api::task::{self, ORPHANED, REMOVE};
+use crate::api::task::{self, ORPHANED, REMOVE, SHUTDOWN};
 use crate::api::types::{Cluster, Node, Service, Task, TaskState};
 use crate::services::bootstrap::default_cluster;
 use crate::services::leader::reconcile::{Now, Reconciler, read, update_items};
+use crate::services::leader::scan::{TaskLoader, load_alone};
 use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx,
 };
@@ -95,6 +96,52 @@ pub struct PassResult {
     retained: Vec<(Instant, String)>,
 }
 
+impl TaskLoader for Reaper {
+    type Partial = StoppedTasks;
+
+    fn loads_tasks_in(desired: i32, observed: i32) -> bool {
+        desired == SHUTDOWN || desired == REMOVE || observed == ORPHANED
+    }
+
+    fn begin_load(&mut self, view: &ReadTx, _now: Now) -> Result<StoppedTasks, StoreError> {
+        *self = Reaper::default();
+        let cluster = default_cluster(view)?.unwrap_or_default();
+        self.history_limit = history_limit(&cluster);
+        self.failed_task_retention = failed_task_retention(&cluster);
+
+        view.each::<Node>(By::All, |node| self.observe_node(node))?;
+        self.queued.task_queries.clear(); // The scan covers the tasks on down nodes.
+        // Tasks without a service, such as network attachments.
+        view.each::<Task>(By::ServiceId(String::new()), |task| {
+            self.queue_for_task(task)
+        })?;
+        StoppedTasks::new(view)
+    }
+
+    fn load_task(&mut self, stopped: &mut StoppedTasks, task: &Arc<Task>, _now: Now) {
+        if task.desired_state == REMOVE || task::observed_state(task) == ORPHANED {
+            self.queue_for_task(task);
+        }
+        if task.desired_state == SHUTDOWN {
+            stopped.add(task);
+        }
+    }
+
+    fn finish_load(
+        &mut self,
+        stopped: StoppedTasks,
+        _view: &ReadTx,
+        now: Now,
+    ) -> Result<(), StoreError> {
+        let mut overfull = stopped.into_overfull_slots(self.history_limit);
+        self.queued.slots.append(&mut overfull);
+        if !self.queued.slots.is_empty() || !self.queued.task_ids.is_empty() {
+            self.due = Some(now.instant);
+        }
+        Ok(())
+    }
+}
+
 impl Reconciler for Reaper {
     type Work = Pass;
     type Outcome = PassResult;
@@ -107,28 +154,7 @@ impl Reconciler for Reaper {
     }
 
     fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
-        *self = Reaper::default();
-        let cluster = default_cluster(view)?.unwrap_or_default();
-        self.history_limit = history_limit(&cluster);
-        self.failed_task_retention = failed_task_retention(&cluster);
-
-        view.each::<Node>(By::All, |node| self.observe_node(node))?;
-        self.queued.task_queries.clear(); // The scan below covers the tasks on down nodes.
-        view.each_task_in_states(
-            |desired, observed| desired == REMOVE || observed == ORPHANED,
-            |task| self.queue_for_task(task),
-        )?;
-        // Tasks without a service, such as network attachments.
-        view.each::<Task>(By::ServiceId(String::new()), |task| {
-            self.queue_for_task(task)
-        })?;
-        self.queued
-            .slots
-            .append(&mut overfull_slots(view, self.history_limit)?);
-        if !self.queued.slots.is_empty() || !self.queued.task_ids.is_empty() {
-            self.due = Some(now.instant);
-        }
-        Ok(())
+        load_alone(self, view, now)
     }
 
     fn observe(&mut self, batch: &EventBatch, now: Now) {
@@ -354,25 +380,45 @@ fn slot_limit(service: &Service, history_limit: i64) -> Option<usize> {
     usize::try_from(limit).ok()
 }
 
+/// The number of tasks in each slot that have been told to stop.
+pub(crate) struct StoppedTasks {
+    services: HashMap<String, Arc<Service>>,
+    counts: BTreeMap<SlotKey, usize>,
+}
+
+impl StoppedTasks {
+    fn new(view: &ReadTx) -> Result<StoppedTasks, StoreError> {
+        let services = view.find::<Service>(By::All)?.into_iter();
+        Ok(StoppedTasks {
+            services: services.map(|it| (it.id.clone(), it)).collect(),
+            counts: BTreeMap::new(),
+        })
+    }
+
+    fn add(&mut self, task: &Task) {
+        if let Some(service) = self.services.get(&task.service_id) {
+            *self.counts.entry(SlotKey::of(task, service)).or_default() += 1;
+        }
+    }
+
+    fn into_overfull_slots(mut self, history_limit: i64) -> BTreeSet<SlotKey> {
+        // The limit includes the slot's live task, so `limit` stopped tasks already exceed it.
+        self.counts.retain(|slot, count| {
+            let service = self.services.get(&slot.service_id);
+            let limit = service.and_then(|service| slot_limit(service, history_limit));
+            limit.is_some_and(|limit| *count >= limit)
+        });
+        self.counts.into_keys().collect()
+    }
+}
+
 /// Returns the slots that exceed their history limit.
 fn overfull_slots(view: &ReadTx, history_limit: i64) -> Result<BTreeSet<SlotKey>, StoreError> {
-    let mut services: HashMap<String, Arc<Service>> = HashMap::new();
-    view.each::<Service>(By::All, |service| {
-        services.insert(service.id.clone(), Arc::clone(service));
-    })?;
-    let mut stopped: BTreeMap<SlotKey, usize> = BTreeMap::new();
+    let mut stopped = StoppedTasks::new(view)?;
     view.each::<Task>(By::DesiredState(TaskState::Shutdown), |task| {
-        if let Some(service) = services.get(&task.service_id) {
-            *stopped.entry(SlotKey::of(task, service)).or_default() += 1;
-        }
+        stopped.add(task)
     })?;
-    // The limit includes the slot's live task, so `limit` stopped tasks already exceed it.
-    stopped.retain(|slot, count| {
-        let service = services.get(&slot.service_id);
-        let limit = service.and_then(|service| slot_limit(service, history_limit));
-        limit.is_some_and(|limit| *count >= limit)
-    });
-    Ok(stopped.into_keys().collect())
+    Ok(stopped.into_overfull_slots(history_limit))
 }
 
 /// Deletes a task if it [`is_ready_for_deletion`], or if it is marked for removal, its service is

@@ -24,6 +24,7 @@ use crate::services::csi;
 use crate::services::dispatcher::{ColdStart, Dispatcher, MANAGER_WEIGHT, Settings};
 use crate::services::explain::Explainer;
 use crate::services::leader::reconcile::{Now, Reconciler as _, control_loop};
+use crate::services::leader::scan::scanning_loop;
 use crate::services::leader::{LeaderService, Term, TermEnd, background, run_term};
 use crate::services::orchestrator::enforcer::Enforcer;
 use crate::services::orchestrator::enforcer::volumes::VolumeEnforcer;
@@ -177,17 +178,17 @@ impl Managers {
         let dispatcher = self.dispatcher.borrow().clone();
         vec![
             Allocator::default().leader_service(),
-            control_loop(move |_| SchedulerLoop::with_view(scheduler.clone())),
+            scanning_loop(move |_| SchedulerLoop::with_view(scheduler.clone())),
             background("orphan-sweep", |term| sweep_orphans(term.store)),
-            control_loop(|_| Reaper::default()),
-            control_loop(|_| ReplicatedOrchestrator::default()),
+            scanning_loop(|_| Enforcer::default()),
+            scanning_loop(|_| Reaper::default()),
+            scanning_loop(|_| ReplicatedOrchestrator::default()),
             control_loop(|_| JobOrchestrator::default()),
             control_loop(|_| GlobalOrchestrator::default()),
             control_loop(|_| JobTimer::default()),
             control_loop(|_| VersionGc::default()),
             csi::service::leader_service(Arc::new(Plugins(self.model.clone()))),
             Arc::new(dispatcher),
-            control_loop(|_| Enforcer::default()),
             control_loop(|_| VolumeEnforcer::default()),
         ]
     }

@@ -1,0 +1,299 @@
+//! One scan of the task table for all control loops that read most of it.
+//!
+//! Decrypting and decoding the tasks is the larger part of loading such a loop. At the start of a
+//! leadership term they therefore load together, from one view. A later reload is done alone.
+
+use std::sync::{Arc, mpsc};
+use std::thread;
+
+use anyhow::Context as _;
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use tokio::sync::oneshot;
+
+use super::reconcile::{Now, Reconciler, drive, drive_from, subscribe};
+use super::{LeaderService, Ready, Term};
+use crate::api::task::observed_state;
+use crate::api::types::Task;
+use crate::runtime::spawn_blocking;
+use crate::storage::{By, ReadTx, Store, StoreError};
+
+/// The reading thread hands tasks over in chunks of this many, and is at most [`CHUNKS_AHEAD_MAX`]
+/// chunks ahead.
+const TASKS_PER_CHUNK: usize = 128;
+const CHUNKS_AHEAD_MAX: usize = 16;
+
+/// A reconciler that loads in three steps, so that it can share a scan of the tasks. Its
+/// [`Reconciler::load`] must have the same result, as [`load_alone`] has.
+pub(crate) trait TaskLoader: Reconciler {
+    /// The state that exists only during a load.
+    type Partial;
+
+    /// Returns true if the load needs the tasks with these desired and observed states.
+    fn loads_tasks_in(_desired: i32, _observed: i32) -> bool {
+        true
+    }
+
+    fn begin_load(&mut self, view: &ReadTx, now: Now) -> Result<Self::Partial, StoreError>;
+
+    /// Adds a task. Tasks arrive in ID order.
+    fn load_task(&mut self, partial: &mut Self::Partial, task: &Arc<Task>, now: Now);
+
+    fn finish_load(
+        &mut self,
+        partial: Self::Partial,
+        view: &ReadTx,
+        now: Now,
+    ) -> Result<(), StoreError>;
+}
+
+/// Loads one reconciler, with a scan of its own.
+pub(crate) fn load_alone<R: TaskLoader>(
+    reconciler: &mut R,
+    view: &ReadTx,
+    now: Now,
+) -> Result<(), StoreError> {
+    let mut partial = reconciler.begin_load(view, now)?;
+    view.each_task_in_states(R::loads_tasks_in, |task| {
+        reconciler.load_task(&mut partial, task, now);
+    })?;
+    reconciler.finish_load(partial, view, now)
+}
+
+/// Like [`control_loop`](super::reconcile::control_loop), but the first load of each term joins the
+/// [`SharedScan`].
+pub(crate) fn scanning_loop<R: TaskLoader>(
+    new: impl Fn(&Term) -> R + Send + Sync + 'static,
+) -> Arc<dyn LeaderService> {
+    Arc::new(ScanningLoop(new))
+}
+
+struct ScanningLoop<F>(F);
+
+impl<R: TaskLoader, F: Fn(&Term) -> R + Send + Sync> LeaderService for ScanningLoop<F> {
+    fn name(&self) -> &'static str {
+        R::NAME
+    }
+
+    fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
+        let reconciler = self.0(&term);
+        drive(term, ready, reconciler).boxed()
+    }
+
+    fn run_with_scan(
+        &self,
+        term: Term,
+        ready: Ready,
+        scan: &mut SharedScan,
+    ) -> BoxFuture<'static, anyhow::Result<()>> {
+        let reconciler = self.0(&term);
+        // The subscription precedes the scan's view, so that it misses no change.
+        let events = subscribe(&term.store, &reconciler);
+        let loading = scan.add(reconciler);
+        drive_from(term, ready, events, loading).boxed()
+    }
+}
+
+/// The loads that wait for a scan.
+#[derive(Default)]
+pub struct SharedScan(Vec<BeginLoad>);
+
+/// The first step of a load. It returns `None` if it has failed.
+type BeginLoad = Box<dyn FnOnce(&ReadTx, Now) -> Option<Box<dyn Load>> + Send>;
+
+impl SharedScan {
+    /// Adds a load. It yields the reconciler and the applied index of its view.
+    fn add<R: TaskLoader>(
+        &mut self,
+        mut reconciler: R,
+    ) -> BoxFuture<'static, anyhow::Result<(R, u64)>> {
+        let (done, result) = oneshot::channel();
+        self.0.push(Box::new(
+            move |view: &ReadTx, now: Now| -> Option<Box<dyn Load>> {
+                match reconciler.begin_load(view, now) {
+                    Ok(partial) => Some(Box::new(Loading {
+                        reconciler,
+                        partial,
+                        done,
+                    })),
+                    Err(error) => {
+                        let _ = done.send(Err(error));
+                        None
+                    }
+                }
+            },
+        ));
+        async { Ok(result.await.context("the scan was interrupted")??) }.boxed()
+    }
+
+    /// Starts the loads on the blocking pool.
+    pub(super) fn start(self, store: Store) {
+        if !self.0.is_empty() {
+            spawn_blocking(move || store.view(|view| self.run(view, Now::system())));
+        }
+    }
+
+    fn run(self, view: &ReadTx, now: Now) {
+        let begun = self.0.into_iter().filter_map(|begin| begin(view, now));
+        let mut loads: Vec<_> = begun.collect();
+        let scanned = each_chunk(view, |tasks| {
+            loads.iter_mut().for_each(|load| load.add(tasks, now));
+        });
+        for load in loads {
+            load.finish(scanned.clone(), view, now);
+        }
+    }
+}
+
+/// The remaining steps of the load of any reconciler.
+trait Load {
+    fn add(&mut self, tasks: &[Arc<Task>], now: Now);
+    fn finish(self: Box<Self>, scanned: Result<(), StoreError>, view: &ReadTx, now: Now);
+}
+
+struct Loading<R: TaskLoader> {
+    reconciler: R,
+    partial: R::Partial,
+    done: oneshot::Sender<Result<(R, u64), StoreError>>,
+}
+
+impl<R: TaskLoader> Load for Loading<R> {
+    fn add(&mut self, tasks: &[Arc<Task>], now: Now) {
+        for task in tasks {
+            if R::loads_tasks_in(task.desired_state, observed_state(task)) {
+                self.reconciler.load_task(&mut self.partial, task, now);
+            }
+        }
+    }
+
+    fn finish(self: Box<Self>, scanned: Result<(), StoreError>, view: &ReadTx, now: Now) {
+        let Loading {
+            mut reconciler,
+            partial,
+            done,
+        } = *self;
+        let loaded = scanned.and_then(|()| reconciler.finish_load(partial, view, now));
+        // The term may have ended.
+        let _ = done.send(loaded.map(|()| (reconciler, view.applied())));
+    }
+}
+
+/// Calls `visit` with all tasks in ID order, while another thread reads the next ones.
+fn each_chunk(view: &ReadTx, mut visit: impl FnMut(&[Arc<Task>])) -> Result<(), StoreError> {
+    let (sender, chunks) = mpsc::sync_channel(CHUNKS_AHEAD_MAX);
+    // Sending fails only if `visit` has panicked.
+    let read = move || {
+        let mut chunk = Vec::new();
+        view.each::<Task>(By::All, |task| {
+            chunk.push(Arc::clone(task));
+            if chunk.len() == TASKS_PER_CHUNK {
+                let _ = sender.send(std::mem::take(&mut chunk));
+            }
+        })?;
+        let _ = sender.send(chunk);
+        Ok(())
+    };
+    thread::scope(|scope| {
+        let reader = thread::Builder::new().name("task-scan".to_owned());
+        let reader = reader.spawn_scoped(scope, read).map_err(|error| {
+            StoreError::inaccessible(format!("cannot start a thread to read tasks: {error}"))
+        })?;
+        chunks.into_iter().for_each(|chunk| visit(&chunk));
+        let result = reader.join();
+        result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::Instant;
+
+    use super::*;
+    use crate::api::task::{RUNNING, SHUTDOWN};
+    use crate::storage::testutil::TestStore;
+    use crate::storage::{EventBatch, Interest};
+
+    /// A reconciler that lists the tasks with one desired state.
+    #[derive(Debug, Default)]
+    struct Lister<const DESIRED: i32> {
+        ids: Vec<String>,
+        fails: bool,
+    }
+
+    impl<const DESIRED: i32> Reconciler for Lister<DESIRED> {
+        type Work = ();
+        type Outcome = ();
+        const NAME: &'static str = "lister";
+
+        fn interests(&self) -> Vec<Interest> {
+            Vec::new()
+        }
+        fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
+            load_alone(self, view, now)
+        }
+        fn observe(&mut self, _: &EventBatch, _: Now) {}
+        fn next_due(&self) -> Option<Instant> {
+            None
+        }
+        fn plan(&mut self, _: Now) -> Option<()> {
+            None
+        }
+        async fn perform(_: Store, (): ()) -> Result<(), StoreError> {
+            Ok(())
+        }
+    }
+
+    impl<const DESIRED: i32> TaskLoader for Lister<DESIRED> {
+        type Partial = Vec<String>;
+
+        fn loads_tasks_in(desired: i32, _: i32) -> bool {
+            desired == DESIRED
+        }
+        fn begin_load(&mut self, _: &ReadTx, _: Now) -> Result<Vec<String>, StoreError> {
+            if self.fails {
+                return Err(StoreError::Closed);
+            }
+            Ok(Vec::new())
+        }
+        fn load_task(&mut self, ids: &mut Vec<String>, task: &Arc<Task>, _: Now) {
+            ids.push(task.id.clone());
+        }
+        fn finish_load(&mut self, ids: Vec<String>, _: &ReadTx, _: Now) -> Result<(), StoreError> {
+            self.ids = ids;
+            Ok(())
+        }
+    }
+
+    #[tokio::test]
+    async fn each_load_gets_its_tasks_in_order_although_another_fails() {
+        let store = TestStore::new();
+        let ids = (0..2 * TASKS_PER_CHUNK + 3).map(|number| format!("t{number:04}"));
+        let (running, stopped): (Vec<_>, Vec<_>) = ids.partition(|id| !id.ends_with('7'));
+        for (ids, desired_state) in [(&running, RUNNING), (&stopped, SHUTDOWN)] {
+            for id in ids {
+                let task = Task {
+                    id: id.clone(),
+                    desired_state,
+                    ..Default::default()
+                };
+                let created: Result<_, StoreError> = store.update(|tx| tx.create(task)).await;
+                created.unwrap();
+            }
+        }
+
+        let mut scan = SharedScan::default();
+        let first = scan.add(Lister::<RUNNING>::default());
+        let failing = scan.add(Lister::<RUNNING> {
+            fails: true,
+            ..Default::default()
+        });
+        let last = scan.add(Lister::<SHUTDOWN>::default());
+        scan.start(store.store());
+
+        let (first, view_index) = first.await.unwrap();
+        assert_eq!((first.ids, view_index), (running, store.applied()));
+        let error = failing.await.unwrap_err();
+        assert!(matches!(error.downcast_ref(), Some(StoreError::Closed)));
+        assert_eq!(last.await.unwrap().0.ids, stopped);
+    }
+}
