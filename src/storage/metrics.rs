@@ -29,6 +29,8 @@ histograms! {
     LOOKUPS = "swarm_store_lookup_latency_seconds", "Duration of lookups by ID (sampled)";
     BATCHES = "swarm_store_batch_latency_seconds",
         "Time from the start of a batch until it is committed";
+    LOCK_WAITS = "swarm_store_lock_wait_seconds",
+        "Time for which a writer waits for the writer lock and for room in the pipeline";
     LOCK_HOLDS = "swarm_store_memory_store_lock_duration_seconds",
         "Time for which the writer lock is held";
     PROPOSALS = "swarm_raft_transaction_latency_seconds",

@@ -13,6 +13,8 @@ use futures::future::{BoxFuture, FutureExt as _};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
+use crate::services::leader::waits::Wait;
+
 /// Minimum delay, so that simultaneous events share a message.
 const MIN_DELAY: Duration = Duration::from_millis(2);
 
@@ -45,7 +47,8 @@ impl Pacer {
 
     /// Waits until the caller may send a message. No other stream gets two turns in the meantime.
     async fn wait(mut self) {
-        let permit = self.permits.acquire_owned().await;
+        let permit = self.permits.acquire_owned();
+        let permit = Wait::Pacing.measure("assignments", permit).await;
         tokio::spawn(async move {
             sleep(PERMIT_HOLD_TIME).await;
             let caught_up = self.reports_backlogged.wait_for(|backlogged| !backlogged);

@@ -24,8 +24,11 @@ use super::writes::{NodeUpdate, Outcome, TaskReport, Write, WriteContext};
 use crate::api::time;
 use crate::api::types::{Task, TaskState};
 use crate::services::leader::Term;
+use crate::services::leader::waits::Wait;
 use crate::storage::{By, ProposeError, Store, StoreError};
 
+/// The name of the flush loop in metrics.
+const LOOP_NAME: &str = "status-writer";
 /// Maximum time from the end of a successful flush to the start of the next, if writes are queued.
 const BATCH_DELAY_MAX: Duration = Duration::from_millis(100);
 /// Number of queued task or node writes that triggers an immediate flush.
@@ -215,7 +218,7 @@ impl Writer {
         loop {
             self.wait_for_batch(next_flush).await;
             let started = Instant::now();
-            let flushed = self.flush().await;
+            let flushed = Wait::Commit.measure(LOOP_NAME, self.flush()).await;
             // Slower writes benefit from larger batches.
             next_flush = Instant::now() + started.elapsed().min(BATCH_DELAY_MAX);
             if let Err(error) = flushed {
@@ -231,13 +234,19 @@ impl Writer {
 
     /// Waits until the queue holds a full batch, or is non-empty and `next_flush` has passed.
     async fn wait_for_batch(&self, next_flush: Instant) {
+        let mut queued_since = None;
         loop {
             let (empty, full) = {
                 let queued = self.queued.lock();
                 (queued.is_empty(), queued.has_full_batch())
             };
-            if full || (!empty && Instant::now() >= next_flush) {
-                return;
+            if !empty {
+                let now = Instant::now();
+                let queued_since = *queued_since.get_or_insert(now);
+                if full || now >= next_flush {
+                    Wait::Cooldown.record(LOOP_NAME, now - queued_since);
+                    return;
+                }
             }
             tokio::select! {
                 () = self.flush_needed.notified() => {}

@@ -11,6 +11,7 @@ pub mod reconcile;
 pub(crate) mod role_manager;
 #[cfg(test)]
 mod tests;
+pub(crate) mod waits;
 
 use std::sync::Arc;
 use std::time::Duration;

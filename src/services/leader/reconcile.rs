@@ -24,6 +24,7 @@ use prost_types::Timestamp;
 use tokio::time::Instant;
 use tracing::{error, info, warn};
 
+use super::waits::Wait;
 use super::{LeaderService, Ready, Term};
 use crate::api::time;
 use crate::raft::wedge_timeout;
@@ -264,6 +265,7 @@ async fn event_loop<R: Reconciler>(
 ) -> anyhow::Result<LoopExit> {
     let mut in_flight = None;
     let mut started = Instant::now();
+    let mut finished = started;
     let mut cooldown_end = started;
     loop {
         // Deliver all queued events. One poll of `in_flight` can write several entries, so taking
@@ -272,11 +274,15 @@ async fn event_loop<R: Reconciler>(
         let is_caught_up = events.catch_up(reconciler, store.applied()).is_ok();
         if is_caught_up && in_flight.is_none() {
             let now = Now::system();
-            let due = reconciler.next_due();
-            if due.is_some_and(|due| due.max(cooldown_end) <= now.instant) {
+            if let Some(due) = reconciler.next_due()
+                && due.max(cooldown_end) <= now.instant
+            {
+                let held_back = cooldown_end.saturating_duration_since(due.max(finished));
+                Wait::Cooldown.record(R::NAME, held_back);
                 started = now.instant;
                 let work = reconciler.plan(now);
-                in_flight = work.map(|work| R::perform(store.clone(), work).boxed());
+                let pass = work.map(|work| R::perform(store.clone(), work));
+                in_flight = pass.map(|pass| Wait::Commit.measure(R::NAME, pass).boxed());
             }
         }
         let due = reconciler.next_due().filter(|_| in_flight.is_none());
@@ -290,7 +296,8 @@ async fn event_loop<R: Reconciler>(
             },
             Some(outcome) = OptionFuture::from(in_flight.as_mut()) => {
                 in_flight = None;
-                cooldown_end = Instant::now() + cooldown(started.elapsed());
+                finished = Instant::now();
+                cooldown_end = finished + cooldown(finished - started);
                 match outcome {
                     Ok(outcome) => {
                         if events.catch_up(reconciler, store.applied()).is_err() {

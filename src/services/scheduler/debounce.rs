@@ -30,9 +30,10 @@ impl Debounce {
         self.due
     }
 
-    /// Resets the timer at the start of a pass.
-    pub fn clear(&mut self) {
-        *self = Debounce::default();
+    /// Resets the timer at the start of a pass. Returns its delay of the first change, if any.
+    pub fn clear(&mut self) -> Option<Duration> {
+        let Debounce { first_change, due } = std::mem::take(self);
+        Some((due? - first_change?).min(DELAY_MAX + QUIET_PERIOD))
     }
 }
 
@@ -46,7 +47,7 @@ mod tests {
         let mut debounce = Debounce::default();
         debounce.record_change(start);
         assert_eq!(debounce.due(), Some(start + QUIET_PERIOD));
-        debounce.clear();
+        assert_eq!(debounce.clear(), Some(QUIET_PERIOD));
         assert_eq!(debounce.due(), None);
     }
 

@@ -45,6 +45,7 @@ use tokio::time::Instant;
 
 use super::csi::reservations::Reservations;
 use super::leader::reconcile::{Now, Reconciler};
+use super::leader::waits::Wait;
 use super::volumes::homes::Homes;
 use super::volumes::upkeep::{self, Chore};
 use crate::api::task::{PENDING, RUNNING};
@@ -160,7 +161,9 @@ impl Reconciler for SchedulerLoop {
 
     fn plan(&mut self, now: Now) -> Option<Pass> {
         let mut state = self.state.lock();
-        state.debounce.clear();
+        if let Some(delay) = state.debounce.clear() {
+            Wait::Debounce.record(Self::NAME, delay);
+        }
         debug_assert!(
             state.usage_matches_recount(),
             "node usage differs from the sum of its tasks"

@@ -200,10 +200,12 @@ impl Store {
 
     /// Waits for pipeline capacity, then calls `f` under the writer lock.
     async fn with_writer<T>(&self, f: impl FnOnce(&mut Writer) -> T) -> Result<T, StoreError> {
+        let started_at = Instant::now();
         loop {
             self.wait_for_capacity().await?;
             // The lock is usually held for microseconds, so blocking is cheaper than yielding.
             if let Some(mut writer) = self.inner.writer.try_lock_for(LOCK_WAIT_MAX) {
+                metrics::observe(&metrics::LOCK_WAITS, started_at.elapsed());
                 fail::fail_point!("store::writing");
                 return Ok(metrics::timed(&metrics::LOCK_HOLDS, || f(&mut writer)));
             }
