@@ -135,12 +135,17 @@ WORKLOADS = "writes --managers 1 --callers 64 --count 20000" "failover --runs 3"
 	"orchestrate --work create --nodes 100 --tasks 5000" \
 	"orchestrate --work create --nodes 1000 --tasks 20000"
 
+# Runs a command with the Engine of Debian sid (28 or newer), or of SWARM_COMPAT_SUITE, first on PATH.
+WITH_NEWEST_ENGINE = PATH=$$PATH:/usr/sbin SWARM_COMPAT_SUITE=$${SWARM_COMPAT_SUITE:-sid} \
+	bash -ec 'source scripts/compat/lib/debian.sh; use_newer_engine; \
+		SWARM_TEST_ENGINE_DIR=$$engine_dir exec env "$$@"' bash
+
 bench-compare: deps-test release
 	@for workload in $(WORKLOADS); do for engine in "" --engine; do \
 		echo "== swarm-bench $$workload $$engine"; \
-		PATH=$$PATH:/usr/sbin $(BINARIES)/swarm-bench $$workload $$engine --dir $(TARGET_DIR) || exit; \
+		$(WITH_NEWEST_ENGINE) $(BINARIES)/swarm-bench $$workload $$engine --dir $(TARGET_DIR) || exit; \
 	done; done
-	$(ENGINE_BENCH) -E 'not test(/^bench::/)'
+	$(WITH_NEWEST_ENGINE) $(ENGINE_BENCH) -E 'not test(/^bench::/)'
 
 bench-docker-api: deps-test
 	SWARM_TEST_SCALE=1 $(ENGINE_BENCH) -E 'test(/^bench::/)'
