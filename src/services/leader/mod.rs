@@ -12,6 +12,7 @@ pub(crate) mod role_manager;
 pub(crate) mod scan;
 #[cfg(test)]
 mod tests;
+pub(crate) mod waits;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -17,7 +17,7 @@ use crate::reference::{check, code_list, table};
 use crate::services::dispatcher::{Dispatcher, Settings};
 use crate::services::orchestrator::updater;
 use crate::services::watch::WatchService;
-use crate::services::{allocator, gossip, server};
+use crate::services::{allocator, gossip, leader, server};
 use crate::storage::Store;
 use crate::storage::testutil::TestStore;
 
@@ -32,6 +32,7 @@ fn late_metrics() -> Vec<&'static dyn Collector> {
         get(&crate::docker_api::metrics::REQUEST_DURATION),
         get(&gossip::transport::DROPPED),
         get(&gossip::transport::PEERS),
+        get(&leader::waits::WAITS),
         get(&server::errors::REFUSALS),
         get(&server::handshake_error::FAILURES),
         get(&updater::metrics::RUNNING),
