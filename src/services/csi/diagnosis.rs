@@ -12,18 +12,22 @@ use crate::api::types::volume_publish_status::State;
 use crate::api::types::{Node, Service, Task, Volume, VolumePublishStatus};
 use crate::services::diagnosis::Diagnosis;
 use crate::services::remedy::{NodeRef, Remedy};
+use crate::services::volumes::decision::Decision;
 use crate::services::volumes::spec::updates_start_first;
 use crate::storage::{By, ReadTx, StoreError};
 
 /// Diagnoses an active task that a cluster volume keeps from starting. Returns `None` if the cause
 /// is a property of the nodes, such as a missing driver, which the scheduler's survey explains.
+///
+/// `decision` has the nodes that the task's local volumes allow.
 pub(crate) fn of_wait(
     view: &ReadTx,
     service: &Service,
     task: &Task,
+    decision: &Decision,
 ) -> Result<Option<Diagnosis>, StoreError> {
     match task::observed_state(task) {
-        PENDING => of_pending(view, service, task),
+        PENDING => of_pending(view, service, task, decision),
         ASSIGNED => of_assigned(view, task),
         _ => Ok(None),
     }
@@ -80,12 +84,14 @@ fn of_pending(
     view: &ReadTx,
     service: &Service,
     task: &Task,
+    decision: &Decision,
 ) -> Result<Option<Diagnosis>, StoreError> {
     let claims = claims::of_task(task);
     if claims.is_empty() {
         return Ok(None);
     }
-    let nodes = permitted_nodes(view, task)?;
+    let mut nodes = permitted_nodes(view, task)?;
+    nodes.retain(|node| decision.allows(&node.id));
     for claim in &claims {
         // A replica waits for its own member as if its mount named that volume.
         let named = owners::own_member(view, claim, &claims)?.map(|own| Claim {

@@ -146,12 +146,12 @@ fn explain_volumes(
     };
     let scheduler = context.scheduler;
     let wait = scheduler.with_homes(|homes| Diagnosis::of_wait_for_data(homes, &service, task));
+    let decision = scheduler.decide(task);
     let wait = match wait {
         Some(wait) if !wait.is_vague() => Some(wait),
-        vague => csi::diagnosis::of_wait(context.view, &service, task)?.or(vague),
+        vague => csi::diagnosis::of_wait(context.view, &service, task, &decision)?.or(vague),
     };
     let Some(wait) = wait else {
-        let decision = scheduler.decide(task);
         if !matches!(decision, Decision::Anywhere { .. }) {
             explanation.summary += &format!("; it {decision}");
         }

@@ -54,7 +54,7 @@ impl DataFacts {
     ) -> Result<DataFacts, StoreError> {
         let mut facts = DataFacts::default();
         if progress.running < progress.active && !claims(service.spec().task()).is_empty() {
-            facts.read_cluster_waits(view, service)?;
+            facts.read_cluster_waits(view, homes, service)?;
         }
         if Replica::of_service(service, 1).is_none() {
             return Ok(facts);
@@ -83,7 +83,12 @@ impl DataFacts {
 
     /// Adds the waits for cluster volumes. A diagnosis examines every node, so only the oldest of
     /// the tasks with the same state and error gets one.
-    fn read_cluster_waits(&mut self, view: &ReadTx, service: &Service) -> Result<(), StoreError> {
+    fn read_cluster_waits(
+        &mut self,
+        view: &ReadTx,
+        homes: &Homes,
+        service: &Service,
+    ) -> Result<(), StoreError> {
         let mut groups: BTreeMap<_, (u64, Arc<Task>)> = BTreeMap::new();
         view.each::<Task>(By::ServiceId(service.id.clone()), |task| {
             let state = task::observed_state(task);
@@ -97,7 +102,8 @@ impl DataFacts {
             }
         })?;
         for (count, task) in groups.into_values().take(DIAGNOSES_MAX) {
-            if let Some(diagnosis) = csi::diagnosis::of_wait(view, service, &task)? {
+            let decision = homes.decide(&task);
+            if let Some(diagnosis) = csi::diagnosis::of_wait(view, service, &task, &decision)? {
                 self.add_wait(Kind::ClusterVolumeUnavailable, &task, diagnosis, count);
             }
         }

@@ -192,6 +192,10 @@ impl Model {
     }
 
     fn delete_disk(&mut self, name: &str) {
+        // A later disk of this name is another one, but has the same ID in the model.
+        for host in self.hosts.values_mut() {
+            host.mounts.forget_staged(name);
+        }
         let disk = self.disks.disks.remove(name);
         if disk.is_some_and(|it| !it.attached.is_empty()) && !self.disks.abandoned.contains(name) {
             let detail = format!("{name} is deleted while it is attached");

@@ -48,6 +48,11 @@ impl Mounts {
     /// Forgets a disk that has been detached. Returns true if it was mounted.
     pub(super) fn lose(&mut self, disk: &str) -> bool {
         self.published.retain(|_, volume| volume.volume_id != disk);
+        self.forget_staged(disk)
+    }
+
+    /// Returns true if the disk was staged.
+    pub(super) fn forget_staged(&mut self, disk: &str) -> bool {
         self.staged.remove(disk)
     }
 }

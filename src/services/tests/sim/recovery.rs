@@ -105,6 +105,10 @@ async fn converge(sim: &mut Simulation) -> String {
 
 /// Acts on doctor's findings about a service, if there are any. Returns the remedy.
 async fn treat(sim: &mut Simulation, name: &str) -> tonic::Result<String> {
+    // A removed service may still be stopping, and another one's remedy may have removed it.
+    let Ok(service) = Operator(sim).service(name) else {
+        return Ok(String::new());
+    };
     let findings = doctor::consult(sim, name);
     if let Some(problem) = findings
         .iter()
@@ -118,7 +122,7 @@ async fn treat(sim: &mut Simulation, name: &str) -> tonic::Result<String> {
     }
     // A paused update leaves slots empty or, with start-first, filled twice.
     let is_paused = matches!(
-        Operator(sim).service(name)?.update_status().state(),
+        service.update_status().state(),
         UpdateState::Paused | UpdateState::RollbackPaused
     );
     if has_finding("restarts_exhausted")
@@ -133,7 +137,6 @@ async fn treat(sim: &mut Simulation, name: &str) -> tonic::Result<String> {
     let Some(problem) = findings.iter().find(|problem| problem.remedies.is_empty()) else {
         return Ok(String::new());
     };
-    let service = Operator(sim).service(name)?;
     let paused = paused_node_of_pending_task(&service, &sim.model.lock());
     if let Some(id) = paused {
         Operator(sim)

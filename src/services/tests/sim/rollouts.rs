@@ -6,11 +6,14 @@ use std::time::Duration;
 use tonic::{Request, Result};
 
 use super::operator::Operator;
+use super::oracle::replicas;
 use super::{REACTION_TIME, Rule, Simulation, doctor};
 use crate::api::admin::orchestration_server::Orchestration as _;
 use crate::api::admin::{ExplainServiceRequest, GetProgressRequest};
 use crate::api::labels::{self, RUN_DEADLINE_LABEL, UPDATE_DEADLINE_LABEL};
 use crate::api::types::Service;
+use crate::api::types::update_config::FailureAction;
+use crate::api::types::update_status::UpdateState;
 
 /// Time without a change after which an update is blocked. It exceeds every delay and monitor period.
 const BLOCKED_AFTER: Duration = Duration::from_secs(30);
@@ -37,7 +40,11 @@ pub(super) async fn check(sim: &Simulation) {
     }
     for (service, time) in updates {
         let name = &service.spec().annotations().name;
-        if is_overdue(&service, UPDATE_DEADLINE_LABEL, time) {
+        if is_overdue(
+            &service,
+            UPDATE_DEADLINE_LABEL,
+            time / deadlines_max(sim, &service),
+        ) {
             sim.violate(
                 Rule::EndsOrSaysWhy,
                 format!("the update of {name} is overdue"),
@@ -91,4 +98,21 @@ pub(super) async fn status(sim: &Simulation, name: &str) -> Result<String> {
         writeln!(text, "doctor: {}", problem.finding.check).unwrap();
     }
     Ok(text)
+}
+
+/// Returns how many deadlines can pass without a change. With the failure action `continue`, each
+/// slot can use up one on a task that a restart has already created.
+fn deadlines_max(sim: &Simulation, service: &Service) -> u32 {
+    let config = match service.update_status().state() {
+        UpdateState::RollbackStarted => &service.spec().rollback,
+        _ => &service.spec().update,
+    };
+    if config
+        .as_ref()
+        .is_none_or(|config| config.failure_action() != FailureAction::Continue)
+    {
+        return 1;
+    }
+    let slots = replicas(service).unwrap_or(sim.model.lock().hosts.len() as u64);
+    slots.max(1) as u32
 }
