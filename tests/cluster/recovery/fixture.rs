@@ -12,6 +12,7 @@ struct Fixture(&'static str, i64);
 
 const RECOVERED: Fixture = Fixture("recovered", 1_798_266_963);
 const RELEASE_0_2_0: Fixture = Fixture("release-0.2.0", 1_798_288_811);
+const RELEASE_0_3_0: Fixture = Fixture("release-0.3.0", 1_798_502_099);
 /// The recovery epoch of [`RECOVERED`].
 const EPOCH: &str = "10189293447242451809";
 
@@ -97,4 +98,36 @@ async fn backups_of_the_first_release_are_restored() {
     offline(&node, "restore backup other");
     assert_contains(&offline(&node, "verify other --index"), "63 objects");
     assert_serves_release(&mut node, 1).await;
+}
+
+/// Asserts that `state` is intact, and that a manager serves the records of [`RELEASE_0_3_0`].
+fn assert_serves_records(node: &mut Swarmd) {
+    assert_contains(&offline(node, "verify state --index"), "no corruption");
+    assert_contains(&offline(node, "ls state local-volume"), "db on ");
+    node.start_and_wait_ready();
+    assert_contains(&node.ctl(&["volume", "ls"]), "csi.example.com");
+    assert_contains(&node.ctl(&["registry", "ls"]), "registry.example.com");
+    assert_contains(&node.ctl(&["token", "ls"]), "0 of 1");
+    assert_contains(&node.ctl(&["service", "updates", "web"]), "completed");
+    node.ctl(&["service", "rollback", "-d", "web"]);
+    node.ctl(&["history", "restore", "service/old"]);
+    let services = node.ctl(&["service", "ls"]);
+    assert_contains(&services, "nginx:1.26");
+    assert_contains(&services, " old ");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn state_directory_of_0_3_0_starts() {
+    let mut node = unpack(RELEASE_0_3_0, &[]);
+    assert_contains(&offline(&node, "ls state config"), "unflushed");
+    assert_serves_records(&mut node);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backups_of_0_3_0_are_restored() {
+    let mut node = unpack(RELEASE_0_3_0, &[FORCE]);
+    std::fs::remove_dir_all(node.state_dir()).unwrap();
+    offline(&node, "restore backup other");
+    offline(&node, "restore encrypted-backup state");
+    assert_serves_records(&mut node);
 }
