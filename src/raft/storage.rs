@@ -232,6 +232,14 @@ impl<L: LogStore> LogView<L> {
         self.applied = applied;
     }
 
+    /// Drops the applied entries before `replicated`, the last index that every member has, from the
+    /// cache. Only a resumed watch or a new member reads them again.
+    pub(crate) fn evict_replicated(&mut self, replicated: u64) {
+        // raft-rs keeps asking for the term of the entry that precedes the next one.
+        let first_needed = replicated.min(self.applied);
+        self.cache.compact(first_needed.saturating_sub(1));
+    }
+
     /// Sets whether raft-rs is denied committed entries to apply. Replication is unaffected.
     pub(crate) fn withhold_committed(&mut self, withhold: bool) {
         self.withhold_committed = withhold;

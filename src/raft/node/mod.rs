@@ -381,6 +381,10 @@ impl<L: LogStore> Node<L> {
         if self.apply.advance(progress) {
             self.raw.advance_apply_to(progress.applied);
             self.raw.mut_store().set_applied(progress.applied);
+            let members = self.raw.raft.prs().iter();
+            let replicated = members.map(|(_, member)| member.matched).min();
+            let log = self.raw.mut_store();
+            log.evict_replicated(replicated.unwrap_or(0));
             self.reads.observe_applied(progress.applied);
         }
         self.observe_store_space(progress)?;

@@ -4,6 +4,7 @@
 //! of start mode and the entries that a forced recovery appends are production code. Disks, the
 //! network and the I/O around those decisions are simulated. See `docs/design/raft.md`.
 
+mod cache;
 mod cluster;
 mod disk;
 mod random;
