@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
 use super::calls::{self, Call, Intent};
@@ -20,7 +20,7 @@ use super::transitions::{Facts, Stored, Transition};
 use crate::identity::auth::audit::warn_limited;
 use crate::runtime::{Backoff, sleep_until};
 use crate::services::leader::reconcile::read;
-use crate::storage::{Store, StoreError, Tx};
+use crate::storage::{ReadTx, Store, StoreError, Tx};
 
 /// Time for which a node keeps a volume that no task holds. A task that is restarted or updated on
 /// the same node is assigned within it, and then needs no calls.
@@ -125,7 +125,7 @@ impl Worker {
     pub(super) async fn run(mut self, changed: Arc<Notify>) {
         let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
         loop {
-            // Boxed, so that an idle worker does not hold the space for a call.
+            // Boxed, so that an idle worker does not hold the space for a step.
             match Box::pin(self.step()).await {
                 Ok(Next::Now) => {}
                 Ok(Next::Later(due)) => {
@@ -160,6 +160,7 @@ impl Worker {
         }
         let retry_at = match self.next_call(&facts.stored) {
             Some((call, due)) if due.is_none_or(|due| due <= now) => {
+                drop(facts);
                 self.attempt(call).await?;
                 return Ok(Next::Now);
             }
@@ -170,10 +171,12 @@ impl Worker {
         Ok(Next::Later(linger_ends.chain(retry_at).min()))
     }
 
-    async fn read_facts(&self) -> Result<Option<Facts>, StoreError> {
+    /// Reads the facts into a box, so that a step which waits for a call has no space for them.
+    async fn read_facts(&self) -> Result<Option<Box<Facts>>, StoreError> {
         let _permit = self.read_permits.acquire().await;
         let id = self.volume_id.clone();
-        read(&self.store, move |view| Facts::read(view, &id)).await
+        let read_boxed = move |view: &ReadTx| Ok(Facts::read(view, &id)?.map(Box::new));
+        read(&self.store, read_boxed).await
     }
 
     /// Returns the IDs of the nodes that have been idle for less than [`LINGER`].
@@ -202,14 +205,27 @@ impl Worker {
         needed.into_iter().map(with_due).min_by_key(|(_, due)| *due)
     }
 
-    /// Makes a call and stores its outcome.
+    /// Waits for the driver's controller and for a permit, and makes a call.
     async fn attempt(&mut self, call: Call) -> Result<(), StoreError> {
-        let (store, id, driver) = (&self.store, &self.volume_id, self.driver.clone());
+        let driver = self.driver.clone();
         let controller = match driver.controller().await {
             Ok(controller) => controller,
             Err(error) => return self.fail(call, &error, None).await,
         };
-        let permit = driver.call_permits.acquire().await;
+        // The semaphore is never closed.
+        let permit = driver.call_permits.acquire().await.ok();
+        // Boxed, so that only the workers with a permit hold the space for a call.
+        Box::pin(self.call(call, controller, permit)).await
+    }
+
+    /// Makes a call and stores its outcome.
+    async fn call(
+        &mut self,
+        call: Call,
+        controller: Arc<dyn Controller>,
+        permit: Option<SemaphorePermit<'_>>,
+    ) -> Result<(), StoreError> {
+        let (store, id) = (&self.store, &self.volume_id);
         let begin = |tx: &mut Tx| calls::begin(tx, id, &call, controller.capabilities());
         let Some(intent) = store.update(begin).await? else {
             return Ok(());
@@ -220,7 +236,7 @@ impl Worker {
             Ok(done) => store.update(|tx| call.complete(tx, id, done)).await,
             Err(error) => {
                 if !matches!(error, CallError::Refused(_)) {
-                    driver.disconnect();
+                    self.driver.disconnect();
                 }
                 self.fail(call, &error, Some(&intent)).await
             }

@@ -7,7 +7,6 @@
 //! declared as unary.
 
 use std::convert::Infallible;
-use std::future::ready;
 
 use bytes::{BufMut as _, Bytes};
 use futures::{Stream, StreamExt as _, stream};
@@ -74,7 +73,7 @@ fn respond<T: Message + 'static>(
     // an error also needs trailers, so an `Err` with status `OK` is appended.
     let frames = messages
         .map(|message| encode(&message?))
-        .chain(stream::once(ready(Err(Status::ok("")))))
+        .chain(stream::once(async { Err(Status::ok("")) }))
         .map(|encoded| encoded.map(Frame::data).or_else(|status| trailers(&status)));
     let mut response = http::Response::new(Body::new(StreamBody::new(frames)));
     *response.headers_mut() = metadata.into_headers();
