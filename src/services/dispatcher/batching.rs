@@ -19,9 +19,9 @@ use crate::services::leader::waits::Wait;
 const MIN_DELAY: Duration = Duration::from_millis(2);
 
 /// Each paced message takes one of this many permits for at least [`PERMIT_HOLD_TIME`], which
-/// allows 500 messages per second.
+/// allows 2,000 messages per second.
 const PERMITS: usize = 16;
-const PERMIT_HOLD_TIME: Duration = Duration::from_millis(32);
+const PERMIT_HOLD_TIME: Duration = Duration::from_millis(8);
 
 /// Maximum additional time that a permit is held while status reports are backlogged.
 const BACKLOG_WAIT_MAX: Duration = Duration::from_secs(1);
