@@ -30,7 +30,7 @@ use crate::storage::{By, ProposeError, Store, StoreError};
 /// The name of the flush loop in metrics.
 const LOOP_NAME: &str = "status-writer";
 /// Maximum time from the end of a successful flush to the start of the next, if writes are queued.
-const BATCH_DELAY_MAX: Duration = Duration::from_millis(100);
+const BATCH_DELAY_MAX: Duration = Duration::from_millis(20);
 /// Number of queued task or node writes that triggers an immediate flush.
 const BATCH_WRITES_MAX: usize = 10_000;
 /// Size of the queued status reports above which callers wait.

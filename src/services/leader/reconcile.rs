@@ -268,7 +268,8 @@ impl EventsAfterView {
 /// Only a pass that takes longer than this is followed by a cooldown.
 const COOLDOWN_THRESHOLD: Duration = Duration::from_millis(5);
 
-const COOLDOWN_MAX: Duration = Duration::from_millis(50);
+/// Short, because a task passes through several loops in turn and waits for the cooldown of each.
+const COOLDOWN_MAX: Duration = Duration::from_millis(10);
 
 /// Returns how long to accumulate changes after a pass. Under load this yields fewer, larger
 /// transactions.

@@ -7,7 +7,7 @@ use crate::storage::ProposeError;
 
 const NODES: &[(&str, NodeState)] = &[("n1", NodeState::Unknown), ("n2", NodeState::Unknown)];
 
-/// Sleeps for longer than the writer's maximum batching delay of 100 ms.
+/// Sleeps for longer than the writer's maximum batching delay.
 async fn wait_for_flush() {
     tokio::time::sleep(millis(250)).await;
 }
