@@ -24,6 +24,7 @@ use swarm_manager::api::types::{
 use swarm_manager::api::unknown::UnknownFields;
 use swarm_manager::cli::connect::{control_socket, engine_control_socket};
 use swarm_manager::node::daemon::engine_config::{EngineConfig, flag_values};
+use swarm_manager::services::volumes::spec::{is_stateful, names_node};
 use tonic::transport::Channel;
 use tonic::{Code, Request};
 
@@ -127,7 +128,15 @@ impl Client {
             filters: Some(service_filter(ids)),
         };
         let tasks = control.list_tasks(request).await?.into_inner().tasks;
-        Ok(SocketUsers { services, tasks })
+        let cluster = self.cluster().await?;
+        let unpinned = services
+            .iter()
+            .filter(|service| is_stateful(service, &cluster) && !names_node(service.spec().task()));
+        Ok(SocketUsers {
+            unpinned_ids: unpinned.map(|service| service.id.clone()).collect(),
+            services,
+            tasks,
+        })
     }
 
     /// Starts a rolling update that replaces all tasks of a service.

@@ -107,9 +107,10 @@ impl Host {
     /// Stops `swarmd` and returns the Docker socket to the Engine, unless that would cost the quorum.
     pub async fn unpair(&self) -> anyhow::Result<()> {
         self.run("swarmd-pair", &["disable"]).await?;
-        // An interrupted `swarmd-pair disable` may have stopped just short of this.
+        // An interrupted `swarmd-pair disable` may have stopped just short of these steps.
         self.run("systemctl", &["daemon-reload"]).await?;
-        remove_setting()
+        remove_file(ENGINE_SOCKET)?;
+        remove_file(SETTING_FILE)
     }
 
     /// Begins to restart `swarmd` with `--allow-engine-managers`. If it rejects that, nothing changes.
@@ -117,7 +118,7 @@ impl Host {
         write_setting()?;
         let reloaded = self.run("systemctl", &["reload", "swarmd.service"]).await;
         if reloaded.is_err() {
-            remove_setting()?;
+            remove_file(SETTING_FILE)?;
         }
         reloaded.context("swarmd cannot allow Engine managers; `systemctl status swarmd` says why")
     }
@@ -236,9 +237,9 @@ fn write_setting() -> anyhow::Result<()> {
     write().with_context(|| format!("cannot write {SETTING_FILE}"))
 }
 
-fn remove_setting() -> anyhow::Result<()> {
-    match fs::remove_file(SETTING_FILE) {
+fn remove_file(path: &str) -> anyhow::Result<()> {
+    match fs::remove_file(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        result => result.with_context(|| format!("cannot remove {SETTING_FILE}")),
+        result => result.with_context(|| format!("cannot remove {path}")),
     }
 }

@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use swarm_manager::api::naming::node_display_name;
+use swarm_manager::api::naming::{is_docker_engine, node_display_name};
 use swarm_manager::api::pair;
 use swarm_manager::api::task::has_stopped;
 use swarm_manager::api::types::{Node, Service, Task};
@@ -41,6 +41,8 @@ pub struct HostState {
 pub struct SocketUsers {
     pub services: Vec<Service>,
     pub tasks: Vec<Task>,
+    /// The IDs of the services that keep data in a local volume and are not tied to a node.
+    pub unpinned_ids: Vec<String>,
 }
 
 /// All that a plan depends on.
@@ -200,20 +202,26 @@ impl Observation {
     }
 
     /// Returns the running tasks that mount a former Docker socket: on the way to `swarmd` those
-    /// of all managers, and on the way back those of this host.
+    /// of all managers, and on the way back those of this host that keep their data if replaced.
     pub fn stale_tasks(&self, direction: Direction) -> Vec<&Task> {
         let is_stale = |task: &Task| match direction {
             Direction::ToSwarmd => self.predates_swarmd(task),
-            // A task's container is named SERVICE.SLOT.TASK.
             Direction::ToEngines => {
                 let mut names = self.host.stale_containers.iter();
-                names.any(|name| name.rsplit('.').next() == Some(&task.id))
+                names.any(|name| is_container_of(name, task)) && !self.could_leave_data(task)
             }
         };
         let tasks = self.socket_users.tasks.iter();
         tasks
             .filter(|task| !has_stopped(task) && is_stale(task))
             .collect()
+    }
+
+    /// Returns whether an Engine leader could start the successor of a task with an empty volume.
+    pub fn could_leave_data(&self, task: &Task) -> bool {
+        let nodes = self.cluster.nodes.iter();
+        nodes.filter(|node| is_docker_engine(node)).count() > 1
+            && self.socket_users.unpinned_ids.contains(&task.service_id)
     }
 
     /// Returns whether a task is older than the `swarmd` node of its host, which is created just
@@ -227,4 +235,9 @@ impl Observation {
             task < swarmd
         })
     }
+}
+
+/// Returns whether a container belongs to a task. Its name is then SERVICE.SLOT.TASK.
+pub fn is_container_of(name: &str, task: &Task) -> bool {
+    name.rsplit('.').next() == Some(&task.id)
 }

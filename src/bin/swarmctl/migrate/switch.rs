@@ -16,7 +16,7 @@ use swarm_manager::cli::passphrase::PassphraseArgs;
 use super::checks::{self, Inventory};
 use super::client::Client;
 use super::host::{self, Addresses, Host};
-use super::plan::{Action, Membership, Observation, Plan};
+use super::plan::{Action, Membership, Observation, Plan, is_container_of};
 use super::steps::{Direction, RiskPolicy, is_manager, raft_addr};
 use super::{Migration, STEP_TIMEOUT, TRANSFERS_MAX, ensure_unblocked, poll, print_plan};
 use crate::cluster::backup;
@@ -418,13 +418,7 @@ impl Switch<'_> {
 
     /// Says what remains to be done by hand or on other hosts. If nothing does, runs doctor.
     async fn conclude(&self, client: &Client, observation: &Observation) -> anyhow::Result<()> {
-        let tasks = &observation.socket_users.tasks;
-        for name in &observation.host.stale_containers {
-            if !tasks.iter().any(|task| name.ends_with(&task.id)) {
-                let command = sanitize(&stale_mount_command(name));
-                eprintln!("Warning: a container mounts the former Docker socket; run `{command}`");
-            }
-        }
+        warn_of_stale_containers(self.direction, observation);
         let awaited = observation.plan(self.direction).awaited_hosts.join(", ");
         let goal = self.direction.goal();
         match self.direction {
@@ -450,6 +444,29 @@ impl Switch<'_> {
                 "This host is ready. Now run `swarmctl migrate --revert` on {awaited}, and then \
                  here again."
             )),
+        }
+    }
+}
+
+/// Prints a command for each container with a former Docker socket that no run will replace.
+fn warn_of_stale_containers(direction: Direction, observation: &Observation) {
+    for name in &observation.host.stale_containers {
+        let command = sanitize(&stale_mount_command(name));
+        let mut tasks = observation.socket_users.tasks.iter();
+        match tasks.find(|task| is_container_of(name, task)) {
+            None => {
+                eprintln!("Warning: a container mounts the former Docker socket; run `{command}`");
+            }
+            Some(task)
+                if direction == Direction::ToEngines && observation.could_leave_data(task) =>
+            {
+                eprintln!(
+                    "Warning: a task mounts the former Docker socket, and Docker could restart it \
+                     on a node without its data; run `{command} --constraint-add node.id=={}`",
+                    sanitize(&task.node_id)
+                );
+            }
+            Some(_) => {}
         }
     }
 }

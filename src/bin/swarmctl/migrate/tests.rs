@@ -479,7 +479,7 @@ fn observe(cluster: State) -> Observation {
         cluster,
         socket_users: SocketUsers {
             services: vec![Service::default()],
-            tasks: Vec::new(),
+            ..Default::default()
         },
     }
 }
@@ -607,6 +607,19 @@ fn revert_of_a_host_continues_after_each_action() {
     seen.host.stale_containers.clear();
     assert_eq!(next(&seen), None);
     assert_eq!(Vec::from_iter(seen.paired_hosts().map(|it| &it.id)), ["e2"]);
+}
+
+#[test]
+fn revert_replaces_no_task_that_an_engine_could_start_without_its_data() {
+    let mut seen = observe(mixed_group());
+    seen.socket_users.tasks = vec![running_task("t1", "e1", 0)];
+    seen.socket_users.tasks[0].service_id = "portainer".into();
+    seen.host.stale_containers = vec!["portainer.1.t1".into()];
+    assert_eq!(seen.stale_tasks(ToEngines).len(), 1);
+    seen.socket_users.unpinned_ids = vec!["portainer".into()];
+    assert_eq!(seen.stale_tasks(ToEngines).len(), 0);
+    seen.cluster.nodes.retain(|node| node.id != "e2");
+    assert_eq!(seen.stale_tasks(ToEngines).len(), 1);
 }
 
 #[test]
