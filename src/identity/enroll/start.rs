@@ -153,7 +153,7 @@ pub fn certificates_dir(state_dir: &Path) -> PathBuf {
 }
 
 /// Reads the node's identity from its certificate, which is never encrypted.
-pub(crate) fn read_subject(state_dir: &Path) -> Option<Subject> {
+pub fn read_subject(state_dir: &Path) -> Option<Subject> {
     let path = KeyFile::new(&certificates_dir(state_dir), Kek::default()).certificate_path();
     let bundle = Certificate::parse_bundle(&std::fs::read(path).ok()?).ok()?;
     bundle.first()?.node_subject().ok()

@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
 use swarm_manager::docker_api::Upstream;
+use swarm_manager::identity::enroll::start::read_subject;
 use swarm_manager::node::daemon::stale_containers;
 use tokio::net::TcpStream;
 use tokio::process::Command;
@@ -30,6 +31,7 @@ const SETTING: &str = "\
 # `systemctl reload swarmd`.
 SWARMD_ALLOW_ENGINE_MANAGERS=true
 ";
+pub const STATE_DIR: &str = "/var/lib/swarmd";
 const LOCK_FILE: &str = "/run/swarmctl-migrate.lock";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -69,6 +71,7 @@ impl Host {
             is_paired: self.is_paired().await?,
             has_setting: Path::new(SETTING_FILE).exists(),
             swarmd: self.membership().await.ok(),
+            swarmd_id: read_subject(Path::new(STATE_DIR)).map(|subject| subject.node_id),
             stale_containers: stale_containers(&engine).await?,
         })
     }
@@ -84,10 +87,8 @@ impl Host {
         Ok(match text(&swarm["LocalNodeState"]).as_str() {
             "inactive" => Membership::Inactive,
             "active" => Membership::Active,
-            state => {
-                let description = format!("{state} {}", text(&swarm["Error"]));
-                Membership::NotReady(description.trim_end().to_owned())
-            }
+            "error" => Membership::Failed(text(&swarm["Error"])),
+            state => Membership::NotReady(state.to_owned()),
         })
     }
 
@@ -146,7 +147,7 @@ impl Host {
         let uri = match self.membership().await? {
             Membership::Inactive => return Ok(()),
             Membership::Active => "/swarm/leave",
-            Membership::NotReady(_) => "/swarm/leave?force=true",
+            Membership::NotReady(_) | Membership::Failed(_) => "/swarm/leave?force=true",
         };
         swarmd().post(uri, None).await?;
         Ok(())

@@ -16,8 +16,10 @@ use super::steps::{Direction, State, Step, is_manager, is_swarmd};
 #[derive(Debug, PartialEq)]
 pub enum Membership {
     Inactive,
-    /// It is starting or locked, or has failed, as the text says.
+    /// It is starting or locked, as the text says.
     NotReady(String),
+    /// It will retry a start that has failed with this error.
+    Failed(String),
     Active,
 }
 
@@ -32,6 +34,8 @@ pub struct HostState {
     pub has_setting: bool,
     /// `None` if `swarmd` does not serve the Docker API.
     pub swarmd: Option<Membership>,
+    /// The node ID in the certificate of this host's `swarmd`.
+    pub swarmd_id: Option<String>,
     /// The names of the containers that mount a former Docker socket.
     pub stale_containers: Vec<String>,
 }
@@ -149,8 +153,11 @@ impl Observation {
         let steps = self.cluster.steps(Direction::ToEngines);
         plan.actions.extend(steps.into_iter().map(Action::Cluster));
         let host = &self.host;
-        if !matches!(host.swarmd, None | Some(Membership::Inactive)) {
-            plan.actions.push(Action::Leave);
+        match host.swarmd {
+            None | Some(Membership::Inactive) => {}
+            // It would keep trying to join, and its control socket serves no step.
+            Some(_) if self.unjoined_node().is_some() => plan.actions.insert(0, Action::Leave),
+            Some(_) => plan.actions.push(Action::Leave),
         }
         if host.is_paired || host.has_setting {
             plan.actions.push(Action::Unpair);
@@ -171,6 +178,12 @@ impl Observation {
     /// Returns the node of this host's Engine.
     pub fn engine(&self) -> Option<&Node> {
         self.cluster.node(&self.host.engine_id)
+    }
+
+    /// Returns the node of this host's `swarmd` if it has a certificate, but has never run.
+    pub fn unjoined_node(&self) -> Option<&Node> {
+        let node = self.cluster.node(self.host.swarmd_id.as_ref()?);
+        node.filter(|node| node.description.is_none() && node.manager_status.is_none())
     }
 
     fn local_swarmd_nodes(&self) -> impl Iterator<Item = &Node> {

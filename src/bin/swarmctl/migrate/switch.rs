@@ -8,16 +8,16 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use swarm_manager::api::naming::node_display_name;
 use swarm_manager::api::pair::stale_mount_command;
 use swarm_manager::api::task::has_stopped;
+use swarm_manager::api::types::Service;
 use swarm_manager::api::types::update_status::UpdateState;
-use swarm_manager::api::types::{Node, Service};
 use swarm_manager::cli::output::{Format, print_line, sanitize};
 use swarm_manager::cli::passphrase::PassphraseArgs;
 
 use super::checks::{self, Inventory};
 use super::client::Client;
-use super::host::{self, Addresses, Host};
-use super::plan::{Action, Membership, Observation, Plan, is_container_of};
-use super::steps::{Direction, RiskPolicy, is_manager, raft_addr};
+use super::host::{self, Addresses, Host, STATE_DIR};
+use super::plan::{Action, Membership, Observation, Plan, SocketUsers, is_container_of};
+use super::steps::{Direction, RiskPolicy, raft_addr};
 use super::{Migration, STEP_TIMEOUT, TRANSFERS_MAX, ensure_unblocked, poll, print_plan};
 use crate::cluster::backup;
 use crate::doctor;
@@ -100,10 +100,16 @@ struct Switch<'a> {
 impl Switch<'_> {
     async fn observe_once(&self) -> anyhow::Result<(Client, Observation)> {
         let host = self.host.state().await?;
-        let (client, cluster) = self.migration.read_state().await?;
+        let (socket, engine_socket) = (self.migration.socket, self.migration.engine_socket);
+        // The control socket of a `swarmd` that is joining is open, but does not respond.
+        let client = if host.is_engine_manager && host.swarmd != Some(Membership::Active) {
+            Client::connect_engine(engine_socket).await?
+        } else {
+            Client::connect(socket, engine_socket).await?
+        };
         let observation = Observation {
             host,
-            cluster,
+            cluster: client.state().await?,
             socket_users: client.socket_users().await?,
         };
         ensure!(
@@ -242,7 +248,7 @@ impl Switch<'_> {
             return Ok(());
         };
         let error = error_line(&error);
-        match self.undo_join(before).await {
+        match self.undo_join().await {
             Ok(()) => bail!("cannot join, so Docker manages this host as before: {error}"),
             Err(reason) => bail!(
                 "cannot join: {error}; this host stays paired, because {}",
@@ -270,12 +276,16 @@ impl Switch<'_> {
                 failure = error_line(&error);
             }
         }
+        let rejection = |reason: &str| {
+            anyhow!(
+                "{reason}; check that TCP port {port} of this host is open to the other managers"
+            )
+        };
         // The inner result is final; the outer error is a reason to wait.
         let outcome = poll(self.timeout, async || {
             match self.host.membership().await? {
-                Membership::Inactive => Ok(Err(anyhow!(
-                    "{failure}; check that TCP port {port} of this host is open to the other managers"
-                ))),
+                Membership::Inactive => Ok(Err(rejection(&failure))),
+                Membership::Failed(error) => Ok(Err(rejection(&error))),
                 Membership::NotReady(state) => bail!("swarmd has not joined; its state is {state}"),
                 Membership::Active => {
                     let (_, cluster) = self.migration.read_state().await?;
@@ -285,7 +295,7 @@ impl Switch<'_> {
                         return Ok(Ok(()));
                     }
                     Ok(Err(anyhow!(
-                        "swarmd has the state of an earlier node; move /var/lib/swarmd away"
+                        "swarmd has the state of an earlier node; move {STATE_DIR} away"
                     )))
                 }
             }
@@ -294,29 +304,30 @@ impl Switch<'_> {
     }
 
     /// Unpairs this host unless its `swarmd` is a raft member, whose vote the others may need.
-    async fn undo_join(&self, before: &Observation) -> anyhow::Result<()> {
+    async fn undo_join(&self) -> anyhow::Result<()> {
         let engine = Client::connect_engine(self.migration.engine_socket).await?;
-        let cluster = engine.state().await?;
-        let node = cluster.node(&before.host.engine_id);
+        let observation = Observation {
+            host: self.host.state().await?,
+            cluster: engine.state().await?,
+            socket_users: SocketUsers::default(),
+        };
         ensure!(
-            !node.is_some_and(|node| cluster.has_swarmd_on_host(node)),
+            !observation.has_local_member(),
             "its swarmd is a raft member"
         );
-        let is_erased = matches!(self.host.membership().await, Ok(Membership::Inactive));
-        self.host.unpair().await?;
-        // An Engine leader keeps the node of a failed join, which has never run.
-        let is_stray = |node: &&Node| {
-            before.cluster.node(&node.id).is_none()
-                && is_manager(node)
-                && node.manager_status.is_none()
-        };
-        for node in cluster.nodes.iter().filter(is_stray).filter(|_| is_erased) {
-            if let Err(error) = engine.remove_node(&node.id).await {
-                let error = error_line(&error);
-                eprintln!("Warning: cannot remove node {}: {error}", node.id);
-            }
+        // Any other state is not from this join.
+        if observation.unjoined_node().is_some() {
+            self.erase_swarmd(&engine, &observation).await?;
         }
-        Ok(())
+        self.host.unpair().await
+    }
+
+    async fn erase_swarmd(&self, client: &Client, observation: &Observation) -> anyhow::Result<()> {
+        // The leader refuses the removal if it has just admitted the node, and later joins otherwise.
+        if let Some(node) = observation.unjoined_node() {
+            client.remove_node(&node.id).await?;
+        }
+        self.host.leave().await
     }
 
     async fn allow_engines(&self) -> anyhow::Result<()> {
@@ -394,13 +405,13 @@ impl Switch<'_> {
 
     async fn leave(&self) -> anyhow::Result<()> {
         poll(self.timeout, async || {
-            let (_, observation) = self.observe_once().await?;
+            let (client, observation) = self.observe_once().await?;
             // An Engine that is a worker would leave as well.
             ensure!(
                 observation.host.is_engine_manager && !observation.has_local_member(),
                 "the Engine has not replaced swarmd as the manager on this host"
             );
-            self.host.leave().await
+            self.erase_swarmd(&client, &observation).await
         })
         .await
     }

@@ -623,6 +623,20 @@ fn revert_replaces_no_task_that_an_engine_could_start_without_its_data() {
 }
 
 #[test]
+fn revert_first_ends_a_join_that_keeps_failing() {
+    let mut seen = observe(mixed_group());
+    seen.host.swarmd_id = Some("s1".into());
+    seen.host.swarmd = Some(Membership::Failed("refused".into()));
+    assert_eq!(seen.unjoined_node(), None);
+    assert_ne!(seen.plan(ToEngines).actions[0], Action::Leave);
+
+    let swarmd = node(&mut seen.cluster, "s1");
+    (swarmd.description, swarmd.manager_status) = (None, None);
+    assert!(!seen.has_local_member());
+    assert_eq!(seen.plan(ToEngines).actions[0], Action::Leave);
+}
+
+#[test]
 fn next_swarmd_takes_the_port_of_the_others() {
     let (mut state, mut inventory) = (mixed_group(), Inventory::default());
     state.nodes.retain(|node| node.id != "s2");
