@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use swarm_manager::api::naming::node_display_name;
+use swarm_manager::api::naming::{is_docker_engine, node_display_name};
 use swarm_manager::api::pair;
 use swarm_manager::api::task::has_stopped;
 use swarm_manager::api::types::{Node, Service, Task};
@@ -16,8 +16,10 @@ use super::steps::{Direction, State, Step, is_manager, is_swarmd};
 #[derive(Debug, PartialEq)]
 pub enum Membership {
     Inactive,
-    /// It is starting or locked, or has failed, as the text says.
+    /// It is starting or locked, as the text says.
     NotReady(String),
+    /// It will retry a start that has failed with this error.
+    Failed(String),
     Active,
 }
 
@@ -32,6 +34,8 @@ pub struct HostState {
     pub has_setting: bool,
     /// `None` if `swarmd` does not serve the Docker API.
     pub swarmd: Option<Membership>,
+    /// The node ID in the certificate of this host's `swarmd`.
+    pub swarmd_id: Option<String>,
     /// The names of the containers that mount a former Docker socket.
     pub stale_containers: Vec<String>,
 }
@@ -41,6 +45,8 @@ pub struct HostState {
 pub struct SocketUsers {
     pub services: Vec<Service>,
     pub tasks: Vec<Task>,
+    /// The IDs of the services that keep data in a local volume and are not tied to a node.
+    pub unpinned_ids: Vec<String>,
 }
 
 /// All that a plan depends on.
@@ -147,8 +153,11 @@ impl Observation {
         let steps = self.cluster.steps(Direction::ToEngines);
         plan.actions.extend(steps.into_iter().map(Action::Cluster));
         let host = &self.host;
-        if !matches!(host.swarmd, None | Some(Membership::Inactive)) {
-            plan.actions.push(Action::Leave);
+        match host.swarmd {
+            None | Some(Membership::Inactive) => {}
+            // It would keep trying to join, and its control socket serves no step.
+            Some(_) if self.unjoined_node().is_some() => plan.actions.insert(0, Action::Leave),
+            Some(_) => plan.actions.push(Action::Leave),
         }
         if host.is_paired || host.has_setting {
             plan.actions.push(Action::Unpair);
@@ -169,6 +178,12 @@ impl Observation {
     /// Returns the node of this host's Engine.
     pub fn engine(&self) -> Option<&Node> {
         self.cluster.node(&self.host.engine_id)
+    }
+
+    /// Returns the node of this host's `swarmd` if it has a certificate, but has never run.
+    pub fn unjoined_node(&self) -> Option<&Node> {
+        let node = self.cluster.node(self.host.swarmd_id.as_ref()?);
+        node.filter(|node| node.description.is_none() && node.manager_status.is_none())
     }
 
     fn local_swarmd_nodes(&self) -> impl Iterator<Item = &Node> {
@@ -200,20 +215,26 @@ impl Observation {
     }
 
     /// Returns the running tasks that mount a former Docker socket: on the way to `swarmd` those
-    /// of all managers, and on the way back those of this host.
+    /// of all managers, and on the way back those of this host that keep their data if replaced.
     pub fn stale_tasks(&self, direction: Direction) -> Vec<&Task> {
         let is_stale = |task: &Task| match direction {
             Direction::ToSwarmd => self.predates_swarmd(task),
-            // A task's container is named SERVICE.SLOT.TASK.
             Direction::ToEngines => {
                 let mut names = self.host.stale_containers.iter();
-                names.any(|name| name.rsplit('.').next() == Some(&task.id))
+                names.any(|name| is_container_of(name, task)) && !self.could_leave_data(task)
             }
         };
         let tasks = self.socket_users.tasks.iter();
         tasks
             .filter(|task| !has_stopped(task) && is_stale(task))
             .collect()
+    }
+
+    /// Returns whether an Engine leader could start the successor of a task with an empty volume.
+    pub fn could_leave_data(&self, task: &Task) -> bool {
+        let nodes = self.cluster.nodes.iter();
+        nodes.filter(|node| is_docker_engine(node)).count() > 1
+            && self.socket_users.unpinned_ids.contains(&task.service_id)
     }
 
     /// Returns whether a task is older than the `swarmd` node of its host, which is created just
@@ -227,4 +248,9 @@ impl Observation {
             task < swarmd
         })
     }
+}
+
+/// Returns whether a container belongs to a task. Its name is then SERVICE.SLOT.TASK.
+pub fn is_container_of(name: &str, task: &Task) -> bool {
+    name.rsplit('.').next() == Some(&task.id)
 }
