@@ -116,9 +116,9 @@ impl TaskLoader for SchedulerLoop {
     }
 
     fn begin_load(&mut self, view: &ReadTx, _now: Now) -> Result<State, StoreError> {
+        let old = std::mem::take(&mut *self.state.lock());
         // Keep the record of recent task failures, which cannot be rebuilt from the store.
-        let failures = std::mem::take(&mut *self.state.lock()).failures;
-        let mut state = State::new(Nodes::default(), failures);
+        let mut state = State::new(Nodes::default(), old.failures);
         state.volumes = Homes::read_records(view)?;
         state.nodes.reservations = Reservations::read(view)?;
         view.each::<Service>(By::All, |service| {
