@@ -161,7 +161,7 @@ impl Services {
     }
 
     /// Returns the leader services in start order. They stop in reverse. The dispatcher and the
-    /// enforcer wait until the others have loaded, which leaves the processors to those.
+    /// volume enforcer wait until the others have loaded, which leaves the processors to those.
     pub(super) fn leader_services(&self) -> Vec<Arc<dyn LeaderService>> {
         let scheduler = self.scheduler.clone();
         let consistency = self.admin.consistency.clone();
