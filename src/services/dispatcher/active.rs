@@ -23,6 +23,7 @@ use super::counters::Counters;
 use super::deadline::{NodeFacts, Since, deadline};
 use super::registry::duplicate_node::Duplicate;
 use super::registry::{Expiry, MESSAGE_LATE, Registry};
+use super::rush::Rush;
 use super::settings::{
     AGENT_TIMEOUT, NODE_CHANGES_MAX, PeriodInUse, REVISIONS_MAX, Settings, WRITE_PERIOD,
     grace_from_label, heartbeat_period, jittered_period, registration_time,
@@ -101,9 +102,7 @@ pub(crate) struct ActiveTerm {
     pub migration_until: Mutex<Option<Instant>>,
     /// The nodes that have registered with an earlier leader since this manager's cold start.
     booted_nodes: HashSet<String>,
-    /// The end of the rush of registrations at the start of the term. Until then, calls may time
-    /// out, so no heartbeat counts as missed.
-    busy_until: Instant,
+    pub(super) rush: Mutex<Rush>,
     /// This manager's node ID.
     pub node_id: String,
     cluster_id: String,
@@ -145,7 +144,7 @@ impl ActiveTerm {
             tracker: TaskTracker::new(),
             migration_until: Mutex::default(),
             booted_nodes,
-            busy_until: Instant::now() + registration_time(&term.store),
+            rush: Mutex::new(Rush::new(Instant::now(), Duration::ZERO)),
             node_id: term.node_id.clone(),
             cluster_id: term.cluster_id.clone(),
             reset_timer: Notify::new(),
@@ -175,6 +174,7 @@ impl ActiveTerm {
             self.mark_nodes_unknown(nodes).await;
             let deadline = self.reconnect_deadline();
             self.registry.lock().extend_deadlines(deadline);
+            *self.rush.lock() = Rush::new(Instant::now(), registration_time(&self.store));
             start_serving();
             tokio::try_join!(self.run_timers(), self.watch_manager_hosts()).map(drop)
         };
@@ -203,7 +203,7 @@ impl ActiveTerm {
 
     /// Returns the deadline for a node that just sent a heartbeat, if the next is due in `period`.
     pub(crate) fn heartbeat_deadline(&self, period: Duration) -> Instant {
-        let since = Since::Heartbeat(Instant::now().max(self.busy_until));
+        let since = Since::Heartbeat(Instant::now().max(self.rush.lock().end()));
         deadline(&NodeFacts::ordinary(since, period)).0
     }
 
@@ -342,6 +342,11 @@ impl ActiveTerm {
                 } else {
                     self.reconnect_deadline()
                 };
+                self.registry.lock().extend_deadlines(deadline);
+            }
+            // The rush may have been prolonged since the deadlines were set.
+            if Instant::now() < self.rush.lock().end() {
+                let deadline = self.heartbeat_deadline(period);
                 self.registry.lock().extend_deadlines(deadline);
             }
             self.handle_deadlines();

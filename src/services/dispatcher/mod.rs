@@ -31,6 +31,7 @@ mod feed;
 mod local_path;
 mod registry;
 mod rpc;
+mod rush;
 mod session;
 pub(crate) mod settings;
 mod task_stream;

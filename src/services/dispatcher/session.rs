@@ -340,6 +340,7 @@ impl ActiveTerm {
         written?;
         let session = self.establish_session(&registration, request_number, is_resuming)?;
         self.counters.registrations.add(1);
+        self.rush.lock().record_registration(Instant::now());
         Ok(session)
     }
 

@@ -53,12 +53,30 @@ async fn silent_node_is_disconnected_then_down() {
     assert_eq!(harness.dispatcher.counters().heartbeat_timeouts.get(), 1);
 }
 
-#[tokio::test(start_paused = true)]
-async fn no_heartbeat_counts_as_missed_while_a_large_cluster_registers() {
-    // These take 6 s to register.
+/// Returns a new leader whose nodes are estimated to take 6 s to register.
+async fn leading_a_large_cluster() -> Harness {
     let ids = Vec::from_iter((0..2_000).map(|number| format!("n{number}")));
     let nodes = Vec::from_iter(ids.iter().map(|id| (id.as_str(), NodeState::Unknown)));
-    let harness = Harness::leading(Settings::default(), &nodes).await;
+    Harness::leading(Settings::default(), &nodes).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_registrations_delay_expiry_within_a_limit() {
+    let harness = leading_a_large_cluster().await;
+    let (silent, absent) = ("n0", "n1999");
+    let is_down = |node_id| harness.node_status(node_id).0 == NodeState::Down;
+    // The rush ends after 30 s, although nodes go on registering. The grace of 15 s follows.
+    for number in 0..10 {
+        assert!(!is_down(silent) && !is_down(absent), "before n{number}");
+        harness.register(&format!("n{number}")).await;
+        tokio::time::sleep(millis(4_700)).await;
+    }
+    assert!(is_down(silent) && is_down(absent));
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_heartbeat_counts_as_missed_while_a_large_cluster_registers() {
+    let harness = leading_a_large_cluster().await;
     let _session = harness.register("n1").await;
     tokio::time::sleep(seconds(18)).await;
     assert_ne!(harness.node_status("n1").0, NodeState::Down);
