@@ -175,6 +175,7 @@ async fn add_records(dir: &Path) {
         availability: node_spec::Availability::Active,
         network: Default::default(),
         raft_tick: Duration::from_millis(100),
+        raft_runtime: None,
         heartbeat_ticks: 1,
         election_ticks: 10,
         allow_engine_managers: false,

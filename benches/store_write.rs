@@ -288,6 +288,7 @@ fn start_manager(
         availability: Availability::Active,
         network: Default::default(),
         raft_tick: Duration::from_millis(100),
+        raft_runtime: None,
         heartbeat_ticks: 1,
         election_ticks: 10,
         allow_engine_managers: false,

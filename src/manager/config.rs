@@ -36,6 +36,8 @@ pub struct ManagerConfig {
     pub ui: Option<SocketAddr>,
     /// The duration of a raft tick.
     pub raft_tick: Duration,
+    /// The runtime for raft messages, if it is not the caller's.
+    pub raft_runtime: Option<tokio::runtime::Handle>,
     /// Ticks between the leader's heartbeats.
     pub heartbeat_ticks: u32,
     /// Ticks without a heartbeat before an election.

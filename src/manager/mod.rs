@@ -134,8 +134,17 @@ impl Manager {
             ("remote port", config.remote, remote_routes),
         ] {
             let (security, proxy) = (config.security.clone(), Some(proxy.clone()));
+            let (authorizer, raft_runtime) = (authorizer.clone(), config.raft_runtime.clone());
             tasks.spawn(name, |stop| {
-                server::serve(listener, security, authorizer.clone(), proxy, routes, stop)
+                server::serve(
+                    listener,
+                    security,
+                    authorizer,
+                    proxy,
+                    routes,
+                    raft_runtime,
+                    stop,
+                )
             });
         }
         let term_context = terms::LeaderTermContext {

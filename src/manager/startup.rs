@@ -509,8 +509,12 @@ async fn launch(
     raft_config.incoming = Some(incoming.clone());
     raft_config.verify = verifier(config, store.clone());
 
-    let (transport, attach) =
-        Transport::new(directory.clone(), config.security.clone(), store.clone());
+    let (transport, attach) = Transport::new(
+        directory.clone(),
+        config.security.clone(),
+        store.clone(),
+        config.raft_runtime.clone(),
+    );
     let machine = store.clone();
     let member =
         blocking(move || raft::start(raft_config, log, machine, Box::new(transport))).await?;

@@ -42,6 +42,9 @@ pub struct NodeConfig {
     pub network: NetworkConfig,
     /// The duration of one raft tick.
     pub raft_tick: Duration,
+    /// The runtime that sends and receives raft messages. With `None`, they wait among the tasks of
+    /// all nodes, which can cost a leader of thousands its quorum.
+    pub raft_runtime: Option<tokio::runtime::Handle>,
     /// The raft leader's heartbeat interval, in ticks.
     pub heartbeat_ticks: u32,
     /// The election timeout, in ticks.

@@ -195,6 +195,7 @@ impl Supervisor {
             metrics: config.metrics,
             ui: config.ui,
             raft_tick: config.raft_tick,
+            raft_runtime: config.raft_runtime.clone(),
             heartbeat_ticks: config.heartbeat_ticks,
             election_ticks: config.election_ticks,
             availability: config.availability,

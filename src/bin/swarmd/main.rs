@@ -127,6 +127,13 @@ fn start_node(cli: Cli) -> anyhow::Result<ExitCode> {
         first.inherited = inherited.socket;
     }
     config.keys.handover = notify::key_handover(inherited.key_memory).map(Into::into);
+    let raft_runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .thread_name("raft-net")
+        .enable_all()
+        .build()
+        .context("cannot start the thread for raft messages")?;
+    config.raft_runtime = Some(raft_runtime.handle().clone());
     build_runtime()?.block_on(run_node(daemon, config, request, cli.keys))
 }
 

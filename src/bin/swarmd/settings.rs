@@ -129,6 +129,7 @@ pub fn node_config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
         metrics: flags.listen_metrics,
         ui: flags.listen_ui,
         raft_tick: flags.raft_tick,
+        raft_runtime: None,
         heartbeat_ticks: flags.heartbeat_tick,
         election_ticks: flags.election_tick,
         allow_engine_managers: flags.allow_engine_managers,

@@ -189,14 +189,16 @@ pub(crate) async fn connect_manager(
     connect(&Address::tcp(address), TransportSecurity::node(security)).await
 }
 
-/// Connects like [`connect_manager`] and calls `on_close` whenever a connection ends. That is the
-/// earliest sign that the remote process has died.
-pub(crate) async fn connect_with_on_close(
+/// Connects like [`connect_manager`], for raft messages. Calls `on_close` whenever a connection
+/// ends, which is the earliest sign that the remote process has died.
+pub(crate) async fn connect_raft(
     security: &SecurityConfig,
     address: &str,
     on_close: OnClose,
 ) -> Result<Channel, ConnectError> {
-    let transport = TransportSecurity::node(security);
+    let mut config = ClientConfig::clone(&security.client_config());
+    config.alpn_protocols.insert(0, tls::RAFT_ALPN.to_vec());
+    let transport = TransportSecurity::Tls(Arc::new(config), PeerName::Manager);
     open(&Address::tcp(address), transport, Some(on_close)).await
 }
 

@@ -46,6 +46,9 @@ use crate::api::types::{NodeRole, NodeTlsInfo};
 
 /// The only protocol spoken over TLS between nodes: HTTP/2.
 pub(crate) const ALPN: &[u8] = b"h2";
+/// HTTP/2 on a connection that carries only raft messages. A manager offers it beside [`ALPN`],
+/// which a Docker Engine and release 0.2.0 select.
+pub(crate) const RAFT_ALPN: &[u8] = b"swarm-raft";
 const EXTERNAL_CA_ALPN: &[u8] = b"http/1.1";
 
 /// An error building a TLS configuration.
@@ -183,7 +186,7 @@ fn server_config(
         .map_err(config_error)?
         .with_client_cert_verifier(current.clone())
         .with_cert_resolver(current);
-    config.alpn_protocols = vec![ALPN.to_vec()];
+    config.alpn_protocols = vec![RAFT_ALPN.to_vec(), ALPN.to_vec()];
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Ok(config)

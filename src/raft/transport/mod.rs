@@ -56,6 +56,8 @@ pub(crate) struct Transport {
 struct Shared {
     security: Arc<SecurityConfig>,
     runtime: tokio::runtime::Handle,
+    /// Runs the connections for all messages but snapshots.
+    raft_runtime: tokio::runtime::Handle,
     /// The source of snapshots.
     store: Store,
     snapshot_permits: Semaphore,
@@ -117,16 +119,19 @@ impl AttachHandle {
 }
 
 impl Transport {
-    /// Creates the transport of the member that `directory` belongs to. Requires a tokio runtime.
+    /// Creates the transport of the member that `directory` belongs to. Requires a tokio runtime,
+    /// which sends the snapshots and, without `raft_runtime`, all other messages.
     pub(crate) fn new(
         directory: Arc<PeerDirectory>,
         security: Arc<SecurityConfig>,
         store: Store,
+        raft_runtime: Option<tokio::runtime::Handle>,
     ) -> (Transport, AttachHandle) {
         let local_id = directory.hello().raft_id;
         let shared = Arc::new(Shared {
             security,
             runtime: tokio::runtime::Handle::current(),
+            raft_runtime: raft_runtime.unwrap_or_else(tokio::runtime::Handle::current),
             store,
             snapshot_permits: Semaphore::new(SNAPSHOTS_MAX),
             member: OnceLock::new(),

@@ -22,7 +22,7 @@ use crate::api::admin::peer_client::PeerClient;
 use crate::api::raftpb;
 use crate::api::types::ProcessRaftMessageRequest;
 use crate::api::types::raft_client::RaftClient;
-use crate::identity::tls::connect::{ConnectError, OnClose, connect_with_on_close};
+use crate::identity::tls::connect::{ConnectError, OnClose, connect_raft};
 use crate::raft::error::RaftError;
 use crate::raft::inbox::Request;
 use crate::runtime::Backoff;
@@ -75,7 +75,7 @@ impl Peer {
             responded: false,
             backoff: Backoff::new(BACKOFF_MIN, BACKOFF_MAX),
         };
-        let _task = AbortOnDropHandle::new(link.shared.runtime.spawn(task.run()));
+        let _task = AbortOnDropHandle::new(link.shared.raft_runtime.spawn(task.run()));
         Peer { link, _task }
     }
 
@@ -206,7 +206,7 @@ impl PeerTask {
         let on_close = closed.clone();
         let on_close: OnClose = Arc::new(move || on_close.cancel());
         let link = &self.link;
-        let channel = connect_with_on_close(&link.shared.security, &link.addr, on_close).await?;
+        let channel = connect_raft(&link.shared.security, &link.addr, on_close).await?;
         Ok(Connection { channel, closed })
     }
 
@@ -416,7 +416,7 @@ mod tests {
         let cluster = TestCluster::new();
         let security = cluster.node("one", Role::Manager).security;
         let store = TestStore::new();
-        let (transport, _attach) = Transport::new(directory(1), security, store.store());
+        let (transport, _attach) = Transport::new(directory(1), security, store.store(), None);
         let peer = Peer::start(transport.shared.clone(), 2, "127.0.0.1:1");
         let message = |commit, snapshot| raftpb::Message {
             commit: Some(commit),
@@ -435,7 +435,7 @@ mod tests {
         let cluster = TestCluster::new();
         let security = cluster.node("one", Role::Manager).security;
         let store = TestStore::new();
-        let (mut transport, _attach) = Transport::new(directory(1), security, store.store());
+        let (mut transport, _attach) = Transport::new(directory(1), security, store.store(), None);
         let member = |raft_id: u64| RaftMember {
             raft_id,
             addr: format!("127.0.0.1:{raft_id}"),

@@ -335,7 +335,8 @@ mod tests {
         let stop = CancellationToken::new();
         let (addr, serving) = unary_peer.serve(node("two"), &stop).await;
         let store = TestStore::new();
-        let (mut transport, _attach) = Transport::new(Arc::default(), node("one"), store.store());
+        let (mut transport, _attach) =
+            Transport::new(Arc::default(), node("one"), store.store(), None);
         transport.connect(2, &addr);
         let heartbeat = |commit| raftpb::Message {
             r#type: Some(raftpb::MessageType::MsgHeartbeat as i32),

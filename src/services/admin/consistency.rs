@@ -505,6 +505,7 @@ mod tests {
             authorizer,
             None,
             routes,
+            None,
             stop.clone(),
         );
         let serving = tokio::spawn(serving);

@@ -24,6 +24,7 @@ use super::turn::{Admission, in_turns};
 use crate::api::roles::Role;
 use crate::identity::SecurityConfig;
 use crate::identity::origin::Origin;
+use crate::identity::tls::RAFT_ALPN;
 use crate::identity::tls::connect::{Connection, Io, enable_keepalive};
 use crate::runtime::processors;
 
@@ -171,6 +172,8 @@ pub(crate) struct Accepted {
     pub transport: Box<dyn Io>,
     pub connection: Connection,
     pub limits: &'static ConnectionLimits,
+    /// Whether a manager has opened the connection for its raft messages.
+    pub is_for_raft: bool,
     /// The connection's share of the connection quota.
     pub permit: Permit,
 }
@@ -313,11 +316,14 @@ impl Acceptor {
             None => (&ANONYMOUS, &self.anonymous, holder),
         };
         let permit = acquire(quota, Some(&holder))?;
+        let protocol = stream.get_ref().1.alpn_protocol();
+        let is_for_raft = limits.is_trusted && protocol == Some(RAFT_ALPN);
         let transport = Box::new(stream);
         Ok(Accepted {
             transport,
             connection,
             limits,
+            is_for_raft,
             permit,
         })
     }
@@ -341,6 +347,7 @@ impl Acceptor {
             transport,
             connection,
             limits: &MANAGER,
+            is_for_raft: false,
             permit,
         })
     }

@@ -36,6 +36,7 @@ use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -88,7 +89,9 @@ impl InterimServer {
         let stopping = CancellationToken::new();
         let authorizer = Arc::new(Authorizer::new(security.clone(), |_| Ok(false)));
         let (routes, stop) = (routes(&stopping), stopping.clone());
-        let serving = tokio::spawn(serve(listener, security, authorizer, None, routes, stop));
+        let serving = tokio::spawn(serve(
+            listener, security, authorizer, None, routes, None, stop,
+        ));
         InterimServer { stopping, serving }
     }
 
@@ -101,13 +104,15 @@ impl InterimServer {
 }
 
 /// Serves `routes` until `stop` is cancelled, then drains calls for up to [`DRAIN_TIMEOUT`]. When
-/// it returns, the listener is closed, so its address can be bound again.
+/// it returns, the listener is closed, so its address can be bound again. The raft connections of
+/// other managers are served on `raft_runtime`, if there is one.
 pub async fn serve(
     listener: Listener,
     security: Arc<SecurityConfig>,
     authorizer: Arc<Authorizer>,
     proxy: Option<Arc<Proxy>>,
     routes: Routes,
+    raft_runtime: Option<Handle>,
     stop: CancellationToken,
 ) {
     let close_all = CancellationToken::new();
@@ -133,7 +138,8 @@ pub async fn serve(
             request.extensions_mut().insert(connection.clone());
             hyper::service::Service::call(&service, request.map(Body::new))
         });
-        tasks.spawn(async move {
+        let runtime = raft_runtime.clone().filter(|_| accepted.is_for_raft);
+        let serve_connection = async move {
             let transport = TokioIo::new(accepted.transport);
             let turns = (!limits.is_trusted)
                 .then(|| accepted.permit.turns())
@@ -157,7 +163,8 @@ pub async fn serve(
                 _ => {}
             }
             drop(accepted.permit);
-        });
+        };
+        tasks.spawn_on(serve_connection, &runtime.unwrap_or_else(Handle::current));
     }
     drop(incoming);
     tasks.close();

@@ -2,6 +2,7 @@
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -86,12 +87,16 @@ struct TestServer {
 }
 
 async fn server() -> TestServer {
-    let listener = bind_remote("127.0.0.1:0".parse().unwrap()).await.unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    serve_on(listener, address)
+    server_with(None).await
 }
 
-fn serve_on(listener: Listener, address: String) -> TestServer {
+async fn server_with(raft_runtime: Option<Handle>) -> TestServer {
+    let listener = bind_remote("127.0.0.1:0".parse().unwrap()).await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    serve_on(listener, address, raft_runtime)
+}
+
+fn serve_on(listener: Listener, address: String, raft_runtime: Option<Handle>) -> TestServer {
     let cluster = TestCluster::new();
     let manager = cluster.node("manager", Role::Manager);
     let (sender, received) = mpsc::unbounded_channel();
@@ -108,6 +113,7 @@ fn serve_on(listener: Listener, address: String) -> TestServer {
         authorizer,
         None,
         routes,
+        raft_runtime,
         stop.clone(),
     ));
     TestServer {
@@ -152,6 +158,45 @@ async fn check_health(channel: Channel) -> Result<ServingStatus, Status> {
     let request = HealthCheckRequest::default();
     let response = HealthClient::new(channel).check(request).await?;
     Ok(response.into_inner().status())
+}
+
+#[tokio::test]
+async fn only_raft_connections_of_managers_overtake_a_crowd() {
+    let raft_runtime = tokio::runtime::Runtime::new().unwrap();
+    let server = server_with(Some(raft_runtime.handle().clone())).await;
+    for (role, crowd_size, overtakes) in [(Role::Manager, 20_000, true), (Role::Worker, 200, false)]
+    {
+        let security = server.cluster.node("peer", role).security;
+        let address = server.address.clone();
+        let connected = raft_runtime.spawn(async move {
+            let channel = connect::connect_raft(&security, &address, Arc::new(|| ())).await;
+            let channel = channel.unwrap();
+            // Any answer, also a refusal, shows that the connection is being served.
+            let _answer = check_health(channel.clone()).await;
+            channel
+        });
+        let channel = connected.await.unwrap();
+
+        // The crowd keeps the server's only ordinary thread busy until the call is answered.
+        let is_answered = Arc::new(AtomicBool::new(false));
+        let spawn_member = |_| {
+            let is_answered = is_answered.clone();
+            tokio::spawn(async move {
+                let is_overtaken = is_answered.load(Ordering::Relaxed);
+                if !is_overtaken {
+                    std::thread::sleep(Duration::from_millis(1));
+                }
+                is_overtaken
+            })
+        };
+        let last_of_crowd = (0..crowd_size).map(spawn_member).collect::<Vec<_>>().pop();
+        raft_runtime.spawn(async move {
+            let _answer = check_health(channel).await;
+            is_answered.store(true, Ordering::Relaxed);
+        });
+        assert_eq!(last_of_crowd.unwrap().await.unwrap(), overtakes, "{role:?}");
+    }
+    raft_runtime.shutdown_background();
 }
 
 fn denial_message(status: Status) -> String {
@@ -487,7 +532,7 @@ fn mode(path: &Path) -> u32 {
 
 fn control_server(path: &Path) -> TestServer {
     let socket = ControlSocket::bind(path, None).unwrap();
-    serve_on(Listener::Control(socket), String::new())
+    serve_on(Listener::Control(socket), String::new(), None)
 }
 
 #[tokio::test]
@@ -529,6 +574,7 @@ async fn listener_is_closed_when_serve_returns() {
         authorizer,
         None,
         Routes::default(),
+        None,
         stop,
     )
     .await;

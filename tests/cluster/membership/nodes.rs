@@ -89,6 +89,7 @@ async fn start_workers(manager: &Swarmd, count: usize, dir: &std::path::Path) ->
             availability: Availability::Active,
             network: Default::default(),
             raft_tick: Duration::from_millis(100),
+            raft_runtime: None,
             heartbeat_ticks: 1,
             election_ticks: 10,
             allow_engine_managers: false,

@@ -99,7 +99,9 @@ impl CaFixture {
         let security = security.clone();
         let removed = crate::services::control::removed_node_predicate(&self.store);
         let authorizer = Arc::new(Authorizer::new(security.clone(), removed));
-        tokio::spawn(serve(listener, security, authorizer, None, routes, stop));
+        tokio::spawn(serve(
+            listener, security, authorizer, None, routes, None, stop,
+        ));
     }
 }
 

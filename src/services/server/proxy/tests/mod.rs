@@ -202,6 +202,7 @@ impl Manager {
                 authorizer.clone(),
                 Some(proxy.clone()),
                 routes.clone(),
+                None,
                 stop.clone(),
             ));
         }
