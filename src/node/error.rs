@@ -7,7 +7,6 @@ use super::preflight::PreflightError;
 use crate::agent::AgentError;
 use crate::identity::enroll::start::StartError;
 use crate::identity::keys::key_file::KeyFileError;
-use crate::identity::tls::connect::ConnectError;
 use crate::manager::ManagerError;
 use crate::services::server::ServeError;
 use crate::storage::dir::state_dir::StateDirError;
@@ -29,8 +28,6 @@ pub enum NodeError {
     Listen(#[from] ServeError),
     #[error(transparent)]
     Manager(#[from] ManagerError),
-    #[error("cannot connect to the local control socket: {0}")]
-    Control(#[from] ConnectError),
     #[error("cannot read the list of managers: {0}")]
     Remotes(std::io::Error),
     #[error("agent stopped: {0}")]

@@ -25,7 +25,7 @@ use crate::api::admin::HostFacts;
 use crate::api::roles::Role;
 use crate::identity::SecurityConfig;
 use crate::identity::enroll::renewal::{RenewalStatus, RenewalTrigger};
-use crate::identity::tls::connect::connect_control;
+use crate::identity::tls::connect::control_channel;
 use crate::manager::{JoinGroupError, Manager, ManagerConfig, ManagerError};
 use crate::raft::RecoveryRequest;
 use crate::raft::membership::start_mode::StartError;
@@ -212,18 +212,10 @@ impl Supervisor {
             stop: self.cancel.clone(),
         };
         let manager = Manager::start(manager_config, request).await?;
-        let channel = match connect_control(&config.control_socket).await {
-            Ok(channel) => channel,
-            Err(error) => {
-                // A dropped manager would keep running and hold its ports and data.
-                manager.stop().await?;
-                return Err(error.into());
-            }
-        };
         self.running.send_replace(Some(RunningManager {
             store: manager.store().clone(),
             advertise,
-            channel,
+            channel: control_channel(&config.control_socket),
             reader: manager.reader(),
             host_facts: manager.host_facts(),
         }));

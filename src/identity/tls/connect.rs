@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
+use futures::TryFutureExt as _;
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
@@ -222,9 +223,12 @@ pub(crate) async fn claimed_subject(address: &str) -> Result<Subject, ConnectErr
         .map_err(|error| ConnectError::new(&address, &*error))
 }
 
-/// Connects to a `swarmd` control socket.
-pub(crate) async fn connect_control(path: &Path) -> Result<Channel, ConnectError> {
-    connect(&Address::Unix(path.to_owned()), TransportSecurity::Plain).await
+/// Returns a channel to a `swarmd` control socket, which connects at its first call. A failure to
+/// connect, as when the process is paused for longer than a handshake may take, fails only that call.
+pub(crate) fn control_channel(path: &Path) -> Channel {
+    let path = path.to_owned();
+    let dial = move |_: http::Uri| UnixStream::connect(path.clone()).map_ok(TokioIo::new);
+    endpoint(&TransportSecurity::Plain).connect_with_connector_lazy(tower::service_fn(dial))
 }
 
 /// HTTP/2 connection window. Many calls share a connection, each with a 2 MiB stream window, so the

@@ -588,9 +588,7 @@ async fn live_control_socket_is_not_replaced() {
     let server = control_server(&path);
     let error = ControlSocket::bind(&path, None).unwrap_err();
     assert!(matches!(error, ControlSocketError::InUse(_)), "{error}");
-    check_health(connect::connect_control(&path).await.unwrap())
-        .await
-        .unwrap();
+    check_health(connect::control_channel(&path)).await.unwrap();
     drop(server);
 }
 
@@ -601,9 +599,7 @@ async fn stale_control_socket_is_replaced() {
     drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
     assert!(path.exists());
     let _server = control_server(&path);
-    check_health(connect::connect_control(&path).await.unwrap())
-        .await
-        .unwrap();
+    check_health(connect::control_channel(&path)).await.unwrap();
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
 }
 

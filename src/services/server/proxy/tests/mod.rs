@@ -396,7 +396,7 @@ async fn call_is_not_forwarded_twice() {
 #[tokio::test]
 async fn control_socket_calls_use_manager_identity() {
     let (cluster, mut leader, mut follower) = leader_and_follower().await;
-    let channel = connect::connect_control(&follower.socket).await.unwrap();
+    let channel = connect::control_channel(&follower.socket);
     let mut control = ControlClient::new(channel);
     let mut request = tonic::Request::new(UpdateNodeRequest::default());
     let forged = "true".parse().unwrap();
@@ -449,7 +449,7 @@ async fn idempotent_call_is_retried_on_next_leader() {
 async fn write_with_unknown_outcome_is_not_retried() {
     let (_cluster, mut leader, mut follower) = leader_and_follower().await;
     leader.behavior.lock().hang = true;
-    let channel = connect::connect_control(&follower.socket).await.unwrap();
+    let channel = connect::control_channel(&follower.socket);
     let mut control = ControlClient::new(channel);
     let call = tokio::spawn(async move { control.update_node(UpdateNodeRequest::default()).await });
     leader.next_request().await;
@@ -635,7 +635,7 @@ async fn shutdown_ends_streams_but_not_unary_calls() {
 #[tokio::test]
 async fn oversized_message_is_rejected_early() {
     let (_cluster, leader, follower) = leader_and_follower().await;
-    let channel = connect::connect_control(&follower.socket).await.unwrap();
+    let channel = connect::control_channel(&follower.socket);
     let request = UpdateNodeRequest {
         node_id: "x".repeat(5 * 1024 * 1024),
         ..Default::default()
