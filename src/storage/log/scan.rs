@@ -27,6 +27,9 @@ use prost::bytes::Buf as _;
 /// The start of a file, which ends in the format version. The header has 8 more bytes.
 const MAGIC: &[u8] = b"RAFT-LOG-FILE-HEADER-9986AB3E47F320B394C8E84916EB0ED5\0\0\0\0\0\0\0\x02";
 const FILE_HEADER_BYTES: usize = MAGIC.len() + 8;
+/// The whole header of format 1, whose signature is 0. Whatever its configuration, raft-engine gives
+/// that format to a last file whose header was cut short by a crash or a full disk.
+const HEADER_V1: &[u8] = b"RAFT-LOG-FILE-HEADER-9986AB3E47F320B394C8E84916EB0ED5\0\0\0\0\0\0\0\x01";
 const BATCH_HEADER_BYTES: usize = 16;
 const CHECKSUM_BYTES: usize = 4;
 /// The smallest unit that a disk writes atomically.
@@ -286,11 +289,17 @@ struct Batches<'a> {
 
 impl<'a> Batches<'a> {
     fn new(content: &'a [u8], number: u64) -> Batches<'a> {
-        let has_header = content.starts_with(MAGIC) && content.len() >= FILE_HEADER_BYTES;
+        let (signature, offset) = if content.starts_with(HEADER_V1) {
+            (0, HEADER_V1.len())
+        } else if content.starts_with(MAGIC) && content.len() >= FILE_HEADER_BYTES {
+            (number as u32, FILE_HEADER_BYTES)
+        } else {
+            (number as u32, 0)
+        };
         Batches {
             content,
-            signature: number as u32,
-            offset: if has_header { FILE_HEADER_BYTES } else { 0 },
+            signature,
+            offset,
         }
     }
 

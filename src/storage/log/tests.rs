@@ -123,6 +123,24 @@ fn appends_survive_reopen() {
 }
 
 #[test]
+fn log_reopens_after_an_interrupted_file_switch() {
+    let mut fixture = Fixture::new();
+    // Each file takes one batch.
+    fixture.options.log.file_bytes = 100;
+    drop(fixture.log_with_entries(3));
+    let dir = fixture.temp.path().join("raft/log");
+    let files = scan::list(&dir, scan::Queue::Append).unwrap();
+    let next = files.last().unwrap().number + 1;
+    std::fs::write(dir.join(format!("{next:016}.raftlog")), []).unwrap();
+
+    for index in 4..=6 {
+        fixture.open().append(&[entry(index, 1)], None).unwrap();
+        assert_eq!(scan::scan(&dir, 0).unwrap(), scan::Scan::default());
+    }
+    assert_entries(&fixture.open(), &entries(1..=6, 1));
+}
+
+#[test]
 fn size_limited_read_returns_at_least_one_entry() {
     let fixture = Fixture::new();
     let log = fixture.log_with_entries(9);
