@@ -13,13 +13,12 @@ mod notify;
 #[cfg(test)]
 #[path = "../../testutil/reference/commands.rs"]
 mod reference;
+mod runtime;
 mod settings;
 
 use std::io::IsTerminal as _;
 use std::process::ExitCode;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
-use anyhow::Context as _;
 use clap::{CommandFactory as _, Parser as _};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -38,9 +37,6 @@ use swarm_manager::storage::dir::state_dir::StateDir;
 const EXIT_USAGE: u8 = 2;
 const TOKEN_HINT: &str = "A join token looks like SWMTKN-1-<digest>-<secret>. To get one, run `swarmctl cluster \
      tokens` or `swarmctl token create` on a manager.";
-
-/// The minimum number of tokio workers. The raft loop and the applier have their own threads.
-const WORKER_THREADS_MIN: usize = 2;
 
 fn main() -> ExitCode {
     // RocksDB and raft-engine create files with the default mode; keep them private. Sockets and
@@ -74,7 +70,7 @@ fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
         Some(Command::ManPages { dir }) => clap_mangen::generate_to(Cli::command(), dir)?,
         Some(Command::Leave {
             state_dir, force, ..
-        }) => build_runtime()?.block_on(leave::run(&state_dir, force))?,
+        }) => runtime::build()?.block_on(leave::run(&state_dir, force))?,
         Some(Command::Dev {
             state_dir,
             listen_control_api,
@@ -83,7 +79,7 @@ fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
             start_logging(log_level, /* json */ false)?;
             let run =
                 async { dev::run(state_dir, listen_control_api, shutdown_on_signal()?).await };
-            build_runtime()?.block_on(run)?;
+            runtime::build()?.block_on(run)?;
         }
         Some(Command::Proxy {
             listen,
@@ -127,31 +123,10 @@ fn start_node(cli: Cli) -> anyhow::Result<ExitCode> {
         first.inherited = inherited.socket;
     }
     config.keys.handover = notify::key_handover(inherited.key_memory).map(Into::into);
-    let raft_runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(1)
-        .thread_name("raft-net")
-        .enable_all()
-        .build()
-        .context("cannot start the thread for raft messages")?;
+    let runtime = runtime::build()?;
+    let raft_runtime = runtime::build_for_raft(runtime.handle().clone())?;
     config.raft_runtime = Some(raft_runtime.handle().clone());
-    build_runtime()?.block_on(run_node(daemon, config, request, cli.keys))
-}
-
-/// Builds the runtime, naming its workers `net` and its blocking threads `blocking`. Tokio does not
-/// say which kind a thread is, but it starts all workers first.
-fn build_runtime() -> anyhow::Result<tokio::runtime::Runtime> {
-    let threads = std::thread::available_parallelism().map_or(WORKER_THREADS_MIN, |n| n.get());
-    let threads = threads.max(WORKER_THREADS_MIN);
-    let threads_started = AtomicUsize::new(0);
-    tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(threads)
-        .thread_name_fn(move || {
-            let is_worker = threads_started.fetch_add(1, Ordering::Relaxed) < threads;
-            if is_worker { "net" } else { "blocking" }.to_owned()
-        })
-        .enable_all()
-        .build()
-        .context("cannot start the async runtime")
+    runtime.block_on(run_node(daemon, config, request, cli.keys))
 }
 
 /// Sends logs to standard error. `RUST_LOG` overrides the level.
