@@ -62,7 +62,7 @@ fn start(lan: &Lan, affinity: &str) -> [Machine; 3] {
     deploy(&manager, affinity);
     manager.wait_output("swarmctl volume ls | grep -c current", "2");
     manager.sh("docker node update --availability active host1");
-    if home.sh("docker ps -q").is_empty() {
+    if manager.sh("docker service ps --format '{{.Node}}' shop_db") != home.host.name {
         std::mem::swap(&mut home, &mut other);
     }
     wait_for_both_services(&home);
