@@ -74,9 +74,10 @@ impl Drop for ProcessGroup {
 }
 
 fn close_on_exec_above_stdio() -> io::Result<()> {
-    let flags = libc::CLOSE_RANGE_CLOEXEC as libc::c_int;
+    let (last, flags) = (libc::c_uint::MAX, libc::CLOSE_RANGE_CLOEXEC);
+    // The glibc that releases are linked against has no wrapper for this call.
     // SAFETY: the call takes no pointers; it only sets flags of descriptors.
-    if unsafe { libc::close_range(3, libc::c_uint::MAX, flags) } == 0 {
+    if unsafe { libc::syscall(libc::SYS_close_range, 3, last, flags) } == 0 {
         return Ok(());
     }
     let error = io::Error::last_os_error();
