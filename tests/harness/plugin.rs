@@ -28,7 +28,10 @@ impl Plugin {
         });
         let dir = super::cleanup::directory();
         std::fs::write(dir.path().join("config.json"), config.to_string()).expect("write config");
-        super::image::write_root(&dir.path().join("rootfs"));
+        let root = dir.path().join("rootfs");
+        super::image::write_root(&root);
+        // An Engine refuses a plugin whose files have the digest of another's.
+        std::fs::write(root.join("name"), name).expect("write name");
         let id = machine.sh(&format!(
             "docker plugin create {name} {} >/dev/null
              docker plugin inspect -f {{{{.Id}}}} {name}",
