@@ -4,12 +4,17 @@
 mod scenario;
 
 mod slow {
-    use super::*;
-    use crate::harness::swarmd::Swarmd;
+    /// The limit on growth is for an optimised manager. One that falls behind the attack grows more.
+    mod counted {
+        mod exclusive {
+            use crate::harness::swarmd::Swarmd;
+            use crate::security::roles::scenario;
 
-    #[test]
-    fn manager_outlasts_the_worst_of_view_and_deploy() {
-        let outcome = scenario::run(Swarmd::prepare(&[]), Swarmd::prepare(&[]));
-        assert!(outcome.growth_mb <= scenario::GROWTH_MB_MAX);
+            #[test]
+            fn manager_outlasts_the_worst_of_view_and_deploy() {
+                let outcome = scenario::run(Swarmd::prepare(&[]), Swarmd::prepare(&[]));
+                assert!(outcome.growth_mb <= scenario::GROWTH_MB_MAX);
+            }
+        }
     }
 }
