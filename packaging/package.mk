@@ -13,11 +13,14 @@ TARBALL = swarmd-$(VERSION)-linux-$(ARCH)
 
 .PHONY: dist dist-arch package test-dist
 
+# Each toolchain has its own target directory. In a shared one, they would replace each other's
+# build scripts, and so rebuild everything at each run.
 dist:
 	@scripts/deps dist
 	rm -rf dist
 	set -e; for arch in $(ARCHES); do \
-		packaging/toolchain $$arch $(MAKE) --no-print-directory dist-arch ARCH=$$arch; \
+		CARGO_TARGET_DIR=$(TARGET_DIR)/dist-$$arch \
+			packaging/toolchain $$arch $(MAKE) --no-print-directory dist-arch ARCH=$$arch; \
 	done
 
 # Runs under packaging/toolchain. Fewer codegen units inline more and duplicate less generic code,
