@@ -27,9 +27,10 @@ use prost::bytes::Buf as _;
 /// The start of a file, which ends in the format version. The header has 8 more bytes.
 const MAGIC: &[u8] = b"RAFT-LOG-FILE-HEADER-9986AB3E47F320B394C8E84916EB0ED5\0\0\0\0\0\0\0\x02";
 const FILE_HEADER_BYTES: usize = MAGIC.len() + 8;
-/// The whole header of format 1, whose signature is 0. Whatever its configuration, raft-engine gives
-/// that format to a last file whose header was cut short by a crash or a full disk.
+/// The whole header of format 1. Whatever its configuration, raft-engine gives that format to a
+/// last file whose header was cut short by a crash or a full disk.
 const HEADER_V1: &[u8] = b"RAFT-LOG-FILE-HEADER-9986AB3E47F320B394C8E84916EB0ED5\0\0\0\0\0\0\0\x01";
+const SIGNATURE_V1: u32 = 0;
 const BATCH_HEADER_BYTES: usize = 16;
 const CHECKSUM_BYTES: usize = 4;
 /// The smallest unit that a disk writes atomically.
@@ -282,6 +283,9 @@ pub(crate) fn list(dir: &Path, queue: Queue) -> io::Result<Vec<LogFile>> {
 /// The batches of one file, in order.
 struct Batches<'a> {
     content: &'a [u8],
+    /// The signature in format 2.
+    own_signature: u32,
+    /// The signature in the format that the file header names.
     signature: u32,
     /// Where the next batch begins, or 0 if the file header is corrupt.
     offset: usize,
@@ -289,21 +293,24 @@ struct Batches<'a> {
 
 impl<'a> Batches<'a> {
     fn new(content: &'a [u8], number: u64) -> Batches<'a> {
+        let own_signature = number as u32;
         let (signature, offset) = if content.starts_with(HEADER_V1) {
-            (0, HEADER_V1.len())
+            (SIGNATURE_V1, HEADER_V1.len())
         } else if content.starts_with(MAGIC) && content.len() >= FILE_HEADER_BYTES {
-            (number as u32, FILE_HEADER_BYTES)
+            (own_signature, FILE_HEADER_BYTES)
         } else {
-            (number as u32, 0)
+            (own_signature, 0)
         };
         Batches {
             content,
+            own_signature,
             signature,
             offset,
         }
     }
 
-    /// Finds the first readable batch at or after `offset`.
+    /// Finds the first readable batch at or after `offset`. It may have either format, because the
+    /// file header may be corrupt.
     fn next_readable(&self, mut offset: usize) -> Option<usize> {
         while offset < self.content.len() {
             // Skip the megabytes of preallocated zeros at the end of an active file.
@@ -311,7 +318,8 @@ impl<'a> Batches<'a> {
                 // A batch may start with up to seven zeros, so keep the block's last seven bytes.
                 offset += ZEROS.len() - (FIRST_WORD_BYTES - 1);
             }
-            if Batch::parse(self.content, offset, self.signature).is_ok() {
+            let is_readable = |signature| Batch::parse(self.content, offset, signature).is_ok();
+            if is_readable(self.own_signature) || is_readable(SIGNATURE_V1) {
                 return Some(offset);
             }
             offset += 1;
@@ -621,8 +629,7 @@ fn verify_file(file: &LogFile, content: &[u8], result: &mut VerifyReport) {
     }
     let Some(error) = last_error else { return };
     let offset = error.location.offset as usize;
-    // A bad file header is never a torn write.
-    if !file.is_last() || offset == 0 || batches.is_fully_written(offset) {
+    if !file.is_last() || batches.is_fully_written(offset) {
         result.add_corruption(error);
     } else {
         result.torn_tails.push(error);

@@ -122,16 +122,38 @@ fn appends_survive_reopen() {
     ));
 }
 
-#[test]
-fn log_reopens_after_an_interrupted_file_switch() {
-    let mut fixture = Fixture::new();
+/// Writes three entries and an empty next file. Returns the directory and that file.
+fn interrupt_file_switch(fixture: &mut Fixture) -> (PathBuf, PathBuf) {
     // Each file takes one batch.
     fixture.options.log.file_bytes = 100;
     drop(fixture.log_with_entries(3));
     let dir = fixture.temp.path().join("raft/log");
     let files = scan::list(&dir, scan::Queue::Append).unwrap();
     let next = files.last().unwrap().number + 1;
-    std::fs::write(dir.join(format!("{next:016}.raftlog")), []).unwrap();
+    let file = dir.join(format!("{next:016}.raftlog"));
+    std::fs::write(&file, []).unwrap();
+    (dir, file)
+}
+
+#[test]
+fn corrupt_header_after_an_interrupted_file_switch_is_no_torn_write() {
+    let mut fixture = Fixture::new();
+    let (dir, file) = interrupt_file_switch(&mut fixture);
+    fixture.options.log.file_bytes = 1 << 20;
+    fixture.open().append(&[entry(4, 1)], None).unwrap();
+    let mut content = std::fs::read(&file).unwrap();
+    content[0] ^= 1;
+    std::fs::write(&file, content).unwrap();
+
+    let corruption = scan::scan(&dir, 0).unwrap().corruption.unwrap();
+    assert_eq!(corruption.location, scan::Location { file, offset: 0 });
+}
+
+#[test]
+fn log_reopens_after_an_interrupted_file_switch() {
+    let mut fixture = Fixture::new();
+    let (dir, _) = interrupt_file_switch(&mut fixture);
+    assert_eq!(scan::verify_all(&dir, drop).unwrap().corruptions, []);
 
     for index in 4..=6 {
         fixture.open().append(&[entry(index, 1)], None).unwrap();

@@ -176,7 +176,8 @@ fn prepare_log_files(dir: &StateDir, applied: u64) -> Result<(), OpenError> {
         let written = padding.write_to(file);
         written.map_err(|error| StateDirError::io("write", file, error))?;
     }
-    Ok(())
+    // After an interrupted file switch, the name of the last file may not be durable yet.
+    Ok(state_dir::sync_dir(&dir.raft_log())?)
 }
 
 /// Opens the log, and returns it with the watermark or the error from reading that file.
