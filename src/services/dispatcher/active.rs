@@ -408,9 +408,9 @@ impl ActiveTerm {
     /// A node gets extra time after an election or the failure of a follower, because it may be
     /// looking for another manager. An Engine that has died with its manager is not.
     async fn watch_manager_hosts(&self) -> anyhow::Result<()> {
-        let serving_at = Instant::now() + registration_time(&self.store);
         loop {
             tokio::time::sleep(self.jittered_period() / 10).await;
+            let serving_at = self.rush.lock().end();
             let managers = self.managers.borrow().clone();
             let peers = managers.iter().map(WeightedPeer::peer);
             join_all(peers.map(|manager| self.check_host(manager, serving_at))).await;
