@@ -43,8 +43,7 @@ pub fn build_for_raft(main: Handle) -> anyhow::Result<Runtime> {
 /// Wakes an idle worker at intervals, so that it polls the runtime's sockets and timers.
 ///
 /// Only one idle worker polls them. If it then blocks, as in a long transaction, no other takes over
-/// until something wakes it (tokio issue 4730). The sockets include those of incoming raft messages,
-/// so a leader would lose its quorum.
+/// until something wakes it (tokio issue 4730), and all heartbeats and calls would wait.
 async fn keep_polling(runtime: Handle) {
     loop {
         tokio::time::sleep(WAKE_INTERVAL).await;

@@ -9,8 +9,10 @@ use std::time::Duration;
 
 use lru::LruCache;
 use parking_lot::Mutex;
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader, Join, Take};
+use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixStream};
+use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
@@ -172,8 +174,8 @@ pub(crate) struct Accepted {
     pub transport: Box<dyn Io>,
     pub connection: Connection,
     pub limits: &'static ConnectionLimits,
-    /// Whether a manager has opened the connection for its raft messages.
-    pub is_for_raft: bool,
+    /// The runtime that polls the socket and should serve the connection.
+    pub runtime: Handle,
     /// The connection's share of the connection quota.
     pub permit: Permit,
 }
@@ -181,6 +183,8 @@ pub(crate) struct Accepted {
 /// The state shared by the handshakes of one listener.
 struct Acceptor {
     security: Arc<SecurityConfig>,
+    /// Takes the connections that managers open for their raft messages.
+    raft_runtime: Option<Handle>,
     /// Closes every connection when cancelled.
     close_all: CancellationToken,
     handshakes_by_address: Arc<Quota>,
@@ -202,12 +206,14 @@ pub(crate) fn incoming(
     tasks: &TaskTracker,
     listener: Listener,
     security: Arc<SecurityConfig>,
+    raft_runtime: Option<Handle>,
     close_all: CancellationToken,
     stop: CancellationToken,
 ) -> mpsc::Receiver<Accepted> {
     let (established, receiver) = mpsc::channel(ESTABLISHED_QUEUE_CAPACITY);
     let acceptor = Arc::new(Acceptor {
         security,
+        raft_runtime,
         close_all,
         handshakes_by_address: handshake_quota(),
         admission: Admission::new(processors()),
@@ -318,12 +324,19 @@ impl Acceptor {
         let permit = acquire(quota, Some(&holder))?;
         let protocol = stream.get_ref().1.alpn_protocol();
         let is_for_raft = limits.is_trusted && protocol == Some(RAFT_ALPN);
+        let runtime = match &self.raft_runtime {
+            Some(runtime) if is_for_raft => {
+                move_socket(stream.get_mut().0, runtime)?;
+                runtime.clone()
+            }
+            _ => Handle::current(),
+        };
         let transport = Box::new(stream);
         Ok(Accepted {
             transport,
             connection,
             limits,
-            is_for_raft,
+            runtime,
             permit,
         })
     }
@@ -347,10 +360,25 @@ impl Acceptor {
             transport,
             connection,
             limits: &MANAGER,
-            is_for_raft: false,
+            runtime: Handle::current(),
             permit,
         })
     }
+}
+
+/// Registers a socket with `runtime`. Tokio keeps a socket with the runtime that accepted it,
+/// wherever its task runs, so it would otherwise stall with that runtime's workers.
+fn move_socket(
+    socket: &mut Join<Take<OwnedReadHalf>, OwnedWriteHalf>,
+    runtime: &Handle,
+) -> io::Result<()> {
+    let fd = socket.writer().as_ref().as_fd().try_clone_to_owned()?;
+    let _entered = runtime.enter();
+    let (reader, writer) = TcpStream::from_std(fd.into())?.into_split();
+    *socket.reader_mut().get_mut() = reader;
+    // Dropping the former writer would shut the connection down.
+    std::mem::replace(socket.writer_mut(), writer).forget();
+    Ok(())
 }
 
 /// Returns a limit on concurrent handshakes, in total and by address.

@@ -125,7 +125,14 @@ pub async fn serve(
         .map_response(errors::truncate_status)
         .service(Authorized { authorizer, inner });
     let (tasks, close) = (TaskTracker::new(), close_all.child_token());
-    let mut incoming = accept::incoming(&tasks, listener, security, close, stop.clone());
+    let mut incoming = accept::incoming(
+        &tasks,
+        listener,
+        security,
+        raft_runtime,
+        close,
+        stop.clone(),
+    );
     while let Some(accepted) = stop.run_until_cancelled(incoming.recv()).await.flatten() {
         let connection = accepted.connection;
         let (stop, close) = (stop.clone(), connection.close.clone());
@@ -138,7 +145,6 @@ pub async fn serve(
             request.extensions_mut().insert(connection.clone());
             hyper::service::Service::call(&service, request.map(Body::new))
         });
-        let runtime = raft_runtime.clone().filter(|_| accepted.is_for_raft);
         let serve_connection = async move {
             let transport = TokioIo::new(accepted.transport);
             let turns = (!limits.is_trusted)
@@ -164,7 +170,7 @@ pub async fn serve(
             }
             drop(accepted.permit);
         };
-        tasks.spawn_on(serve_connection, &runtime.unwrap_or_else(Handle::current));
+        tasks.spawn_on(serve_connection, &accepted.runtime);
     }
     drop(incoming);
     tasks.close();

@@ -2,7 +2,6 @@
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -161,11 +160,13 @@ async fn check_health(channel: Channel) -> Result<ServingStatus, Status> {
 }
 
 #[tokio::test]
-async fn only_raft_connections_of_managers_overtake_a_crowd() {
+async fn only_raft_connections_of_managers_are_served_while_the_workers_are_blocked() {
     let raft_runtime = tokio::runtime::Runtime::new().unwrap();
     let server = server_with(Some(raft_runtime.handle().clone())).await;
-    for (role, crowd_size, overtakes) in [(Role::Manager, 20_000, true), (Role::Worker, 200, false)]
-    {
+    for (role, wait, is_served) in [
+        (Role::Manager, Duration::from_secs(20), true),
+        (Role::Worker, Duration::from_millis(200), false),
+    ] {
         let security = server.cluster.node("peer", role).security;
         let address = server.address.clone();
         let connected = raft_runtime.spawn(async move {
@@ -177,24 +178,10 @@ async fn only_raft_connections_of_managers_overtake_a_crowd() {
         });
         let channel = connected.await.unwrap();
 
-        // The crowd keeps the server's only ordinary thread busy until the call is answered.
-        let is_answered = Arc::new(AtomicBool::new(false));
-        let spawn_member = |_| {
-            let is_answered = is_answered.clone();
-            tokio::spawn(async move {
-                let is_overtaken = is_answered.load(Ordering::Relaxed);
-                if !is_overtaken {
-                    std::thread::sleep(Duration::from_millis(1));
-                }
-                is_overtaken
-            })
-        };
-        let last_of_crowd = (0..crowd_size).map(spawn_member).collect::<Vec<_>>().pop();
-        raft_runtime.spawn(async move {
-            let _answer = check_health(channel).await;
-            is_answered.store(true, Ordering::Relaxed);
-        });
-        assert_eq!(last_of_crowd.unwrap().await.unwrap(), overtakes, "{role:?}");
+        let (answer, answered) = std::sync::mpsc::channel();
+        raft_runtime.spawn(async move { answer.send(check_health(channel).await) });
+        // This blocks the server's only ordinary thread.
+        assert_eq!(answered.recv_timeout(wait).is_ok(), is_served, "{role:?}");
     }
     raft_runtime.shutdown_background();
 }
