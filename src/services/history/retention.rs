@@ -71,7 +71,9 @@ pub(super) fn is_confidential(kind: &str) -> bool {
 /// The circumstances of the last successful sweep.
 struct LastSweep {
     settings: Settings,
-    rows: u64,
+    /// The number of rows, unless it changed during the sweep. New rows could then restore the
+    /// former number, or be among those that the sweep has not seen.
+    rows: Option<u64>,
     /// The Unix time at which the next row expires.
     next_expiry: Option<i64>,
 }
@@ -86,7 +88,7 @@ pub(crate) async fn sweep_periodically(store: Store) {
         let rows = store.len(Table::Resource);
         let now = time::now().seconds;
         let is_due = last_sweep.as_ref().is_none_or(|last| {
-            let has_work = rows != last.rows || last.next_expiry.is_some_and(|at| at <= now);
+            let has_work = last.rows != Some(rows) || last.next_expiry.is_some_and(|at| at <= now);
             settings != last.settings || (has_work && checks_to_skip == 0)
         });
         if !is_due {
@@ -97,7 +99,7 @@ pub(crate) async fn sweep_periodically(store: Store) {
             Ok(next_expiry) => {
                 last_sweep = Some(LastSweep {
                     settings,
-                    rows,
+                    rows: (store.len(Table::Resource) == rows).then_some(rows),
                     next_expiry,
                 })
             }

@@ -915,6 +915,23 @@ async fn leader_sweeps_when_the_settings_change_or_records_are_added() {
     assert_eq!(count_after_deploys(5..8).await, 2);
 }
 
+#[tokio::test(start_paused = true)]
+async fn leader_sweeps_again_when_the_history_refills_to_the_same_length() {
+    let f = Fixture::new();
+    let mut cluster = default_cluster();
+    cluster.spec.as_mut().unwrap().annotations =
+        labelled("default", &[(HISTORY_BYTES_LABEL, "3000")]);
+    f.put([cluster]).await;
+    tokio::spawn(history::sweep_periodically(f.store.store()));
+    for round in 0..2 {
+        while let rows @ ..20 = f.all::<Resource>().len() {
+            f.set_image("web", &format!("web:{round}.{rows}")).await;
+        }
+        tokio::time::sleep(Duration::from_secs(12)).await;
+        assert!(f.all::<Resource>().len() < 20, "round {round}");
+    }
+}
+
 #[tokio::test]
 async fn release_of_a_volume_is_recorded_once() {
     let f = Fixture::new();
