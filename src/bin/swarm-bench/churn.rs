@@ -25,6 +25,7 @@ use swarm_manager::api::{defaults, time};
 use swarm_manager::cells;
 use swarm_manager::cli::connect::control_socket;
 use swarm_manager::cli::output::{Format, Row, print_rows};
+use swarm_manager::storage::log::LogOptions;
 
 const LABEL_UPDATES_PER_CYCLE: usize = 50;
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -44,7 +45,7 @@ pub struct ChurnArgs {
     /// Number of simulated nodes
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     nodes: u64,
-    /// Percentage by which peak use in the last third of the run may exceed the middle third's
+    /// Percentage by which mean use in the last third of the run may exceed the middle third's
     #[arg(long, default_value_t = 5)]
     max_growth: u32,
     #[command(flatten)]
@@ -84,31 +85,32 @@ impl Sample {
 #[derive(serde::Serialize)]
 struct Trend {
     resource: &'static str,
-    /// The peak in each third of the run. Peaks are compared because compactions make memory and
-    /// disk use rise and fall. The first third is the warm-up.
-    peaks: [u64; 3],
+    /// The mean in each third of the run. The first third is the warm-up. Peaks would depend on
+    /// whether a compaction happens to meet a full raft log.
+    means: [u64; 3],
     levels_off: bool,
 }
 
 impl Trend {
-    fn new(resource: &'static str, values: &[u64], max_growth_percent: u32) -> Trend {
-        let peaks = [0, 1, 2].map(|third| {
-            let range = values.len() * third / 3..values.len() * (third + 1) / 3;
-            values[range].iter().copied().max().unwrap_or(0)
+    /// `step` is the unit in which the resource is freed. Growth by up to one step is no trend.
+    fn new(resource: &'static str, values: &[u64], step: u64, max_growth_percent: u32) -> Trend {
+        let means = [0, 1, 2].map(|third| {
+            let values = &values[values.len() * third / 3..values.len() * (third + 1) / 3];
+            values.iter().sum::<u64>() / values.len().max(1) as u64
         });
-        let [_, middle, last] = peaks;
+        let [_, middle, last] = means;
         let allowed_growth = (middle * u64::from(max_growth_percent)).div_ceil(100);
         Trend {
             resource,
-            peaks,
-            levels_off: last <= middle + allowed_growth,
+            means,
+            levels_off: last <= middle + allowed_growth.max(step),
         }
     }
 }
 
 impl Row for Trend {
     const COLUMNS: &'static [&'static str] = &[
-        "PEAK OF",
+        "MEAN OF",
         "FIRST THIRD",
         "SECOND THIRD",
         "LAST THIRD",
@@ -116,7 +118,7 @@ impl Row for Trend {
     ];
 
     fn cells(&self) -> Vec<String> {
-        let [first, middle, last] = self.peaks.map(|peak| peak.to_string());
+        let [first, middle, last] = self.means.map(|mean| mean.to_string());
         let trend = if self.levels_off { "level" } else { "growing" };
         cells![self.resource, first, middle, last, trend]
     }
@@ -136,15 +138,16 @@ pub async fn run(format: Format, args: ChurnArgs) -> Result<()> {
     let _unread_watch = watch_updates(testbed.leader()).await?;
 
     let samples = run_cycles(&testbed, &fixed_services, &args).await?;
-    let trend = |resource, value: fn(&Sample) -> u64| {
+    let trend = |resource, step, value: fn(&Sample) -> u64| {
         let values: Vec<_> = samples.iter().map(value).collect();
-        Trend::new(resource, &values, args.max_growth)
+        Trend::new(resource, &values, step, args.max_growth)
     };
+    let log_file_mb = LogOptions::default().file_bytes >> 20;
     let trends = [
-        trend("memory (MB)", |sample| sample.memory_mb),
-        trend("disk (MB)", |sample| sample.disk_mb),
-        trend("sockets", |sample| sample.sockets),
-        trend("objects", |sample| sample.objects),
+        trend("memory (MB)", 1, |sample| sample.memory_mb),
+        trend("disk (MB)", log_file_mb, |sample| sample.disk_mb),
+        trend("sockets", 1, |sample| sample.sockets),
+        trend("objects", 1, |sample| sample.objects),
     ];
     print_rows(format, &trends)?;
     for trend in trends {
@@ -277,14 +280,15 @@ mod tests {
 
     fn levels_off(value_at_cycle: fn(u64) -> u64) -> bool {
         let values: Vec<_> = (0..300).map(value_at_cycle).collect();
-        Trend::new("memory", &values, 5).levels_off
+        Trend::new("memory", &values, 1, 5).levels_off
     }
 
     #[test]
     fn warm_up_and_compactions_do_not_count_as_growth() {
-        // Growth that ends in the middle third, then a sawtooth with constant peaks.
+        // Growth that ends in the middle third, a sawtooth, and one brief peak.
         assert!(levels_off(|cycle| cycle.min(120)));
-        assert!(levels_off(|cycle| 100 + cycle % 70));
+        assert!(levels_off(|cycle| 100 + cycle % 40));
+        assert!(levels_off(|cycle| if cycle == 250 { 150 } else { 100 }));
     }
 
     #[test]
