@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use swarm_manager::api::ids::new_id;
 use swarm_manager::api::types::*;
-use swarm_manager::services::allocator::AllocatorLoop;
+use swarm_manager::services::controllers::allocator::AllocatorLoop;
 use swarm_manager::services::leader::reconcile::{Now, Reconciler};
 use swarm_manager::storage::crypto::seal::{Dek, DekRing};
 use swarm_manager::storage::db::{Db, DbOptions};

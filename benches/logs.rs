@@ -19,7 +19,7 @@ use swarm_manager::api::types::{
     AttachNetworkRequest, CreateNetworkRequest, ListenSubscriptionsRequest, LogContext, LogMessage,
     LogSelector, LogSubscriptionOptions, PublishLogsMessage,
 };
-use swarm_manager::services::logbroker::LogReader;
+use swarm_manager::services::rpc::logbroker::LogReader;
 use tonic::transport::Channel;
 
 use harness::process::memory_mb;

@@ -17,8 +17,8 @@ use swarm_manager::api::types::{
     Driver, EngineDescription, Network, NetworkAttachment, Node, NodeDescription, NodeSpec,
     NodeStatus, PluginDescription, Resources, Task, TaskSpec, TaskState, TaskStatus, node_status,
 };
-use swarm_manager::services::scheduler::commit::DecisionKind;
-use swarm_manager::services::scheduler::state::State;
+use swarm_manager::services::controllers::scheduler::commit::DecisionKind;
+use swarm_manager::services::controllers::scheduler::state::State;
 
 struct Case {
     name: &'static str,

@@ -18,7 +18,7 @@ use tonic::{Code, Status};
 use crate::api::types::dispatcher_client::DispatcherClient;
 use crate::api::types::update_task_status_request::TaskStatusUpdate;
 use crate::api::types::{TaskStatus, UpdateTaskStatusRequest};
-use crate::services::dispatcher::FOREIGN_TASK;
+use crate::services::rpc::dispatcher::FOREIGN_TASK;
 
 /// Maximum statuses per call.
 const BATCH_MAX: usize = 1024;

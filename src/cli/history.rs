@@ -13,7 +13,7 @@ use super::unlock::UnlockArgs;
 use crate::api::admin::*;
 use crate::api::time;
 use crate::identity::NodeKey;
-use crate::services::history::query::{self, actor_text};
+use crate::services::model::history::query::{self, actor_text};
 use crate::storage::backup::{self, Backup};
 use crate::storage::dir::state_dir::{BACKUP_FILE, StateDir};
 use crate::storage::inspect::Inspection;

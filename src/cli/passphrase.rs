@@ -2,7 +2,7 @@
 //! visible to every process on the host.
 
 use crate::identity::CaPassphrases;
-use crate::services::admin::backups::read_passphrase;
+use crate::services::rpc::admin::backups::read_passphrase;
 use crate::storage::backup::{Manifest, Passphrase};
 use anyhow::Context as _;
 use std::os::unix::ffi::OsStringExt;

@@ -19,7 +19,7 @@ use crate::api::types::control_client::ControlClient;
 use crate::api::types::control_server::Control;
 use crate::api::types::*;
 use crate::identity::auth::actor;
-use crate::services::control::{DirectReader, METADATA_READ, Scan};
+use crate::services::rpc::control::{DirectReader, METADATA_READ, Scan};
 use crate::services::server::proxy::READ_LOCAL;
 use crate::storage::{StoreObject, Table};
 

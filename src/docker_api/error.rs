@@ -5,7 +5,7 @@ use http::StatusCode;
 use http::header::CONTENT_TYPE;
 use tonic::{Code, Status};
 
-use crate::services::control::error::METADATA_THROTTLED;
+use crate::services::rpc::control::error::METADATA_THROTTLED;
 
 /// The result of a Docker API operation.
 pub type Result<T> = std::result::Result<T, Error>;

@@ -27,7 +27,7 @@ use crate::api::types::{
     service_spec, watch_message,
 };
 use crate::api::{naming, time};
-use crate::services::control::METADATA_APPLIED_INDEX;
+use crate::services::rpc::control::METADATA_APPLIED_INDEX;
 
 /// The number of past events kept for `?since=`, and the most that a subscriber may fall behind.
 const CAPACITY: usize = 1024;

@@ -6,7 +6,7 @@ use tonic::transport::Channel;
 
 use super::error::{Error, Result};
 use crate::api::types::Peer;
-use crate::services::control::DirectReader;
+use crate::services::rpc::control::DirectReader;
 
 /// The node that serves the API.
 #[derive(Clone, Debug, Default)]

@@ -16,7 +16,7 @@
 //! - [`enroll`]: creating or joining a cluster, and certificate renewal.
 //!
 //! Key material is zeroized on drop and never logged. Types validate on construction. This module
-//! never reads the store; the server side of the CA is [`crate::services::ca`]. The threat model is
+//! never reads the store; the server side of the CA is [`crate::services::rpc::ca`]. The threat model is
 //! in `docs/design/security.md`.
 
 pub(crate) mod auth;

@@ -17,7 +17,7 @@ use crate::identity::pki::cert::Certificate;
 use crate::identity::pki::issue::NodeNames;
 use crate::identity::pki::root_ca::RootCaError;
 use crate::identity::{CaPassphrases, Clock, KeyFile, NodeKey, PrivateKey, UnlockKey, tls};
-use crate::services::ca::signer::load_local_signer;
+use crate::services::rpc::ca::signer::load_local_signer;
 use crate::storage::Store;
 use crate::storage::dir::state_dir::StateDir;
 use crate::storage::recovery::{RaftStoreOptions, ReadOnlyStores};

@@ -18,46 +18,48 @@ use crate::raft::transport::handshake::{self, Capabilities};
 use crate::raft::transport::server::{PeerService, RaftRpc, SecureDialBack};
 use crate::raft::{Handle, Leadership};
 use crate::runtime::TaskSet;
-use crate::services::admin::AdminService;
-use crate::services::admin::backups::{BackupParts, Backups};
-use crate::services::admin::consistency::ConsistencyCheck;
-use crate::services::admin::diagnostics::Diagnostics;
-use crate::services::allocator::{Allocator, NetworkRemover, local_subnets};
-use crate::services::ca::CaService;
-use crate::services::ca::rotation::root_rotation;
-use crate::services::control::{
-    ControlOptions, ControlService, VersionGc, remove_stale_nodes, sweep_orphans,
-};
-use crate::services::csi;
-use crate::services::dispatcher::MANAGER_WEIGHT;
-use crate::services::dispatcher::{ColdStart, Dispatcher, Settings};
-use crate::services::explain::Explainer;
+use crate::services::controllers::allocator::{Allocator, NetworkRemover};
+use crate::services::controllers::csi;
+use crate::services::controllers::keys::dek_rotation::DekRotator;
+use crate::services::controllers::keys::kek_rotation::Autolock;
+use crate::services::controllers::keys::network;
+use crate::services::controllers::keys::root_key::RootKeyService;
+use crate::services::controllers::orchestrator::enforcer::Enforcer;
+use crate::services::controllers::orchestrator::enforcer::volumes::VolumeEnforcer;
+use crate::services::controllers::orchestrator::global::GlobalOrchestrator;
+use crate::services::controllers::orchestrator::jobs::JobOrchestrator;
+use crate::services::controllers::orchestrator::jobs::schedule::JobTimer;
+use crate::services::controllers::orchestrator::reaper::Reaper;
+use crate::services::controllers::orchestrator::replicated::ReplicatedOrchestrator;
+use crate::services::controllers::retention;
+use crate::services::controllers::role_manager::role_manager;
+use crate::services::controllers::scheduler::{SchedulerLoop, SchedulerView};
 use crate::services::gossip::Rendezvous;
-use crate::services::history;
-use crate::services::keys::dek_rotation::DekRotator;
-use crate::services::keys::kek_rotation::Autolock;
-use crate::services::keys::network;
-use crate::services::keys::root_key::RootKeyService;
 use crate::services::leader::reconcile::control_loop;
-use crate::services::leader::role_manager::role_manager;
 use crate::services::leader::scan::scanning_loop;
 use crate::services::leader::{LeaderService, background};
-use crate::services::logbroker::LogServices;
-use crate::services::migration::MigrationService;
+use crate::services::members::local_subnets;
+use crate::services::model::history;
 use crate::services::monitor::{Collector, FactSources, explain_no_leader};
-use crate::services::orchestrator::enforcer::Enforcer;
-use crate::services::orchestrator::enforcer::volumes::VolumeEnforcer;
-use crate::services::orchestrator::global::GlobalOrchestrator;
-use crate::services::orchestrator::jobs::JobOrchestrator;
-use crate::services::orchestrator::jobs::schedule::JobTimer;
-use crate::services::orchestrator::reaper::Reaper;
-use crate::services::orchestrator::replicated::ReplicatedOrchestrator;
 use crate::services::plugins::Plugins;
-use crate::services::scheduler::{SchedulerLoop, SchedulerView};
+use crate::services::rpc::admin::AdminService;
+use crate::services::rpc::admin::backups::{BackupParts, Backups};
+use crate::services::rpc::admin::consistency::ConsistencyCheck;
+use crate::services::rpc::admin::diagnostics::Diagnostics;
+use crate::services::rpc::ca::CaService;
+use crate::services::rpc::ca::rotation::root_rotation;
+use crate::services::rpc::control::{
+    ControlOptions, ControlService, VersionGc, remove_stale_nodes, sweep_orphans,
+};
+use crate::services::rpc::dispatcher::MANAGER_WEIGHT;
+use crate::services::rpc::dispatcher::{ColdStart, Dispatcher, Settings};
+use crate::services::rpc::explain::Explainer;
+use crate::services::rpc::logbroker::LogServices;
+use crate::services::rpc::migration::MigrationService;
+use crate::services::rpc::watch::WatchService;
 use crate::services::server::MESSAGE_BYTES_MAX;
 use crate::services::server::health::{HealthService, Liveness};
 use crate::services::server::proxy::LeaderLookup;
-use crate::services::watch::WatchService;
 use crate::storage::Store;
 use crate::storage::inspect::state_hash::StateHashes;
 
@@ -176,7 +178,7 @@ impl Services {
             scanning_loop(move |_| SchedulerLoop::with_view(scheduler.clone())),
             csi::service::leader_service(Arc::new(self.plugins.clone())),
             background("orphan-sweep", |term| sweep_orphans(term.store)),
-            background("history", |term| history::sweep_periodically(term.store)),
+            background("history", |term| retention::sweep_periodically(term.store)),
             background("node-gc", move |term| {
                 remove_stale_nodes(term.store, group.clone())
             }),

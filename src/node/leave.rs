@@ -27,7 +27,7 @@ use crate::api::roles::Role;
 use crate::api::types::NodeRole;
 use crate::docker_api::lifecycle::{Command, Lifecycle};
 use crate::identity::SecurityConfig;
-use crate::services::control::error::METADATA_VERSION_STORED;
+use crate::services::rpc::control::error::METADATA_VERSION_STORED;
 use crate::services::server::control_socket::ControlSocket;
 use crate::services::server::{InterimServer, Listener};
 

@@ -30,7 +30,7 @@ use crate::manager::{JoinGroupError, Manager, ManagerConfig, ManagerError};
 use crate::raft::RecoveryRequest;
 use crate::raft::membership::start_mode::StartError;
 use crate::runtime::{Backoff, blocking};
-use crate::services::control::DirectReader;
+use crate::services::rpc::control::DirectReader;
 use crate::services::server::bind_remote;
 use crate::storage::Store;
 use crate::storage::dir::quarantine::{self, Scope};

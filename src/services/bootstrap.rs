@@ -18,11 +18,9 @@ use crate::identity::enroll::token::TokenError;
 use crate::identity::keys::ca_key::CaKeyError;
 use crate::identity::pki::root_ca::DEFAULT_NODE_LIFETIME;
 use crate::identity::{CaPassphrases, Credentials, JoinToken, UnlockKey};
-use crate::services::keys::network;
+use crate::services::controllers::keys::network;
+use crate::services::model::cluster::{DEFAULT_CLUSTER, default_cluster};
 use crate::storage::{By, ReadTx, Store, StoreError, Tx};
-
-/// Name of the one cluster object.
-pub(crate) const DEFAULT_CLUSTER: &str = "default";
 
 /// Finished tasks kept per slot.
 const TASK_HISTORY_LIMIT: i64 = 5;
@@ -59,13 +57,6 @@ pub(crate) enum BootstrapError {
     Token(#[from] TokenError),
     #[error("cannot encrypt the root CA key: {0}")]
     CaKey(#[from] CaKeyError),
-}
-
-/// Returns the cluster object, if there is exactly one.
-pub(crate) fn default_cluster(view: &ReadTx) -> Result<Option<Arc<Cluster>>, StoreError> {
-    let mut clusters = view.find::<Cluster>(By::Name(DEFAULT_CLUSTER.to_owned()))?;
-    let cluster = clusters.pop();
-    Ok(cluster.filter(|_| clusters.is_empty()))
 }
 
 /// Creates the cluster object, its network keys, this node and the `bridge` and `host` networks if
@@ -256,7 +247,7 @@ mod tests {
     use super::*;
     use crate::api::roles::Role;
     use crate::identity::testutil::TestCluster;
-    use crate::services::keys::kek_rotation;
+    use crate::services::controllers::keys::kek_rotation;
     use crate::storage::By;
     use crate::storage::testutil::TestStore;
 

@@ -16,7 +16,6 @@ use crate::identity::SecurityConfig;
 use crate::identity::tls::connect::connect_manager;
 use crate::raft::transport::handshake::fetch_capabilities;
 use crate::raft::{self, Handle, Leadership, MemberView, QuorumShortage, RaftError, Voter};
-use crate::services::allocator::local_subnets;
 use crate::storage::ProposeError;
 
 /// The longest that an unresponsive manager delays [`Group::host_subnets`].
@@ -190,6 +189,16 @@ pub(super) fn fill_manager_status(members: &[MemberView], node: &mut Node) {
             reachability: reachability as i32,
         });
     }
+}
+
+/// Returns the subnets of this host's network interfaces.
+pub(crate) fn local_subnets() -> Vec<IpNet> {
+    let interfaces = if_addrs::get_if_addrs().unwrap_or_default().into_iter();
+    let subnets = interfaces.filter_map(|interface| match interface.addr {
+        if_addrs::IfAddr::V4(addr) => IpNet::new(addr.ip.into(), addr.prefixlen).ok(),
+        if_addrs::IfAddr::V6(_) => None,
+    });
+    subnets.map(|subnet| subnet.trunc()).collect()
 }
 
 #[cfg(test)]

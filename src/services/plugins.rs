@@ -4,7 +4,6 @@
 //! named after its ID, which differs on each host. Any other plugin listens on `NAME.sock` or
 //! `NAME/NAME.sock`. Any manager can become leader, so a plugin must run on all of them.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::path::{Component, Path, PathBuf};
@@ -16,19 +15,7 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::net::UnixStream;
 
-const DEFAULT_TAG: &str = ":latest";
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Returns a plugin's name as an Engine lists it: with `:latest`, unless it has a tag.
-pub fn full_name(name: &str) -> Cow<'_, str> {
-    // A colon before the last slash belongs to a registry's port.
-    let last_part = name.rsplit('/').next().unwrap_or(name);
-    if last_part.contains(':') {
-        Cow::Borrowed(name)
-    } else {
-        Cow::Owned(format!("{name}{DEFAULT_TAG}"))
-    }
-}
 
 /// An interface of a plugin that managers call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -6,9 +6,9 @@ use swarm_manager::api::admin::{ClusterVolumeState, LocalVolume, VolumePin};
 use swarm_manager::api::pair;
 use swarm_manager::api::time::rfc3339_secs;
 use swarm_manager::api::types::Resource;
-use swarm_manager::services::history::Row;
-use swarm_manager::services::history::query::{actor_text, object_of};
-use swarm_manager::services::records::read;
+use swarm_manager::services::model::history::Row;
+use swarm_manager::services::model::history::query::{actor_text, object_of};
+use swarm_manager::services::model::records::read;
 use swarm_manager::storage::inspect::{ObjectLine, line};
 use swarm_manager::storage::{AnyObject, Table};
 

@@ -7,9 +7,9 @@ use swarm_manager::api::admin::HistoryRecord;
 use swarm_manager::api::pair;
 use swarm_manager::api::types::Resource;
 use swarm_manager::cli::output;
-use swarm_manager::services::history::query::object_of;
-use swarm_manager::services::records;
-use swarm_manager::services::registries::login_registry;
+use swarm_manager::services::model::history::query::object_of;
+use swarm_manager::services::model::records;
+use swarm_manager::services::model::registries::login_registry;
 use swarm_manager::storage::{AnyObject, Table};
 
 /// The placeholder for redacted values.

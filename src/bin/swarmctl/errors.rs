@@ -6,7 +6,9 @@ use tokio::time::{Instant, sleep};
 use tonic::Status;
 
 use swarm_manager::cli::output::error_chain;
-use swarm_manager::services::control::error::{METADATA_VERSION_GIVEN, METADATA_VERSION_STORED};
+use swarm_manager::services::rpc::control::error::{
+    METADATA_VERSION_GIVEN, METADATA_VERSION_STORED,
+};
 
 /// The usual timeout of [`retry_transient`], which is long enough for an election.
 pub const RETRY_TIMEOUT: Duration = Duration::from_secs(30);

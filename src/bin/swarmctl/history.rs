@@ -13,7 +13,7 @@ use swarm_manager::cli::history::{DiffArgs, ListArgs, parse_point, read_offline,
 use swarm_manager::cli::output::{self, Format, sanitize};
 use swarm_manager::cli::passphrase::PassphraseArgs;
 use swarm_manager::cli::unlock::UnlockArgs;
-use swarm_manager::services::history::query;
+use swarm_manager::services::model::history::query;
 
 type Client = HistoryClient<tonic::transport::Channel>;
 

@@ -9,10 +9,10 @@ use crate::api::types::{
     ReplicatedJob, ReplicatedService, ResourceRequirements, Resources, Service, Task, TaskState,
     TaskStatus, node_status, service_spec,
 };
-use crate::services::explain::Explainer;
+use crate::services::controllers::scheduler::{SchedulerLoop, SchedulerView};
 use crate::services::leader::reconcile::{Now, Reconciler as _};
-use crate::services::orchestrator::lifecycle::{IdSource, TaskFactory};
-use crate::services::scheduler::{SchedulerLoop, SchedulerView};
+use crate::services::model::tasks::lifecycle::{IdSource, TaskFactory};
+use crate::services::rpc::explain::Explainer;
 use crate::services::testutil::objects;
 use crate::storage::testutil::TestStore;
 use prost::Message as _;
@@ -420,6 +420,6 @@ async fn only_running_tasks_count_as_sharing_an_address() {
     let fixture = Fixture::new(vec![node("n1", 1)], services.into(), tasks).await;
     let names = fixture
         .store
-        .view(crate::services::allocator::services_sharing_addresses);
+        .view(crate::services::controllers::allocator::services_sharing_addresses);
     assert_eq!(names.unwrap(), ["a", "b"]);
 }

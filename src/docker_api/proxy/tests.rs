@@ -26,7 +26,7 @@ use crate::docker_api::request::Call;
 use crate::docker_api::routes::response::{created, json, no_content};
 use crate::docker_api::{Api, Error, LocalNode, NodeState};
 use crate::identity::testutil::TestCluster;
-use crate::services::control::{ControlOptions, ControlService, METADATA_READ};
+use crate::services::rpc::control::{ControlOptions, ControlService, METADATA_READ};
 use crate::services::testutil::group::FakeGroup;
 use crate::storage::testutil::TestStore;
 use crate::storage::{By, StoreError, Tx};

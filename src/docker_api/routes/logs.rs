@@ -12,7 +12,7 @@ use crate::docker_api::client::Client;
 use crate::docker_api::error::{Error, Result};
 use crate::docker_api::models::container_of;
 use crate::docker_api::request::Call;
-use crate::services::logbroker::LogReader;
+use crate::services::rpc::logbroker::LogReader;
 
 /// Maximum memory of the lines that a stream of a limited role holds back for merging.
 const LIMITED_HELD_BYTES_MAX: usize = 1 << 20;

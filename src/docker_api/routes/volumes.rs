@@ -14,9 +14,9 @@ use crate::docker_api::error::{Error, Result};
 use crate::docker_api::filters::{Filters, Patterns};
 use crate::docker_api::models::{self, Fields, Input, Writer, read_body};
 use crate::docker_api::request::Call;
-use crate::services::csi::claims::{self, GROUP_PREFIX};
-use crate::services::csi::state;
-use crate::services::plugins::full_name;
+use crate::services::model::csi::claims::{self, GROUP_PREFIX};
+use crate::services::model::csi::full_name;
+use crate::services::model::csi::state;
 
 /// The response to a list request.
 struct VolumeList(Vec<Volume>);

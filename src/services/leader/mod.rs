@@ -8,7 +8,6 @@
 //! Most services are built on [`reconcile`].
 
 pub mod reconcile;
-pub(crate) mod role_manager;
 pub(crate) mod scan;
 #[cfg(test)]
 mod tests;

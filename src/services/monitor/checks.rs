@@ -24,9 +24,9 @@ use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State;
 use crate::api::types::update_status::UpdateState;
 use crate::raft::{QuorumStatus, Voter, check_removal};
-use crate::services::diagnosis::Diagnosis;
-use crate::services::dispatcher::Duplicate;
-use crate::services::remedy::{self, Remedy};
+use crate::services::model::diagnosis::Diagnosis;
+use crate::services::model::remedy::{self, Remedy};
+use crate::services::rpc::dispatcher::Duplicate;
 use crate::storage::dir::files::parent_of;
 use crate::storage::dir::remedy::{Remedy as StorageRemedy, shell_word};
 

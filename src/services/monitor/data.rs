@@ -8,11 +8,12 @@ use super::kinds::Kind;
 use crate::api::naming::short_task_name;
 use crate::api::task::{self, ASSIGNED};
 use crate::api::types::{Cluster, Service, Task};
-use crate::services::csi::{self, claims::claims};
-use crate::services::diagnosis::Diagnosis;
-use crate::services::progress::{Progress, is_active};
-use crate::services::volumes::homes::{Homes, LeftData};
-use crate::services::volumes::spec::{self, Replica};
+use crate::services::model::csi;
+use crate::services::model::csi::claims::claims;
+use crate::services::model::diagnosis::Diagnosis;
+use crate::services::model::progress::{Progress, is_active};
+use crate::services::model::volumes::homes::{Homes, LeftData};
+use crate::services::model::volumes::spec::{self, Replica};
 use crate::storage::{By, ReadTx, StoreError};
 
 /// Maximum number of diagnoses of one kind that are kept for a service.

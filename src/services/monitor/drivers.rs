@@ -7,9 +7,10 @@ use futures::future::join_all;
 
 use crate::api::types::volume_access_mode::{Scope, Sharing};
 use crate::api::types::{Secret, Volume};
-use crate::services::csi::{diagnosis, stored};
-use crate::services::plugins::{PluginType, Plugins, ResolveError, full_name};
-use crate::services::remedy::Remedy;
+use crate::services::model::csi::full_name;
+use crate::services::model::csi::{diagnosis, stored};
+use crate::services::model::remedy::Remedy;
+use crate::services::plugins::{PluginType, Plugins, ResolveError};
 use crate::storage::{By, ReadTx, StoreError};
 
 /// Maximum number of plugins that are looked up.

@@ -9,7 +9,7 @@ use crate::api::admin::{
     StatusResponse, Validity,
 };
 use crate::raft::QuorumStatus;
-use crate::services::admin::consistency::Comparison;
+use crate::services::rpc::admin::consistency::Comparison;
 
 /// The state of the cluster as seen by one manager.
 #[derive(Default)]

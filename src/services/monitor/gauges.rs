@@ -13,7 +13,7 @@ use super::workload::pending_reasons;
 use crate::api::types::TaskState;
 use crate::api::types::node_status::State;
 use crate::raft::QuorumStatus;
-use crate::services::dispatcher::Dispatcher;
+use crate::services::rpc::dispatcher::Dispatcher;
 use crate::storage::Store;
 
 /// The metrics of one scrape.

@@ -14,10 +14,11 @@ use super::gauges::Gauges;
 use super::tests::healthy;
 use crate::api::admin::{BackupSchedule, NetworkUsage};
 use crate::reference::{check, code_list, table};
-use crate::services::dispatcher::{Dispatcher, Settings};
-use crate::services::orchestrator::updater;
-use crate::services::watch::WatchService;
-use crate::services::{allocator, gossip, leader, server};
+use crate::services::controllers::allocator;
+use crate::services::controllers::orchestrator::updater;
+use crate::services::rpc::dispatcher::{Dispatcher, Settings};
+use crate::services::rpc::watch::WatchService;
+use crate::services::{gossip, leader, server};
 use crate::storage::Store;
 use crate::storage::testutil::TestStore;
 

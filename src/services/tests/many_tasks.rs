@@ -11,9 +11,9 @@ use crate::api::types::task_spec::Runtime;
 use crate::api::types::{
     ContainerSpec, GlobalService, JobStatus, ReplicatedJob, RestartPolicy, Service, Task,
 };
+use crate::services::controllers::orchestrator::global::GlobalOrchestrator;
+use crate::services::controllers::orchestrator::jobs::JobOrchestrator;
 use crate::services::leader::reconcile::{Now, Reconciler};
-use crate::services::orchestrator::global::GlobalOrchestrator;
-use crate::services::orchestrator::jobs::JobOrchestrator;
 use crate::services::testutil::objects::{node, service};
 use crate::services::testutil::{NEXT_TASK_ID, ReconcilerDriver, SimulatedService, World, scaled};
 use crate::storage::testutil::TestStore;

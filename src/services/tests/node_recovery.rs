@@ -25,8 +25,8 @@ use crate::api::types::{
     Config, ContainerSpec, GlobalService, Node, ReplicatedService, ResourceRequirements, Resources,
     RestartPolicy, Secret, Service, Task, TaskSpec, UpdateConfig, Version,
 };
-use crate::services::dispatcher::assignments::{AssignmentSet, DependencySource};
-use crate::services::explain::Explainer;
+use crate::services::rpc::dispatcher::assignments::{AssignmentSet, DependencySource};
+use crate::services::rpc::explain::Explainer;
 use crate::services::testutil::objects::{node, service};
 use crate::services::testutil::{Agents, World, scaled};
 use crate::storage::store::proposal::MAX_REQUEST_BYTES;

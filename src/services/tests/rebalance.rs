@@ -12,8 +12,8 @@ use crate::api::types::node_spec::Availability;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::update_config::UpdateOrder;
 use crate::api::types::{Node, ReplicatedService, Service, UpdateConfig};
-use crate::services::explain::Explainer;
-use crate::services::orchestrator::stop::reason_of;
+use crate::services::model::tasks::stop::reason_of;
+use crate::services::rpc::explain::Explainer;
 use crate::services::testutil::objects::{node, service};
 use crate::services::testutil::{Agents, World};
 

@@ -14,7 +14,7 @@ use crate::api::types::{
     ContainerSpec, GlobalJob, JobStatus, ReplicatedJob, Resource, RestartPolicy, Service,
     ServiceSpec, node_status, task_spec,
 };
-use crate::services::orchestrator::jobs::schedule::{JobTimer, read_state, set_idle};
+use crate::services::controllers::orchestrator::jobs::schedule::{JobTimer, read_state, set_idle};
 use crate::services::testutil::objects::{node, service};
 use crate::services::testutil::{ReconcilerDriver, START_UNIX_SECS, World};
 use crate::storage::By;

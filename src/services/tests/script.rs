@@ -53,15 +53,15 @@ use crate::api::types::{
     TaskStatus, Version,
 };
 use crate::api::{generic, pair, time};
-use crate::services::bootstrap::DEFAULT_CLUSTER;
-use crate::services::control::service::update::{replace_spec, roll_back};
-use crate::services::explain::Explainer;
-use crate::services::orchestrator::lifecycle::{IdSource, TaskFactory};
+use crate::services::model::cluster::DEFAULT_CLUSTER;
+use crate::services::model::tasks::lifecycle::{IdSource, TaskFactory};
+use crate::services::model::volumes::stored;
+use crate::services::rpc::control::service::update::{replace_spec, roll_back};
+use crate::services::rpc::explain::Explainer;
 use crate::services::testutil::objects::{
     configure_node, configure_service, node, parse_duration, parse_state, service,
 };
 use crate::services::testutil::{Agents, World, format_states, next_id};
-use crate::services::volumes::stored;
 use crate::storage::StoreObject;
 
 type ScriptResult<T> = Result<T, Box<dyn Error>>;

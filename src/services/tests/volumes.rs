@@ -19,14 +19,14 @@ use crate::api::types::update_service_request::Rollback;
 use crate::api::types::{CreateServiceRequest, Resource, Service, UpdateServiceRequest};
 use crate::api::{task, warnings};
 use crate::identity::testutil::TestCluster;
-use crate::services::control::{ControlOptions, ControlService};
-use crate::services::explain::Explainer;
+use crate::services::model::records::{self, Record as _};
+use crate::services::model::volumes::homes::UNUSED_MAX;
+use crate::services::model::volumes::stored;
 use crate::services::monitor::diagnose_store;
-use crate::services::records::{self, Record as _};
+use crate::services::rpc::control::{ControlOptions, ControlService};
+use crate::services::rpc::explain::Explainer;
 use crate::services::testutil::group::FakeGroup;
 use crate::services::testutil::{World, objects};
-use crate::services::volumes::homes::UNUSED_MAX;
-use crate::services::volumes::stored;
 use crate::storage::By;
 
 /// Runs a script command about volumes. A request prints its warnings or its error, and is followed

@@ -18,21 +18,21 @@ use std::time::Duration;
 use tokio::runtime::Runtime;
 use tokio::time::Instant;
 
-use super::allocator::AllocatorLoop;
 use super::leader::reconcile::{Now, Reconciler};
-use super::orchestrator::enforcer::Enforcer;
-use super::orchestrator::global::GlobalOrchestrator;
-use super::orchestrator::jobs::JobOrchestrator;
-use super::orchestrator::lifecycle::IdSource;
-use super::orchestrator::reaper::Reaper;
-use super::orchestrator::replicated::ReplicatedOrchestrator;
-use super::orchestrator::stop::reason_of;
-use super::scheduler::{SchedulerLoop, SchedulerView};
 use crate::api::task::{self, ASSIGNED, COMPLETE, FAILED, READY, RUNNING, SHUTDOWN};
 use crate::api::time;
 use crate::api::types::task_spec::Runtime as TaskRuntime;
 use crate::api::types::{Node, Service, Task, TaskStatus, node_status};
 pub(crate) use crate::scale::scaled;
+use crate::services::controllers::allocator::AllocatorLoop;
+use crate::services::controllers::orchestrator::enforcer::Enforcer;
+use crate::services::controllers::orchestrator::global::GlobalOrchestrator;
+use crate::services::controllers::orchestrator::jobs::JobOrchestrator;
+use crate::services::controllers::orchestrator::reaper::Reaper;
+use crate::services::controllers::orchestrator::replicated::ReplicatedOrchestrator;
+use crate::services::controllers::scheduler::{SchedulerLoop, SchedulerView};
+use crate::services::model::tasks::lifecycle::IdSource;
+use crate::services::model::tasks::stop::reason_of;
 use crate::storage::testutil::TestStore;
 use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, Store, StoreError, Subscription, Tx,
@@ -422,7 +422,7 @@ impl World {
                 err: err.to_owned(),
                 ..TaskStatus::default()
             };
-            super::volumes::tasks::before_report(tx, &task, &status)?;
+            crate::services::model::volumes::tasks::before_report(tx, &task, &status)?;
             tx.update(task::with_status(Task::clone(&task), status))
                 .map(|_| ())
         });

@@ -5,7 +5,7 @@ use crate::harness::swarmd::{Swarmd, swarmctl};
 use std::path::Path;
 use std::process::{Command, Output};
 use swarm_manager::api::types::ListConfigsRequest;
-use swarm_manager::services::control::METADATA_OMIT_DATA;
+use swarm_manager::services::rpc::control::METADATA_OMIT_DATA;
 
 fn assert_one_line_error(output: &Output, expected: &str) {
     let text = String::from_utf8_lossy(&output.stderr).into_owned();

@@ -8,7 +8,7 @@ use crate::print;
 use crate::redact::redact;
 use swarm_manager::cli::history::{DiffArgs, ListArgs, read_offline, render_diff};
 use swarm_manager::cli::passphrase::PassphraseArgs;
-use swarm_manager::services::history::query;
+use swarm_manager::services::model::history::query;
 
 #[derive(clap::Args)]
 #[command(after_help = "\

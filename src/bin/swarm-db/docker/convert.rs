@@ -21,7 +21,7 @@ use swarm_manager::api::unknown::UnknownFields;
 use swarm_manager::cli::progress::ByteProgress;
 use swarm_manager::identity::{Dek, DekHeaders};
 use swarm_manager::raft::{ForcePlan, replay};
-use swarm_manager::services::allocator::services_sharing_addresses;
+use swarm_manager::services::controllers::allocator::services_sharing_addresses;
 use swarm_manager::storage::crypto::seal::DekRing;
 use swarm_manager::storage::dir::state_dir::StateDir;
 use swarm_manager::storage::inspect::Inspection;

@@ -20,7 +20,7 @@ use swarm_manager::cli::passphrase::{PassphraseArgs, warn_if_ca_passphrase_missi
 use swarm_manager::cli::progress::ByteProgress;
 use swarm_manager::cli::units::age;
 use swarm_manager::raft::QuorumStatus;
-use swarm_manager::services::admin::to_backup_info;
+use swarm_manager::services::rpc::admin::to_backup_info;
 use swarm_manager::storage::backup::{self, Backup};
 
 #[derive(Subcommand)]

@@ -17,8 +17,8 @@ use swarm_manager::cli::output::{self, Format, print_json, print_text};
 use swarm_manager::cli::units::{format_duration, parse_duration};
 use swarm_manager::identity::pki::cert::{Certificate as X509, sha256};
 use swarm_manager::identity::pki::pem::normalize_bundle;
-use swarm_manager::services::ca::progress::Progress as Rotation;
-use swarm_manager::services::control::{METADATA_ABORT_ROTATION, METADATA_FORCE};
+use swarm_manager::services::rpc::ca::progress::Progress as Rotation;
+use swarm_manager::services::rpc::control::{METADATA_ABORT_ROTATION, METADATA_FORCE};
 
 /// Interval for polling the progress of a rotation.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -15,7 +15,7 @@ use swarm_manager::api::types::*;
 use swarm_manager::cells;
 use swarm_manager::cli::output::Row;
 use swarm_manager::cli::units::age;
-use swarm_manager::services::control::{METADATA_OMIT_DATA, METADATA_ROTATE};
+use swarm_manager::services::rpc::control::{METADATA_OMIT_DATA, METADATA_ROTATE};
 
 /// The size at which input is truncated. It exceeds the manager's limit for secrets and configs, so
 /// the manager rejects truncated data instead of storing it.

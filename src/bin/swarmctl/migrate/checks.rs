@@ -15,8 +15,8 @@ use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::port_config::Protocol;
 use swarm_manager::api::types::volume_publish_status::State as PublishState;
 use swarm_manager::api::types::{Cluster, Network, Node, Service, Volume};
-use swarm_manager::services::plugins::full_name;
-use swarm_manager::services::volumes::spec::{has_affinity, lacks_setting};
+use swarm_manager::services::model::csi::full_name;
+use swarm_manager::services::model::volumes::spec::{has_affinity, lacks_setting};
 
 use super::drivers::DriverUse;
 use super::steps::{Direction, State, is_manager, is_swarmd, is_unreachable, raft_addr};

@@ -2,7 +2,8 @@
 
 use swarm_manager::api::naming::node_name;
 use swarm_manager::api::types::{Node, Secret, Volume};
-use swarm_manager::services::plugins::{PluginType, Plugins, full_name};
+use swarm_manager::services::model::csi::full_name;
+use swarm_manager::services::plugins::{PluginType, Plugins};
 
 use super::steps::State;
 

@@ -25,7 +25,7 @@ use swarm_manager::api::task::{
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::*;
 use swarm_manager::cli::output::sanitize;
-use swarm_manager::services::volumes::spec::{Affinity, local_volumes};
+use swarm_manager::services::model::volumes::spec::{Affinity, local_volumes};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 

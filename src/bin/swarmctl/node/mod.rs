@@ -27,8 +27,8 @@ use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::*;
 use swarm_manager::cells;
 use swarm_manager::cli::output::{Format, Row, print_text};
-use swarm_manager::services::ca::history::certificate_not_after;
-use swarm_manager::services::control::{METADATA_APPLIED_INDEX, METADATA_READ};
+use swarm_manager::services::rpc::ca::history::certificate_not_after;
+use swarm_manager::services::rpc::control::{METADATA_APPLIED_INDEX, METADATA_READ};
 use swarm_manager::services::server::proxy::READ_LOCAL;
 
 #[derive(Subcommand)]

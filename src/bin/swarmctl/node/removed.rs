@@ -20,7 +20,7 @@ use swarm_manager::api::time;
 use swarm_manager::api::types::{NodeRole, RemoveNodeRequest, node_status};
 use swarm_manager::cells;
 use swarm_manager::cli::output::{Format, Row, print_line, print_rows, sanitize};
-use swarm_manager::services::remedy::{self, NodeRef, Remedy};
+use swarm_manager::services::model::remedy::{self, NodeRef, Remedy};
 
 #[derive(clap::Args)]
 pub struct ReplaceArgs {

@@ -7,7 +7,7 @@ use swarm_manager::api::pair;
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::{NodeSpec, UpdateNodeRequest};
 use swarm_manager::cli::output::print_line;
-use swarm_manager::services::control::METADATA_FORCE;
+use swarm_manager::services::rpc::control::METADATA_FORCE;
 
 /// Sets the node's availability and prints its ID.
 pub async fn set_availability(

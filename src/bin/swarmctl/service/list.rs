@@ -13,8 +13,8 @@ use swarm_manager::api::types::*;
 use swarm_manager::api::{task, time};
 use swarm_manager::cli::output::Row;
 use swarm_manager::docker_api::{container_of, mode_name};
-use swarm_manager::services::control::METADATA_PROGRESS;
-use swarm_manager::services::orchestrator::jobs::cron;
+use swarm_manager::services::model::cron;
+use swarm_manager::services::rpc::control::METADATA_PROGRESS;
 
 #[derive(serde::Serialize)]
 struct ServiceRow<'a> {

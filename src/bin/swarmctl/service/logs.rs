@@ -12,7 +12,7 @@ use swarm_manager::api::types::{
     LogContext, LogMessage, LogSelector, LogStream, LogSubscriptionOptions,
 };
 use swarm_manager::cli::output::Format;
-use swarm_manager::services::logbroker::LogReader;
+use swarm_manager::services::rpc::logbroker::LogReader;
 
 use crate::context::Context;
 use crate::resolve;

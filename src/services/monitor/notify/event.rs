@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::api::admin::Finding;
 use crate::api::time::rfc3339_secs;
 use crate::api::types::{Resource, Service};
-use crate::services::orchestrator::updater::records;
+use crate::services::model::rollout::records;
 use crate::storage::{By, ReadTx, StoreError};
 
 /// The number of characters to which an event's message and its fix are each truncated in `text`.

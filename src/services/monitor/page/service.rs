@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 use crate::api::task::{self, RUNNING};
 use crate::api::types::{Service, Task};
 use crate::api::{failures, naming};
-use crate::services::history::query::{actor_text, records_of};
-use crate::services::masking::{mask, values_of};
+use crate::services::model::history::query::{actor_text, records_of};
+use crate::services::model::masking::{mask, values_of};
 use crate::storage::{By, ReadTx, StoreError};
 
 /// Maximum number of current tasks that are sent, and of ended ones.

@@ -21,7 +21,7 @@ use crate::api::types::{
 };
 use crate::identity::Caller;
 use crate::runtime::Backoff;
-use crate::services::dispatcher::Dispatcher;
+use crate::services::rpc::dispatcher::Dispatcher;
 
 /// Time after which a manager closes the streams of a silent host.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -28,7 +28,9 @@ use crate::api::csi;
 use crate::api::csi::volume_capability::access_mode::Mode;
 use crate::api::types::volume_access_mode::{Scope, Sharing};
 use crate::api::types::{Task, VolumeAttachment};
-use crate::services::csi::controller::{CallError, Capabilities, Connector, Controller};
+use crate::services::controllers::csi::controller::{
+    CallError, Capabilities, Connector, Controller,
+};
 
 pub(super) const ATTACHING_DRIVER: &str = "disk:latest";
 pub(super) const DRIVERS: [&str; 2] = [ATTACHING_DRIVER, "share:latest"];

@@ -12,8 +12,8 @@ use crate::api::types::ServiceSpec;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::update_config::UpdateOrder;
 use crate::api::types::volume_spec::VolumeAvailability;
+use crate::services::model::remedy::Remedy;
 use crate::services::monitor::{Problem, diagnose_store};
-use crate::services::remedy::Remedy;
 
 /// Returns doctor's findings about a service.
 pub(super) fn consult(sim: &Simulation, service: &str) -> Vec<Problem> {

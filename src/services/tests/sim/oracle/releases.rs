@@ -13,7 +13,7 @@ use super::facts::{Facts, Index, Revision, is_automatic_rollback, is_wanted};
 use crate::api::labels::SCHEDULE_LABEL;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, ServiceSpec, Task, TaskState};
-use crate::services::orchestrator::stop::reason_of;
+use crate::services::model::tasks::stop::reason_of;
 use crate::storage::{Action, AnyObject, EventBatch};
 
 /// The longest time from a request to its commit.

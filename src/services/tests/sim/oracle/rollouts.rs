@@ -13,7 +13,7 @@ use crate::api::types::node_spec::Availability;
 use crate::api::types::update_config::UpdateOrder;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, Task, TaskState};
-use crate::services::orchestrator::stop::reason_of;
+use crate::services::model::tasks::stop::reason_of;
 use crate::storage::{Action, AnyObject, EventBatch};
 
 /// The longest time from the updater's reading of a node to the commit of its decision.

@@ -1,0 +1,256 @@
+//! The inputs of allocation decisions, and the store writes that result from them.
+
+use std::sync::Arc;
+
+use prost_types::Timestamp;
+
+use crate::api::network::trim_attachments;
+use crate::api::task::{self, COMPLETE, NEW, PENDING, RUNNING};
+use crate::api::types::{
+    Endpoint, EndpointSpec, Network, NetworkAttachment, NetworkAttachmentConfig, Node, Service,
+    Task, TaskState, TaskStatus,
+};
+use crate::services::model::tasks::lifecycle;
+use crate::storage::tables::Schema as _;
+use crate::storage::{StoreError, Tx};
+
+/// The fields of a service that determine its allocation.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct ServiceInput {
+    pub name: String,
+    /// The networks of the task template, or else those of the deprecated `ServiceSpec.networks`.
+    pub network_ids: Vec<String>,
+    /// The deprecated `ServiceSpec.networks`.
+    pub legacy_networks: Vec<NetworkAttachmentConfig>,
+    /// The requested ports and resolution mode.
+    pub spec: Option<EndpointSpec>,
+    /// The current allocation.
+    pub endpoint: Option<Endpoint>,
+}
+
+impl ServiceInput {
+    pub(crate) fn of(service: &Service) -> ServiceInput {
+        let legacy_networks = service.spec().networks.clone();
+        let networks = match service.spec().task().networks.as_slice() {
+            [] => &legacy_networks,
+            networks => networks,
+        };
+        ServiceInput {
+            name: service.name().unwrap_or_default().into_owned(),
+            network_ids: networks
+                .iter()
+                .map(|config| config.target.clone())
+                .collect(),
+            legacy_networks,
+            spec: service.spec().endpoint.clone(),
+            endpoint: service.endpoint.clone(),
+        }
+    }
+}
+
+/// The fields of a new task that determine its allocation.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct TaskInput {
+    pub service_id: String,
+    pub networks: Vec<NetworkAttachmentConfig>,
+    /// Attachments that a SwarmKit leader stored without moving the task to `PENDING`.
+    pub recorded: Vec<NetworkAttachment>,
+}
+
+impl TaskInput {
+    /// Returns `None` if the task needs no allocation.
+    pub(crate) fn of(task: &Task) -> Option<TaskInput> {
+        needs_allocation(task).then(|| TaskInput {
+            service_id: task.service_id.clone(),
+            networks: task.spec().networks.clone(),
+            recorded: task.networks.clone(),
+        })
+    }
+}
+
+fn needs_allocation(task: &Task) -> bool {
+    task::observed_state(task) == NEW && task.desired_state <= COMPLETE
+}
+
+/// Returns whether the task of a standalone container (one outside any service) has been accepted
+/// by its node and waits for the allocator to set its desired state to `RUNNING`.
+pub(super) fn awaits_start(task: &Task) -> bool {
+    let accepted = TaskState::Accepted as i32;
+    task.service_id.is_empty()
+        && task.desired_state == accepted
+        && task::observed_state(task) == accepted
+}
+
+/// The network ID and first address of an attachment; empty where missing.
+pub(super) type AttachmentKey = (String, String);
+
+pub(super) fn attachment_key(attachment: &NetworkAttachment) -> AttachmentKey {
+    let address = attachment.addresses.first().cloned();
+    (attachment.network().id.clone(), address.unwrap_or_default())
+}
+
+/// A planned attachment. To keep plans small, the network is cloned only when it is written.
+#[derive(Debug)]
+pub(super) struct Attachment {
+    pub network: Arc<Network>,
+    pub addresses: Vec<String>,
+    pub config: NetworkAttachmentConfig,
+}
+
+impl Attachment {
+    fn to_proto(&self) -> NetworkAttachment {
+        NetworkAttachment {
+            network: Some(Network::clone(&self.network)),
+            addresses: self.addresses.clone(),
+            aliases: self.config.aliases.clone(),
+            driver_attachment_opts: self.config.driver_attachment_opts.clone(),
+        }
+    }
+}
+
+/// A write to the allocator-owned fields of one object.
+#[derive(Debug)]
+pub(super) enum Update {
+    Network(Box<Network>),
+    /// Drops the node's attachments other than `keep`, and adds `add`.
+    Node {
+        id: String,
+        keep: Vec<AttachmentKey>,
+        add: Vec<Attachment>,
+    },
+    /// Sets the service's endpoint, if the service still matches `input`.
+    Service {
+        id: String,
+        input: Arc<ServiceInput>,
+        endpoint: Endpoint,
+    },
+    /// Sets the task's attachments, copies its service's endpoint and moves it to `PENDING`.
+    Task {
+        id: String,
+        networks: Vec<Attachment>,
+        service: Option<Arc<ServiceInput>>,
+    },
+    /// Records in the task's status why it cannot be allocated.
+    TaskError {
+        id: String,
+        error: String,
+    },
+    /// Sets the desired state of a standalone container's task to `RUNNING`.
+    StartTask {
+        id: String,
+    },
+}
+
+/// The result of applying an [`Update`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ApplyOutcome {
+    Done,
+    /// The object was removed or its input changed after the update was planned. `TaskError` and
+    /// `StartTask` return `Done` even then.
+    Stale,
+}
+
+/// The ID of the updated object.
+impl AsRef<str> for Update {
+    fn as_ref(&self) -> &str {
+        match self {
+            Update::Network(network) => &network.id,
+            Update::Node { id, .. }
+            | Update::Service { id, .. }
+            | Update::Task { id, .. }
+            | Update::TaskError { id, .. }
+            | Update::StartTask { id } => id,
+        }
+    }
+}
+
+impl Update {
+    /// Returns the number of node attachments that the update writes again without a change.
+    pub(crate) fn kept_attachments(&self) -> u32 {
+        match self {
+            Update::Node { keep, .. } => keep.len() as u32,
+            _ => 0,
+        }
+    }
+
+    /// Applies the update to the current version of its object.
+    pub(crate) fn apply(&self, tx: &mut Tx, now: Timestamp) -> Result<ApplyOutcome, StoreError> {
+        match self {
+            Update::Network(allocated) => {
+                let Some(stored) = tx.get::<Network>(&allocated.id)? else {
+                    return Ok(ApplyOutcome::Stale);
+                };
+                tx.update(Network {
+                    driver_state: allocated.driver_state.clone(),
+                    ipam: allocated.ipam.clone(),
+                    ..Network::clone(&stored)
+                })?;
+            }
+            Update::Node { id, keep, add } => {
+                let Some(stored) = tx.get::<Node>(id)? else {
+                    return Ok(ApplyOutcome::Stale);
+                };
+                let mut node = Node::clone(&stored);
+                node.attachments
+                    .retain(|attachment| keep.contains(&attachment_key(attachment)));
+                node.attachments
+                    .extend(add.iter().map(Attachment::to_proto));
+                trim_attachments(&mut node);
+                tx.update(node)?;
+            }
+            Update::Service {
+                id,
+                input,
+                endpoint,
+            } => {
+                let stored = tx.get::<Service>(id)?;
+                let Some(stored) = stored.filter(|stored| ServiceInput::of(stored) == **input)
+                else {
+                    return Ok(ApplyOutcome::Stale);
+                };
+                tx.update(Service {
+                    endpoint: Some(endpoint.clone()),
+                    ..Service::clone(&stored)
+                })?;
+            }
+            Update::Task {
+                id,
+                networks,
+                service,
+            } => {
+                let Some(stored) = tx.get::<Task>(id)?.filter(|task| needs_allocation(task)) else {
+                    return Ok(ApplyOutcome::Stale);
+                };
+                let mut task = Task::clone(&stored);
+                task.networks = networks.iter().map(Attachment::to_proto).collect();
+                let endpoint = service
+                    .as_ref()
+                    .and_then(|service| service.endpoint.clone());
+                task.endpoint = endpoint.or(task.endpoint);
+                task.status = Some(TaskStatus {
+                    state: PENDING,
+                    timestamp: Some(now),
+                    message: "pending task scheduling".to_owned(),
+                    ..TaskStatus::default()
+                });
+                tx.update(task)?;
+            }
+            Update::StartTask { id } => {
+                lifecycle::edit(tx, id, |task| {
+                    let should_start = awaits_start(task);
+                    task.desired_state = RUNNING;
+                    should_start
+                })?;
+            }
+            Update::TaskError { id, error } => {
+                lifecycle::edit(tx, id, |task| {
+                    let status = task.status.get_or_insert_default();
+                    let previous = std::mem::replace(&mut status.err, error.clone());
+                    status.timestamp = Some(now);
+                    previous != *error && needs_allocation(task)
+                })?;
+            }
+        }
+        Ok(ApplyOutcome::Done)
+    }
+}

@@ -1,0 +1,356 @@
+//! The calls that a volume needs: their requests, and the writes before and after each.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::controller::{CallError, Capabilities, Controller};
+use super::transitions::Stored;
+use crate::api::csi;
+use crate::api::csi::volume_capability::access_mode::Mode;
+use crate::api::naming::node_display_name;
+use crate::api::types::volume_access_mode::{AccessType, Scope, Sharing};
+use crate::api::types::volume_publish_status::State;
+use crate::api::types::{Node, Topology, Volume, VolumeInfo, VolumeSpec};
+use crate::services::model::csi::state;
+use crate::services::model::masking::{mask, values_of};
+use crate::services::model::node_limits::truncate_error;
+use crate::services::model::records;
+use crate::storage::{StoreError, Tx};
+
+/// A step that needs the plugin.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Call {
+    Create,
+    /// Attach to the node with this ID.
+    Attach(String),
+    Detach(String),
+    Delete,
+    /// Only record the driver's capabilities, for a volume that SwarmKit has published.
+    Probe,
+}
+
+/// Returns the calls that a volume needs now. They may be made in any order.
+pub(super) fn needed(Stored { volume, record }: &Stored) -> Vec<Call> {
+    // Only a create returns the ID of a disk, so one that may exist is created before it is deleted.
+    if !state::is_created(volume) {
+        let is_wanted = !volume.pending_delete || record.may_exist;
+        return Vec::from_iter(is_wanted.then_some(Call::Create));
+    }
+    let statuses = &volume.publish_status;
+    if statuses.is_empty() {
+        return Vec::from_iter(volume.pending_delete.then_some(Call::Delete));
+    }
+    let nodes_in = |state| {
+        let matching = statuses.iter().filter(move |it| it.state() == state);
+        matching.map(|status| status.node_id.clone())
+    };
+    // SwarmKit may have left several statuses on a single-node volume.
+    let attaches_max = if !state::is_single_node(volume) {
+        statuses.len()
+    } else if nodes_in(State::PendingPublish).count() == statuses.len() {
+        1
+    } else {
+        0
+    };
+    let detaches = nodes_in(State::PendingUnpublish).map(Call::Detach);
+    let attaches = nodes_in(State::PendingPublish).map(Call::Attach);
+    let mut calls = Vec::from_iter(detaches.chain(attaches.take(attaches_max)));
+    if calls.is_empty() && record.calls == 0 {
+        calls.push(Call::Probe);
+    }
+    calls
+}
+
+/// The result of a successful call.
+pub(super) enum Done {
+    Created(VolumeInfo),
+    /// Has the publish context.
+    Attached(BTreeMap<String, String>),
+    Other,
+}
+
+/// A call whose intent is stored.
+pub(super) struct Intent {
+    call: Call,
+    capabilities: Capabilities,
+    /// The state before the intent.
+    before: Stored,
+    secrets: BTreeMap<String, String>,
+    is_node_removed: bool,
+}
+
+/// Stores the intent to make a call, unless it is no longer needed. This always writes, so that a
+/// leader which has been replaced without knowing it makes no call.
+pub(super) fn begin(
+    tx: &mut Tx,
+    volume_id: &str,
+    call: &Call,
+    capabilities: Capabilities,
+) -> Result<Option<Intent>, StoreError> {
+    let before = Stored::read(&*tx, volume_id)?;
+    let Some(before) = before.filter(|stored| needed(stored).contains(call)) else {
+        return Ok(None);
+    };
+    let mut record = before.record.clone();
+    record.calls = record.calls.saturating_add(1);
+    record.attaches = capabilities.attaches;
+    record.may_exist |= *call == Call::Create;
+    records::put(tx, volume_id, &record)?;
+    Ok(Some(Intent {
+        call: call.clone(),
+        capabilities,
+        secrets: secrets(tx, before.volume.spec())?,
+        is_node_removed: match call.node_id() {
+            Some(id) => !tx.exists::<Node>(id)?,
+            None => false,
+        },
+        before,
+    }))
+}
+
+/// Returns the values of a volume's secrets, without those that SwarmKit let a client remove.
+fn secrets(tx: &Tx, spec: &VolumeSpec) -> Result<BTreeMap<String, String>, StoreError> {
+    let mut values = BTreeMap::new();
+    for reference in &spec.secrets {
+        if let Some(secret) = state::current_secret(tx, &reference.secret)? {
+            let value = String::from_utf8_lossy(&secret.spec().data);
+            values.insert(reference.key.clone(), value.into_owned());
+        }
+    }
+    Ok(values)
+}
+
+impl Intent {
+    /// Makes the call. It succeeds at once if the driver lacks the capability.
+    pub(super) async fn perform(&self, controller: &dyn Controller) -> Result<Done, CallError> {
+        let Capabilities { creates, attaches } = self.capabilities;
+        let (spec, info) = (self.before.volume.spec(), self.before.volume.volume_info());
+        let (volume_id, secrets) = (info.volume_id.clone(), self.secrets.clone());
+        match &self.call {
+            Call::Create if creates => {
+                let created = controller.create(create_request(spec, secrets)).await?;
+                volume_info(created).map(Done::Created)
+            }
+            Call::Create => Ok(Done::Created(VolumeInfo {
+                volume_id: spec.annotations().name.clone(),
+                ..VolumeInfo::default()
+            })),
+            Call::Attach(node) if attaches => {
+                let request = csi::ControllerPublishVolumeRequest {
+                    volume_id,
+                    node_id: self.csi_node_id(node)?,
+                    volume_capability: Some(capability(spec)),
+                    secrets,
+                    volume_context: info.volume_context.clone(),
+                };
+                controller.attach(request).await.map(Done::Attached)
+            }
+            Call::Attach(_) => Ok(Done::Attached(BTreeMap::new())),
+            // Left by SwarmKit, which kept the plugin's ID of a node only in memory.
+            Call::Detach(node) if self.is_node_removed && self.csi_node_id(node).is_err() => {
+                let volume = &spec.annotations().name;
+                tracing::warn!(volume, node, "skipping the detach from an unknown node");
+                Ok(Done::Other)
+            }
+            Call::Detach(node) if attaches => {
+                let request = csi::ControllerUnpublishVolumeRequest {
+                    volume_id,
+                    node_id: self.csi_node_id(node)?,
+                    secrets,
+                };
+                controller.detach(request).await.map(|()| Done::Other)
+            }
+            Call::Delete if creates => {
+                let request = csi::DeleteVolumeRequest { volume_id, secrets };
+                controller.delete(request).await.map(|()| Done::Other)
+            }
+            Call::Detach(_) | Call::Delete | Call::Probe => Ok(Done::Other),
+        }
+    }
+
+    /// Hides the parts of the request that may hold credentials, where an error quotes them. The
+    /// error is logged, and shown to every role and on the status page.
+    fn mask(&self, error: &CallError) -> String {
+        let (spec, info) = (self.before.volume.spec(), self.before.volume.volume_info());
+        let flags = match &spec.access_mode().access_type {
+            Some(AccessType::Mount(mount)) => mount.mount_flags.as_slice(),
+            _ => &[],
+        };
+        let maps = [&self.secrets, &spec.driver().options, &info.volume_context];
+        let values = maps.into_iter().flat_map(BTreeMap::values);
+        let values = values.map(String::as_str).chain(values_of(flags));
+        mask(&error.to_string(), values)
+    }
+
+    /// Returns the plugin's ID of a node. A detach without one would apply to every node.
+    fn csi_node_id(&self, node_id: &str) -> Result<String, CallError> {
+        let Stored { volume, record } = &self.before;
+        record.csi_node_ids.get(node_id).cloned().ok_or_else(|| {
+            let driver = &volume.spec().driver().name;
+            let message = format!("the node does not report plugin {driver:?}; enable it there");
+            CallError::Refused(message)
+        })
+    }
+}
+
+fn create_request(
+    spec: &VolumeSpec,
+    secrets: BTreeMap<String, String>,
+) -> csi::CreateVolumeRequest {
+    let range = csi::CapacityRange {
+        required_bytes: spec.capacity_range().required_bytes,
+        limit_bytes: spec.capacity_range().limit_bytes,
+    };
+    let convert = |topologies: &[Topology]| {
+        let segments = topologies.iter().map(|it| it.segments.clone());
+        let segments = segments.filter(|segments| !segments.is_empty());
+        Vec::from_iter(segments.map(|segments| csi::Topology { segments }))
+    };
+    let topology = csi::TopologyRequirement {
+        requisite: convert(&spec.accessibility_requirements().requisite),
+        preferred: convert(&spec.accessibility_requirements().preferred),
+    };
+    csi::CreateVolumeRequest {
+        name: spec.annotations().name.clone(),
+        capacity_range: unless_empty(range),
+        volume_capabilities: vec![capability(spec)],
+        parameters: spec.driver().options.clone(),
+        secrets,
+        accessibility_requirements: unless_empty(topology),
+    }
+}
+
+/// Drops an empty message, which the Docker CLI sends and CSI forbids.
+fn unless_empty<T: Default + PartialEq>(message: T) -> Option<T> {
+    (message != T::default()).then_some(message)
+}
+
+fn capability(spec: &VolumeSpec) -> csi::VolumeCapability {
+    use csi::volume_capability as capability;
+
+    let access = spec.access_mode();
+    let mode = match (access.scope(), access.sharing()) {
+        (Scope::SingleNode, Sharing::ReadOnly) => Mode::SingleNodeReaderOnly,
+        (Scope::SingleNode, _) => Mode::SingleNodeWriter,
+        (Scope::MultiNode, Sharing::ReadOnly) => Mode::MultiNodeReaderOnly,
+        (Scope::MultiNode, Sharing::OneWriter) => Mode::MultiNodeSingleWriter,
+        (Scope::MultiNode, Sharing::All) => Mode::MultiNodeMultiWriter,
+        // Only SwarmKit accepts such a volume.
+        (Scope::MultiNode, Sharing::None) => Mode::Unknown,
+    };
+    let access_type = access.access_type.as_ref().map(|kind| match kind {
+        AccessType::Block(_) => capability::AccessType::Block(capability::BlockVolume {}),
+        AccessType::Mount(mount) => capability::AccessType::Mount(capability::MountVolume {
+            fs_type: mount.fs_type.clone(),
+            mount_flags: mount.mount_flags.clone(),
+        }),
+    });
+    csi::VolumeCapability {
+        access_type,
+        access_mode: Some(capability::AccessMode { mode: mode.into() }),
+    }
+}
+
+fn volume_info(created: csi::Volume) -> Result<VolumeInfo, CallError> {
+    if created.volume_id.is_empty() {
+        let message = "the plugin returned no volume ID";
+        return Err(CallError::Uncertain(message.to_owned()));
+    }
+    let segments = created.accessible_topology.into_iter();
+    let segments = segments.map(|topology| topology.segments);
+    Ok(VolumeInfo {
+        capacity_bytes: created.capacity_bytes,
+        volume_context: created.volume_context,
+        volume_id: created.volume_id,
+        accessible_topology: segments.map(|segments| Topology { segments }).collect(),
+    })
+}
+
+impl Call {
+    fn node_id(&self) -> Option<&str> {
+        match self {
+            Call::Attach(id) | Call::Detach(id) => Some(id),
+            Call::Create | Call::Delete | Call::Probe => None,
+        }
+    }
+
+    /// Stores the result of a successful call.
+    pub(super) fn complete(&self, tx: &mut Tx, id: &str, done: Done) -> Result<(), StoreError> {
+        let Some(old) = Stored::read(&*tx, id)? else {
+            return Ok(());
+        };
+        let mut new = old.clone();
+        new.record.error.clear();
+        match (self, done) {
+            (Call::Delete, _) => return state::delete(tx, id),
+            (_, Done::Created(info)) => new.volume.volume_info = Some(info),
+            (Call::Attach(node_id), Done::Attached(context)) => {
+                // The volume may have been released meanwhile. The state then stays.
+                if let Some(status) = state::status_mut(&mut new.volume, node_id) {
+                    status.publish_context = context;
+                    state::enter(status, State::Published);
+                }
+            }
+            (Call::Detach(node_id), _) => {
+                let statuses = &mut new.volume.publish_status;
+                statuses.retain(|status| status.node_id != *node_id);
+                new.record.csi_node_ids.remove(node_id);
+                new.record.released_node_ids.retain(|id| id != node_id);
+            }
+            _ => {}
+        }
+        new.write(tx, &old)
+    }
+
+    /// Stores the error of a call, and returns its text. It has no `intent` if the driver could
+    /// not be reached.
+    pub(super) fn fail(
+        &self,
+        tx: &mut Tx,
+        id: &str,
+        error: &CallError,
+        intent: Option<&Intent>,
+    ) -> Result<Option<String>, StoreError> {
+        let Some(old) = Stored::read(&*tx, id)? else {
+            return Ok(None);
+        };
+        let cause = intent.map_or_else(|| error.to_string(), |intent| intent.mask(error));
+        let mut message = format!("cannot {}: {cause}", self.describe(tx, &old.volume)?);
+        truncate_error(&mut message);
+        if *self == Call::Create && old.volume.pending_delete {
+            message += "; its removal needs the ID of a disk that may exist, unless you run \
+                        `docker volume rm --force`";
+        }
+        let mut new = old.clone();
+        if let Some(intent) = intent
+            && !matches!(error, CallError::Uncertain(_))
+        {
+            new.record.may_exist = intent.before.record.may_exist;
+        }
+        new.record.error.clear();
+        let text = match self.node_id() {
+            Some(node_id) => state::status_mut(&mut new.volume, node_id).map(|it| &mut it.message),
+            None => Some(&mut new.record.error),
+        };
+        if let Some(text) = text.filter(|_| needed(&old).contains(self)) {
+            text.clone_from(&message);
+        }
+        new.write(tx, &old)?;
+        Ok(Some(message))
+    }
+
+    fn describe(&self, tx: &Tx, volume: &Volume) -> Result<String, StoreError> {
+        let name = &volume.spec().annotations().name;
+        let node_name = |id: &str| {
+            let node: Option<Arc<Node>> = tx.get(id)?;
+            Ok::<_, StoreError>(node.map_or_else(|| id.to_owned(), |it| node_display_name(&it)))
+        };
+        Ok(match self {
+            Call::Create => format!("create volume {name}"),
+            Call::Attach(id) => format!("attach volume {name} to node {}", node_name(id)?),
+            Call::Detach(id) => format!("detach volume {name} from node {}", node_name(id)?),
+            Call::Delete => format!("delete volume {name}"),
+            Call::Probe => format!("reach the driver of volume {name}"),
+        })
+    }
+}

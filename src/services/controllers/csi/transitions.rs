@@ -1,0 +1,181 @@
+//! The changes of a volume that follow from its tasks and nodes, and need no call to the plugin.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use crate::api::admin::ClusterVolumeState;
+use crate::api::task::is_down_drained_or_removed;
+use crate::api::types::volume_publish_status::State;
+use crate::api::types::volume_spec::VolumeAvailability;
+use crate::api::types::{Node, Task, Volume};
+use crate::services::model::csi::claims::{self, Claim};
+use crate::services::model::csi::{owners, state, stored};
+use crate::services::model::records;
+use crate::storage::{Source, StoreError, Tx};
+
+/// A volume and its record.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct Stored {
+    pub volume: Volume,
+    pub record: ClusterVolumeState,
+}
+
+impl Stored {
+    pub(super) fn read(source: &impl Source, id: &str) -> Result<Option<Stored>, StoreError> {
+        let Some(volume) = source.get::<Volume>(id)? else {
+            return Ok(None);
+        };
+        Ok(Some(Stored {
+            volume: Arc::unwrap_or_clone(volume),
+            record: stored::get(source, id)?,
+        }))
+    }
+
+    /// Writes the parts that differ from `old`. A needless write of the volume would make a client's
+    /// update fail with a stale version.
+    pub(super) fn write(self, tx: &mut Tx, old: &Stored) -> Result<(), StoreError> {
+        if self.record != old.record {
+            records::put(tx, &self.volume.id, &self.record)?;
+        }
+        if self.volume != old.volume {
+            tx.update(self.volume)?;
+        }
+        Ok(())
+    }
+}
+
+/// The next change of a volume.
+pub(super) enum Transition {
+    None,
+    Update(Box<Stored>),
+    /// The volume is to be removed and has no disk.
+    Delete,
+}
+
+/// The stored inputs of a volume's transitions.
+pub(super) struct Facts {
+    pub stored: Stored,
+    /// The IDs of the nodes on which a task holds the volume.
+    held_on: BTreeSet<String>,
+    /// Those nodes and the ones with a publish status, unless they are removed.
+    nodes: BTreeMap<String, Arc<Node>>,
+    /// The claim of a holder that can own the volume. SwarmKit records no owners.
+    owning_claim: Option<Claim>,
+}
+
+impl Facts {
+    pub(super) fn read(source: &impl Source, id: &str) -> Result<Option<Facts>, StoreError> {
+        let Some(stored) = Stored::read(source, id)? else {
+            return Ok(None);
+        };
+        let holders = state::holders(source, &stored.volume)?;
+        let held_on = BTreeSet::from_iter(holders.iter().map(|task| task.node_id.clone()));
+        let published_on = stored.volume.publish_status.iter().map(|it| &it.node_id);
+        let mut nodes = BTreeMap::new();
+        for node_id in BTreeSet::from_iter(published_on.chain(&held_on)) {
+            if let Some(node) = source.get::<Node>(node_id)? {
+                nodes.insert(node_id.clone(), node);
+            }
+        }
+        Ok(Some(Facts {
+            stored,
+            held_on,
+            nodes,
+            owning_claim: holders.iter().find_map(|task| owning_claim(task, id)),
+        }))
+    }
+
+    /// Returns the IDs of the nodes that have the volume without using it, and could use it again.
+    pub(super) fn idle_nodes(&self) -> impl Iterator<Item = &String> {
+        let volume = &self.stored.volume;
+        let is_active = volume.spec().availability() == VolumeAvailability::Active;
+        let statuses = volume.publish_status.iter();
+        let published = statuses.filter(|status| status.state() == State::Published);
+        published.map(|status| &status.node_id).filter(move |id| {
+            let node = self.nodes.get(*id).map(Arc::as_ref);
+            is_active && !self.held_on.contains(*id) && !is_down_drained_or_removed(node)
+        })
+    }
+
+    /// Decides the next change. The nodes in `lingering` keep the volume even if they are idle.
+    pub(super) fn transition(&self, lingering: &BTreeSet<String>) -> Transition {
+        let Stored { volume, record } = &self.stored;
+        if volume.pending_delete && !state::is_created(volume) && !record.may_exist {
+            return Transition::Delete;
+        }
+        let mut next = self.stored.clone();
+        // A removed node can be restored.
+        for status in &volume.publish_status {
+            if !self.nodes.contains_key(&status.node_id) {
+                state::note_stale_mount(&mut next.record, status);
+            }
+        }
+        // The tasks of a removed node are gone, although their containers may run.
+        let released = &mut next.record.released_node_ids;
+        released.retain(|id| self.nodes.contains_key(id));
+        self.retire_statuses(&mut next.volume, lingering);
+        self.add_missing_statuses(&mut next.volume);
+        self.record_node_ids(&mut next);
+        if let Some(claim) = &self.owning_claim {
+            owners::take_ownership(&mut next.record, claim);
+        }
+        if next == self.stored {
+            Transition::None
+        } else {
+            Transition::Update(Box::new(next))
+        }
+    }
+
+    /// Starts to take the volume from the nodes that are removed or no longer need it.
+    fn retire_statuses(&self, volume: &mut Volume, lingering: &BTreeSet<String>) {
+        // The dispatcher must know whether the driver attaches before it has a node unmount.
+        let is_driver_known = self.stored.record.calls > 0;
+        for status in &mut volume.publish_status {
+            let id = &status.node_id;
+            let is_needed = self.held_on.contains(id) || lingering.contains(id);
+            let next = match status.state() {
+                _ if !self.nodes.contains_key(id) => State::PendingUnpublish,
+                // An attach that has failed may still have taken effect.
+                State::PendingPublish if !is_needed => State::PendingUnpublish,
+                State::Published if !is_needed && is_driver_known => State::PendingNodeUnpublish,
+                current => current,
+            };
+            state::enter(status, next);
+        }
+    }
+
+    /// Publishes the volume for tasks that were assigned while their node was giving it up.
+    fn add_missing_statuses(&self, volume: &mut Volume) {
+        for id in &self.held_on {
+            if self.nodes.contains_key(id)
+                && state::status(volume, id).is_none()
+                && state::can_publish(volume, id).is_ok()
+            {
+                volume.publish_status.push(state::pending_status(id));
+            }
+        }
+    }
+
+    /// Records the plugin's node ID for each status that lacks it, as those of SwarmKit do. A
+    /// recorded ID never changes, since the volume may be attached under it.
+    fn record_node_ids(&self, Stored { volume, record }: &mut Stored) {
+        let mut recorded = std::mem::take(&mut record.csi_node_ids);
+        for status in &volume.publish_status {
+            let id = &status.node_id;
+            let reported = || {
+                let info = state::node_info(self.nodes.get(id)?, &volume.spec().driver().name)?;
+                Some(info.node_id.clone())
+            };
+            if let Some(csi_id) = recorded.remove(id).or_else(reported) {
+                record.csi_node_ids.insert(id.clone(), csi_id);
+            }
+        }
+    }
+}
+
+/// Returns the claim by which a task writes to a volume as a member of its group.
+fn owning_claim(task: &Task, volume_id: &str) -> Option<Claim> {
+    let attachment = task.volumes.iter().find(|it| it.id == volume_id)?;
+    let mut claims = claims::of_task(task).into_iter();
+    claims.find(|it| it.target == attachment.target && it.is_writer && it.replica.is_some())
+}

@@ -1,0 +1,12 @@
+//! The leader's control loops.
+//!
+//! No controller imports another. They communicate through the store, and the rules that they
+//! share are in [`super::model`].
+
+pub mod allocator;
+pub(crate) mod csi;
+pub(crate) mod keys;
+pub mod orchestrator;
+pub(crate) mod retention;
+pub(crate) mod role_manager;
+pub mod scheduler;

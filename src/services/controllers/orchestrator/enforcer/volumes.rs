@@ -1,0 +1,140 @@
+//! The volume enforcer, which passes the state of a cluster volume on to its tasks.
+//!
+//! It evicts the tasks of a drained volume, and those that still wait for one that has been removed
+//! by force. As with constraints, their orchestrator then stops them, and they hold the volume until
+//! their agent reports. A task that waits for an attach gets the error of the last attempt.
+
+use std::collections::BTreeSet;
+
+use tokio::time::Instant;
+
+use super::eviction::is_evictable;
+use crate::api::task::{self, ASSIGNED};
+use crate::api::types::volume_spec::VolumeAvailability;
+use crate::api::types::{Task, Volume};
+use crate::services::leader::reconcile::{Now, Reconciler, read, update_in_batches};
+use crate::services::model::csi::claims::{attach_error, has_failed_attach};
+use crate::services::model::tasks::lifecycle;
+use crate::services::model::tasks::stop::StopReason;
+use crate::storage::{Action, By, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx};
+
+/// The enforcer's state between passes.
+#[derive(Debug, Default)]
+pub(crate) struct VolumeEnforcer {
+    /// The IDs of the volumes whose tasks the next pass checks.
+    changed: BTreeSet<String>,
+    due: Option<Instant>,
+}
+
+impl VolumeEnforcer {
+    fn schedule(&mut self, now: Now) {
+        if !self.changed.is_empty() {
+            self.due.get_or_insert(now.instant);
+        }
+    }
+}
+
+impl Reconciler for VolumeEnforcer {
+    /// The IDs of the volumes to check.
+    type Work = BTreeSet<String>;
+    type Outcome = ();
+    const NAME: &'static str = "volume-enforcer";
+
+    fn interests(&self) -> Vec<Interest> {
+        vec![Interest::Table(Table::Volume)]
+    }
+
+    fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
+        *self = VolumeEnforcer::default();
+        view.each::<Volume>(By::All, |volume| {
+            if affects_tasks(volume) {
+                self.changed.insert(volume.id.clone());
+            }
+        })?;
+        // Their volume may be gone, or its error.
+        view.each_task_in_states(
+            |_, observed| observed == ASSIGNED,
+            |task| {
+                self.changed
+                    .extend(task.volumes.iter().map(|it| it.id.clone()))
+            },
+        )?;
+        self.schedule(now);
+        Ok(())
+    }
+
+    fn observe(&mut self, batch: &EventBatch, now: Now) {
+        for change in &batch.changes {
+            let mut versions = change.get::<Volume>().into_iter().chain(change.old());
+            if change.action == Action::Remove || versions.any(|volume| affects_tasks(volume)) {
+                self.changed.insert(change.object.id().to_owned());
+            }
+        }
+        self.schedule(now);
+    }
+
+    fn next_due(&self) -> Option<Instant> {
+        self.due
+    }
+
+    fn plan(&mut self, _now: Now) -> Option<BTreeSet<String>> {
+        self.due.take()?;
+        Some(std::mem::take(&mut self.changed))
+    }
+
+    async fn perform(store: Store, ids: BTreeSet<String>) -> Result<(), StoreError> {
+        let task_ids = read(&store, move |view| {
+            let mut task_ids = BTreeSet::new();
+            for id in ids {
+                view.each::<Task>(By::VolumeAttachment(id), |task| {
+                    if is_evictable(task) {
+                        task_ids.insert(task.id.clone());
+                    }
+                })?;
+            }
+            Ok(Vec::from_iter(task_ids))
+        })
+        .await?;
+        let action = "apply the state of a volume to a task";
+        update_in_batches(&store, task_ids, action, |tx, id| enforce(tx, id)).await?;
+        Ok(())
+    }
+}
+
+/// Evicts a task or updates its error, as its volumes require.
+fn enforce(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
+    let Some(task) = tx.get::<Task>(id)?.filter(|task| is_evictable(task)) else {
+        return Ok(());
+    };
+    let is_waiting = task::observed_state(&task) == ASSIGNED;
+    for attachment in &task.volumes {
+        let reason = match tx.get::<Volume>(&attachment.id)? {
+            Some(volume) if is_drained(&volume) => {
+                StopReason::VolumeDrained(volume.spec().annotations().name.clone())
+            }
+            None if is_waiting => StopReason::VolumeRemoved(attachment.source.clone()),
+            _ => continue,
+        };
+        let evict = |task: &mut Task| {
+            reason.record(task);
+            true
+        };
+        return lifecycle::edit(tx, id, evict).map(drop);
+    }
+    let error = attach_error(&*tx, &task.volumes, &task.node_id)?;
+    if is_waiting && task.status().err != error {
+        lifecycle::edit(tx, id, |task| {
+            task.status.get_or_insert_default().err = error;
+            true
+        })?;
+    }
+    Ok(())
+}
+
+fn affects_tasks(volume: &Volume) -> bool {
+    is_drained(volume) || volume.publish_status.iter().any(has_failed_attach)
+}
+
+fn is_drained(volume: &Volume) -> bool {
+    volume.spec().availability() == VolumeAvailability::Drain
+}

@@ -1,0 +1,372 @@
+//! Global services and global jobs, which run one task on every eligible node.
+//!
+//! A node is eligible if it is active and not down, satisfies the constraints and can run the
+//! spec. A node change reconciles all services on that node; a service change reconciles that
+//! service on all nodes. Restart policies apply as for replicated services, but a replacement stays
+//! on the same node.
+//!
+//! A service's *slot* on a node is the set of its tasks there. A task is *runnable* until it is
+//! told to stop.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use prost::Message as _;
+use tracing::info;
+
+use super::jobs::{is_expired, slot_state, stop_unwanted_tasks};
+use super::mode::{Pass, Pending, ServiceMode, read_node_and_tasks};
+use super::reconciler::Orchestrator;
+use crate::api::task::{self, REMOVE, SHUTDOWN};
+use crate::api::types::{Node, Service, Task};
+use crate::services::leader::reconcile::{read, update_in_batches, update_item};
+use crate::services::model::rollout::{is_in_progress, is_outdated};
+use crate::services::model::tasks::eligibility::{Eligibility, NodeRequirements, is_eligible};
+use crate::services::model::tasks::lifecycle::{self, TaskFactory};
+use crate::services::model::tasks::restart::{RestartContext, keeps_slot, restart};
+use crate::services::model::tasks::start::DelayedStart;
+use crate::services::model::tasks::stop::{StopReason, is_removed_on_request};
+use crate::services::model::tasks::{slots, start};
+use crate::storage::{Action, Batch, By, ReadTx, Store, StoreError, Tx};
+
+/// Limits on the tasks created in one transaction (a *chunk*), which keep its raft entry below the
+/// maximum of 1.5 MiB. A task's size is estimated by the size of its service.
+const CHUNK_TASKS_MAX: usize = 200;
+const CHUNK_BYTES_MAX: usize = 256 * 1024;
+
+/// The leader's control loop for global services and jobs.
+pub(crate) type GlobalOrchestrator = Orchestrator<GlobalMode>;
+
+/// The mode of services with one task per node.
+#[derive(Debug, Default)]
+pub(crate) struct GlobalMode {
+    /// The IDs of the services whose outdated tasks stay until some node can run the spec.
+    stranded: BTreeSet<String>,
+}
+
+impl ServiceMode for GlobalMode {
+    const NAME: &'static str = "global-orchestrator";
+    const NODE_BOUND: bool = true;
+
+    fn owns(service: &Service) -> bool {
+        task::is_global(service)
+    }
+
+    /// Queues the node of a task that is removed while it occupies its slot there.
+    fn queue_for_task(pending: &mut Pending, task: &Task, action: Action) {
+        let is_deleted_early = action == Action::Remove && task::is_runnable(task);
+        if task.slot == 0 && (is_deleted_early || is_removed_on_request(task)) {
+            pending.nodes.insert(task.node_id.clone());
+        }
+    }
+
+    fn forget(&mut self, service_id: &str) {
+        self.stranded.remove(service_id);
+    }
+
+    /// Restarts the task on its own node, or only stops it if that node is not eligible.
+    fn repair_task(
+        tx: &mut Tx,
+        task: &Task,
+        service: &Service,
+        context: &mut RestartContext<'_>,
+    ) -> Result<Option<DelayedStart>, StoreError> {
+        let node = tx.get::<Node>(&task.node_id)?;
+        if node.is_some_and(|node| is_eligible(service, &node)) {
+            return restart(tx, task, service, context);
+        }
+        let reason = lifecycle::stop_reason(tx, task)?;
+        lifecycle::raise_desired(tx, &task.id, SHUTDOWN, &reason).map(|_| None)
+    }
+
+    /// Creates missing tasks on the nodes and queues the tasks of down, drained or removed nodes
+    /// for repair. Deletes the tasks of global services on removed nodes.
+    async fn reconcile_nodes(
+        store: &Store,
+        pass: &mut Pass<GlobalMode>,
+        nodes: BTreeSet<String>,
+    ) -> Result<(), StoreError> {
+        let services = read(store, global_services).await?;
+        if services.is_empty() {
+            return Ok(());
+        }
+        pass.pending.services.append(&mut pass.mode.stranded);
+        for node_id in nodes {
+            let (node, tasks) = read_node_and_tasks(store, node_id.clone()).await?;
+            if task::is_down_drained_or_removed(node.as_deref()) {
+                let runnable = tasks.iter().filter(|task| task::is_runnable(task));
+                let ids = runnable.map(|task| task.id.clone());
+                pass.pending.tasks.extend(ids);
+            }
+            let Some(node) = node else {
+                delete_tasks_of_removed_node(store, tasks, &services).await?;
+                continue;
+            };
+            let mut by_service = lifecycle::group_by(tasks, |task| task.service_id.clone());
+            let mut vacant_slots = Vec::new();
+            for (service, requirements) in services.values() {
+                let tasks = by_service.remove(&service.id).unwrap_or_default();
+                if !requirements.can_create_on(&node) {
+                    let is_unsupported =
+                        matches!(requirements.eligibility(&node), Eligibility::Unsupported(_));
+                    if is_unsupported && runnable_ids(&tasks).next().is_some() {
+                        pass.pending.services.insert(service.id.clone());
+                    }
+                    continue;
+                }
+                let in_slot = occupants(service, tasks, pass);
+                let needs_update = |task: &Arc<Task>| is_outdated(service, task, Some(&*node));
+                if in_slot.is_empty() {
+                    vacant_slots.push((Arc::clone(service), node_id.clone()));
+                } else if is_in_progress(service)
+                    || in_slot.len() > 1
+                    || in_slot.iter().any(needs_update)
+                {
+                    // Have the updater examine the service: its update may have skipped this node
+                    // while the node was paused.
+                    pass.pending.services.insert(service.id.clone());
+                }
+            }
+            let scope = By::NodeId(node_id);
+            fill_slots(store, &pass.factory, scope, vacant_slots).await?;
+        }
+        Ok(())
+    }
+
+    async fn reconcile(
+        store: &Store,
+        _batch: &mut Batch,
+        pass: &mut Pass<GlobalMode>,
+        service_id: &str,
+    ) -> Result<(), StoreError> {
+        if let Some(service) = store.view(|view| view.get::<Service>(service_id))? {
+            stop_unwanted_tasks(store, &service).await?;
+        }
+        let id = service_id.to_owned();
+        let loaded = read(store, move |view| {
+            let service = view.get::<Service>(&id)?;
+            let Some(service) = service.filter(|service| needs_tasks(service)) else {
+                return Ok(None);
+            };
+            let tasks = view.find::<Task>(By::ServiceId(id))?;
+            let mut nodes = view.find::<Node>(By::All)?;
+            nodes.sort_by(|a, b| a.id.cmp(&b.id));
+            Ok(Some((service, tasks, nodes)))
+        });
+        let Some((service, tasks, nodes)) = loaded.await? else {
+            return Ok(());
+        };
+        let plan = plan(&service, tasks, nodes, pass);
+        // Let the updater look for outdated tasks. Jobs are run again instead of being updated.
+        if !task::is_job(&service) {
+            pass.update_results
+                .survey(store, &service, plan.occupied_slots)
+                .await?;
+        }
+        let scope = By::ServiceId(service.id.clone());
+        let vacant_nodes = plan.vacant_nodes.into_iter();
+        let vacant_slots = vacant_nodes.map(|node_id| (Arc::clone(&service), node_id));
+        fill_slots(store, &pass.factory, scope, vacant_slots.collect()).await?;
+        update_in_batches(store, plan.tasks_to_stop, "stop a task", |tx, id| {
+            let Some(task) = tx.get::<Task>(id)? else {
+                return Ok(());
+            };
+            let reason = lifecycle::stop_reason(tx, &task)?;
+            lifecycle::raise_desired(tx, id, SHUTDOWN, &reason).map(|_| ())
+        })
+        .await?;
+        update_in_batches(store, plan.tasks_to_remove, "remove a task", |tx, id| {
+            lifecycle::raise_desired(tx, id, REMOVE, &StopReason::NextIteration)
+        })
+        .await?;
+        Ok(())
+    }
+}
+
+/// Returns true for a global service, or a global job that is not waiting for its schedule.
+fn needs_tasks(service: &Service) -> bool {
+    GlobalMode::owns(service) && !task::is_idle(service)
+}
+
+/// The changes that one service needs.
+#[derive(Default)]
+struct Plan {
+    /// IDs of the eligible nodes whose slot needs a new task.
+    vacant_nodes: Vec<String>,
+    /// The tasks that occupy the slots on eligible nodes, one list per node.
+    occupied_slots: Vec<Vec<Arc<Task>>>,
+    /// IDs of the tasks to stop, because their node is ineligible or removed.
+    tasks_to_stop: Vec<String>,
+    /// IDs of the tasks to remove, because they belong to an earlier run (iteration) of the job.
+    tasks_to_remove: Vec<String>,
+}
+
+fn plan(
+    service: &Service,
+    tasks: Vec<Arc<Task>>,
+    nodes: Vec<Arc<Node>>,
+    pass: &mut Pass<GlobalMode>,
+) -> Plan {
+    let mut plan = Plan::default();
+    let is_stale = |task: &Arc<Task>| task::is_stale_iteration(task, service);
+    let (mut stale, current): (Vec<_>, _) = tasks.into_iter().partition(is_stale);
+    stale.retain(|task| is_expired(task, service, pass.factory.cluster.as_deref()));
+    plan.tasks_to_remove
+        .extend(stale.iter().map(|task| task.id.clone()));
+    let mut by_node = lifecycle::group_by(current, |task| task.node_id.clone());
+    let requirements = NodeRequirements::of(service);
+    // A release that no node can run, as with an image for another platform, stops no task.
+    let can_run_anywhere = nodes.iter().any(|node| requirements.can_create_on(node));
+    for node in nodes {
+        let mut tasks = by_node.remove(&node.id).unwrap_or_default();
+        match requirements.eligibility(&node) {
+            Eligibility::Ineligible => plan.tasks_to_stop.extend(runnable_ids(&tasks)),
+            Eligibility::Paused => {}
+            Eligibility::Unsupported(_) => {
+                if !can_run_anywhere && runnable_ids(&tasks).next().is_some() {
+                    pass.mode.stranded.insert(service.id.clone());
+                }
+                tasks.retain(|task| {
+                    !task::is_placed(task) || (can_run_anywhere && is_outdated(service, task, None))
+                });
+                plan.tasks_to_stop.extend(runnable_ids(&tasks));
+            }
+            Eligibility::Eligible => {
+                let occupants = occupants(service, tasks, pass);
+                if !occupants.is_empty() {
+                    plan.occupied_slots.push(occupants);
+                } else if requirements.can_create_on(&node) {
+                    plan.vacant_nodes.push(node.id.clone());
+                }
+            }
+        }
+    }
+    // The remaining tasks are on removed nodes.
+    plan.tasks_to_stop
+        .extend(by_node.values().flat_map(|tasks| runnable_ids(tasks)));
+    plan
+}
+
+/// Returns the IDs of runnable tasks, except completed job tasks.
+fn runnable_ids(tasks: &[Arc<Task>]) -> impl Iterator<Item = String> {
+    let runnable = tasks
+        .iter()
+        .filter(|task| task::is_runnable(task) && !task::is_completed_job_task(task));
+    runnable.map(|task| task.id.clone())
+}
+
+/// Returns the tasks that occupy the service's slot on a node. A terminated task that must not be
+/// restarted still occupies it.
+fn occupants(
+    service: &Service,
+    tasks: Vec<Arc<Task>>,
+    pass: &mut Pass<GlobalMode>,
+) -> Vec<Arc<Task>> {
+    if task::is_job(service) {
+        return match slot_state(&tasks, service, &mut pass.history) {
+            Some(_) => tasks,
+            None => Vec::new(),
+        };
+    }
+    slots::occupants(&tasks, |last| keeps_slot(last, service, &mut pass.history))
+}
+
+/// Global services and their node requirements, by service ID.
+type GlobalServices = BTreeMap<String, (Arc<Service>, NodeRequirements)>;
+
+fn global_services(view: &ReadTx) -> Result<GlobalServices, StoreError> {
+    let mut services = GlobalServices::new();
+    view.each::<Service>(By::All, |service| {
+        if needs_tasks(service) {
+            let requirements = NodeRequirements::of(service);
+            services.insert(service.id.clone(), (Arc::clone(service), requirements));
+        }
+    })?;
+    Ok(services)
+}
+
+/// Deletes the tasks of global services on a removed node. Job tasks are kept as the job's result.
+async fn delete_tasks_of_removed_node(
+    store: &Store,
+    mut tasks: Vec<Arc<Task>>,
+    services: &GlobalServices,
+) -> Result<(), StoreError> {
+    tasks.retain(|task| {
+        let service = services.get(&task.service_id);
+        service.is_some_and(|(service, _)| !task::is_job(service))
+    });
+    let ids = tasks.iter().map(|task| task.id.clone()).collect();
+    let action = "delete a task of a removed node";
+    update_in_batches(store, ids, action, |tx, id: &String| {
+        match tx.get::<Task>(id)? {
+            Some(task) if tx.get::<Node>(&task.node_id)?.is_none() => tx.delete::<Task>(id),
+            _ => Ok(()),
+        }
+    })
+    .await?;
+    Ok(())
+}
+
+/// Creates a task for each (service, node ID) in `vacant_slots` if the node is still eligible and
+/// has no runnable task of the service. The query `scope` must find all tasks of these slots.
+async fn fill_slots(
+    store: &Store,
+    factory: &TaskFactory,
+    scope: By,
+    vacant_slots: Vec<(Arc<Service>, String)>,
+) -> Result<(), StoreError> {
+    if vacant_slots.is_empty() {
+        return Ok(());
+    }
+    let count = vacant_slots.len();
+    info!(count, ?scope, "creating tasks on nodes that have none");
+    let mut batch = store.batch();
+    let mut vacant_slots = vacant_slots.into_iter().peekable();
+    while vacant_slots.peek().is_some() {
+        let mut chunk = Vec::new();
+        let mut bytes = 0;
+        while let Some((service, node_id)) = vacant_slots.next_if(|(service, _)| {
+            let fits = bytes + service.encoded_len() <= CHUNK_BYTES_MAX;
+            chunk.is_empty() || (fits && chunk.len() < CHUNK_TASKS_MAX)
+        }) {
+            bytes += service.encoded_len();
+            chunk.push((service.id.clone(), node_id));
+        }
+        update_item(&mut batch, "create tasks on nodes", &chunk[0].0, |tx| {
+            create_chunk(tx, factory, scope.clone(), &chunk)
+        })
+        .await?;
+    }
+    batch.commit().await
+}
+
+/// Performs one transaction of [`fill_slots`]. Each slot is a (service ID, node ID).
+fn create_chunk(
+    tx: &mut Tx,
+    factory: &TaskFactory,
+    scope: By,
+    vacant_slots: &[(String, String)],
+) -> Result<(), StoreError> {
+    let tasks = tx.find::<Task>(scope)?;
+    let mut slots = lifecycle::group_by(tasks, |task| {
+        (task.service_id.clone(), task.node_id.clone())
+    });
+    for (service_id, node_id) in vacant_slots {
+        let service = tx.get::<Service>(service_id)?;
+        let node = tx.get::<Node>(node_id)?;
+        let (Some(service), Some(node)) = (service, node) else {
+            continue;
+        };
+        let slot = slots
+            .remove(&(service_id.clone(), node_id.clone()))
+            .unwrap_or_default();
+        if task::is_global(&service) && NodeRequirements::of(&service).can_create_on(&node) {
+            let task = factory.new_task(&service, 0, node_id);
+            start::create(tx, &service, task, &slot, factory.now)?;
+        }
+    }
+    Ok(())
+}

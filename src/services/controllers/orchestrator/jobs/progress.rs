@@ -1,0 +1,131 @@
+//! Slot accounting for one iteration (run) of a replicated job.
+//!
+//! A job has one numbered *slot* per required completion. The replacement of a failed task takes
+//! the same slot.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use crate::api::task::{self, COMPLETE, FAILED};
+use crate::api::types::{ReplicatedJob, Service, Task};
+use crate::services::model::tasks::history::RestartHistory;
+use crate::services::model::tasks::lifecycle::SlotKey;
+
+/// The state of an occupied slot. If several variants apply to the slot's tasks, the one listed
+/// last takes precedence.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum SlotState {
+    /// A task that may still complete.
+    Active,
+    /// A task that has failed and must not be restarted.
+    Failed,
+    Complete,
+}
+
+/// The error for a job with more occupied slots than its `total_completions`.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{occupied} slots are occupied, but the job needs only {total} completions")]
+pub(crate) struct TooManySlots {
+    occupied: u64,
+    total: u64,
+}
+
+/// The slots of one iteration.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct JobProgress {
+    iteration: u64,
+    occupied: BTreeMap<u64, SlotState>,
+    /// Number of slots in the state [`SlotState::Active`].
+    active_count: u64,
+    /// Every slot with a lower number is occupied.
+    occupied_below: u64,
+    /// Slots with only failed or stopped tasks. The restart policy decides whether they are free.
+    undecided: BTreeSet<u64>,
+}
+
+impl JobProgress {
+    pub(crate) fn new(iteration: u64) -> JobProgress {
+        JobProgress {
+            iteration,
+            ..JobProgress::default()
+        }
+    }
+
+    pub(crate) fn iteration(&self) -> u64 {
+        self.iteration
+    }
+
+    /// Records a task of this iteration, given its slot and its desired and observed states.
+    pub(crate) fn record_task(&mut self, slot: u64, desired: i32, observed: i32) {
+        let state = if observed == COMPLETE {
+            SlotState::Complete
+        } else if desired <= COMPLETE {
+            SlotState::Active
+        } else {
+            if !self.occupied.contains_key(&slot) {
+                self.undecided.insert(slot);
+            }
+            return;
+        };
+        self.undecided.remove(&slot);
+        if self.occupied.get(&slot) < Some(&state) {
+            self.set(slot, Some(state));
+        }
+    }
+
+    /// Takes the slots whose state depends on the restart policy; see [`slot_state`].
+    pub(crate) fn take_undecided(&mut self) -> BTreeSet<u64> {
+        std::mem::take(&mut self.undecided)
+    }
+
+    /// Sets the state of a slot. `None` frees it.
+    pub(crate) fn set(&mut self, slot: u64, state: Option<SlotState>) {
+        let before = match state {
+            Some(state) => self.occupied.insert(slot, state),
+            None => {
+                self.occupied_below = self.occupied_below.min(slot);
+                self.occupied.remove(&slot)
+            }
+        };
+        self.active_count -= u64::from(before == Some(SlotState::Active));
+        self.active_count += u64::from(state == Some(SlotState::Active));
+    }
+
+    /// Returns the number of tasks to create now.
+    pub(crate) fn tasks_to_create(&self, job: &ReplicatedJob) -> Result<u64, TooManySlots> {
+        let (occupied, total) = (self.occupied.len() as u64, job.total_completions);
+        let remaining = total
+            .checked_sub(occupied)
+            .ok_or(TooManySlots { occupied, total })?;
+        Ok(remaining.min(job.max_concurrent.saturating_sub(self.active_count)))
+    }
+
+    pub(crate) fn lowest_free_slots(&mut self, count: u64) -> Vec<u64> {
+        while self.occupied.contains_key(&self.occupied_below) {
+            self.occupied_below += 1;
+        }
+        let free = (self.occupied_below..).filter(|slot| !self.occupied.contains_key(slot));
+        free.take(count as usize).collect()
+    }
+}
+
+/// Returns the state of the slot that holds `tasks`, or `None` if it is free. A task that the
+/// manager stopped frees its slot.
+pub(crate) fn slot_state(
+    tasks: &[Arc<Task>],
+    service: &Service,
+    history: &mut RestartHistory,
+) -> Option<SlotState> {
+    let is_current = |task: &&Arc<Task>| !task::is_stale_iteration(task, service);
+    let current = || tasks.iter().filter(is_current);
+    if current().any(|task| task::observed_state(task) == COMPLETE) {
+        return Some(SlotState::Complete);
+    }
+    if current().any(|task| task::is_runnable(task)) {
+        return Some(SlotState::Active);
+    }
+    let last = current().max_by_key(|task| (task::creation_key(task), &task.id))?;
+    let failed = task::observed_state(last) >= FAILED;
+    let exhausted = failed && !history.should_restart(last, &SlotKey::of(last, service));
+    exhausted.then_some(SlotState::Failed)
+}

@@ -1,0 +1,352 @@
+//! Scheduled jobs: the control loop that starts and ends their runs.
+//!
+//! A *run* is an iteration of the job, and the orchestrators create its tasks as for any other.
+//! Between runs the job is *idle* ([`task::is_idle`]) and gets no tasks, not even on a new node. A
+//! run starts in the transaction that records the time which it *serves*, so no leader serves that
+//! time again.
+//!
+//! A time that passes during an outage or an earlier run is served as soon as possible, by one run
+//! for all such times. It is *missed* if it becomes [`LATE_SECS_MAX`] old first, or if the next time
+//! comes while the earlier run still continues. All times are in Unix seconds.
+//!
+//! A run that exceeds its deadline ends at once, and the orchestrators then stop its tasks. A job
+//! with a deadline but no schedule is treated like one whose schedule is `never`.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use prost_types::Timestamp;
+use tokio::time::Instant;
+use tracing::info;
+
+use crate::api::admin::ScheduleState;
+use crate::api::failures;
+use crate::api::labels::{self, RUN_DEADLINE_LABEL};
+use crate::api::naming::short_task_name;
+use crate::api::task::{self, ASSIGNED, COMPLETE, FAILED, RUNNING};
+use crate::api::types::service_spec::Mode;
+use crate::api::types::update_status::UpdateState;
+use crate::api::types::{Node, Resource, Service, Task, UpdateStatus, Version};
+use crate::services::leader::reconcile::{Now, Reconciler, update_in_batches};
+use crate::services::model::cron::{NEVER, Schedule};
+use crate::services::model::records::{self, Record};
+use crate::services::model::tasks::eligibility::{Eligibility, NodeRequirements};
+use crate::services::model::tasks::lifecycle::SlotKey;
+use crate::storage::{By, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx};
+
+const LATE_SECS_MAX: i64 = 3600;
+
+/// If the last served time is further ahead of the clock, the clock was wrong then. The schedule
+/// continues from the present instead of waiting for that time.
+const AHEAD_SECS_MAX: i64 = 24 * 3600;
+
+/// The ID of a job's record is this prefix followed by the job's ID.
+const RECORD_ID_PREFIX: &str = "schedule-";
+
+/// The wake-up time of a job that is examined on the next tick.
+const NEXT_TICK: i64 = i64::MIN;
+
+impl Record for ScheduleState {
+    const KIND: &'static str = "swarmmanager.schedule";
+    const TYPE_URL: &'static str = "type.googleapis.com/swarmmanager.v1.ScheduleState";
+    const DESCRIPTION: &'static str = "served and missed times of scheduled jobs";
+}
+
+/// The control loop for scheduled jobs. While there are any, it compares their wake-up times with
+/// the wall clock on each full second, a *tick*, so that it follows changes of the clock.
+#[derive(Default)]
+pub(crate) struct JobTimer {
+    /// The time at which to examine each job, by service ID.
+    wake_times: HashMap<String, i64>,
+    next_tick: Option<Instant>,
+    /// The wall clock at the last tick.
+    last_tick: i64,
+}
+
+impl Reconciler for JobTimer {
+    /// The IDs of the jobs to examine, and the time.
+    type Work = (Vec<String>, Timestamp);
+    /// The new wake-up times, by service ID.
+    type Outcome = Vec<(String, i64)>;
+    const NAME: &'static str = "job-timer";
+
+    fn interests(&self) -> Vec<Interest> {
+        vec![Interest::Table(Table::Service)]
+    }
+
+    fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
+        self.next_tick = Some(now.instant);
+        view.each::<Service>(By::All, |service| self.wake_if_timed(service))?;
+        view.each::<Resource>(By::Kind(ScheduleState::KIND.to_owned()), |record| {
+            let id = record.id.trim_start_matches(RECORD_ID_PREFIX);
+            self.wake_times.insert(id.to_owned(), NEXT_TICK);
+        })
+    }
+
+    fn observe(&mut self, batch: &EventBatch, _now: Now) {
+        for change in &batch.changes {
+            for service in change.get::<Service>().into_iter().chain(change.old()) {
+                self.wake_if_timed(service);
+            }
+        }
+    }
+
+    fn next_due(&self) -> Option<Instant> {
+        self.next_tick.filter(|_| !self.wake_times.is_empty())
+    }
+
+    fn plan(&mut self, now: Now) -> Option<Self::Work> {
+        let fraction = Duration::from_nanos(now.wall.nanos.unsigned_abs().into());
+        self.next_tick = Some(now.instant + Duration::from_secs(1).saturating_sub(fraction));
+        let was_set_back = now.wall.seconds < self.last_tick;
+        self.last_tick = now.wall.seconds;
+        let due = self
+            .wake_times
+            .extract_if(|_, time| was_set_back || *time <= now.wall.seconds);
+        let ids: Vec<String> = due.map(|(id, _)| id).collect();
+        (!ids.is_empty()).then_some((ids, now.wall))
+    }
+
+    async fn perform(store: Store, (ids, now): Self::Work) -> Result<Self::Outcome, StoreError> {
+        let action = "examine a schedule";
+        let results = update_in_batches(&store, ids, action, move |tx, id| examine(tx, id, now));
+        let mut wake_times = Vec::new();
+        for (id, result) in results.await? {
+            wake_times.extend(result.unwrap_or(Some(NEXT_TICK)).map(|time| (id, time)));
+        }
+        Ok(wake_times)
+    }
+
+    fn settle(&mut self, wake_times: Self::Outcome, _now: Now) {
+        for (id, time) in wake_times {
+            // A job that changed during the pass keeps its earlier wake-up time.
+            self.wake_times.entry(id).or_insert(time);
+        }
+    }
+}
+
+impl JobTimer {
+    fn wake_if_timed(&mut self, service: &Service) {
+        if is_timed(service) {
+            self.wake_times.insert(service.id.clone(), NEXT_TICK);
+        }
+    }
+}
+
+/// Returns true for a job with a schedule or a deadline.
+pub(crate) fn is_timed(service: &Service) -> bool {
+    task::schedule(service).is_some() || deadline(service).is_some()
+}
+
+fn deadline(service: &Service) -> Option<Duration> {
+    let deadline = labels::deadline(service.spec().annotations(), RUN_DEADLINE_LABEL);
+    deadline.filter(|_| task::is_job(service))
+}
+
+/// Ends and starts the runs of a job. Returns when to examine it again, or `None` if only after it
+/// has changed. Deletes the record of a service that is removed or no longer timed.
+fn examine(tx: &mut Tx, id: &str, now: Timestamp) -> Result<Option<i64>, StoreError> {
+    let record_id = format!("{RECORD_ID_PREFIX}{id}");
+    let stored = tx.get::<Service>(id)?.unwrap_or_default();
+    if !is_timed(&stored) {
+        return records::delete::<ScheduleState>(tx, &record_id).map(|()| None);
+    }
+    let text = task::schedule(&stored).unwrap_or(NEVER);
+    let record = tx.get::<Resource>(&record_id)?.unwrap_or_default();
+    let old_state: ScheduleState = records::read(&record).unwrap_or_default();
+    let (mut service, mut state) = (Service::clone(&stored), old_state.clone());
+    if state.served > now.seconds.saturating_add(AHEAD_SECS_MAX) {
+        (state.served, state.missed) = (now.seconds, 0);
+    }
+    if state.schedule != text {
+        state.schedule = text.to_owned();
+        state.served = state.served.max(now.seconds);
+    }
+    let is_busy = match run_status(tx, &service)? {
+        RunStatus::Idle => false,
+        RunStatus::Ended { failure } => {
+            end_run(&mut service, &mut state, failure, now);
+            false
+        }
+        RunStatus::Running | RunStatus::Unplaced => {
+            if let Some(deadline) = exceeded_deadline(&service, &state, now.seconds) {
+                let deadline = humantime::format_duration(deadline);
+                let failure = format!("stopped at its deadline of {deadline}");
+                end_run(&mut service, &mut state, failure, now);
+            }
+            true
+        }
+    };
+    // A schedule is invalid only if it was stored by an Engine, or this host lacks its zone.
+    let next_time = match Schedule::parse(text) {
+        Ok(schedule) => serve(&schedule, &mut service, &mut state, is_busy, now.seconds),
+        Err(error) => {
+            state.failure = error.to_string();
+            None
+        }
+    };
+    let is_resting = !is_busy && task::is_idle(&service);
+    if state != old_state {
+        records::put(tx, &record_id, &state)?;
+    }
+    if service != *stored {
+        tx.update(service)?;
+    }
+    Ok(if is_resting {
+        next_time
+    } else {
+        Some(NEXT_TICK)
+    })
+}
+
+/// Returns the job's deadline if a run is in progress and has exceeded it.
+fn exceeded_deadline(job: &Service, state: &ScheduleState, now: i64) -> Option<Duration> {
+    let requested = job.job_status().last_execution.unwrap_or_default().seconds;
+    let elapsed = now.saturating_sub(requested.max(state.started));
+    let elapsed = Duration::from_secs(u64::try_from(elapsed).ok()?);
+    deadline(job).filter(|deadline| !task::is_idle(job) && elapsed > *deadline)
+}
+
+/// Makes the job idle. `failure` is empty if the run has succeeded.
+fn end_run(job: &mut Service, state: &mut ScheduleState, failure: String, now: Timestamp) {
+    if state.missed <= job.job_status().last_execution.unwrap_or_default().seconds {
+        state.missed = 0;
+    }
+    set_idle(job, now);
+    if !failure.is_empty() {
+        let status = job.update_status.get_or_insert_default();
+        status.set_state(UpdateState::Paused);
+        status.message = format!("the last run failed; {failure}");
+    }
+    state.failure = failure;
+}
+
+/// Serves or misses the times up to `now`. Returns the first time that remains. `is_busy` means
+/// that an earlier run may still have tasks.
+fn serve(
+    schedule: &Schedule,
+    service: &mut Service,
+    state: &mut ScheduleState,
+    is_busy: bool,
+    now: i64,
+) -> Option<i64> {
+    let first = schedule.next_after(state.served)?;
+    match schedule.last_in(state.served.max(now - LATE_SECS_MAX), now) {
+        Some(time) if !is_busy => {
+            info!(service = service.id, time, "starting a scheduled run");
+            (state.served, state.started) = (time, now);
+            let (seconds, nanos) = (time, 0);
+            start_run(service, Timestamp { seconds, nanos });
+        }
+        // The latest time keeps waiting for the current run.
+        Some(time) if time > first => (state.served, state.missed) = (time - 1, first),
+        None if first <= now => (state.served, state.missed) = (now, first),
+        _ => return Some(first),
+    }
+    schedule.next_after(state.served)
+}
+
+/// The status of a job's current run.
+pub(crate) enum RunStatus {
+    /// The job is idle, and none of its tasks may be running.
+    Idle,
+    /// A task may be running, or the orchestrator will create one.
+    Running,
+    /// No task is running, and some wait for a node.
+    Unplaced,
+    /// `failure` says why the run has failed, and is empty if every slot has completed.
+    Ended { failure: String },
+}
+
+/// Determines the status of a job's current run from its tasks.
+pub(crate) fn run_status(tx: &Tx, job: &Service) -> Result<RunStatus, StoreError> {
+    // The counts spare reading the tasks of a long run on every tick.
+    let is_active = |desired: i32, state: i32| desired <= COMPLETE && state != COMPLETE;
+    let is_on_node = |state: i32| (ASSIGNED..=RUNNING).contains(&state);
+    let counts = tx.applied_task_counts(&job.id);
+    if counts.sum(|desired, state| is_active(desired, state) && state >= ASSIGNED) > 0 {
+        return Ok(RunStatus::Running);
+    }
+    if counts.sum(is_active) > 0 {
+        return Ok(RunStatus::Unplaced);
+    }
+    if task::is_idle(job) && counts.sum(|_, state| is_on_node(state)) == 0 {
+        return Ok(RunStatus::Idle);
+    }
+    // The task that decides each slot: the one that completed, or else the last.
+    let mut slots = HashMap::new();
+    let mut tasks = tx.find::<Task>(By::ServiceId(job.id.clone()))?;
+    tasks.sort_by_key(|task| (task::is_completed_job_task(task), task::creation_key(task)));
+    for task in &tasks {
+        if is_active(task.desired_state, task::observed_state(task))
+            || task::may_be_running(task, tx.get::<Node>(&task.node_id)?.as_deref())
+        {
+            return Ok(RunStatus::Running);
+        }
+        if !task::is_stale_iteration(task, job) {
+            let key = SlotKey::of(task, job);
+            slots.insert((key.slot, key.node_id), task);
+        }
+    }
+    if task::is_idle(job) {
+        return Ok(RunStatus::Idle);
+    }
+    // The orchestrator fills a slot again if its task was stopped without completing or failing.
+    let has_result = |slot: u64, node_id: &str| {
+        let last = slots.get(&(slot, node_id.to_owned()));
+        last.is_some_and(|task| matches!(task::observed_state(task), COMPLETE | FAILED..))
+    };
+    let has_ended = if let Some(Mode::ReplicatedJob(mode)) = task::mode(job) {
+        mode.max_concurrent == 0 || (0..mode.total_completions).all(|slot| has_result(slot, ""))
+    } else {
+        // This also waits for the nodes that have yet to register with a new leader.
+        let requirements = NodeRequirements::of(job);
+        tx.find::<Node>(By::All)?.iter().all(|node| {
+            requirements.eligibility(node) != Eligibility::Eligible || has_result(0, &node.id)
+        })
+    };
+    if !has_ended {
+        return Ok(RunStatus::Running);
+    }
+    let has_no_node = slots.is_empty() && task::is_global(job);
+    slots.retain(|_, task| !task::is_completed_job_task(task));
+    let failure = match slots.into_values().min_by_key(|task| &task.id) {
+        Some(task) if !task::has_failed(task) => format!("{} was stopped", short_task_name(task)),
+        Some(task) => format!("{}: {}", short_task_name(task), failures::cause(task)),
+        None if has_no_node => "no node is eligible".to_owned(),
+        None => String::new(),
+    };
+    Ok(RunStatus::Ended { failure })
+}
+
+/// Starts a new iteration for `time` if the service is a job.
+pub(crate) fn start_run(service: &mut Service, time: Timestamp) {
+    if let Some(job) = &mut service.job_status {
+        let iteration = job.job_iteration.unwrap_or_default().index + 1;
+        job.job_iteration = Some(Version { index: iteration });
+        job.last_execution = Some(time);
+        service.update_status = None;
+    }
+}
+
+/// Makes a job wait for its next run; see [`task::is_idle`].
+pub(crate) fn set_idle(job: &mut Service, now: Timestamp) {
+    let schedule = Schedule::parse(task::schedule(job).unwrap_or(NEVER));
+    let message = if schedule.is_ok_and(|schedule| schedule.is_never()) {
+        "no run is scheduled"
+    } else {
+        "waiting for the next scheduled run"
+    };
+    job.update_status = Some(UpdateStatus {
+        state: UpdateState::Completed as i32,
+        started_at: job.job_status().last_execution.or(Some(now)),
+        completed_at: Some(now),
+        message: message.to_owned(),
+    });
+}
+
+/// Returns the record of a scheduled job, or `None` if it has none yet.
+pub(crate) fn read_state(view: &ReadTx, id: &str) -> Result<Option<ScheduleState>, StoreError> {
+    let record = view.get::<Resource>(&format!("{RECORD_ID_PREFIX}{id}"))?;
+    Ok(record.as_deref().and_then(records::read))
+}

@@ -1,0 +1,133 @@
+//! The interface between the generic orchestrator and a service mode (replicated, global or job).
+//!
+//! The orchestrator queues work in [`Pending`] and performs it in rounds called *passes*. To
+//! *repair* a task that has terminated or must leave its node is to stop and usually replace it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
+use std::sync::Arc;
+
+use super::updater::{PlannedStep, UpdateResults};
+use crate::api::task;
+use crate::api::types::{Node, Service, Task};
+use crate::services::leader::reconcile::read;
+use crate::services::model::tasks::history::RestartHistory;
+use crate::services::model::tasks::lifecycle::TaskFactory;
+use crate::services::model::tasks::restart::{RestartContext, restart};
+use crate::services::model::tasks::start::{DelayedStart, DueStart};
+use crate::storage::{Action, Batch, By, Store, StoreError, Tx};
+
+/// The mode-specific part of an orchestrator. The value holds state that is cached between passes
+/// and reset on reload.
+pub(crate) trait ServiceMode: Debug + Default + Send + Sync + 'static {
+    /// Short name for log messages.
+    const NAME: &'static str;
+    /// Whether this mode removes *ownerless* tasks, whose service no longer exists. Exactly one
+    /// mode does so, on behalf of all modes.
+    const REMOVES_OWNERLESS_TASKS: bool = false;
+    /// Whether tasks are bound to nodes, so that a change to a healthy node may require new tasks.
+    const NODE_BOUND: bool = false;
+    /// Whether this mode's tasks can be moved to another node on request; see [`super::rebalance`].
+    const SUPPORTS_REBALANCE: bool = false;
+
+    /// Returns true if the service has this mode.
+    fn owns(service: &Service) -> bool;
+
+    /// Queues mode-specific work for a task event.
+    fn queue_for_task(_pending: &mut Pending, _task: &Task, _action: Action) {}
+
+    /// Drops the cached state of a service that has been removed.
+    fn forget(&mut self, _service_id: &str) {}
+
+    /// Repairs a task, by default with a restart. Returns the replacement's delayed start, if any.
+    fn repair_task(
+        tx: &mut Tx,
+        task: &Task,
+        service: &Service,
+        context: &mut RestartContext<'_>,
+    ) -> Result<Option<DelayedStart>, StoreError> {
+        restart(tx, task, service, context)
+    }
+
+    /// Handles changed nodes. By default, queues those of their tasks that may need repair.
+    fn reconcile_nodes(
+        store: &Store,
+        pass: &mut Pass<Self>,
+        nodes: BTreeSet<String>,
+    ) -> impl Future<Output = Result<(), StoreError>> + Send {
+        async move {
+            for node_id in nodes {
+                let (node, tasks) = read_node_and_tasks(store, node_id).await?;
+                for task in tasks {
+                    if task::needs_repair(&task, task::has_lost_node(&task, node.as_deref())) {
+                        pass.pending.tasks.insert(task.id.clone());
+                    }
+                }
+            }
+            Ok(())
+        }
+    }
+
+    /// Reconciles one service. Queues it in `pass.pending` again if work remains.
+    ///
+    /// Writes to `batch` are committed at the end of the pass, so that services share raft entries.
+    fn reconcile(
+        store: &Store,
+        batch: &mut Batch,
+        pass: &mut Pass<Self>,
+        service_id: &str,
+    ) -> impl Future<Output = Result<(), StoreError>> + Send;
+}
+
+/// Queued work, as sets of object IDs. Its size is bounded by the number of stored objects.
+#[derive(Debug, Default, PartialEq)]
+pub(crate) struct Pending {
+    /// Services to reconcile.
+    pub services: BTreeSet<String>,
+    pub removed_services: BTreeSet<String>,
+    /// Tasks whose service was missing when the state was loaded.
+    pub ownerless_tasks: BTreeSet<String>,
+    /// Tasks that may need repair.
+    pub tasks: BTreeSet<String>,
+    /// Nodes that have changed.
+    pub nodes: BTreeSet<String>,
+    /// Job slots (replica numbers) whose state must be recomputed, by service ID.
+    pub slots: BTreeMap<String, BTreeSet<u64>>,
+}
+
+impl Pending {
+    pub(super) fn is_empty(&self) -> bool {
+        *self == Pending::default()
+    }
+}
+
+/// The input, working state and result of one pass.
+pub(crate) struct Pass<M> {
+    /// The work to do. The services and job slots that remain in it afterwards need another pass.
+    pub pending: Pending,
+    /// The position in the round-robin over `pending.services`: the service to begin with, or empty
+    /// for the one with the lowest ID. The pass sets it to the first service that it did not reach.
+    pub first_service_id: String,
+    /// Input: tasks whose start was delayed and should be tried now.
+    pub due_starts: Vec<DueStart>,
+    /// Result: tasks whose start must be tried later.
+    pub delayed_starts: Vec<DelayedStart>,
+    pub history: RestartHistory,
+    pub mode: M,
+    /// Input: the steps of rolling updates that are due.
+    pub update_steps: Vec<PlannedStep>,
+    /// Result: the outcomes of `update_steps`, and the outdated slots that the pass found.
+    pub update_results: UpdateResults,
+    pub factory: TaskFactory,
+}
+
+/// Reads a node (`None` if it was removed) and all tasks on it.
+pub(crate) async fn read_node_and_tasks(
+    store: &Store,
+    id: String,
+) -> Result<(Option<Arc<Node>>, Vec<Arc<Task>>), StoreError> {
+    read(store, move |view| {
+        Ok((view.get(&id)?, view.find(By::NodeId(id))?))
+    })
+    .await
+}

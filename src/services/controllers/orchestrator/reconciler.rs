@@ -1,0 +1,367 @@
+//! The state machine shared by all service modes.
+//!
+//! An [`Orchestrator`] watches services, tasks and nodes, queues those that need work and processes
+//! them in rounds called [passes](pass). Its [`ServiceMode`] decides how many tasks a service needs
+//! and how a task is *repaired*: stopped and replaced after it has terminated or lost its node.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::mode::{Pass, Pending, ServiceMode};
+use super::resume::Search;
+use super::updater::{UpdateResults, Updates};
+use super::{pass, rebalance};
+use crate::api::task::{self, ASSIGNED, READY};
+use crate::api::types::{Cluster, Node, Service, Task, node_status};
+use crate::services::leader::reconcile::{Now, Reconciler};
+use crate::services::leader::scan::{TaskLoader, load_alone};
+use crate::services::model::cluster::{DEFAULT_CLUSTER, default_cluster};
+use crate::services::model::tasks::history::RestartHistory;
+use crate::services::model::tasks::lifecycle::{IdSource, TaskFactory};
+use crate::services::model::tasks::start::{DelayedStart, DelayedStarts};
+use crate::services::model::volumes::tasks::is_released;
+use crate::storage::{
+    Action, AnyObject, By, EventBatch, Interest, ReadTx, Store, StoreError, Table,
+};
+
+/// Maximum number of nodes whose tasks one pass reads. A pass that read for long without writing
+/// would count as stalled. It is low in unit tests, so that they cover several passes.
+const NODES_PER_PASS: usize = if cfg!(test) { 8 } else { 128 };
+
+/// The state of an orchestrator between passes.
+#[derive(Debug, Default)]
+pub(crate) struct Orchestrator<M> {
+    ids: IdSource,
+    cluster: Option<Arc<Cluster>>,
+    tasks_allowed_by_node: HashMap<String, TasksAllowed>,
+    /// IDs of the services of this mode.
+    services: HashSet<String>,
+    delayed_starts: DelayedStarts,
+    /// `history` and `mode` are moved into each pass, and are empty until it returns them.
+    history: RestartHistory,
+    mode: M,
+    updates: Updates,
+    pending: Pending,
+    /// The service with which the next pass begins, or empty for the one with the lowest ID.
+    first_service_id: String,
+    /// The time at which `pending` became non-empty.
+    pending_since: Option<Instant>,
+}
+
+/// The tasks that may stay on a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum TasksAllowed {
+    All,
+    /// Only tasks that the agent has accepted, because the node is missing heartbeats.
+    Accepted,
+    /// Only tasks that require their home, because the node is down.
+    Required,
+    None,
+}
+
+impl TasksAllowed {
+    fn of(node: &Node) -> TasksAllowed {
+        if task::is_drained(node) {
+            TasksAllowed::None
+        } else if task::is_down(node) {
+            TasksAllowed::Required
+        } else if task::is_disconnected(node) {
+            TasksAllowed::Accepted
+        } else {
+            TasksAllowed::All
+        }
+    }
+}
+
+impl<M: ServiceMode> TaskLoader for Orchestrator<M> {
+    type Partial = Search;
+
+    fn begin_load(&mut self, view: &ReadTx, _now: Now) -> Result<Search, StoreError> {
+        self.cluster = default_cluster(view)?;
+        let nodes = view.find::<Node>(By::All)?.into_iter();
+        self.tasks_allowed_by_node = nodes
+            .map(|node| (node.id.clone(), TasksAllowed::of(&node)))
+            .collect();
+        Search::new::<M>(view)
+    }
+
+    fn load_task(&mut self, search: &mut Search, task: &Arc<Task>, now: Now) {
+        search.add(task, now, |task| {
+            self.may_need_repair(task)
+                || (M::SUPPORTS_REBALANCE && rebalance::can_finish_move(task))
+        });
+    }
+
+    fn finish_load(&mut self, search: Search, view: &ReadTx, now: Now) -> Result<(), StoreError> {
+        let unfinished = search.finish(view)?;
+        self.history = unfinished.history;
+        self.mode = M::default();
+        self.services = unfinished.services;
+        for start in unfinished.delayed_starts {
+            if !self.delayed_starts.has_due_time(&start.task_id) {
+                self.delayed_starts.schedule(start, now.instant);
+            }
+        }
+        self.updates.reload(view, now)?;
+        self.pending = unfinished.pending;
+        let updating = self.updates.service_ids().cloned();
+        self.pending.services.extend(updating);
+        self.pending_since = None;
+        self.update_pending_since(now);
+        Ok(())
+    }
+}
+
+impl<M: ServiceMode> Reconciler for Orchestrator<M> {
+    type Work = Pass<M>;
+    type Outcome = Pass<M>;
+    const NAME: &'static str = M::NAME;
+
+    fn interests(&self) -> Vec<Interest> {
+        [Table::Service, Table::Task, Table::Node, Table::Cluster]
+            .map(Interest::Table)
+            .to_vec()
+    }
+
+    fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
+        if M::REMOVES_OWNERLESS_TASKS {
+            return load_alone(self, view, now);
+        }
+        let mut search = self.begin_load(view, now)?;
+        for id in search.service_ids() {
+            view.each::<Task>(By::ServiceId(id), |task| {
+                self.load_task(&mut search, task, now)
+            })?;
+        }
+        self.finish_load(search, view, now)
+    }
+
+    fn observe(&mut self, batch: &EventBatch, now: Now) {
+        for change in &batch.changes {
+            match &change.object {
+                AnyObject::Service(service) => {
+                    self.delayed_starts
+                        .retry_blocked_on(&service.id, now.instant);
+                    self.observe_service(service, change.action);
+                    if let Some(old) = change.old::<Service>()
+                        && M::owns(service)
+                        && !old.spec().task().container().mounts.is_empty()
+                        && old.spec != service.spec
+                    {
+                        self.recheck_kept_tasks();
+                    }
+                }
+                AnyObject::Task(task) => {
+                    if self.services.contains(&task.service_id) {
+                        self.updates.observe_task(task, change.action, now);
+                        self.observe_task(task, change.action, now);
+                    } else if change.action == Action::Remove || !task::is_runnable(task) {
+                        // A task of a removed service may be the predecessor of one of this mode.
+                        self.delayed_starts.retry_blocked_on(&task.id, now.instant);
+                        self.delayed_starts.cancel(&task.id);
+                    }
+                }
+                AnyObject::Node(node) => {
+                    self.delayed_starts.retry_blocked_on(&node.id, now.instant);
+                    let old = change.old::<Node>().map(|old| &**old);
+                    self.observe_node(node, old, change.action);
+                }
+                AnyObject::Cluster(cluster) if is_default(cluster) => {
+                    self.cluster = (change.action != Action::Remove).then(|| Arc::clone(cluster));
+                    self.recheck_kept_tasks();
+                }
+                _ => {}
+            }
+        }
+        self.update_pending_since(now);
+    }
+
+    fn next_due(&self) -> Option<Instant> {
+        let due_times = self.delayed_starts.next_due().into_iter();
+        let due_times = due_times.chain(self.updates.next_due());
+        due_times.chain(self.pending_since).min()
+    }
+
+    fn plan(&mut self, now: Now) -> Option<Pass<M>> {
+        let due_starts = self.delayed_starts.take_due(now.instant);
+        let mut pending = std::mem::take(&mut self.pending);
+        self.pending_since = None;
+        if let Some(first_deferred) = pending.nodes.iter().nth(NODES_PER_PASS).cloned() {
+            self.pending.nodes = pending.nodes.split_off(&first_deferred);
+            self.update_pending_since(now);
+        }
+        // A task that fails during its start delay is replaced only when that delay ends. Otherwise
+        // a task that is rejected immediately would be replaced in a tight loop.
+        pending
+            .tasks
+            .retain(|id| !self.delayed_starts.defer_repair(id));
+        for service_id in &pending.removed_services {
+            self.updates.cancel(service_id);
+        }
+        let next_update = self.updates.next_due();
+        let updates_due = next_update.is_some_and(|due| due <= now.instant);
+        if due_starts.is_empty() && pending.is_empty() && !updates_due {
+            return None;
+        }
+        Some(Pass {
+            pending,
+            first_service_id: std::mem::take(&mut self.first_service_id),
+            due_starts,
+            delayed_starts: Vec::new(),
+            history: std::mem::take(&mut self.history),
+            mode: std::mem::take(&mut self.mode),
+            update_steps: self.updates.plan(now),
+            update_results: UpdateResults::default(),
+            factory: TaskFactory {
+                cluster: self.cluster.clone(),
+                ids: self.ids,
+                now: now.wall,
+            },
+        })
+    }
+
+    async fn perform(store: Store, work: Pass<M>) -> Result<Pass<M>, StoreError> {
+        pass::run(store, work).await
+    }
+
+    fn settle(&mut self, mut pass: Pass<M>, now: Now) {
+        self.history = pass.history;
+        self.mode = pass.mode;
+        self.delayed_starts.settle(pass.delayed_starts, now.instant);
+        self.updates.settle(pass.update_results, now);
+        // Requeue the services that the pass did not finish, with their job slots.
+        for service_id in pass.pending.services {
+            if let Some((id, slots)) = pass.pending.slots.remove_entry(&service_id) {
+                self.pending.slots.entry(id).or_default().extend(slots);
+            }
+            self.pending.services.insert(service_id);
+        }
+        self.first_service_id = pass.first_service_id;
+        self.update_pending_since(now);
+    }
+}
+
+impl<M: ServiceMode> Orchestrator<M> {
+    /// Creates an orchestrator that takes task IDs from `ids`.
+    #[cfg(test)]
+    pub(crate) fn new(ids: IdSource) -> Orchestrator<M> {
+        Orchestrator {
+            ids,
+            ..Orchestrator::default()
+        }
+    }
+
+    fn observe_service(&mut self, service: &Service, action: Action) {
+        let owns = M::owns(service);
+        match action {
+            Action::Create | Action::Update if owns => {
+                self.services.insert(service.id.clone());
+                self.pending.services.insert(service.id.clone());
+            }
+            Action::Remove if owns || M::REMOVES_OWNERLESS_TASKS => {
+                self.services.remove(&service.id);
+                self.pending.services.remove(&service.id);
+                self.pending.removed_services.insert(service.id.clone());
+            }
+            _ => {}
+        }
+    }
+
+    fn observe_task(&mut self, task: &Task, action: Action, now: Now) {
+        M::queue_for_task(&mut self.pending, task, action);
+        self.delayed_starts.retry_blocked_on(&task.id, now.instant);
+        if action == Action::Remove {
+            self.delayed_starts.cancel(&task.id);
+            self.pending.tasks.remove(&task.id);
+            return;
+        }
+        // A new task with desired state READY waits to be started. If a restart created it, the
+        // restart schedules the start with a delay. Any other such task is tried immediately.
+        if action == Action::Create
+            && task.desired_state == READY
+            && !self.delayed_starts.has_due_time(&task.id)
+        {
+            self.delayed_starts
+                .schedule(DelayedStart::after(&task.id, Duration::ZERO), now.instant);
+        }
+        if self.may_need_repair(task) {
+            self.pending.tasks.insert(task.id.clone());
+        }
+        if M::SUPPORTS_REBALANCE && rebalance::can_finish_move(task) {
+            self.pending.tasks.insert(task.id.clone());
+            if let Some(delay) = rebalance::settling_delay(task) {
+                self.delayed_starts.schedule(delay, now.instant);
+            }
+            // `task` is the new task of a move. If the old one was restarted meanwhile, the slot has
+            // a surplus task.
+            self.pending.services.insert(task.service_id.clone());
+        }
+    }
+
+    fn observe_node(&mut self, node: &Node, old: Option<&Node>, action: Action) {
+        let removed = action == Action::Remove;
+        let allowed = TasksAllowed::of(node);
+        if removed {
+            self.tasks_allowed_by_node.remove(&node.id);
+        } else {
+            self.tasks_allowed_by_node.insert(node.id.clone(), allowed);
+        }
+
+        // A new leader marks every node as unknown, which is no reason to read their tasks.
+        let is_unknown = node.status().state() == node_status::State::Unknown;
+        let eligibility_changed = old.is_none_or(|old| {
+            if is_unknown && !task::is_down(old) {
+                return task::attributes_changed(old, node);
+            }
+            task::eligibility_changed(old, node)
+        });
+        let loses_tasks = match allowed {
+            TasksAllowed::None | TasksAllowed::Required => true,
+            TasksAllowed::Accepted => !M::NODE_BOUND && eligibility_changed,
+            TasksAllowed::All => false,
+        };
+        let is_affected = removed || loses_tasks || (M::NODE_BOUND && eligibility_changed);
+        if is_affected && !self.services.is_empty() {
+            self.pending.nodes.insert(node.id.clone());
+        }
+    }
+
+    /// Queues the down nodes, after a change that may have ended the volume affinity of their tasks.
+    fn recheck_kept_tasks(&mut self) {
+        if M::NODE_BOUND || self.services.is_empty() {
+            return;
+        }
+        for (node_id, allowed) in &self.tasks_allowed_by_node {
+            if *allowed == TasksAllowed::Required {
+                self.pending.nodes.insert(node_id.clone());
+            }
+        }
+    }
+
+    /// Returns true if a pass should check the task. Uses the cached node states, and does not know
+    /// whether the task requires its home.
+    fn may_need_repair(&self, task: &Task) -> bool {
+        let allowed = self.tasks_allowed_by_node.get(&task.node_id).copied();
+        let must_leave_node = match allowed.unwrap_or(TasksAllowed::None) {
+            _ if task.node_id.is_empty() => false,
+            _ if task::was_evicted(task) || is_released(task) => true,
+            TasksAllowed::None | TasksAllowed::Required => true,
+            TasksAllowed::Accepted => !M::NODE_BOUND && task::observed_state(task) == ASSIGNED,
+            TasksAllowed::All => false,
+        };
+        task::needs_repair(task, must_leave_node)
+    }
+
+    fn update_pending_since(&mut self, now: Now) {
+        if self.pending_since.is_none() && !self.pending.is_empty() {
+            self.pending_since = Some(now.instant);
+        }
+    }
+}
+
+fn is_default(cluster: &Cluster) -> bool {
+    cluster.spec().annotations().name == DEFAULT_CLUSTER
+}

@@ -1,0 +1,141 @@
+//! The scan for unfinished work at the start of a leadership term.
+//!
+//! The previous leader may have failed between any two transactions, leaving replacements that were
+//! never started, terminated tasks that were never replaced, or tasks of deleted services.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::mode::{Pending, ServiceMode};
+use super::rebalance;
+use super::steady::SteadyCheck;
+use super::updater::slot::{Vacancy, vacancy_reason};
+use crate::api::task::{self, COMPLETE, READY};
+use crate::api::types::{Service, Task};
+use crate::services::leader::reconcile::Now;
+use crate::services::model::tasks::history::{RestartHistory, RestartRecord};
+use crate::services::model::tasks::lifecycle::SlotKey;
+use crate::services::model::tasks::start::DelayedStart;
+use crate::storage::{By, ReadTx, StoreError};
+
+/// The unfinished work for one service mode.
+#[derive(Debug, Default)]
+pub(crate) struct UnfinishedWork {
+    /// The IDs of all services of the mode.
+    pub services: HashSet<String>,
+    /// The services and tasks to reconcile.
+    pub pending: Pending,
+    /// The starts of replacement tasks that still have the desired state READY.
+    pub delayed_starts: Vec<DelayedStart>,
+    pub history: RestartHistory,
+}
+
+/// A search for the unfinished work of one service mode. It needs the tasks of the mode's services,
+/// and those of deleted services if the mode removes them.
+pub(crate) struct Search {
+    unfinished: UnfinishedWork,
+    /// Every service by ID, with `None` for those of other modes.
+    services: HashMap<String, Option<OwnService>>,
+    /// The slot, ID and remaining start delay of each task with desired state READY.
+    unstarted: Vec<(SlotKey, String, Duration)>,
+    restart_records: HashMap<SlotKey, Vec<RestartRecord>>,
+}
+
+struct OwnService {
+    service: Arc<Service>,
+    /// `None` unless the service is replicated and has a task.
+    steady_check: Option<SteadyCheck>,
+}
+
+impl Search {
+    pub(super) fn new<M: ServiceMode>(view: &ReadTx) -> Result<Search, StoreError> {
+        let mut unfinished = UnfinishedWork::default();
+        let mut services = HashMap::new();
+        view.each::<Service>(By::All, |service| {
+            let own = M::owns(service).then(|| OwnService {
+                service: Arc::clone(service),
+                steady_check: None,
+            });
+            if own.is_some() {
+                unfinished.services.insert(service.id.clone());
+            }
+            services.insert(service.id.clone(), own);
+        })?;
+        Ok(Search {
+            unfinished,
+            services,
+            unstarted: Vec::new(),
+            restart_records: HashMap::new(),
+        })
+    }
+
+    /// Returns the IDs of the services of the mode.
+    pub(super) fn service_ids(&self) -> Vec<String> {
+        self.unfinished.services.iter().cloned().collect()
+    }
+
+    /// Examines a task. `needs_repair` selects the tasks to queue in `pending.tasks`.
+    pub(super) fn add(&mut self, task: &Task, now: Now, needs_repair: impl Fn(&Task) -> bool) {
+        let unfinished = &mut self.unfinished;
+        let Some(own) = self.services.get_mut(&task.service_id) else {
+            if !task.service_id.is_empty() {
+                unfinished.pending.ownerless_tasks.insert(task.id.clone());
+            }
+            return;
+        };
+        let Some(OwnService {
+            service,
+            steady_check,
+        }) = own
+        else {
+            return;
+        };
+        if task::is_replicated(service) {
+            steady_check.get_or_insert_default().add(service, task);
+        }
+        if let Some(record) = RestartRecord::of(task) {
+            let key = SlotKey::of(task, service);
+            self.restart_records.entry(key).or_default().push(record);
+        }
+        if needs_repair(task) {
+            unfinished.pending.tasks.insert(task.id.clone());
+        }
+        let settling = rebalance::settling_delay(task);
+        unfinished.delayed_starts.extend(settling);
+        if task.desired_state == READY && task::observed_state(task) <= COMPLETE {
+            let delay = task::start_delay(task).saturating_sub(task::time_in_state(task, now.wall));
+            self.unstarted
+                .push((SlotKey::of(task, service), task.id.clone(), delay));
+        }
+    }
+
+    pub(super) fn finish(self, view: &ReadTx) -> Result<UnfinishedWork, StoreError> {
+        let mut unfinished = self.unfinished;
+        // Queue every service, except replicated ones that have all their replicas and are steady,
+        // which means that they need no other work (see `SteadyCheck`).
+        for OwnService {
+            service,
+            steady_check,
+        } in self.services.into_values().flatten()
+        {
+            let slots = steady_check.and_then(|check| check.into_steady_slots(&service));
+            if slots.is_none_or(|slots| slots.len() as u64 != task::replicas(&service)) {
+                unfinished.pending.services.insert(service.id.clone());
+            }
+        }
+        for (key, task_id, mut delay) in self.unstarted {
+            // If the slot's previous task was told to stop, as in an update, its replacement is not
+            // a restart and has no restart delay.
+            if vacancy_reason(view, &key)? == Vacancy::Stopped {
+                delay = Duration::ZERO;
+            }
+            let start = DelayedStart::after(&task_id, delay);
+            unfinished.delayed_starts.push(start);
+        }
+        for (key, restart_records) in self.restart_records {
+            unfinished.history.rebuild(&key, restart_records);
+        }
+        Ok(unfinished)
+    }
+}

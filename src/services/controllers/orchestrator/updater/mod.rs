@@ -1,0 +1,377 @@
+//! Rolling updates and rollbacks.
+//!
+//! A *slot* is one replica of a service, or one node of a global service. A task or its slot is
+//! *outdated* if the task does not match the service's spec. An update proceeds as follows:
+//!
+//! - After reconciling a service, the orchestrator has it *surveyed*, that is, scanned for outdated
+//!   slots ([`UpdateResults::survey`]).
+//! - Outdated slots start a [`Run`], the state machine of one update. It replaces them a few at a
+//!   time, monitors the new tasks and records the outcome in the service's `update_status`.
+//! - A run acts through *steps* of one transaction each. In each orchestrator pass,
+//!   [`Updates::plan`] takes the steps that are due, `execute` performs them and
+//!   [`Updates::settle`] passes their results to the runs.
+//!
+//! Invariants:
+//!
+//! - No more slots are in progress than the policy allows, including those a previous leader began.
+//! - A slot has at most one old task that is still running and one new task that is starting.
+//! - A new task replaces the old one, and frees its slot's share of the parallelism, only once it
+//!   has *settled*: stayed running for [`task::SETTLING_TIME`] on a node that is ready.
+//! - A slot that has outlasted the monitor period no longer fails the update, under any leader.
+//! - An update completes only after its tasks have run for the monitor period, apart from the
+//!   failures that the policy tolerates.
+//! - Each step rereads its slot, so an update can be interrupted anywhere.
+//! - A task event never causes a scan of the service's tasks.
+
+mod make_room;
+pub(crate) mod metrics;
+mod monitor;
+mod run;
+pub(crate) mod slot;
+mod survey;
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use prost_types::Timestamp;
+use tokio::time::Instant;
+use tracing::warn;
+
+use crate::api::naming::node_name;
+use crate::api::task::{self, RUNNING};
+use crate::api::types::service_spec::Mode;
+use crate::api::types::update_status::UpdateState;
+use crate::api::types::{Endpoint, Node, Service, Task};
+use crate::services::leader::reconcile::{Now, read, update_in_batches};
+use crate::services::model::rollout::status::StatusChange;
+use crate::services::model::rollout::{
+    is_outdated, policy, records, task_of_previous_spec, write_status,
+};
+use crate::services::model::tasks::lifecycle::TaskFactory;
+use crate::services::model::volumes::tasks::before_new_spec;
+use crate::storage::{Action, By, ReadTx, Store, StoreError, Tx};
+use run::{Run, Step};
+use slot::Progress;
+use survey::Survey;
+
+/// Maximum number of steps per pass, so that a large update does not delay restarts.
+const STEPS_MAX: usize = 2_000;
+
+/// Returns true if the service has an update that is about to start, in progress, paused or failed
+/// in every slot, and may therefore return to its previous spec.
+pub(crate) fn may_roll_back(tx: &Tx, service: &Service) -> Result<bool, StoreError> {
+    if task::is_job(service) {
+        return Ok(false);
+    }
+    if let Some(state) = policy::state(service) {
+        return match state {
+            UpdateState::Updating | UpdateState::Paused => Ok(true),
+            UpdateState::Completed => records::has_last_failed(tx, &service.id),
+            _ => Ok(false),
+        };
+    }
+    // Spares most services the scan of their tasks.
+    if service.previous_spec.is_none()
+        || !is_outdated(service, &task_of_previous_spec(service), None)
+    {
+        return Ok(false);
+    }
+    for task in tx.find::<Task>(By::ServiceId(service.id.clone()))? {
+        if task::is_runnable(&task) && slot::is_outdated_on_its_node(tx, service, &task)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// All updates in progress.
+#[derive(Debug, Default)]
+pub(crate) struct Updates {
+    /// The runs by service ID.
+    runs: HashMap<String, Run>,
+    /// The time at which a run next has work, by service ID.
+    due_times: HashMap<String, Instant>,
+    /// The entries of `due_times`, sorted by time.
+    by_time: BTreeSet<(Instant, String)>,
+    /// The task events that arrive during a pass, or `None` between passes. They are held back
+    /// because they may concern tasks that a run only learns of from the results of that pass.
+    buffered_events: Option<Vec<(Arc<Task>, Action)>>,
+    /// Services whose update was in progress at the last reload and that have not been surveyed
+    /// since. Their runs resume that update, as after a leader change.
+    to_resume: BTreeSet<String>,
+}
+
+impl Updates {
+    /// Returns the IDs of the services that are being updated.
+    pub(crate) fn service_ids(&self) -> impl Iterator<Item = &String> {
+        self.runs.keys()
+    }
+
+    /// Rereads all tracked tasks after events or write results may have been lost. The caller must
+    /// then survey every service that is being updated or may have outdated tasks.
+    pub(crate) fn reload(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
+        self.buffered_events = None;
+        self.to_resume.clear();
+        view.each::<Service>(By::All, |service| {
+            if is_in_progress(service) {
+                self.to_resume.insert(service.id.clone());
+            }
+        })?;
+        for (service_id, run) in &mut self.runs {
+            let service = view.get::<Service>(service_id)?;
+            if service.is_none_or(|service| !run.targets_spec_of(&service)) {
+                run.supersede();
+            }
+            run.requeue_in_flight(now.instant);
+            for id in run.task_ids() {
+                match view.get::<Task>(&id)? {
+                    Some(task) => run.observe(&task, Action::Update, now.instant),
+                    None => {
+                        let deleted = Task {
+                            id,
+                            ..Task::default()
+                        };
+                        run.observe(&deleted, Action::Remove, now.instant);
+                    }
+                }
+            }
+        }
+        for service_id in Vec::from_iter(self.runs.keys().cloned()) {
+            self.reschedule(&service_id, now.instant);
+        }
+        Ok(())
+    }
+
+    /// Passes a task event to its service's run, ignoring updates of tasks that are still starting.
+    pub(crate) fn observe_task(&mut self, task: &Arc<Task>, action: Action, now: Now) {
+        let is_starting = task::observed_state(task) < RUNNING && task.desired_state <= RUNNING;
+        if action == Action::Update && is_starting {
+            return;
+        }
+        if let Some(buffered_events) = &mut self.buffered_events {
+            buffered_events.push((Arc::clone(task), action));
+        } else {
+            self.forward_to_run(task, action, now.instant);
+        }
+    }
+
+    /// Drops the update of a removed service.
+    pub(crate) fn cancel(&mut self, service_id: &str) {
+        self.runs.remove(service_id);
+        self.unschedule(service_id);
+    }
+
+    fn unschedule(&mut self, service_id: &str) {
+        if let Some(due) = self.due_times.remove(service_id) {
+            self.by_time.remove(&(due, service_id.to_owned()));
+        }
+    }
+
+    /// Returns the time at which [`Updates::plan`] next has work.
+    pub(crate) fn next_due(&self) -> Option<Instant> {
+        self.by_time.first().map(|(due, _)| *due)
+    }
+
+    /// Takes the steps that are due at `now`. Must be followed by [`Updates::settle`] or
+    /// [`Updates::reload`], even if there are none.
+    pub(crate) fn plan(&mut self, now: Now) -> Vec<PlannedStep> {
+        let by_time = self.by_time.iter();
+        let due_runs = by_time.take_while(|(due, _)| *due <= now.instant);
+        let mut planned_steps = Vec::new();
+        for (_, service_id) in Vec::from_iter(due_runs.cloned()) {
+            if planned_steps.len() >= STEPS_MAX {
+                break;
+            }
+            let Some(run) = self.runs.get_mut(&service_id) else {
+                continue;
+            };
+            let steps = run.take_steps(STEPS_MAX - planned_steps.len(), now.instant);
+            planned_steps.extend(steps.into_iter().map(|step| PlannedStep {
+                service: Arc::clone(&run.service),
+                step,
+            }));
+            self.reschedule(&service_id, now.instant);
+        }
+        self.buffered_events = Some(Vec::new());
+        planned_steps
+    }
+
+    /// Applies the results of a pass.
+    pub(crate) fn settle(&mut self, update_results: UpdateResults, now: Now) {
+        let mut changed_services = BTreeSet::new();
+        for (PlannedStep { service, step }, outcome) in update_results.outcomes {
+            let service_id = &service.id;
+            if let Some(run) = self.runs.get_mut(service_id) {
+                run.clear_in_flight();
+                match (step, outcome) {
+                    (_, Some(Outcome::Superseded)) => run.supersede(),
+                    (Step::Status(change), _) => run.status_written(&change),
+                    (Step::MakeRoom { task_id }, Some(Outcome::NextRoomCheck(Some(delay)))) => {
+                        run.schedule_room_check(task_id, now.instant + delay)
+                    }
+                    (step, Some(Outcome::Slot(progress))) => {
+                        run.step_done(step, Some(&progress), now.instant)
+                    }
+                    (step, _) => run.step_done(step, None, now.instant),
+                }
+            }
+            changed_services.insert(service_id.clone());
+        }
+        for survey in update_results.surveys {
+            changed_services.insert(survey.service.id.clone());
+            self.apply_survey(survey, now);
+        }
+        for service_id in changed_services {
+            self.reschedule(&service_id, now.instant);
+        }
+        for (task, action) in self.buffered_events.take().unwrap_or_default() {
+            self.forward_to_run(&task, action, now.instant);
+        }
+    }
+
+    /// Merges the survey into an unfinished run for the same spec, or else starts a run if needed.
+    fn apply_survey(&mut self, survey: Survey, now: Now) {
+        let service_id = survey.service.id.clone();
+        let was_in_progress = self.to_resume.remove(&service_id);
+        if let Some(run) = self.runs.get_mut(&service_id)
+            && !run.is_finished()
+            && run.targets_spec_of(&survey.service)
+        {
+            // Have the run write its status anew in two cases. If the status is missing, an
+            // `UpdateService` call with the same spec has cleared it. If it says "in progress" but
+            // this run writes no status, nothing would ever end that state.
+            let would_stay_in_progress =
+                policy::is_in_progress(&survey.service) && !run.writes_status;
+            if survey.service.update_status.is_none() || would_stay_in_progress {
+                run.requeue_begin_status();
+            }
+            run.monitor_existing(&survey.up_to_date, now);
+            run.add_slots(survey.outdated, survey.unplaced);
+            return;
+        }
+        let is_resumed = was_in_progress && policy::is_in_progress(&survey.service);
+        match Run::begin(survey, is_resumed, now) {
+            Some(run) => self.runs.insert(service_id, run),
+            None => self.runs.remove(&service_id),
+        };
+    }
+
+    fn forward_to_run(&mut self, task: &Task, action: Action, now: Instant) {
+        if let Some(run) = self.runs.get_mut(&task.service_id) {
+            run.observe(task, action, now);
+            self.reschedule(&task.service_id, now);
+        }
+    }
+
+    /// Reschedules a run, or removes it if it has finished.
+    fn reschedule(&mut self, service_id: &str, now: Instant) {
+        self.unschedule(service_id);
+        if self.runs.get(service_id).is_some_and(Run::is_finished) {
+            self.runs.remove(service_id);
+        }
+        let Some(run) = self.runs.get_mut(service_id) else {
+            return;
+        };
+        run.track_wait(now);
+        if let Some(due) = run.next_due(now) {
+            self.due_times.insert(service_id.to_owned(), due);
+            self.by_time.insert((due, service_id.to_owned()));
+        }
+    }
+}
+
+/// A step, with the service as it was when the step's run began.
+#[derive(Debug)]
+pub(crate) struct PlannedStep {
+    service: Arc<Service>,
+    step: Step,
+}
+
+/// The service ID, which identifies a failed step in the log.
+impl AsRef<str> for PlannedStep {
+    fn as_ref(&self) -> &str {
+        &self.service.id
+    }
+}
+
+/// The step results and surveys of one pass.
+#[derive(Debug, Default)]
+pub(crate) struct UpdateResults {
+    /// Each step with its outcome, which is `None` if the store rejected its write.
+    outcomes: Vec<(PlannedStep, Option<Outcome>)>,
+    surveys: Vec<Survey>,
+}
+
+#[derive(Debug)]
+enum Outcome {
+    StatusWritten,
+    Slot(Progress),
+    /// The time after which to repeat a [`Step::MakeRoom`], if at all.
+    NextRoomCheck(Option<Duration>),
+    /// The service has changed or gone since the run began.
+    Superseded,
+}
+
+/// Executes the steps. A pass calls this before it restarts tasks and scales services, so that
+/// tasks created after a rollback use the restored spec.
+pub(super) async fn execute(
+    store: &Store,
+    steps: Vec<PlannedStep>,
+    factory: &TaskFactory,
+) -> Result<UpdateResults, StoreError> {
+    let outcomes = update_in_batches(store, steps, "update a service", |tx, step| {
+        perform(tx, step, factory)
+    });
+    Ok(UpdateResults {
+        outcomes: outcomes.await?,
+        surveys: Vec::new(),
+    })
+}
+
+impl UpdateResults {
+    /// Checks a reconciled service for outdated tasks. `slots` has one entry per slot, with the
+    /// tasks that currently occupy it.
+    pub(crate) async fn survey(
+        &mut self,
+        store: &Store,
+        service: &Arc<Service>,
+        slots: Vec<Vec<Arc<Task>>>,
+    ) -> Result<(), StoreError> {
+        let service = Arc::clone(service);
+        let survey = read(store, move |view| survey::survey(view, service, slots)).await?;
+        self.surveys.push(survey);
+        Ok(())
+    }
+}
+
+fn perform(
+    tx: &mut Tx,
+    planned: &PlannedStep,
+    factory: &TaskFactory,
+) -> Result<Outcome, StoreError> {
+    let service = tx.get::<Service>(&planned.service.id)?;
+    let Some(service) = service.filter(|service| policy::same_target(service, &planned.service))
+    else {
+        return Ok(Outcome::Superseded);
+    };
+    let start_first = is_start_first(&planned.service);
+    match &planned.step {
+        Step::Slot(slot) | Step::Unplaced(slot) => {
+            slot::advance(tx, &service, slot, start_first, None, factory).map(Outcome::Slot)
+        }
+        Step::Settled { slot, task_id } => {
+            let settled = Some(task_id.as_str());
+            slot::advance(tx, &service, slot, start_first, settled, factory).map(Outcome::Slot)
+        }
+        Step::FollowRestart(slot) => {
+            slot::follow_restart(tx, &service, slot, start_first).map(Outcome::Slot)
+        }
+        Step::MakeRoom { task_id } => {
+            make_room::check(tx, &service, task_id, factory.now).map(Outcome::NextRoomCheck)
+        }
+        Step::Status(change) => {
+            write_status(tx, &service, change, factory.now).map(|()| Outcome::StatusWritten)
+        }
+    }
+}

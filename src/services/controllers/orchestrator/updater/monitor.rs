@@ -1,0 +1,153 @@
+//! The monitor period of an update.
+//!
+//! A slot (one replica of the service) succeeds when a new task has run in it for the whole period,
+//! and fails when a new task exits earlier. A failed slot can still succeed through a restarted
+//! task, until it has used up its attempts. A task that the manager stops, for example to drain its
+//! node, counts as neither; its replacement is monitored instead.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::services::model::tasks::lifecycle::SlotKey;
+
+/// The monitored tasks and slot results of one update.
+#[derive(Debug, Default)]
+pub(crate) struct Monitor {
+    /// The monitored tasks by ID. Each has its slot and its deadline: the end of its monitor
+    /// period, or `None` until it is running.
+    tasks: HashMap<String, (SlotKey, Option<Instant>)>,
+    /// The deadline and ID of each monitored task that is running.
+    by_deadline: BTreeSet<(Instant, String)>,
+    /// Slots whose success or failure is final.
+    decided_slots: HashSet<SlotKey>,
+    /// The IDs of the exited tasks of each slot that has not succeeded.
+    exits_by_slot: BTreeMap<SlotKey, Vec<String>>,
+    attempts_max: usize,
+}
+
+impl Monitor {
+    /// Creates a monitor in which a slot's failure is final after `attempts_max` exits.
+    pub(crate) fn new(attempts_max: usize) -> Monitor {
+        Monitor {
+            attempts_max,
+            ..Monitor::default()
+        }
+    }
+
+    /// Starts monitoring a task, unless its slot's result is final.
+    pub(crate) fn add(&mut self, task_id: &str, slot: SlotKey) {
+        if !self.decided_slots.contains(&slot) {
+            self.tasks.entry(task_id.to_owned()).or_insert((slot, None));
+        }
+    }
+
+    /// Records that a task is running and must keep running for `remaining`.
+    pub(crate) fn record_running(&mut self, task_id: &str, remaining: Duration, now: Instant) {
+        if let Some((_, deadline @ None)) = self.tasks.get_mut(task_id) {
+            let end = now.checked_add(remaining).unwrap_or(now);
+            *deadline = Some(end);
+            self.by_deadline.insert((end, task_id.to_owned()));
+        }
+    }
+
+    /// Suspends a monitored task's period until the next [`Monitor::record_running`].
+    pub(crate) fn suspend(&mut self, task_id: &str) {
+        if let Some(slot) = self.remove(task_id) {
+            self.add(task_id, slot);
+        }
+    }
+
+    /// Records that a task has exited. Returns true if the exit counts as a failure of its slot.
+    pub(crate) fn record_exit(&mut self, task_id: &str) -> bool {
+        let slot = self.remove(task_id);
+        let Some(slot) = slot.filter(|slot| !self.decided_slots.contains(slot)) else {
+            return false;
+        };
+        let exits = self.exits_by_slot.entry(slot.clone()).or_default();
+        if exits.iter().any(|id| id == task_id) {
+            return false;
+        }
+        exits.push(task_id.to_owned());
+        if exits.len() >= self.attempts_max {
+            self.decided_slots.insert(slot);
+        }
+        true
+    }
+
+    /// Records that a task will not be waited for any longer, which fails its slot for good.
+    pub(crate) fn give_up(&mut self, task_id: &str, slot: SlotKey) {
+        self.remove(task_id);
+        let exits = self.exits_by_slot.entry(slot.clone()).or_default();
+        exits.push(task_id.to_owned());
+        self.decided_slots.insert(slot);
+    }
+
+    pub(crate) fn has_failed(&self, slot: &SlotKey) -> bool {
+        self.exits_by_slot.contains_key(slot)
+    }
+
+    /// Returns true if the slot has failed but has attempts left.
+    pub(crate) fn is_retrying(&self, slot: &SlotKey) -> bool {
+        self.has_failed(slot) && !self.decided_slots.contains(slot)
+    }
+
+    /// Returns the ID of a task to name as the cause of a failed update: the one that exited last
+    /// in the lowest failed slot.
+    pub(crate) fn failed_task(&self) -> Option<&String> {
+        self.exits_by_slot.values().next()?.last()
+    }
+
+    /// Iterates over the IDs and slots of the tasks that are not running yet.
+    pub(crate) fn starting(&self) -> impl Iterator<Item = (&String, &SlotKey)> {
+        let tasks = self.tasks.iter();
+        tasks.filter_map(|(task_id, (slot, end))| end.is_none().then_some((task_id, slot)))
+    }
+
+    /// Returns the number of tasks that are not running yet.
+    pub(crate) fn starting_count(&self) -> usize {
+        self.tasks.len() - self.by_deadline.len()
+    }
+
+    /// Stops monitoring a task and returns its slot.
+    pub(crate) fn remove(&mut self, task_id: &str) -> Option<SlotKey> {
+        let (slot, deadline) = self.tasks.remove(task_id)?;
+        if let Some(deadline) = deadline {
+            self.by_deadline.remove(&(deadline, task_id.to_owned()));
+        }
+        Some(slot)
+    }
+
+    /// Records success for the tasks whose period has ended.
+    pub(crate) fn record_successes(&mut self, now: Instant) {
+        while let Some((end, task_id)) = self.by_deadline.first().cloned()
+            && end <= now
+        {
+            if let Some(slot) = self.remove(&task_id)
+                && self.decided_slots.insert(slot.clone())
+            {
+                self.exits_by_slot.remove(&slot);
+            }
+        }
+    }
+
+    /// Returns when the last monitor period ends, or `None` if a task is not running yet.
+    pub(crate) fn finishes_at(&self, now: Instant) -> Option<Instant> {
+        let last = self.by_deadline.last().map_or(now, |(end, _)| *end);
+        (self.starting_count() == 0).then_some(last)
+    }
+
+    pub(crate) fn task_ids(&self) -> impl Iterator<Item = &String> {
+        self.tasks.keys()
+    }
+
+    /// Returns the number of slots that have a final result or a monitored task.
+    pub(crate) fn slot_count(&self) -> usize {
+        self.decided_slots.len() + self.tasks.len()
+    }
+
+    pub(crate) fn failed_slot_count(&self) -> usize {
+        self.exits_by_slot.len()
+    }
+}

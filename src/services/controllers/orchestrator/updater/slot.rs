@@ -1,0 +1,258 @@
+//! The update step for one slot, which holds the old and new tasks of one replica.
+//!
+//! A step depends only on the stored tasks, so it can be repeated or resumed by another leader. A
+//! task is *runnable* until it is told to stop, and *outdated* if it differs from the spec.
+
+use std::sync::Arc;
+
+use crate::api::failures::has_succeeded;
+use crate::api::task::{self, ORPHANED, READY, RUNNING, SHUTDOWN};
+use crate::api::time::timestamp_nanos;
+use crate::api::types::node_status::State;
+use crate::api::types::{Node, Service, Task};
+use crate::services::model::rollout::outdated::is_outdated;
+use crate::services::model::rollout::policy::{is_in_progress, is_rolling_back};
+use crate::services::model::tasks::eligibility::is_eligible;
+use crate::services::model::tasks::history::is_own_failure;
+use crate::services::model::tasks::lifecycle::{self, SlotKey, TaskFactory};
+use crate::services::model::tasks::stop::StopReason;
+use crate::storage::{ReadTx, StoreError, Tx};
+
+/// The state of a slot after a step.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Progress {
+    Done,
+    /// The slot is waiting for this task to run.
+    Waiting {
+        task_id: String,
+        /// Whether this step created the task.
+        created: bool,
+    },
+    /// This task is running, but has not settled.
+    Settling {
+        task_id: String,
+    },
+    /// The new task terminated while the old task has not been stopped.
+    Terminated {
+        task_id: String,
+    },
+}
+
+/// Performs the next step of updating a slot. `settled_id` names the task, if any, that has been
+/// seen running for the settling time.
+pub(crate) fn advance(
+    tx: &mut Tx,
+    service: &Service,
+    key: &SlotKey,
+    start_first: bool,
+    settled_id: Option<&str>,
+    factory: &TaskFactory,
+) -> Result<Progress, StoreError> {
+    let tasks = key.tasks(|by| tx.find::<Task>(by))?;
+    let mut runnable = tasks.clone();
+    runnable.retain(|task| task::is_runnable(task));
+    let last = task::last_in_slot(&tasks);
+    if let Some(last) = last.filter(|last| has_succeeded(last))
+        && !is_outdated_on_its_node(tx, service, last)?
+    {
+        runnable.retain(|task| task.id != last.id);
+        shut_down(tx, service, &runnable, /* spare_one */ false)?;
+        return Ok(Progress::Done);
+    }
+    if runnable.is_empty() {
+        // The slot's last task has stopped and was not restarted. Only a later update replaces it.
+        return match last {
+            Some(last)
+                if is_retried(service, last) || is_outdated_on_its_node(tx, service, last)? =>
+            {
+                replace(tx, service, key, &[], start_first, factory)
+            }
+            _ => Ok(Progress::Done),
+        };
+    }
+    match best_up_to_date(tx, service, &runnable)? {
+        Some(task) => keep_and_stop_others(tx, service, task, &runnable, start_first, settled_id),
+        None => replace(tx, service, key, &runnable, start_first, factory),
+    }
+}
+
+/// Returns true if `last` failed for good before the update in progress began, or was resumed. The
+/// update replaces it even if it matches the spec, and thus cannot complete with its slot empty.
+pub(super) fn is_retried(service: &Service, last: &Task) -> bool {
+    let update_start = service.update_status().started_at.as_ref();
+    is_in_progress(service)
+        && !task::is_runnable(last)
+        && is_own_failure(last)
+        && task::creation_key(last) < update_start.map(timestamp_nanos)
+}
+
+/// Like [`advance`], but never creates a task. Used after a new task has terminated, to stop the
+/// slot's old task once the restarted task has settled.
+pub(crate) fn follow_restart(
+    tx: &mut Tx,
+    service: &Service,
+    key: &SlotKey,
+    start_first: bool,
+) -> Result<Progress, StoreError> {
+    let mut runnable = key.tasks(|by| tx.find::<Task>(by))?;
+    runnable.retain(|task| task::is_runnable(task));
+    match best_up_to_date(tx, service, &runnable)? {
+        Some(task) if runnable.len() > 1 => {
+            keep_and_stop_others(tx, service, task, &runnable, start_first, None)
+        }
+        _ => Ok(Progress::Done),
+    }
+}
+
+/// Returns the task that is closest to running among those that match the spec.
+fn best_up_to_date<'a>(
+    tx: &Tx,
+    service: &Service,
+    runnable: &'a [Arc<Task>],
+) -> Result<Option<&'a Arc<Task>>, StoreError> {
+    let rank = |task: &Task| {
+        let state = task::observed_state(task);
+        (!task::is_terminal(task), task.desired_state, state)
+    };
+    let mut best: Option<&Arc<Task>> = None;
+    for task in runnable {
+        if !is_outdated_on_its_node(tx, service, task)?
+            && best.is_none_or(|best| rank(best) < rank(task))
+        {
+            best = Some(task);
+        }
+    }
+    Ok(best)
+}
+
+/// Like [`is_outdated`], but looks up the task's node.
+pub(super) fn is_outdated_on_its_node(
+    tx: &Tx,
+    service: &Service,
+    task: &Task,
+) -> Result<bool, StoreError> {
+    let node = tx.get::<Node>(&task.node_id)?;
+    Ok(is_outdated(service, task, node.as_deref()))
+}
+
+/// Keeps `new_task`, which is up to date, and stops the others. With start-first, one old task
+/// keeps running until `new_task` has settled. A terminated `new_task` is left to the restart policy.
+fn keep_and_stop_others(
+    tx: &mut Tx,
+    service: &Service,
+    new_task: &Task,
+    runnable: &[Arc<Task>],
+    start_first: bool,
+    settled_id: Option<&str>,
+) -> Result<Progress, StoreError> {
+    let task_id = new_task.id.clone();
+    if task::is_terminal(new_task) {
+        return Ok(match runnable.len() {
+            1 => Progress::Done,
+            _ => Progress::Terminated { task_id },
+        });
+    }
+    let mut others = runnable.to_vec();
+    others.retain(|task| task.id != new_task.id);
+    let is_running = task::observed_state(new_task) == RUNNING;
+    // A node without a session, as after a leader change, may be withholding the task's exit.
+    let node = tx.get::<Node>(&new_task.node_id)?;
+    let is_reporting = node.is_some_and(|node| node.status().state() == State::Ready);
+    let has_settled = is_running && is_reporting && settled_id == Some(task_id.as_str());
+    shut_down(tx, service, &others, start_first && !has_settled)?;
+    Ok(if has_settled {
+        Progress::Done
+    } else if is_running {
+        Progress::Settling { task_id }
+    } else {
+        let created = false;
+        Progress::Waiting { task_id, created }
+    })
+}
+
+/// Creates a task with desired state READY and stops the old ones. With start-first, one old task
+/// keeps running.
+fn replace(
+    tx: &mut Tx,
+    service: &Service,
+    key: &SlotKey,
+    runnable: &[Arc<Task>],
+    start_first: bool,
+    factory: &TaskFactory,
+) -> Result<Progress, StoreError> {
+    // A global service's slot is skipped if its node cannot take a new task.
+    if !key.node_id.is_empty() {
+        let node = tx.get::<Node>(&key.node_id)?;
+        if !node.is_some_and(|node| is_eligible(service, &node)) {
+            return Ok(Progress::Done);
+        }
+    }
+    let mut new = factory.new_task(service, key.slot, &key.node_id);
+    new.desired_state = READY;
+    let new = tx.create(new)?;
+    shut_down(tx, service, runnable, start_first)?;
+    Ok(Progress::Waiting {
+        task_id: new.id.clone(),
+        created: true,
+    })
+}
+
+/// Stops `tasks`. With `spare_one`, spares the oldest one that is running.
+pub(super) fn shut_down(
+    tx: &mut Tx,
+    service: &Service,
+    tasks: &[Arc<Task>],
+    spare_one: bool,
+) -> Result<(), StoreError> {
+    let spared = tasks
+        .iter()
+        .filter(|task| spare_one && task::observed_state(task) == RUNNING)
+        .min_by_key(|task| task::creation_key(task));
+    for task in tasks {
+        if spared.is_some_and(|spared| spared.id == task.id) {
+            continue;
+        }
+        let reason = if !is_outdated_on_its_node(tx, service, task)? {
+            StopReason::Surplus
+        } else if is_rolling_back(service) {
+            StopReason::Rollback
+        } else {
+            StopReason::Update
+        };
+        lifecycle::raise_desired(tx, &task.id, SHUTDOWN, &reason)?;
+    }
+    Ok(())
+}
+
+/// The reason why a slot's previous task no longer runs.
+#[derive(Debug, PartialEq)]
+pub(crate) enum Vacancy {
+    /// The previous task was told to stop by an update or a user, and may still be stopping.
+    Stopped,
+    /// The previous task exited or failed.
+    Terminated(Arc<Task>),
+    /// There was no previous task, it is orphaned, or its node is down, drained or removed.
+    Other,
+}
+
+/// Classifies a slot by its newest task that was assigned to a node and has been told to stop.
+pub(crate) fn vacancy_reason(view: &ReadTx, key: &SlotKey) -> Result<Vacancy, StoreError> {
+    let tasks = key.tasks(|by| view.find::<Task>(by))?;
+    let placed = tasks
+        .into_iter()
+        .filter(|task| !task::is_runnable(task) && task::is_placed(task));
+    let Some(last) = placed.max_by_key(|task| task::creation_key(task)) else {
+        return Ok(Vacancy::Other);
+    };
+    let state = task::observed_state(&last);
+    if state == ORPHANED
+        || task::is_down_drained_or_removed(view.get::<Node>(&last.node_id)?.as_deref())
+    {
+        return Ok(Vacancy::Other);
+    }
+    Ok(if state <= RUNNING || state == SHUTDOWN {
+        Vacancy::Stopped
+    } else {
+        Vacancy::Terminated(last)
+    })
+}

@@ -1,0 +1,187 @@
+//! The scan that finds the slots an update must replace, and their order.
+//!
+//! A *slot* is one replica of the service. It is *outdated* if its task does not match the
+//! service's spec or if it has several tasks. A task is *unplaced* until the scheduler assigns it
+//! to a node.
+
+use std::collections::hash_map::{Entry, HashMap};
+use std::sync::Arc;
+
+use super::slot::{Vacancy, is_retried, vacancy_reason};
+use crate::api::failures::Failures;
+use crate::api::task::{self, RUNNING};
+use crate::api::time::timestamp_nanos;
+use crate::api::types::{Node, Service, Task};
+use crate::services::model::rollout::outdated::is_outdated;
+use crate::services::model::rollout::policy::{self, Policy};
+use crate::services::model::tasks::history::is_own_failure;
+use crate::services::model::tasks::lifecycle::SlotKey;
+use crate::services::model::tasks::slots::without_move_target;
+use crate::storage::{ReadTx, StoreError};
+
+/// The state of a service's slots relative to its spec. The pairs are (task ID, slot).
+#[derive(Debug, Default)]
+pub(crate) struct Survey {
+    pub service: Arc<Service>,
+    /// Outdated slots, in the order in which to update them.
+    pub outdated: Vec<SlotKey>,
+    /// Outdated slots whose task is unplaced. They are not listed in `outdated`.
+    pub unplaced: Vec<SlotKey>,
+    /// New tasks that are not running although their predecessor was stopped. These slots count
+    /// towards parallelism.
+    pub starting: Vec<(String, SlotKey)>,
+    /// Up-to-date tasks that are unplaced, other than those in `starting`.
+    pub up_to_date_unplaced: Vec<(String, SlotKey)>,
+    /// New tasks that have exited since the update began, before their slot had outlasted the
+    /// monitor period.
+    pub failed: Vec<(String, SlotKey)>,
+    /// Tasks that match the spec and have not been told to stop.
+    pub up_to_date: Vec<Arc<Task>>,
+    pub slot_count: usize,
+}
+
+/// The order in which slots are updated.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Priority {
+    /// The slot already has a second task. It comes first so that it counts towards the update's
+    /// parallelism before further slots are begun.
+    Started,
+    /// No task is running, so no capacity is lost.
+    Idle,
+    Running,
+    /// Not ordered with the others; see [`Survey::unplaced`].
+    Unplaced,
+}
+
+/// Surveys a service. `slots` has one entry per slot, with the tasks that currently occupy it. If
+/// the update is paused and may replace no more tasks, the survey lists nothing.
+pub(crate) fn survey(
+    view: &ReadTx,
+    service: Arc<Service>,
+    slots: Vec<Vec<Arc<Task>>>,
+) -> Result<Survey, StoreError> {
+    let mut survey = Survey {
+        service: Arc::clone(&service),
+        slot_count: slots.len(),
+        ..Survey::default()
+    };
+    if policy::blocks_replacement(&service) {
+        return Ok(survey);
+    }
+    let mut nodes: HashMap<String, Option<Arc<Node>>> = HashMap::new();
+    let mut outdated = Vec::new();
+    let mut not_running = Vec::new();
+    for tasks in slots {
+        let Some(first) = tasks.first() else {
+            continue;
+        };
+        let key = SlotKey::of(first, &service);
+        // During a rebalance move, only the old task counts.
+        let tasks = without_move_target(tasks);
+        if policy::is_in_progress(&service) {
+            for task in &tasks {
+                survey.record_if_failed(view, task, &key)?;
+            }
+        }
+        let is_up_to_date =
+            |task: &&Arc<Task>| task::is_runnable(task) && !is_outdated(&service, task, None);
+        survey
+            .up_to_date
+            .extend(tasks.iter().filter(is_up_to_date).cloned());
+        if let [only] = tasks.as_slice() {
+            let node = match nodes.entry(only.node_id.clone()) {
+                Entry::Occupied(entry) => entry.into_mut(),
+                Entry::Vacant(entry) => entry.insert(view.get::<Node>(&only.node_id)?),
+            };
+            if !is_outdated(&service, only, node.as_deref()) && !is_retried(&service, only) {
+                if task::observed_state(only) != RUNNING {
+                    not_running.push((Arc::clone(only), key));
+                }
+                continue;
+            }
+        }
+        outdated.push((priority(view, &tasks, &key)?, key));
+    }
+    outdated.sort();
+    for (priority, key) in outdated {
+        if priority == Priority::Unplaced {
+            survey.unplaced.push(key);
+        } else {
+            survey.outdated.push(key);
+        }
+    }
+    if !survey.is_up_to_date() || policy::is_in_progress(&service) {
+        for (task, key) in not_running {
+            survey.record_not_running(view, &task, key)?;
+        }
+    }
+    Ok(survey)
+}
+
+impl Survey {
+    /// Returns true if no slot is outdated.
+    pub(crate) fn is_up_to_date(&self) -> bool {
+        self.outdated.is_empty() && self.unplaced.is_empty()
+    }
+
+    /// Records a slot whose task is up to date but not running.
+    fn record_not_running(
+        &mut self,
+        view: &ReadTx,
+        task: &Task,
+        key: SlotKey,
+    ) -> Result<(), StoreError> {
+        if task::is_terminal(task) {
+            return Ok(());
+        }
+        match vacancy_reason(view, &key)? {
+            Vacancy::Stopped => self.starting.push((task.id.clone(), key)),
+            Vacancy::Other if !task::is_placed(task) => {
+                self.up_to_date_unplaced.push((task.id.clone(), key))
+            }
+            Vacancy::Other | Vacancy::Terminated(_) => {}
+        }
+        Ok(())
+    }
+
+    /// Records a failure if `task` was created by this update and has exited, or if it is the
+    /// restart of such a task.
+    fn record_if_failed(
+        &mut self,
+        view: &ReadTx,
+        task: &Arc<Task>,
+        key: &SlotKey,
+    ) -> Result<(), StoreError> {
+        if task::longest_run(task) >= Policy::of(&self.service, self.slot_count).monitor {
+            return Ok(());
+        }
+        let mut failed = Arc::clone(task);
+        if !is_own_failure(task) {
+            if Failures::before(task).is_none() {
+                return Ok(());
+            }
+            // Record the predecessor that failed. If it has been deleted, `task` stands in for it.
+            if let Vacancy::Terminated(last) = vacancy_reason(view, key)? {
+                failed = last;
+            }
+        }
+        let update_start = self.service.update_status().started_at.as_ref();
+        let update_start = update_start.map(timestamp_nanos);
+        let is_from_this_update =
+            update_start.is_some() && task::creation_key(&failed) >= update_start;
+        if is_from_this_update && !is_outdated(&self.service, &failed, None) {
+            self.failed.push((failed.id.clone(), key.clone()));
+        }
+        Ok(())
+    }
+}
+
+fn priority(view: &ReadTx, tasks: &[Arc<Task>], key: &SlotKey) -> Result<Priority, StoreError> {
+    Ok(match tasks {
+        [_, _, ..] => Priority::Started,
+        [only] if task::observed_state(only) == RUNNING => Priority::Running,
+        [only] if task::is_placed(only) => Priority::Idle,
+        _ if vacancy_reason(view, key)? == Vacancy::Stopped => Priority::Idle,
+        _ => Priority::Unplaced,
+    })
+}

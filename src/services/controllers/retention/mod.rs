@@ -1,0 +1,457 @@
+//! The limits of the history, and the leader service that enforces them.
+//!
+//! Writers only append. A sweep reads the whole history and deletes what has expired, so the limits
+//! can be exceeded until the next one. [`budget`] divides the size limit among the stacks.
+
+mod budget;
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use prost::Message as _;
+
+use crate::api::admin::HistoryRecord;
+use crate::api::naming::HISTORY_ID_PREFIX;
+use crate::api::time;
+use crate::api::types::{Annotations, Cluster, Extension, Resource};
+use crate::services::leader::reconcile::read;
+use crate::services::model::cluster::default_cluster;
+use crate::services::model::history::row::{HORIZON_ID, Part, Row, Verb};
+use crate::services::model::history::{
+    EXTENSION_ID, Settings, each_change, hash_in, id_prefix, is_confidential, record_in,
+    stack_horizon_id,
+};
+use crate::services::model::records;
+use crate::storage::{By, ReadTx, Store, StoreError, Table, Tx};
+use budget::{Content, Cutoffs, Usage};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// After a sweep, one check is skipped per this many rows, which bounds its share of the CPU.
+const ROWS_PER_SKIPPED_CHECK: u64 = 50_000;
+const SKIPPED_CHECKS_MAX: u64 = 29;
+/// The most edits that one scan collects, to bound its memory.
+const EDITS_MAX: usize = 50_000;
+/// The most times that one sweep evicts for the size limit. Under a steady flood every scan finds a
+/// new excess, so the sweep would never pause.
+const EVICTION_ROUNDS_MAX: usize = 3;
+/// The size of a row apart from its record: IDs, names, times and encryption.
+const ROW_OVERHEAD_BYTES: u64 = 350;
+
+/// The circumstances of the last successful sweep.
+struct LastSweep {
+    settings: Settings,
+    /// The number of rows, unless it changed during the sweep. New rows could then restore the
+    /// former number, or be among those that the sweep has not seen.
+    rows: Option<u64>,
+    /// The Unix time at which the next row expires.
+    next_expiry: Option<i64>,
+}
+
+/// Sweeps whenever the settings have changed, and after a pause if rows were added or are due.
+pub(crate) async fn sweep_periodically(store: Store) {
+    let mut last_sweep: Option<LastSweep> = None;
+    let mut checks_to_skip: u64 = 0;
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let settings = Settings::of(store.view(default_cluster).ok().flatten().as_deref());
+        let rows = store.len(Table::Resource);
+        let now = time::now().seconds;
+        let is_due = last_sweep.as_ref().is_none_or(|last| {
+            let has_work = last.rows != Some(rows) || last.next_expiry.is_some_and(|at| at <= now);
+            settings != last.settings || (has_work && checks_to_skip == 0)
+        });
+        if !is_due {
+            checks_to_skip = checks_to_skip.saturating_sub(1);
+            continue;
+        }
+        match sweep(&store, settings, now).await {
+            Ok(next_expiry) => {
+                last_sweep = Some(LastSweep {
+                    settings,
+                    rows: (store.len(Table::Resource) == rows).then_some(rows),
+                    next_expiry,
+                })
+            }
+            Err(error) => tracing::warn!(%error, "cannot delete expired history"),
+        }
+        checks_to_skip =
+            SKIPPED_CHECKS_MAX.min(store.len(Table::Resource) / ROWS_PER_SKIPPED_CHECK);
+    }
+}
+
+/// Deletes what exceeds `settings` at the Unix time `now`. Returns when the next row expires.
+pub(crate) async fn sweep(
+    store: &Store,
+    settings: Settings,
+    now: i64,
+) -> Result<Option<i64>, StoreError> {
+    let mut cutoffs = Cutoffs::default();
+    let mut rounds = 0;
+    loop {
+        let survey = read(store, move |view| Survey::run(view, settings, now, cutoffs)).await?;
+        let is_complete = survey.edits.len() < EDITS_MAX;
+        apply(store, survey.edits, survey.horizons).await?;
+        cutoffs = match survey.usage.cutoffs(settings.bytes, &survey.cutoffs) {
+            Some(raised) if rounds < EVICTION_ROUNDS_MAX => {
+                rounds += 1;
+                raised
+            }
+            _ if is_complete => return Ok(survey.next_expiry),
+            _ => survey.cutoffs,
+        };
+    }
+}
+
+/// A change that a sweep makes to a row.
+enum Edit {
+    /// Deletes the row, but not before the horizon with this ID has advanced.
+    Delete {
+        id: String,
+        horizon_id: Option<String>,
+    },
+    /// Keeps only who changed what.
+    DropSpec { id: String },
+}
+
+/// The limit for which a record is deleted.
+#[derive(Clone, Copy)]
+enum Limit {
+    Age,
+    Size,
+}
+
+/// The state of a scan within the changes of one object, which come newest first.
+#[derive(Default)]
+struct ObjectScan {
+    hash: String,
+    specs: u64,
+    /// The digests of the specs that newer records have.
+    digests: HashSet<Vec<u8>>,
+    /// The index of the change that replaced or removed the next spec; `None` if it is current.
+    superseded_at: Option<u64>,
+    /// Set once a record is deleted. All older ones follow it, so that no gap arises.
+    cut_by: Option<Limit>,
+}
+
+/// One reading of the whole history.
+struct Survey {
+    settings: Settings,
+    now: i64,
+    cutoffs: Cutoffs,
+    /// The last [`EDITS_MAX`] edits, to be applied in reverse.
+    edits: VecDeque<Edit>,
+    /// The horizons after the edits, by ID.
+    horizons: BTreeMap<String, HistoryRecord>,
+    /// The size of what remains.
+    usage: Usage,
+    next_expiry: Option<i64>,
+}
+
+impl Survey {
+    /// Finds the edits that `settings` and `cutoffs` call for.
+    fn run(
+        view: &ReadTx,
+        settings: Settings,
+        now: i64,
+        cutoffs: Cutoffs,
+    ) -> Result<Survey, StoreError> {
+        let mut survey = Survey {
+            settings,
+            now,
+            cutoffs,
+            edits: VecDeque::new(),
+            horizons: BTreeMap::new(),
+            usage: Usage::new(view.applied()),
+            next_expiry: None,
+        };
+        let mut object = ObjectScan::default();
+        // In reverse, data is deleted before the records through which it can be purged, and an
+        // expired horizon before a new one takes its ID.
+        for part in [Part::Changes, Part::Data, Part::StackHorizons] {
+            view.try_each(By::IdPrefix(part.prefix()), |resource: Arc<Resource>| {
+                let id = resource.id.clone();
+                match Row::decode(&resource) {
+                    Some(Row::Change(verb, record)) => {
+                        survey.visit_change(view, &mut object, id, verb, record)
+                    }
+                    Some(Row::Data(record)) => survey.visit_data(view, id, &record),
+                    Some(Row::Horizon(record)) => survey.visit_horizon(view, id, &record),
+                    None => Ok(()),
+                }
+            })?;
+        }
+        Ok(survey)
+    }
+
+    fn visit_change(
+        &mut self,
+        view: &ReadTx,
+        object: &mut ObjectScan,
+        id: String,
+        verb: Verb,
+        record: HistoryRecord,
+    ) -> Result<(), StoreError> {
+        let is_newest = object.hash != hash_in(&id);
+        if is_newest {
+            *object = ObjectScan {
+                hash: hash_in(&id).to_owned(),
+                ..Default::default()
+            };
+            let is_gone = matches!(verb, Verb::Remove | Verb::Purge);
+            if is_gone && self.check_expiry(&record, self.settings.retention) {
+                object.cut_by = Some(Limit::Age);
+            }
+        }
+        if record.index < self.cutoffs.of(&record.stack).records {
+            object.cut_by.get_or_insert(Limit::Size);
+        }
+        match object.cut_by {
+            // No restore depends on the record of a purge.
+            Some(_) if verb == Verb::Purge => self.delete(id),
+            Some(limit) => self.delete_behind_horizon(view, id, &record, limit)?,
+            None => self.keep_change(object, id, verb, record),
+        }
+        Ok(())
+    }
+
+    /// Counts a record that stays, and decides on its spec. A spec is as old as the change that
+    /// superseded it, because it serves to undo that change.
+    fn keep_change(
+        &mut self,
+        object: &mut ObjectScan,
+        id: String,
+        verb: Verb,
+        mut record: HistoryRecord,
+    ) {
+        if verb == Verb::Remove {
+            object.superseded_at = Some(record.index);
+        }
+        let has_spec = !record.object.is_empty();
+        let is_repeated = has_spec
+            && !record.spec_digest.is_empty()
+            && !object.digests.insert(record.spec_digest.clone());
+        // The undo of a removal reads only the record of that removal.
+        let is_redundant = is_repeated && verb != Verb::Remove;
+        object.specs += u64::from(has_spec && !is_redundant);
+        if has_spec && let Some(index) = object.superseded_at {
+            let spec = std::mem::take(&mut record.object);
+            let is_surplus = is_redundant || object.specs > self.settings.specs.max(1);
+            if is_surplus || index < self.cutoffs.of(&record.stack).specs {
+                self.push(Edit::DropSpec { id });
+            } else {
+                self.usage
+                    .add(&record.stack, Content::Spec, index, spec.len() as u64);
+            }
+        }
+        if !verb.has_derived_spec() {
+            object.superseded_at = Some(record.index);
+        }
+        self.usage.add(
+            &record.stack,
+            Content::Record,
+            record.index,
+            row_bytes(&record),
+        );
+    }
+
+    /// Decides on retained data, which belongs to the stack of its object's newest record. It must
+    /// not outlast that record, through which it can be purged.
+    fn visit_data(
+        &mut self,
+        view: &ReadTx,
+        id: String,
+        data: &HistoryRecord,
+    ) -> Result<(), StoreError> {
+        let Some(owner) = newest_change(view, hash_in(&id))? else {
+            self.delete(id);
+            return Ok(());
+        };
+        let mut retention = self.settings.retention;
+        if is_confidential(&data.kind) {
+            retention = retention.min(self.settings.secret_retention);
+        }
+        let cutoff = self.cutoffs.of(&owner.stack);
+        let is_evicted = data.index < cutoff.data || owner.index < cutoff.records;
+        if is_evicted || self.check_expiry(data, retention) {
+            self.delete(id);
+        } else {
+            self.usage
+                .add(&owner.stack, Content::Data, data.index, row_bytes(data));
+        }
+        Ok(())
+    }
+
+    /// Merges an old horizon of a stack into the common one, so that past stacks leave no rows.
+    fn visit_horizon(
+        &mut self,
+        view: &ReadTx,
+        id: String,
+        horizon: &HistoryRecord,
+    ) -> Result<(), StoreError> {
+        if self.check_expiry(horizon, self.settings.retention) {
+            self.delete_behind_horizon(view, id, horizon, Limit::Age)?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether a row is older than `retention`. If not, notes when it will be.
+    fn check_expiry(&mut self, record: &HistoryRecord, retention: Duration) -> bool {
+        let written = record.time.unwrap_or_default().seconds;
+        let expiry = written.saturating_add_unsigned(retention.as_secs());
+        if expiry > self.now {
+            self.next_expiry = Some(self.next_expiry.map_or(expiry, |next| next.min(expiry)));
+        }
+        expiry <= self.now
+    }
+
+    /// Deletes a row and advances a horizon to it. The size limit moves only the horizon of the
+    /// row's own stack, because one stack must not end the restores of another.
+    fn delete_behind_horizon(
+        &mut self,
+        view: &ReadTx,
+        id: String,
+        record: &HistoryRecord,
+        limit: Limit,
+    ) -> Result<(), StoreError> {
+        let (horizon_id, stack) = match limit {
+            Limit::Age => (HORIZON_ID.to_owned(), String::new()),
+            Limit::Size if record.stack.is_empty() => {
+                self.delete(id);
+                return Ok(());
+            }
+            Limit::Size => (stack_horizon_id(view, &record.stack)?, record.stack.clone()),
+        };
+        let horizon = match self.horizons.entry(horizon_id.clone()) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => entry.insert(record_in(view.get(&horizon_id)?)),
+        };
+        if record.index > horizon.index {
+            *horizon = HistoryRecord {
+                index: record.index,
+                time: record.time,
+                stack,
+                ..Default::default()
+            };
+        }
+        self.push(Edit::Delete {
+            id,
+            horizon_id: Some(horizon_id),
+        });
+        Ok(())
+    }
+
+    fn delete(&mut self, id: String) {
+        self.push(Edit::Delete {
+            id,
+            horizon_id: None,
+        });
+    }
+
+    fn push(&mut self, edit: Edit) {
+        // Dropping from the front leaves each object's oldest rows, which must go first.
+        if self.edits.len() == EDITS_MAX {
+            self.edits.pop_front();
+        }
+        self.edits.push_back(edit);
+    }
+}
+
+fn row_bytes(record: &HistoryRecord) -> u64 {
+    ROW_OVERHEAD_BYTES + record.encoded_len() as u64
+}
+
+fn newest_change(view: &ReadTx, hash: &str) -> Result<Option<HistoryRecord>, StoreError> {
+    let mut newest = None;
+    each_change(view, Part::Changes.prefix() + hash, |record| {
+        newest = Some(record);
+        ControlFlow::Break(())
+    })?;
+    Ok(newest)
+}
+
+/// Applies edits in reverse order, so that an interruption leaves each object its newest records.
+/// Every step includes a deletion, without which a nearly full disk would refuse it.
+async fn apply(
+    store: &Store,
+    edits: VecDeque<Edit>,
+    mut horizons: BTreeMap<String, HistoryRecord>,
+) -> Result<(), StoreError> {
+    let mut batch = store.batch();
+    for edit in edits.into_iter().rev() {
+        let step = |tx: &mut Tx| match edit {
+            Edit::Delete { id, horizon_id } => {
+                if let Some((id, horizon)) = horizon_id.and_then(|id| horizons.remove_entry(&id)) {
+                    records::put(tx, &id, &horizon)?;
+                }
+                records::delete::<HistoryRecord>(tx, &id)
+            }
+            Edit::DropSpec { id } => drop_spec(tx, &id),
+        };
+        batch.update(step).await?;
+    }
+    batch.commit().await
+}
+
+/// Replaces a record with one that has no spec, unless it has been purged meanwhile.
+fn drop_spec(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
+    let row = tx.get::<Resource>(id)?;
+    if let Some(mut record) = row.and_then(|row| records::read::<HistoryRecord>(&row)) {
+        record.object.clear();
+        tx.delete::<Resource>(id)?;
+        tx.create(records::resource(id, &record))?;
+    }
+    Ok(())
+}
+
+/// Deletes the rows whose IDs start with one of `prefixes`, last to first, and returns their
+/// number. `note` runs in the transaction of the first deletion: no row goes without it, and a
+/// nearly full disk accepts it.
+async fn erase_rows(
+    store: &Store,
+    prefixes: Vec<String>,
+    note: impl FnOnce(&mut Tx) -> Result<(), StoreError> + Send,
+) -> Result<usize, StoreError> {
+    let find = move |view: &ReadTx| -> Result<Vec<String>, StoreError> {
+        let mut ids = Vec::new();
+        for prefix in prefixes {
+            view.each::<Resource>(By::IdPrefix(prefix), |row| ids.push(row.id.clone()))?;
+        }
+        Ok(ids)
+    };
+    let ids = read(store, find).await?;
+    let mut batch = store.batch();
+    let mut note = Some(note);
+    for id in ids.iter().rev() {
+        let delete_row = |tx: &mut Tx| {
+            if let Some(note) = note.take() {
+                note(tx)?;
+            }
+            records::delete::<HistoryRecord>(tx, id)
+        };
+        batch.update(delete_row).await?;
+    }
+    batch.commit().await?;
+    Ok(ids.len())
+}
+
+/// Deletes an object's retained data and then its records, and returns the number of both. `note`
+/// runs in the first transaction.
+pub(crate) async fn erase(
+    store: &Store,
+    kind: &str,
+    name: &str,
+    note: impl FnOnce(&mut Tx) -> Result<(), StoreError> + Send,
+) -> Result<usize, StoreError> {
+    let extension = store.view(|view| view.get::<Extension>(EXTENSION_ID))?;
+    let prefixes =
+        [Part::Changes, Part::Data].map(|part| id_prefix(extension.clone(), part, kind, name));
+    erase_rows(store, prefixes.into(), note).await
+}
+
+/// Deletes the whole history, and returns the number of its rows.
+pub(crate) async fn erase_all(store: &Store) -> Result<usize, StoreError> {
+    erase_rows(store, vec![HISTORY_ID_PREFIX.to_owned()], |_| Ok(())).await
+}

@@ -1,0 +1,176 @@
+//! Commits scheduling decisions, revalidating the task, node and volumes in each transaction.
+//!
+//! Since the decision, the task may have been told to stop, or the node may have been drained. Such
+//! a stale placement is rejected, and the scheduler gets the task as it is now stored so that it
+//! can correct its model.
+
+use std::sync::Arc;
+
+use prost_types::Timestamp;
+
+use crate::api::labels::NOTE_LABEL;
+use crate::api::task::{self, ASSIGNED, PENDING, SHUTDOWN};
+use crate::api::types::{GenericResource, Node, Task, TaskStatus, VolumeAttachment};
+use crate::services::leader::reconcile::update_in_batches;
+use crate::services::model::csi::{claims, owners};
+use crate::services::model::filters::Requirements;
+use crate::services::model::tasks::lifecycle::{self, EditOutcome};
+use crate::services::model::tasks::start;
+use crate::storage::{Store, StoreError, Tx};
+
+const ASSIGNED_MESSAGE: &str = "scheduler assigned task to node";
+const CONFIRMED_MESSAGE: &str = "scheduler confirmed task can run on preassigned node";
+
+/// A scheduling decision for one task.
+#[derive(Debug, Clone)]
+pub struct Decision {
+    pub task_id: Arc<str>,
+    pub kind: DecisionKind,
+}
+
+impl AsRef<str> for Decision {
+    /// Returns the task ID, which is logged if the decision cannot be written.
+    fn as_ref(&self) -> &str {
+        &self.task_id
+    }
+}
+
+/// The change that a decision makes to its task.
+#[derive(Debug, Clone)]
+pub enum DecisionKind {
+    /// Assign the task to this node.
+    Assign(Placement),
+    /// Confirm the task's preassigned node.
+    Confirm(Placement),
+    /// Record why the task is pending. `node_id` is its preassigned node, or empty.
+    KeepPending { node_id: String, reason: String },
+    /// Shut down a task that was told to stop before it was placed.
+    ShutDown,
+}
+
+/// A node and the resources that a task claims on it.
+#[derive(Debug, Clone)]
+pub struct Placement {
+    pub node_id: Arc<str>,
+    pub requirements: Arc<Requirements>,
+    /// The generic resources, such as GPUs, that were chosen for the task.
+    pub generic: Vec<GenericResource>,
+    /// The cluster volume that was chosen for each claim.
+    pub volumes: Vec<VolumeAttachment>,
+    /// The text that reports a volume whose data stays on another node.
+    pub volume_note: Option<String>,
+}
+
+/// The result of committing a decision.
+#[derive(Debug, Clone)]
+pub enum CommitResult {
+    /// The decision is stored, or was a `KeepPending` or `ShutDown` that is no longer needed.
+    Done,
+    /// The placement is stale or the write failed. Holds the current task, if it still exists.
+    Rejected(Option<Arc<Task>>),
+}
+
+/// Commits the decisions and returns the result for each task.
+pub async fn write(
+    store: Store,
+    decisions: Vec<Decision>,
+    now: Timestamp,
+) -> Result<Vec<(Arc<str>, CommitResult)>, StoreError> {
+    let action = "write a scheduling decision";
+    let outcomes = update_in_batches(&store, decisions, action, move |tx, decision| {
+        apply(tx, decision, now)
+    })
+    .await?;
+    let mut results = Vec::with_capacity(outcomes.len());
+    for (decision, outcome) in outcomes {
+        let id = decision.task_id;
+        let outcome = match outcome {
+            Some(outcome) => outcome,
+            None => CommitResult::Rejected(store.view(|view| view.get::<Task>(&id))?),
+        };
+        results.push((id, outcome));
+    }
+    Ok(results)
+}
+
+fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<CommitResult, StoreError> {
+    let id = &decision.task_id;
+    let (placement, current_node_id, message) = match &decision.kind {
+        DecisionKind::Assign(placement) => (placement, "", ASSIGNED_MESSAGE),
+        DecisionKind::Confirm(placement) => (placement, &*placement.node_id, CONFIRMED_MESSAGE),
+        DecisionKind::KeepPending { node_id, reason } => {
+            edit_pending(tx, id, node_id, |task| set_reason(task, reason, now))?;
+            return Ok(CommitResult::Done);
+        }
+        DecisionKind::ShutDown => {
+            edit_pending(tx, id, "", |task| {
+                let status = task.status.get_or_insert_default();
+                status.state = SHUTDOWN;
+                status.timestamp = Some(now);
+                status.err.clear();
+                // Write the change only if the task has been told to stop.
+                task.desired_state >= SHUTDOWN
+            })?;
+            return Ok(CommitResult::Done);
+        }
+    };
+    let node = tx.get::<Node>(&placement.node_id)?;
+    let status = TaskStatus {
+        state: ASSIGNED,
+        timestamp: Some(now),
+        message: message.to_owned(),
+        err: claims::attach_error(&*tx, &placement.volumes, &placement.node_id)?,
+        ..TaskStatus::default()
+    };
+    let assign = |task: &mut Task| assign(task, placement, status);
+    let requirements = &placement.requirements;
+    if let Some(node) = node.filter(|node| requirements.static_rejection(node).is_none())
+        && claims::can_reserve(&*tx, &requirements.claims, &placement.volumes, &node)?
+        && owners::allow(&*tx, id, &placement.volumes)?
+        && let EditOutcome::Written = edit_pending(tx, id, current_node_id, assign)?
+    {
+        claims::reserve(tx, &placement.volumes, &node)?;
+        owners::assign(tx, id, &placement.volumes)?;
+        start::try_start_on_assignment(tx, id)?;
+        return Ok(CommitResult::Done);
+    }
+    Ok(CommitResult::Rejected(tx.get::<Task>(id)?))
+}
+
+/// Edits a task if it is still pending and still has `node_id`, where empty means no node. The edit
+/// is written only if `change` returns true.
+fn edit_pending(
+    tx: &mut Tx,
+    id: &str,
+    node_id: &str,
+    change: impl FnOnce(&mut Task) -> bool,
+) -> Result<EditOutcome, StoreError> {
+    lifecycle::edit(tx, id, |task| {
+        task::observed_state(task) == PENDING && task.node_id == node_id && change(task)
+    })
+}
+
+/// Assigns the task. Returns false, so that nothing is written, if it has been told to stop.
+fn assign(task: &mut Task, placement: &Placement, status: TaskStatus) -> bool {
+    task.node_id = placement.node_id.to_string();
+    task.assigned_generic_resources
+        .clone_from(&placement.generic);
+    task.volumes.clone_from(&placement.volumes);
+    if let Some(note) = &placement.volume_note {
+        let labels = &mut task.annotations.get_or_insert_default().labels;
+        labels.insert(NOTE_LABEL.to_owned(), note.clone());
+    }
+    task.status = Some(status);
+    task::is_runnable(task)
+}
+
+/// Stores the reason for staying pending as the task's error. Returns whether it changed.
+fn set_reason(task: &mut Task, reason: &str, now: Timestamp) -> bool {
+    let status = task.status.get_or_insert_default();
+    if status.err == reason {
+        return false;
+    }
+    status.err = reason.to_owned();
+    status.timestamp = Some(now);
+    true
+}

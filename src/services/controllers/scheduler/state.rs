@@ -1,0 +1,482 @@
+//! The scheduler's in-memory model of tasks and nodes.
+//!
+//! Every task with an observed state from `PENDING` to `RUNNING` is in one [`Stage`]. A task is
+//! *preassigned* if it was created with its node set, as for a global service. It is *withdrawn* if
+//! it was told to stop while still pending.
+//!
+//! A placement counts against its node as soon as it is decided, and is *tentative* until the store
+//! event of its commit arrives. Until then, older events for that task are ignored.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use tokio::time::Instant;
+
+use super::commit::Placement;
+use super::debounce::Debounce;
+use super::failures::RecentFailures;
+use super::queue::{ArrivalNumber, GroupId, GroupKey, Queue};
+use crate::api::task::{self, PENDING, RUNNING};
+use crate::api::types::{Node, Resource, Service, Task};
+use crate::services::model::csi::claims::{self, Claim};
+use crate::services::model::filters::Requirements;
+use crate::services::model::filters::nodes::{HashMap, NodeIndex, Nodes, TaskUsage};
+use crate::services::model::volumes::homes::Homes;
+use crate::storage::{Action, AnyObject, Change};
+
+/// Maximum number of tasks that [`State::usage_matches_recount`] recounts.
+const RECOUNT_MAX: usize = 1000;
+
+/// The scheduler's model of the cluster.
+#[derive(Debug, Default)]
+pub struct State {
+    /// Whether the initial load has completed.
+    pub loaded: bool,
+    pub nodes: Nodes,
+    pub queue: Queue,
+    pub failures: RecentFailures,
+    pub debounce: Debounce,
+    pub(super) volumes: Homes,
+    tasks: HashMap<Arc<str>, TrackedTask>,
+    /// The claims of the tasks that mount a group of cluster volumes and were queued without their
+    /// replica, by task ID. They are interchangeable until that owns a member.
+    without_member: BTreeMap<Arc<str>, Vec<Claim>>,
+    /// The current spec version by service ID. Every service has an entry.
+    pub spec_versions: HashMap<Arc<str>, Option<u64>>,
+    pub unconfirmed: Unconfirmed,
+    /// The spec versions of withdrawn tasks that have no node, by service ID and task ID.
+    pub withdrawn: HashMap<Arc<str>, BTreeMap<Arc<str>, u64>>,
+}
+
+#[derive(Debug)]
+struct TrackedTask {
+    stage: Stage,
+    preassigned: bool,
+}
+
+#[derive(Debug)]
+enum Stage {
+    /// Waiting in the queue for a node.
+    Queued(GroupId, ArrivalNumber),
+    /// Waiting for the scheduler to confirm that its preassigned node passes the filters.
+    Unconfirmed,
+    /// Told to stop while still pending. Holds the service ID.
+    Withdrawn(Arc<str>),
+    /// Holding resources on the node `index`.
+    Placed {
+        index: NodeIndex,
+        usage: TaskUsage,
+        /// Placed by a decision whose event has not arrived yet.
+        tentative: bool,
+    },
+}
+
+/// The preassigned tasks that await confirmation.
+#[derive(Debug, Default)]
+pub struct Unconfirmed {
+    tasks: HashMap<Arc<str>, Preassigned>,
+    by_node: HashMap<String, BTreeSet<Arc<str>>>,
+    /// IDs of the tasks to check against their node in the next pass.
+    pub to_check: BTreeSet<Arc<str>>,
+}
+
+/// A task that awaits confirmation.
+#[derive(Debug)]
+pub(crate) struct Preassigned {
+    pub node_id: String,
+    pub service: Arc<str>,
+    pub requirements: Arc<Requirements>,
+    /// The reason that was last written to the task's status, to avoid writing it again.
+    pub reported_rejection: Option<String>,
+}
+
+impl Unconfirmed {
+    pub(crate) fn get_mut(&mut self, task_id: &str) -> Option<&mut Preassigned> {
+        self.tasks.get_mut(task_id)
+    }
+
+    /// Schedules the tasks of a changed node for reevaluation. Returns whether there are any.
+    pub(crate) fn recheck_node(&mut self, node_id: &str) -> bool {
+        let Some(on_node) = self.by_node.get(node_id) else {
+            return false;
+        };
+        self.to_check.extend(on_node.iter().cloned());
+        true
+    }
+
+    /// Schedules the tasks that mount cluster volumes for reevaluation.
+    pub(crate) fn recheck_claims(&mut self) {
+        let tasks = self.tasks.iter();
+        let with_claims = tasks.filter(|(_, task)| !task.requirements.claims.is_empty());
+        self.to_check
+            .extend(with_claims.map(|(id, _)| Arc::clone(id)));
+    }
+
+    fn insert(&mut self, task_id: &Arc<str>, task: Preassigned) {
+        let on_node = self.by_node.entry(task.node_id.clone()).or_default();
+        on_node.insert(Arc::clone(task_id));
+        self.to_check.insert(Arc::clone(task_id));
+        self.tasks.insert(Arc::clone(task_id), task);
+    }
+
+    fn remove(&mut self, task_id: &str) {
+        let Some(task) = self.tasks.remove(task_id) else {
+            return;
+        };
+        self.to_check.remove(task_id);
+        if let Some(on_node) = self.by_node.get_mut(&task.node_id) {
+            on_node.remove(task_id);
+            if on_node.is_empty() {
+                self.by_node.remove(&task.node_id);
+            }
+        }
+    }
+}
+
+impl State {
+    /// Creates a state with these nodes and failures, and no tasks or services.
+    pub(super) fn new(nodes: Nodes, failures: RecentFailures) -> State {
+        State {
+            nodes,
+            failures,
+            ..State::default()
+        }
+    }
+
+    /// Applies one store change. Each of the methods that it delegates to returns true if the
+    /// change calls for a scheduling pass.
+    pub fn observe(&mut self, change: &Change, now: Instant) {
+        let removed = change.action == Action::Remove;
+        let needs_pass = match &change.object {
+            AnyObject::Task(task) if removed => {
+                self.volumes.forget(&task.id);
+                self.forget(&task.id)
+            }
+            AnyObject::Task(task) => self.observe_task(task, now),
+            AnyObject::Node(node) if removed => self.remove_node(&node.id),
+            AnyObject::Node(node) => self.observe_node(node),
+            AnyObject::Service(service) if removed => {
+                self.volumes.remove_service(service);
+                self.remove_service(&service.id)
+            }
+            AnyObject::Service(service) => self.observe_service(service),
+            AnyObject::Cluster(cluster) => self.volumes.observe_cluster(cluster),
+            AnyObject::Volume(volume) => {
+                if removed {
+                    self.nodes.reservations.remove_volume(&volume.id);
+                } else {
+                    self.nodes.reservations.observe_volume(volume);
+                }
+                false
+            }
+            AnyObject::Resource(resource) => {
+                self.nodes.reservations.observe_record(resource);
+                let (old, new) = if removed {
+                    (Some(&**resource), None)
+                } else {
+                    (change.old::<Resource>().map(Arc::as_ref), Some(&**resource))
+                };
+                self.volumes.observe_record(old, new) && !self.queue.is_empty()
+            }
+            _ => false,
+        };
+        let has_waiting_tasks = !self.queue.is_empty() || !self.unconfirmed.tasks.is_empty();
+        if needs_pass || (has_waiting_tasks && self.nodes.reservations.has_changed()) {
+            self.debounce.record_change(now);
+        }
+    }
+
+    pub fn observe_node(&mut self, node: &Arc<Node>) -> bool {
+        self.volumes.observe_node(node);
+        // Clients do not see the `swarmd` of a pair, so it must not be counted in explanations.
+        if crate::api::pair::engine_id(node).is_some() {
+            self.nodes.remove_node(&node.id);
+        } else {
+            self.nodes.set_node(node);
+        }
+        self.unconfirmed.recheck_node(&node.id) || !self.queue.is_empty()
+    }
+
+    fn remove_node(&mut self, id: &str) -> bool {
+        self.nodes.remove_node(id);
+        self.volumes.remove_node(id);
+        // The "no suitable node" errors of pending tasks include node counts.
+        !self.queue.is_empty()
+    }
+
+    pub(super) fn observe_service(&mut self, service: &Service) -> bool {
+        let id = service.id.as_str();
+        let version = service.spec_version.map(|version| version.index);
+        self.spec_versions.insert(id.into(), version);
+        let has_volumes = self.volumes.observe_service(service);
+        (has_volumes && !self.queue.is_empty()) || self.withdrawn.contains_key(id)
+    }
+
+    pub(super) fn remove_service(&mut self, id: &str) -> bool {
+        self.spec_versions.remove(id);
+        self.withdrawn.remove(id);
+        !self.queue.is_empty()
+    }
+
+    pub fn observe_task(&mut self, task: &Task, now: Instant) -> bool {
+        let state = task::observed_state(task);
+        if state < PENDING {
+            return false;
+        }
+        self.volumes.observe_task(task);
+        if state > RUNNING {
+            if task::has_failed(task) {
+                self.record_failure(task, now);
+            }
+            return self.forget(&task.id);
+        }
+        if self.is_tentative(&task.id) && (state == PENDING || task.node_id.is_empty()) {
+            return false;
+        }
+        let id = intern(&self.tasks, &task.id);
+        if state == PENDING && !task::is_runnable(task) {
+            return self.withdraw(&id, task);
+        }
+        match (state, task.node_id.as_str()) {
+            (PENDING, "") => self.enqueue(&id, task),
+            (PENDING, _) => self.await_confirmation(&id, task),
+            // A task without a node holds no resources.
+            (_, "") => self.forget(&id),
+            _ => {
+                let needs_pass = self.track_assigned(&id, task);
+                self.nodes.reservations.observe_task(&id, task);
+                needs_pass
+            }
+        }
+    }
+
+    /// Stops tracking a task and releases its resources. Returns whether that may unblock others.
+    pub fn forget(&mut self, task_id: &str) -> bool {
+        let Some(tracked) = self.tasks.remove(task_id) else {
+            return false;
+        };
+        match tracked.stage {
+            Stage::Queued(group, arrival) => self.queue.remove(group, arrival),
+            Stage::Unconfirmed => self.unconfirmed.remove(task_id),
+            Stage::Withdrawn(service) => {
+                if let Some(tasks) = self.withdrawn.get_mut(&service) {
+                    tasks.remove(task_id);
+                    if tasks.is_empty() {
+                        self.withdrawn.remove(&service);
+                    }
+                }
+            }
+            Stage::Placed { index, usage, .. } => {
+                let node = self.nodes.info(index).map(|info| Arc::clone(&info.id));
+                self.nodes.remove_task(index, task_id, &usage);
+                self.nodes.reservations.forget(task_id);
+                let has_unconfirmed = node.is_some_and(|node| self.unconfirmed.recheck_node(&node));
+                return has_unconfirmed || !self.queue.is_empty();
+            }
+        }
+        false
+    }
+
+    /// Checks node usage against a recount, for assertions. Always true above `RECOUNT_MAX` tasks.
+    pub(crate) fn usage_matches_recount(&self) -> bool {
+        if self.tasks.len() > RECOUNT_MAX {
+            return true;
+        }
+        let mut on_nodes: BTreeMap<NodeIndex, Vec<&TaskUsage>> = BTreeMap::new();
+        for tracked in self.tasks.values() {
+            if let Stage::Placed { index, usage, .. } = &tracked.stage {
+                on_nodes.entry(*index).or_default().push(usage);
+            }
+        }
+        on_nodes.iter().all(|(index, usages)| {
+            let info = self.nodes.info(*index);
+            info.is_some_and(|info| info.is_sum_of(usages))
+        })
+    }
+
+    /// Charges a task's usage, generic resources and cluster volumes to the node that a pass has chosen.
+    pub(crate) fn place_tentatively(
+        &mut self,
+        task_id: &Arc<str>,
+        index: NodeIndex,
+        usage: TaskUsage,
+        placement: &Placement,
+    ) {
+        self.nodes
+            .add_task(index, task_id, &usage, &placement.generic);
+        let claims = &placement.requirements.claims;
+        self.nodes
+            .reservations
+            .place(task_id, &placement.node_id, claims, &placement.volumes);
+        let stage = Stage::Placed {
+            index,
+            usage,
+            tentative: true,
+        };
+        let preassigned = self.tasks.get(task_id).is_some_and(|task| task.preassigned);
+        self.unconfirmed.remove(task_id);
+        self.insert(task_id, stage, preassigned);
+    }
+
+    /// Rolls back a rejected decision. `task` is the task as stored, or `None` if it is gone.
+    pub(crate) fn undo_decision(&mut self, task_id: &str, task: Option<&Task>, now: Instant) {
+        if !self.is_tentative(task_id) {
+            return;
+        }
+        self.forget(task_id);
+        self.volumes.forget(task_id);
+        if let Some(task) = task {
+            self.observe_task(task, now);
+        }
+        self.debounce.record_change(now);
+    }
+
+    fn is_tentative(&self, task_id: &str) -> bool {
+        let stage = self.tasks.get(task_id).map(|tracked| &tracked.stage);
+        matches!(stage, Some(Stage::Placed { tentative, .. }) if *tentative)
+    }
+
+    fn enqueue(&mut self, id: &Arc<str>, task: &Task) -> bool {
+        if let Some(Stage::Queued(..)) = self.tasks.get(id).map(|tracked| &tracked.stage) {
+            return false;
+        }
+        self.forget(id);
+        let mut requirements = Requirements::of(task);
+        if requirements.claims.iter().any(|it| it.replica.is_some()) {
+            let own = std::mem::replace(&mut requirements.claims, claims::claims(task.spec()));
+            self.without_member.insert(Arc::clone(id), own);
+        }
+        self.push(id, &group_key(task), requirements);
+        true
+    }
+
+    fn push(&mut self, id: &Arc<str>, key: &GroupKey, requirements: Requirements) {
+        let (group, arrival) = self.queue.push(id, key, requirements);
+        let stage = Stage::Queued(group, arrival);
+        self.insert(id, stage, /* preassigned */ false);
+    }
+
+    /// Queues each task whose replica owns a member of a group apart from the other tasks.
+    pub(super) fn separate_owners(&mut self) {
+        for (id, own) in std::mem::take(&mut self.without_member) {
+            let stage = self.tasks.get(&id).map(|tracked| &tracked.stage);
+            let Some(&Stage::Queued(group_id, arrival)) = stage else {
+                continue;
+            };
+            if !self.nodes.reservations.has_member(&own) {
+                self.without_member.insert(id, own);
+            } else if let Some(group) = self.queue.get(group_id) {
+                let key = group.key.clone();
+                let mut requirements = Requirements::clone(&group.requirements);
+                requirements.claims = own;
+                self.queue.remove(group_id, arrival);
+                self.push(&id, &key, requirements);
+            }
+        }
+    }
+
+    fn await_confirmation(&mut self, id: &Arc<str>, task: &Task) -> bool {
+        if self.unconfirmed.tasks.contains_key(id) {
+            return false;
+        }
+        self.forget(id);
+        let preassigned = Preassigned {
+            node_id: task.node_id.clone(),
+            service: task.service_id.as_str().into(),
+            requirements: Arc::new(Requirements::of(task)),
+            reported_rejection: None,
+        };
+        self.unconfirmed.insert(id, preassigned);
+        self.insert(id, Stage::Unconfirmed, /* preassigned */ true);
+        true
+    }
+
+    /// Tracks a withdrawn task. A pass shuts it down if it has no node and an old spec version.
+    fn withdraw(&mut self, id: &Arc<str>, task: &Task) -> bool {
+        self.forget(id);
+        let (service, version) = group_key(task);
+        let preassigned = !task.node_id.is_empty();
+        self.insert(id, Stage::Withdrawn(Arc::clone(&service)), preassigned);
+        let Some(version) = version.filter(|_| !preassigned) else {
+            return false;
+        };
+        let tasks = self.withdrawn.entry(Arc::clone(&service)).or_default();
+        tasks.insert(Arc::clone(id), version);
+        self.is_outdated(&service, version)
+    }
+
+    /// Returns whether the service has a spec version newer than `version`.
+    pub(crate) fn is_outdated(&self, service: &str, version: u64) -> bool {
+        let current = self.spec_versions.get(service).copied().flatten();
+        current.is_some_and(|current| current > version)
+    }
+
+    /// Tracks a task that the store shows on a node, which confirms a tentative placement there.
+    fn track_assigned(&mut self, id: &Arc<str>, task: &Task) -> bool {
+        let node_index = self.nodes.find_or_allocate(&task.node_id);
+        if let Some(tracked) = self.tasks.get_mut(id)
+            && let Stage::Placed {
+                index,
+                usage,
+                tentative,
+            } = &mut tracked.stage
+            && *index == node_index
+        {
+            *tentative = false;
+            let deactivated = self
+                .nodes
+                .set_desired_state(node_index, usage, task.desired_state);
+            // A task that is told to stop no longer counts towards the limit of replicas per node.
+            return deactivated && !self.queue.is_empty();
+        }
+        let preassigned = self.tasks.get(id).is_some_and(|task| task.preassigned);
+        // Forgetting the task may release the node's index, so look it up again.
+        self.forget(id);
+        let index = self.nodes.find_or_allocate(&task.node_id);
+        let usage = TaskUsage::of(intern(&self.spec_versions, &task.service_id), task);
+        self.nodes
+            .add_task(index, id, &usage, &task.assigned_generic_resources);
+        let stage = Stage::Placed {
+            index,
+            usage,
+            tentative: false,
+        };
+        self.insert(id, stage, preassigned);
+        false
+    }
+
+    /// Counts a failure against the task's node, unless the task was preassigned to it.
+    fn record_failure(&mut self, task: &Task, now: Instant) {
+        if let Some(tracked) = self.tasks.get(task.id.as_str())
+            && !tracked.preassigned
+            && let Stage::Placed { index, usage, .. } = &tracked.stage
+            && let Some(info) = self.nodes.info(*index)
+        {
+            let version = task.spec_version.map_or(0, |version| version.index);
+            let service_version = (Arc::clone(&usage.service), version);
+            self.failures.record(service_version.clone(), &info.id, now);
+            if !task.volumes.is_empty() {
+                let faulty = self.failures.faulty_nodes(&service_version, now);
+                if faulty.iter().any(|(id, _)| **id == task.node_id) {
+                    self.nodes.reservations.shun_node_of(task);
+                }
+            }
+        }
+    }
+
+    fn insert(&mut self, id: &Arc<str>, stage: Stage, preassigned: bool) {
+        self.tasks
+            .insert(Arc::clone(id), TrackedTask { stage, preassigned });
+    }
+}
+
+/// Returns `id`, sharing the allocation of an equal key of `map` if there is one.
+fn intern<V>(map: &HashMap<Arc<str>, V>, id: &str) -> Arc<str> {
+    let entry = map.get_key_value(id);
+    entry.map_or_else(|| id.into(), |(id, _)| Arc::clone(id))
+}
+
+fn group_key(task: &Task) -> GroupKey {
+    let version = task.spec_version.map(|version| version.index);
+    (task.service_id.as_str().into(), version)
+}

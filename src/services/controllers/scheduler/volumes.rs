@@ -1,0 +1,173 @@
+//! The application of a volume [`Decision`] to the present state of the nodes, and the errors of
+//! tasks that wait for a volume.
+
+use std::sync::Arc;
+
+use super::placement::SortKeyInputs;
+use super::state::State;
+use crate::api::task;
+use crate::api::types::Node;
+use crate::services::model::csi::claims::{Cause, Obstacle};
+use crate::services::model::filters::nodes::{NodeIndex, Nodes};
+use crate::services::model::filters::{Filter, Requirements};
+use crate::services::model::volumes::decision::{Decision, Home, list};
+
+/// Maximum number of nodes that are examined for the error of a task that waits for a cluster volume.
+const EXAMINED_NODES_MAX: usize = 64;
+
+/// The node that a task's volumes leave it now.
+pub(super) enum Target<'a> {
+    /// Any node. Those with these IDs win a tie.
+    Any(&'a [String]),
+    Home(&'a Home),
+    /// The ID of the node of a pin.
+    Pin(&'a str),
+    /// No node, because of this volume. `reason` is the task's error.
+    None {
+        volume: &'a str,
+        reason: String,
+    },
+}
+
+pub(super) fn target<'a>(
+    state: &State,
+    task_id: &str,
+    decision: &'a Decision,
+    requirements: &Requirements,
+    inputs: &SortKeyInputs,
+) -> Target<'a> {
+    match decision {
+        Decision::Anywhere { ties } => Target::Any(ties),
+        Decision::Require(home) => Target::Home(home),
+        Decision::Pinned { node_id, .. } => Target::Pin(node_id),
+        Decision::Prefer(homes) => {
+            let home = homes
+                .iter()
+                .find(|home| is_available(state, task_id, home, requirements, inputs));
+            home.map_or(Target::Any(&[]), Target::Home)
+        }
+        Decision::Conflict(homes) => Target::None {
+            volume: homes
+                .iter()
+                .flat_map(|home| &home.volumes)
+                .next()
+                .map_or("", String::as_str),
+            reason: format!("waiting for {} (no node has all of the data)", list(homes)),
+        },
+        Decision::AwaitHome { service, volume } => Target::None {
+            volume,
+            reason: format!("waiting for volume {volume} (service {service} has not started)"),
+        },
+    }
+}
+
+/// Returns true if a preferred home can take the task, or its obstacle is about to end: the node is
+/// neither ready nor down, as after a leader change, the ports and resources are held by a
+/// stopping task or by the task's own predecessor, or a cluster volume is not free yet.
+fn is_available(
+    state: &State,
+    task_id: &str,
+    home: &Home,
+    requirements: &Requirements,
+    inputs: &SortKeyInputs,
+) -> bool {
+    let Some((index, node)) = find(state, &home.node_id) else {
+        return false;
+    };
+    if inputs.faulty.contains_key(&index) {
+        return false;
+    }
+    match requirements.run_filters(&state.nodes, index, &inputs.service) {
+        Some((_, None)) => true,
+        Some((_, Some(Filter::Ready))) => closure(node).is_none(),
+        Some((_, Some(Filter::ClusterVolume))) => {
+            let obstacle = obstacle(&state.nodes, index, requirements);
+            obstacle.is_some_and(|it| {
+                !matches!(it.cause, Cause::Limit | Cause::Topology | Cause::NoDriver)
+            })
+        }
+        Some((info, Some(Filter::Resource | Filter::HostPort | Filter::MaxReplicas))) => {
+            info.has_stopping_task() || state.volumes.has_predecessor_on(task_id, &home.node_id)
+        }
+        _ => false,
+    }
+}
+
+/// Returns the error of a task that `filter` keeps from its home.
+pub(super) fn waiting_reason(state: &State, home: &Home, filter: Option<Filter>) -> String {
+    let cause = match (find(state, &home.node_id), filter) {
+        (Some((_, node)), Some(Filter::Ready)) => {
+            closure(node).unwrap_or("the node is unreachable")
+        }
+        (Some(_), Some(filter)) => filter.text(),
+        _ => "the node was removed",
+    };
+    let reason = format!("waiting for {home} ({cause})");
+    match state.volumes.successor_of(home) {
+        Some(new) => format!(
+            "{reason}; if the new node of that name has the data: swarmctl node replace {} {}",
+            home.node_id, new.id
+        ),
+        None => reason,
+    }
+}
+
+/// Returns the error of a task that only its cluster volumes keep from the `rejected` nodes, or
+/// `None` if there are no such nodes.
+pub(super) fn cluster_waiting_reason(
+    nodes: &Nodes,
+    rejected: impl Iterator<Item = NodeIndex>,
+    requirements: &Requirements,
+) -> Option<String> {
+    let rejected = rejected.take(EXAMINED_NODES_MAX);
+    let obstacle = rejected
+        .filter_map(|index| obstacle(nodes, index, requirements))
+        .min()?;
+    let holder = nodes.find(&obstacle.node_id);
+    let holder = holder.and_then(|index| nodes.node_and_info(index));
+    Some(obstacle.describe(holder.map(|(node, _)| &**node)))
+}
+
+fn obstacle(nodes: &Nodes, index: NodeIndex, requirements: &Requirements) -> Option<Obstacle> {
+    let (node, _) = nodes.node_and_info(index)?;
+    nodes.reservations.choose(&requirements.claims, node).err()
+}
+
+/// Returns true if a node is no worse for the spread of the service than `best`, on which it had
+/// `best_tasks` tasks.
+pub(super) fn is_tied(
+    state: &State,
+    index: NodeIndex,
+    (best, best_tasks): (NodeIndex, u32),
+    requirements: &Requirements,
+    inputs: &SortKeyInputs,
+) -> bool {
+    let nodes = state
+        .nodes
+        .node_and_info(index)
+        .zip(state.nodes.node_and_info(best));
+    nodes.is_some_and(|((node, _), (best, _))| {
+        !inputs.faulty.contains_key(&index)
+            && state.nodes.service_tasks(&inputs.service, index) <= best_tasks
+            && requirements
+                .spread
+                .iter()
+                .all(|label| label.value(node) == label.value(best))
+    })
+}
+
+fn find<'a>(state: &'a State, node_id: &str) -> Option<(NodeIndex, &'a Arc<Node>)> {
+    let index = state.nodes.find(node_id)?;
+    Some((index, state.nodes.node_and_info(index)?.0))
+}
+
+/// Returns the lasting reason for which a node takes no tasks.
+fn closure(node: &Node) -> Option<&'static str> {
+    if task::is_down(node) {
+        Some("the node is down")
+    } else if task::is_drained(node) {
+        Some("the node is drained")
+    } else {
+        task::is_paused(node).then_some("the node is paused")
+    }
+}

@@ -1,0 +1,327 @@
+//! The reasons why a task waits for a cluster volume, and their remedies. They are derived from the
+//! store alone, so that doctor gives the same answer as `explain`, on any manager.
+
+use std::sync::Arc;
+
+use super::claims::{self, Cause, Claim, Obstacle, User};
+use super::{owners, state, stored};
+use crate::api::constraint::Constraint;
+use crate::api::naming::{node_display_name, short_task_name};
+use crate::api::task::{self, ASSIGNED, PENDING};
+use crate::api::types::volume_publish_status::State;
+use crate::api::types::{Node, Service, Task, Volume, VolumePublishStatus};
+use crate::services::model::diagnosis::Diagnosis;
+use crate::services::model::remedy::{NodeRef, Remedy};
+use crate::services::model::volumes::decision::Decision;
+use crate::services::model::volumes::spec::updates_start_first;
+use crate::storage::{By, ReadTx, StoreError};
+
+/// Diagnoses an active task that a cluster volume keeps from starting. Returns `None` if the cause
+/// is a property of the nodes, such as a missing driver, which the scheduler's survey explains.
+///
+/// `decision` has the nodes that the task's local volumes allow.
+pub(crate) fn of_wait(
+    view: &ReadTx,
+    service: &Service,
+    task: &Task,
+    decision: &Decision,
+) -> Result<Option<Diagnosis>, StoreError> {
+    match task::observed_state(task) {
+        PENDING => of_pending(view, service, task, decision),
+        ASSIGNED => of_assigned(view, task),
+        _ => Ok(None),
+    }
+}
+
+/// Returns a volume of an assigned task that is not attached to its node yet. Until there is none,
+/// the node does not get the task.
+pub(crate) fn awaited_volume(
+    view: &ReadTx,
+    task: &Task,
+) -> Result<Option<Arc<Volume>>, StoreError> {
+    for attachment in &task.volumes {
+        if let Some(volume) = view.get::<Volume>(&attachment.id)?
+            && !state::is_in_state(&volume, &task.node_id, State::Published)
+        {
+            return Ok(Some(volume));
+        }
+    }
+    Ok(None)
+}
+
+fn of_assigned(view: &ReadTx, task: &Task) -> Result<Option<Diagnosis>, StoreError> {
+    let Some(volume) = awaited_volume(view, task)? else {
+        return Ok(None);
+    };
+    if state::is_in_state(&volume, &task.node_id, State::PendingNodeUnpublish)
+        && let Some(node) = view.get::<Node>(&task.node_id)?
+    {
+        let (volume, node) = (name_of(&volume).to_owned(), NodeRef::from(&*node));
+        let text = waits_for(&volume, &format!("{} must first unmount it", node.name));
+        let read_log = Remedy::ReadEngineLog { node: node.clone() };
+        return Ok(Some(Diagnosis {
+            text,
+            remedies: vec![read_log, Remedy::ReleaseClusterVolume { volume, node }],
+            may_pass: true,
+        }));
+    }
+    let why = match state::status(&volume, &task.node_id) {
+        Some(status) if !status.message.is_empty() => status.message.clone(),
+        _ => {
+            let node = view.get::<Node>(&task.node_id)?;
+            let name = node.map_or(task.node_id.clone(), |node| node_display_name(&node));
+            format!("it is being attached to {name}")
+        }
+    };
+    Ok(Some(Diagnosis {
+        text: waits_for(name_of(&volume), &why),
+        remedies: vec![repair_driver(&volume)],
+        may_pass: true,
+    }))
+}
+
+fn of_pending(
+    view: &ReadTx,
+    service: &Service,
+    task: &Task,
+    decision: &Decision,
+) -> Result<Option<Diagnosis>, StoreError> {
+    let claims = claims::of_task(task);
+    if claims.is_empty() {
+        return Ok(None);
+    }
+    let mut nodes = permitted_nodes(view, task)?;
+    nodes.retain(|node| decision.allows(&node.id));
+    for claim in &claims {
+        // A replica waits for its own member as if its mount named that volume.
+        let named = owners::own_member(view, claim, &claims)?.map(|own| Claim {
+            source: name_of(&own).to_owned(),
+            ..claim.clone()
+        });
+        let claim = named.as_ref().unwrap_or(claim);
+        let candidates = claims::candidates(view, claim)?;
+        if candidates.is_empty() {
+            return Ok(Some(of_missing(claim)));
+        }
+        if let Some(wait) = closest_candidate(view, claim, candidates, &nodes)?
+            && let Some(diagnosis) = wait.diagnose(view, service, task)?
+        {
+            return Ok(Some(diagnosis));
+        }
+    }
+    Ok(None)
+}
+
+fn waits_for(volume: &str, why: &str) -> String {
+    format!("waits for volume {volume} ({why})")
+}
+
+fn of_missing(claim: &Claim) -> Diagnosis {
+    let why = Obstacle::without_candidate(Cause::Missing, claim).why(None);
+    Diagnosis {
+        text: waits_for(&claim.source, &why),
+        remedies: vec![create(claim)],
+        may_pass: true,
+    }
+}
+
+/// Returns the remedy for a claim that no volume matches.
+pub(crate) fn create(claim: &Claim) -> Remedy {
+    match claim.group() {
+        Some(group) => Remedy::AddToGroup {
+            group: group.to_owned(),
+        },
+        None => Remedy::CreateVolume {
+            volume: claim.source.clone(),
+        },
+    }
+}
+
+/// Returns the remedy for a group with a member whose owner's service is gone.
+fn take_over(view: &ReadTx, claim: &Claim) -> Result<Option<Remedy>, StoreError> {
+    for volume in claims::candidates(view, claim)? {
+        let owner = stored::get(view, &volume.id)?.owner;
+        if let Some(service) = owners::service_of(&owner)
+            && view
+                .find::<Service>(By::Name(service.to_owned()))?
+                .is_empty()
+        {
+            return Ok(Some(Remedy::TakeOverMember {
+                volume: name_of(&volume).to_owned(),
+                service: service.to_owned(),
+            }));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the nodes that take tasks and meet the task's constraints.
+fn permitted_nodes(view: &ReadTx, task: &Task) -> Result<Vec<Arc<Node>>, StoreError> {
+    if !task.node_id.is_empty() {
+        return Ok(Vec::from_iter(view.get(&task.node_id)?));
+    }
+    let constraints = task.spec().placement().constraints.iter();
+    let constraints = Vec::from_iter(constraints.filter_map(|text| Constraint::parse(text).ok()));
+    let mut nodes = view.find::<Node>(By::All)?;
+    nodes.retain(|node| {
+        !(task::is_down(node) || task::is_drained(node) || task::is_paused(node))
+            && constraints.iter().all(|it| it.matches(node))
+    });
+    Ok(nodes)
+}
+
+/// A volume that cannot serve a claim.
+struct Wait<'a> {
+    claim: &'a Claim,
+    volume: Arc<Volume>,
+    obstacle: Obstacle,
+    /// The node that has the volume, if that is part of the cause.
+    holder: Option<Arc<Node>>,
+}
+
+impl Wait<'_> {
+    fn is_stranded(&self) -> bool {
+        self.holder.as_deref().is_some_and(task::is_down)
+    }
+
+    /// Orders waits as the scheduler does. In a group, the volume on a down node comes first: the
+    /// others have their tasks.
+    fn rank(&self) -> (bool, (bool, Cause)) {
+        (!self.is_stranded(), self.obstacle.cause.rank_in_group())
+    }
+
+    fn diagnose(
+        &self,
+        view: &ReadTx,
+        service: &Service,
+        task: &Task,
+    ) -> Result<Option<Diagnosis>, StoreError> {
+        let name = name_of(&self.volume).to_owned();
+        let mut obstacle = self.obstacle.clone();
+        let remedies = match (obstacle.cause, &self.holder) {
+            (Cause::Missing | Cause::Deleting, _) => vec![create(self.claim)],
+            (Cause::Taken, _) => {
+                let mut remedies = vec![create(self.claim)];
+                remedies.extend(take_over(view, self.claim)?);
+                remedies
+            }
+            (Cause::NotCreated, _) => vec![repair_driver(&self.volume)],
+            (Cause::Drained | Cause::Paused, _) => vec![Remedy::ActivateVolume { volume: name }],
+            (Cause::ReadOnly, _) => vec![Remedy::MountReadOnly { volume: name }],
+            (Cause::Attached | Cause::InUse, Some(node)) => {
+                self.free_from(view, service, task, node)?
+            }
+            // The node was removed, so only the detach remains.
+            (Cause::Attached | Cause::InUse, None) => {
+                obstacle.node_id = "a removed node".to_owned();
+                vec![repair_driver(&self.volume)]
+            }
+            (Cause::Limit | Cause::Topology | Cause::NoDriver, _) => return Ok(None),
+        };
+        let why = obstacle.why(self.holder.as_deref());
+        Ok(Some(Diagnosis {
+            text: waits_for(&obstacle.volume, &why),
+            may_pass: !matches!(remedies.first(), Some(Remedy::StartNode { .. })),
+            remedies,
+        }))
+    }
+
+    /// Returns the ways to get the volume away from the node or the task that has it.
+    fn free_from(
+        &self,
+        view: &ReadTx,
+        service: &Service,
+        task: &Task,
+        holder: &Node,
+    ) -> Result<Vec<Remedy>, StoreError> {
+        let (volume, node) = (name_of(&self.volume).to_owned(), NodeRef::from(holder));
+        let state = state::status(&self.volume, &holder.id).map(|status| status.state());
+        let release = Remedy::ReleaseClusterVolume {
+            volume: volume.clone(),
+            node: node.clone(),
+        };
+        if state == Some(State::PendingUnpublish) {
+            return Ok(vec![repair_driver(&self.volume)]);
+        }
+        if task::is_down(holder) {
+            let start = Remedy::StartNode { node: node.clone() };
+            return Ok(vec![start, Remedy::RemoveNode { node }, release]);
+        }
+        if state == Some(State::PendingNodeUnpublish) {
+            return Ok(vec![Remedy::ReadEngineLog { node }, release]);
+        }
+        let mut users = state::holders(view, &self.volume)?;
+        users.retain(|user| user.node_id == holder.id && task::is_runnable(user));
+        let is_predecessor = |user: &Arc<Task>| {
+            let is_same_node = task.node_id.is_empty() || task.node_id == user.node_id;
+            user.service_id == task.service_id && user.slot == task.slot && is_same_node
+        };
+        if updates_start_first(service.spec()) && users.iter().any(is_predecessor) {
+            let service = service.spec().annotations().name.clone();
+            return Ok(vec![Remedy::StopFirst { service }]);
+        }
+        Ok(vec![match users.first() {
+            None => Remedy::ReadEngineLog { node },
+            Some(_) if self.claim.group().is_some() => create(self.claim),
+            Some(user) => Remedy::StopRival {
+                task: short_task_name(user),
+                volume,
+            },
+        }])
+    }
+}
+
+/// Returns the wait that is closest to its end, or `None` if a candidate can serve the claim on one
+/// of `nodes`.
+fn closest_candidate<'a>(
+    view: &ReadTx,
+    claim: &'a Claim,
+    candidates: Vec<Arc<Volume>>,
+    nodes: &[Arc<Node>],
+) -> Result<Option<Wait<'a>>, StoreError> {
+    let mut waits = Vec::new();
+    for volume in candidates {
+        let record = stored::get(view, &volume.id)?;
+        if owners::is_taken(&volume, &record.owner, claim) {
+            waits.push(Wait {
+                claim,
+                volume,
+                obstacle: Obstacle::without_candidate(Cause::Taken, claim),
+                holder: None,
+            });
+            continue;
+        }
+        let holders = state::holders(view, &volume)?;
+        let users = Vec::from_iter(holders.iter().map(|task| User::of(task, &volume.id)));
+        let refusals = nodes
+            .iter()
+            .map(|node| claims::check(&volume, users.iter(), claim.is_writer, node).err());
+        // A node without a refusal sorts first.
+        let Some(refusal @ (_, holder_id)) = refusals.min().flatten() else {
+            return Ok(None);
+        };
+        let obstacle = Obstacle::new(&volume, refusal, &record.error);
+        let holder = holder_id.map_or(Ok(None), |id| view.get(id))?;
+        waits.push(Wait {
+            claim,
+            volume,
+            obstacle,
+            holder,
+        });
+    }
+    Ok(waits.into_iter().min_by_key(Wait::rank))
+}
+
+/// Returns the remedy for a call to the volume's driver that fails or hangs.
+pub(crate) fn repair_driver(volume: &Volume) -> Remedy {
+    let mut statuses = volume.publish_status.iter();
+    let failed = statuses.find(|status| !status.message.is_empty());
+    Remedy::RepairDriver {
+        driver: volume.spec().driver().name.clone(),
+        failed_in: failed.map(VolumePublishStatus::state),
+    }
+}
+
+fn name_of(volume: &Volume) -> &str {
+    &volume.spec().annotations().name
+}

@@ -1,0 +1,496 @@
+//! Derivation of history records from the changes of a transaction.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use prost::Message as _;
+
+use super::row::{Part, Verb};
+use super::{EXTENSION_ID, PURGES, SALT_LABEL, id_prefix, references, stack_of};
+use super::{Settings, is_confidential};
+use crate::api::admin::{HistoryRecord, LocalVolume, StoredJoinToken};
+use crate::api::change::{ChangeKind, has_same_mounts, release};
+use crate::api::labels::VERSION_OF_LABEL;
+use crate::api::naming::node_display_name;
+use crate::api::task::replicas;
+use crate::api::types::update_status::UpdateState;
+use crate::api::types::*;
+use crate::api::{ids, pair};
+use crate::identity::pki::cert::sha256;
+use crate::services::model::records::{self, Record};
+use crate::services::model::registries::{login_registry, only_credentials};
+use crate::storage::store::proposal::MAX_REQUEST_BYTES;
+use crate::storage::{Action, AnyObject, By, Change, StoreError, StoreObject as _, Tx};
+
+/// The part of a transaction that specs and data leave free for records without them. History must
+/// not make a transaction too large.
+const RESERVED_BYTES: usize = 16 << 10;
+/// The largest spec or data that is kept while the disk is nearly full, so that removals free space.
+const LOW_DISK_BYTES_MAX: usize = 16 << 10;
+
+/// An object before and after a transaction; `None` if it does not exist for clients.
+#[derive(Default)]
+struct Edit {
+    before: Option<AnyObject>,
+    after: Option<AnyObject>,
+}
+
+impl Edit {
+    /// Returns the effect of one change as clients see it.
+    fn of(tx: &Tx, change: &Change) -> Result<Edit, StoreError> {
+        let (before, after) = match change.action {
+            Action::Create => (None, Some(&change.object)),
+            Action::Update => (change.old.as_ref(), Some(&change.object)),
+            Action::Remove if is_removal_implied(tx, &change.object)? => (None, None),
+            Action::Remove => (Some(&change.object), None),
+        };
+        let shown = |object: Option<&AnyObject>| match object.filter(|each| is_current(each)) {
+            Some(AnyObject::Node(node)) if change.action == Action::Update => {
+                host_of(tx, node).map(|host| Some(AnyObject::Node(host)))
+            }
+            object => Ok(object.cloned()),
+        };
+        Ok(Edit {
+            before: shown(before)?,
+            after: shown(after)?,
+        })
+    }
+
+    /// Returns the last state in which the object existed.
+    fn object(&self) -> Option<&AnyObject> {
+        self.after.as_ref().or(self.before.as_ref())
+    }
+
+    fn is_unchanged(&self) -> bool {
+        matches!((&self.before, &self.after), (Some(old), Some(new)) if !differs(old, new))
+    }
+
+    /// Adds a later edit of the object `id`, which has the same name. If another object has taken
+    /// that name, the removal of this one does not end it.
+    fn merge(&mut self, later: Edit, id: &str) {
+        let successor = self.after.take().filter(|other| other.id() != id);
+        self.before = self.before.take().or(later.before);
+        self.after = later.after.or(successor);
+    }
+
+    fn verb(&self) -> Verb {
+        match (&self.before, &self.after) {
+            (None, _) => Verb::Create,
+            (_, None) => Verb::Remove,
+            (Some(AnyObject::Service(old)), Some(AnyObject::Service(new))) => {
+                service_verb(old, new)
+            }
+            _ => Verb::Update,
+        }
+    }
+}
+
+/// Records `changes`, once per kind and name. `author` supplies `actor` and `by_restore`.
+pub(crate) fn record(
+    tx: &mut Tx,
+    author: &HistoryRecord,
+    changes: &[Arc<Change>],
+) -> Result<(), StoreError> {
+    let mut edits: BTreeMap<_, Edit> = BTreeMap::new();
+    for change in changes {
+        let edit = Edit::of(tx, change)?;
+        if let Some(subject) = edit.object().and_then(subject)
+            && !edit.is_unchanged()
+        {
+            edits
+                .entry(subject)
+                .or_default()
+                .merge(edit, change.object.id());
+        }
+    }
+    for edit in edits.values() {
+        record_edit(tx, author, edit)?;
+    }
+    for change in changes {
+        if change.action == Action::Remove {
+            retain(tx, &change.object)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether a removal only accompanies another change: that of an expired token when one is
+/// created, or that of a pair's `swarmd` when its Engine is removed.
+fn is_removal_implied(tx: &Tx, object: &AnyObject) -> Result<bool, StoreError> {
+    match Node::from_any(object).and_then(|node| pair::engine_id(node)) {
+        Some(engine_id) => Ok(tx.get::<Node>(engine_id)?.is_none()),
+        None => Ok(object.kind() == Some(StoredJoinToken::KIND)),
+    }
+}
+
+/// Returns a node as clients see it. For either half of a pair, that is the Engine with the desired
+/// role of the `swarmd`.
+fn host_of(tx: &Tx, node: &Arc<Node>) -> Result<Arc<Node>, StoreError> {
+    let partner = |id: Option<&str>| id.map_or(Ok(None), |id| tx.get::<Node>(id));
+    let swarmd = partner(pair::hidden_swarmd_id(node))?.unwrap_or(node.clone());
+    let engine = partner(pair::engine_id(node))?.unwrap_or(node.clone());
+    let mut host = Arc::unwrap_or_clone(engine);
+    host.spec.get_or_insert_default().desired_role = swarmd.spec().desired_role;
+    pair::unlink(&mut host);
+    Ok(Arc::new(host))
+}
+
+/// Records an automatic rollback, if the service has a history.
+pub(crate) fn record_rollback(
+    tx: &mut Tx,
+    before: &Service,
+    after: Arc<Service>,
+) -> Result<(), StoreError> {
+    if before.spec == after.spec || !has_history(tx, "service", &after.spec().annotations().name)? {
+        return Ok(());
+    }
+    let edit = Edit {
+        before: Some(AnyObject::Service(Arc::new(before.clone()))),
+        after: Some(AnyObject::Service(after)),
+    };
+    record_edit(tx, &HistoryRecord::default(), &edit)
+}
+
+/// Keeps the data of a secret or config that the transaction deletes, or the registry credentials
+/// of a service, if it has a history.
+pub(crate) fn retain(tx: &mut Tx, object: &AnyObject) -> Result<(), StoreError> {
+    let encoded = match object {
+        AnyObject::Config(_) => Some(object.encode()),
+        AnyObject::Secret(secret) if !secret.internal => Some(object.encode()),
+        AnyObject::Service(service) => only_credentials(service).map(|it| it.encode_to_vec()),
+        _ => None,
+    };
+    let (Some(encoded), Some(annotations)) = (encoded, object.annotations()) else {
+        return Ok(());
+    };
+    let kind = object.table().name();
+    let settings = Settings::of(tx.find::<Cluster>(By::All)?.last().map(Arc::as_ref));
+    if is_confidential(kind) && settings.secret_retention.is_zero() {
+        return Ok(());
+    }
+    let former_name = annotations.labels.get(VERSION_OF_LABEL);
+    let name = former_name.unwrap_or(&annotations.name);
+    let row = HistoryRecord {
+        index: tx.stamp().version,
+        time: Some(tx.stamp().now),
+        kind: kind.into(),
+        object: encoded,
+        ..Default::default()
+    };
+    if fits(tx, &row) && has_history(tx, kind, name)? {
+        let id = id_prefix(tx.get(EXTENSION_ID)?, Part::Data, kind, name) + object.id();
+        // An old version that a restore has brought back already has a row.
+        records::delete::<HistoryRecord>(tx, &id)?;
+        tx.create(records::resource(&id, &row))?;
+    }
+    Ok(())
+}
+
+fn record_edit(tx: &mut Tx, author: &HistoryRecord, edit: &Edit) -> Result<(), StoreError> {
+    let Some(object) = edit.object() else {
+        return Ok(());
+    };
+    let verb = edit.verb();
+    let mut record = HistoryRecord {
+        verb: verb.to_string(),
+        actor: author.actor.clone(),
+        by_restore: author.by_restore,
+        ..describe(object, |id| tx.get(id))?
+    };
+    if let Some(before) = &edit.before
+        && !record.object.is_empty()
+    {
+        record_existing(tx, &record.kind, &record.name, before)?;
+    }
+    if let (Some(before), Some(after)) = (&edit.before, &edit.after) {
+        record.summary = format!("{:.300}", summary(before, after).join(", "));
+    }
+    if verb.has_derived_spec() {
+        (record.object, record.spec_digest) = (Vec::new(), Vec::new());
+    }
+    append(tx, record)
+}
+
+/// Records the spec that an object has had until now, if it is older than the history.
+fn record_existing(
+    tx: &mut Tx,
+    kind: &str,
+    name: &str,
+    object: &AnyObject,
+) -> Result<(), StoreError> {
+    let meta = object.meta().copied().unwrap_or_default();
+    let version = meta.version.unwrap_or_default().index;
+    // Looking for the record of that version is much cheaper than looking for any.
+    let last_id = change_id(tx, kind, name, version)?;
+    if tx.exists::<Resource>(&last_id)? || has_history(tx, kind, name)? {
+        return Ok(());
+    }
+    let existing = HistoryRecord {
+        // An earlier step of this transaction may have written the object, but the transaction's
+        // index belongs to the record of the edit.
+        index: version.min(tx.stamp().version.saturating_sub(1)),
+        time: meta.updated_at,
+        verb: Verb::Existing.to_string(),
+        ..describe(object, |id| tx.get(id))?
+    };
+    put(tx, existing)
+}
+
+/// Classifies an update that changed a service's spec.
+fn service_verb(old: &Service, new: &Service) -> Verb {
+    match ChangeKind::of(old.spec(), new.spec()) {
+        ChangeKind::None | ChangeKind::Credentials => Verb::Renew,
+        _ if new.update_status().state() == UpdateState::RollbackStarted => Verb::Rollback,
+        ChangeKind::Restart => Verb::Force,
+        ChangeKind::Scale => Verb::Scale,
+        ChangeKind::Release => Verb::Update,
+    }
+}
+
+/// Names the parts of a service's spec that differ, other than those that [`summary`] gives with
+/// their values. Anyone who may see the status page can read the result.
+fn changed_parts(old: &ServiceSpec, new: &ServiceSpec) -> impl Iterator<Item = &'static str> {
+    let (old_task, task) = (old.task(), new.task());
+    let (was, now) = (old_task.container(), task.container());
+    let parts = [
+        (
+            "command",
+            was.command != now.command || was.args != now.args,
+        ),
+        ("environment", was.env != now.env),
+        ("mounts", !has_same_mounts(old_task, task)),
+        ("health check", was.healthcheck != now.healthcheck),
+        ("ports", old.endpoint() != new.endpoint()),
+        ("networks", old_task.networks != task.networks),
+        ("resources", old_task.resources() != task.resources()),
+        ("placement", old_task.placement() != task.placement()),
+        ("restart policy", old_task.restart != task.restart),
+        ("update policy", old.update != new.update),
+        ("rollback policy", old.rollback != new.rollback),
+        (
+            "labels",
+            old.annotations().labels != new.annotations().labels,
+        ),
+        ("container labels", was.labels != now.labels),
+        ("credentials", was.pull_options() != now.pull_options()),
+    ];
+    let parts = parts.into_iter();
+    parts.filter_map(|(name, differs)| differs.then_some(name))
+}
+
+/// Names the notable effects of an update, including all that a record's spec does not show.
+fn summary(before: &AnyObject, after: &AnyObject) -> Vec<String> {
+    let mut effects = Vec::new();
+    let mut add = |applies: bool, text: &str| effects.extend(applies.then(|| text.to_owned()));
+    match (before, after) {
+        (AnyObject::Service(old), AnyObject::Service(new)) => {
+            let [was, image] = [old, new].map(|each| &each.spec().task().container().image);
+            let without_digest = image.split('@').next().unwrap_or_default();
+            add(was != image, &format!("image {without_digest}"));
+            let (was, count) = (replicas(old), replicas(new));
+            add(was != count, &format!("replicas {was} to {count}"));
+            let used = BTreeSet::from_iter(references(old));
+            for reference @ (kind, name, _) in references(new) {
+                add(!used.contains(&reference), &format!("{kind} {name}"));
+            }
+            let kept = BTreeSet::from_iter(references(new).map(|(kind, name, _)| (kind, name)));
+            for (kind, name, _) in used {
+                add(
+                    !kept.contains(&(kind, name)),
+                    &format!("without {kind} {name}"),
+                );
+            }
+            changed_parts(old.spec(), new.spec()).for_each(|part| add(true, part));
+        }
+        (AnyObject::Cluster(old), AnyObject::Cluster(new)) => {
+            let (was, root) = (old.root_ca(), new.root_ca());
+            add(was.join_tokens != root.join_tokens, "new join token");
+            add(old.unlock_keys != new.unlock_keys, "unlock key changed");
+            add(was.root_rotation != root.root_rotation, "root CA rotation");
+        }
+        (AnyObject::Node(old), AnyObject::Node(new)) => {
+            let (state, role) = (new.spec().availability(), new.spec().desired_role());
+            add(old.spec().availability() != state, state.as_str_name());
+            add(old.spec().desired_role() != role, role.as_str_name());
+        }
+        (AnyObject::Volume(old), AnyObject::Volume(new)) => {
+            let state = new.spec().availability();
+            add(old.spec().availability() != state, state.as_str_name());
+            for status in &new.publish_status {
+                let text = format!("released from node {}", status.node_id);
+                add(!old.publish_status.contains(status), &text);
+            }
+        }
+        (AnyObject::Resource(old), AnyObject::Resource(new)) => {
+            let is_volume = new.kind == LocalVolume::KIND;
+            add(
+                old.payload != new.payload,
+                if is_volume {
+                    "nodes changed"
+                } else {
+                    "revoked"
+                },
+            );
+        }
+        (AnyObject::Secret(old), AnyObject::Secret(new)) if new.internal => {
+            add(old.spec != new.spec, "credentials");
+        }
+        _ => add(before.id() != after.id(), "new data"),
+    }
+    effects
+}
+
+/// Returns whether an update changed anything that clients set.
+fn differs(before: &AnyObject, after: &AnyObject) -> bool {
+    match (before, after) {
+        (AnyObject::Service(old), AnyObject::Service(new)) => {
+            ChangeKind::of(old.spec(), new.spec()) != ChangeKind::None
+        }
+        (AnyObject::Node(old), AnyObject::Node(new)) => old.spec != new.spec,
+        (AnyObject::Cluster(old), AnyObject::Cluster(new)) if old.spec != new.spec => true,
+        _ => before.annotations() != after.annotations() || !summary(before, after).is_empty(),
+    }
+}
+
+/// Returns false for a network or volume that is being removed, and for a superseded secret or
+/// config.
+pub(super) fn is_current(object: &AnyObject) -> bool {
+    match object {
+        AnyObject::Network(network) => !network.pending_delete,
+        AnyObject::Volume(volume) => !volume.pending_delete,
+        AnyObject::Secret(_) | AnyObject::Config(_) => object
+            .annotations()
+            .is_none_or(|annotations| !annotations.labels.contains_key(VERSION_OF_LABEL)),
+        _ => true,
+    }
+}
+
+/// Returns the kind and name under which an object is recorded, if objects like it are.
+fn subject(object: &AnyObject) -> Option<(&'static str, String)> {
+    match object {
+        AnyObject::Node(node) => Some(("node", node_display_name(node))),
+        AnyObject::Secret(login) if login.internal => {
+            Some(("registry", login_registry(login)?.to_owned()))
+        }
+        AnyObject::Resource(token) if token.kind == StoredJoinToken::KIND => {
+            Some(("token", token.id.clone()))
+        }
+        AnyObject::Resource(row) => Some(("volume", records::read::<LocalVolume>(row)?.name)),
+        AnyObject::Extension(_) | AnyObject::Task(_) => None,
+        _ => Some((object.table().name(), object.name()?.into_owned())),
+    }
+}
+
+/// Returns a record with an object's names and spec. `network` looks up a network by ID.
+pub(super) fn describe(
+    object: &AnyObject,
+    network: impl Fn(&str) -> Result<Option<Arc<Network>>, StoreError>,
+) -> Result<HistoryRecord, StoreError> {
+    macro_rules! encode {
+        ($kind:ident, $spec:expr) => {
+            $kind {
+                spec: Some($spec),
+                ..Default::default()
+            }
+            .encode_to_vec()
+        };
+    }
+    let mut record = HistoryRecord::default();
+    let encoded = match object {
+        AnyObject::Service(service) => {
+            let mut spec = service.spec().clone();
+            let task = spec.task.get_or_insert_default();
+            for attachment in task.networks.iter_mut().chain(&mut spec.networks) {
+                if let Some(network) = network(&attachment.target)? {
+                    attachment.target = network.spec().annotations().name.clone();
+                }
+            }
+            if let Some(task_spec::Runtime::Container(container)) = &mut task.runtime
+                && let Some(options) = &mut container.pull_options
+            {
+                options.registry_auth.clear();
+            }
+            record.replicas = replicas(service);
+            record.force_update = spec.task().force_update;
+            record.spec_digest = sha256(&release(&spec).encode_to_vec())[..16].to_vec();
+            encode!(Service, spec)
+        }
+        AnyObject::Secret(secret) if secret.internal => Vec::new(),
+        AnyObject::Secret(secret) => {
+            let mut spec = secret.spec().clone();
+            zeroize::Zeroize::zeroize(&mut spec.data);
+            encode!(Secret, spec)
+        }
+        AnyObject::Config(config) => {
+            let mut spec = config.spec().clone();
+            spec.data.clear();
+            encode!(Config, spec)
+        }
+        AnyObject::Cluster(cluster) => {
+            let mut spec = cluster.spec().clone();
+            spec.acceptance_policy = None;
+            let ca = spec.ca_config.get_or_insert_default();
+            ca.signing_ca_key.clear();
+            encode!(Cluster, spec)
+        }
+        AnyObject::Network(network) => encode!(Network, network.spec().clone()),
+        AnyObject::Node(node) => encode!(Node, node.spec().clone()),
+        AnyObject::Volume(volume) => encode!(Volume, volume.spec().clone()),
+        _ => Vec::new(),
+    };
+    let (kind, name) = subject(object).unwrap_or_default();
+    Ok(HistoryRecord {
+        kind: kind.into(),
+        name,
+        object_id: object.id().into(),
+        stack: format!("{:.200}", stack_of(object)),
+        object: encoded,
+        ..record
+    })
+}
+
+/// Stores a record with the index and time of the transaction and the name of its actor's host.
+pub(crate) fn append(tx: &mut Tx, mut record: HistoryRecord) -> Result<(), StoreError> {
+    record.index = tx.stamp().version;
+    record.time = Some(tx.stamp().now);
+    if let Some(actor) = &record.actor {
+        let node = tx.get::<Node>(&actor.node_id)?;
+        let engine_id = node.as_deref().and_then(pair::engine_id);
+        let host = engine_id
+            .map_or(Ok(None), |id| tx.get::<Node>(id))?
+            .or(node);
+        record.host = host.map_or(actor.node_id.clone(), |host| node_display_name(&host));
+    }
+    put(tx, record)
+}
+
+/// Stores a record, without its spec if that does not fit. Creates the extension on first use.
+fn put(tx: &mut Tx, mut record: HistoryRecord) -> Result<(), StoreError> {
+    if tx.get::<Extension>(EXTENSION_ID)?.is_none() {
+        let mut extension = records::extension::<HistoryRecord>(EXTENSION_ID.into());
+        let labels = &mut extension.annotations.get_or_insert_default().labels;
+        labels.insert(SALT_LABEL.into(), ids::new_id());
+        tx.create(extension)?;
+    }
+    if !fits(tx, &record) {
+        record.object = Vec::new();
+    }
+    let is_purge = Verb::of(&record) == Verb::Purge;
+    let kind = if is_purge { PURGES } else { &record.kind };
+    let id = change_id(tx, kind, &record.name, record.index)?;
+    tx.create(records::resource(&id, &record)).map(drop)
+}
+
+fn change_id(tx: &Tx, kind: &str, name: &str, index: u64) -> Result<String, StoreError> {
+    let prefix = id_prefix(tx.get(EXTENSION_ID)?, Part::Changes, kind, name);
+    Ok(format!("{prefix}{:016x}", !index))
+}
+
+fn fits(tx: &Tx, record: &HistoryRecord) -> bool {
+    tx.request_bytes() + record.object.len() + RESERVED_BYTES <= MAX_REQUEST_BYTES
+        && (record.object.len() <= LOW_DISK_BYTES_MAX || !tx.stamp().is_low_on_disk)
+}
+
+fn has_history(tx: &Tx, kind: &str, name: &str) -> Result<bool, StoreError> {
+    tx.has_id_prefix::<Resource>(id_prefix(tx.get(EXTENSION_ID)?, Part::Changes, kind, name))
+}

@@ -1,0 +1,99 @@
+//! The kinds of rows in the history. All of them are stored as a [`HistoryRecord`].
+
+use crate::api::admin::HistoryRecord;
+use crate::api::naming::HISTORY_ID_PREFIX;
+use crate::api::types::Resource;
+use crate::services::model::records;
+
+/// The ID of the horizon that applies to all stacks.
+pub(crate) const HORIZON_ID: &str = "history/horizon";
+
+/// A part of the ID space of the history.
+#[derive(Clone, Copy)]
+pub(crate) enum Part {
+    Changes,
+    Data,
+    StackHorizons,
+}
+
+impl Part {
+    /// Returns the start of the IDs in this part.
+    pub(crate) fn prefix(self) -> String {
+        [HISTORY_ID_PREFIX, self.directory()].concat()
+    }
+
+    fn directory(self) -> &'static str {
+        match self {
+            Part::Changes => "o/",
+            Part::Data => "d/",
+            Part::StackHorizons => "h/",
+        }
+    }
+
+    fn contains(self, id: &str) -> bool {
+        id.strip_prefix(HISTORY_ID_PREFIX)
+            .is_some_and(|rest| rest.starts_with(self.directory()))
+    }
+}
+
+/// A value of [`HistoryRecord::verb`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum_macros::Display, strum_macros::EnumString)]
+#[strum(serialize_all = "lowercase")]
+pub enum Verb {
+    Create,
+    Update,
+    Scale,
+    Force,
+    /// A change of only the registry credentials.
+    Renew,
+    Rollback,
+    Remove,
+    /// The state of an object before its first recorded change.
+    Existing,
+    Purge,
+    /// A verb of a later release.
+    Unknown,
+}
+
+impl Verb {
+    pub(crate) fn of(record: &HistoryRecord) -> Verb {
+        record.verb.parse().unwrap_or(Verb::Unknown)
+    }
+
+    /// Returns whether the spec after such a change follows from the preceding one, and is
+    /// therefore not stored.
+    pub(crate) fn has_derived_spec(self) -> bool {
+        matches!(self, Verb::Scale | Verb::Force | Verb::Renew)
+    }
+}
+
+/// A decoded row.
+pub enum Row {
+    Change(Verb, HistoryRecord),
+    /// A deleted secret or config with its data, or the registry credentials of a deleted service.
+    Data(HistoryRecord),
+    /// The `index` and `time` of the newest deleted change. Earlier states of its `stack`, or of
+    /// all stacks if it names none, cannot be told.
+    Horizon(HistoryRecord),
+}
+
+impl Row {
+    /// Decodes a resource, if it is a valid row of the history.
+    pub fn decode(resource: &Resource) -> Option<Row> {
+        let record: HistoryRecord = records::read(resource)?;
+        match resource.id.as_str() {
+            id if Part::Changes.contains(id) => Some(Row::Change(Verb::of(&record), record)),
+            id if Part::Data.contains(id) => Some(Row::Data(record)),
+            id if Part::StackHorizons.contains(id) => Some(Row::Horizon(record)),
+            HORIZON_ID => Some(Row::Horizon(record)),
+            _ => None,
+        }
+    }
+
+    /// Returns the stored form.
+    pub fn record(&self) -> &HistoryRecord {
+        match self {
+            Row::Change(_, record) | Row::Data(record) | Row::Horizon(record) => record,
+        }
+    }
+}

@@ -1,0 +1,21 @@
+//! The rules over stored objects that controllers, RPCs and the monitor share.
+//!
+//! Nothing here runs a background task or uses the network, and nothing imports another part of
+//! [`crate::services`].
+
+pub(crate) mod cluster;
+pub mod cron;
+pub mod csi;
+pub(crate) mod diagnosis;
+pub(crate) mod engine_key;
+pub mod filters;
+pub mod history;
+pub(crate) mod masking;
+pub(crate) mod node_limits;
+pub(crate) mod progress;
+pub mod records;
+pub mod registries;
+pub mod remedy;
+pub(crate) mod rollout;
+pub mod tasks;
+pub mod volumes;

@@ -1,0 +1,342 @@
+//! The progress of a service towards its spec: the one definition that `service ls`, waiting,
+//! `service explain`, doctor and the status page share.
+//!
+//! [`Progress`] has the counts, which are cheap. [`TaskScan`] reads the service's tasks for the
+//! causes. A *slot* is a replica, a completion of a replicated job, or a node of a global service.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use prost_types::Timestamp;
+
+use super::rollout::is_outdated;
+use super::tasks::eligibility::{Eligibility, NodeRequirements};
+use super::tasks::history::has_exited;
+use super::tasks::lifecycle::SlotKey;
+use crate::api::failures::{Failures, has_succeeded};
+use crate::api::task::{self, ASSIGNED, COMPLETE, REMOVE, RUNNING};
+use crate::api::types::service_spec::Mode;
+use crate::api::types::{Node, Service, Task, TaskState};
+use crate::storage::tables::counts::TaskCounts;
+use crate::storage::{By, ReadTx, StoreError};
+
+/// The nodes of one store view, read once for any number of services.
+#[derive(Default)]
+pub(crate) struct Nodes {
+    by_id: HashMap<String, Arc<Node>>,
+    /// The IDs of the paused nodes on which a service has a runnable task, by service ID.
+    paused_by_service: HashMap<String, HashSet<String>>,
+}
+
+impl Nodes {
+    pub(crate) fn read(view: &ReadTx) -> Result<Nodes, StoreError> {
+        let mut nodes = Nodes::default();
+        for node in view.find::<Node>(By::All)? {
+            if task::is_paused(&node) {
+                view.each::<Task>(By::NodeId(node.id.clone()), |task| {
+                    if task::is_runnable(task) {
+                        let paused = nodes.paused_by_service.entry(task.service_id.clone());
+                        paused.or_default().insert(node.id.clone());
+                    }
+                })?;
+            }
+            nodes.by_id.insert(node.id.clone(), node);
+        }
+        Ok(nodes)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Node> {
+        self.by_id.values().map(AsRef::as_ref)
+    }
+
+    pub(crate) fn of_task(&self, task: &Task) -> Option<&Node> {
+        self.by_id.get(&task.node_id).map(AsRef::as_ref)
+    }
+
+    /// Returns whether a task's node should run a task of the global service or job.
+    fn is_eligible(&self, task: &Task, requirements: &NodeRequirements) -> bool {
+        let node = self.of_task(task);
+        node.is_some_and(|node| requirements.eligibility(node) == Eligibility::Eligible)
+    }
+}
+
+/// The task counts of a service. Those of a job cover only its current iteration.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Progress {
+    /// A global service has a slot on each node where it may create a task, whether or not it has
+    /// one there, and on each node where it keeps one.
+    pub slots: u64,
+    /// Tasks that should be running now. In a job, completions and the concurrency limit make this
+    /// less than `slots`.
+    pub desired: u64,
+    /// Running tasks of any spec, including those that are stopping. A task on a down node keeps
+    /// its last reported state, but does not count.
+    pub running: u64,
+    /// Completed tasks of a job.
+    pub completed: u64,
+    /// Tasks that have neither been told to stop nor completed.
+    pub active: u64,
+}
+
+impl Progress {
+    /// Uses the store's counters. Only a job's tasks are read, because the counters do not tell its
+    /// iterations apart. `nodes` affects only `slots` and `desired` of a global service or job.
+    pub(crate) fn of(
+        view: &ReadTx,
+        service: &Service,
+        nodes: &Nodes,
+    ) -> Result<Progress, StoreError> {
+        let is_job = task::is_job(service);
+        let (counts, kept_nodes) = if is_job {
+            count_job_tasks(view, service, nodes)?
+        } else {
+            let paused = nodes.paused_by_service.get(&service.id).cloned();
+            (
+                view.task_counts_of_service(&service.id),
+                paused.unwrap_or_default(),
+            )
+        };
+        let (slots, concurrency) = match task::mode(service) {
+            Some(Mode::ReplicatedJob(job)) => (job.total_completions, job.max_concurrent),
+            Some(Mode::Global(_) | Mode::GlobalJob(_)) => {
+                let requirements = NodeRequirements::of(service);
+                let others = nodes.iter().filter(|node| {
+                    requirements.can_create_on(node) && !kept_nodes.contains(&node.id)
+                });
+                ((kept_nodes.len() + others.count()) as u64, u64::MAX)
+            }
+            _ => (task::replicas(service), u64::MAX),
+        };
+        let concurrency = if task::is_idle(service) {
+            0
+        } else {
+            concurrency
+        };
+        let is_completed = |state| is_job && state == COMPLETE;
+        let completed = counts.sum(|_, state| is_completed(state));
+        let key = (
+            service.id.clone(),
+            task::iteration(service).map(|version| version.index),
+        );
+        let on_down_nodes = view.running_on_down_nodes()?.get(&key).unwrap_or(&0);
+        Ok(Progress {
+            slots,
+            desired: slots.saturating_sub(completed).min(concurrency),
+            running: counts
+                .observed(TaskState::Running)
+                .saturating_sub(*on_down_nodes),
+            completed,
+            active: counts.sum(|desired, state| desired <= COMPLETE && !is_completed(state)),
+        })
+    }
+
+    /// Returns the number of desired tasks that do not exist: they are being created, or the
+    /// restart policy leaves their slots empty.
+    pub(crate) fn unfilled(self) -> u64 {
+        self.desired.saturating_sub(self.active)
+    }
+}
+
+/// Counts the tasks of a job's current iteration. Also returns the IDs of the nodes that have an
+/// active or completed one, or are eligible and have any, even if they are not ready.
+fn count_job_tasks(
+    view: &ReadTx,
+    job: &Service,
+    nodes: &Nodes,
+) -> Result<(TaskCounts, HashSet<String>), StoreError> {
+    let requirements = NodeRequirements::of(job);
+    let (mut counts, mut node_ids) = (TaskCounts::default(), HashSet::new());
+    view.each::<Task>(By::ServiceId(job.id.clone()), |task| {
+        if !task::is_stale_iteration(task, job) {
+            counts.add(task);
+            if fills_slot(task) || nodes.is_eligible(task, &requirements) {
+                node_ids.insert(task.node_id.clone());
+            }
+        }
+    })?;
+    Ok((counts, node_ids))
+}
+
+fn fills_slot(task: &Task) -> bool {
+    task::is_runnable(task) || task::is_completed_job_task(task)
+}
+
+/// The state of a service's tasks, with one example of each reason for a delay. A task is *current*
+/// if it is active and has the service's spec.
+#[derive(Default)]
+pub(crate) struct TaskScan {
+    /// Current tasks that are running.
+    pub updated: u64,
+    /// The IDs of the paused nodes on which a global service has an active task. Updates skip them,
+    /// so their tasks are not current.
+    pub paused_nodes: HashSet<String>,
+    /// Active tasks that are running on those nodes.
+    pub running_on_paused: u64,
+    /// Whether a current task has been running for less than the time given to [`TaskScan::read`].
+    pub is_unstable: bool,
+    /// Whether a current task is on its way to running or, in a job, to completion.
+    pub is_advancing: bool,
+    /// The oldest current task that is not running yet.
+    pub starting: Option<Arc<Task>>,
+    /// A current task that the allocator, the scheduler or a volume's driver has refused.
+    pub blocked: Option<Arc<Task>>,
+    /// A task that has been told to stop, but is still running.
+    pub stopping: Option<Arc<Task>>,
+    /// The current task with the most consecutive failures before it, unless it has become stable.
+    pub restarting: Option<(Arc<Task>, Failures)>,
+    /// The task that exited last.
+    pub last_exit: Option<Arc<Task>>,
+    /// Unfilled slots whose last task has the service's spec and [`has_succeeded`].
+    pub succeeded: u64,
+    /// The last task of an unfilled slot, preferably a failed one.
+    pub ended: Option<Arc<Task>>,
+    /// `ended`, if it is not outdated and exited without success, so that it is the restart policy
+    /// that leaves its slot empty.
+    pub abandoned: Option<Arc<Task>>,
+}
+
+impl TaskScan {
+    /// Scans a service's tasks. A task is *stable* once it has been running for `stable_after`.
+    pub(crate) fn read(
+        view: &ReadTx,
+        service: &Service,
+        nodes: &Nodes,
+        progress: Progress,
+        stable_after: Duration,
+        now: Timestamp,
+    ) -> Result<TaskScan, StoreError> {
+        let mut scan = TaskScan::default();
+        view.each::<Task>(By::ServiceId(service.id.clone()), |task| {
+            let is_old = task::time_in_state(task, now) >= stable_after;
+            scan.add(service, task, nodes.of_task(task), is_old);
+        })?;
+        if progress.unfilled() > 0 || task::is_idle(service) {
+            scan.add_ended(view, service, nodes)?;
+        }
+        Ok(scan)
+    }
+
+    fn add(&mut self, service: &Service, task: &Arc<Task>, node: Option<&Node>, is_old: bool) {
+        let state = task::observed_state(task);
+        let is_running = state == RUNNING && !node.is_some_and(task::is_down);
+        let status_time = task::status_time_key;
+        if has_exited(task)
+            && self
+                .last_exit
+                .as_deref()
+                .is_none_or(|last| status_time(last) < status_time(task))
+        {
+            self.last_exit = Some(task.clone());
+        }
+        if is_running && !task::is_runnable(task) {
+            self.stopping = Some(task.clone());
+        }
+        if !is_active(task, service) {
+            return;
+        }
+        if matches!(task::mode(service), Some(Mode::Global(_))) && node.is_some_and(task::is_paused)
+        {
+            self.paused_nodes.insert(task.node_id.clone());
+            self.running_on_paused += u64::from(is_running);
+            return;
+        }
+        if is_outdated(service, task, node) {
+            return;
+        }
+        self.updated += u64::from(is_running);
+        self.is_unstable |= is_running && !is_old;
+        // An assigned task is held back until its cluster volumes are attached.
+        let is_waiting = state < ASSIGNED || (state == ASSIGNED && !task.volumes.is_empty());
+        if is_waiting && !task.status().err.is_empty() {
+            self.blocked.get_or_insert_with(|| task.clone());
+        } else {
+            self.is_advancing |= !is_running || task::is_job(service);
+        }
+        let created = task::creation_key;
+        if state < RUNNING
+            && self
+                .starting
+                .as_deref()
+                .is_none_or(|oldest| created(task) < created(oldest))
+        {
+            self.starting = Some(task.clone());
+        }
+        if !(is_running && is_old)
+            && let Some(failures) = Failures::before(task)
+            && self
+                .restarting
+                .as_ref()
+                .is_none_or(|(_, worst)| worst.count < failures.count)
+        {
+            self.restarting = Some((task.clone(), failures));
+        }
+    }
+
+    /// Finds `ended`, `abandoned` and `succeeded`.
+    fn add_ended(
+        &mut self,
+        view: &ReadTx,
+        service: &Service,
+        nodes: &Nodes,
+    ) -> Result<(), StoreError> {
+        let ends = find_ends(view, service, nodes)?;
+        self.succeeded = ends.iter().filter(|end| end.has_succeeded).count() as u64;
+        let last = ends
+            .iter()
+            .max_by_key(|end| (end.has_failed, !end.has_succeeded, end.order));
+        self.ended = last.map_or(Ok(None), |end| view.get(&end.task_id))?;
+        self.abandoned = self.ended.clone().filter(|task| {
+            let node = nodes.of_task(task);
+            has_exited(task) && !has_succeeded(task) && !is_outdated(service, task, node)
+        });
+        Ok(())
+    }
+}
+
+/// Returns whether a task is one of [`Progress::active`].
+pub(crate) fn is_active(task: &Task, service: &Service) -> bool {
+    task::is_runnable(task)
+        && !task::is_completed_job_task(task)
+        && !task::is_stale_iteration(task, service)
+}
+
+/// The last task of an unfilled slot.
+#[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
+struct SlotEnd {
+    order: [Option<i128>; 2],
+    has_failed: bool,
+    has_succeeded: bool,
+    task_id: String,
+}
+
+/// Finds the end of each unfilled slot. Two passes keep the memory proportional to the number of
+/// slots that have a terminal task.
+fn find_ends(view: &ReadTx, service: &Service, nodes: &Nodes) -> Result<Vec<SlotEnd>, StoreError> {
+    let requirements = NodeRequirements::of(service);
+    let has_slot = |task: &Task| {
+        task.desired_state < REMOVE
+            && !task::is_stale_iteration(task, service)
+            && (!task::is_global(service) || nodes.is_eligible(task, &requirements))
+    };
+    let mut last_by_slot: HashMap<SlotKey, SlotEnd> = HashMap::new();
+    view.each::<Task>(By::ServiceId(service.id.clone()), |task| {
+        if has_slot(task) && !fills_slot(task) && task::is_terminal(task) {
+            let candidate = SlotEnd {
+                order: task::slot_order_key(task),
+                has_failed: task::has_failed(task),
+                has_succeeded: has_succeeded(task)
+                    && !is_outdated(service, task, nodes.of_task(task)),
+                task_id: task.id.clone(),
+            };
+            let last = last_by_slot.entry(SlotKey::of(task, service)).or_default();
+            *last = candidate.max(std::mem::take(last));
+        }
+    })?;
+    view.each::<Task>(By::ServiceId(service.id.clone()), |task| {
+        if has_slot(task) && fills_slot(task) {
+            last_by_slot.remove(&SlotKey::of(task, service));
+        }
+    })?;
+    Ok(last_by_slot.into_values().collect())
+}

@@ -1,0 +1,202 @@
+//! The effective update policy and the update state of a service.
+
+use std::time::Duration;
+
+use crate::api::change::ChangeKind;
+use crate::api::labels::{self, UPDATE_DEADLINE_LABEL};
+use crate::api::task::{self, SETTLING_TIME};
+use crate::api::types::update_config::{FailureAction, UpdateOrder};
+use crate::api::types::update_status::UpdateState;
+use crate::api::types::{Service, UpdateConfig};
+use crate::api::{defaults, time};
+use crate::services::model::volumes::spec::Affinity;
+
+/// The update or rollback configuration of a service, with defaults filled in.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Policy {
+    /// Number of slots (replicas) that are updated at once.
+    pub parallelism: usize,
+    /// Delay between finishing one slot and starting the next.
+    pub delay: Duration,
+    /// Time for which a new task must run to count as successful.
+    pub monitor: Duration,
+    pub on_failure: FailureAction,
+    /// Share of the slots that may fail.
+    pub max_failure_ratio: f32,
+    /// Whether the new task runs before the old one is stopped.
+    pub start_first: bool,
+}
+
+impl Policy {
+    /// Returns the update or rollback policy, whichever applies. Unlimited parallelism becomes
+    /// `slots`, the number of slots to update.
+    pub(crate) fn of(service: &Service, slots: usize) -> Policy {
+        Policy::from_config(&config(service), slots)
+    }
+
+    fn from_config(config: &UpdateConfig, slots: usize) -> Policy {
+        let duration =
+            |duration: &Option<prost_types::Duration>| duration.as_ref().and_then(time::to_std);
+        let delay = duration(&config.delay).unwrap_or_default();
+        let monitor = duration(&config.monitor)
+            .unwrap_or_else(|| time::to_std_or_zero(Some(&defaults::UPDATE_MONITOR)));
+        Policy {
+            parallelism: match usize::try_from(config.parallelism) {
+                Ok(0) | Err(_) => slots.max(1),
+                Ok(number) => number,
+            },
+            delay,
+            // Keep monitoring a task until the next slot starts. Matches SwarmKit.
+            monitor: if delay >= monitor {
+                delay.saturating_add(Duration::from_secs(1))
+            } else {
+                monitor.max(SETTLING_TIME)
+            },
+            on_failure: config.failure_action(),
+            max_failure_ratio: config.max_failure_ratio,
+            start_first: config.order() == UpdateOrder::StartFirst,
+        }
+    }
+}
+
+/// Returns the rollback configuration during a rollback, and otherwise the update configuration.
+fn config(service: &Service) -> UpdateConfig {
+    let config = match state(service) {
+        Some(UpdateState::RollbackStarted | UpdateState::RollbackPaused) => service.spec().rollback,
+        _ => service.spec().update,
+    };
+    let mut config = config.unwrap_or_else(defaults::update_config);
+    if changes_resolution_mode(service) {
+        config.parallelism = 0;
+        config.set_order(UpdateOrder::StopFirst);
+    }
+    // Two tasks of the slot would write to the same volume.
+    if Affinity::labelled(service.spec()) == Some(Affinity::Require) {
+        config.set_order(UpdateOrder::StopFirst);
+    }
+    config
+}
+
+/// Returns true if an update in progress switches between a virtual IP and DNS round robin. An
+/// Engine keeps the mode of a service's first task in a network until the last one has left, and
+/// the name would not resolve. All old tasks must therefore stop before a new one starts.
+pub(crate) fn changes_resolution_mode(service: &Service) -> bool {
+    let previous = service.previous_spec();
+    previous.endpoint().mode != service.spec().endpoint().mode
+        && !(previous.task().networks.is_empty() && previous.networks.is_empty())
+        && (state(service).is_none() || is_in_progress(service))
+}
+
+/// Returns true if a new task may start before the old one is stopped.
+pub(crate) fn is_start_first(service: &Service) -> bool {
+    config(service).order() == UpdateOrder::StartFirst
+}
+
+/// Returns the time without progress after which an update or rollback has failed.
+pub(crate) fn deadline(service: &Service) -> Option<Duration> {
+    labels::deadline(service.spec().annotations(), UPDATE_DEADLINE_LABEL)
+}
+
+/// Returns the state of the current or last update. A job has none: its status is that of its run.
+pub(crate) fn state(service: &Service) -> Option<UpdateState> {
+    let status = service
+        .update_status
+        .as_ref()
+        .filter(|_| !task::is_job(service))?;
+    Some(UpdateState::try_from(status.state).unwrap_or(UpdateState::Unknown))
+}
+
+pub(crate) fn is_rolling_back(service: &Service) -> bool {
+    state(service) == Some(UpdateState::RollbackStarted)
+}
+
+/// Returns true if an update or rollback is paused.
+pub(crate) fn is_paused(service: &Service) -> bool {
+    matches!(
+        state(service),
+        Some(UpdateState::Paused | UpdateState::RollbackPaused)
+    )
+}
+
+/// Returns true if no further task may be replaced. With the failure action `continue`, the paused
+/// state only reports that tasks failed, and replacement goes on.
+pub(crate) fn blocks_replacement(service: &Service) -> bool {
+    is_paused(service) && config(service).failure_action() != FailureAction::Continue
+}
+
+/// Returns true if two versions of a service have the same settings and either both or neither are
+/// rolling back, so that an update begun for one also serves the other.
+pub(crate) fn same_target(a: &Service, b: &Service) -> bool {
+    ChangeKind::of(a.spec(), b.spec()).keeps_settings() && is_rolling_back(a) == is_rolling_back(b)
+}
+
+/// Returns true if an update or rollback is in progress.
+pub(crate) fn is_in_progress(service: &Service) -> bool {
+    matches!(
+        state(service),
+        Some(UpdateState::Updating | UpdateState::RollbackStarted)
+    )
+}
+
+/// Returns true if an update or rollback is in progress or paused.
+pub(crate) fn has_unfinished_update(service: &Service) -> bool {
+    is_paused(service) || is_in_progress(service)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::types::{ServiceSpec, UpdateStatus};
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    #[test]
+    fn default_policy_is_serial_and_pauses_on_failure() {
+        let policy = Policy::of(&Service::default(), 7);
+        let expected = Policy {
+            parallelism: 1,
+            delay: Duration::ZERO,
+            monitor: 5 * SECOND,
+            on_failure: FailureAction::Pause,
+            max_failure_ratio: 0.0,
+            start_first: false,
+        };
+        assert_eq!(policy, expected);
+    }
+
+    #[test]
+    fn a_rollback_has_its_own_configuration() {
+        let mut service = Service {
+            spec: Some(ServiceSpec {
+                update: Some(UpdateConfig {
+                    parallelism: 2,
+                    ..UpdateConfig::default()
+                }),
+                rollback: Some(UpdateConfig::default()),
+                ..ServiceSpec::default()
+            }),
+            ..Service::default()
+        };
+        assert_eq!(Policy::of(&service, 7).parallelism, 2);
+        service.update_status = Some(UpdateStatus {
+            state: UpdateState::RollbackStarted as i32,
+            ..UpdateStatus::default()
+        });
+        // The rollback's parallelism is 0, which means all 7 slots at once.
+        assert_eq!(Policy::of(&service, 7).parallelism, 7);
+    }
+
+    #[test]
+    fn monitor_period_exceeds_the_delay() {
+        let config = |delay_s, monitor_s| UpdateConfig {
+            delay: Some(time::from_std(delay_s * SECOND)),
+            monitor: Some(time::from_std(monitor_s * SECOND)),
+            ..UpdateConfig::default()
+        };
+        let monitor =
+            |delay_s, monitor_s| Policy::from_config(&config(delay_s, monitor_s), 1).monitor;
+        assert_eq!(monitor(3, 10), 10 * SECOND);
+        assert_eq!(monitor(10, 10), 11 * SECOND);
+        assert_eq!(monitor(0, 0), SECOND);
+    }
+}

@@ -1,0 +1,141 @@
+//! The update history of a service, which outlives the tasks involved.
+//!
+//! The history is a `Resource` object with the same ID as the service. The transaction that ends an
+//! update appends to it, and it is removed together with the service.
+
+use prost_types::Timestamp;
+
+use super::policy;
+use super::status::StatusChange;
+use crate::api::admin::{StoredUpdates, UpdateRecord};
+use crate::api::failures::{self, Failures};
+use crate::api::naming::{node_name, short_task_name};
+use crate::api::task;
+use crate::api::types::update_status::UpdateState;
+use crate::api::types::{Node, Resource, Service, Task};
+use crate::services::model::records::{self, Record};
+use crate::services::model::tasks::history::has_exited;
+use crate::storage::{StoreError, Tx};
+
+impl Record for StoredUpdates {
+    const KIND: &'static str = "swarmmanager.updates";
+    const TYPE_URL: &'static str = "type.googleapis.com/swarmmanager.v1.StoredUpdates";
+    const DESCRIPTION: &'static str = "outcomes of recent service updates";
+}
+
+/// Number of updates kept per service.
+const UPDATES_MAX: usize = 10;
+
+/// The outcome of an update that has failed and is rolled back automatically.
+pub(crate) const ROLLED_BACK: &str = "rolled back";
+
+/// The outcome of an update that has completed although every slot has failed.
+const FAILED: &str = "failed";
+
+/// Appends the outcome of an update. `before` and `after` are the service before and after the
+/// status change that ends the update.
+pub(crate) fn append(
+    tx: &mut Tx,
+    before: &Service,
+    after: &Service,
+    change: &StatusChange,
+    failed_task: Option<&Task>,
+    now: Timestamp,
+) -> Result<(), StoreError> {
+    let stored = tx.get::<Resource>(&after.id)?;
+    let mut updates = stored.as_deref().map(read).unwrap_or_default();
+    let last = updates.last().cloned().unwrap_or_default();
+    let mut record = new_record(before, after, change, now);
+    if record.from_version == 0 && record.from_image.is_empty() {
+        // An automatic rollback clears `previous_spec`. The rollback starts from the spec that the
+        // failed update was moving to, which the last record has.
+        record.from_version = last.to_version;
+        record.from_image = last.to_image;
+    }
+    if let Some(task) = failed_task {
+        record.task = short_task_name(task);
+        let node = tx.get::<Node>(&task.node_id)?;
+        record.node = node.map_or_else(|| task.node_id.clone(), |node| node_name(&node));
+        record.error = failure_cause(task);
+    }
+    updates.push(record);
+    let surplus = updates.len().saturating_sub(UPDATES_MAX);
+    updates.drain(..surplus);
+
+    records::put(tx, &after.id, &StoredUpdates { updates })
+}
+
+/// Returns why a task failed an update. If it has not exited, its predecessor did, or else it is
+/// overdue.
+pub(crate) fn failure_cause(task: &Task) -> String {
+    match Failures::before(task) {
+        Some(failures) if !has_exited(task) => failures.error,
+        // With the failure action `continue`, the update ends some time after the deadline.
+        None if task::observed_state(task) == task::RUNNING => {
+            "started too late for the update deadline".to_owned()
+        }
+        None if !task::is_terminal(task) => {
+            let state = task.status().state().as_str_name().to_lowercase();
+            let overdue = format!("still {state} at the update deadline");
+            match failures::cause(task).as_str() {
+                "" => overdue,
+                error => format!("{overdue}: {error}"),
+            }
+        }
+        _ => failures::cause(task),
+    }
+}
+
+pub(crate) fn delete_history(tx: &mut Tx, service_id: &str) -> Result<(), StoreError> {
+    records::delete::<StoredUpdates>(tx, service_id)
+}
+
+/// Returns the updates stored in a `Resource` object, oldest first.
+pub(crate) fn read(resource: &Resource) -> Vec<UpdateRecord> {
+    let stored = records::read::<StoredUpdates>(resource);
+    stored.unwrap_or_default().updates
+}
+
+/// Returns true if every slot has failed in the update that ended last, although it completed.
+pub(crate) fn has_last_failed(tx: &Tx, service_id: &str) -> Result<bool, StoreError> {
+    let stored = tx.get::<Resource>(service_id)?;
+    let updates = stored.as_deref().map(read).unwrap_or_default();
+    Ok(updates.last().is_some_and(|last| last.outcome == FAILED))
+}
+
+fn new_record(
+    before: &Service,
+    after: &Service,
+    change: &StatusChange,
+    now: Timestamp,
+) -> UpdateRecord {
+    let has_failed = matches!(
+        change,
+        StatusChange::Complete {
+            has_failed: true,
+            ..
+        }
+    );
+    let status = after.update_status.clone().unwrap_or_default();
+    UpdateRecord {
+        from_version: before.previous_spec_version.unwrap_or_default().index,
+        to_version: before.spec_version.unwrap_or_default().index,
+        from_image: before.previous_spec().task().container().image.clone(),
+        to_image: before.spec().task().container().image.clone(),
+        started_unix_seconds: status.started_at.map_or(0, |at| at.seconds),
+        ended_unix_seconds: now.seconds,
+        outcome: match policy::state(after) {
+            Some(UpdateState::Completed) if has_failed => FAILED,
+            Some(UpdateState::Completed) => "completed",
+            Some(UpdateState::Paused) => "paused",
+            // The update ends when its rollback starts. The rollback gets a record of its own.
+            Some(UpdateState::RollbackStarted) => ROLLED_BACK,
+            Some(UpdateState::RollbackPaused) => "rollback paused",
+            Some(UpdateState::RollbackCompleted) => "rollback completed",
+            Some(UpdateState::Unknown | UpdateState::Updating) | None => "",
+        }
+        .to_owned(),
+        message: status.message,
+        ..UpdateRecord::default()
+    }
+}

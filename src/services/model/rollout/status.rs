@@ -1,0 +1,213 @@
+//! Transitions of a service's `update_status`. Messages keep SwarmKit's wording as a prefix.
+//!
+//! An `UpdateService` call with new settings clears the status, unless a rollout is unfinished. If
+//! the status is missing when an update ends, a newer one has superseded it and no outcome is
+//! written.
+
+use prost_types::Timestamp;
+
+use super::policy;
+use crate::api::network::find_port_conflict;
+use crate::api::types::update_status::UpdateState;
+use crate::api::types::{Service, UpdateStatus};
+use crate::services::model::registries::adopt_credential;
+use crate::storage::{By, StoreError, Tx};
+
+/// The end of the message of a start-first update in which a slot had to stop first.
+const STOP_FIRST_NOTE: &str =
+    "; old tasks stopped first where new ones needed their host ports, resources or replica limit";
+
+const COMPLETED: &str = "update completed";
+
+/// A transition of the update status.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum StatusChange {
+    Begin,
+    /// All slots were updated, with this many tolerated failures.
+    Complete {
+        failures: usize,
+        /// Whether every slot has failed, which a failure ratio of 1 tolerates.
+        has_failed: bool,
+    },
+    /// Stop and wait for the user, because this task failed.
+    Pause {
+        task_id: String,
+    },
+    /// Go back to the previous spec, because this task failed. Pause if that is impossible.
+    RollBack {
+        task_id: String,
+    },
+    /// Pause because the store rejected the write that replaces a task.
+    PauseOnWriteError,
+    /// Pause a rollback because this task failed. A rollback is never rolled back.
+    PauseRollback {
+        task_id: String,
+    },
+}
+
+impl StatusChange {
+    /// Returns the ID of the task whose failure ended the update.
+    pub(crate) fn failed_task(&self) -> Option<&str> {
+        match self {
+            StatusChange::Begin
+            | StatusChange::Complete { .. }
+            | StatusChange::PauseOnWriteError => None,
+            StatusChange::Pause { task_id }
+            | StatusChange::RollBack { task_id }
+            | StatusChange::PauseRollback { task_id } => Some(task_id),
+        }
+    }
+
+    /// Returns the service after the transition, or `None` if the transition does not apply.
+    pub(crate) fn apply(
+        &self,
+        tx: &Tx,
+        before: &Service,
+        now: Timestamp,
+    ) -> Result<Option<Service>, StoreError> {
+        let applies = match self {
+            StatusChange::Begin => before.update_status.is_none(),
+            _ => before.update_status.is_some() && !policy::is_paused(before),
+        };
+        if !applies {
+            return Ok(None);
+        }
+        let rolling_back = policy::is_rolling_back(before);
+        let mut service = before.clone();
+        let status = service.update_status.get_or_insert_default();
+        let mut pause = |message: String| {
+            status.set_state(if rolling_back {
+                UpdateState::RollbackPaused
+            } else {
+                UpdateState::Paused
+            });
+            status.message = message;
+        };
+        match self {
+            StatusChange::Begin => *status = begun(now),
+            StatusChange::Complete { failures, .. } => {
+                let (state, message) = if rolling_back {
+                    (UpdateState::RollbackCompleted, "rollback completed")
+                } else {
+                    (UpdateState::Completed, COMPLETED)
+                };
+                status.state = state as i32;
+                status.message = match failures {
+                    0 => message.to_owned(),
+                    1 => format!("{message}; 1 task failed"),
+                    _ => format!("{message}; {failures} tasks failed"),
+                };
+                if has_stop_first_note(before) {
+                    status.message.push_str(STOP_FIRST_NOTE);
+                }
+                status.completed_at = Some(now);
+            }
+            StatusChange::PauseOnWriteError => {
+                pause("update paused: cannot store a new task; see the leader's log".to_owned())
+            }
+            StatusChange::Pause { task_id } => pause(failure_message("update paused", task_id)),
+            StatusChange::PauseRollback { task_id } => {
+                pause(failure_message("rollback paused", task_id))
+            }
+            StatusChange::RollBack { task_id } => {
+                if let Some(reason) = rollback_blocker(tx, before)? {
+                    let failure = failure_message("update paused", task_id);
+                    pause(format!(
+                        "{failure}; cannot roll back service because {reason}"
+                    ));
+                } else {
+                    status.state = UpdateState::RollbackStarted as i32;
+                    status.message = failure_message("update rolled back", task_id);
+                    swap_specs(&mut service);
+                    // A rollback that changes the mode again needs the failed spec to show that.
+                    if !policy::changes_resolution_mode(before) {
+                        service.previous_spec = None;
+                        service.previous_spec_version = None;
+                    }
+                }
+            }
+        }
+        Ok(Some(service))
+    }
+}
+
+/// Returns the status of an update that begins.
+pub(crate) fn begun(now: Timestamp) -> UpdateStatus {
+    UpdateStatus {
+        state: UpdateState::Updating as i32,
+        message: "update in progress".to_owned(),
+        started_at: Some(now),
+        completed_at: None,
+    }
+}
+
+/// Sets the status after an update that keeps the settings: a paused update or rollback is tried
+/// again. The status is never cleared, because the previous spec would then look as if it had just
+/// been replaced, and a failing task could bring it back.
+pub(crate) fn resume(service: &mut Service, now: Timestamp) {
+    let state = policy::state(service);
+    let Some(status) = &mut service.update_status else {
+        return;
+    };
+    match state {
+        Some(UpdateState::Paused) => *status = begun(now),
+        Some(UpdateState::RollbackPaused) => {
+            *status = begun(now);
+            status.set_state(UpdateState::RollbackStarted);
+            status.message = "rollback in progress".to_owned();
+        }
+        // The client would take the earlier rollback for the outcome of its own update.
+        Some(UpdateState::RollbackCompleted) => {
+            status.set_state(UpdateState::Completed);
+            status.message = COMPLETED.to_owned();
+        }
+        _ => {}
+    }
+}
+
+/// Exchanges the spec and the previous spec. Credentials are not rolled back.
+pub(crate) fn swap_specs(service: &mut Service) {
+    std::mem::swap(&mut service.spec, &mut service.previous_spec);
+    if let (Some(restored), Some(newer)) = (&mut service.spec, &service.previous_spec) {
+        adopt_credential(restored, newer);
+    }
+    service.previous_spec_version = service.spec_version;
+    service.spec_version = service.meta().version;
+}
+
+/// Returns the service with a status that says that a slot has stopped first, or `None` if it says
+/// so already or the update has ended.
+pub(crate) fn with_stop_first_note(service: &Service) -> Option<Service> {
+    if !policy::is_in_progress(service) || has_stop_first_note(service) {
+        return None;
+    }
+    let mut service = service.clone();
+    let status = service.update_status.as_mut()?;
+    status.message.push_str(STOP_FIRST_NOTE);
+    Some(service)
+}
+
+fn has_stop_first_note(service: &Service) -> bool {
+    service.update_status().message.ends_with(STOP_FIRST_NOTE)
+}
+
+/// Returns the reason why the previous spec cannot be restored, if there is one.
+fn rollback_blocker(tx: &Tx, service: &Service) -> Result<Option<String>, StoreError> {
+    let Some(previous) = &service.previous_spec else {
+        return Ok(Some("no previous spec is available".to_owned()));
+    };
+    if previous.endpoint == service.spec().endpoint {
+        return Ok(None);
+    }
+    let services = tx.find::<Service>(By::All)?;
+    let mut others = services.iter().filter(|other| other.id != service.id);
+    Ok(others.find_map(|other| {
+        let port = find_port_conflict(&previous.endpoint().ports, other)?.published_port;
+        let owner = &other.spec().annotations().name;
+        Some(format!("port {port} is in use by service {owner}"))
+    }))
+}
+
+fn failure_message(outcome: &str, task_id: &str) -> String {
+    format!("{outcome} due to failure or early termination of task {task_id}")
+}

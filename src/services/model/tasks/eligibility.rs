@@ -1,0 +1,63 @@
+//! The nodes on which a global service runs: those that the scheduler's static filters accept.
+
+use crate::api::task;
+use crate::api::types::node_spec::Availability;
+use crate::api::types::{Node, Service, node_status};
+use crate::services::model::filters::{Filter, Requirements};
+
+/// The eligibility of a node for a global service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Eligibility {
+    /// The node should run a task.
+    Eligible,
+    /// The node is paused: its task stays, but is not replaced.
+    Paused,
+    /// The node lacks a platform or plugin that the spec needs, and gets no task.
+    Unsupported(Filter),
+    /// The node must not run a task.
+    Ineligible,
+}
+
+/// The conditions that a node must meet to run a global service.
+#[derive(Debug)]
+pub(crate) struct NodeRequirements {
+    requirements: Requirements,
+    is_job: bool,
+}
+
+impl NodeRequirements {
+    pub(crate) fn of(service: &Service) -> NodeRequirements {
+        NodeRequirements {
+            requirements: Requirements::of_spec(service.spec().task()),
+            is_job: task::is_job(service),
+        }
+    }
+
+    /// Classifies a node. Missed heartbeats do not affect the result until the node is down.
+    pub(crate) fn eligibility(&self, node: &Node) -> Eligibility {
+        let fails = |filter: &Filter| !self.requirements.passes_static(*filter, node);
+        if task::is_down_drained_or_removed(Some(node))
+            || [Filter::Constraint, Filter::Executor].iter().any(fails)
+        {
+            return Eligibility::Ineligible;
+        }
+        if node.spec().availability != Availability::Active as i32 {
+            return Eligibility::Paused;
+        }
+        let lacking = [Filter::Platform, Filter::Plugin].into_iter().find(fails);
+        lacking.map_or(Eligibility::Eligible, Eligibility::Unsupported)
+    }
+
+    /// Returns true if the service may create a task on the node. Jobs require a ready node,
+    /// because an unreachable one would prevent completion.
+    pub(crate) fn can_create_on(&self, node: &Node) -> bool {
+        let state = node.status.as_ref().map(|status| status.state);
+        let is_ready = state == Some(node_status::State::Ready as i32);
+        self.eligibility(node) == Eligibility::Eligible && (is_ready || !self.is_job)
+    }
+}
+
+/// Returns true if the global service should have a task on the node.
+pub(crate) fn is_eligible(service: &Service, node: &Node) -> bool {
+    NodeRequirements::of(service).eligibility(node) == Eligibility::Eligible
+}

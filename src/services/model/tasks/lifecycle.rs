@@ -1,0 +1,377 @@
+//! Task creation and state changes. [`crate::api::task`] defines the states.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use prost_types::Timestamp;
+use tracing::warn;
+
+use super::stop::StopReason;
+use crate::api::ids::new_id;
+use crate::api::task::{
+    COMPLETE, NEW, ORPHANED, RUNNING, is_disconnected, is_down, is_drained, is_global, is_job,
+    is_terminal, iteration, observed_state, was_evicted,
+};
+use crate::api::time;
+use crate::api::types::{Cluster, Endpoint, Meta, Node, Service, Task, TaskStatus};
+use crate::services::model::volumes::tasks::{Verdict, before_edit};
+use crate::storage::{By, StoreError, Tx};
+
+/// Groups tasks by `key`, preserving their order within each group.
+pub(crate) fn group_by<K: Ord>(
+    tasks: Vec<Arc<Task>>,
+    key: impl Fn(&Task) -> K,
+) -> BTreeMap<K, Vec<Arc<Task>>> {
+    let mut groups: BTreeMap<K, Vec<Arc<Task>>> = BTreeMap::new();
+    for task in tasks {
+        groups.entry(key(&task)).or_default().push(task);
+    }
+    groups
+}
+
+/// The identity of a slot: a replica number, or a node for global services.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct SlotKey {
+    pub service_id: String,
+    /// 0 for global services and global jobs.
+    pub slot: u64,
+    /// Empty for replicated services and replicated jobs.
+    pub node_id: String,
+}
+
+impl SlotKey {
+    /// Returns all tasks of the slot, including stopped ones. `find` queries the store.
+    pub fn tasks(
+        &self,
+        find: impl FnOnce(By) -> Result<Vec<Arc<Task>>, StoreError>,
+    ) -> Result<Vec<Arc<Task>>, StoreError> {
+        let mut tasks = find(if self.node_id.is_empty() {
+            By::Slot {
+                service_id: self.service_id.clone(),
+                slot: self.slot,
+            }
+        } else {
+            By::NodeId(self.node_id.clone())
+        })?;
+        tasks.retain(|task| task.service_id == self.service_id);
+        Ok(tasks)
+    }
+
+    /// Returns the slot of a task of `service`.
+    pub fn of(task: &Task, service: &Service) -> SlotKey {
+        let (slot, node_id) = if is_global(service) {
+            (0, task.node_id.clone())
+        } else {
+            (task.slot, String::new())
+        };
+        SlotKey {
+            service_id: task.service_id.clone(),
+            slot,
+            node_id,
+        }
+    }
+}
+
+/// A generator of task IDs. Random by default; tests use a counter.
+#[derive(Debug, Clone, Copy)]
+pub struct IdSource(pub fn() -> String);
+
+impl Default for IdSource {
+    fn default() -> IdSource {
+        IdSource(new_id)
+    }
+}
+
+/// The inputs, other than the service, from which new tasks are built.
+#[derive(Debug, Clone)]
+pub struct TaskFactory {
+    /// Supplies the default log driver.
+    pub cluster: Option<Arc<Cluster>>,
+    pub ids: IdSource,
+    pub now: Timestamp,
+}
+
+impl TaskFactory {
+    /// Builds a task from the current spec. A global task has slot 0 and a `node_id`. The desired
+    /// state is RUNNING, or COMPLETE for a job.
+    pub(crate) fn new_task(&self, service: &Service, slot: u64, node_id: &str) -> Task {
+        let spec = service.spec.clone().unwrap_or_default();
+        let cluster = self.cluster.as_ref();
+        let cluster_default = || cluster?.spec().task_defaults().log_driver.clone();
+        let log_driver = spec.task().log_driver.clone().or_else(cluster_default);
+        Task {
+            id: (self.ids.0)(),
+            meta: Some(Meta {
+                created_at: Some(self.now),
+                ..Meta::default()
+            }),
+            spec: spec.task,
+            spec_version: service.spec_version,
+            service_id: service.id.clone(),
+            slot,
+            node_id: node_id.to_owned(),
+            service_annotations: spec.annotations,
+            status: Some(TaskStatus {
+                state: NEW,
+                timestamp: Some(self.now),
+                message: "created".to_owned(),
+                ..TaskStatus::default()
+            }),
+            desired_state: if is_job(service) { COMPLETE } else { RUNNING },
+            job_iteration: iteration(service),
+            endpoint: Some(Endpoint {
+                spec: spec.endpoint,
+                ..Endpoint::default()
+            }),
+            log_driver,
+            ..Task::default()
+        }
+    }
+}
+
+/// The outcome of [`edit`].
+#[derive(Debug)]
+pub enum EditOutcome {
+    Written,
+    /// The closure found nothing to change.
+    Unchanged,
+    NotFound,
+    /// The change would have lowered the desired or the observed state.
+    WouldLowerState,
+    /// The change would have started the task on a node without its data.
+    WouldLeaveData,
+}
+
+/// Applies `change` to a stored task and writes it, unless `change` returns `false` or lowers a
+/// state. The orchestrators and the scheduler make all task updates through this function.
+pub fn edit(
+    tx: &mut Tx,
+    id: &str,
+    change: impl FnOnce(&mut Task) -> bool,
+) -> Result<EditOutcome, StoreError> {
+    let Some(stored) = tx.get::<Task>(id)? else {
+        return Ok(EditOutcome::NotFound);
+    };
+    let mut task = Task::clone(&stored);
+    if !change(&mut task) {
+        return Ok(EditOutcome::Unchanged);
+    }
+    if task.desired_state < stored.desired_state || observed_state(&task) < observed_state(&stored)
+    {
+        warn!(
+            task = id,
+            desired = stored.desired_state,
+            requested_desired = task.desired_state,
+            observed = observed_state(&stored),
+            requested_observed = observed_state(&task),
+            "ignoring task update that would lower its state"
+        );
+        return Ok(EditOutcome::WouldLowerState);
+    }
+    if before_edit(tx, &stored, &task)? == Verdict::Refuse {
+        return Ok(EditOutcome::WouldLeaveData);
+    }
+    tx.update(task)?;
+    Ok(EditOutcome::Written)
+}
+
+/// Raises a task's desired state to `desired` and records the reason.
+pub(crate) fn raise_desired(
+    tx: &mut Tx,
+    id: &str,
+    desired: i32,
+    reason: &StopReason,
+) -> Result<EditOutcome, StoreError> {
+    edit(tx, id, |task| {
+        let raises = task.desired_state < desired;
+        if raises {
+            task.desired_state = desired;
+            reason.record(task);
+        }
+        raises
+    })
+}
+
+/// Raises a task's desired state from READY to RUNNING, or COMPLETE for a job.
+pub(crate) fn start_now(tx: &mut Tx, id: &str) -> Result<EditOutcome, StoreError> {
+    edit(tx, id, |task| {
+        let is_job = task.job_iteration.is_some();
+        let is_prepared = task.desired_state < RUNNING;
+        if is_prepared {
+            task.desired_state = if is_job { COMPLETE } else { RUNNING };
+        }
+        is_prepared
+    })
+}
+
+/// Returns the stop reason for a runnable task that has terminated or must leave its node.
+pub(crate) fn stop_reason(tx: &Tx, task: &Task) -> Result<StopReason, StoreError> {
+    let id = task.node_id.clone();
+    if was_evicted(task) {
+        return Ok(StopReason::Constraint(id));
+    }
+    if is_terminal(task) && observed_state(task) != ORPHANED {
+        return Ok(StopReason::Terminated);
+    }
+    let Some(node) = tx.get::<Node>(&id)? else {
+        return Ok(StopReason::NodeRemoved(id));
+    };
+    Ok(if is_down(&node) {
+        StopReason::NodeDown(describe_outage(&node))
+    } else if is_drained(&node) {
+        StopReason::NodeDrained(id)
+    } else if is_disconnected(&node) {
+        StopReason::NodeDisconnected(id)
+    } else {
+        StopReason::Constraint(id)
+    })
+}
+
+fn describe_outage(node: &Node) -> String {
+    let updated_at = node.meta().updated_at;
+    let since = updated_at.map_or(String::new(), |at| {
+        format!(" since {}", time::rfc3339_nano(&at))
+    });
+    let message = match node.status().message.as_str() {
+        "" => String::new(),
+        message => format!(" ({message})"),
+    };
+    format!("{} is down{since}{message}", node.id)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::task::{READY, REMOVE, SHUTDOWN, status_time};
+    use crate::api::types::{
+        Annotations, ClusterSpec, Driver, EndpointSpec, TaskDefaults, Version,
+    };
+    use crate::services::testutil::objects;
+    use crate::storage::testutil::TestStore;
+
+    const NOW: Timestamp = Timestamp {
+        seconds: 1_700_000_000,
+        nanos: 5,
+    };
+
+    fn driver(name: &str) -> Option<Driver> {
+        Some(Driver {
+            name: name.to_owned(),
+            ..Driver::default()
+        })
+    }
+
+    #[test]
+    fn new_task_copies_service_spec() {
+        let cluster = Cluster {
+            spec: Some(ClusterSpec {
+                task_defaults: Some(TaskDefaults {
+                    log_driver: driver("from-cluster"),
+                }),
+                ..ClusterSpec::default()
+            }),
+            ..Cluster::default()
+        };
+        let mut service = objects::service("web");
+        service.spec_version = Some(Version { index: 7 });
+        let spec = service.spec.get_or_insert_default();
+        spec.endpoint = Some(EndpointSpec::default());
+        let annotations = spec.annotations.get_or_insert_with(Annotations::default);
+        annotations
+            .labels
+            .insert("key".to_owned(), "value".to_owned());
+        let factory = TaskFactory {
+            cluster: Some(Arc::new(cluster)),
+            ids: IdSource::default(),
+            now: NOW,
+        };
+        let task = factory.new_task(&service, 3, "");
+        let spec = service.spec.clone().unwrap_or_default();
+        assert!(crate::api::ids::is_valid_id(&task.id));
+        assert_eq!((observed_state(&task), task.desired_state), (NEW, RUNNING));
+        assert_eq!(
+            task.status.as_ref().map(|status| status.message.as_str()),
+            Some("created")
+        );
+        assert_eq!(status_time(&task), Some(NOW));
+        assert_eq!((task.slot, task.node_id.as_str()), (3, ""));
+        assert_eq!(
+            (task.service_annotations.clone(), task.spec.clone()),
+            (spec.annotations, spec.task)
+        );
+        assert_eq!(task.spec_version, Some(Version { index: 7 }));
+        assert_eq!(
+            task.endpoint.clone().and_then(|endpoint| endpoint.spec),
+            spec.endpoint
+        );
+        assert_eq!(task.log_driver, driver("from-cluster"));
+        assert_eq!(task.job_iteration, None);
+
+        let task_spec = service
+            .spec
+            .get_or_insert_default()
+            .task
+            .get_or_insert_default();
+        task_spec.log_driver = driver("own");
+        assert_eq!(factory.new_task(&service, 1, "").log_driver, driver("own"));
+        let without_cluster = TaskFactory {
+            cluster: None,
+            ..factory
+        };
+        let task = without_cluster.new_task(&Service::default(), 0, "node");
+        assert_eq!(task.endpoint, Some(Endpoint::default()));
+        assert_eq!((task.node_id.as_str(), task.log_driver), ("node", None));
+    }
+
+    #[tokio::test]
+    async fn states_never_decrease() {
+        let store = TestStore::new();
+        let task = Task {
+            id: "task".to_owned(),
+            desired_state: SHUTDOWN,
+            status: Some(TaskStatus {
+                state: RUNNING,
+                ..TaskStatus::default()
+            }),
+            ..Task::default()
+        };
+        let result: Result<(), StoreError> = store
+            .update(|tx: &mut Tx| {
+                tx.create(task)?;
+                assert!(matches!(
+                    raise_desired(tx, "gone", REMOVE, &StopReason::Scale)?,
+                    EditOutcome::NotFound
+                ));
+                assert!(matches!(
+                    raise_desired(tx, "task", RUNNING, &StopReason::Scale)?,
+                    EditOutcome::Unchanged
+                ));
+                assert!(matches!(start_now(tx, "task")?, EditOutcome::Unchanged));
+                let lower = edit(tx, "task", |task| {
+                    task.desired_state = RUNNING;
+                    true
+                })?;
+                assert!(matches!(lower, EditOutcome::WouldLowerState));
+                let lower = edit(tx, "task", |task| {
+                    task.status.get_or_insert_default().state = READY;
+                    true
+                })?;
+                assert!(matches!(lower, EditOutcome::WouldLowerState));
+                assert!(matches!(
+                    raise_desired(tx, "task", REMOVE, &StopReason::Scale)?,
+                    EditOutcome::Written
+                ));
+                Ok(())
+            })
+            .await;
+        result.expect("transaction");
+        let stored = store
+            .view(|view| view.get::<Task>("task"))
+            .expect("read")
+            .expect("task");
+        assert_eq!(
+            (stored.desired_state, observed_state(&stored)),
+            (REMOVE, RUNNING)
+        );
+    }
+}

@@ -1,0 +1,13 @@
+//! The lifecycle of tasks: how one is created, started, stopped and replaced within a transaction.
+//!
+//! A replacement is created with desired state READY, and is called *prepared* until [`start`] lets
+//! it run, once its [`predecessors`] have stopped.
+
+pub(crate) mod eligibility;
+pub(crate) mod history;
+pub mod lifecycle;
+pub(crate) mod predecessors;
+pub(crate) mod restart;
+pub(crate) mod slots;
+pub(crate) mod start;
+pub(crate) mod stop;

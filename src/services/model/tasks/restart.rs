@@ -1,0 +1,163 @@
+//! Replacement of a task that has terminated or must leave its node.
+//!
+//! The replacement takes the old task's slot (see [`SlotKey`]) and waits in the desired state READY
+//! until the restart delay has passed.
+
+use std::time::Duration;
+
+use crate::api::failures::{Failures, has_succeeded};
+use crate::api::labels::{self, DELAY_LABEL, DELAY_MAX_LABEL};
+use crate::api::task::{self, COMPLETE, READY, RUNNING, SHUTDOWN};
+use crate::api::time;
+use crate::api::types::{Node, Service, Task};
+use crate::services::model::cluster::{GRACE_PERIODS_MIN, heartbeat_period};
+use crate::services::model::rollout;
+use crate::services::model::rollout;
+use crate::services::model::rollout::is_outdated;
+use crate::services::model::tasks::history::{RestartHistory, has_exited, is_own_failure};
+use crate::services::model::tasks::lifecycle::{self, SlotKey, TaskFactory};
+use crate::services::model::tasks::start::DelayedStart;
+use crate::services::model::tasks::stop::StopReason;
+use crate::services::model::volumes::tasks::{Binding, binding};
+use crate::storage::{StoreError, Tx};
+
+/// Minimum delay that the backoff doubles. Without it, a zero delay would never grow.
+const BACKOFF_BASE: Duration = Duration::from_millis(500);
+
+/// A task that ran this long before failing resets the count of consecutive failures.
+const STABLE_LIFETIME: Duration = Duration::from_secs(600);
+
+/// The inputs of a restart that are not in the store.
+pub(crate) struct RestartContext<'a> {
+    pub history: &'a mut RestartHistory,
+    pub factory: &'a TaskFactory,
+}
+
+/// Stops a task and creates its replacement. Returns the delayed start for the caller to schedule
+/// after the commit, or `None` if the task was already told to stop, the restart policy forbids a
+/// replacement, or another task fills the slot. If `task` is itself a replacement, the caller must
+/// wait until its restart delay has ended.
+pub(crate) fn restart(
+    tx: &mut Tx,
+    task: &Task,
+    service: &Service,
+    context: &mut RestartContext<'_>,
+) -> Result<Option<DelayedStart>, StoreError> {
+    if !task::is_runnable(task) {
+        return Ok(None);
+    }
+    let binding = binding(&*tx, task)?;
+    let is_misplaced = matches!(binding, Binding::Misplaced) && !task::is_terminal(task);
+    let reason = if is_misplaced {
+        StopReason::Volume
+    } else {
+        lifecycle::stop_reason(tx, task)?
+    };
+    lifecycle::raise_desired(tx, &task.id, SHUTDOWN, &reason)?;
+
+    let node = tx.get::<Node>(&task.node_id)?;
+    // A task that its node did not accept before disconnecting is replaced regardless of the
+    // restart policy, and without delay.
+    let is_unaccepted = task::is_unaccepted_on_disconnected_node(task, node.as_deref());
+    let key = SlotKey::of(task, service);
+    if task::is_idle(service) || has_successor(tx, service, &key)? {
+        return Ok(None);
+    }
+    let history = &mut context.history;
+    let policy_allows = history.should_restart(task, &key);
+    let counts_as_exit = is_own_failure(task);
+    if !is_unaccepted && !is_misplaced && !policy_allows {
+        return Ok(None);
+    }
+    let mut replacement = context.factory.new_task(service, key.slot, &key.node_id);
+    replacement.desired_state = READY;
+    let own_delay = next_backoff(task, service)
+        .or_else(|| delay_after_node_failure(task, node.as_deref()?, context.factory));
+    if let Some(delay) = own_delay {
+        let labels = &mut replacement.annotations.get_or_insert_default().labels;
+        let delay = humantime::format_duration(delay).to_string();
+        labels.insert(DELAY_LABEL.to_owned(), delay);
+    }
+    // Carry the count of consecutive failures over to the replacement, unless it has a new spec.
+    let has_same_spec = !is_outdated(service, task, node.as_deref());
+    if counts_as_exit && has_same_spec {
+        let mut failures = Failures::up_to_and_including(task);
+        if lifetime(task) >= STABLE_LIFETIME {
+            failures.count = 1;
+        }
+        failures.record(&mut replacement);
+    }
+    if has_same_spec && rollout::is_in_progress(service) {
+        task::record_run(&mut replacement, task::longest_run(task));
+        if task::observed_state(task) == RUNNING {
+            let run = task::time_in_state(task, context.factory.now);
+            task::record_run(&mut replacement, run);
+        }
+    }
+    rollout::begin_if_outdated(tx, service, task, context.factory.now)?;
+    let replacement = tx.create(replacement)?;
+
+    let delay = if is_unaccepted || node.as_deref().is_some_and(task::is_drained) {
+        Duration::ZERO
+    } else {
+        own_delay.unwrap_or_else(|| task::restart_delay(task))
+    };
+    if counts_as_exit {
+        history.record(&replacement, key, context.factory.now);
+    }
+    Ok(Some(DelayedStart::after(&replacement.id, delay)))
+}
+
+/// Returns true if `last`, the newest task of a slot in which all were told to stop, keeps the slot
+/// from being refilled. It does if the restart policy forbids a replacement, except during a
+/// rollback, which refills such slots unless their task has succeeded.
+pub(crate) fn keeps_slot(last: &Task, service: &Service, history: &mut RestartHistory) -> bool {
+    let is_refilled = rollout::is_rolling_back(service) && !has_succeeded(last);
+    !is_refilled && !history.should_restart(last, &SlotKey::of(last, service))
+}
+
+/// Returns the restart delay for the replacement of a failed task, or `None` if the service does
+/// not enable backoff or the task did not fail. The delay doubles with each failure. It returns to
+/// the policy's delay once a task has run for as long as the maximum delay.
+fn next_backoff(task: &Task, service: &Service) -> Option<Duration> {
+    let delay_max = labels::duration(service.spec().annotations(), DELAY_MAX_LABEL)?;
+    if !is_own_failure(task) || task::observed_state(task) == COMPLETE {
+        return None;
+    }
+    let policy_delay = task::restart_delay(task);
+    // A delay below the policy's is what remained after a node failure, not a backoff.
+    let is_backing_off = |delay: &Duration| *delay >= policy_delay && lifetime(task) < delay_max;
+    let Some(previous_delay) = task::own_delay(task).filter(is_backing_off) else {
+        return Some(policy_delay);
+    };
+    let doubled = previous_delay.max(BACKOFF_BASE).saturating_mul(2);
+    Some(doubled.min(delay_max).max(policy_delay))
+}
+
+/// Returns the rest of the restart delay of a task that was lost with its node, or `None` for any
+/// other task. The delay began when the node fell silent. That time is not stored, so this counts
+/// from the latest at which it can have been.
+fn delay_after_node_failure(task: &Task, node: &Node, factory: &TaskFactory) -> Option<Duration> {
+    let silent_for = heartbeat_period(factory.cluster.as_deref()?) * GRACE_PERIODS_MIN;
+    let is_lost = task::is_down(node) && !has_exited(task);
+    is_lost.then(|| task::restart_delay(task).saturating_sub(silent_for))
+}
+
+/// Estimates how long a task ran, from the end of its restart delay to its last status.
+fn lifetime(task: &Task) -> Duration {
+    let created = task.meta().created_at.unwrap_or_default();
+    let ended = task::status_time(task).unwrap_or_default();
+    time::to_std_or_zero(Some(&time::between(&created, &ended)))
+        .saturating_sub(task::start_delay(task))
+}
+
+/// Returns true if the slot needs no replacement, because it has a task that has not been told to
+/// stop and is either starting (with any spec) or running with the current spec.
+fn has_successor(tx: &Tx, service: &Service, key: &SlotKey) -> Result<bool, StoreError> {
+    Ok(key.tasks(|by| tx.find::<Task>(by))?.iter().any(|task| {
+        task::is_runnable(task)
+            && !task::is_terminal(task)
+            && !task::is_stale_iteration(task, service)
+            && (task::observed_state(task) < RUNNING || !is_outdated(service, task, None))
+    }))
+}

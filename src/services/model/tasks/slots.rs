@@ -1,0 +1,250 @@
+//! Slot occupancy and scale-down order for replicated services.
+//!
+//! A slot is a replica number. It holds that replica's current task and the stopped ones that
+//! preceded it. A task is *runnable* until it is told to stop.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use super::lifecycle;
+use crate::api::labels::MOVED_TASK_LABEL;
+use crate::api::task::{self, RUNNING};
+use crate::api::types::Task;
+use crate::services::model::volumes::stored::SlotData;
+
+/// The tasks of a service by slot number.
+#[derive(Debug, Default)]
+pub(crate) struct Slots {
+    /// Slots that count as a replica, with their [`occupants`].
+    pub occupied: BTreeMap<u64, Vec<Arc<Task>>>,
+    /// Slots that do not count as a replica, with their old tasks.
+    pub unused: BTreeMap<u64, Vec<Arc<Task>>>,
+}
+
+/// Groups a service's tasks by slot. `keeps_slot` is passed on to [`occupants`].
+pub(crate) fn group(tasks: Vec<Arc<Task>>, mut keeps_slot: impl FnMut(&Task) -> bool) -> Slots {
+    let mut slots = Slots::default();
+    for (slot, tasks) in lifecycle::group_by(tasks, |task| task.slot) {
+        let occupants = occupants(&tasks, &mut keeps_slot);
+        if occupants.is_empty() {
+            slots.unused.insert(slot, tasks);
+        } else {
+            slots.occupied.insert(slot, occupants);
+        }
+    }
+    slots
+}
+
+/// Returns those of a slot's `tasks` that occupy it: the runnable ones or, if there are none, the
+/// newest task if `keeps_slot` returns true for it. The result is empty for a free slot.
+pub(crate) fn occupants(
+    tasks: &[Arc<Task>],
+    keeps_slot: impl FnOnce(&Task) -> bool,
+) -> Vec<Arc<Task>> {
+    let mut occupants = tasks.to_vec();
+    occupants.retain(|task| task::is_runnable(task));
+    if occupants.is_empty() {
+        // `last_in_slot` skips tasks that are marked for removal. If such a task counted as a
+        // replica, the service would be one short once the task is deleted.
+        let last = task::last_in_slot(tasks).filter(|last| keeps_slot(last));
+        occupants.extend(last.cloned());
+    }
+    occupants
+}
+
+/// Returns the slot numbers with those most worth keeping first, so that scaling down removes from
+/// the end. The order takes one slot from each node in turn, so the nodes with the most slots lose
+/// the most. Within a node, slots with a running task come first. Slots without a node or with
+/// several tasks come last of all.
+pub(crate) fn by_keep_priority(occupied: &BTreeMap<u64, Vec<Arc<Task>>>) -> Vec<u64> {
+    let is_running = |task: &Arc<Task>| task::observed_state(task) == RUNNING;
+    let (running, not_running): (Vec<_>, Vec<_>) = occupied
+        .iter()
+        .partition(|(_, tasks)| tasks.iter().any(is_running));
+
+    // A slot's rank is its position among the slots of its node.
+    let mut slots_per_node: HashMap<&str, u64> = HashMap::new();
+    let mut ranked = Vec::new();
+    for (slot, tasks) in running.into_iter().chain(not_running) {
+        let rank = match tasks.as_slice() {
+            [only] if !only.node_id.is_empty() => {
+                let count = slots_per_node.entry(&only.node_id).or_default();
+                *count += 1;
+                *count
+            }
+            _ => u64::MAX,
+        };
+        ranked.push((rank, *slot));
+    }
+    ranked.sort_by_key(|(rank, _)| *rank);
+    ranked.into_iter().map(|(_, slot)| slot).collect()
+}
+
+/// Returns the order of [`by_keep_priority`], except that the slots with a home come first, lowest
+/// first. Scaling up fills them in the same order, so the slots that ran last return.
+pub(crate) fn homes_first(mut slots: Vec<u64>, data: &BTreeMap<u64, SlotData>) -> Vec<u64> {
+    slots.sort_by_key(|slot| match data.get(slot) {
+        Some(SlotData::Home | SlotData::RetiredHome) => *slot,
+        Some(SlotData::Hint) | None => u64::MAX,
+    });
+    slots
+}
+
+/// Returns `count` free slots in ascending order, choosing those with data before empty ones.
+pub(crate) fn to_fill(
+    occupied: &BTreeMap<u64, Vec<Arc<Task>>>,
+    data: &BTreeMap<u64, SlotData>,
+    count: usize,
+) -> Vec<u64> {
+    let mut with_data = Vec::from_iter(
+        data.keys()
+            .copied()
+            .filter(|slot| !occupied.contains_key(slot)),
+    );
+    with_data.sort_by_key(|slot| data.get(slot));
+    let empty = free_slots(occupied).filter(|slot| !data.contains_key(slot));
+    let mut slots = Vec::from_iter(with_data.into_iter().chain(empty).take(count));
+    slots.sort_unstable();
+    slots
+}
+
+/// Returns the unoccupied slot numbers, ascending from 1.
+pub(crate) fn free_slots(occupied: &BTreeMap<u64, Vec<Arc<Task>>>) -> impl Iterator<Item = u64> {
+    (1u64..).filter(|slot| !occupied.contains_key(slot))
+}
+
+/// Returns the ID of the task that this one replaces in a rebalance move.
+pub(crate) fn moved_task_id(task: &Task) -> Option<&String> {
+    task.annotations.as_ref()?.labels.get(MOVED_TASK_LABEL)
+}
+
+/// Returns true if `task` is the new task of a rebalance move and is not running yet.
+pub(crate) fn is_move_in_progress(task: &Task) -> bool {
+    task::is_runnable(task) && task::observed_state(task) < RUNNING && moved_task_id(task).is_some()
+}
+
+/// If a slot's tasks are the old and the new task of a rebalance move, returns only the old one.
+/// Otherwise returns them all.
+pub(crate) fn without_move_target(tasks: Vec<Arc<Task>>) -> Vec<Arc<Task>> {
+    match tasks.as_slice() {
+        [new, old] | [old, new] if moved_task_id(new) == Some(&old.id) => vec![Arc::clone(old)],
+        _ => tasks,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::task::{COMPLETE, FAILED, NEW, REMOVE, SHUTDOWN};
+    use crate::api::types::update_status::UpdateState;
+    use crate::api::types::{RestartPolicy, Service, TaskStatus};
+    use crate::services::model::tasks::history::RestartHistory;
+    use crate::services::model::tasks::restart::keeps_slot;
+
+    const STARTING: i32 = crate::api::types::TaskState::Starting as i32;
+
+    fn task(id: &str, slot: u64, node_id: &str, observed: i32, desired: i32) -> Arc<Task> {
+        Arc::new(Task {
+            id: id.to_owned(),
+            slot,
+            node_id: node_id.to_owned(),
+            desired_state: desired,
+            status: Some(TaskStatus {
+                state: observed,
+                ..TaskStatus::default()
+            }),
+            ..Task::default()
+        })
+    }
+
+    fn ids(slots: &BTreeMap<u64, Vec<Arc<Task>>>) -> Vec<(u64, Vec<&str>)> {
+        let slots = slots.iter();
+        slots
+            .map(|(slot, tasks)| (*slot, tasks.iter().map(|task| task.id.as_str()).collect()))
+            .collect()
+    }
+
+    #[test]
+    fn live_tasks_hold_their_slot_and_history_does_not() {
+        let tasks = || {
+            vec![
+                task("a1", 1, "n", FAILED, SHUTDOWN),
+                task("a2", 1, "n", NEW, RUNNING),
+                task("b1", 2, "n", FAILED, SHUTDOWN),
+                task("c1", 3, "n", RUNNING, REMOVE),
+            ]
+        };
+        let slots = group(tasks(), |_| false);
+        assert_eq!(ids(&slots.occupied), [(1, vec!["a2"])]);
+        assert_eq!(ids(&slots.unused), [(2, vec!["b1"]), (3, vec!["c1"])]);
+        // A stopped task can keep its slot, unless it is being removed.
+        let slots = group(tasks(), |_| true);
+        assert_eq!(ids(&slots.occupied), [(1, vec!["a2"]), (2, vec!["b1"])]);
+        assert_eq!(ids(&slots.unused), [(3, vec!["c1"])]);
+        // `RestartPolicy::default()` never restarts, so a stopped task normally keeps its slot.
+        // While the service is rolled back, the task frees it.
+        let mut service = Service::default();
+        let status = service.update_status.get_or_insert_default();
+        status.set_state(UpdateState::RollbackStarted);
+        let mut history = RestartHistory::default();
+        let slots = group(tasks(), |last| {
+            let mut last = last.clone();
+            last.spec.get_or_insert_default().restart = Some(RestartPolicy::default());
+            assert!(keeps_slot(&last, &Service::default(), &mut history));
+            keeps_slot(&last, &service, &mut history)
+        });
+        assert_eq!(ids(&slots.occupied), [(1, vec!["a2"])]);
+    }
+
+    #[test]
+    fn scale_down_starts_with_the_fullest_nodes() {
+        let all = [
+            task("task1", 1, "node1", STARTING, RUNNING),
+            task("task2", 2, "node2", RUNNING, RUNNING),
+            task("task3", 3, "node2", RUNNING, RUNNING),
+            task("task4", 4, "node3", RUNNING, RUNNING),
+            task("task5", 5, "node3", RUNNING, RUNNING),
+            task("task6", 6, "node3", RUNNING, RUNNING),
+            task("task7", 7, "", NEW, RUNNING),
+        ];
+        let keep = |tasks: &[Arc<Task>], count: usize| -> Vec<u64> {
+            let slots = group(tasks.to_vec(), |_| false);
+            let mut kept: Vec<u64> = by_keep_priority(&slots.occupied)
+                .into_iter()
+                .take(count)
+                .collect();
+            kept.sort_unstable();
+            kept
+        };
+        // The slot without a node goes first, then those of `node3`, which has the most.
+        assert_eq!(keep(&all, 6), [1, 2, 3, 4, 5, 6]);
+        assert_eq!(keep(&all[..6], 4), [1, 2, 3, 4]);
+        // Among slots that are the first on their node, the one that is not running goes first.
+        assert_eq!(keep(&all[..4], 2), [2, 4]);
+    }
+
+    #[test]
+    fn keep_priority_prefers_running_slots_and_alternates_between_nodes() {
+        let tasks = vec![
+            task("a", 1, "n1", NEW, RUNNING),
+            task("b", 2, "n1", RUNNING, RUNNING),
+            task("c", 3, "n2", COMPLETE, RUNNING),
+            task("d1", 4, "n2", RUNNING, RUNNING),
+            task("d2", 4, "n3", RUNNING, RUNNING),
+        ];
+        let slots = group(tasks, |_| false);
+        // The best slot of each node (2, 3), the second of `n1` (1), then the slot with two tasks.
+        assert_eq!(by_keep_priority(&slots.occupied), [2, 3, 1, 4]);
+    }
+
+    #[test]
+    fn free_slots_start_with_the_gaps() {
+        let tasks = vec![
+            task("a", 1, "", NEW, RUNNING),
+            task("c", 3, "", NEW, RUNNING),
+        ];
+        let slots = group(tasks, |_| false);
+        let free: Vec<u64> = free_slots(&slots.occupied).take(3).collect();
+        assert_eq!(free, [2, 4, 5]);
+    }
+}

@@ -1,0 +1,951 @@
+//! An in-memory index of the volume records, and of the services and tasks that use them.
+//!
+//! The index gathers the facts for [`decide`], and notes the [`Chore`]s that the records need. It
+//! mirrors the store, except that it knows the scheduler's placements before they are committed.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::Bound::{Excluded, Unbounded};
+use std::sync::Arc;
+
+use super::decision::{Decision, Facts, Home, Neighbor, NeighborData, by_node, decide};
+use super::spec::{Affinity, Policy, Replica, Scale};
+use super::stored::{self, SlotData};
+use super::upkeep::{Chore, Key, choose_evictions};
+use super::{pin, tasks};
+use crate::api::admin::{LocalVolume, VolumeCopy, VolumePin};
+use crate::api::labels::MOVED_TASK_LABEL;
+use crate::api::naming::node_display_name;
+use crate::api::pair;
+use crate::api::task::{self, RUNNING};
+use crate::api::types::{Cluster, Node, Resource, Service, Task};
+use crate::services::model::cluster::default_cluster;
+use crate::services::model::records::{self, Record as _};
+use crate::storage::{By, ReadTx, StoreError, StoreObject as _};
+
+/// Number of entries that are kept although no service uses them. They may exceed it by a tenth.
+pub(crate) const UNUSED_MAX: usize = if cfg!(test) { 100 } else { 100_000 };
+
+/// Maximum number of tasks in a slot, which it has during a start-first update.
+const TASKS_PER_SLOT_MAX: usize = 2;
+
+/// Maximum number of another service's slots that are examined for a volume, lowest first.
+const FOLLOWED_SLOTS_MAX: usize = 256;
+
+/// Only jobs have records in this slot, which identifies them even after their removal.
+const FIRST_JOB_SLOT: u64 = 0;
+
+/// The index.
+#[derive(Debug, Default)]
+pub(crate) struct Homes {
+    cluster: Arc<Cluster>,
+    nodes: BTreeMap<String, Arc<Node>>,
+    /// The hostname and ID of each node that is not down.
+    hostnames: BTreeSet<(String, String)>,
+    /// By name.
+    services: HashMap<String, Owner>,
+    /// The names of the services that write to a volume in their first slot, by volume.
+    writers: HashMap<String, BTreeSet<String>>,
+    entries: BTreeMap<Key, Entry>,
+    /// By service name.
+    pins: HashMap<String, VolumePin>,
+    /// The runnable tasks that mount local volumes, by ID.
+    users: HashMap<Arc<str>, User>,
+    /// The IDs of the jobs' and readers' tasks that have a node, and have not been told to start.
+    prepared: BTreeSet<Arc<str>>,
+    /// Whether a record has changed since the prepared tasks were last checked.
+    has_new_copies: bool,
+    chores: BTreeSet<Chore>,
+    /// The number of records that were added since the unused ones were last counted.
+    growth: usize,
+}
+
+/// A service.
+#[derive(Debug)]
+struct Owner {
+    id: String,
+    policy: Policy,
+    /// `None` unless the service has local volumes, or had them in its previous spec.
+    service: Option<Box<Service>>,
+    first_replica: Option<Replica>,
+    task_ids: BTreeSet<Arc<str>>,
+}
+
+/// A service's use of a volume in one slot.
+#[derive(Debug, Default)]
+struct Entry {
+    /// The current copy comes first.
+    copies: Vec<VolumeCopy>,
+    /// The log index at which the copies last changed.
+    version: u64,
+    task_ids: Vec<Arc<str>>,
+}
+
+/// A task that mounts local volumes.
+#[derive(Debug)]
+struct User {
+    service_id: String,
+    replica: Replica,
+    node_id: Option<String>,
+    is_started: bool,
+    /// Whether a rebalance created the task, in order to leave the node that has its volume.
+    is_moved: bool,
+    /// The reason for waiting that was last written to the task's status.
+    reported: Option<String>,
+}
+
+/// The data that a running task has left on another node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct LeftData {
+    pub task_id: String,
+    pub service_id: String,
+    pub slot: u64,
+    /// The node on which the task runs.
+    pub node_id: String,
+    pub data: Home,
+    /// Whether an operator asked for the move.
+    pub by_pin: bool,
+}
+
+/// The data that a running task mounts read-only, and that is being written on another node.
+#[derive(Debug)]
+pub(crate) struct MissedData {
+    pub data: Home,
+    /// Whether a new task would follow the data, if its constraints allow that.
+    pub is_followed: bool,
+}
+
+/// A running task that writes to a volume on its home.
+struct Writer<'a> {
+    replica: &'a Replica,
+    policy: &'a Policy,
+    home: &'a VolumeCopy,
+}
+
+/// The running writers of one volume.
+#[derive(Default)]
+struct Writers<'a> {
+    all: Vec<Writer<'a>>,
+    node_ids: BTreeSet<&'a str>,
+    /// A copy that a writer has left, and that writer's home, by the ID of the copy's node.
+    left: HashMap<&'a str, (&'a VolumeCopy, &'a VolumeCopy)>,
+}
+
+impl Writers<'_> {
+    /// Returns the data that a reader on the node misses. A writer that it neither follows nor has
+    /// shared the node with may only happen to use the same name.
+    fn missed_by(
+        &self,
+        volume: &str,
+        reader: &Replica,
+        policy: &Policy,
+        node_id: &str,
+    ) -> Option<MissedData> {
+        let left = self.left.get(node_id);
+        // A writer that has left unasked is reported itself, and the reader has the better copy.
+        if self.node_ids.contains(node_id) || left.is_some_and(|(copy, _)| !copy.left_by_pin) {
+            return None;
+        }
+        let followed = self.all.iter().take(FOLLOWED_SLOTS_MAX).find(|writer| {
+            let is_same_stack = policy.stack.is_some() && policy.stack == writer.policy.stack;
+            is_same_stack || reader.volumes().all(|name| writer.replica.writes(name))
+        });
+        let home = match followed {
+            Some(writer) => writer.home,
+            None => left?.1,
+        };
+        (home.service != reader.service).then(|| MissedData {
+            data: Home::new(volume, home),
+            is_followed: followed.is_some() && reader.writable.is_empty(),
+        })
+    }
+}
+
+/// Loading and observing.
+impl Homes {
+    /// Reads all records, nodes and services, and the tasks of the services with local volumes.
+    pub(crate) fn read(view: &ReadTx) -> Result<Homes, StoreError> {
+        let mut homes = Homes::read_records(view)?;
+        view.each::<Node>(By::All, |node| homes.observe_node(node))?;
+        let mut service_ids = Vec::new();
+        view.each::<Service>(By::All, |service| {
+            if homes.observe_service(service) {
+                service_ids.push(service.id.clone());
+            }
+        })?;
+        for id in service_ids {
+            view.each::<Task>(By::ServiceId(id), |task| homes.observe_task(task))?;
+        }
+        Ok(homes)
+    }
+
+    pub(crate) fn nodes(&self) -> &BTreeMap<String, Arc<Node>> {
+        &self.nodes
+    }
+
+    /// Reads the cluster's settings and all records.
+    pub(crate) fn read_records(view: &ReadTx) -> Result<Homes, StoreError> {
+        let mut homes = Homes::default();
+        homes.observe_cluster(&default_cluster(view)?.unwrap_or_default());
+        for kind in [LocalVolume::KIND, VolumePin::KIND] {
+            view.each::<Resource>(By::Kind(kind.to_owned()), |resource| {
+                homes.observe_record(None, Some(resource));
+            })?;
+        }
+        Ok(homes)
+    }
+
+    /// Reads only what concerns these replicas of a service, and no tasks.
+    pub(crate) fn read_for(
+        view: &ReadTx,
+        service: &Service,
+        replicas: &[Replica],
+    ) -> Result<Homes, StoreError> {
+        let mut homes = Homes::default();
+        homes.observe_cluster(&default_cluster(view)?.unwrap_or_default());
+        for volume in BTreeSet::from_iter(replicas.iter().flat_map(Replica::volumes)) {
+            view.each::<Resource>(stored::by_name(volume), |resource| {
+                homes.observe_record(None, Some(resource));
+            })?;
+        }
+        let pin = view.get::<Resource>(&pin::id(&service.spec().annotations().name))?;
+        homes.observe_record(None, pin.as_deref());
+        for name in BTreeSet::from_iter(homes.entries.keys().map(|key| key.service.clone())) {
+            for other in view.find::<Service>(By::Name(name))? {
+                homes.observe_service(&other);
+            }
+        }
+        homes.observe_service(service);
+        view.each::<Node>(By::All, |node| homes.observe_node(node))?;
+        Ok(homes)
+    }
+
+    /// Returns true if the default affinity has changed.
+    pub(crate) fn observe_cluster(&mut self, cluster: &Arc<Cluster>) -> bool {
+        let default = Affinity::of_cluster(cluster);
+        let has_changed = default != Affinity::of_cluster(&self.cluster);
+        self.cluster = Arc::clone(cluster);
+        if has_changed {
+            for owner in self.services.values_mut() {
+                owner.policy.cluster_default = default;
+            }
+            self.check_recorded(self.users.keys().cloned().collect());
+        }
+        has_changed
+    }
+
+    pub(crate) fn observe_node(&mut self, node: &Arc<Node>) {
+        self.remove_node(&node.id);
+        if pair::engine_id(node).is_some() {
+            return;
+        }
+        if !task::is_down(node) {
+            let hostname = node.description().hostname.clone();
+            self.hostnames.insert((hostname, node.id.clone()));
+        }
+        self.nodes.insert(node.id.clone(), Arc::clone(node));
+    }
+
+    pub(crate) fn remove_node(&mut self, id: &str) {
+        if let Some(node) = self.nodes.remove(id) {
+            let hostname = node.description().hostname.clone();
+            self.hostnames.remove(&(hostname, node.id.clone()));
+        }
+    }
+
+    /// Returns true if the service has local volumes, or had them in its previous spec.
+    pub(crate) fn observe_service(&mut self, service: &Service) -> bool {
+        let name = &service.spec().annotations().name;
+        let old = self.take_owner(name).filter(|old| old.id == service.id);
+        let policy = Policy::new(service.spec(), &self.cluster);
+        let has_new_policy = old.as_ref().is_some_and(|old| old.policy != policy);
+        let first_replica = Replica::of_service(service, 1);
+        for volume in first_replica.iter().flat_map(|replica| &replica.writable) {
+            self.writers
+                .entry(volume.clone())
+                .or_default()
+                .insert(name.clone());
+        }
+        let has_volumes = first_replica.is_some()
+            || Replica::of_spec(&service.id, service.previous_spec(), 1).is_some();
+        let owner = Owner {
+            id: service.id.clone(),
+            policy,
+            service: has_volumes.then(|| Box::new(service.clone())),
+            first_replica,
+            task_ids: old.map(|old| old.task_ids).unwrap_or_default(),
+        };
+        let affected = has_new_policy.then(|| Vec::from_iter(owner.task_ids.iter().cloned()));
+        self.services.insert(name.clone(), owner);
+        self.check_recorded(affected.unwrap_or_default());
+        has_volumes
+    }
+
+    pub(crate) fn remove_service(&mut self, service: &Service) {
+        self.take_owner(&service.spec().annotations().name);
+    }
+
+    fn take_owner(&mut self, name: &str) -> Option<Owner> {
+        let owner = self.services.remove(name)?;
+        for volume in owner
+            .first_replica
+            .iter()
+            .flat_map(|replica| &replica.writable)
+        {
+            if let Some(writers) = self.writers.get_mut(volume)
+                && writers.remove(name)
+                && writers.is_empty()
+            {
+                self.writers.remove(volume);
+            }
+        }
+        Some(owner)
+    }
+
+    /// Notes the change of a resource. Returns true if it is a volume's record or a pin.
+    pub(crate) fn observe_record(
+        &mut self,
+        old: Option<&Resource>,
+        new: Option<&Resource>,
+    ) -> bool {
+        let Some(resource) = new.or(old) else {
+            return false;
+        };
+        if let Some(pin) = records::read::<VolumePin>(resource) {
+            if new.is_some() {
+                self.growth += 1;
+                self.pins.insert(pin.service.clone(), pin);
+            } else {
+                self.pins.remove(&pin.service);
+            }
+            return true;
+        }
+        if resource.kind != LocalVolume::KIND {
+            return false;
+        }
+        let mut changes: BTreeMap<Key, Vec<VolumeCopy>> = BTreeMap::new();
+        if let Some(old) = old.and_then(records::read::<LocalVolume>) {
+            for service in stored::services(&old) {
+                changes.insert(Key::new(&old.name, service, old.slot), Vec::new());
+            }
+        }
+        if let Some(LocalVolume { name, slot, copies }) = new.and_then(records::read) {
+            for copy in copies {
+                changes
+                    .entry(Key::new(&name, &copy.service, slot))
+                    .or_default()
+                    .push(copy);
+            }
+            if resource
+                .annotations
+                .as_ref()
+                .is_none_or(|it| it.indices.is_empty())
+            {
+                self.chores.insert(Chore::Upgrade { volume: name, slot });
+            }
+        }
+        for (key, copies) in changes {
+            let entry = self.entries.entry(key.clone()).or_default();
+            if entry.copies != copies {
+                self.growth += usize::from(entry.copies.is_empty());
+                self.has_new_copies = true;
+                entry.copies = copies;
+                entry.version = resource.version();
+            }
+            if entry.copies.is_empty() && entry.task_ids.is_empty() {
+                self.entries.remove(&key);
+            }
+        }
+        true
+    }
+
+    pub(crate) fn observe_task(&mut self, task: &Task) {
+        if !task::is_runnable(task)
+            || task::observed_state(task) > RUNNING
+            || tasks::is_released(task)
+        {
+            return self.forget(&task.id);
+        }
+        if !self.tracks(&task.id) {
+            self.track(task);
+        }
+        // An event that predates a tentative placement has no node.
+        if let Some(user) = self.users.get_mut(task.id.as_str())
+            && task::is_placed(task)
+            && !user.is_started
+        {
+            user.node_id = Some(task.node_id.clone());
+            user.is_started = tasks::is_started(task);
+            // Any other task is checked against its own records when it starts.
+            let is_follower = task.job_iteration.is_some() || user.replica.writable.is_empty();
+            if user.is_started {
+                self.prepared.remove(task.id.as_str());
+            } else if is_follower {
+                self.prepared.insert(task.id.as_str().into());
+            }
+            self.check_recorded(vec![task.id.as_str().into()]);
+        }
+    }
+
+    fn track(&mut self, task: &Task) {
+        let Some(replica) = Replica::of_task(task) else {
+            return;
+        };
+        let task_id: Arc<str> = task.id.as_str().into();
+        for volume in replica.volumes() {
+            let key = Key::new(volume, &replica.service, replica.slot);
+            self.entries
+                .entry(key)
+                .or_default()
+                .task_ids
+                .push(Arc::clone(&task_id));
+        }
+        if let Some(owner) = self.services.get_mut(&replica.service) {
+            owner.task_ids.insert(Arc::clone(&task_id));
+        }
+        let user = User {
+            service_id: task.service_id.clone(),
+            replica,
+            node_id: None,
+            is_started: false,
+            is_moved: task.annotations().labels.contains_key(MOVED_TASK_LABEL),
+            reported: None,
+        };
+        self.users.insert(task_id, user);
+    }
+
+    /// Stops tracking a task. A task that outlives it in its slot or service may need a home.
+    pub(crate) fn forget(&mut self, task_id: &str) {
+        let Some(User { replica, .. }) = self.users.remove(task_id) else {
+            return;
+        };
+        self.prepared.remove(task_id);
+        let mut survivors = Vec::new();
+        for volume in replica.volumes() {
+            let key = Key::new(volume, &replica.service, replica.slot);
+            if let Some(entry) = self.entries.get_mut(&key) {
+                entry.task_ids.retain(|id| &**id != task_id);
+                survivors.extend(entry.task_ids.iter().take(TASKS_PER_SLOT_MAX).cloned());
+                if entry.copies.is_empty() && entry.task_ids.is_empty() {
+                    self.entries.remove(&key);
+                }
+            }
+        }
+        if let Some(owner) = self.services.get_mut(&replica.service) {
+            owner.task_ids.remove(task_id);
+            if owner.task_ids.len() <= TASKS_PER_SLOT_MAX {
+                survivors.extend(owner.task_ids.iter().cloned());
+            }
+        }
+        self.check_recorded(survivors);
+    }
+
+    pub(crate) fn tracks(&self, task_id: &str) -> bool {
+        self.users.contains_key(task_id)
+    }
+
+    /// Notes a tentative placement. Returns the homes that the task leaves.
+    pub(crate) fn place(&mut self, task_id: &str, node_id: &str) -> Vec<Home> {
+        let Some(user) = self.users.get_mut(task_id) else {
+            return Vec::new();
+        };
+        user.node_id = Some(node_id.to_owned());
+        let facts = self
+            .users
+            .get(task_id)
+            .and_then(|user| self.facts(&user.replica));
+        let homes = facts.iter().flat_map(|facts| facts.homes());
+        let left = homes.filter(|(_, copy)| copy.node_id != node_id);
+        by_node(left.map(|(volume, copy)| Home::new(volume, copy)))
+    }
+
+    /// Notes why a task waits for its home, if it does. Returns true if the reason has changed.
+    pub(crate) fn report(&mut self, task_id: &str, reason: Option<String>) -> bool {
+        let user = self.users.get_mut(task_id);
+        user.is_some_and(|user| std::mem::replace(&mut user.reported, reason) != user.reported)
+    }
+}
+
+/// Queries.
+impl Homes {
+    /// Decides where a task, or its replacement, may run.
+    pub(crate) fn decide(&self, task: &Task) -> Decision {
+        Replica::of_task(task).map_or(Decision::ANYWHERE, |replica| self.decide_for(&replica))
+    }
+
+    /// Decides for a task that has been observed. Returns `None` if its service was removed.
+    pub(crate) fn decide_tracked(&self, task_id: &str) -> Option<Decision> {
+        let Some(user) = self.users.get(task_id) else {
+            return Some(Decision::ANYWHERE);
+        };
+        self.owner_of(user)?;
+        Some(match self.decide_for(&user.replica) {
+            Decision::Anywhere { .. } if user.is_moved => Decision::ANYWHERE,
+            decision => decision,
+        })
+    }
+
+    pub(crate) fn decide_for(&self, replica: &Replica) -> Decision {
+        match self.facts(replica) {
+            Some(facts) => decide(&facts, || self.neighbors(&facts)),
+            None => Decision::ANYWHERE,
+        }
+    }
+
+    /// Returns the homes of other services for a replica's volumes.
+    pub(crate) fn foreign_homes(&self, replica: &Replica) -> Vec<Home> {
+        let Some(facts) = self.facts(replica) else {
+            return Vec::new();
+        };
+        let mut neighbors = self.neighbors(&facts);
+        neighbors.retain(|neighbor| neighbor.service != replica.service);
+        let homes = neighbors
+            .into_iter()
+            .filter_map(|neighbor| match neighbor.data {
+                NeighborData::Home { home, .. } => Some(home),
+                NeighborData::Filled(_) | NeighborData::Hint(_) | NeighborData::Pending => None,
+            });
+        homes.collect()
+    }
+
+    /// Returns the current home of a volume that a job mounts, if its constraints name another node
+    /// and it therefore runs without that data.
+    pub(crate) fn missed_by_job(&self, replica: &Replica) -> Option<Home> {
+        let facts = self.facts(replica)?;
+        let follows_data = facts.policy.affinity() != Affinity::None;
+        if facts.policy.scale != Scale::Job || !follows_data || !replica.names_node() {
+            return None;
+        }
+        let (mut missed, mut seen) = (Vec::new(), BTreeSet::new());
+        for neighbor in self.neighbors(&facts) {
+            if let NeighborData::Home {
+                home,
+                is_current: true,
+                is_excluded,
+            } = neighbor.data
+            {
+                if is_excluded {
+                    missed.push((neighbor.volume, home));
+                } else {
+                    seen.insert(neighbor.volume);
+                }
+            }
+        }
+        let mut missed = missed.into_iter();
+        missed.find_map(|(volume, home)| (!seen.contains(&volume)).then_some(home))
+    }
+
+    /// Returns the data that a replica leaves, or has just left, for a pin made at `version`.
+    pub(crate) fn left_by_pin(&self, replica: &Replica, version: u64) -> Vec<Home> {
+        let Some(Facts {
+            copies,
+            pin: Some(pin),
+            ..
+        }) = self.facts(replica)
+        else {
+            return Vec::new();
+        };
+        let left = copies.iter().filter_map(|(volume, copies)| {
+            let copy = copies.iter().find(|copy| copy.since <= version)?;
+            let is_left = pin.since == version && !copy.is_hint && copy.node_id != pin.node_id;
+            is_left.then(|| Home::new(volume, copy))
+        });
+        left.collect()
+    }
+
+    /// Returns the home that a replica had before a pin moved it, unless that node was removed.
+    pub(crate) fn home_before_pin(&self, replica: &Replica) -> Option<Home> {
+        let facts = self.facts(replica)?;
+        facts.copies.iter().find_map(|(volume, copies)| {
+            let copy = copies.get(1).filter(|copy| copy.left_by_pin)?;
+            let has_node = self.nodes.contains_key(&copy.node_id);
+            has_node.then(|| Home::new(volume, copy))
+        })
+    }
+
+    /// Returns true if the node exists and fails the replica's constraints.
+    pub(crate) fn excludes(&self, replica: &Replica, node_id: &str) -> bool {
+        let node = self.nodes.get(node_id);
+        node.is_some_and(|node| !pin::admits(&replica.constraints, node))
+    }
+
+    /// Returns true if another task of this task's slot runs on the node, with one of its volumes.
+    pub(crate) fn has_predecessor_on(&self, task_id: &str, node_id: &str) -> bool {
+        let Some(User { replica, .. }) = self.users.get(task_id) else {
+            return false;
+        };
+        let keys = replica
+            .writable
+            .iter()
+            .map(|volume| Key::new(volume, &replica.service, replica.slot));
+        let task_ids = keys
+            .filter_map(|key| self.entries.get(&key))
+            .flat_map(|entry| &entry.task_ids);
+        let mut users = task_ids.filter_map(|id| self.users.get(id));
+        users.any(|user| user.is_started && user.node_id.as_deref() == Some(node_id))
+    }
+
+    /// Returns a node that is up and has the name of a home that is down or removed. It may be the
+    /// same host, after it has joined again.
+    pub(crate) fn successor_of(&self, home: &Home) -> Option<&Arc<Node>> {
+        let old = self.nodes.get(&home.node_id);
+        if old.is_some_and(|node| !task::is_down(node)) {
+            return None;
+        }
+        let hostname = old.map_or(&home.hostname, |node| &node.description().hostname);
+        let first = (hostname.clone(), String::new());
+        let (found, id) = self.hostnames.range(first..).next()?;
+        if hostname.is_empty() || found != hostname {
+            return None;
+        }
+        self.nodes.get(id)
+    }
+
+    /// Returns the data that running tasks have left behind, each task's newest first.
+    pub(crate) fn left_behind(&self) -> Vec<LeftData> {
+        let mut left = Vec::new();
+        for (task_id, user) in self.users.iter().filter(|(_, user)| user.is_started) {
+            let (Some(node_id), Some(facts)) = (&user.node_id, self.facts(&user.replica)) else {
+                continue;
+            };
+            // A job moves with the services that it follows.
+            if facts.policy.scale == Scale::Job {
+                continue;
+            }
+            for by_pin in [false, true] {
+                let homes = facts.copies.iter().flat_map(|(volume, copies)| {
+                    let older = copies.iter().skip(1);
+                    let older = older
+                        .filter(move |copy| copy.node_id != *node_id && copy.left_by_pin == by_pin);
+                    older.map(move |copy| Home::new(volume, copy))
+                });
+                left.extend(by_node(homes).into_iter().map(|data| LeftData {
+                    task_id: task_id.to_string(),
+                    service_id: user.service_id.clone(),
+                    slot: user.replica.slot,
+                    node_id: node_id.clone(),
+                    data,
+                    by_pin,
+                }));
+            }
+        }
+        left.sort_by_cached_key(|it| (it.data.service.clone(), it.slot, it.task_id.clone()));
+        left
+    }
+
+    /// Returns the data that running readers miss, by the ID of their service. A running task does
+    /// not move with the service that it has followed.
+    pub(crate) fn missed_by_readers(&self) -> BTreeMap<&str, MissedData> {
+        let writers = self.running_writers();
+        let mut missed = BTreeMap::new();
+        for (key, entry) in &self.entries {
+            let Some(of_volume) = writers.get(key.volume.as_str()) else {
+                continue;
+            };
+            for (user, policy, node_id) in self.running_users(entry) {
+                let replica = &user.replica;
+                // Several replicas that write to volumes of their own are meant to spread.
+                if !replica.writes(&key.volume)
+                    && (policy.is_single() || replica.writable.is_empty())
+                    && let Some(data) = of_volume.missed_by(&key.volume, replica, policy, node_id)
+                {
+                    missed.entry(user.service_id.as_str()).or_insert(data);
+                }
+            }
+        }
+        missed
+    }
+
+    /// Returns the writers that run on their homes, by volume.
+    fn running_writers(&self) -> HashMap<&str, Writers<'_>> {
+        let mut by_volume: HashMap<&str, Writers<'_>> = HashMap::new();
+        for (key, entry) in &self.entries {
+            let Some((home, older)) = entry.copies.split_first() else {
+                continue;
+            };
+            let found = self.running_users(entry).find(|(user, _, node_id)| {
+                !home.is_hint && home.node_id == *node_id && user.replica.writes(&key.volume)
+            });
+            let Some((user, policy, node_id)) = found else {
+                continue;
+            };
+            let writers = by_volume.entry(key.volume.as_str()).or_default();
+            writers.all.push(Writer {
+                replica: &user.replica,
+                policy,
+                home,
+            });
+            writers.node_ids.insert(node_id);
+            for copy in older {
+                writers.left.insert(copy.node_id.as_str(), (copy, home));
+            }
+        }
+        by_volume
+    }
+
+    /// Returns an entry's started tasks with their policy and node ID, except those of jobs and of
+    /// services without affinity.
+    fn running_users<'a>(
+        &'a self,
+        entry: &'a Entry,
+    ) -> impl Iterator<Item = (&'a User, &'a Policy, &'a str)> {
+        entry.task_ids.iter().filter_map(move |id| {
+            let user = self.users.get(id).filter(|user| user.is_started)?;
+            let policy = &self.owner_of(user)?.policy;
+            let node_id = user.node_id.as_deref()?;
+            (policy.is_recorded() && policy.scale != Scale::Job).then_some((user, policy, node_id))
+        })
+    }
+
+    fn owner_of(&self, user: &User) -> Option<&Owner> {
+        let owner = self.services.get(&user.replica.service);
+        owner.filter(|owner| owner.id == user.service_id)
+    }
+
+    /// Returns `None` if the replica's service does not exist.
+    fn facts<'a>(&'a self, replica: &'a Replica) -> Option<Facts<'a>> {
+        let policy = &self.services.get(&replica.service)?.policy;
+        let volumes = replica.writable.iter().filter(|_| policy.is_recorded());
+        let copies = volumes.filter_map(|volume| {
+            let entry = self
+                .entries
+                .get(&Key::new(volume, &replica.service, replica.slot))?;
+            Some((volume.as_str(), Cow::Borrowed(entry.copies.as_slice())))
+        });
+        let pin = self.pins.get(&replica.service).filter(|pin| {
+            let node = self.nodes.get(&pin.node_id);
+            node.is_some_and(|node| pin::applies(pin, replica, node))
+        });
+        Some(Facts {
+            replica,
+            policy,
+            copies: copies.collect(),
+            pin,
+        })
+    }
+
+    /// Returns the uses of a replica's volumes by other services. The only replica of a service
+    /// also gets those of its service in other slots.
+    fn neighbors(&self, facts: &Facts<'_>) -> Vec<Neighbor> {
+        let mut neighbors = Vec::new();
+        for volume in facts.replica.volumes() {
+            for service in self.services_using(volume) {
+                if service != facts.replica.service || facts.policy.is_single() {
+                    neighbors.extend(self.uses_by(service, volume, facts));
+                }
+            }
+        }
+        neighbors
+    }
+
+    /// Returns the names of a volume's present and former users, without visiting each slot.
+    fn services_using(&self, volume: &str) -> BTreeSet<&str> {
+        let writers = self.writers.get(volume).into_iter().flatten();
+        let mut services: BTreeSet<&str> = writers.map(String::as_str).collect();
+        let mut after = Key::new(volume, "", u64::MAX);
+        while let Some((key, _)) = self.entries.range((Excluded(after), Unbounded)).next()
+            && key.volume == volume
+        {
+            services.insert(&key.service);
+            after = Key::new(volume, &key.service, u64::MAX);
+        }
+        services
+    }
+
+    /// Returns one service's uses of a volume, in those of its slots that run or would run first.
+    fn uses_by(&self, service: &str, volume: &str, facts: &Facts<'_>) -> Vec<Neighbor> {
+        let owner = self.services.get(service);
+        if owner.is_some_and(|it| {
+            it.policy.affinity() == Affinity::None || it.policy.scale == Scale::Global
+        }) {
+            return Vec::new();
+        }
+        let replicas = match owner.map(|owner| owner.policy.scale) {
+            Some(Scale::Replicas(count)) => usize::try_from(count).unwrap_or(usize::MAX),
+            _ => 0,
+        };
+        let entries = self.entries_to_follow(service, volume, facts);
+        let copies = entries
+            .iter()
+            .filter_map(|(key, entry)| Some((key.slot, self.copy_to_follow(key, entry, facts)?)));
+        let mut copies: Vec<(u64, VolumeCopy)> = copies.collect();
+        copies.sort_by_key(|(slot, copy)| (SlotData::of(copy), *slot));
+        copies.truncate(replicas.max(1));
+
+        let neighbor = |recorded_stack: &str, data| Neighbor {
+            volume: volume.to_owned(),
+            service: service.to_owned(),
+            stack: match owner {
+                Some(owner) => owner.policy.stack.clone(),
+                None => Some(recorded_stack.to_owned()).filter(|stack| !stack.is_empty()),
+            },
+            data,
+        };
+        // Returns `None` if the service does not write to the volume in that slot.
+        let writer_in = |slot| {
+            let replica = Replica::of_service(owner?.service.as_deref()?, slot)?;
+            replica.writes(volume).then_some(replica)
+        };
+        let is_stateful =
+            |replica: Replica| owner.is_some_and(|it| replica.is_stateful(&it.policy));
+        if copies.is_empty() {
+            let slot = entries.first().map_or(1, |(key, _)| key.slot);
+            let is_pending = replicas > 0 && writer_in(slot).is_some_and(is_stateful);
+            return Vec::from_iter(is_pending.then(|| neighbor("", NeighborData::Pending)));
+        }
+        let uses = copies.into_iter().map(|(slot, copy)| {
+            let writer = writer_in(slot);
+            let is_current = writer.is_some();
+            let is_unbound = copy.is_hint
+                && (service == facts.replica.service || !writer.is_some_and(is_stateful));
+            if is_unbound || owner.is_some_and(|it| it.policy.scale == Scale::Job) {
+                let is_followed =
+                    slot == FIRST_JOB_SLOT && !self.excludes(facts.replica, &copy.node_id);
+                let data = if is_followed {
+                    NeighborData::Filled(Home::new(volume, &copy))
+                } else {
+                    NeighborData::Hint(copy.node_id.clone())
+                };
+                return neighbor(&copy.stack, data);
+            }
+            let data = NeighborData::Home {
+                home: Home::new(volume, &copy),
+                is_current,
+                is_excluded: service != facts.replica.service
+                    && self.excludes(facts.replica, &copy.node_id),
+            };
+            neighbor(&copy.stack, data)
+        });
+        uses.collect()
+    }
+
+    /// Returns a service's entries for a volume. Services with several replicas share it slot by
+    /// slot, except that readers can all follow one writer or job.
+    fn entries_to_follow(
+        &self,
+        service: &str,
+        volume: &str,
+        facts: &Facts<'_>,
+    ) -> Vec<(&Key, &Entry)> {
+        let key = |slot| Key::new(volume, service, slot);
+        let all = self.entries.range(key(0)..=key(u64::MAX));
+        if facts.policy.is_single() || facts.policy.scale == Scale::Job {
+            return all.take(FOLLOWED_SLOTS_MAX).collect();
+        }
+        let has_one_writer = self
+            .services
+            .get(service)
+            .is_none_or(|it| it.policy.is_single() || it.policy.scale == Scale::Job);
+        if has_one_writer && !facts.replica.writes(volume) {
+            return all.take(FOLLOWED_SLOTS_MAX).collect();
+        }
+        Vec::from_iter(self.entries.get_key_value(&key(facts.replica.slot)))
+    }
+
+    /// Returns an entry's current copy, or the one that its task is about to make, so that services
+    /// which are placed at the same time land together. A job stays with the recorded data.
+    fn copy_to_follow(&self, key: &Key, entry: &Entry, facts: &Facts<'_>) -> Option<VolumeCopy> {
+        let recorded = entry.copies.first();
+        let mut users = entry
+            .task_ids
+            .iter()
+            .rev()
+            .filter_map(|id| self.users.get(id));
+        let Some(node) = users.find_map(|user| self.nodes.get(user.node_id.as_ref()?)) else {
+            return recorded.cloned();
+        };
+        if recorded.is_some() && facts.policy.scale == Scale::Job {
+            return recorded.cloned();
+        }
+        Some(VolumeCopy {
+            service: key.service.clone(),
+            node_id: node.id.clone(),
+            hostname: node_display_name(node),
+            is_hint: recorded.is_none_or(|copy| copy.is_hint),
+            ..recorded.cloned().unwrap_or_default()
+        })
+    }
+}
+
+/// Upkeep.
+impl Homes {
+    pub(crate) fn has_chores(&self) -> bool {
+        !self.chores.is_empty()
+            || self.growth > UNUSED_MAX / 10
+            || (self.has_new_copies && !self.prepared.is_empty())
+    }
+
+    pub(crate) fn take_chores(&mut self) -> Vec<Chore> {
+        let mut chores = Vec::from_iter(std::mem::take(&mut self.chores));
+        if self.growth > UNUSED_MAX / 10 {
+            self.growth = 0;
+            chores.extend(self.evictions());
+        }
+        if std::mem::take(&mut self.has_new_copies) {
+            let misplaced = self.prepared.iter().filter(|id| self.is_misplaced(id));
+            chores.extend(misplaced.cloned().map(Chore::Replace));
+        }
+        chores
+    }
+
+    fn is_misplaced(&self, task_id: &str) -> bool {
+        self.users.get(task_id).is_some_and(|user| {
+            let node_id = user.node_id.as_deref();
+            node_id.is_some_and(|id| !self.decide_for(&user.replica).allows(id))
+        })
+    }
+
+    /// Queues the adoption of those tasks that run without their records.
+    fn check_recorded(&mut self, mut task_ids: Vec<Arc<str>>) {
+        task_ids.retain(|id| {
+            self.users
+                .get(id)
+                .is_some_and(|user| self.needs_adoption(user))
+        });
+        self.chores.extend(task_ids.into_iter().map(Chore::Adopt));
+    }
+
+    fn needs_adoption(&self, user: &User) -> bool {
+        let (Some(node_id), Some(owner)) = (&user.node_id, self.owner_of(user)) else {
+            return false;
+        };
+        let is_scaling_down = owner.policy.is_single() && owner.task_ids.len() > TASKS_PER_SLOT_MAX;
+        user.is_started
+            && owner.policy.is_recorded()
+            && !user.replica.writable.is_empty()
+            && !is_scaling_down
+            && self
+                .facts(&user.replica)
+                .is_some_and(|facts| !tasks::is_recorded(&facts, node_id))
+    }
+
+    /// Returns the edits that bring the unused records within [`UNUSED_MAX`].
+    fn evictions(&self) -> Vec<Chore> {
+        if self.entries.len() + self.pins.len() <= UNUSED_MAX {
+            return Vec::new();
+        }
+        let mut unused: BTreeMap<&str, Vec<(u64, &Key)>> = BTreeMap::new();
+        let mut stale_pins: BTreeSet<&String> = self.pins.keys().collect();
+        stale_pins.retain(|name| !self.services.contains_key(*name));
+        for (key, entry) in &self.entries {
+            stale_pins.remove(&key.service);
+            let owner = self.services.get(&key.service);
+            let service = owner.and_then(|owner| owner.service.as_deref());
+            if let Some(copy) = entry.copies.first()
+                && entry.task_ids.is_empty()
+                && !service.is_some_and(|service| key.is_used_by(service))
+            {
+                unused
+                    .entry(&copy.stack)
+                    .or_default()
+                    .push((entry.version, key));
+            }
+        }
+        let entries = choose_evictions(unused, UNUSED_MAX)
+            .into_iter()
+            .map(Chore::Evict);
+        entries
+            .chain(stale_pins.into_iter().cloned().map(Chore::DropPin))
+            .collect()
+    }
+}

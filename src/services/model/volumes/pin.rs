@@ -1,0 +1,207 @@
+//! Pins: changes of a service's constraints after which just one node meets them.
+//!
+//! A pin only permits a move. The home changes when a task is told to start on the new node, so an
+//! update that is rolled back before that leaves it where it was.
+//!
+//! A rollback or a restore asks for an earlier spec, not for a node. Its constraints are a pin only
+//! if that node still has a copy of the data.
+
+use std::collections::BTreeSet;
+
+use super::decision::{Home, by_node};
+use super::spec::Replica;
+use super::stored::{self, record_id};
+use crate::api::admin::VolumePin;
+use crate::api::constraint::{matches_all, parse_all};
+use crate::api::pair;
+use crate::api::types::{Node, Resource, Service, ServiceSpec};
+use crate::services::model::records::{self, Record};
+use crate::storage::{By, Source, StoreError, Tx};
+
+/// Maximum length of the constraints in a pin, which outlives its service.
+const CONSTRAINTS_BYTES_MAX: usize = 512;
+
+impl Record for VolumePin {
+    const KIND: &'static str = "swarmmanager.volume-pin";
+    const TYPE_URL: &'static str = "type.googleapis.com/swarmmanager.v1.VolumePin";
+    const DESCRIPTION: &'static str = "constraints of services that have local volumes";
+}
+
+pub(super) fn id(service: &str) -> String {
+    record_id(&format!("pin:{service}"))
+}
+
+pub(super) fn get(source: &impl Source, service: &str) -> Result<Option<VolumePin>, StoreError> {
+    let resource = source.get::<Resource>(&id(service))?;
+    Ok(resource.and_then(|resource| records::read(&resource)))
+}
+
+pub(super) fn delete(tx: &mut Tx, service: &str) -> Result<(), StoreError> {
+    records::delete::<VolumePin>(tx, &id(service))
+}
+
+/// Returns true if the replica has the pin's constraints, and the pin's `node` still meets them.
+pub(super) fn applies(pin: &VolumePin, replica: &Replica, node: &Node) -> bool {
+    is_for(pin, &replica.constraints) && admits(&replica.constraints, node)
+}
+
+pub(super) fn admits(constraints: &[String], node: &Node) -> bool {
+    matches_all(&parse_all(constraints).unwrap_or_default(), node)
+}
+
+/// Returns constraints as a pin stores them: without their order and spacing, which clients do not
+/// preserve, and as a hash if they are long.
+fn normalized(constraints: &[String]) -> Vec<String> {
+    let texts = BTreeSet::from_iter(constraints.iter().map(|text| text.replace(' ', "")));
+    let texts = Vec::from_iter(texts);
+    let joined = texts.join(" ");
+    if joined.len() > CONSTRAINTS_BYTES_MAX {
+        return vec![record_id(&joined)];
+    }
+    texts
+}
+
+fn is_for(pin: &VolumePin, constraints: &[String]) -> bool {
+    normalized(&pin.constraints) == normalized(constraints)
+}
+
+/// Records the constraints that a client has given a service, and whether they are a pin. `old` is
+/// `None` for a new service, which is compared with the last one of its name: removing a stack and
+/// deploying it again changes no constraint.
+pub(crate) fn record(
+    tx: &mut Tx,
+    service: &Service,
+    old: Option<&ServiceSpec>,
+) -> Result<(), StoreError> {
+    let Some(replica) = Replica::of_service(service, 1) else {
+        return Ok(());
+    };
+    if replica.constraints.is_empty() {
+        return delete(tx, &replica.service);
+    }
+    let is_changed = is_changed(&*tx, &replica, old)?;
+    if !is_changed && is_stored(&*tx, &replica)? {
+        return Ok(());
+    }
+    let node_id = if is_changed {
+        sole_node(&*tx, &replica.constraints)?
+    } else {
+        None
+    };
+    let pin = VolumePin {
+        service: replica.service,
+        constraints: normalized(&replica.constraints),
+        node_id: node_id.unwrap_or_default(),
+        since: tx.stamp().version,
+    };
+    records::put(tx, &id(&pin.service), &pin)
+}
+
+fn is_stored(source: &impl Source, replica: &Replica) -> Result<bool, StoreError> {
+    let stored = get(source, &replica.service)?;
+    Ok(stored.is_some_and(|pin| is_for(&pin, &replica.constraints)))
+}
+
+fn is_changed(
+    source: &impl Source,
+    replica: &Replica,
+    old: Option<&ServiceSpec>,
+) -> Result<bool, StoreError> {
+    Ok(match old {
+        Some(old) => {
+            normalized(&old.task().placement().constraints) != normalized(&replica.constraints)
+        }
+        None => !is_stored(source, replica)?,
+    })
+}
+
+/// Returns true if two specs differ in their constraints.
+pub(crate) fn changes_constraints(old: &ServiceSpec, new: &ServiceSpec) -> bool {
+    normalized(&old.task().placement().constraints)
+        != normalized(&new.task().placement().constraints)
+}
+
+/// Returns the record of the constraints of `spec`, if `next` has other ones.
+pub(super) fn dropped_by(
+    source: &impl Source,
+    spec: &ServiceSpec,
+    next: &ServiceSpec,
+) -> Result<Option<VolumePin>, StoreError> {
+    if !changes_constraints(spec, next) {
+        return Ok(None);
+    }
+    let pin = get(source, &spec.annotations().name)?;
+    Ok(pin.filter(|pin| is_for(pin, &spec.task().placement().constraints)))
+}
+
+/// Voids the pin that this transaction's rollback or restore has recorded, unless its node has a
+/// copy of the data. The service then waits for its home.
+pub(crate) fn check_return(tx: &mut Tx, service: &Service) -> Result<(), StoreError> {
+    let pin = get(&*tx, &service.spec().annotations().name)?;
+    if let Some(mut pin) = pin.filter(|pin| pin.since == tx.stamp().version)
+        && left_for_copies(&*tx, &service.id, service.spec(), &pin.node_id)?.is_none()
+    {
+        pin.node_id.clear();
+        records::put(tx, &id(&pin.service), &pin)?;
+    }
+    Ok(())
+}
+
+/// Returns the homes that a service would leave if `spec` were restored. `old` is as in [`record`].
+pub(crate) fn left_by_restore(
+    source: &impl Source,
+    service_id: &str,
+    spec: &ServiceSpec,
+    old: Option<&ServiceSpec>,
+) -> Result<Vec<Home>, StoreError> {
+    if let Some(replica) = Replica::of_spec(service_id, spec, 1)
+        && !replica.constraints.is_empty()
+        && is_changed(source, &replica, old)?
+        && let Some(node_id) = sole_node(source, &replica.constraints)?
+    {
+        return Ok(left_for_copies(source, service_id, spec, &node_id)?.unwrap_or_default());
+    }
+    Ok(Vec::new())
+}
+
+/// Returns the homes that a service leaves for its older copies on a node, or `None` if that node
+/// lacks one of them.
+fn left_for_copies(
+    source: &impl Source,
+    service_id: &str,
+    spec: &ServiceSpec,
+    node_id: &str,
+) -> Result<Option<Vec<Home>>, StoreError> {
+    let name = &spec.annotations().name;
+    let mut left = Vec::new();
+    for volume in stored::of_service(source, name)? {
+        let copies = stored::copies_of(&volume, name);
+        let replica = Replica::of_spec(service_id, spec, volume.slot);
+        if let Some(home) = copies.first().filter(|copy| !copy.is_hint)
+            && home.node_id != node_id
+            && replica.is_some_and(|replica| replica.writes(&volume.name))
+        {
+            if copies.iter().all(|copy| copy.node_id != node_id) {
+                return Ok(None);
+            }
+            left.push(Home::new(&volume.name, home));
+        }
+    }
+    Ok(Some(by_node(left)))
+}
+
+/// Keeps the constraints of a service that is being removed, in case it predates these records.
+pub(crate) fn record_removal(tx: &mut Tx, service: &Service) -> Result<(), StoreError> {
+    record(tx, service, Some(service.spec()))
+}
+
+/// Returns the ID of the only node that meets the constraints, in whichever state it is.
+fn sole_node(source: &impl Source, constraints: &[String]) -> Result<Option<String>, StoreError> {
+    let constraints = parse_all(constraints).unwrap_or_default();
+    let mut nodes = source.find::<Node>(By::All)?;
+    nodes.retain(|node| pair::engine_id(node).is_none() && matches_all(&constraints, node));
+    Ok(match nodes.as_slice() {
+        [node] => Some(node.id.clone()),
+        _ => None,
+    })
+}

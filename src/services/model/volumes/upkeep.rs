@@ -1,0 +1,131 @@
+//! The edits of volume records that no change of a task or client's request makes.
+
+use std::collections::{BTreeMap, BinaryHeap};
+use std::sync::Arc;
+
+use super::spec::Replica;
+use super::{pin, stored, tasks};
+use crate::api::naming::node_display_name;
+use crate::api::task::RUNNING;
+use crate::api::types::{Node, Service, Task};
+use crate::storage::{By, StoreError, Tx};
+
+/// The volume, service and slot to which a list of copies belongs.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Key {
+    pub volume: String,
+    pub service: String,
+    pub slot: u64,
+}
+
+impl Key {
+    pub(super) fn new(volume: &str, service: &str, slot: u64) -> Key {
+        Key {
+            volume: volume.to_owned(),
+            service: service.to_owned(),
+            slot,
+        }
+    }
+
+    /// Returns true if the service writes to the volume in this slot, or would after a rollback.
+    pub(super) fn is_used_by(&self, service: &Service) -> bool {
+        let specs = service.spec.iter().chain(&service.previous_spec);
+        let mut replicas = specs.filter_map(|spec| Replica::of_spec(&service.id, spec, self.slot));
+        replicas.any(|replica| replica.writes(&self.volume))
+    }
+}
+
+/// One edit. It is checked again in its transaction.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Chore {
+    /// Record the node of the running task with this ID.
+    Adopt(Arc<str>),
+    /// Mark the prepared task with this ID for replacement, because the data that it follows has
+    /// moved.
+    Replace(Arc<str>),
+    /// Add the indexes and hostnames that a record of release 0.2 lacks.
+    Upgrade { volume: String, slot: u64 },
+    /// Drop copies that no service uses.
+    Evict(Key),
+    /// Drop the pin of the removed service with this name.
+    DropPin(String),
+}
+
+/// The name that identifies a failed edit in the log.
+impl AsRef<str> for Chore {
+    fn as_ref(&self) -> &str {
+        match self {
+            Chore::Adopt(task_id) | Chore::Replace(task_id) => task_id,
+            Chore::Upgrade { volume, .. } | Chore::Evict(Key { volume, .. }) => volume,
+            Chore::DropPin(service) => service,
+        }
+    }
+}
+
+/// Makes the edit, unless it is no longer needed.
+pub(crate) fn apply(tx: &mut Tx, chore: &Chore) -> Result<(), StoreError> {
+    match chore {
+        Chore::Adopt(task_id) => {
+            if let Some(task) = tx.get::<Task>(task_id)? {
+                tasks::adopt(tx, &task)?;
+            }
+        }
+        Chore::Replace(task_id) => {
+            if let Some(task) = tx.get::<Task>(task_id)?
+                && task.desired_state < RUNNING
+            {
+                tasks::mark_released(tx, &task)?;
+            }
+        }
+        Chore::Upgrade { volume, slot } => {
+            let mut volume = stored::get(&*tx, volume, *slot)?;
+            for copy in &mut volume.copies {
+                if let Some(node) = tx.get::<Node>(&copy.node_id)? {
+                    copy.hostname = node_display_name(&node);
+                }
+            }
+            stored::put(tx, &volume)?;
+        }
+        Chore::Evict(key) => {
+            let services = tx.find::<Service>(By::Name(key.service.clone()))?;
+            if !services.iter().any(|service| key.is_used_by(service)) {
+                let mut volume = stored::get(&*tx, &key.volume, key.slot)?;
+                stored::set_copies(&mut volume, &key.service, Vec::new());
+                stored::put(tx, &volume)?;
+            }
+        }
+        Chore::DropPin(service) => {
+            if tx.count::<Service>(By::Name(service.clone()))? == 0 {
+                pin::delete(tx, service)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Chooses the entries to evict so that `keep` remain: each time the oldest of the stack that has
+/// the most. `by_stack` gives each entry with the log index of its last change.
+pub(super) fn choose_evictions(
+    by_stack: BTreeMap<&str, Vec<(u64, &Key)>>,
+    keep: usize,
+) -> Vec<Key> {
+    let mut stacks = Vec::from_iter(by_stack.into_values());
+    for entries in &mut stacks {
+        entries.sort_unstable_by(|a, b| b.cmp(a));
+    }
+    let excess = stacks
+        .iter()
+        .map(Vec::len)
+        .sum::<usize>()
+        .saturating_sub(keep);
+    let mut sizes: BinaryHeap<(usize, usize)> = stacks.iter().map(Vec::len).zip(0..).collect();
+    let mut evicted = Vec::new();
+    while evicted.len() < excess
+        && let Some((size, stack)) = sizes.pop()
+        && let Some((_, key)) = stacks[stack].pop()
+    {
+        evicted.push(key.clone());
+        sizes.push((size - 1, stack));
+    }
+    evicted
+}

@@ -1,0 +1,304 @@
+//! Network RPCs. The allocator fills in subnets and VXLAN IDs after a network is created.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use ipnet::IpNet;
+use prost::Message;
+use prost_types::Any;
+use tonic::{Request, Response};
+
+use super::list::filter::{NameFilters, first_or_all, labels_match};
+use super::list::{Emit, Scan};
+use super::{ControlError, ControlResult, ControlService, fetch, fetch_for_update, required};
+use crate::api::admin::SubnetStatus;
+use crate::api::network::{
+    self, INGRESS_NAME, OVERLAY_DRIVER, PREDEFINED_LABEL, STATUS_REQUEST_TYPE, STATUS_TYPE,
+};
+use crate::api::task::{self, COMPLETE};
+use crate::api::types::*;
+use crate::api::{ids, validate};
+use crate::services::controllers::allocator::{
+    AddressSpace, Allocator, remove_network, validate_ipam_config,
+};
+use crate::services::controllers::orchestrator::updater;
+use crate::storage::{By, ReadTx, StoreError, Tx};
+
+/// Maximum encoded size of a spec. Every attached task and node stores a copy of it.
+const SPEC_BYTES_MAX: usize = 64 << 10;
+
+/// Maximum number of subnets per network.
+const SUBNETS_MAX: usize = 256;
+
+impl ControlService {
+    pub(super) async fn create_network(
+        &self,
+        request: CreateNetworkRequest,
+    ) -> ControlResult<Response<CreateNetworkResponse>> {
+        let spec = self.admit(request.spec).await?;
+        validate_spec(&spec)?;
+        let host_subnets = self.members.host_subnets(&self.security).await;
+        self.allocator.set_host_subnets(host_subnets);
+        let network = Network {
+            id: ids::new_id(),
+            spec: Some(spec),
+            ..Default::default()
+        };
+        let network = self.update(|tx| create(tx, network)).await?;
+        let network = Some(Arc::unwrap_or_clone(network));
+        Ok(Response::new(CreateNetworkResponse { network }))
+    }
+
+    pub(super) async fn get_network(
+        &self,
+        request: GetNetworkRequest,
+    ) -> ControlResult<Response<GetNetworkResponse>> {
+        let id = required(&request.network_id)?;
+        self.read(|tx| {
+            let mut network = fetch::<Network>(tx, id)?;
+            network.extra = ipam_status(&self.allocator, id, request.appdata.as_ref());
+            Ok(GetNetworkResponse {
+                network: Some(network),
+            })
+        })
+        .await
+    }
+
+    pub(super) async fn remove_network(
+        &self,
+        request: RemoveNetworkRequest,
+    ) -> ControlResult<Response<RemoveNetworkResponse>> {
+        required(&request.network_id)?;
+        let candidates = self.rollback_candidates().await?;
+        let remove = move |tx: &mut Tx| -> ControlResult<()> {
+            let network = fetch_for_update::<Network>(tx, &request.network_id)?;
+            check_removable(tx, &network, candidates)?;
+            Ok(remove_network(tx, &network)?)
+        };
+        self.update(remove).await?;
+        Ok(Response::new(RemoveNetworkResponse {}))
+    }
+}
+
+impl Scan for ListNetworksRequest {
+    fn scan(
+        control: &ControlService,
+        tx: &ReadTx,
+        request: Request<Self>,
+        emit: Emit<Network>,
+    ) -> ControlResult<()> {
+        let request = request.into_inner();
+        let filters = request.filters.unwrap_or_default();
+        let names = NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
+        tx.try_each(first_or_all(names.selectors()), |network: Arc<Network>| {
+            if names.all_match(&network.id, network::name(&network))
+                && labels_match(&filters.labels, &network.spec().annotations().labels)
+            {
+                emit(Network {
+                    extra: ipam_status(&control.allocator, &network.id, request.appdata.as_ref()),
+                    ..Arc::unwrap_or_clone(network)
+                })?;
+            }
+            Ok(())
+        })
+    }
+}
+
+/// Returns whether an ingress network exists. Tries the default name before scanning the table.
+pub(super) fn has_ingress(tx: &Tx) -> Result<bool, StoreError> {
+    let exists = |by| -> Result<bool, StoreError> {
+        let networks = tx.find::<Network>(by)?;
+        Ok(networks.iter().any(|network| network::is_ingress(network)))
+    };
+    Ok(exists(By::Name(INGRESS_NAME.into()))? || exists(By::All)?)
+}
+
+/// Rejects the use of a network that has been removed but still has tasks that are stopping.
+pub(super) fn check_not_being_removed(network: &Network) -> ControlResult<()> {
+    if network.pending_delete {
+        return Err(ControlError::precondition(format!(
+            "network {} is being removed: its tasks are still stopping; retry once `docker \
+             network ls` no longer lists it",
+            network::name(network)
+        )));
+    }
+    Ok(())
+}
+
+pub(super) fn validate_spec(spec: &NetworkSpec) -> ControlResult<()> {
+    if spec.ingress && spec.attachable {
+        return Err(ControlError::invalid(
+            "ingress network cannot be attachable",
+        ));
+    }
+    let annotations = spec.annotations();
+    validate::dns_name(&annotations.name)?;
+    if annotations.labels.contains_key(PREDEFINED_LABEL) {
+        return Err(ControlError::PermissionDenied(format!(
+            "label {PREDEFINED_LABEL} is reserved for predefined networks"
+        )));
+    }
+    let driver = spec.driver_config.as_ref();
+    if spec.ingress && driver.is_some_and(|driver| driver.name != OVERLAY_DRIVER) {
+        return Err(ControlError::Unimplemented(
+            "only overlay driver is currently supported for ingress network".into(),
+        ));
+    }
+    let ipam = spec.ipam();
+    let mut drivers = driver.into_iter().chain(&ipam.driver);
+    if drivers.any(|driver| driver.name.is_empty()) {
+        return Err(ControlError::invalid(
+            "driver name: if driver is specified name is required",
+        ));
+    }
+    if spec.encoded_len() > SPEC_BYTES_MAX || ipam.configs.len() > SUBNETS_MAX {
+        return Err(ControlError::invalid(format!(
+            "network spec exceeds the limit of {SPEC_BYTES_MAX} bytes or {SUBNETS_MAX} subnets"
+        )));
+    }
+    Ok(ipam.configs.iter().try_for_each(validate_ipam_config)?)
+}
+
+/// Stores a network. The allocator assigns its subnets later, so this first makes a trial
+/// allocation and discards the result. The client thus learns of any conflict at once.
+pub(super) fn create(tx: &mut Tx, network: Network) -> ControlResult<Arc<Network>> {
+    let name = network::name(&network);
+    if let Some(existing) = tx.find::<Network>(By::Name(name.to_owned()))?.pop() {
+        check_not_being_removed(&existing)?;
+        return Err(ControlError::AlreadyExists(format!(
+            "{}: network {name} already exists",
+            StoreError::NameConflict
+        )));
+    }
+    let mut space = AddressSpace::new(tx.find::<Cluster>(By::All)?.pop().as_deref());
+    let mut networks = tx.find::<Network>(By::All)?;
+    networks.iter().for_each(|existing| space.insert(existing));
+    // If this network needs an automatic subnet, first set one aside for each existing network that
+    // is still waiting for its own.
+    let needs_subnet = |network: &Network| {
+        !network::is_allocated(network) && network.spec().ipam().configs.is_empty()
+    };
+    networks.retain(|existing| needs_subnet(&network) && needs_subnet(existing));
+    for pending in networks {
+        if let Ok(allocated) = space.allocate(&pending) {
+            space.insert(&allocated);
+        }
+    }
+    space.allocate(&network)?;
+    Ok(tx.create(network)?)
+}
+
+fn check_removable(tx: &Tx, network: &Network, rollback_candidates: By) -> ControlResult<()> {
+    let (id, name) = (&network.id, network::name(network));
+    if network::is_predefined(network) {
+        return Err(ControlError::precondition(format!(
+            "network {name} ({id}) is a swarm predefined network and cannot be removed"
+        )));
+    }
+    if network::is_ingress(network) {
+        for service in tx.find::<Service>(By::All)? {
+            if network::needs_ingress(service.spec().endpoint.as_ref()) {
+                return Err(ControlError::precondition(format!(
+                    "ingress network cannot be removed because service {} depends on it",
+                    service.id
+                )));
+            }
+        }
+    }
+    let in_use = |kind: &str, user_id: &str| {
+        ControlError::precondition(format!("network {id} is in use by {kind} {user_id}"))
+    };
+    if let Some(service) = tx
+        .find::<Service>(By::ReferencedNetwork(id.clone()))?
+        .first()
+    {
+        return Err(in_use("service", &service.id));
+    }
+    // Unlike a secret, a network cannot be hidden: Engines know it by its name and subnets.
+    for service in tx.find::<Service>(rollback_candidates)? {
+        let was_attached = network::attachments(service.previous_spec()).any(|a| a.target == *id);
+        if was_attached && updater::may_roll_back(tx, &service)? {
+            return Err(in_use("service", &service.id));
+        }
+    }
+    for task in tx.find::<Task>(By::ReferencedNetwork(id.clone()))? {
+        // Tasks of a removed service are about to be shut down. Counting them would make
+        // `docker stack rm` race with the orchestrator.
+        if task.desired_state <= COMPLETE
+            && !task::is_terminal(&task)
+            && (task.service_id.is_empty() || tx.get::<Service>(&task.service_id)?.is_some())
+        {
+            return Err(in_use("task", &task.id));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the network's address usage if the request's `appdata` field asks for it. This project
+/// and the Docker Engine ask with different message types, and each gets its own type of reply.
+fn ipam_status(allocator: &Allocator, network_id: &str, appdata: Option<&Any>) -> Option<Any> {
+    let appdata = appdata?;
+    let status = allocator.network_status(network_id)?;
+    if appdata.type_url == STATUS_REQUEST_TYPE {
+        return Some(Any {
+            type_url: STATUS_TYPE.to_owned(),
+            value: status.encode_to_vec(),
+        });
+    }
+    let is_requested = appdata
+        .type_url
+        .ends_with("docker.engine.netextra.GetNetworkExtraOptions")
+        && EngineExtraOptions::decode(appdata.value.as_slice())
+            .ok()?
+            .with_ipam_status;
+    let subnets: Vec<_> = status
+        .subnets
+        .iter()
+        .filter_map(EngineSubnetStatus::of)
+        .collect();
+    (is_requested && !subnets.is_empty()).then(|| Any {
+        type_url: "type.googleapis.com/docker.engine.netextra.Extra".to_owned(),
+        value: EngineExtra { subnets }.encode_to_vec(),
+    })
+}
+
+/// The message `docker.engine.netextra.GetNetworkExtraOptions`.
+#[derive(Message)]
+struct EngineExtraOptions {
+    #[prost(bool, tag = "1")]
+    with_ipam_status: bool,
+}
+
+/// The message `docker.engine.netextra.Extra`, which an Engine expects in `Network.extra`.
+#[derive(Message)]
+struct EngineExtra {
+    #[prost(message, repeated, tag = "1")]
+    subnets: Vec<EngineSubnetStatus>,
+}
+
+#[derive(Message)]
+struct EngineSubnetStatus {
+    /// The address bytes, followed by the prefix length.
+    #[prost(bytes = "vec", tag = "1")]
+    subnet: Vec<u8>,
+    #[prost(uint64, tag = "2")]
+    in_use: u64,
+    #[prost(uint64, tag = "3")]
+    available: u64,
+}
+
+impl EngineSubnetStatus {
+    fn of(status: &SubnetStatus) -> Option<EngineSubnetStatus> {
+        let cidr: IpNet = status.subnet.parse().ok()?;
+        let mut subnet = match cidr.addr() {
+            IpAddr::V4(address) => address.octets().to_vec(),
+            IpAddr::V6(address) => address.octets().to_vec(),
+        };
+        subnet.push(cidr.prefix_len());
+        Some(EngineSubnetStatus {
+            subnet,
+            in_use: status.in_use,
+            available: status.available,
+        })
+    }
+}

@@ -1,0 +1,140 @@
+//! Transactions on pairs of a `swarmd` node and the Engine on its host, and the merged view, which
+//! shows each pair as one node. [`crate::api::pair`] describes how a pair is stored.
+
+use std::sync::Arc;
+
+use crate::api::admin::PairEngineRequest;
+use crate::api::naming::is_docker_engine;
+use crate::api::pair::{self, hidden_swarmd_id, is_worker};
+use crate::api::types::{Node, NodeRole};
+use crate::raft::MemberView;
+use crate::services::members;
+use crate::services::rpc::control::error::{ControlError, ControlResult};
+use crate::services::rpc::control::{fetch, fetch_for_update};
+use crate::storage::{ReadTx, Tx};
+
+/// Pairs a `swarmd` manager with an Engine and dissolves any other pair that either belongs to.
+pub(super) fn create(
+    tx: &mut Tx,
+    manager_id: &str,
+    request: &PairEngineRequest,
+) -> ControlResult<()> {
+    let mut swarmd = fetch_for_update::<Node>(tx, manager_id)?;
+    let mut engine = fetch_for_update::<Node>(tx, &request.engine_id)?;
+    // The join address is the manager address through which the Engine joined the cluster.
+    let stored_addr = pair::join_addr(&engine).map(str::to_owned);
+    let join_addr = match request.join_addr.as_str() {
+        "" => None,
+        pair::JOIN_ADDR_UNKNOWN if stored_addr.is_some() => stored_addr.as_deref(),
+        addr => Some(addr),
+    };
+    let local_addr = Some(request.local_addr.as_str()).filter(|addr| !addr.is_empty());
+    let stored = engine.clone();
+    // Until it is paired, an Engine has the source address of its session, which may be private.
+    if !request.advertised_ip.is_empty() && is_worker(&engine) {
+        let status = engine.status.get_or_insert_default();
+        status.addr.clone_from(&request.advertised_ip);
+    }
+    // If they are already paired, only update the addresses. Each node stores its partner's ID.
+    // Check both, because a Docker Engine that leads the cluster erases that ID from any node that
+    // it updates.
+    if pair::swarmd_id(&engine) == Some(manager_id) && pair::engine_id(&swarmd) == Some(&engine.id)
+    {
+        pair::set_addresses(&mut engine, join_addr, local_addr);
+        if engine != stored {
+            tx.update(engine)?;
+        }
+        return Ok(());
+    }
+    if swarmd.role() != NodeRole::Manager {
+        return Err(ControlError::precondition(format!(
+            "cannot pair node {manager_id}: not a manager"
+        )));
+    }
+    if !(is_worker(&engine) || is_docker_engine(&engine)) || pair::engine_id(&engine).is_some() {
+        return Err(ControlError::precondition(format!(
+            "cannot pair with node {}: not a Docker Engine",
+            engine.id
+        )));
+    }
+    // `activate` marks an Engine that has just joined, and so has a new node ID. To keep satisfying
+    // placement constraints, it inherits the labels and availability of the previously paired
+    // Engine, or else of the `swarmd` node.
+    if request.activate {
+        let previous = match pair::engine_id(&swarmd) {
+            Some(id) => tx.get::<Node>(id)?,
+            None => None,
+        };
+        let availability = request.initial_availability;
+        pair::inherit_placement(&mut engine, previous.as_deref(), &swarmd, availability);
+    }
+    if pair::engine_id(&swarmd) != Some(&engine.id) {
+        unpair(tx, &mut swarmd)?;
+    }
+    if pair::swarmd_id(&engine) != Some(manager_id) {
+        unpair(tx, &mut engine)?;
+    }
+    pair::link(&mut swarmd, &mut engine);
+    pair::set_addresses(&mut engine, join_addr, local_addr);
+    tx.update(swarmd)?;
+    tx.update(engine)?;
+    Ok(())
+}
+
+/// Unlinks `node` and its partner, if it has one. The caller stores or deletes `node`.
+pub(super) fn unpair(tx: &mut Tx, node: &mut Node) -> ControlResult<()> {
+    if let Some(id) = pair::engine_id(node).or(pair::swarmd_id(node))
+        && let Some(partner) = tx.get::<Node>(id)?
+    {
+        let mut partner = Arc::unwrap_or_clone(partner);
+        pair::unlink(&mut partner);
+        tx.update(partner)?;
+    }
+    pair::unlink(node);
+    Ok(())
+}
+
+/// Calls `remove` on the `swarmd` node of an Engine, if it has one. Errors name the Engine, because
+/// the client knows only that ID.
+pub(super) fn remove_swarmd<T>(
+    tx: &mut Tx,
+    engine_id: &str,
+    remove: impl FnOnce(&mut Tx, &str) -> ControlResult<T>,
+) -> ControlResult<()> {
+    let engine = fetch_for_update::<Node>(tx, engine_id)?;
+    let Some(id) = pair::swarmd_id(&engine) else {
+        return Ok(());
+    };
+    match remove(tx, id) {
+        Err(ControlError::FailedPrecondition(reason)) => {
+            Err(ControlError::precondition(reason.replace(id, engine_id)))
+        }
+        result => result.map(drop),
+    }
+}
+
+/// Returns the Engine that stands for `node` in the merged view, if `node` is a hidden `swarmd`.
+pub(super) fn hiding_engine(tx: &ReadTx, node: &Node) -> ControlResult<Option<Node>> {
+    let Some(id) = pair::engine_id(node) else {
+        return Ok(None);
+    };
+    let engine = tx.get::<Node>(id)?.map(Arc::unwrap_or_clone);
+    Ok(engine.filter(|engine| hidden_swarmd_id(engine).is_some()))
+}
+
+/// Returns `node` as clients see it: a paired Engine takes the role and manager status of its
+/// `swarmd`.
+pub(super) fn merged_view(
+    tx: &ReadTx,
+    members: &[MemberView],
+    mut node: Node,
+) -> ControlResult<Node> {
+    if let Some(id) = hidden_swarmd_id(&node) {
+        let mut swarmd = fetch::<Node>(tx, id)?;
+        members::fill_manager_status(members, &mut swarmd);
+        node.role = swarmd.role;
+        node.spec.get_or_insert_default().desired_role = swarmd.spec().desired_role;
+        node.manager_status = swarmd.manager_status;
+    }
+    Ok(node)
+}

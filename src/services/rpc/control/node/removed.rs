@@ -1,0 +1,399 @@
+//! The `swarmmanager.v1.Nodes` service: removed nodes, certificate renewal, Engine pairing and the
+//! records of local volumes.
+//!
+//! A removed node's certificate is revoked until it expires. The cluster's revocation list holds
+//! only the expiry, so each entry has a [`StoredRemovedNode`] record with the time of the removal,
+//! the node that requested it, and the data needed to restore the removed node.
+//!
+//! The cluster object must fit into one log entry. Once its list is full, a revocation *overflows*:
+//! it is stored only in the record. Docker Engine managers do not enforce such a revocation.
+
+use parking_lot::Mutex;
+use prost::Message as _;
+use prost_types::Timestamp;
+use tonic::{Request, Response, Status};
+
+use crate::api::admin::nodes_server::Nodes;
+use crate::api::admin::*;
+use crate::api::naming::node_name;
+use crate::api::types::issuance_status::State as Issuance;
+use crate::api::types::node_spec::Membership;
+use crate::api::types::node_status::State;
+use crate::api::types::{
+    BlacklistedCertificate, Certificate, Cluster, IssuanceStatus, Node, NodeDescription, NodeRole,
+    NodeSpec, NodeStatus, RemoveNodeRequest, Resource,
+};
+use crate::api::{pair, time};
+use crate::identity::pki::root_ca::DEFAULT_NODE_LIFETIME;
+use crate::identity::{Caller, Clock};
+use crate::runtime::blocking;
+use crate::services::bootstrap;
+use crate::services::model::cluster::default_cluster;
+use crate::services::model::records::{self, Record};
+use crate::services::model::volumes::stored;
+use crate::services::rpc::ca::history::{History, certificate_not_after};
+use crate::services::rpc::ca::rotation::request_renewal;
+use crate::services::rpc::control::error::{ControlError, ControlResult};
+use crate::services::rpc::control::lookup::{default_cluster, load_root_ca};
+use crate::services::rpc::control::{ControlService, fetch_for_update, required};
+use crate::storage::{By, Interest, ReadTx, Store, StoreError, Table, Tx};
+
+/// Maximum length of the cluster's revocation list. A full list takes about 400 kB.
+pub(crate) const LISTED_REVOCATIONS_MAX: usize = 10_000;
+/// Time for which a certificate stays revoked after it expires, to tolerate clock skew.
+const REVOCATION_GRACE_SECONDS: i64 = 7 * 86_400;
+/// Maximum number of revocations to purge per transaction.
+const PURGED_REVOCATIONS_MAX: usize = 50;
+
+impl Record for StoredRemovedNode {
+    const KIND: &'static str = "swarmmanager.removed-node";
+    const TYPE_URL: &'static str = "type.googleapis.com/swarmmanager.v1.StoredRemovedNode";
+    const DESCRIPTION: &'static str = "audit and restore data of removed nodes";
+}
+
+/// A request to remove a node.
+#[derive(Default)]
+pub(crate) struct Removal {
+    /// The requesting node's ID. Empty for an automatic removal.
+    pub requested_by: String,
+    pub unix_seconds: i64,
+    /// Whether to remove the node even if it is ready.
+    pub force: bool,
+}
+
+/// Revokes a node's certificates and records the removal. The caller stores `cluster`.
+pub(super) fn revoke(
+    tx: &mut Tx,
+    cluster: &mut Cluster,
+    node: &Node,
+    removal: &Removal,
+) -> ControlResult<()> {
+    let expiry = revocation_expiry(tx, cluster, certificate_not_after(node))?;
+    let list = &mut cluster.blacklisted_certificates;
+    let overflows = list.len() >= LISTED_REVOCATIONS_MAX;
+    if !overflows {
+        let expiry = Some(expiry);
+        list.insert(node.id.clone(), BlacklistedCertificate { expiry });
+    }
+    let stored = StoredRemovedNode {
+        info: Some(RemovedNode {
+            node_id: node.id.clone(),
+            name: node_name(node),
+            engine_id: pair::engine_id(node).unwrap_or_default().to_owned(),
+            removed_unix_seconds: removal.unix_seconds,
+            removed_by: removal.requested_by.clone(),
+            // Zero means that the revocation list has the expiry.
+            certificate_expires_unix_seconds: if overflows { expiry.seconds } else { 0 },
+        }),
+        node: restorable_fields(node).encode_to_vec(),
+    };
+    Ok(records::put(tx, &node.id, &stored)?)
+}
+
+/// Returns the time by which all certificates of a node have expired, including replaced ones.
+/// `current` is the expiry of the current certificate in Unix seconds; if it is `None`, the
+/// certificate is assumed to have been issued just now.
+fn revocation_expiry(tx: &Tx, cluster: &Cluster, current: Option<i64>) -> ControlResult<Timestamp> {
+    let current = current.unwrap_or_else(|| {
+        let lifetime = time::to_std_or_zero(cluster.spec().ca_config().node_cert_expiry.as_ref());
+        let lifetime_secs = lifetime.max(DEFAULT_NODE_LIFETIME).as_secs();
+        time::now().seconds.saturating_add_unsigned(lifetime_secs)
+    });
+    let seconds = current.max(History::load(tx)?.latest_replaced_expiry);
+    Ok(Timestamp { seconds, nanos: 0 })
+}
+
+/// Deletes up to [`PURGED_REVOCATIONS_MAX`] revocations that are past their grace period from the
+/// cluster's list, with their removal records. Revocations without an expiry are given one.
+pub(crate) fn purge_expired_revocations(tx: &mut Tx, cluster: &mut Cluster) -> ControlResult<()> {
+    // A revocation written by an older `swarmd` has no expiry if the certificate was unknown.
+    let fallback_expiry = revocation_expiry(tx, cluster, None)?;
+    let expiry_cutoff = time::now().seconds - REVOCATION_GRACE_SECONDS;
+    let revocations = &mut cluster.blacklisted_certificates;
+    for revocation in revocations.values_mut() {
+        revocation.expiry.get_or_insert(fallback_expiry);
+    }
+    let expired = revocations.extract_if(.., |_, entry| {
+        entry.expiry.is_some_and(|at| at.seconds <= expiry_cutoff)
+    });
+    for (id, _) in expired.take(PURGED_REVOCATIONS_MAX) {
+        records::delete::<StoredRemovedNode>(tx, &id)?;
+    }
+    Ok(())
+}
+
+/// Returns the removed node in `resource`, if its revocation overflowed.
+fn read_if_overflowed(resource: &Resource) -> Option<RemovedNode> {
+    let info = records::read::<StoredRemovedNode>(resource)?.info?;
+    (info.certificate_expires_unix_seconds != 0).then_some(info)
+}
+
+/// Returns a predicate that tests whether a node is revoked. The predicate runs for every request,
+/// so it keeps its own copy of the cluster object, which can be too large for the store's cache.
+///
+/// A read error yields `UNAVAILABLE`, because the node would treat a denial as final.
+pub(crate) fn removed_node_predicate(
+    store: &Store,
+) -> impl Fn(&str) -> Result<bool, Status> + Send + Sync + use<> {
+    let store = store.clone();
+    let interests = [Interest::Table(Table::Cluster)];
+    let load = move |store: &Store| store.view_and_watch(&interests, default_cluster);
+    let cache = Mutex::new(load(&store));
+    let unavailable = |error: &StoreError| {
+        Status::unavailable(format!("cannot check certificate revocation: {error}"))
+    };
+    move |node_id| {
+        let record = store.view(|tx| tx.get::<Resource>(node_id));
+        if let Some(record) = record.as_ref().map_err(unavailable)?
+            && read_if_overflowed(record).is_some()
+        {
+            return Ok(true);
+        }
+        let (cluster, changes) = &mut *cache.lock();
+        // Reload after a failed read, a change to the cluster, or the loss of the subscription.
+        if cluster.is_err() || !matches!(changes.try_recv(), Ok(None)) {
+            (*cluster, *changes) = load(&store);
+        }
+        let cluster = cluster.as_ref().map_err(unavailable)?.as_ref();
+        Ok(cluster.is_some_and(|cluster| cluster.blacklisted_certificates.contains_key(node_id)))
+    }
+}
+
+fn list_overflowed_revocations(tx: &ReadTx) -> Result<Vec<RemovedNode>, StoreError> {
+    let mut nodes = Vec::new();
+    tx.each::<Resource>(By::Kind(StoredRemovedNode::KIND.to_owned()), |resource| {
+        nodes.extend(read_if_overflowed(resource))
+    })?;
+    Ok(nodes)
+}
+
+/// Deletes the overflowed revocations that are past their grace period at `now`.
+pub(super) async fn purge_expired_overflowed(store: &Store, now: Timestamp) -> ControlResult<()> {
+    let is_expired = |node: &RemovedNode| {
+        node.certificate_expires_unix_seconds <= now.seconds - REVOCATION_GRACE_SECONDS
+    };
+    let store_handle = store.clone();
+    let nodes = blocking(move || store_handle.view(list_overflowed_revocations)).await?;
+    let mut batch = store.batch();
+    for node in nodes.into_iter().filter(is_expired) {
+        let purge = |tx: &mut Tx| -> Result<(), StoreError> {
+            // The node may have been restored and removed again since the scan.
+            let current = tx.get::<Resource>(&node.node_id)?;
+            if current.as_deref().and_then(read_if_overflowed).as_ref() == Some(&node) {
+                tx.delete::<Resource>(&node.node_id)?;
+            }
+            Ok(())
+        };
+        batch.update(purge).await?;
+    }
+    Ok(batch.commit().await?)
+}
+
+/// Returns the fields that are needed to restore a node.
+fn restorable_fields(node: &Node) -> Node {
+    let certificate = node.certificate.as_ref();
+    // Keep only an issued certificate: a pending signing request is not resumed after a restore.
+    let certificate = certificate.filter(|certificate| !certificate.certificate.is_empty());
+    let certificate = certificate.map(|issued| Certificate {
+        csr: Vec::new(),
+        status: Some(IssuanceStatus {
+            state: Issuance::Issued as i32,
+            ..Default::default()
+        }),
+        ..issued.clone()
+    });
+    Node {
+        id: node.id.clone(),
+        spec: node.spec.clone(),
+        certificate,
+        description: node.description.as_ref().map(|full| NodeDescription {
+            hostname: full.hostname.clone(),
+            ..Default::default()
+        }),
+        vxlanudp_port: node.vxlanudp_port,
+        ..Default::default()
+    }
+}
+
+#[tonic::async_trait]
+impl Nodes for ControlService {
+    async fn pair_engine(
+        &self,
+        request: Request<PairEngineRequest>,
+    ) -> Result<Response<PairEngineResponse>, Status> {
+        let manager_id = Caller::of(&request)?.node_id;
+        let request = request.into_inner();
+        required(&request.engine_id)?;
+        let create = move |tx: &mut Tx| super::pairs::create(tx, &manager_id, &request);
+        self.update(create).await?;
+        Ok(Response::new(PairEngineResponse {}))
+    }
+
+    async fn withdraw_node(
+        &self,
+        request: Request<WithdrawNodeRequest>,
+    ) -> Result<Response<WithdrawNodeResponse>, Status> {
+        let control = self.acting_for(&request)?;
+        let node_id = Caller::of(&request)?.node_id;
+        let mut removal = Request::new(RemoveNodeRequest {
+            node_id,
+            force: true,
+        });
+        // The metadata is left behind, because it could extend the removal to a paired node.
+        *removal.extensions_mut() = request.into_parts().1;
+        control.finish("withdraw_node", control.remove_node(removal).await)?;
+        Ok(Response::new(WithdrawNodeResponse {}))
+    }
+
+    async fn renew_node_certificate(
+        &self,
+        request: Request<RenewNodeCertificateRequest>,
+    ) -> Result<Response<RenewNodeCertificateResponse>, Status> {
+        let control = self.acting_for(&request)?;
+        let id = request.into_inner().node_id;
+        required(&id)?;
+        let renew = move |tx: &mut Tx| {
+            let node = fetch_for_update::<Node>(tx, &id)?;
+            Ok(request_renewal(tx, &node)?)
+        };
+        control.finish("renew_node_certificate", control.update(renew).await)?;
+        Ok(Response::new(RenewNodeCertificateResponse {}))
+    }
+
+    async fn list_removed_nodes(
+        &self,
+        _request: Request<ListRemovedNodesRequest>,
+    ) -> Result<Response<ListRemovedNodesResponse>, Status> {
+        let cluster_id = self.security.current().cluster_id().to_owned();
+        let response = self.list(move |tx| {
+            let cluster = tx.get::<Cluster>(&cluster_id)?.unwrap_or_default();
+            let mut nodes = list_overflowed_revocations(tx)?;
+            for (id, revocation) in &cluster.blacklisted_certificates {
+                let resource = tx.get::<Resource>(id)?;
+                let stored = resource.and_then(|resource| records::read(&resource));
+                nodes.push(describe(id, revocation, stored));
+            }
+            nodes.sort_by_cached_key(|node| (node.removed_unix_seconds, node.node_id.clone()));
+            nodes.reverse();
+            Ok(ListRemovedNodesResponse { nodes })
+        });
+        Ok(response.await?)
+    }
+
+    async fn restore_node(
+        &self,
+        request: Request<RestoreNodeRequest>,
+    ) -> Result<Response<RestoreNodeResponse>, Status> {
+        let control = self.acting_for(&request)?;
+        let id = request.into_inner().node_id;
+        required(&id)?;
+        let clock = self.security.clock().clone();
+        let restore = move |tx: &mut Tx| restore(tx, &id, &clock);
+        let node = control.finish("restore_node", control.update(restore).await)?;
+        tracing::info!(node_id = node.node_id, "restored removed node");
+        Ok(Response::new(RestoreNodeResponse { node: Some(node) }))
+    }
+
+    async fn list_local_volumes(
+        &self,
+        _request: Request<ListLocalVolumesRequest>,
+    ) -> Result<Response<ListLocalVolumesResponse>, Status> {
+        let read = |tx: &ReadTx| {
+            Ok(ListLocalVolumesResponse {
+                volumes: stored::list(tx, |_| true)?,
+                cluster_volumes: super::cluster_volumes::list(tx)?,
+            })
+        };
+        Ok(self.list(read).await?)
+    }
+
+    async fn release_volume(
+        &self,
+        request: Request<ReleaseVolumeRequest>,
+    ) -> Result<Response<ReleaseVolumeResponse>, Status> {
+        let control = self.acting_for(&request)?;
+        let result = super::volumes::release(&control, request.into_inner()).await;
+        control.finish("release_volume", result.map(Response::new))
+    }
+
+    async fn transfer_volumes(
+        &self,
+        request: Request<TransferVolumesRequest>,
+    ) -> Result<Response<TransferVolumesResponse>, Status> {
+        let control = self.acting_for(&request)?;
+        let result = super::volumes::transfer(&control, request.into_inner()).await;
+        control.finish("transfer_volumes", result.map(Response::new))
+    }
+}
+
+/// Combines a revocation with its removal record.
+fn describe(
+    id: &str,
+    revocation: &BlacklistedCertificate,
+    stored: Option<StoredRemovedNode>,
+) -> RemovedNode {
+    let info = stored.and_then(|stored| stored.info).unwrap_or_default();
+    RemovedNode {
+        node_id: id.to_owned(),
+        certificate_expires_unix_seconds: revocation.expiry.map_or(0, |expiry| expiry.seconds),
+        ..info
+    }
+}
+
+/// Lifts a node's revocation and recreates the node as a worker that is down.
+fn restore(tx: &mut Tx, id: &str, clock: &Clock) -> ControlResult<RemovedNode> {
+    let mut cluster = default_cluster(tx)?;
+
+    let resource = tx.get::<Resource>(id)?;
+    let stored: Option<StoredRemovedNode> = resource.as_deref().and_then(records::read);
+    let removed = match cluster.blacklisted_certificates.remove(id) {
+        Some(revocation) => Some(describe(id, &revocation, stored.clone())),
+        None => resource.as_deref().and_then(read_if_overflowed),
+    };
+    let removed = removed.ok_or_else(|| ControlError::not_found("removed node", id))?;
+    let encoded = stored.as_ref().map(|stored| stored.node.as_slice());
+    let mut node = Node::decode(encoded.unwrap_or_default()).unwrap_or_default();
+    id.clone_into(&mut node.id);
+    check_certificate(&node, &cluster, clock)?;
+    let spec = node.spec.get_or_insert_with(|| NodeSpec {
+        membership: Membership::Accepted as i32,
+        ..Default::default()
+    });
+    // A former manager must be promoted again.
+    spec.desired_role = NodeRole::Worker as i32;
+    node.role = NodeRole::Worker as i32;
+    node.status = Some(NodeStatus {
+        state: State::Down as i32,
+        message: "restored; waiting for the node to register".to_owned(),
+        ..Default::default()
+    });
+    pair::unlink(&mut node);
+    if let Some(engine) = tx.get::<Node>(&removed.engine_id)?
+        && pair::swarmd_id(&engine).is_none()
+    {
+        let mut engine = Node::clone(&engine);
+        pair::link(&mut node, &mut engine);
+        tx.update(engine)?;
+    }
+    tx.update(cluster)?;
+    records::delete::<StoredRemovedNode>(tx, id)?;
+    tx.create(node)?;
+    super::orphans::await_reports_again(tx, id)?;
+    Ok(removed)
+}
+
+/// Fails if the node's certificate is no longer valid. Succeeds if none is stored.
+fn check_certificate(node: &Node, cluster: &Cluster, clock: &Clock) -> ControlResult<()> {
+    if certificate_not_after(node).is_none() {
+        return Ok(());
+    }
+    let pem = node.certificate().certificate.as_slice();
+    let verified = load_root_ca(cluster)?.verify(pem, clock.now());
+    verified.map(drop).map_err(|error| {
+        ControlError::FailedPrecondition(format!(
+            "cannot restore node {}: its certificate is invalid ({error}); join it again \
+             with a token",
+            node.id
+        ))
+    })
+}

@@ -1,0 +1,233 @@
+//! The requests that move the homes of stateful tasks: releasing a volume and replacing a node.
+
+use std::sync::Arc;
+
+use super::cluster_volumes;
+use crate::api::admin::{
+    LocalVolume, ReleaseVolumeRequest, ReleaseVolumeResponse, TransferVolumesRequest,
+    TransferVolumesResponse, VolumeCopy,
+};
+use crate::api::naming::node_display_name;
+use crate::api::task::{self, RUNNING};
+use crate::api::types::{Node, Service, Task};
+use crate::services::model::volumes::spec::local_volumes;
+use crate::services::model::volumes::{stored, tasks};
+use crate::services::rpc::control::error::{ControlError, ControlResult};
+use crate::services::rpc::control::{ControlService, fetch_for_update, required};
+use crate::storage::{By, StoreError, Tx};
+
+/// Number of records per transaction. Each may bring the rewrite of a task.
+const RECORDS_PER_TRANSACTION: usize = 32;
+
+/// The change of one copy.
+enum Edit {
+    Keep,
+    Drop,
+    MoveTo(Box<Node>),
+}
+
+/// Releases the local and the cluster volume of a name. Fails if it can release neither.
+pub(super) async fn release(
+    control: &ControlService,
+    request: ReleaseVolumeRequest,
+) -> ControlResult<ReleaseVolumeResponse> {
+    use ControlError::{FailedPrecondition, NotFound};
+
+    let released = match release_local(control, request.clone()).await {
+        local @ (Ok(_) | Err(NotFound { .. } | FailedPrecondition(_))) => local,
+        Err(error) => return Err(error),
+    };
+    let detached = control.update(move |tx| cluster_volumes::release(tx, &request));
+    match (released, detached.await) {
+        (Err(error), Err(NotFound { .. })) => Err(error),
+        (Ok(released), Err(NotFound { .. } | FailedPrecondition(_))) => Ok(ReleaseVolumeResponse {
+            released,
+            detached_node_ids: Vec::new(),
+        }),
+        (released, detached) => Ok(ReleaseVolumeResponse {
+            released: released.unwrap_or_default(),
+            detached_node_ids: detached?,
+        }),
+    }
+}
+
+async fn release_local(
+    control: &ControlService,
+    request: ReleaseVolumeRequest,
+) -> ControlResult<Vec<LocalVolume>> {
+    let name = required(&request.name)?.to_owned();
+    let matches = move |volume: &LocalVolume, copy: &VolumeCopy| {
+        volume.name == request.name
+            && (request.node_id.is_empty() || copy.node_id == request.node_id)
+    };
+    let keys = find(control, matches.clone()).await?;
+    if keys.is_empty() {
+        return Err(ControlError::not_found("record of volume", &name));
+    }
+    let released = edit_all(control, keys, move |tx, volume, copy| {
+        let is_released = matches(volume, copy) && !is_in_use(tx, volume, copy)?;
+        Ok(if is_released { Edit::Drop } else { Edit::Keep })
+    });
+    let released = released.await?;
+    if released.is_empty() {
+        return Err(ControlError::FailedPrecondition(format!(
+            "cannot release volume {name}: running tasks use it; drain their nodes or scale their \
+             services to 0 first"
+        )));
+    }
+    Ok(released)
+}
+
+pub(super) async fn transfer(
+    control: &ControlService,
+    request: TransferVolumesRequest,
+) -> ControlResult<TransferVolumesResponse> {
+    let from = required(&request.from_node_id)?.to_owned();
+    if from == request.to_node_id {
+        return Err(ControlError::invalid(format!(
+            "cannot replace node {from} with itself"
+        )));
+    }
+    control
+        .read_object(&request.to_node_id, |_: Option<Node>| ())
+        .await?;
+    let keys = find(control, move |_, copy| copy.node_id == from).await?;
+    let transferred = edit_all(control, keys, move |tx, _, copy| {
+        if copy.node_id != request.from_node_id {
+            return Ok(Edit::Keep);
+        }
+        Ok(Edit::MoveTo(Box::new(fetch_for_update(
+            tx,
+            &request.to_node_id,
+        )?)))
+    });
+    Ok(TransferVolumesResponse {
+        transferred: transferred.await?,
+    })
+}
+
+/// Returns the names and slots of the records that have a matching copy. They are sorted by slot,
+/// so that the volumes of a replica tend to change together.
+async fn find(
+    control: &ControlService,
+    matches: impl Fn(&LocalVolume, &VolumeCopy) -> bool + Send + 'static,
+) -> ControlResult<Vec<(String, u64)>> {
+    let has_match =
+        move |volume: &LocalVolume| volume.copies.iter().any(|copy| matches(volume, copy));
+    let found = control.list(move |view| Ok(stored::list(view, has_match)?));
+    let mut found = found.await?.into_inner();
+    found.sort_by_key(|volume| volume.slot);
+    Ok(found
+        .into_iter()
+        .map(|volume| (volume.name, volume.slot))
+        .collect())
+}
+
+/// Edits the records in batches. Returns the copies that changed, as they were before.
+async fn edit_all(
+    control: &ControlService,
+    keys: Vec<(String, u64)>,
+    choose: impl Fn(&Tx, &LocalVolume, &VolumeCopy) -> ControlResult<Edit> + Send + Sync + 'static,
+) -> ControlResult<Vec<LocalVolume>> {
+    let writer = control.clone();
+    let write = async move {
+        let mut changed: Vec<LocalVolume> = Vec::new();
+        for chunk in keys.chunks(RECORDS_PER_TRANSACTION) {
+            let edit_chunk = |tx: &mut Tx| -> ControlResult<Vec<LocalVolume>> {
+                chunk
+                    .iter()
+                    .map(|(name, slot)| edit(tx, name, *slot, &choose))
+                    .collect()
+            };
+            changed.extend(writer.transact(edit_chunk).await?);
+        }
+        changed.retain(|volume| !volume.copies.is_empty());
+        Ok(changed)
+    };
+    control.write(write).await
+}
+
+/// Edits one record, and has the tasks replaced that lose their home. Returns the changed copies.
+fn edit(
+    tx: &mut Tx,
+    name: &str,
+    slot: u64,
+    choose: &impl Fn(&Tx, &LocalVolume, &VolumeCopy) -> ControlResult<Edit>,
+) -> ControlResult<LocalVolume> {
+    let old = stored::get(&*tx, name, slot)?;
+    let mut new = old.clone();
+    let mut changed = Vec::new();
+    for service in stored::services(&old) {
+        let mut copies = Vec::new();
+        for copy in stored::copies_of(&old, service) {
+            match choose(tx, &old, &copy)? {
+                Edit::Keep => copies.push(copy),
+                Edit::Drop => changed.push(copy),
+                Edit::MoveTo(node) => {
+                    copies.push(VolumeCopy {
+                        node_id: node.id.clone(),
+                        hostname: node_display_name(&node),
+                        // A retired slot stays retired.
+                        since: if copy.since == 0 {
+                            0
+                        } else {
+                            tx.stamp().version
+                        },
+                        first_task_id: String::new(),
+                        ..copy.clone()
+                    });
+                    // The new node may turn out not to have the data.
+                    if !copy.is_hint {
+                        copies.push(VolumeCopy {
+                            left_by_pin: true,
+                            ..copy.clone()
+                        });
+                    }
+                    changed.push(copy);
+                }
+            }
+        }
+        stored::set_copies(&mut new, service, copies);
+    }
+    if new != old {
+        stored::put(tx, &new)?;
+    }
+    for copy in &changed {
+        for task in users(tx, &old, copy)? {
+            tasks::release_if_homeless(tx, &task)?;
+        }
+    }
+    Ok(LocalVolume {
+        copies: changed,
+        ..old
+    })
+}
+
+/// Returns true if a task may be writing to the copy, on a node that is not known to be lost.
+fn is_in_use(tx: &Tx, volume: &LocalVolume, copy: &VolumeCopy) -> Result<bool, StoreError> {
+    let is_up = tx
+        .get::<Node>(&copy.node_id)?
+        .is_some_and(|node| !task::is_down(&node));
+    Ok(is_up
+        && users(tx, volume, copy)?
+            .iter()
+            .any(|task| task.desired_state == RUNNING))
+}
+
+/// Returns the runnable tasks that write to a copy, or are prepared to.
+fn users(tx: &Tx, volume: &LocalVolume, copy: &VolumeCopy) -> Result<Vec<Arc<Task>>, StoreError> {
+    let Some(service) = tx.find::<Service>(By::Name(copy.service.clone()))?.pop() else {
+        return Ok(Vec::new());
+    };
+    let mut users = tx.find::<Task>(By::Slot {
+        service_id: service.id.clone(),
+        slot: volume.slot,
+    })?;
+    users.retain(|task| {
+        task.node_id == copy.node_id
+            && task::is_runnable(task)
+            && !task::is_terminal(task)
+            && local_volumes(task).contains(&volume.name)
+    });
+    Ok(users)
+}

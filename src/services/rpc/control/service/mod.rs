@@ -1,0 +1,231 @@
+//! RPCs that create, read, list and remove services. [`update`] has updates and rollbacks.
+
+pub(super) mod ports;
+mod status;
+pub(crate) mod update;
+mod warnings;
+
+use std::sync::Arc;
+
+use tonic::{Request, Response};
+
+use super::error::{ControlError, ControlResult};
+use super::list::filter::{NameFilters, Values, first_or_all, labels_match};
+use super::list::{Emit, Scan};
+use super::network::{check_not_being_removed, has_ingress};
+use super::validate::{affinity, limits, service};
+use super::versions::base_name;
+use super::{ControlService, fetch, required};
+use crate::api::naming::runtime_name;
+use crate::api::network::{attachments, is_ingress, needs_ingress};
+use crate::api::types::*;
+use crate::api::{defaults, ids, task, time};
+use crate::runtime::blocking;
+use crate::services::controllers::orchestrator::jobs::schedule::set_idle;
+use crate::services::model::registries;
+use crate::services::model::rollout::records::delete_history;
+use crate::services::model::volumes::pin;
+use crate::storage::{By, ReadTx, StoreError, Tx};
+use ports::{PortClaim, PortIndex};
+
+impl ControlService {
+    pub(super) async fn create_service(
+        &self,
+        request: CreateServiceRequest,
+    ) -> ControlResult<Response<CreateServiceResponse>> {
+        let spec = self.admit(request.spec).await?;
+        let spec = service::checked(spec).await?;
+        let id = ids::new_id();
+        affinity::check(&id, &spec, None)?;
+        let control = self.clone();
+        let write = async move {
+            let endpoint = spec.endpoint.as_ref();
+            let claim = claim_ports(control.ports.clone(), &id, endpoint).await?;
+            let store = |tx: &mut Tx| -> ControlResult<Arc<Service>> {
+                let service = create(tx, id, spec, &claim)?;
+                registries::record_credential(tx, &service, None)?;
+                Ok(service)
+            };
+            control.transact(store).await
+        };
+        let service = self.write(write).await?;
+        let message = |service| CreateServiceResponse { service };
+        Ok(warnings::respond(&self.store, service, None, message).await)
+    }
+
+    pub(super) async fn get_service(
+        &self,
+        request: GetServiceRequest,
+    ) -> ControlResult<Response<GetServiceResponse>> {
+        let id = required(&request.service_id)?;
+        self.read(|tx| {
+            let mut service = fetch::<Service>(tx, id)?;
+            if request.insert_defaults {
+                defaults::fill_service_spec(service.spec.get_or_insert_default());
+            }
+            Ok(GetServiceResponse {
+                service: Some(service),
+            })
+        })
+        .await
+    }
+
+    pub(super) async fn remove_service(
+        &self,
+        request: RemoveServiceRequest,
+    ) -> ControlResult<Response<RemoveServiceResponse>> {
+        self.remove_object(request.service_id, prepare_removal)
+            .await?;
+        self.ports.apply_events();
+        Ok(Response::new(RemoveServiceResponse {}))
+    }
+}
+
+/// Updates the records of a service that the transaction is about to delete.
+pub(super) fn prepare_removal(tx: &mut Tx, service: &Service) -> ControlResult<()> {
+    pin::record_removal(tx, service)?;
+    registries::delete_record(tx, &service.id)?;
+    Ok(delete_history(tx, &service.id)?)
+}
+
+impl Scan for ListServicesRequest {
+    fn scan(
+        _: &ControlService,
+        tx: &ReadTx,
+        request: Request<Self>,
+        emit: Emit<Service>,
+    ) -> ControlResult<()> {
+        let filters = request.into_inner().filters.unwrap_or_default();
+        let names = NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
+        let runtimes = Values::new(&filters.runtimes)?;
+        let by_runtime = runtimes.selector(By::Runtime);
+        let by = first_or_all(names.selectors().into_iter().chain([by_runtime]));
+        tx.try_each(by, |service: Arc<Service>| {
+            let Annotations { name, labels, .. } = service.spec().annotations();
+            let runtime = || runtime_name(service.spec().task());
+            if names.all_match(&service.id, name)
+                && labels_match(&filters.labels, labels)
+                && (runtimes.is_empty() || runtime().is_some_and(|name| runtimes.matches(&name)))
+            {
+                emit(Arc::unwrap_or_clone(service))?;
+            }
+            Ok(())
+        })
+    }
+}
+
+/// Adds an endpoint's published ports to the port index, which detects conflicts between services.
+/// The index may first have to load all services, so this runs on the blocking pool unless the
+/// endpoint specifies no published port.
+pub(super) async fn claim_ports(
+    ports: PortIndex,
+    service_id: &str,
+    endpoint: Option<&EndpointSpec>,
+) -> ControlResult<PortClaim> {
+    let Some(endpoint) = endpoint.filter(|e| e.ports.iter().any(|p| p.published_port != 0)) else {
+        ports.apply_events();
+        return ports.claim(service_id, &[]);
+    };
+    let (service_id, endpoint) = (service_id.to_owned(), endpoint.clone());
+    blocking(move || ports.claim(&service_id, &endpoint.ports)).await
+}
+
+/// Stores a new service with a valid spec.
+pub(super) fn create(
+    tx: &mut Tx,
+    id: String,
+    spec: ServiceSpec,
+    ports: &PortClaim,
+) -> ControlResult<Arc<Service>> {
+    // A version that a client has read of an earlier service with this name must not pass.
+    let index = tx.stamp().version.saturating_sub(1);
+    let mut service = Service {
+        id,
+        spec_version: Some(Version { index }),
+        job_status: service::is_job(&spec).then(JobStatus::default),
+        spec: Some(spec),
+        ..Default::default()
+    };
+    let is_scheduled = task::schedule(&service).is_some();
+    if let Some(job) = &mut service.job_status {
+        job.job_iteration = Some(Version::default());
+        job.last_execution = (!is_scheduled).then(time::now);
+    }
+    if is_scheduled {
+        set_idle(&mut service, time::now());
+    }
+    let spec = service.spec();
+    limits::check(tx, spec, None)?;
+    check_networks(tx, spec)?;
+    ports.check(tx)?;
+    check_ingress_available(tx, spec)?;
+    check_secrets_and_configs(tx, spec)?;
+    let name = spec.annotations().name.clone();
+    pin::record(tx, &service, None)?;
+    match tx.create(service) {
+        Err(StoreError::NameConflict) => Err(ControlError::AlreadyExists(format!(
+            "{}: service {name} already exists",
+            StoreError::NameConflict
+        ))),
+        result => Ok(result?),
+    }
+}
+
+/// Rejects attachments to the ingress network and to networks that are being removed.
+pub(super) fn check_networks(tx: &Tx, spec: &ServiceSpec) -> ControlResult<()> {
+    for attachment in attachments(spec) {
+        let Some(network) = tx.get::<Network>(&attachment.target)? else {
+            continue;
+        };
+        check_not_being_removed(&network)?;
+        if is_ingress(&network) {
+            return Err(ControlError::invalid(
+                "Service cannot be explicitly attached to the ingress network",
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Rejects ingress ports if there is no ingress network.
+pub(super) fn check_ingress_available(tx: &Tx, spec: &ServiceSpec) -> ControlResult<()> {
+    if needs_ingress(spec.endpoint.as_ref()) && !has_ingress(tx)? {
+        return Err(ControlError::precondition(
+            "service needs ingress network, but no ingress network is present",
+        ));
+    }
+    Ok(())
+}
+
+/// Checks that all referenced secrets and configs exist under the given names, or had them
+/// before they became old versions.
+pub(super) fn check_secrets_and_configs(tx: &Tx, spec: &ServiceSpec) -> ControlResult<()> {
+    let container = spec.task().container();
+    let mut missing = Vec::new();
+    for reference in &container.secrets {
+        let secret = tx.get::<Secret>(&reference.secret_id)?;
+        let secret = secret.filter(|secret| !secret.internal);
+        if secret.is_none_or(|secret| base_name(&*secret) != reference.secret_name) {
+            missing.push(reference.secret_name.as_str());
+        }
+    }
+    reject_missing("secret", &missing)?;
+    for reference in &container.configs {
+        let config = tx.get::<Config>(&reference.config_id)?;
+        if config.is_none_or(|config| base_name(&*config) != reference.config_name) {
+            missing.push(reference.config_name.as_str());
+        }
+    }
+    reject_missing("config", &missing)
+}
+
+fn reject_missing(kind: &str, missing: &[&str]) -> ControlResult<()> {
+    if missing.is_empty() {
+        return Ok(());
+    }
+    let plural = if missing.len() == 1 { "" } else { "s" };
+    Err(ControlError::InvalidArgument(format!(
+        "{kind}{plural} not found: {}",
+        missing.join(", ")
+    )))
+}

@@ -1,0 +1,62 @@
+//! Desired, running and completed task counts per service.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::sync::Arc;
+
+use tonic::{Request, Response};
+
+use crate::api::types::list_service_statuses_response::ServiceStatus;
+use crate::api::types::service_spec::Mode;
+use crate::api::types::*;
+use crate::services::model::progress::{Nodes, Progress};
+use crate::services::rpc::control::error::ControlResult;
+use crate::services::rpc::control::{ControlService, METADATA_PROGRESS};
+use crate::storage::ReadTx;
+
+impl ControlService {
+    /// Returns one status per requested ID, in order. An unknown service has zero desired tasks.
+    pub(crate) async fn list_service_statuses(
+        &self,
+        request: Request<ListServiceStatusesRequest>,
+    ) -> ControlResult<Response<ListServiceStatusesResponse>> {
+        let wants_progress = request.metadata().contains_key(METADATA_PROGRESS);
+        let request = request.into_inner();
+        self.list(move |tx| {
+            let nodes = wants_progress.then(|| Nodes::read(tx)).transpose()?;
+            let mut cache: HashMap<&str, ServiceStatus> = HashMap::new();
+            let mut statuses = Vec::with_capacity(request.services.len());
+            for id in &request.services {
+                let status = match cache.entry(id) {
+                    Entry::Occupied(entry) => entry.into_mut(),
+                    Entry::Vacant(entry) => entry.insert(status_of(tx, id, nodes.as_ref())?),
+                };
+                statuses.push(status.clone());
+            }
+            Ok(ListServiceStatusesResponse { statuses })
+        })
+        .await
+    }
+}
+
+/// Counts a service's tasks. Without `nodes`, the desired count is SwarmKit's: a global service
+/// desires only the tasks that it has, and a replicated job always its concurrency limit.
+fn status_of(tx: &ReadTx, id: &str, nodes: Option<&Nodes>) -> ControlResult<ServiceStatus> {
+    let service = tx.get::<Service>(id)?.unwrap_or_else(|| {
+        Arc::new(Service {
+            id: id.to_owned(),
+            ..Service::default()
+        })
+    });
+    let progress = Progress::of(tx, &service, nodes.unwrap_or(&Nodes::default()))?;
+    Ok(ServiceStatus {
+        service_id: id.to_owned(),
+        running_tasks: progress.running,
+        completed_tasks: progress.completed,
+        desired_tasks: match (&service.spec().mode, nodes) {
+            (Some(Mode::Global(_) | Mode::GlobalJob(_)), None) => progress.active,
+            (Some(Mode::ReplicatedJob(job)), None) => job.max_concurrent,
+            _ => progress.desired,
+        },
+    })
+}

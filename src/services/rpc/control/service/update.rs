@@ -1,0 +1,260 @@
+//! Service updates and rollbacks.
+//!
+//! Only the service object changes here. The orchestrators observe the new spec and replace the
+//! tasks.
+//!
+//! Every update and rollback sets `spec_version` to the version that the service had before it. A
+//! client that has read a later version has therefore read the current spec.
+
+use std::mem;
+use std::sync::Arc;
+
+use prost_types::Timestamp;
+use tonic::Response;
+
+use super::ports::PortClaim;
+use super::{
+    check_ingress_available, check_networks, check_secrets_and_configs, claim_ports, warnings,
+};
+use crate::api::change::ChangeKind;
+use crate::api::types::update_service_request::Rollback;
+use crate::api::types::update_status::UpdateState;
+use crate::api::types::*;
+use crate::api::{task, time};
+use crate::services::controllers::orchestrator::jobs::schedule::{
+    RunStatus, run_status, set_idle, start_run,
+};
+use crate::services::controllers::orchestrator::updater;
+use crate::services::model::registries::{adopt_credential, record_credential};
+use crate::services::model::rollout;
+use crate::services::model::volumes::pin;
+use crate::services::model::volumes::tasks::before_new_spec;
+use crate::services::rpc::control::error::{ControlError, ControlResult};
+use crate::services::rpc::control::validate::{affinity, limits, service};
+use crate::services::rpc::control::{
+    ControlService, fetch_for_update, known_enum, present, required, set_version,
+};
+use crate::storage::{StoreError, Tx};
+
+/// A validated update request.
+pub(crate) struct ServiceUpdate {
+    pub id: String,
+    pub version: Version,
+    pub spec: ServiceSpec,
+    /// Whether to restore the previous spec instead of storing `spec`.
+    pub rollback: bool,
+}
+
+impl ControlService {
+    pub(crate) async fn update_service(
+        &self,
+        request: UpdateServiceRequest,
+    ) -> ControlResult<Response<UpdateServiceResponse>> {
+        required(&request.service_id)?;
+        let version = present(request.service_version)?;
+        let spec = self.admit(request.spec).await?;
+        let spec = service::checked(spec).await?;
+        let rollback = known_enum::<Rollback>("rollback", request.rollback)?;
+        let change = ServiceUpdate {
+            id: request.service_id,
+            version,
+            spec,
+            rollback: rollback == Rollback::Previous,
+        };
+        let control = self.clone();
+        let write = async move {
+            // A rollback claims the ports of the previous spec. Reading it outside the transaction
+            // is safe: if the service changes meanwhile, the transaction's version check fails.
+            let stored = control.store.view(|tx| tx.get::<Service>(&change.id))?;
+            let new = match &stored {
+                Some(stored) if change.rollback => stored.previous_spec(),
+                _ => &change.spec,
+            };
+            if !change.rollback {
+                affinity::check(&change.id, new, stored.as_deref().map(Service::spec))?;
+            }
+            let claim =
+                claim_ports(control.ports.clone(), &change.id, new.endpoint.as_ref()).await?;
+            control
+                .transact(|tx: &mut Tx| update(tx, change, &claim))
+                .await
+                .map(|service| (service, stored))
+        };
+        let (service, old) = self.write(write).await?;
+        let message = |service| UpdateServiceResponse { service };
+        Ok(warnings::respond(&self.store, service, old, message).await)
+    }
+}
+
+pub(crate) fn update(
+    tx: &mut Tx,
+    change: ServiceUpdate,
+    ports: &PortClaim,
+) -> ControlResult<Arc<Service>> {
+    check_networks(tx, &change.spec)?;
+    let mut service = fetch_for_update::<Service>(tx, &change.id)?;
+    let old = service.spec.clone().unwrap_or_default();
+    let new = if change.rollback {
+        service.previous_spec()
+    } else {
+        &change.spec
+    };
+    if new.endpoint != old.endpoint {
+        ports.check(tx)?;
+    }
+    check_network_migration(&old, &change.spec)?;
+    check_secrets_and_configs(tx, &change.spec)?;
+    check_immutable_fields(&old, &change.spec)?;
+    let version = expected_version(&service, change.version);
+    let old_status = service.update_status.clone();
+    let was_scheduled = task::schedule(&service).is_some();
+    let is_renewal =
+        !change.rollback && ChangeKind::of(&old, &change.spec) == ChangeKind::Credentials;
+    before_new_spec(tx, &service, new, time::now())?;
+    if change.rollback {
+        roll_back(&mut service)?;
+        adopt_credential(service.spec.get_or_insert_default(), &change.spec);
+        // Objects that the previous spec references may have been removed.
+        check_secrets_and_configs(tx, service.spec())?;
+        check_networks(tx, service.spec())?;
+        for network in &service.spec().task().networks {
+            if tx.get::<Network>(&network.target)?.is_none() {
+                return Err(ControlError::invalid(format!(
+                    "cannot roll back: network {} no longer exists",
+                    network.target
+                )));
+            }
+        }
+    } else {
+        replace_spec(tx, &mut service, change.spec, time::now())?;
+    }
+    if task::schedule(&service).is_none() && !was_scheduled {
+        // Every other update reruns an ordinary job.
+        if !is_renewal {
+            start_run(&mut service, time::now());
+        }
+    } else {
+        service.update_status = old_status;
+        if !change.rollback && service.spec().task().force_update > old.task().force_update {
+            force_run(tx, &mut service)?;
+        } else if task::is_idle(&service) {
+            // A client that waits for this update must not see the failure of an earlier run.
+            set_idle(&mut service, time::now());
+        }
+    }
+    limits::check(tx, service.spec(), Some(&old))?;
+    check_ingress_available(tx, service.spec())?;
+    pin::record(tx, &service, Some(&old))?;
+    if change.rollback {
+        pin::check_return(tx, &service)?;
+    }
+    let stored = tx.get::<Service>(&service.id)?;
+    record_credential(tx, &service, stored.as_deref())?;
+    set_version(&mut service, version);
+    Ok(tx.update(service)?)
+}
+
+/// Rejects changes to the deprecated `ServiceSpec.networks` unless the task spec's networks change
+/// too, as they do when the networks are moved there.
+fn check_network_migration(old: &ServiceSpec, new: &ServiceSpec) -> ControlResult<()> {
+    if old.networks != new.networks && old.task().networks == new.task().networks {
+        return Err(ControlError::Unimplemented(
+            "networks must be migrated to TaskSpec before being changed".into(),
+        ));
+    }
+    Ok(())
+}
+
+/// Rejects changes to the mode or the name.
+fn check_immutable_fields(old: &ServiceSpec, new: &ServiceSpec) -> ControlResult<()> {
+    let kind = |spec: &ServiceSpec| spec.mode.as_ref().map(mem::discriminant);
+    if kind(old) != kind(new) {
+        return Err(ControlError::Unimplemented(
+            "service mode change is not allowed".into(),
+        ));
+    }
+    if old.annotations().name != new.annotations().name {
+        return Err(ControlError::Unimplemented(
+            "renaming services is not supported".into(),
+        ));
+    }
+    Ok(())
+}
+
+/// Returns the version that the stored service must have, given the one that the client has read.
+///
+/// The managers' own writes, such as of a status, must not make an update fail. It is enough that
+/// the client has read the current spec.
+fn expected_version(service: &Service, given: Version) -> Version {
+    let stored = service.meta().version.unwrap_or_default();
+    let before_spec = service.spec_version.unwrap_or(stored);
+    let has_read_spec = before_spec.index < given.index && given.index <= stored.index;
+    if has_read_spec { stored } else { given }
+}
+
+/// Starts a run of a scheduled job, unless one is in progress. A run that only waits for a node
+/// continues instead, with the new spec.
+fn force_run(tx: &Tx, job: &mut Service) -> ControlResult<()> {
+    match run_status(tx, job)? {
+        RunStatus::Idle | RunStatus::Ended { .. } => start_run(job, time::now()),
+        RunStatus::Unplaced if !task::is_idle(job) => {}
+        RunStatus::Unplaced | RunStatus::Running => {
+            return Err(ControlError::precondition(format!(
+                "cannot run job {0}: its last run has not ended; see `docker service ps {0}`",
+                job.spec().annotations().name
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Sets the spec. The old one becomes the target of a rollback, unless it has the same settings or
+/// its own rollout has not succeeded.
+pub(in crate::services) fn replace_spec(
+    tx: &Tx,
+    service: &mut Service,
+    spec: ServiceSpec,
+    now: Timestamp,
+) -> Result<(), StoreError> {
+    let keeps_settings = ChangeKind::of(service.spec(), &spec).keeps_settings();
+    let is_unproven = !keeps_settings && updater::may_roll_back(tx, service)?;
+    if keeps_settings {
+        rollout::resume(service, now);
+    } else if is_unproven {
+        // The new spec may outdate no task, and those of the unfinished rollout must be monitored.
+        service.update_status = Some(rollout::begun(now));
+    } else {
+        service.update_status = None;
+    }
+    let old = service.spec.take();
+    let keeps_target = keeps_settings || (is_unproven && service.previous_spec.is_some());
+    if !keeps_target {
+        service.previous_spec = old;
+        service.previous_spec_version = service.spec_version;
+    }
+    if let Some(previous) = &mut service.previous_spec {
+        adopt_credential(previous, &spec);
+    }
+    service.spec = Some(spec);
+    service.spec_version = service.meta().version;
+    Ok(())
+}
+
+/// Swaps the current and previous specs, and marks the rollback as started, except for a job.
+pub(in crate::services) fn roll_back(service: &mut Service) -> ControlResult<()> {
+    if service.previous_spec.is_none() {
+        return Err(ControlError::FailedPrecondition(format!(
+            "service {} does not have a previous spec",
+            service.id
+        )));
+    }
+    rollout::swap_specs(service);
+    // A job is rerun without the updater, so a rollback status would never be completed.
+    service.update_status = service.job_status.is_none().then(|| UpdateStatus {
+        state: UpdateState::RollbackStarted as i32,
+        message: "manually requested rollback".into(),
+        started_at: Some(time::now()),
+        ..Default::default()
+    });
+    Ok(())
+}

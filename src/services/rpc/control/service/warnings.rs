@@ -1,0 +1,405 @@
+//! Warnings about a service that was created or updated. SwarmKit's responses have no field for
+//! them, so they travel as metadata.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use tonic::Response;
+
+use crate::api::change::has_same_mounts;
+use crate::api::labels::{AFFINITY_LABEL, VERSION_OF_LABEL};
+use crate::api::types::volume_access_mode::Sharing;
+use crate::api::types::{Node, Secret, Service, ServiceSpec, Volume, mount};
+use crate::api::{pair, task, warnings};
+use crate::runtime::blocking;
+use crate::services::model::csi;
+use crate::services::model::csi::{claims, owners};
+use crate::services::model::diagnosis;
+use crate::services::model::remedy::Remedy;
+use crate::services::model::volumes::decision::{Decision, Home, by_node, list};
+use crate::services::model::volumes::homes::Homes;
+use crate::services::model::volumes::spec::{
+    Affinity, Policy, Replica, Scale, updates_start_first,
+};
+use crate::services::model::volumes::{pin, stored};
+use crate::storage::{By, ReadTx, Store, StoreError, StoreObject as _};
+
+/// Maximum number of a service's slots that are examined.
+const SLOTS_MAX: usize = 16;
+/// The same for its mounts of cluster volumes.
+const CLAIMS_MAX: usize = 16;
+
+/// Builds the response to a committed write. `old` is the service before an update.
+pub(super) async fn respond<T>(
+    store: &Store,
+    service: Arc<Service>,
+    old: Option<Arc<Service>>,
+    message: impl FnOnce(Option<Service>) -> T,
+) -> Response<T> {
+    let container = service.spec().task().container();
+    let mut texts = Vec::new();
+    if !container.mounts.is_empty() || !container.secrets.is_empty() {
+        let (store, service) = (store.clone(), Arc::clone(&service));
+        let read =
+            move || store.view(|view| collect(view, &service, old.as_deref().map(Service::spec)));
+        match blocking(read).await {
+            Ok(found) => texts = found,
+            Err(error) => texts.push(format!(
+                "cannot check the service's volumes and secrets: {error}"
+            )),
+        }
+    }
+    let mut response = Response::new(message(Some(Arc::unwrap_or_clone(service))));
+    warnings::attach(response.metadata_mut(), &texts);
+    response
+}
+
+fn collect(
+    view: &ReadTx,
+    service: &Service,
+    old: Option<&ServiceSpec>,
+) -> Result<Vec<String>, StoreError> {
+    let mut texts = Vec::new();
+    if let Some(old) = old {
+        texts.extend(replaced_secrets(view, service.spec(), old)?);
+    }
+    texts.extend(mistaken_local_mounts(view, service.spec())?);
+    texts.extend(cluster_mounts(view, service, old)?);
+    texts.extend(rivals(view, service)?);
+    let policy = stored::policy(view, service)?;
+    let has_affinity = policy.affinity() != Affinity::None && policy.scale != Scale::Global;
+    let Some(replica) = Replica::of_service(service, 1).filter(|_| has_affinity) else {
+        return Ok(texts);
+    };
+    let (name, volumes) = (&replica.service, replica.writable.join(", "));
+    if replica.is_stateful(&policy) {
+        if updates_start_first(service.spec()) {
+            texts.push(format!(
+                "service {name} updates start-first, so two tasks will share volume {volumes}, \
+                 which corrupts a database; to stop first, add the label {AFFINITY_LABEL}=require"
+            ));
+        }
+        let is_unasked = policy.label.is_none() && !replica.names_node();
+        if old.is_none() && is_unasked && has_several_nodes(view)? {
+            texts.push(describe_default(name, &volumes, &policy));
+        }
+    }
+    let may_miss_data = match old.map(ServiceSpec::task) {
+        Some(old) => {
+            old.placement().constraints != replica.constraints
+                || !has_same_mounts(old, service.spec().task())
+        }
+        None => policy.is_single() || policy.scale == Scale::Job || !replica.constraints.is_empty(),
+    };
+    if may_miss_data {
+        texts.extend(missed_data(view, service, old)?);
+    }
+    Ok(texts)
+}
+
+/// Warns of the mounts of cluster volumes that will not work as they are written.
+fn cluster_mounts(
+    view: &ReadTx,
+    service: &Service,
+    old: Option<&ServiceSpec>,
+) -> Result<Vec<String>, StoreError> {
+    let spec = service.spec();
+    let name = &spec.annotations().name;
+    let before = old
+        .map(|old| claims::claims(old.task()))
+        .unwrap_or_default();
+    let mut texts = Vec::new();
+    for claim in claims::claims(spec.task()).iter().take(CLAIMS_MAX) {
+        let (source, volumes) = (&claim.source, claims::candidates(view, claim)?);
+        if volumes.is_empty() {
+            let fix = csi::diagnosis::create(claim);
+            texts.push(format!(
+                "service {name} will wait: cluster volume {source} does not exist; {fix}"
+            ));
+        }
+        if !claim.is_writer && !before.contains(claim) {
+            texts.push(format!(
+                "service {name} may be able to write to cluster volume {source}: Docker Engines \
+                 ignore readonly on such a mount, so only the driver can enforce it"
+            ));
+        }
+        let is_exclusive = |volume: &Arc<Volume>| claims::is_exclusive(volume, claim.is_writer);
+        if updates_start_first(spec) && volumes.iter().any(is_exclusive) {
+            let service = name.clone();
+            texts.push(format!(
+                "service {name} updates start-first, but cannot share cluster volume {source}, so \
+                 a new task waits for ever; {}",
+                Remedy::StopFirst { service }
+            ));
+        }
+        let is_shared = |it: &Arc<Volume>| it.spec().access_mode().sharing() == Sharing::All;
+        let is_sole_writer = claim.is_writer && task::replicas(service) == 1;
+        if updates_start_first(spec) && is_sole_writer && volumes.iter().any(is_shared) {
+            let service = name.clone();
+            texts.push(format!(
+                "service {name} updates start-first, so two tasks will share cluster volume \
+                 {source}, which corrupts a database; {}",
+                Remedy::StopFirst { service }
+            ));
+        }
+    }
+    Ok(texts)
+}
+
+/// Warns of the mounts of local volumes that have the name of a cluster volume.
+fn mistaken_local_mounts(view: &ReadTx, spec: &ServiceSpec) -> Result<Vec<String>, StoreError> {
+    let name = &spec.annotations().name;
+    let mounts = spec.task().container().mounts.iter();
+    let named = mounts.filter(|it| it.r#type() == mount::Type::Volume && !it.source.is_empty());
+    let mut texts = Vec::new();
+    for source in named.map(|it| &it.source).take(CLAIMS_MAX) {
+        if view.count::<Volume>(By::Name(source.clone()))? > 0 {
+            texts.push(format!(
+                "service {name} mounts a local volume {source}, which starts empty; for the \
+                 cluster volume of that name, give the mount type=cluster"
+            ));
+        }
+    }
+    Ok(texts)
+}
+
+/// Warns of other services that are tied to a cluster volume which they cannot share with this one.
+fn rivals(view: &ReadTx, service: &Service) -> Result<Vec<String>, StoreError> {
+    let mut exclusive = Vec::new();
+    let mounts = claims::claims(service.spec().task());
+    for claim in mounts.iter().take(CLAIMS_MAX) {
+        if claim.group().is_none()
+            && let Some(volume) = claims::candidates(view, claim)?.pop()
+            && claims::is_exclusive(&volume, claim.is_writer)
+        {
+            exclusive.push(volume);
+        }
+    }
+    if exclusive.is_empty() {
+        return Ok(Vec::new());
+    }
+    let services = view.find::<Service>(By::All)?;
+    let name = &service.spec().annotations().name;
+    let mut texts = Vec::new();
+    for volume in &exclusive {
+        let owner = csi::stored::get(view, &volume.id)?.owner;
+        let is_rival = |other: &Service| {
+            let tied = owners::tied_claims(other, volume, &owner);
+            let excludes = |claim: &claims::Claim| claims::is_exclusive(volume, claim.is_writer);
+            other.id != service.id && tied.iter().any(excludes)
+        };
+        if let Some(other) = services.iter().find(|other| is_rival(other)) {
+            let other = &other.spec().annotations().name;
+            let source = &volume.spec().annotations().name;
+            texts.push(format!(
+                "service {name} cannot share cluster volume {source} with service {other}: one \
+                 waits while the other runs, and can take the volume when that is updated; for a \
+                 backup, dump over the network, or use a volume with `--sharing onewriter` and a \
+                 read-only mount"
+            ));
+        }
+    }
+    Ok(texts)
+}
+
+fn describe_default(name: &str, volumes: &str, policy: &Policy) -> String {
+    let effect = if policy.affinity() == Affinity::Require {
+        "waits while that node is unavailable".to_owned()
+    } else {
+        format!(
+            "starts empty elsewhere if that node is unavailable; to wait, add the label {AFFINITY_LABEL}=require"
+        )
+    };
+    format!(
+        "service {name} stays on the node that holds volume {volumes}, and {effect}; for a cache \
+         or shared storage, add the label {AFFINITY_LABEL}=none"
+    )
+}
+
+fn has_several_nodes(view: &ReadTx) -> Result<bool, StoreError> {
+    // A pair is two objects.
+    if view.count::<Node>(By::All)? > 2 {
+        return Ok(true);
+    }
+    let nodes = view.find::<Node>(By::All)?;
+    Ok(nodes
+        .iter()
+        .filter(|node| pair::engine_id(node).is_none())
+        .count()
+        > 1)
+}
+
+/// Names the data that the service's tasks will not see, or for which they will wait.
+fn missed_data(
+    view: &ReadTx,
+    service: &Service,
+    old: Option<&ServiceSpec>,
+) -> Result<Vec<String>, StoreError> {
+    let mut slots = Vec::from_iter(
+        stored::slots_with_data(view, service)?
+            .into_keys()
+            .take(SLOTS_MAX),
+    );
+    if slots.is_empty() {
+        slots.push(1);
+    }
+    let replicas = Vec::from_iter(
+        slots
+            .into_iter()
+            .filter_map(|slot| Replica::of_service(service, slot)),
+    );
+    let homes = Homes::read_for(view, service, &replicas)?;
+    let name = &service.spec().annotations().name;
+    let (mut texts, mut left) = (Vec::new(), Vec::new());
+    for replica in &replicas {
+        let leaves = homes.left_by_pin(replica, service.version());
+        left.extend(leaves.iter().cloned());
+        let decision = homes.decide_for(replica);
+        let node_ids: Vec<&String> = match &decision {
+            Decision::Require(home) if homes.excludes(replica, &home.node_id) => {
+                texts.push(format!(
+                    "service {name} will wait: it {decision}, which its constraints exclude"
+                ));
+                continue;
+            }
+            Decision::Conflict(_) => {
+                texts.push(format!("service {name} will wait: it {decision}"));
+                continue;
+            }
+            Decision::AwaitHome { .. } => continue,
+            Decision::Require(home) => vec![&home.node_id],
+            Decision::Prefer(homes) => homes.iter().take(1).map(|home| &home.node_id).collect(),
+            Decision::Pinned { node_id, .. } => vec![node_id],
+            Decision::Anywhere { .. } => {
+                let all = homes.nodes().keys();
+                all.filter(|id| !homes.excludes(replica, id)).collect()
+            }
+        };
+        if old.is_some_and(|old| pin::changes_constraints(old, service.spec()))
+            && let Some(text) = diagnosis::describe_lasting_move(&homes, service, replica)
+        {
+            texts.push(format!("service {name} {text}"));
+        }
+        let before = old.and_then(|old| Replica::of_spec(&service.id, old, replica.slot));
+        let foreign = homes.foreign_homes(replica);
+        texts.extend(describe_left_writer(view, name, &leaves, &foreign)?);
+        for volume in replica.volumes() {
+            let is_added = before
+                .iter()
+                .flat_map(Replica::volumes)
+                .all(|old| old != volume);
+            if is_added {
+                texts.extend(describe_miss(name, volume, &node_ids, &foreign));
+            }
+        }
+        if old.is_none() && task::replicas(service) > 0 {
+            let mut shared = foreign.iter().filter(|home| node_ids == [&home.node_id]);
+            if let Some(home) = shared.find(|home| home.volumes.iter().any(|it| replica.writes(it)))
+            {
+                texts.extend(describe_twin(view, service, home)?);
+            }
+        }
+    }
+    if !left.is_empty() {
+        let left = list(&by_node(left));
+        texts.insert(0, format!("service {name} is now pinned, and leaves the data of {left} behind; no data is copied"));
+    }
+    Ok(texts)
+}
+
+/// Warns unless each of the nodes on which a service may run is another's home for `volume`.
+fn describe_miss(
+    name: &str,
+    volume: &str,
+    node_ids: &[&String],
+    foreign: &[Home],
+) -> Option<String> {
+    let mut holders = foreign.iter().filter(|home| home.volumes == [volume]);
+    let with_data = BTreeSet::from_iter(holders.clone().map(|home| &home.node_id));
+    let hits = node_ids.iter().filter(|id| with_data.contains(**id));
+    let home = holders.next()?;
+    let other = &home.service;
+    match hits.count() {
+        0 => Some(format!(
+            "service {name} runs on another node than service {other}, and will not see the data \
+             of {home}"
+        )),
+        count if count < node_ids.len() => Some(format!(
+            "service {name} may run on another node than service {other}, and would not see the \
+             data of {home}; if it needs that data, add the constraint node.id=={}",
+            home.node_id
+        )),
+        _ => None,
+    }
+}
+
+/// Warns if another service goes on writing to one of the homes that a pinned one `leaves`.
+fn describe_left_writer(
+    view: &ReadTx,
+    name: &str,
+    leaves: &[Home],
+    foreign: &[Home],
+) -> Result<Option<String>, StoreError> {
+    for home in foreign {
+        let is_same = |left: &Home| left.node_id == home.node_id && left.volumes == home.volumes;
+        let other = &home.service;
+        if leaves.iter().any(is_same) && view.count::<Service>(By::Name(other.clone()))? > 0 {
+            return Ok(Some(format!(
+                "service {other} keeps using {home}; if it needs the data of service {name}, pin \
+                 it to the same node"
+            )));
+        }
+    }
+    Ok(None)
+}
+
+/// Warns if the service that has `home` still runs there with the image of a new one, as after a
+/// change of name in a stack file.
+fn describe_twin(view: &ReadTx, new: &Service, home: &Home) -> Result<Option<String>, StoreError> {
+    let image_name = |service: &Service| {
+        let name = service.spec().task().container().image.rsplit('/').next()?;
+        name.split([':', '@']).next().map(str::to_owned)
+    };
+    let other = view.find::<Service>(By::Name(home.service.clone()))?.pop();
+    let is_twin =
+        other.is_some_and(|it| task::replicas(&it) > 0 && image_name(&it) == image_name(new));
+    let (name, other) = (&new.spec().annotations().name, &home.service);
+    Ok(is_twin.then(|| {
+        format!(
+            "service {name} writes to {home} while service {other} does, which corrupts a \
+             database; if it replaces that service: docker service rm {other}"
+        )
+    }))
+}
+
+/// Names the secrets of which the service gets a new version.
+fn replaced_secrets(
+    view: &ReadTx,
+    spec: &ServiceSpec,
+    old: &ServiceSpec,
+) -> Result<Option<String>, StoreError> {
+    let references = spec.task().container().secrets.iter();
+    let ids = BTreeMap::from_iter(references.map(|it| (&it.secret_name, &it.secret_id)));
+    let mut names = BTreeSet::new();
+    for before in &old.task().container().secrets {
+        if ids
+            .get(&before.secret_name)
+            .is_some_and(|id| **id != before.secret_id)
+            && let Some(secret) = view.get::<Secret>(&before.secret_id)?
+            && secret
+                .spec()
+                .annotations()
+                .labels
+                .contains_key(VERSION_OF_LABEL)
+        {
+            names.insert(before.secret_name.as_str());
+        }
+    }
+    if names.is_empty() {
+        return Ok(None);
+    }
+    let (service, names) = (&spec.annotations().name, Vec::from_iter(names).join(", "));
+    Ok(Some(format!(
+        "service {service} gets a new value of secret {names}; to undo that: docker service rollback {service}"
+    )))
+}

@@ -1,0 +1,142 @@
+//! Task RPCs. Clients can read and delete tasks but not create them.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use tonic::{Request, Response};
+
+use super::error::ControlResult;
+use super::list::filter::{NameFilters, Values, enum_matches, first_or_all, labels_match};
+use super::list::{Emit, Scan};
+use super::{ControlService, fetch_for_update, required};
+use crate::api::naming::{STACK_LABEL, runtime_name, task_name};
+use crate::api::task::{REMOVE, has_stopped, writes_to_mount};
+use crate::api::types::*;
+use crate::services::model::rollout::is_outdated;
+use crate::services::model::tasks::lifecycle;
+use crate::services::model::tasks::stop::StopReason;
+use crate::storage::{By, ReadTx, Tx};
+
+impl ControlService {
+    pub(super) async fn get_task(
+        &self,
+        request: GetTaskRequest,
+    ) -> ControlResult<Response<GetTaskResponse>> {
+        let respond = |task| GetTaskResponse { task };
+        self.read_object(&request.task_id, respond).await
+    }
+
+    pub(super) async fn remove_task(
+        &self,
+        request: RemoveTaskRequest,
+    ) -> ControlResult<Response<RemoveTaskResponse>> {
+        required(&request.task_id)?;
+        let control = self.clone();
+        self.write(async move {
+            let id = request.task_id.as_str();
+            let remove = |tx: &mut Tx| -> ControlResult<(Task, bool)> {
+                let task = fetch_for_update::<Task>(tx, id)?;
+                let has_service = tx.get::<Service>(&task.service_id)?.is_some();
+                if writes_to_mount(&task) && !has_stopped(&task) {
+                    lifecycle::raise_desired(tx, id, REMOVE, &StopReason::TaskRemoved)?;
+                } else {
+                    tx.delete::<Task>(id)?;
+                }
+                Ok((task, has_service))
+            };
+            let (task, has_service) = control.transact(remove).await?;
+            if has_service {
+                let service = task.service_id.as_str();
+                tracing::warn!(
+                    target: "audit",
+                    task = id,
+                    service,
+                    "removed task of a live service on request"
+                );
+            }
+            Ok(())
+        })
+        .await?;
+        Ok(Response::new(RemoveTaskResponse {}))
+    }
+}
+
+impl Scan for ListTasksRequest {
+    fn scan(
+        _: &ControlService,
+        tx: &ReadTx,
+        request: Request<Self>,
+        emit: Emit<Task>,
+    ) -> ControlResult<()> {
+        let filters = request.into_inner().filters.unwrap_or_default();
+        let names = NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
+        let service_ids = Values::new(&filters.service_ids)?;
+        let runtimes = Values::new(&filters.runtimes)?;
+        let node_ids = Values::new(&filters.node_ids)?;
+        let by_service = service_ids.selector(By::ServiceId);
+        let by_node = node_ids.selector(By::NodeId);
+        let by = first_or_all(names.selectors().into_iter().chain([by_service, by_node]));
+        let by = match (by, filters.labels.get(STACK_LABEL)) {
+            (By::All, Some(stack)) if !stack.is_empty() => by_stack(tx, stack)?,
+            // A lookup by state may scan all tasks, so for several states, scan once and filter.
+            (By::All, _) if filters.desired_states.len() == 1 => filters
+                .desired_states()
+                .next()
+                .map_or(By::All, By::DesiredState),
+            (by, _) => by,
+        };
+        let mut service_cache = HashMap::new();
+        tx.try_each(by, |task: Arc<Task>| {
+            let name = names.has_name_filter().then(|| task_name(&task));
+            let runtime = || runtime_name(task.spec());
+            if names.all_match(&task.id, &name.unwrap_or_default())
+                && service_ids.matches(&task.service_id)
+                && (runtimes.is_empty() || runtime().is_some_and(|name| runtimes.matches(&name)))
+                && node_ids.matches(&task.node_id)
+                && enum_matches(&filters.desired_states, task.desired_state)
+                && labels_match(&filters.labels, &task.service_annotations().labels)
+                && (!filters.up_to_date || is_up_to_date(tx, &mut service_cache, &task)?)
+            {
+                emit(Arc::unwrap_or_clone(task))?;
+            }
+            Ok(())
+        })
+    }
+}
+
+/// Selects the tasks of a stack's services. Also selects the tasks of all removed services, since
+/// any of those services may have belonged to the stack. `docker stack rm` lists a stack's tasks in
+/// a tight loop, so this must not read every task.
+fn by_stack(tx: &ReadTx, stack: &str) -> ControlResult<By> {
+    let in_stack = |service: Arc<Service>| {
+        let labels = &service.spec().annotations().labels;
+        labels.get(STACK_LABEL).is_some_and(|name| name == stack)
+    };
+    let mut selectors = Vec::new();
+    for id in tx.task_service_ids() {
+        if tx.get::<Service>(id)?.is_none_or(in_stack) {
+            selectors.push(By::ServiceId(id.into()));
+        }
+    }
+    Ok(By::Or(selectors))
+}
+
+/// Returns whether the task's service exists and the task needs no update. `services` caches the
+/// lookups by service ID, with `None` for a removed service.
+fn is_up_to_date(
+    tx: &ReadTx,
+    services: &mut HashMap<String, Option<Arc<Service>>>,
+    task: &Task,
+) -> ControlResult<bool> {
+    if !services.contains_key(&task.service_id) {
+        services.insert(task.service_id.clone(), tx.get(&task.service_id)?);
+    }
+    let Some(service) = &services[&task.service_id] else {
+        return Ok(false);
+    };
+    let node = match task.node_id.as_str() {
+        "" => None,
+        id => tx.get::<Node>(id)?,
+    };
+    Ok(!is_outdated(service, task, node.as_deref()))
+}

@@ -1,0 +1,114 @@
+//! Validation of `swarmmanager.*` labels against the table in [`crate::api::labels`].
+//!
+//! On a service, secret or config, any other label with that prefix, or with nearly the name of a
+//! setting, is rejected, because a misspelled setting would have no effect.
+
+use std::collections::BTreeMap;
+
+use crate::api::labels::{
+    self, Label, Object, PREFIX, RUN_DEADLINE_LABEL, SCHEDULE_LABEL, Type, UPDATE_DEADLINE_LABEL,
+};
+use crate::api::time;
+use crate::api::types::{Annotations, ServiceSpec};
+use crate::api::validate::{Invalid, nearest};
+use crate::services::model::cron::Schedule;
+
+type Labels = BTreeMap<String, String>;
+
+/// Maximum edit distance at which a key without [`PREFIX`] counts as a misspelled setting.
+const TYPOS_MAX: usize = 2;
+
+fn is_setting(key: &str, object: Object) -> bool {
+    labels::settings(object).any(|label| label.name == key)
+}
+
+/// Returns whether `key` has the prefix, or is nearly the name of one of the object's settings.
+fn resembles_setting(key: &str, object: Object) -> bool {
+    let is_near = |label: &Label| {
+        key.len().abs_diff(label.name.len()) <= TYPOS_MAX
+            && strsim::levenshtein(&key.to_lowercase(), label.name) <= TYPOS_MAX
+    };
+    key.starts_with(PREFIX) || labels::settings(object).any(is_near)
+}
+
+/// Validates the labels of a service and of its containers.
+pub(super) fn check_service(spec: &ServiceSpec, is_job: bool) -> Result<(), Invalid> {
+    check_container(&spec.task().container().labels)?;
+    let labels = &spec.annotations().labels;
+    check_keys(labels, Object::Service)?;
+    check_values(labels, Object::Service)?;
+    for label in [SCHEDULE_LABEL, RUN_DEADLINE_LABEL] {
+        if !is_job && labels.contains_key(label) {
+            return Err(Invalid(format!(
+                "label {label} needs a job; set the mode to replicated-job or global-job"
+            )));
+        }
+    }
+    if is_job && labels.contains_key(UPDATE_DEADLINE_LABEL) {
+        return Err(Invalid(format!(
+            "label {UPDATE_DEADLINE_LABEL} has no effect on a job; use {RUN_DEADLINE_LABEL}"
+        )));
+    }
+    Ok(())
+}
+
+fn check_container(labels: &Labels) -> Result<(), Invalid> {
+    for key in labels.keys() {
+        if resembles_setting(key, Object::Service) && !is_setting(key, Object::Container) {
+            return Err(Invalid(format!(
+                "label {key:.100} has no effect on a container; use `--label` or `deploy.labels`"
+            )));
+        }
+    }
+    check_values(labels, Object::Container)
+}
+
+/// Validates the labels of a secret or config.
+pub(crate) fn check_data(annotations: &Annotations) -> Result<(), Invalid> {
+    check_keys(&annotations.labels, Object::SecretOrConfig)?;
+    check_values(&annotations.labels, Object::SecretOrConfig)
+}
+
+fn check_keys(labels: &Labels, object: Object) -> Result<(), Invalid> {
+    for key in labels.keys() {
+        if resembles_setting(key, object) && !is_setting(key, object) {
+            let nearest = nearest(key, labels::settings(object).map(|label| label.name));
+            return Err(Invalid(format!(
+                "unknown label {key:.100}; did you mean {nearest}?"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Validates the values of an object's settings, and ignores its other labels.
+pub(crate) fn check_values(labels: &Labels, object: Object) -> Result<(), Invalid> {
+    for label in labels::settings(object) {
+        if let Some(value) = labels.get(label.name) {
+            check_value(label, value)?;
+        }
+    }
+    Ok(())
+}
+
+fn check_value(label: &Label, value: &str) -> Result<(), Invalid> {
+    let expected = match label.value {
+        Type::Schedule => return Schedule::check(value, time::now().seconds),
+        Type::Choice(choices) if !choices.contains(&value) => {
+            let nearest = nearest(value, choices.iter().copied());
+            format!("one of {}; did you mean {nearest}?", choices.join(", "))
+        }
+        Type::Duration if !value.is_empty() && labels::parse_duration(value).is_none() => {
+            "a duration of up to 292 years, such as 10m".to_owned()
+        }
+        Type::Number if value.parse::<u64>().is_err() => "a number".to_owned(),
+        Type::Choice(_) | Type::Duration | Type::Number | Type::Text | Type::Internal => {
+            return Ok(());
+        }
+    };
+    let shown = format!("{value:.100}");
+    Err(Invalid(format!(
+        "label {}: {shown:?} is not {expected}",
+        label.name
+    )))
+}

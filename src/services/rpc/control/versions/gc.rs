@@ -1,0 +1,142 @@
+//! Deletion of the old versions of secrets and configs that are no longer used.
+//!
+//! A version is *used* by the spec and the previous spec of a service, by a task that has not
+//! terminated, by a cluster volume, and by the [`FALLBACK_LABEL`] of its current version.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::{Versioned, base_name, label};
+use crate::api::labels::{FALLBACK_LABEL, VERSION_OF_LABEL};
+use crate::api::task::{RUNNING, data_references, is_terminal};
+use crate::api::types::{Config, Secret, Service, TaskSpec, Volume};
+use crate::services::leader::reconcile::{Now, Reconciler, read, update_in_batches};
+use crate::services::model::history;
+use crate::storage::{
+    Action, AnyObject, By, Change, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx,
+};
+
+/// Time for which changes are collected before a pass.
+const BATCH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The control loop that deletes unused versions. Each pass examines all old versions.
+#[derive(Default)]
+pub(crate) struct VersionGc {
+    due: Option<Instant>,
+}
+
+impl Reconciler for VersionGc {
+    type Work = ();
+    type Outcome = ();
+    const NAME: &'static str = "version-gc";
+
+    fn interests(&self) -> Vec<Interest> {
+        [
+            Table::Secret,
+            Table::Config,
+            Table::Service,
+            Table::Task,
+            Table::Volume,
+        ]
+        .map(Interest::Table)
+        .to_vec()
+    }
+
+    fn load(&mut self, _view: &ReadTx, now: Now) -> Result<(), StoreError> {
+        self.due = Some(now.instant);
+        Ok(())
+    }
+
+    fn observe(&mut self, batch: &EventBatch, now: Now) {
+        if self.due.is_none() && batch.changes.iter().any(may_release_version) {
+            self.due = Some(now.instant + BATCH_INTERVAL);
+        }
+    }
+
+    fn next_due(&self) -> Option<Instant> {
+        self.due
+    }
+
+    fn plan(&mut self, now: Now) -> Option<()> {
+        self.due.take_if(|due| *due <= now.instant).map(drop)
+    }
+
+    async fn perform(store: Store, (): ()) -> Result<(), StoreError> {
+        let secrets = read(&store, find_unused::<Secret>).await?;
+        let action = "delete an old version";
+        update_in_batches(&store, secrets, action, |tx, id| delete::<Secret>(tx, id)).await?;
+        let configs = read(&store, find_unused::<Config>).await?;
+        update_in_batches(&store, configs, action, |tx, id| delete::<Config>(tx, id)).await?;
+        Ok(())
+    }
+}
+
+fn may_release_version(change: &Arc<Change>) -> bool {
+    let task = match &change.object {
+        AnyObject::Task(task) => task,
+        AnyObject::Volume(_) => return change.action == Action::Remove,
+        _ => return change.action != Action::Create,
+    };
+    (is_terminal(task) || change.action == Action::Remove)
+        && data_references(task.spec()).count() > 0
+}
+
+/// Returns the IDs of the unused old versions. Reads tasks only if nothing else uses a version.
+fn find_unused<T: Versioned>(view: &ReadTx) -> Result<Vec<String>, StoreError> {
+    let mut by_name: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let (index, value) = (VERSION_OF_LABEL.to_owned(), String::new());
+    view.each::<T>(By::CustomPrefix { index, value }, |old| {
+        let ids = by_name.entry(base_name(&**old).to_owned()).or_default();
+        ids.push(old.id().to_owned());
+    })?;
+    // A current version can be large and have many old ones, so it is read only once.
+    let mut unused = BTreeSet::new();
+    for (name, ids) in by_name {
+        let current = view.find::<T>(By::Name(name))?.pop().unwrap_or_default();
+        let fallback = label(&*current, FALLBACK_LABEL);
+        unused.extend(ids.into_iter().filter(|id| fallback != Some(id.as_str())));
+    }
+    let keep_references = |unused: &mut BTreeSet<String>, spec: &TaskSpec| {
+        data_references(spec).for_each(|id| _ = unused.remove(id));
+    };
+    if !unused.is_empty() {
+        view.each::<Service>(By::All, |service| {
+            keep_references(&mut unused, service.spec().task());
+            keep_references(&mut unused, service.previous_spec().task());
+        })?;
+        view.each::<Volume>(By::All, |volume| {
+            for id in secrets_of(volume) {
+                unused.remove(id);
+            }
+        })?;
+    }
+    if !unused.is_empty() {
+        let is_live = |_: i32, observed: i32| observed <= RUNNING;
+        view.each_task_in_states(is_live, |task| keep_references(&mut unused, task.spec()))?;
+    }
+    Ok(unused.into_iter().collect())
+}
+
+fn secrets_of(volume: &Volume) -> impl Iterator<Item = &str> {
+    let secrets = volume.spec().secrets.iter();
+    secrets.map(|listed| listed.secret.as_str())
+}
+
+/// Deletes a version that was unused, unless it has since got its name back or a new user.
+fn delete<T: Versioned>(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
+    let stored = tx.get::<T>(id)?;
+    let old = stored.filter(|stored| label(&**stored, VERSION_OF_LABEL).is_some());
+    let lists_it = |volume: &Arc<Volume>| secrets_of(volume).any(|listed| listed == id);
+    if let Some(old) = old
+        && tx.count::<Service>((T::REFERENCED_BY)(id.to_owned()))? == 0
+        && !tx.find::<Volume>(By::All)?.iter().any(lists_it)
+    {
+        tracing::info!(kind = T::TABLE.name(), id, "deleting an unused version");
+        tx.delete::<T>(id)?;
+        history::retain(tx, &T::into_any(old))?;
+    }
+    Ok(())
+}

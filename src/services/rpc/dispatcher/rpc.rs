@@ -1,0 +1,211 @@
+//! The gRPC handlers, which identify the caller and delegate to the current leadership term.
+//!
+//! The node ID always comes from the caller's certificate, never from the request.
+
+use std::sync::Arc;
+
+use tokio::time::Instant;
+use tonic::{Request, Response, Status};
+
+use super::active::ActiveTerm;
+use super::error::DispatcherError;
+use super::feed::Feed;
+use super::local_path::LocalPath;
+use super::registry::session::LiveSession;
+use super::session::{self, Registration};
+use super::writes::{NodeUpdate, TaskReport, supersedes};
+use super::{Dispatcher, assignments, task_stream, volumes};
+use crate::api::types::dispatcher_server::Dispatcher as DispatcherApi;
+use crate::api::types::update_task_status_request::TaskStatusUpdate;
+use crate::api::types::{
+    AssignmentsMessage, AssignmentsRequest, HeartbeatRequest, HeartbeatResponse, Node,
+    SessionMessage, SessionRequest, Task, TaskState, TasksMessage, TasksRequest,
+    UpdateTaskStatusRequest, UpdateTaskStatusResponse, UpdateVolumeStatusRequest,
+    UpdateVolumeStatusResponse,
+};
+use crate::api::{pair, task, time};
+use crate::identity::Caller;
+use crate::services::model::node_limits::truncate_status;
+use crate::services::server::quota::Holder;
+
+impl Dispatcher {
+    /// Returns the authenticated caller, which must have a node ID, and the current term.
+    fn accept<T>(&self, request: &Request<T>) -> Result<(Caller, Arc<ActiveTerm>), Status> {
+        let caller = Caller::of(request)?;
+        if caller.node_id.is_empty() {
+            return Err(DispatcherError::Anonymous.into());
+        }
+        Ok((caller, self.active()?))
+    }
+}
+
+impl ActiveTerm {
+    /// Returns the caller's session.
+    fn session(&self, caller: &Caller, id: &str) -> Result<Arc<LiveSession>, DispatcherError> {
+        self.registry.lock().session(&caller.node_id, id)
+    }
+
+    /// Validates status updates. Skips those without a status or for a deleted task, so that the
+    /// agent does not retry them forever. A task of another node fails the whole request. Also skips
+    /// those that are already stored: an agent reports on all its tasks in every new session.
+    ///
+    /// A task has few states, so reports that advance it are always stored. *Revisions*, which
+    /// change a status but not its state, are skipped beyond the node's rate limit.
+    fn validate_reports(
+        &self,
+        node_id: &Arc<str>,
+        updates: Vec<TaskStatusUpdate>,
+    ) -> Result<Vec<TaskReport>, DispatcherError> {
+        let holder = Some(Holder::Node(node_id.to_string()));
+        self.store.view(|tx| {
+            let mut reports = Vec::with_capacity(updates.len());
+            for TaskStatusUpdate { task_id, status } in updates {
+                let Some(mut status) = status else { continue };
+                let Some(task) = tx.get::<Task>(&task_id)? else {
+                    continue;
+                };
+                if task.node_id.as_str() != &**node_id {
+                    return Err(DispatcherError::ForeignTask);
+                }
+                let (state, stored) = (status.state, task.status());
+                if TaskState::try_from(state).is_err() {
+                    return Err(DispatcherError::UnknownTaskState { task_id, state });
+                }
+                truncate_status(&mut status, &task);
+                let is_revision = state == stored.state;
+                let is_excess = is_revision && self.revisions.blocked_until(&holder).is_some();
+                // A node knows the IDs of its attachments before they are allocated and assigned.
+                if is_excess || stored.state < task::ASSIGNED || !supersedes(&status, stored) {
+                    continue;
+                }
+                self.revisions.charge(&holder, is_revision.into());
+                reports.push(TaskReport {
+                    node_id: Arc::clone(node_id),
+                    task_id,
+                    status,
+                });
+            }
+            Ok(reports)
+        })
+    }
+}
+
+#[tonic::async_trait]
+impl DispatcherApi for Dispatcher {
+    type SessionStream = Feed<SessionMessage>;
+    type TasksStream = Feed<TasksMessage>;
+    type AssignmentsStream = Feed<AssignmentsMessage>;
+
+    async fn session(
+        &self,
+        request: Request<SessionRequest>,
+    ) -> Result<Response<Self::SessionStream>, Status> {
+        let received_at = Instant::now();
+        self.wait_for_start().await;
+        let (mut caller, active) = self.accept(&request)?;
+        let request = request.into_inner();
+        let node = active.store.view(|tx| tx.get::<Node>(&caller.node_id));
+        let node = node.map_err(DispatcherError::from)?;
+        if let Some(path) = node.as_deref().and_then(LocalPath::of) {
+            if path.carries(&caller, &active.node_id) {
+                // The address of a local connection says nothing about the host.
+                caller.remote_addr = None;
+            } else if active.cluster_info.borrow().autolock {
+                return Ok(Response::new(
+                    session::redirect(&active, &caller, &path).await,
+                ));
+            }
+        }
+        let registration = {
+            let managers = active.managers.borrow();
+            let manager_id = node.as_deref().and_then(pair::swarmd_id);
+            Registration::new(
+                &caller,
+                manager_id,
+                request.session_id,
+                request.description,
+                &managers,
+            )
+        };
+        let session = active.open_session(registration, received_at).await?;
+        let stream = session.open_stream();
+        Ok(Response::new(session::start(&active, stream).await?))
+    }
+
+    async fn heartbeat(
+        &self,
+        request: Request<HeartbeatRequest>,
+    ) -> Result<Response<HeartbeatResponse>, Status> {
+        let (caller, active) = self.accept(&request)?;
+        let period = active.jittered_period();
+        let deadline = active.heartbeat_deadline(period);
+        let session_id = &request.get_ref().session_id;
+        active.with_registry(|registry| -> Result<(), DispatcherError> {
+            // A node that has missed a heartbeat is *late*, and shown as disconnected until now.
+            if let Some(late_node) = registry.heartbeat(&caller.node_id, session_id, deadline)? {
+                active.writer.update_node(late_node, NodeUpdate::ready());
+            }
+            if registry.forget_silent_copy(&caller.node_id, Instant::now()) {
+                let node_id = caller.node_id.as_str().into();
+                active.writer.update_node(node_id, NodeUpdate::ready());
+            }
+            Ok(())
+        })?;
+        Ok(Response::new(HeartbeatResponse {
+            period: Some(time::from_std(period)),
+        }))
+    }
+
+    async fn update_task_status(
+        &self,
+        request: Request<UpdateTaskStatusRequest>,
+    ) -> Result<Response<UpdateTaskStatusResponse>, Status> {
+        let (caller, active) = self.accept(&request)?;
+        let request = request.into_inner();
+        let session = active.session(&caller, &request.session_id)?;
+        let report_count = request.updates.len();
+        let reports = active.validate_reports(&session.node_id, request.updates)?;
+        // Makes the end of the term wait for this call.
+        let _tracked = active.tracker.token();
+        tokio::select! {
+            biased;
+            reason = session.ended() => return Err(reason.error().into()),
+            queued = active.writer.report_tasks(reports) => queued?,
+        }
+        active.counters.task_reports.add(report_count);
+        Ok(Response::new(UpdateTaskStatusResponse {}))
+    }
+
+    async fn update_volume_status(
+        &self,
+        request: Request<UpdateVolumeStatusRequest>,
+    ) -> Result<Response<UpdateVolumeStatusResponse>, Status> {
+        let (caller, active) = self.accept(&request)?;
+        let request = request.into_inner();
+        let session = active.session(&caller, &request.session_id)?;
+        for update in request.updates.iter().filter(|update| update.unpublished) {
+            volumes::report(&active, &session, &update.id).map_err(DispatcherError::from)?;
+        }
+        Ok(Response::new(UpdateVolumeStatusResponse {}))
+    }
+
+    async fn tasks(
+        &self,
+        request: Request<TasksRequest>,
+    ) -> Result<Response<Self::TasksStream>, Status> {
+        let (caller, active) = self.accept(&request)?;
+        let session = active.session(&caller, &request.get_ref().session_id)?;
+        let stream = session.open_stream();
+        Ok(Response::new(task_stream::start(&active, stream)?))
+    }
+
+    async fn assignments(
+        &self,
+        request: Request<AssignmentsRequest>,
+    ) -> Result<Response<Self::AssignmentsStream>, Status> {
+        let (caller, active) = self.accept(&request)?;
+        let session = active.session(&caller, &request.get_ref().session_id)?;
+        let stream = session.open_stream();
+        Ok(Response::new(assignments::start(&active, stream).await?))
+    }
+}

@@ -1,0 +1,110 @@
+//! Assessment of whether a service has converged, that is, whether its tasks match its spec.
+
+use super::ExplainContext;
+use crate::api::admin::ServiceProgress;
+use crate::api::admin::service_progress::Phase;
+use crate::api::failures::Failures;
+use crate::api::naming::{node_display_name, short_task_name};
+use crate::api::task;
+use crate::api::types::node_status::State;
+use crate::api::types::update_status::UpdateState;
+use crate::api::types::{Node, Service};
+use crate::services::model::progress::{Nodes, TaskScan};
+use crate::services::model::tasks::eligibility::{Eligibility, NodeRequirements};
+use crate::services::rpc::control::ControlResult;
+
+const SKIPPED_NODES_MAX: usize = 100;
+
+pub(super) fn assess(
+    context: &ExplainContext<'_>,
+    service: &Service,
+) -> ControlResult<ServiceProgress> {
+    let nodes = Nodes::read(context.view)?;
+    let (progress, scan) = context.progress(service, &nodes)?;
+    let is_job = task::is_job(service);
+    // Nothing changes on paused nodes, so there is nothing to wait for.
+    let total = progress
+        .slots
+        .saturating_sub(scan.paused_nodes.len() as u64);
+    let running = progress.running.saturating_sub(scan.running_on_paused);
+    let done = if is_job {
+        progress.completed
+    } else {
+        scan.updated + scan.succeeded
+    };
+    let is_updating = matches!(
+        service.update_status().state(),
+        UpdateState::Updating | UpdateState::RollbackStarted
+    );
+    let has_no_node = total == 0 && task::is_global(service);
+    let phase = if scan.is_advancing || scan.stopping.is_some() {
+        Phase::Progressing
+    } else if scan.blocked.is_some() {
+        Phase::Blocked
+    } else if is_updating {
+        Phase::Progressing
+    } else if scan.abandoned.is_some() || (is_job && has_no_node) {
+        Phase::Abandoned
+    } else if done < total || running > total {
+        Phase::Blocked
+    } else if scan.is_unstable {
+        Phase::Monitoring
+    } else {
+        Phase::Converged
+    };
+    let endless_restarts = scan
+        .restarting
+        .as_ref()
+        .filter(|(task, _)| !is_updating && task.spec().restart().max_attempts == 0);
+    let obstacle = obstacle(&scan, &nodes);
+    let obstacle = obstacle.or_else(|| has_no_node.then(|| "no node is eligible".to_owned()));
+    Ok(ServiceProgress {
+        phase: phase.into(),
+        done,
+        total,
+        failures: endless_restarts.map_or(0, |(_, failures)| failures.count),
+        obstacle: obstacle.unwrap_or_default(),
+        skipped_nodes: skipped_nodes(service, &nodes),
+    })
+}
+
+/// Describes the task that best explains a delay.
+fn obstacle(scan: &TaskScan, nodes: &Nodes) -> Option<String> {
+    let (task, state) = if let Some(task) = scan.blocked.as_deref() {
+        (task, format!("is pending: {}", task.status().err))
+    } else if let Some((task, failures)) = &scan.restarting {
+        // The node is left out, because the failures may have been on other nodes.
+        return Some(format!("task {} {failures}", short_task_name(task)));
+    } else if let Some(task) = scan.abandoned.as_deref() {
+        (task, Failures::up_to_and_including(task).to_string())
+    } else {
+        (scan.stopping.as_deref()?, "is stopping".to_owned())
+    };
+    let node = nodes.of_task(task).map(node_display_name);
+    let on_node = node.map_or(String::new(), |name| format!(" on node {name}"));
+    Some(format!("task {}{on_node} {state}", short_task_name(task)))
+}
+
+/// Names the nodes that a global service leaves out although they meet its constraints.
+fn skipped_nodes(service: &Service, nodes: &Nodes) -> Vec<String> {
+    let requirements = NodeRequirements::of(service);
+    let is_skipped = |node: &&Node| task::is_global(service) && !requirements.can_create_on(node);
+    let skipped = nodes.iter().filter(is_skipped).filter_map(|node| {
+        // Pretend that the node is ready, to tell a down node from one that never qualifies.
+        let mut ready_node = node.clone();
+        ready_node
+            .status
+            .get_or_insert_default()
+            .set_state(State::Ready);
+        let reason = match requirements.eligibility(&ready_node) {
+            Eligibility::Paused => "paused",
+            Eligibility::Eligible => "not ready",
+            Eligibility::Unsupported(filter) => filter.text(),
+            Eligibility::Ineligible => return None,
+        };
+        Some(format!("{} ({reason})", node_display_name(node)))
+    });
+    let mut skipped = Vec::from_iter(skipped.take(SKIPPED_NODES_MAX));
+    skipped.sort();
+    skipped
+}

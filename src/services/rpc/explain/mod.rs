@@ -1,0 +1,204 @@
+//! The `swarmmanager.v1.Orchestration` service: explains why tasks are not running, simulates
+//! placement, lists a service's updates and rebalances services.
+//!
+//! Each response is computed from one store view and the leader's scheduler state, using the
+//! scheduler's own filters. Only rebalancing writes to the store. The number of concurrent
+//! requests and the length of each list in a response are limited.
+
+mod convergence;
+mod rebalance;
+mod service;
+mod simulate;
+mod task;
+mod text;
+
+use std::sync::Arc;
+
+use prost::Message as _;
+use prost_types::Timestamp;
+use tokio::sync::Semaphore;
+use tonic::{Request, Response, Status};
+
+use super::control::{self, ControlError, ControlResult, fetch, required};
+use crate::api::admin::orchestration_server::{Orchestration, OrchestrationServer};
+use crate::api::admin::{
+    ExplainServiceRequest, ExplainServiceResponse, ExplainTaskRequest, ExplainTaskResponse,
+    GetProgressRequest, ListUpdatesRequest, ListUpdatesResponse, RebalanceRequest,
+    RebalanceResponse, ServiceProgress, SimulateServiceRequest, SimulateServiceResponse,
+};
+use crate::api::task::monitor_period;
+use crate::api::types::{Resource, Service, ServiceSpec, Task};
+use crate::services::controllers::scheduler::SchedulerView;
+use crate::services::controllers::scheduler::survey::Survey;
+use crate::services::leader::reconcile::Now;
+use crate::services::model::cluster::default_cluster;
+use crate::services::model::progress::{Nodes, Progress, TaskScan};
+use crate::services::model::rollout::records;
+use crate::services::model::tasks::lifecycle::{IdSource, TaskFactory};
+use crate::storage::{ProposeError, ReadTx, Store, StoreError};
+
+pub use text::amount;
+
+const CONCURRENT_REQUESTS_MAX: usize = 2;
+
+/// The gRPC service. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Explainer {
+    store: Store,
+    scheduler: SchedulerView,
+    permits: Arc<Semaphore>,
+}
+
+/// The state that one request is answered from.
+struct ExplainContext<'a> {
+    view: &'a ReadTx,
+    scheduler: &'a SchedulerView,
+    now: Timestamp,
+}
+
+impl ExplainContext<'_> {
+    /// Returns a task factory with the cluster's current defaults.
+    fn factory(&self) -> ControlResult<TaskFactory> {
+        Ok(TaskFactory {
+            cluster: default_cluster(self.view)?,
+            ids: IdSource::default(),
+            now: self.now,
+        })
+    }
+
+    fn progress(&self, service: &Service, nodes: &Nodes) -> ControlResult<(Progress, TaskScan)> {
+        let progress = Progress::of(self.view, service, nodes)?;
+        let stable_after = monitor_period(service);
+        let scan = TaskScan::read(self.view, service, nodes, progress, stable_after, self.now)?;
+        Ok((progress, scan))
+    }
+
+    /// Checks which nodes could take `task`, or only whether `preassigned_node` could.
+    fn survey(&self, task: &Task, preassigned_node: Option<&str>) -> ControlResult<Survey> {
+        let (service_id, requirements) = (&task.service_id, self.scheduler.requirements(task));
+        let survey = self
+            .scheduler
+            .survey(service_id, &requirements, preassigned_node);
+        survey.ok_or_else(not_leader_error)
+    }
+}
+
+impl Explainer {
+    pub(crate) fn new(store: Store, scheduler: SchedulerView) -> Explainer {
+        Explainer {
+            store,
+            scheduler,
+            permits: Arc::new(Semaphore::new(CONCURRENT_REQUESTS_MAX)),
+        }
+    }
+
+    pub(crate) fn server(&self) -> OrchestrationServer<Explainer> {
+        OrchestrationServer::new(self.clone())
+    }
+
+    /// Runs `handler` on the blocking pool, within the concurrency limit.
+    async fn run_with_context<R: Send + 'static>(
+        &self,
+        handler: impl FnOnce(&ExplainContext<'_>) -> ControlResult<R> + Send + 'static,
+    ) -> ControlResult<R> {
+        let interrupted = || ControlError::Internal("the explanation was interrupted".to_owned());
+        let permit = self.permits.clone().acquire_owned().await;
+        let permit = permit.map_err(|_| interrupted())?;
+        let (store, scheduler) = (self.store.clone(), self.scheduler.clone());
+        let work = move || {
+            let _permit = permit;
+            store.view(|view| {
+                handler(&ExplainContext {
+                    view,
+                    scheduler: &scheduler,
+                    now: Now::system().wall,
+                })
+            })
+        };
+        let work = tokio::task::spawn_blocking(work);
+        work.await.map_err(|_| interrupted())?
+    }
+}
+
+#[tonic::async_trait]
+impl Orchestration for Explainer {
+    async fn explain_task(
+        &self,
+        request: Request<ExplainTaskRequest>,
+    ) -> Result<Response<ExplainTaskResponse>, Status> {
+        let response = self.run_with_context(move |context| {
+            let task = fetch::<Task>(context.view, required(&request.get_ref().task_id)?)?;
+            let explanation = Some(task::explain(context, &task)?);
+            Ok(ExplainTaskResponse { explanation })
+        });
+        Ok(Response::new(response.await?))
+    }
+
+    async fn explain_service(
+        &self,
+        request: Request<ExplainServiceRequest>,
+    ) -> Result<Response<ExplainServiceResponse>, Status> {
+        let response = self.run_with_context(move |context| {
+            let id = required(&request.get_ref().service_id)?;
+            service::explain(context, &fetch::<Service>(context.view, id)?)
+        });
+        Ok(Response::new(response.await?))
+    }
+
+    async fn get_progress(
+        &self,
+        request: Request<GetProgressRequest>,
+    ) -> Result<Response<ServiceProgress>, Status> {
+        let response = self.run_with_context(move |context| {
+            let id = required(&request.get_ref().service_id)?;
+            convergence::assess(context, &fetch::<Service>(context.view, id)?)
+        });
+        Ok(Response::new(response.await?))
+    }
+
+    async fn simulate_service(
+        &self,
+        request: Request<SimulateServiceRequest>,
+    ) -> Result<Response<SimulateServiceResponse>, Status> {
+        let spec = ServiceSpec::decode(request.get_ref().spec.as_slice())
+            .map_err(|error| ControlError::invalid(format!("invalid service spec: {error}")))?;
+        control::check_service_spec(&spec)?;
+        let response = self.run_with_context(move |context| simulate::run(context, spec));
+        Ok(Response::new(response.await?))
+    }
+
+    async fn list_updates(
+        &self,
+        request: Request<ListUpdatesRequest>,
+    ) -> Result<Response<ListUpdatesResponse>, Status> {
+        let response = self.run_with_context(move |context| {
+            let id = required(&request.get_ref().service_id)?;
+            // Fails if the service does not exist. Its update history is a resource with its ID.
+            fetch::<Service>(context.view, id)?;
+            let history = context.view.get::<Resource>(id)?;
+            let updates = history.as_deref().map(records::read).unwrap_or_default();
+            Ok(ListUpdatesResponse { updates })
+        });
+        Ok(Response::new(response.await?))
+    }
+
+    async fn rebalance(
+        &self,
+        request: Request<RebalanceRequest>,
+    ) -> Result<Response<RebalanceResponse>, Status> {
+        let plan =
+            self.run_with_context(move |context| rebalance::plan(context, request.get_ref()));
+        let (mut response, ready_moves) = plan.await?;
+        let started = rebalance::begin(&self.store, ready_moves).await?;
+        response.in_progress += started.len() as u64;
+        response.started = u32::try_from(started.len()).unwrap_or(u32::MAX);
+        let moves = &mut response.moves;
+        moves.retain(|planned| !started.contains(&planned.task_id));
+        Ok(Response::new(response))
+    }
+}
+
+/// Returns the retryable error for a manager whose scheduler is not running.
+fn not_leader_error() -> ControlError {
+    ControlError::Store(StoreError::Propose(ProposeError::NotLeader))
+}

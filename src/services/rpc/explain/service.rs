@@ -1,0 +1,155 @@
+//! Explanation of a service, with tasks grouped by what they are waiting for.
+
+use std::cmp::Reverse;
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use super::ExplainContext;
+use super::task::{Stage, explain as explain_task, node_error_remedy};
+use crate::api::admin::{ExplainServiceResponse, WaitingTasks};
+use crate::api::failures::{self, Failures};
+use crate::api::naming::short_task_name;
+use crate::api::task;
+use crate::api::types::update_status::UpdateState;
+use crate::api::types::{Service, Task};
+use crate::services::model::progress::{Nodes, is_active};
+use crate::services::model::rollout::describe_skipped_nodes;
+use crate::services::model::rollout::is_paused;
+use crate::services::model::tasks::history::has_exited;
+use crate::services::rpc::control::ControlResult;
+use crate::storage::By;
+
+/// Maximum number of groups to explain. Each may require a scan of all nodes.
+const GROUPS_MAX: usize = 10;
+
+/// The properties that the waiting tasks of one group share.
+#[derive(PartialEq, Eq, Hash)]
+struct GroupKey {
+    stage: Stage,
+    observed_state: i32,
+    error: String,
+    spec_version: Option<u64>,
+    /// The ID of the tasks' node, if they are waiting for an unreachable one.
+    unreachable_node: Option<String>,
+}
+
+pub(super) fn explain(
+    context: &ExplainContext<'_>,
+    service: &Service,
+) -> ControlResult<ExplainServiceResponse> {
+    let nodes = Nodes::read(context.view)?;
+    let (progress, scan) = context.progress(service, &nodes)?;
+    let unfilled = progress.unfilled();
+    let update = service.update_status.clone().unwrap_or_default();
+
+    let mut explanation = ExplainServiceResponse {
+        service_id: service.id.clone(),
+        name: service.spec().annotations().name.clone(),
+        desired: progress.desired,
+        running: progress.running,
+        update_state: match update.state() {
+            UpdateState::Unknown => String::new(),
+            state => state.as_str_name().to_owned(),
+        },
+        update_message: update.message,
+        unfilled,
+        ..ExplainServiceResponse::default()
+    };
+    if unfilled > 0 {
+        explanation.unfilled_reason = unfilled_reason(scan.ended.as_deref());
+    }
+    let mut groups = waiting_groups(context, service, &nodes)?;
+    groups.sort_by_key(|(size, example)| (Reverse(*size), example.slot, example.id.clone()));
+    explanation.omitted = groups.iter().skip(GROUPS_MAX).map(|(tasks, _)| tasks).sum();
+    for (tasks, example) in groups.into_iter().take(GROUPS_MAX) {
+        explanation.waiting.push(WaitingTasks {
+            tasks,
+            example: Some(explain_task(context, &example)?),
+        });
+    }
+    explanation.summary = summary(service, &explanation, progress.completed);
+    let view = context.view;
+    let skipped = describe_skipped_nodes(service, |by| view.find(by), |id| view.get(id))?;
+    if let Some(skipped) = skipped {
+        explanation.summary += &format!("; the update {skipped}");
+    }
+    Ok(explanation)
+}
+
+/// Groups the active tasks that are not running. Returns each group's size, and its task with the
+/// lowest slot as an example.
+fn waiting_groups(
+    context: &ExplainContext<'_>,
+    service: &Service,
+    nodes: &Nodes,
+) -> ControlResult<Vec<(u64, Arc<Task>)>> {
+    let mut groups = HashMap::new();
+    let by = By::ServiceId(service.id.clone());
+    context.view.each::<Task>(by, |task| {
+        let stage = Stage::of(task, nodes.of_task(task));
+        if stage == Stage::Running || !is_active(task, service) {
+            return;
+        }
+        let earlier_failures = Failures::of_predecessors_until_running(task);
+        let key = GroupKey {
+            stage,
+            observed_state: task::observed_state(task),
+            error: earlier_failures.map_or_else(|| failures::cause(task), |earlier| earlier.error),
+            spec_version: task.spec_version.map(|version| version.index),
+            unreachable_node: (stage == Stage::UnreachableNode).then(|| task.node_id.clone()),
+        };
+        let (size, example) = groups.entry(key).or_insert_with(|| (0, Arc::clone(task)));
+        *size += 1;
+        if task.slot < example.slot {
+            *example = Arc::clone(task);
+        }
+    })?;
+    Ok(groups.into_values().collect())
+}
+
+fn unfilled_reason(ended: Option<&Task>) -> String {
+    let Some(last) = ended else {
+        return "their tasks are being created".to_owned();
+    };
+    let cause = if failures::has_succeeded(last) {
+        "has completed".to_owned()
+    } else if has_exited(last) {
+        Failures::up_to_and_including(last).to_string()
+    } else {
+        "was stopped".to_owned()
+    };
+    let remedy = node_error_remedy(&cause).map_or(String::new(), |remedy| format!("; {remedy}"));
+    format!(
+        "their tasks have ended, and the restart policy does not replace them; {} {cause}{remedy}",
+        short_task_name(last)
+    )
+}
+
+fn summary(service: &Service, explanation: &ExplainServiceResponse, completed: u64) -> String {
+    let mut summary = match (explanation.running, explanation.desired) {
+        _ if task::is_idle(service) => service.update_status().message.clone(),
+        (_, 0) if task::is_global(service) && completed == 0 => {
+            "no active node satisfies its constraints and can run its image".to_owned()
+        }
+        (running, _) if task::is_job(service) => {
+            format!("{completed} tasks have completed and {running} are running")
+        }
+        (_, 0) => "no tasks are desired".to_owned(),
+        (running, desired) if running == desired => format!("all {desired} tasks are running"),
+        (running, desired) => format!("{running} of {desired} tasks are running"),
+    };
+    if is_paused(service) {
+        summary.push_str("; its update is paused until the service is updated or rolled back");
+    }
+    if let Some(first) = explanation.waiting.first()
+        && let Some(example) = &first.example
+    {
+        let noun = if first.tasks == 1 { "task" } else { "tasks" };
+        summary.push_str(&format!("; {} {noun}: {}", first.tasks, example.summary));
+    } else if explanation.unfilled > 0 {
+        let (unfilled, reason) = (explanation.unfilled, &explanation.unfilled_reason);
+        let noun = if unfilled == 1 { "replica" } else { "replicas" };
+        summary += &format!("; {unfilled} {noun}: {reason}");
+    }
+    summary
+}

@@ -1,0 +1,317 @@
+//! The manager's side of a migration from and to Docker Engine managers.
+//!
+//! An Engine leader does not know that a `swarmd` and the Engine on its host form a [`pair`], and
+//! would evict the `node.role == manager` tasks of a paired Engine that is a worker. All Engines
+//! therefore change roles in one transaction: they are demoted after the last has left the raft
+//! group, and promoted before the first joins it. If a demotion is interrupted, the Engines
+//! that were removed are still managers and rejoin by themselves.
+
+mod join_order;
+mod requests;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use tokio::sync::{Mutex, MutexGuard};
+use tonic::service::Routes;
+use tonic::{Request, Response, Status};
+
+use super::control::{ControlResult, check_engine_promotion};
+use super::dispatcher::Dispatcher;
+use crate::api::admin::migration_server::{Migration, MigrationServer};
+use crate::api::admin::*;
+use crate::api::naming::{is_docker_engine, node_name};
+use crate::api::pair;
+use crate::api::types::node_spec::Availability;
+use crate::api::types::{Node, NodeRole, node_status};
+use crate::api::unknown::UnknownFields;
+use crate::identity::SecurityConfig;
+use crate::identity::tls::connect::connect_manager;
+use crate::raft::Handle;
+use crate::runtime::blocking;
+use crate::services::controllers::retention;
+use crate::services::leader::{LeaderService, Ready, Term};
+use crate::services::members::find_engine_manager;
+use crate::services::model::engine_key::{self, Replacement};
+use crate::services::model::history;
+use crate::services::server::store_status;
+use crate::storage::snapshot::OutgoingSnapshot;
+use crate::storage::{By, Store, StoreError, Tx};
+
+/// Maximum wait for a removed Engine to stop its manager. It must be short: after 16 s as a manager
+/// outside the group, an Engine starts to renew its certificate, and after 32 s it rejoins.
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The time for agents to reconnect. An Engine takes up to 8 s to stop its manager, and then waits
+/// up to 8 s for each address that it tries, which can exceed the heartbeat timeout.
+const RECONNECT_GRACE: Duration = Duration::from_secs(90);
+/// Maximum number of node names in an error message.
+const NAMES_MAX: usize = 10;
+
+/// The `Migration` gRPC service. It is also a leader service: if any manager is an Engine, it logs
+/// the stored protobuf fields that this release does not know, before an update can drop them.
+#[derive(Clone)]
+pub(crate) struct MigrationService {
+    pub dispatcher: Dispatcher,
+    /// This manager's raft member.
+    pub member: Handle,
+    pub store: Store,
+    pub security: Arc<SecurityConfig>,
+    pub allow_engine_managers: bool,
+    /// Held while Engines are demoted or promoted.
+    pub role_change: Arc<Mutex<()>>,
+}
+
+impl MigrationService {
+    pub(crate) fn server(&self) -> MigrationServer<MigrationService> {
+        MigrationServer::new(self.clone())
+    }
+
+    /// Adds the request checks that a raft group with both `swarmd` and Engine managers needs, if
+    /// Engine managers are allowed.
+    pub(crate) fn add_mixed_group_checks(&self, routes: Routes) -> Routes {
+        if !self.allow_engine_managers {
+            return routes;
+        }
+        let routes = requests::reject_unknown_fields(routes);
+        join_order::delay_certificates(routes, self.store.clone(), self.member.clone())
+    }
+
+    async fn unknown_fields(&self) -> Result<Vec<String>, StoreError> {
+        let store = self.store.clone();
+        blocking(move || {
+            let mut unknown = UnknownFields::default();
+            OutgoingSnapshot::from_store(&store)?.write(|chunk| {
+                unknown.scan("Snapshot", &chunk);
+                true // Continue with the next chunk.
+            })?;
+            Ok(unknown.report())
+        })
+        .await
+    }
+
+    fn nodes_with_role(&self, role: NodeRole) -> Result<Vec<Arc<Node>>, Status> {
+        let nodes = self.store.view(|tx| tx.find(By::Role(role)));
+        nodes.map_err(store_status)
+    }
+
+    /// Locks out other role changes, or fails if one is in progress.
+    fn begin_role_change(&self) -> Result<MutexGuard<'_, ()>, Status> {
+        self.role_change.try_lock().map_err(|_| {
+            Status::unavailable("an earlier request is still changing the Engines' roles")
+        })
+    }
+
+    /// Moves workers' sessions off the Engine managers. Fails if any has yet to reach a `swarmd`,
+    /// because the demotion could cut that worker off.
+    fn move_worker_sessions(&self, engine_ids: &[String]) -> Result<(), Status> {
+        let mut unmoved = self.nodes_with_role(NodeRole::Worker)?;
+        unmoved.retain(|node| {
+            node.description.is_some()
+                && node.status().state() != node_status::State::Down
+                && !self
+                    .dispatcher
+                    .move_session_off(&node.id, engine_ids, RECONNECT_GRACE)
+        });
+        if unmoved.is_empty() {
+            return Ok(());
+        }
+        unmoved.truncate(NAMES_MAX);
+        let names: Vec<_> = unmoved.iter().map(|node| node_name(node)).collect();
+        Err(Status::unavailable(format!(
+            "workers have not connected to a swarmd ({}); check that they can reach its port",
+            names.join(", ")
+        )))
+    }
+
+    /// Removes the Engine managers from the raft group one at a time, then makes them all workers.
+    async fn demote(self) -> Result<(), Status> {
+        let _guard = self.begin_role_change()?;
+        let managers = self.nodes_with_role(NodeRole::Manager)?;
+        let engines = managers.iter().filter(|node| is_docker_engine(node));
+        let engine_ids: Vec<String> = engines.map(|node| node.id.clone()).collect();
+        self.move_worker_sessions(&engine_ids)?;
+
+        let next_engine_member = || {
+            let members = self.member.configuration();
+            let mut members = members.members();
+            members
+                .find(|member| engine_ids.contains(&member.node_id))
+                .cloned()
+        };
+        for _ in &engine_ids {
+            let Some(member) = next_engine_member() else {
+                break;
+            };
+            self.dispatcher.expect_reconnects(RECONNECT_GRACE);
+            if let Err(error) = self.member.remove_member(member.raft_id).await {
+                let id = &member.node_id;
+                return Err(Status::unavailable(format!(
+                    "cannot remove manager {id}: {error}"
+                )));
+            }
+            // Wait until the Engine has stopped its manager. If it is demoted before that, it keeps
+            // its raft data.
+            let stopped = async {
+                while connect_manager(&self.security, &member.addr).await.is_ok() {
+                    tokio::time::sleep(STOP_POLL_INTERVAL).await;
+                }
+            };
+            let _ = tokio::time::timeout(STOP_TIMEOUT, stopped).await;
+        }
+        if let Some(member) = next_engine_member() {
+            return Err(Status::aborted(format!(
+                "manager {} has rejoined",
+                member.node_id
+            )));
+        }
+        let demote = |tx: &mut Tx| {
+            engine_ids
+                .iter()
+                .try_for_each(|id| set_role(tx, id, NodeRole::Worker))
+        };
+        self.store.update(demote).await.map_err(store_status)?;
+        self.dispatcher.expect_reconnects(RECONNECT_GRACE);
+        tracing::info!(
+            count = engine_ids.len(),
+            "demoted the Docker Engine managers"
+        );
+        Ok(())
+    }
+
+    /// Has the paired Engines replace their keys, with which a copy of an autolocked disk could get a
+    /// manager's certificate after the promotion.
+    async fn replace_engine_keys(&self) -> Result<(), Status> {
+        const IS_REACHABLE: bool = true;
+        let managers = self.nodes_with_role(NodeRole::Manager)?;
+        let mut replacements = Vec::new();
+        for manager in &managers {
+            replacements.push(engine_key::replace(&self.store, manager, IS_REACHABLE));
+        }
+        let outcomes = futures::future::join_all(replacements).await;
+        for (manager, outcome) in managers.iter().zip(outcomes) {
+            if outcome.map_err(store_status)? != Replacement::Done {
+                return Err(Status::unavailable(format!(
+                    "the Engine of {} has not replaced its key; check that the host is up and unlocked",
+                    node_name(manager)
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Drains each `swarmd` manager and promotes its paired Engine, if it has one.
+    fn promote(&self, tx: &mut Tx) -> ControlResult<()> {
+        for node in tx.find::<Node>(By::Role(NodeRole::Manager))? {
+            if is_docker_engine(&node) {
+                continue;
+            }
+            if let Some(id) = pair::engine_id(&node)
+                && let Some(engine) = tx.get::<Node>(id)?
+            {
+                check_engine_promotion(tx, &engine, self.allow_engine_managers)?;
+                set_role(tx, id, NodeRole::Manager)?;
+            }
+            // Unless drained, the `swarmd` node would be assigned containers by an Engine leader.
+            let mut node = Arc::unwrap_or_clone(node);
+            node.spec
+                .get_or_insert_default()
+                .set_availability(Availability::Drain);
+            tx.update(node)?;
+        }
+        // Extend the heartbeat timeout now, not after the commit, because the transaction may
+        // commit even if this call is cancelled or fails. If it does not commit, the only effect is
+        // that failed nodes are marked down later.
+        self.dispatcher.expect_reconnects(RECONNECT_GRACE);
+        Ok(())
+    }
+}
+
+/// Sets both the desired and the observed role, which the role manager would do node by node.
+fn set_role(tx: &mut Tx, id: &str, role: NodeRole) -> Result<(), StoreError> {
+    let mut node = Arc::unwrap_or_clone(tx.get::<Node>(id)?.ok_or(StoreError::NotExist)?);
+    // Refresh the Engine's copy of its swarmd's role, which an Engine leader does not update.
+    if let Some(id) = pair::swarmd_id(&node)
+        && let Some(swarmd) = tx.get::<Node>(id)?
+    {
+        pair::link(&mut Arc::unwrap_or_clone(swarmd), &mut node);
+    }
+    node.set_role(role);
+    node.spec.get_or_insert_default().set_desired_role(role);
+    tx.update(node).map(drop)
+}
+
+#[tonic::async_trait]
+impl Migration for MigrationService {
+    async fn find_unknown_fields(
+        &self,
+        _request: Request<FindUnknownFieldsRequest>,
+    ) -> Result<Response<FindUnknownFieldsResponse>, Status> {
+        let fields = self.unknown_fields().await.map_err(store_status)?;
+        Ok(Response::new(FindUnknownFieldsResponse { fields }))
+    }
+
+    async fn request_leadership(
+        &self,
+        _request: Request<RequestLeadershipRequest>,
+    ) -> Result<Response<RequestLeadershipResponse>, Status> {
+        self.member.request_leadership();
+        Ok(Response::new(RequestLeadershipResponse {}))
+    }
+
+    async fn demote_engines(
+        &self,
+        _request: Request<DemoteEnginesRequest>,
+    ) -> Result<Response<DemoteEnginesResponse>, Status> {
+        // Spawned so that it completes if the client disconnects.
+        let demotion = tokio::spawn(self.clone().demote());
+        demotion
+            .await
+            .map_err(|_| Status::aborted("the demotion was interrupted"))??;
+        Ok(Response::new(DemoteEnginesResponse {}))
+    }
+
+    async fn promote_engines(
+        &self,
+        _request: Request<PromoteEnginesRequest>,
+    ) -> Result<Response<PromoteEnginesResponse>, Status> {
+        let _guard = self.begin_role_change()?;
+        // An Engine would hold the history in memory. Nothing is dropped if `promote` must refuse.
+        if self.allow_engine_managers {
+            self.replace_engine_keys().await?;
+            retention::erase_all(&self.store)
+                .await
+                .map_err(store_status)?;
+        }
+        self.store.update(|tx: &mut Tx| self.promote(tx)).await?;
+        tracing::info!("promoted the paired Docker Engines");
+        Ok(Response::new(PromoteEnginesResponse {}))
+    }
+}
+
+impl LeaderService for MigrationService {
+    fn name(&self) -> &'static str {
+        "migration"
+    }
+
+    fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
+        let service = self.clone();
+        Box::pin(async move {
+            let managers = term.store.view(|tx| tx.find(By::Role(NodeRole::Manager)))?;
+            if find_engine_manager(&managers).is_some()
+                && let Some(fields) = term
+                    .cancel
+                    .run_until_cancelled(service.unknown_fields())
+                    .await
+            {
+                for field in fields? {
+                    tracing::warn!(field, "updates will drop a field of a newer Docker Engine");
+                }
+            }
+            ready.loaded();
+            term.cancel.cancelled().await;
+            Ok(())
+        })
+    }
+}
