@@ -39,7 +39,6 @@ use crate::services::leader::reconcile::control_loop;
 use crate::services::leader::scan::scanning_loop;
 use crate::services::leader::{LeaderService, background};
 use crate::services::members::local_subnets;
-use crate::services::model::history;
 use crate::services::monitor::{Collector, FactSources, explain_no_leader};
 use crate::services::plugins::Plugins;
 use crate::services::rpc::admin::AdminService;

@@ -19,8 +19,8 @@ use crate::identity::keys::ca_key::CaKeyError;
 use crate::identity::pki::root_ca::DEFAULT_NODE_LIFETIME;
 use crate::identity::{CaPassphrases, Credentials, JoinToken, UnlockKey};
 use crate::services::controllers::keys::network;
-use crate::services::model::cluster::{DEFAULT_CLUSTER, default_cluster};
-use crate::storage::{By, ReadTx, Store, StoreError, Tx};
+use crate::services::model::cluster::DEFAULT_CLUSTER;
+use crate::storage::{By, Store, StoreError, Tx};
 
 /// Finished tasks kept per slot.
 const TASK_HISTORY_LIMIT: i64 = 5;

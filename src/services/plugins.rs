@@ -15,6 +15,8 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::net::UnixStream;
 
+use super::model::csi::{DEFAULT_TAG, full_name};
+
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An interface of a plugin that managers call.

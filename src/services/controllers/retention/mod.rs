@@ -16,7 +16,7 @@ use prost::Message as _;
 use crate::api::admin::HistoryRecord;
 use crate::api::naming::HISTORY_ID_PREFIX;
 use crate::api::time;
-use crate::api::types::{Annotations, Cluster, Extension, Resource};
+use crate::api::types::{Extension, Resource};
 use crate::services::leader::reconcile::read;
 use crate::services::model::cluster::default_cluster;
 use crate::services::model::history::row::{HORIZON_ID, Part, Row, Verb};

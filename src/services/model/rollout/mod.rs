@@ -5,7 +5,6 @@ pub(crate) mod policy;
 pub(crate) mod records;
 pub(crate) mod status;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use prost_types::Timestamp;
@@ -13,7 +12,7 @@ use tracing::warn;
 
 use super::volumes::tasks::before_new_spec;
 use crate::api::naming::node_name;
-use crate::api::task::{self, RUNNING};
+use crate::api::task;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{Endpoint, Node, Service, Task};
 use crate::storage::{By, StoreError, Tx};

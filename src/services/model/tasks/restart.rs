@@ -12,7 +12,6 @@ use crate::api::time;
 use crate::api::types::{Node, Service, Task};
 use crate::services::model::cluster::{GRACE_PERIODS_MIN, heartbeat_period};
 use crate::services::model::rollout;
-use crate::services::model::rollout;
 use crate::services::model::rollout::is_outdated;
 use crate::services::model::tasks::history::{RestartHistory, has_exited, is_own_failure};
 use crate::services::model::tasks::lifecycle::{self, SlotKey, TaskFactory};

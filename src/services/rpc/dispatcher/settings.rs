@@ -7,13 +7,9 @@ use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use crate::api::labels::{self, HEARTBEAT_GRACE_LABEL};
-use crate::api::time;
-use crate::api::types::{Cluster, Node, node_status};
+use crate::api::types::{Node, node_status};
 use crate::identity::tls::connect::{is_host_silent, is_refused};
 use crate::services::gossip;
-use crate::services::model::cluster::{
-    DEFAULT_HEARTBEAT_PERIOD, GRACE_PERIODS_MIN, heartbeat_period,
-};
 use crate::services::plugins::Plugins;
 use crate::storage::{Store, StoreObject as _, Table};
 
@@ -192,7 +188,9 @@ pub(crate) fn jittered_period(configured: Duration) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::types::Cluster;
     use crate::api::types::{ClusterSpec, DispatcherConfig};
+    use crate::services::model::cluster::{DEFAULT_HEARTBEAT_PERIOD, heartbeat_period};
 
     fn cluster(period: Option<prost_types::Duration>) -> Cluster {
         Cluster {

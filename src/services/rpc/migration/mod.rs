@@ -34,7 +34,6 @@ use crate::services::controllers::retention;
 use crate::services::leader::{LeaderService, Ready, Term};
 use crate::services::members::find_engine_manager;
 use crate::services::model::engine_key::{self, Replacement};
-use crate::services::model::history;
 use crate::services::server::store_status;
 use crate::storage::snapshot::OutgoingSnapshot;
 use crate::storage::{By, Store, StoreError, Tx};

@@ -34,22 +34,17 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use prost_types::Timestamp;
 use tokio::time::Instant;
-use tracing::warn;
 
-use crate::api::naming::node_name;
 use crate::api::task::{self, RUNNING};
-use crate::api::types::service_spec::Mode;
 use crate::api::types::update_status::UpdateState;
-use crate::api::types::{Endpoint, Node, Service, Task};
+use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::{Now, read, update_in_batches};
-use crate::services::model::rollout::status::StatusChange;
 use crate::services::model::rollout::{
-    is_outdated, policy, records, task_of_previous_spec, write_status,
+    is_in_progress, is_outdated, is_start_first, policy, records, task_of_previous_spec,
+    write_status,
 };
 use crate::services::model::tasks::lifecycle::TaskFactory;
-use crate::services::model::volumes::tasks::before_new_spec;
 use crate::storage::{Action, By, ReadTx, Store, StoreError, Tx};
 use run::{Run, Step};
 use slot::Progress;

@@ -27,8 +27,7 @@ use crate::api::{pair, time};
 use crate::identity::pki::root_ca::DEFAULT_NODE_LIFETIME;
 use crate::identity::{Caller, Clock};
 use crate::runtime::blocking;
-use crate::services::bootstrap;
-use crate::services::model::cluster::default_cluster;
+use crate::services::model::cluster;
 use crate::services::model::records::{self, Record};
 use crate::services::model::volumes::stored;
 use crate::services::rpc::ca::history::{History, certificate_not_after};
@@ -137,7 +136,7 @@ pub(crate) fn removed_node_predicate(
 ) -> impl Fn(&str) -> Result<bool, Status> + Send + Sync + use<> {
     let store = store.clone();
     let interests = [Interest::Table(Table::Cluster)];
-    let load = move |store: &Store| store.view_and_watch(&interests, default_cluster);
+    let load = move |store: &Store| store.view_and_watch(&interests, cluster::default_cluster);
     let cache = Mutex::new(load(&store));
     let unavailable = |error: &StoreError| {
         Status::unavailable(format!("cannot check certificate revocation: {error}"))

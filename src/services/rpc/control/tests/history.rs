@@ -20,7 +20,7 @@ use crate::api::naming::{HISTORY_ID_PREFIX, STACK_LABEL};
 use crate::api::time;
 use crate::services::controllers::retention;
 use crate::services::leader::reconcile::Reconciler as _;
-use crate::services::model::history::{self, Settings, query};
+use crate::services::model::history::{Settings, query};
 use crate::services::model::volumes::stored;
 
 const VALUE: &[u8] = b"needle-value";
