@@ -25,7 +25,11 @@ struct Site {
 
 impl Site {
     fn start(setups: &[Setup]) -> Site {
-        let (lan, driver) = (Lan::new(), Driver::new(Duration::ZERO));
+        Site::with_driver(setups, Driver::new(Duration::ZERO))
+    }
+
+    fn with_driver(setups: &[Setup], driver: Driver) -> Site {
+        let lan = Lan::new();
         let machines = Vec::from_iter(setups.iter().map(|&setup| Machine::start(&lan, setup)));
         Site {
             _plugins: machines.iter().map(|each| driver.install(each)).collect(),
@@ -157,6 +161,36 @@ fn file_follows_its_task_through_a_drain_a_leader_kill_and_a_dead_node() {
     assert_eq!(calls, format!("{}, Delete", unmount("host1")));
 }
 
+#[test]
+fn synced_writes_survive_a_move_and_a_return_with_a_driver_that_does_not_attach() {
+    if !csi_engine_available() {
+        return;
+    }
+    let site = Site::with_driver(&[Setup::Pair, Setup::Engine], Driver::staging_only());
+    site.form_cluster("worker");
+    site.accept_tasks_on(1);
+    site.host(1)
+        .sh(&format!("{CREATE_VOLUME} data; {CREATE_DB}"));
+    let sync_and_read =
+        format!("docker exec $({CONTAINER}) sh -ec 'cat /data/starts; busybox sync -f /data'");
+    site.host(1).wait_output(&sync_and_read, "host1");
+    site.driver.take_calls();
+
+    for (from, to, starts) in [(1, 2, "host1\nhost2"), (2, 1, "host1\nhost2\nhost1")] {
+        site.accept_tasks_on(to);
+        site.host(1).sh(&format!(
+            "docker node update --availability drain host{from}"
+        ));
+        site.host(to).wait_output(&sync_and_read, starts);
+    }
+    assert_eq!(
+        site.driver.take_calls(),
+        "Unpublish host1, Unstage host1, Stage host2, Publish host2, \
+         Unpublish host2, Unstage host2, Stage host1, Publish host1"
+    );
+    site.remove_db();
+}
+
 mod slow {
     use super::*;
     use crate::migration::{BACKUPS, create_docker_swarm, migrate_managers, swarmctl_migrate};
@@ -267,7 +301,8 @@ mod slow {
         manager.sh("swarmctl node drain host2");
         site.wait_starts("host2 host1");
         let calls = site.driver.take_calls();
-        let moved = [unmount("host2"), mount("host1")].join(", ");
+        // Docker's manager may have left the disk staged on the new node.
+        let moved = [unmount("host2"), unmount("host1"), mount("host1")].join(", ");
         assert!(calls.ends_with(&moved), "{calls}");
 
         let container = manager.sh(CONTAINER);

@@ -1,7 +1,9 @@
 //! The state of the test driver's storage service, and the order of calls that it accepts.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 
+use super::ext4::Mount;
 use super::messages::*;
 
 /// The access modes of a disk that one node at a time may have, and all valid modes.
@@ -29,6 +31,8 @@ pub fn disk_id(name: &str) -> String {
 struct Attachment {
     staging_path: Option<String>,
     is_published: bool,
+    /// Set if the node has connected to the disk by itself.
+    mount: Option<Mount>,
 }
 
 struct Disk {
@@ -134,11 +138,24 @@ impl Disks {
         Ok(())
     }
 
-    pub fn publish(&mut self, node: &str, id: &str) -> Checked<()> {
+    /// Stages a disk that is an image in `dir`. Like an iSCSI target, it admits any node at any time.
+    pub fn connect(&mut self, node: &str, request: StageRequest, dir: &Path) -> Checked<()> {
+        let disk = self.disks.get_mut(&request.volume_id);
+        let attachments = &mut disk.ok_or("no such disk")?.attachments;
+        let attachment = attachments.entry(node.to_owned()).or_default();
+        let image = dir.join(&request.volume_id);
+        let mount = || Mount::new(&image, &image.with_extension(node));
+        attachment.mount.get_or_insert_with(mount);
+        attachment.staging_path = Some(request.staging_path);
+        Ok(())
+    }
+
+    /// Returns the directory at which the node has mounted the disk, if that is an image.
+    pub fn publish(&mut self, node: &str, id: &str) -> Checked<Option<PathBuf>> {
         let attachment = self.attachment(node, id).ok_or("not attached")?;
         require(attachment.staging_path.is_some(), "not staged")?;
         attachment.is_published = true;
-        Ok(())
+        Ok(attachment.mount.as_ref().map(|it| it.dir().to_owned()))
     }
 
     pub fn unpublish(&mut self, node: &str, id: &str) {
@@ -156,6 +173,11 @@ impl Disks {
             require(*path == request.path, "staged at another path")?;
         }
         attachment.staging_path = None;
+        if attachment.mount.is_some()
+            && let Some(disk) = self.disks.get_mut(&request.volume_id)
+        {
+            disk.attachments.remove(node);
+        }
         Ok(())
     }
 

@@ -5,6 +5,7 @@
 //! disk is a directory, and publishing links it to the path from which the Engine mounts it.
 
 mod disks;
+mod ext4;
 mod messages;
 
 use std::collections::HashMap;
@@ -57,6 +58,7 @@ pub enum Fault {
 #[derive(Default)]
 struct State {
     disks: Disks,
+    is_staging_only: bool,
     faults: HashMap<Call, Fault>,
     /// The calls since [`Driver::take_calls`], with the node that each concerns, if any.
     calls: Vec<(Call, String)>,
@@ -80,6 +82,13 @@ impl Driver {
             call_time,
             dir: super::cleanup::directory(),
         }
+    }
+
+    /// Creates a driver that does not attach, and whose disks have a real file system.
+    pub fn staging_only() -> Driver {
+        let driver = Driver::new(Duration::ZERO);
+        driver.state.lock().is_staging_only = true;
+        driver
     }
 
     /// Installs the driver on a machine as the managed plugin `disk:latest`. Its node ID there is
@@ -197,12 +206,14 @@ impl Endpoint {
     async fn route(&self, http: http::Request<Incoming>) -> http::Response<Body> {
         let node = self.node.as_str();
         let path = http.uri().path().to_owned();
+        let is_staging_only = self.state.lock().is_staging_only;
         match path.trim_start_matches("/csi.v1.") {
             "Identity/Probe" => constant(http, ()).await,
             // The controller service; create and attach; staging.
             "Identity/GetPluginCapabilities" => constant(http, Capabilities::new(&[1])).await,
             "Controller/ControllerGetCapabilities" => {
-                constant(http, Capabilities::new(&[1, 2])).await
+                let types: &[_] = if is_staging_only { &[1] } else { &[1, 2] };
+                constant(http, Capabilities::new(types)).await
             }
             "Node/NodeGetCapabilities" => constant(http, Capabilities::new(&[1])).await,
             "Node/NodeGetInfo" => {
@@ -229,6 +240,12 @@ impl Endpoint {
                     let node = request.node_id.clone();
                     self.call(Call::Detach, &node, |disks| disks.detach(request))
                 };
+                unary(http, call).await
+            }
+            "Node/NodeStageVolume" if is_staging_only => {
+                let dir = &self.disks_dir;
+                let call =
+                    |request| self.call(Call::Stage, node, |it| it.connect(node, request, dir));
                 unary(http, call).await
             }
             "Node/NodeStageVolume" => {
@@ -283,8 +300,8 @@ impl Endpoint {
     }
 
     fn publish(&self, disks: &mut Disks, request: PublishRequest) -> Checked<()> {
-        disks.publish(&self.node, &request.volume_id)?;
-        let disk = self.disks_dir.join(request.volume_id);
+        let mounted = disks.publish(&self.node, &request.volume_id)?;
+        let disk = mounted.unwrap_or_else(|| self.disks_dir.join(request.volume_id));
         std::fs::create_dir_all(&disk).expect("the disk's directory is created");
         let link = self.host_path(&request.target_path)?;
         if !link.is_symlink() {

@@ -25,8 +25,6 @@ pub(super) enum Call {
     Attach(String),
     Detach(String),
     Delete,
-    /// Only record the driver's capabilities, for a volume that SwarmKit has published.
-    Probe,
 }
 
 /// Returns the calls that a volume needs now. They may be made in any order.
@@ -54,11 +52,7 @@ pub(super) fn needed(Stored { volume, record }: &Stored) -> Vec<Call> {
     };
     let detaches = nodes_in(State::PendingUnpublish).map(Call::Detach);
     let attaches = nodes_in(State::PendingPublish).map(Call::Attach);
-    let mut calls = Vec::from_iter(detaches.chain(attaches.take(attaches_max)));
-    if calls.is_empty() && record.calls == 0 {
-        calls.push(Call::Probe);
-    }
-    calls
+    detaches.chain(attaches.take(attaches_max)).collect()
 }
 
 /// The result of a successful call.
@@ -93,7 +87,6 @@ pub(super) fn begin(
     };
     let mut record = before.record.clone();
     record.calls = record.calls.saturating_add(1);
-    record.attaches = capabilities.attaches;
     record.may_exist |= *call == Call::Create;
     records::put(tx, volume_id, &record)?;
     Ok(Some(Intent {
@@ -164,7 +157,7 @@ impl Intent {
                 let request = csi::DeleteVolumeRequest { volume_id, secrets };
                 controller.delete(request).await.map(|()| Done::Other)
             }
-            Call::Detach(_) | Call::Delete | Call::Probe => Ok(Done::Other),
+            Call::Detach(_) | Call::Delete => Ok(Done::Other),
         }
     }
 
@@ -270,7 +263,7 @@ impl Call {
     fn node_id(&self) -> Option<&str> {
         match self {
             Call::Attach(id) | Call::Detach(id) => Some(id),
-            Call::Create | Call::Delete | Call::Probe => None,
+            Call::Create | Call::Delete => None,
         }
     }
 
@@ -283,7 +276,10 @@ impl Call {
         new.record.error.clear();
         match (self, done) {
             (Call::Delete, _) => return state::delete(tx, id),
-            (_, Done::Created(info)) => new.volume.volume_info = Some(info),
+            (_, Done::Created(info)) => {
+                new.volume.volume_info = Some(info);
+                new.record.is_always_unstaged = true;
+            }
             (Call::Attach(node_id), Done::Attached(context)) => {
                 // The volume may have been released meanwhile. The state then stays.
                 if let Some(status) = state::status_mut(&mut new.volume, node_id) {
@@ -350,7 +346,6 @@ impl Call {
             Call::Attach(id) => format!("attach volume {name} to node {}", node_name(id)?),
             Call::Detach(id) => format!("detach volume {name} from node {}", node_name(id)?),
             Call::Delete => format!("delete volume {name}"),
-            Call::Probe => format!("reach the driver of volume {name}"),
         })
     }
 }

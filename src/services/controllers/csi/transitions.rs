@@ -128,8 +128,6 @@ impl Facts {
 
     /// Starts to take the volume from the nodes that are removed or no longer need it.
     fn retire_statuses(&self, volume: &mut Volume, lingering: &BTreeSet<String>) {
-        // The dispatcher must know whether the driver attaches before it has a node unmount.
-        let is_driver_known = self.stored.record.calls > 0;
         for status in &mut volume.publish_status {
             let id = &status.node_id;
             let is_needed = self.held_on.contains(id) || lingering.contains(id);
@@ -137,7 +135,7 @@ impl Facts {
                 _ if !self.nodes.contains_key(id) => State::PendingUnpublish,
                 // An attach that has failed may still have taken effect.
                 State::PendingPublish if !is_needed => State::PendingUnpublish,
-                State::Published if !is_needed && is_driver_known => State::PendingNodeUnpublish,
+                State::Published if !is_needed => State::PendingNodeUnpublish,
                 current => current,
             };
             state::enter(status, next);

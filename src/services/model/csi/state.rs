@@ -154,12 +154,22 @@ pub(crate) fn request_publish(
     let csi_node_ids = &mut record.csi_node_ids;
     csi_node_ids.insert(node.id.clone(), info.node_id.clone());
     let mut status = pending_status(&node.id);
-    if record.stale_mount_node_ids.contains(&node.id) {
+    if may_have_stale_mount(&volume, &record, &node.id) {
         enter(&mut status, State::PendingNodeUnpublish);
     }
     records::put(tx, &volume.id, &record)?;
     volume.publish_status.push(status);
     tx.update(volume).map(drop)
+}
+
+/// Returns true if the node may still have the volume mounted from an earlier use. Such a mount has
+/// cached the old contents of the disk, and would overwrite what other nodes have written since.
+///
+/// An earlier manager may have left a mount on any node, without a record. That matters only for a
+/// single-node volume, since the others are made to be mounted on several nodes at once.
+fn may_have_stale_mount(volume: &Volume, record: &ClusterVolumeState, node_id: &str) -> bool {
+    record.stale_mount_node_ids.iter().any(|id| id == node_id)
+        || (!record.is_always_unstaged && is_single_node(volume))
 }
 
 /// Applies a node's report that it has unmounted a volume. Ignores one that was not asked for.

@@ -4,10 +4,10 @@
 //! PENDING_NODE_UNPUBLISH. A removal carries the whole assignment: an Engine crashes on one that has
 //! only the ID. Every stream repeats it, since a volume that is merely absent stays mounted.
 //!
-//! An Engine never unstages a volume that it has staged, so its disk would be detached while it is
-//! mounted. It does unstage one that it does not know, and it normalizes paths. If the driver
-//! attaches, the first report is therefore answered with a second removal, whose ID ends in
-//! [`UNSTAGE_SUFFIX`]. Only the report on that one lets the controller detach the volume.
+//! An Engine never unstages a volume that it has staged, so its file system would stay mounted
+//! while the next node writes to the disk. It does unstage one that it does not know, and it
+//! normalizes paths. The first report is therefore answered with a second removal, whose ID ends in
+//! [`UNSTAGE_SUFFIX`]. Only the report on that one lets the volume leave the node.
 //!
 //! A released node gets both removals in PENDING_UNPUBLISH, once its tasks have stopped, since a
 //! driver may refuse to detach a mounted disk. Its reports change no state.
@@ -18,8 +18,7 @@ use super::active::ActiveTerm;
 use super::registry::session::LiveSession;
 use crate::api::types::volume_publish_status::State;
 use crate::api::types::{Driver, Node, Volume, VolumeAssignment};
-use crate::services::model::csi::full_name;
-use crate::services::model::csi::{state, stored};
+use crate::services::model::csi::{full_name, state};
 use crate::storage::{ReadTx, StoreError};
 
 pub(super) const UNSTAGE_SUFFIX: &str = "/";
@@ -85,15 +84,12 @@ pub(super) fn report(
         return Ok(());
     }
     let unpublished = &session.unpublished;
-    let is_finished = if unstaged_id.is_some() {
-        // A report without the first answers an earlier stream, and the node has begun again.
-        unpublished.send_if_modified(|ids| ids.remove(id))
-    } else if stored::get(&view, id)?.attaches {
+    if unstaged_id.is_none() {
         unpublished.send_if_modified(|ids| ids.insert(id.to_owned()));
-        false
-    } else {
-        true
-    };
+        return Ok(());
+    }
+    // A report without the first answers an earlier stream, and the node has begun again.
+    let is_finished = unpublished.send_if_modified(|ids| ids.remove(id));
     if is_finished && is_awaited {
         let node_id = Arc::clone(&session.node_id);
         active.writer.confirm_unpublished(node_id, id.to_owned());

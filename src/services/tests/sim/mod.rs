@@ -86,6 +86,8 @@ enum Rule {
     KeepsAttempts,
     /// A single-node cluster volume is attached to one node at a time.
     AttachedOnce,
+    /// A node never reuses its mount of a single-node volume that another node has had since.
+    MountsAfresh,
     /// Tasks share a cluster volume only as its access mode allows.
     SharesAsAllowed,
     /// A replica starts only on the member of a group on which it has started before.

@@ -13,6 +13,7 @@ use super::host::task_name;
 use super::{Model, Rule};
 use crate::api::types::VolumeAssignment;
 use crate::api::types::assignment_change::AssignmentAction;
+use crate::api::types::volume_access_mode::Scope;
 
 const NODE_CALL_TIME: Duration = Duration::from_millis(50);
 
@@ -24,6 +25,8 @@ pub(super) struct Mounts {
     published: BTreeMap<String, VolumeAssignment>,
     /// The names of the disks that are staged.
     staged: BTreeSet<String>,
+    /// Those of them that another node has mounted since. This node's cache lacks those writes.
+    stale: BTreeSet<String>,
     /// The IDs that the agent has yet to report as unpublished.
     pub reports: Vec<String>,
 }
@@ -53,7 +56,15 @@ impl Mounts {
 
     /// Returns true if the disk was staged.
     pub(super) fn forget_staged(&mut self, disk: &str) -> bool {
+        self.stale.remove(disk);
         self.staged.remove(disk)
+    }
+
+    /// Adds the mount that an earlier manager has left when it moved the disk to another node.
+    pub(super) fn leave_staged(&mut self, disk: &str) {
+        if self.staged.insert(disk.to_owned()) {
+            self.stale.insert(disk.to_owned());
+        }
     }
 }
 
@@ -89,11 +100,28 @@ impl Model {
                 return;
             }
         }
+        let scope = volume.access_mode.as_ref().map(|mode| mode.scope());
         let mounts = &mut self.host(node_id).mounts;
         mounts.staged.insert(disk.clone());
         if mounts.published.insert(volume.id.clone(), volume).is_none() {
             let call = format!("{node_id} publishes {disk}");
             self.disks.log(call, &mut self.trace);
+            if scope == Some(Scope::SingleNode) && !self.disks.abandoned.contains(&disk) {
+                self.take_over(node_id, &disk);
+            }
+        }
+    }
+
+    /// Checks that a node which begins to use a disk sees all writes, and outdates the other mounts.
+    fn take_over(&mut self, node_id: &str, disk: &str) {
+        if self.hosts[node_id].mounts.stale.contains(disk) {
+            let detail = format!("{node_id} reuses its old mount of {disk}");
+            self.trace.violate(Rule::MountsAfresh, detail);
+        }
+        for (id, host) in &mut self.hosts {
+            if id != node_id && host.mounts.staged.contains(disk) {
+                host.mounts.stale.insert(disk.to_owned());
+            }
         }
     }
 
@@ -111,7 +139,7 @@ impl Model {
         let host = self.host(node_id);
         let is_known = host.mounts.published.contains_key(&volume.id);
         host.mounts.published.remove(id);
-        let is_unstaged = !is_known && host.mounts.staged.remove(disk);
+        let is_unstaged = !is_known && host.mounts.forget_staged(disk);
         host.mounts.reports.push(volume.id.clone());
         host.wake_agent.notify_one();
         if is_known || is_unstaged {

@@ -6,6 +6,7 @@
 //! | `volume activate`, `pause`, `drain NAME` | sets its availability |
 //! | `volume remove`, `force-remove NAME` | as in `docker volume rm` |
 //! | `volume fault CALL FAULT` | sets the behaviour of a kind of call; see [`super::disks`] |
+//! | `volume left-staged NAME NODE` | leaves a mount there, as a leader of release 0.3 did |
 //! | `volume ls` | prints the publish statuses, and the attachments of the disks |
 //! | `volume calls` | prints the calls since the last time |
 //! | `volume clean-up` | removes all services and volumes, and checks that no disk is left |
@@ -27,6 +28,8 @@ use crate::api::types::{
     Annotations, CreateVolumeRequest, Driver, RemoveVolumeRequest, Topology, TopologyRequirement,
     UpdateVolumeRequest, Volume, VolumeAccessMode, VolumeSpec,
 };
+use crate::services::model::csi::stored;
+use crate::services::model::records;
 use crate::storage::By;
 
 /// Number of times that the clean-up waits for [`REACTION_TIME`] before it gives up.
@@ -46,6 +49,7 @@ pub(super) async fn run_command(
             sim.model.lock().disks.faults.insert(call, fault);
         }
         "create" => operator.create_volume(parse_spec(args)?).await?,
+        "left-staged" => operator.leave_staged(word(args)?, word(args)?).await?,
         "remove" => operator.remove_volume(word(args)?).await?,
         "force-remove" => operator.force_remove_volume(word(args)?).await?,
         verb => {
@@ -151,6 +155,18 @@ impl Operator<'_> {
             updated.await.map(drop)
         };
         self.retry(attempt).await
+    }
+
+    async fn leave_staged(self, name: &str, node_id: &str) -> Result<()> {
+        let id = &self.volume(name)?.id;
+        let written = self.0.managers.store.update(|tx| {
+            let mut record = stored::get(&*tx, id)?;
+            record.is_always_unstaged = false;
+            records::put(tx, id, &record)
+        });
+        written.await.expect("write the record");
+        self.0.model.lock().host(node_id).mounts.leave_staged(name);
+        Ok(())
     }
 
     async fn remove_volume(self, name: &str) -> Result<()> {

@@ -386,7 +386,7 @@ async fn forced_removal_ends_the_calls_and_later_reports_are_ignored() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn inherited_volume_gets_its_record_before_it_is_unpublished() {
+async fn inherited_volume_gets_its_record_and_is_unpublished_without_the_driver() {
     let mut f = Fixture::without_leader().await;
     f.create(inherited(&[("n1", State::Published)])).await;
     f.update(|tx| records::put(tx, "gone", &ClusterVolumeState::default()))
@@ -396,12 +396,7 @@ async fn inherited_volume_gets_its_record_before_it_is_unpublished() {
     wait_for_retry().await;
     let record = || f.store.view(|view| stored::get(view, "v")).unwrap();
     assert_eq!(record().csi_node_ids["n1"], "N1");
-    assert_eq!(f.statuses(), ["n1 Published"]);
     assert!(f.get::<Resource>("gone").is_none());
-
-    f.heal();
-    wait_for_retry().await;
-    assert!(record().attaches);
     assert_eq!(f.statuses(), ["n1 PendingNodeUnpublish"]);
     assert_eq!(f.errors(), NONE);
 }

@@ -18,7 +18,7 @@ const NODES: &[(&str, NodeState)] = &[("n1", NodeState::Unknown), ("n2", NodeSta
 
 impl Harness {
     /// Starts a leader with the volume `v`, which has a secret and is in `state` on `n1`.
-    async fn with_volume(state: State, attaches: bool) -> Harness {
+    async fn with_volume(state: State) -> Harness {
         let harness = Harness::leading(without_rate_limit(), NODES).await;
         harness.create(secret("key")).await;
         let spec = VolumeSpec {
@@ -51,12 +51,6 @@ impl Harness {
             ..Default::default()
         };
         harness.create(volume).await;
-        let record = ClusterVolumeState {
-            attaches,
-            ..Default::default()
-        };
-        let stored = harness.store.update(|tx| records::put(tx, "v", &record));
-        stored.await.unwrap();
         harness
     }
 
@@ -101,7 +95,7 @@ fn volume_in(message: &AssignmentsMessage) -> &VolumeAssignment {
 
 #[tokio::test(start_paused = true)]
 async fn task_is_held_until_its_volume_is_published_or_it_must_stop() {
-    let harness = Harness::with_volume(State::PendingPublish, true).await;
+    let harness = Harness::with_volume(State::PendingPublish).await;
     harness.create_user("held", TaskState::Assigned).await;
     harness.create_user("stopped", TaskState::Assigned).await;
     harness.create_user("known", TaskState::Preparing).await;
@@ -121,7 +115,7 @@ async fn task_is_held_until_its_volume_is_published_or_it_must_stop() {
 
 #[tokio::test(start_paused = true)]
 async fn volume_is_sent_with_the_current_version_of_its_secret() {
-    let harness = Harness::with_volume(State::Published, true).await;
+    let harness = Harness::with_volume(State::Published).await;
     let (_, mut feed, _) = harness.open_assignments().await;
     harness.create(secret("new")).await;
     let retire = |old: &mut crate::api::types::Secret| {
@@ -139,7 +133,7 @@ async fn volume_is_sent_with_the_current_version_of_its_secret() {
 #[tokio::test(start_paused = true)]
 async fn driver_is_named_as_the_node_reports_it() {
     for name in ["disk", "disk:latest"] {
-        let harness = Harness::with_volume(State::Published, true).await;
+        let harness = Harness::with_volume(State::Published).await;
         let report = |node: &mut Node| {
             node.description.get_or_insert_default().csi_info = vec![NodeCsiInfo {
                 plugin_name: name.to_owned(),
@@ -154,8 +148,8 @@ async fn driver_is_named_as_the_node_reports_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn attached_volume_is_released_by_its_second_report() {
-    let harness = Harness::with_volume(State::Published, true).await;
+async fn volume_is_released_by_its_second_report() {
+    let harness = Harness::with_volume(State::Published).await;
     let (first, mut feed, session) = harness.open_assignments().await;
     harness.set_volume_state(State::PendingNodeUnpublish).await;
     let removal = next(&mut feed).await;
@@ -184,7 +178,7 @@ async fn attached_volume_is_released_by_its_second_report() {
 
 #[tokio::test(start_paused = true)]
 async fn only_an_awaited_report_of_the_own_node_counts() {
-    let harness = Harness::with_volume(State::Published, false).await;
+    let harness = Harness::with_volume(State::Published).await;
     let (_, mut feed, session) = harness.open_assignments().await;
     let state = harness.report_volume("n1", &session, "v").await;
     assert_eq!(state, State::Published);
@@ -192,19 +186,20 @@ async fn only_an_awaited_report_of_the_own_node_counts() {
     harness.set_volume_state(State::PendingNodeUnpublish).await;
     assert_eq!(changes(&next(&mut feed).await), ["-v"]);
     let (other_session, _) = harness.register("n2").await;
-    let state = harness.report_volume("n2", &other_session, "v").await;
+    harness.report_volume("n2", &other_session, "v").await;
+    let state = harness.report_volume("n2", &other_session, "v/").await;
     assert_eq!(state, State::PendingNodeUnpublish);
-    for id in ["", "/", "removed", "v//"] {
+    for id in ["v", "", "/", "removed", "v//"] {
         let state = harness.report_volume("n1", &session, id).await;
         assert_eq!(state, State::PendingNodeUnpublish);
     }
-    let state = harness.report_volume("n1", &session, "v").await;
+    let state = harness.report_volume("n1", &session, "v/").await;
     assert_eq!(state, State::PendingUnpublish);
 }
 
 #[tokio::test(start_paused = true)]
 async fn forced_removal_unmounts_nothing() {
-    let harness = Harness::with_volume(State::Published, true).await;
+    let harness = Harness::with_volume(State::Published).await;
     harness.create_user("t1", TaskState::Running).await;
     let (_, mut feed, _) = harness.open_assignments().await;
     harness.delete::<Volume>("v").await;
@@ -215,7 +210,7 @@ async fn forced_removal_unmounts_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn released_node_unmounts_once_its_task_has_stopped() {
-    let harness = Harness::with_volume(State::Published, true).await;
+    let harness = Harness::with_volume(State::Published).await;
     harness.create_user("t1", TaskState::Running).await;
     let volume = Volume::clone(&harness.get::<Volume>("v"));
     let released = harness.store.update(|tx| release(tx, volume, "n1"));
@@ -237,7 +232,7 @@ async fn released_node_unmounts_once_its_task_has_stopped() {
 
 #[tokio::test(start_paused = true)]
 async fn restored_node_is_not_told_to_unmount_during_the_detach() {
-    let harness = Harness::with_volume(State::PendingUnpublish, true).await;
+    let harness = Harness::with_volume(State::PendingUnpublish).await;
     let record = ClusterVolumeState {
         stale_mount_node_ids: vec!["n1".to_owned()],
         ..Default::default()
