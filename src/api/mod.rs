@@ -11,6 +11,7 @@
 //! * [`task`], [`failures`]: task states, and the causes of task exits.
 //! * [`change`]: the kinds of service updates.
 //! * [`network`], [`pair`]: network objects, and the link between `swarmd` and its host's Engine.
+//! * [`findings`]: the severities of doctor's findings.
 //! * [`labels`]: the table of `swarmmanager.*` labels.
 //! * [`validate`], [`defaults`]: field validation and default values.
 //!
@@ -24,6 +25,7 @@ pub mod change;
 pub mod constraint;
 pub mod defaults;
 pub mod failures;
+pub mod findings;
 pub mod generic;
 pub mod ids;
 pub mod image_ref;

@@ -110,6 +110,8 @@ pub struct Status {
     /// Whether this member knows that a disk was rolled back, so that its group may lack some of
     /// its committed entries.
     pub is_rolled_back: bool,
+    /// Whether this member's log or database is corrupt.
+    pub is_corrupt: bool,
 }
 
 /// A member's exit status.

@@ -9,6 +9,7 @@ use tonic::transport::Channel;
 use crate::context::Context;
 use swarm_manager::api::admin::monitoring_client::MonitoringClient;
 use swarm_manager::api::admin::{DiagnoseRequest, Finding, NotifyTestRequest};
+use swarm_manager::api::findings::{Severity, format_remedies};
 use swarm_manager::cli::output::{Format, print_json, print_text, sanitize};
 
 pub const HELP: &str = "\
@@ -39,12 +40,11 @@ pub async fn run(context: &Context, args: &Args) -> anyhow::Result<()> {
         return Ok(());
     }
     let findings = report(context.channel.clone(), context.format).await?;
-    // The manager lists critical findings first.
-    match findings.iter().find(|finding| finding.severity != "note") {
-        Some(worst) if is_critical(worst) => std::process::exit(EXIT_CRITICAL),
-        Some(_) => std::process::exit(EXIT_WARNING),
-        None if std::io::stdout().is_terminal() => eprintln!("No problems found."),
-        None => {}
+    match findings.iter().map(Finding::severity).max() {
+        Some(Severity::Critical) => std::process::exit(EXIT_CRITICAL),
+        Some(Severity::Warning) => std::process::exit(EXIT_WARNING),
+        _ if std::io::stdout().is_terminal() => eprintln!("No problems found."),
+        _ => {}
     }
     Ok(())
 }
@@ -68,26 +68,22 @@ pub async fn report(channel: Channel, format: Format) -> anyhow::Result<Vec<Find
     Ok(findings)
 }
 
-fn is_critical(finding: &Finding) -> bool {
-    finding.severity == "critical"
-}
-
 pub fn to_text(finding: &Finding) -> String {
     let severity = style(finding.severity.to_uppercase()).bold();
-    let severity = if is_critical(finding) {
+    let severity = if finding.severity() == Severity::Critical {
         severity.red()
     } else {
         severity.yellow()
     };
     let mut text = format!(
-        "{severity} {}: {}\n",
+        "{severity} {}: {}",
         finding.check,
         sanitize(&finding.message)
     );
     if !finding.task_error.is_empty() {
-        text += &format!("  Error: {}\n", sanitize(&finding.task_error));
+        text += &format!("\n  Error: {}", sanitize(&finding.task_error));
     }
-    text + &format!("  Fix: {}\n", sanitize(&finding.fix))
+    text + &format_remedies(finding.fix.lines().map(sanitize)) + "\n"
 }
 
 fn to_json(finding: &Finding) -> Value {

@@ -1030,8 +1030,12 @@ impl<L: LogStore> Node<L> {
 
     fn disk_error(&self) -> Option<String> {
         let no_space = self.disk_space.error().map(|error| error.to_string());
-        no_space
-            .or_else(|| self.compactor.repair_error())
+        no_space.or_else(|| self.corruption())
+    }
+
+    fn corruption(&self) -> Option<String> {
+        self.compactor
+            .repair_error()
             .or_else(&*self.corruption_check)
     }
 
@@ -1073,6 +1077,7 @@ impl<L: LogStore> Node<L> {
                 .collect(),
             wedged: self.watchdog.is_wedged() && self.disk_error().is_none(),
             storage_error: self.storage_error(),
+            is_corrupt: self.corruption().is_some(),
             is_rolled_back: self.rollback.error().is_some(),
             log_repair: self.compactor.last_repair().map(str::to_owned),
         };

@@ -1,22 +1,20 @@
 //! The health checks and their thresholds: a pure function from the cluster's state ([`Facts`]) to
 //! *findings*. A finding is a problem with its severity, the object it concerns and a remedy.
-//!
-//! Suggested commands name nodes by ID, because a node chooses its own hostname and could inject
-//! shell syntax through it.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::drivers::{VolumeFacts, VolumeFault};
 use super::facts::{Facts, Manager};
 use super::kinds::Kind;
-use super::workload::{REASON_ADDRESSES, ServiceFacts, Workload, age_secs};
+use super::workload::{REASON_ADDRESSES, ServiceFacts, age_secs};
 use crate::api::admin::{
     Fault, Finding, KeepReason, MemberStatus, SplitBrainPeer, StatusResponse, Validity,
 };
 use crate::api::failures::{self, CRASH_LOOP_FAILURES};
+use crate::api::findings::Severity::{self, Critical, Note, Warning};
 use crate::api::naming::short_task_name;
-use crate::api::pair::stale_mount_command;
 use crate::api::task::has_failed;
 use crate::api::time::rfc3339_secs;
 use crate::api::types::TaskState;
@@ -25,13 +23,11 @@ use crate::api::types::node_status::State;
 use crate::api::types::update_status::UpdateState;
 use crate::raft::{QuorumStatus, Voter, check_removal};
 use crate::services::model::diagnosis::Diagnosis;
-use crate::services::model::remedy::{self, Remedy};
+use crate::services::model::remedy::{
+    ManagerRemedy, NodeRef, Quoted, Rejoin, Remedy, Report, Retry,
+};
 use crate::services::rpc::dispatcher::Duplicate;
 use crate::storage::dir::files::parent_of;
-use crate::storage::dir::remedy::{Remedy as StorageRemedy, shell_word};
-
-pub(super) const WARNING: &str = "warning";
-pub(super) const CRITICAL: &str = "critical";
 
 const MINUTE: i64 = 60;
 const HOUR: i64 = 60 * MINUTE;
@@ -75,6 +71,17 @@ const CLUSTER: &str = "cluster";
 
 /// Returns the problems in `facts`, critical ones first.
 pub(super) fn evaluate(facts: &Facts) -> Vec<Finding> {
+    let mut findings = diagnose(facts);
+    findings.retain(|finding| finding.severity() > Note);
+    findings
+}
+
+/// Returns the problems in `facts`, followed by the notes.
+pub(super) fn diagnose(facts: &Facts) -> Vec<Finding> {
+    run_all(facts).finish()
+}
+
+fn run_all(facts: &Facts) -> Checks<'_> {
     let mut checks = Checks::of_group(facts);
     checks.store();
     for manager in facts.managers() {
@@ -91,150 +98,35 @@ pub(super) fn evaluate(facts: &Facts) -> Vec<Finding> {
     checks.addresses();
     checks.older_managers();
     checks.cluster_volumes();
-    let problems = data_problems(&facts.workload).into_iter();
-    checks.findings.extend(problems.map(Problem::into_finding));
+    checks.defaults();
+    checks.socket_mounts();
     for service in facts.workload.services.values() {
+        checks.data(service);
         checks.failures(service);
         checks.pending(service);
         checks.rollout(service);
         checks.schedule(service);
     }
-    checks.finish()
+    checks
 }
 
-/// A finding whose remedies are still values.
+/// A finding, with its remedies as values.
 #[derive(Debug, Clone)]
 pub(crate) struct Problem {
     pub finding: Finding,
     pub remedies: Vec<Remedy>,
 }
 
-impl Problem {
-    fn into_finding(self) -> Finding {
-        Finding {
-            fix: remedy::alternatives(&self.remedies),
-            ..self.finding
-        }
-    }
-}
-
-/// Returns the problems of the services in `view` at `now`, in Unix seconds. Only those about data
-/// have remedies.
+/// Returns the problems of the services in `view` at `now`, in Unix seconds.
 #[cfg(test)]
 pub(crate) fn diagnose_store(view: &crate::storage::ReadTx, now: i64) -> Vec<Problem> {
     let facts = Facts {
-        workload: Workload::read(view, now).unwrap().into(),
+        workload: super::Workload::read(view, now).unwrap().into(),
         ..Facts::default()
     };
-    let known = data_problems(&facts.workload);
-    let problems = evaluate(&facts).into_iter().map(|finding| {
-        let same = known
-            .iter()
-            .find(|it| it.finding.message == finding.message);
-        let remedies = same.map(|it| it.remedies.clone()).unwrap_or_default();
-        Problem { finding, remedies }
-    });
-    problems.collect()
-}
-
-/// Returns the problems with the data of services.
-fn data_problems(workload: &Workload) -> Vec<Problem> {
-    let mut problems = Vec::new();
-    let mut add = |kind: Kind, severity: &str, subject: &str, message, remedies| {
-        let finding = Finding {
-            check: kind.check().to_owned(),
-            severity: severity.to_owned(),
-            subject: subject.to_owned(),
-            message,
-            ..Finding::default()
-        };
-        problems.push(Problem { finding, remedies });
-    };
-    for service in workload.services.values() {
-        let name = service.name();
-        for wait in service.data.waits.values() {
-            let diagnosis = &wait.diagnosis;
-            let age_secs = workload.now.saturating_sub(wait.since);
-            // A slow stop, a detach and an attach can take minutes together.
-            let may_be_moving = wait.kind == Kind::ClusterVolumeUnavailable
-                && diagnosis.may_pass
-                && age_secs <= STARTING_SECS_MAX;
-            if !diagnosis.may_pass || age_secs > PENDING_SECS_MAX {
-                let message = format!("task {} {}", wait.task, diagnosis.text);
-                let remedies = diagnosis.remedies.clone();
-                add(
-                    wait.kind,
-                    critical_if(!may_be_moving),
-                    name,
-                    message,
-                    remedies,
-                );
-            }
-        }
-        for (slot, diagnosis) in &service.data.left {
-            let message = format!("task {name}.{slot} {}", diagnosis.text);
-            add(
-                Kind::VolumeLeftBehind,
-                CRITICAL,
-                name,
-                message,
-                diagnosis.remedies.clone(),
-            );
-        }
-        if let Some(Diagnosis { text, remedies, .. }) = &service.data.missed {
-            let message = format!("service {name} {text}");
-            add(Kind::VolumeMissed, WARNING, name, message, remedies.clone());
-        }
-        if service.data.overlaps_in_updates {
-            let message = format!(
-                "service {name} updates start-first, so two tasks will share its volume, which \
-                 corrupts a database"
-            );
-            let service = name.to_owned();
-            add(
-                Kind::VolumeShared,
-                WARNING,
-                name,
-                message,
-                vec![Remedy::Require { service }],
-            );
-        }
-    }
-    let services = workload.services.values();
-    let names = format_names(services.filter(|service| service.data.is_unprotected));
-    if !names.is_empty() {
-        let message =
-            format!("these services start on an empty volume if their node is down: {names}");
-        add(
-            Kind::VolumeUnprotected,
-            WARNING,
-            CLUSTER,
-            message,
-            vec![Remedy::RequireByDefault],
-        );
-    }
+    let mut problems = run_all(&facts).problems;
+    problems.sort_by_key(|problem| Reverse(problem.finding.severity()));
     problems
-}
-
-/// Returns a note, which is no problem by itself, if services mount the unrestricted Docker socket.
-pub(super) fn note_socket_mounts(facts: &Facts) -> Option<Finding> {
-    let services = facts.workload.services.values().filter(|facts| {
-        let mut mounts = facts.service.spec().task().container().mounts.iter();
-        mounts.any(|mount| mount.source.ends_with("/run/docker.sock"))
-    });
-    let names = format_names(services);
-    (!names.is_empty()).then(|| Finding {
-        check: Kind::DockerSocket.check().to_owned(),
-        severity: "note".to_owned(),
-        subject: CLUSTER.to_owned(),
-        message: format!(
-            "these services mount the Docker socket, which makes them root even with :ro: {names}"
-        ),
-        fix: "if one only reads from a manager, mount `/run/swarmd-view` read-only instead, and \
-              point it at `/run/swarmd-view/docker.sock`"
-            .to_owned(),
-        ..Default::default()
-    })
 }
 
 /// Returns the problems that one manager's status reveals, critical ones first.
@@ -247,18 +139,19 @@ pub(crate) fn explain_no_leader(status: StatusResponse) -> String {
     let facts = Facts::from(status);
     let checks = Checks::of_members(&facts);
     let (mut text, fix) = checks.no_leader();
-    for finding in &checks.findings {
+    for Problem { finding, .. } in &checks.problems {
         text += &format!("; {}", finding.message);
     }
+    let fix = Vec::from_iter(fix.iter().map(ManagerRemedy::to_string)).join("; ");
     format!("Cause: {text}. Fix: {fix}")
 }
 
 struct Checks<'a> {
     facts: &'a Facts,
-    findings: Vec<Finding>,
+    problems: Vec<Problem>,
     /// The remedy for the first fault of a manager that is running. While there is one, a lost
     /// quorum may return, and a forced recovery could discard acknowledged writes.
-    obstacle_fix: Option<String>,
+    obstacle_fix: Option<Vec<ManagerRemedy>>,
 }
 
 impl Checks<'_> {
@@ -266,7 +159,7 @@ impl Checks<'_> {
     fn of_members(facts: &Facts) -> Checks<'_> {
         let mut checks = Checks {
             facts,
-            findings: Vec::new(),
+            problems: Vec::new(),
             obstacle_fix: None,
         };
         checks.split_brain();
@@ -298,21 +191,24 @@ impl Checks<'_> {
     fn add(
         &mut self,
         kind: Kind,
-        severity: &str,
+        severity: Severity,
         subject: &str,
         message: impl Into<String>,
-        fix: impl Into<String>,
+        fix: impl IntoIterator<Item = impl Into<Remedy>>,
     ) -> &mut Finding {
-        let position = self.findings.len();
-        self.findings.push(Finding {
+        let remedies: Vec<Remedy> = fix.into_iter().map(Into::into).collect();
+        let names = &self.facts.workload.node_names;
+        let finding = Finding {
             check: kind.check().to_owned(),
-            severity: severity.to_owned(),
+            severity: severity.to_string(),
             subject: subject.to_owned(),
             message: message.into(),
-            fix: fix.into(),
+            fix: Vec::from_iter(remedies.iter().map(|remedy| remedy.text(names))).join("\n"),
             task_error: String::new(),
-        });
-        &mut self.findings[position]
+        };
+        let position = self.problems.len();
+        self.problems.push(Problem { finding, remedies });
+        &mut self.problems[position].finding
     }
 
     /// Returns the positions of the findings, critical ones first. Within a check the stacks take
@@ -322,77 +218,87 @@ impl Checks<'_> {
         let stacks = BTreeMap::from_iter(services.map(|it| (it.name(), it.stack())));
         let mut turns: BTreeMap<_, usize> = BTreeMap::new();
         let mut ranks = Vec::new();
-        for (position, finding) in self.findings.iter().enumerate() {
+        for (position, Problem { finding, .. }) in self.problems.iter().enumerate() {
             let stack = stacks.get(finding.subject.as_str()).copied().flatten();
             let turn = turns.entry((&finding.check, stack)).or_default();
             *turn += 1;
-            ranks.push((finding.severity != CRITICAL, *turn, position));
+            ranks.push((Reverse(finding.severity()), *turn, position));
         }
         ranks.sort_unstable();
         Vec::from_iter(ranks.into_iter().map(|(_, _, position)| position))
     }
 
     /// Sorts the findings and applies [`FINDINGS_PER_CHECK_MAX`].
-    fn finish(mut self) -> Vec<Finding> {
-        let mut counts: BTreeMap<String, usize> = BTreeMap::new();
-        let mut listed = self.by_priority();
-        listed.retain(|position| {
-            let check = self.findings[*position].check.clone();
-            let count = counts.entry(check).or_default();
-            *count += 1;
-            *count <= FINDINGS_PER_CHECK_MAX
-        });
-        listed.sort_by_key(|position| (self.findings[*position].severity != CRITICAL, *position));
-        let listed = listed.into_iter();
-        self.findings = Vec::from_iter(listed.map(|position| self.findings[position].clone()));
-        for (check, count) in counts {
-            if count > FINDINGS_PER_CHECK_MAX {
-                let omitted = count - FINDINGS_PER_CHECK_MAX;
-                self.findings.push(Finding {
-                    check,
-                    severity: WARNING.to_owned(),
+    fn finish(self) -> Vec<Finding> {
+        let finding = |position: usize| &self.problems[position].finding;
+        let mut by_check: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
+        for position in self.by_priority() {
+            by_check
+                .entry(&finding(position).check)
+                .or_default()
+                .push(position);
+        }
+        let listed = by_check
+            .values()
+            .flat_map(|all| all.iter().take(FINDINGS_PER_CHECK_MAX));
+        let mut listed = Vec::from_iter(listed.copied());
+        listed.sort_unstable();
+        let mut findings = Vec::from_iter(listed.into_iter().map(finding).cloned());
+        for (check, all) in by_check {
+            if let Some(omitted @ [first, ..]) = all.get(FINDINGS_PER_CHECK_MAX..) {
+                findings.push(Finding {
+                    check: check.to_owned(),
+                    severity: finding(*first).severity().min(Warning).to_string(),
                     subject: CLUSTER.to_owned(),
-                    message: format!("{omitted} more findings of this kind"),
-                    fix: "fix the others, then run `swarmctl doctor` again".to_owned(),
+                    message: format!("{} more findings of this kind", omitted.len()),
+                    fix: ManagerRemedy::FixOthers.to_string(),
                     task_error: String::new(),
                 });
             }
         }
-        self.findings
+        findings.sort_by_key(|finding| Reverse(finding.severity()));
+        findings
     }
 
     /// Adds a finding about a running manager that cannot do its part; see `obstacle_fix`.
     fn add_obstacle(
         &mut self,
         kind: Kind,
-        severity: &str,
+        severity: Severity,
         subject: &str,
         message: String,
-        fix: String,
+        fix: Vec<ManagerRemedy>,
     ) {
         self.obstacle_fix.get_or_insert_with(|| fix.clone());
         self.add(kind, severity, subject, message, fix);
     }
 
-    /// Spells out a remedy for this manager's host.
-    fn advice(&self, remedy: StorageRemedy<'_>) -> String {
+    /// Returns the steps by which this manager joins again, through `addr` if that is given.
+    fn rejoin(&self, addr: Option<&String>) -> Rejoin {
         let status = &self.facts.local.status;
-        remedy.advice_for(Path::new(&status.state_dir), status.systemd_unit)
+        Rejoin {
+            state_dir: status.state_dir.clone().into(),
+            is_systemd_unit: status.systemd_unit,
+            addr: addr.cloned(),
+        }
     }
 
-    /// Returns the cause of a missing leader, and the remedy.
-    fn no_leader(&self) -> (String, String) {
+    /// Returns the cause of a missing leader, and the remedies.
+    fn no_leader(&self) -> (String, Vec<ManagerRemedy>) {
         let quorum = QuorumStatus::from(self.facts.raft_status());
         let (cause, fix) = if quorum.has_quorum() {
-            let fix = "if that lasts, compare `swarmctl cluster status` on all managers";
-            ("have not elected a leader", fix)
+            (
+                "have not elected a leader",
+                vec![ManagerRemedy::CompareStatuses],
+            )
         } else {
-            let fix = "start the missing managers; if they are lost for good, run `swarmctl \
-                       cluster recover`";
-            ("have no quorum", fix)
+            (
+                "have no quorum",
+                vec![ManagerRemedy::StartMissing, ManagerRemedy::Recover],
+            )
         };
-        let fix = self.obstacle_fix.as_deref().unwrap_or(fix);
-        (format!("the managers {cause}: {quorum}"), fix.to_owned())
+        let fix = self.obstacle_fix.clone().unwrap_or(fix);
+        (format!("the managers {cause}: {quorum}"), fix)
     }
 
     fn quorum(&mut self) {
@@ -401,7 +307,7 @@ impl Checks<'_> {
         let is_electing = quorum.has_quorum() && raft.leaderless_seconds <= LEADERLESS_SECS_MAX;
         if quorum.voters > 0 && raft.leader_raft_id == 0 && !is_electing {
             let (message, fix) = self.no_leader();
-            self.add(Kind::QuorumLost, CRITICAL, CLUSTER, message, fix);
+            self.add(Kind::QuorumLost, Critical, CLUSTER, message, fix);
         }
     }
 
@@ -425,73 +331,64 @@ impl Checks<'_> {
             }) => {
                 let message =
                     format!("split brain: a forced recovery left the manager at {addr} behind");
-                let fix = format!(
-                    "`swarmctl cluster status` on the manager at {addr} shows how to rejoin"
-                );
-                self.add(Kind::PeerLeftBehind, CRITICAL, CLUSTER, message, fix);
+                let fix = [ManagerRemedy::RejoinPeer { addr: addr.clone() }];
+                self.add(Kind::PeerLeftBehind, Critical, CLUSTER, message, fix);
                 return;
             }
             Some(other) => (Kind::SplitBrain, self.two_sides(other)),
         };
         let message = format!("split brain: {cause}");
-        self.add_obstacle(kind, CRITICAL, CLUSTER, message, fix);
+        self.add_obstacle(kind, Critical, CLUSTER, message, fix);
     }
 
     /// Returns the cause of this manager's fence, and both ways out.
-    fn fenced(&self, successor: Option<&SplitBrainPeer>) -> (String, String) {
-        let recover = "or, to keep this data and lose the writes made there, stop the managers of \
-                       that side for good and run `swarmctl cluster recover` here";
+    fn fenced(&self, successor: Option<&SplitBrainPeer>) -> (String, Vec<ManagerRemedy>) {
         let Some(successor) = successor else {
             return (
                 "this manager is fenced, because its file safety/fence is damaged".to_owned(),
-                format!("start the other managers, including any that was recovered; {recover}"),
+                vec![ManagerRemedy::StartRecovered, ManagerRemedy::RecoverFenced],
             );
         };
         let addr = &successor.addr;
         let mut cause =
             format!("this manager is fenced, because the cluster was recovered at {addr}");
-        let mut rejoin = self.advice(StorageRemedy::Rejoin(Some(addr)));
-        if successor.unreachable {
+        let rejoin = self.rejoin(Some(addr));
+        let rejoin = if successor.unreachable {
             cause += ", which does not respond now";
-            rejoin = format!("start that manager, and then, {rejoin}");
-        }
+            ManagerRemedy::RejoinOnceStarted { rejoin }
+        } else {
+            ManagerRemedy::Rejoin { rejoin }
+        };
         let writes = self.last_writes(successor);
         (
             format!("{cause} ({writes})"),
-            format!("{rejoin}; {recover}"),
+            vec![rejoin, ManagerRemedy::RecoverFenced],
         )
     }
 
     /// Describes a split brain in which this side is not fenced, and names the side to keep.
-    fn two_sides(&self, other: &SplitBrainPeer) -> (String, String) {
+    fn two_sides(&self, other: &SplitBrainPeer) -> (String, Vec<ManagerRemedy>) {
         let (addr, writes) = (&other.addr, self.last_writes(other));
         let cause =
             format!("a forced recovery left a separate copy of this cluster at {addr} ({writes})");
-        let rejoin = self.advice(StorageRemedy::Rejoin(Some(addr)));
-        let discard = format!(
-            "to move the writes of this side to quarantine, on each of its managers: {rejoin}"
-        );
+        let (rejoin, addr) = (self.rejoin(Some(addr)), addr.clone());
         let reason = match other.keep_reason() {
             KeepReason::Original => "the other is a backup that was started as a copy",
             KeepReason::Leader => "only it has a leader",
             KeepReason::Recovered => "it was recovered from the other",
             KeepReason::EpochId => "both were recovered, and its epoch ID breaks the tie",
-            KeepReason::Unknown => {
-                let fix = format!(
-                    "that side has removed this node, so see `swarmctl cluster status` there; {discard}"
-                );
-                return (cause, fix);
-            }
+            KeepReason::Unknown => return (cause, vec![ManagerRemedy::AskOtherSide { rejoin }]),
         };
         let fix = if other.keep {
-            format!("keep the side at {addr}, because {reason}; {discard}")
+            ManagerRemedy::KeepOtherSide {
+                addr,
+                reason,
+                rejoin,
+            }
         } else {
-            format!(
-                "keep this side, because {reason}; `swarmctl cluster status` on the manager at \
-                 {addr} shows how to rejoin"
-            )
+            ManagerRemedy::KeepThisSide { addr, reason }
         };
-        (cause, fix)
+        (cause, vec![fix])
     }
 
     fn last_writes(&self, other: &SplitBrainPeer) -> String {
@@ -510,48 +407,45 @@ impl Checks<'_> {
         match member.fault() {
             Fault::None if member.reachable || member.learner || is_other_side => {}
             Fault::None => {
-                let (unit, unlock) = if member.engine {
-                    ("docker", "docker swarm unlock")
+                let (unit, cli) = if member.engine {
+                    ("docker", "docker swarm")
                 } else {
-                    ("swarmd", "swarmctl unlock")
+                    ("swarmd", "swarmctl")
                 };
-                let mut fix = format!("run `systemctl start {unit}` there");
-                if raft.autolock {
-                    fix += &format!(", then `{unlock}`");
-                }
+                let mut fix = vec![Remedy::from(if raft.autolock {
+                    ManagerRemedy::StartAndUnlock { unit, cli }
+                } else {
+                    ManagerRemedy::Start { unit }
+                })];
                 if raft.leader_raft_id != 0 {
-                    let id = &member.host_id;
-                    fix += &format!("; if it is lost for good, `swarmctl node demote {id}`");
+                    let id = member.host_id.clone();
+                    fix.push(Remedy::DemoteNode { id });
                 }
                 let message = format!("{manager} is unreachable");
-                self.add(Kind::ManagerUnreachable, WARNING, name, message, fix);
+                self.add(Kind::ManagerUnreachable, Warning, name, message, fix);
             }
             Fault::Locked => {
                 let message = format!("{manager} is locked");
-                let fix = format!("run `swarmctl unlock` on the manager at {addr}");
-                self.add_obstacle(Kind::PeerLocked, WARNING, name, message, fix);
+                let fix = vec![ManagerRemedy::UnlockPeer { addr: addr.clone() }];
+                self.add_obstacle(Kind::PeerLocked, Warning, name, message, fix);
             }
             Fault::DiskFull => {
                 let message = format!("{manager} is waiting for disk space");
-                let fix = format!("on the manager at {addr}, {DISK_FIX}");
-                self.add_obstacle(Kind::DiskFull, WARNING, name, message, fix);
+                let fix = vec![ManagerRemedy::FreeSpace {
+                    manager: addr.clone(),
+                }];
+                self.add_obstacle(Kind::DiskFull, Warning, name, message, fix);
             }
             Fault::Storage => {
                 let message = format!("{manager}: {}", member.storage_error);
-                let is_damage = |cause: &str| member.storage_error.contains(cause);
-                let fix = if member.raft_id == raft.raft_id
-                    && (is_damage("rolled back") || is_damage("corrupt"))
-                {
-                    format!(
-                        "if that lasts, {}",
-                        self.advice(StorageRemedy::Rejoin(None))
-                    )
+                let fix = if member.damaged {
+                    ManagerRemedy::RejoinIfLasting {
+                        rejoin: self.rejoin(None),
+                    }
                 } else {
-                    format!(
-                        "repair the manager at {addr}; `journalctl -u swarmd` there has the details"
-                    )
+                    ManagerRemedy::Repair { addr: addr.clone() }
                 };
-                self.add_obstacle(Kind::StorageFault, WARNING, name, message, fix);
+                self.add_obstacle(Kind::StorageFault, Warning, name, message, vec![fix]);
             }
             Fault::Untrusted => self.untrusted(name, &manager, addr),
         }
@@ -562,8 +456,8 @@ impl Checks<'_> {
             "{manager} is running, but TLS fails because a certificate has expired or predates a \
              root CA rotation"
         );
-        let fix = format!("compare `swarmctl cluster status` here and on the manager at {addr}");
-        self.add_obstacle(Kind::Untrusted, WARNING, subject, message, fix);
+        let fix = vec![ManagerRemedy::CompareStatusWith { addr: addr.into() }];
+        self.add_obstacle(Kind::Untrusted, Warning, subject, message, fix);
     }
 
     /// Reports a demotion that waits because the remaining managers would have no quorum.
@@ -580,20 +474,17 @@ impl Checks<'_> {
             faulty: voter.fault() == Fault::Storage,
         });
         let (cause, action) = match check_removal(voters, member.raft_id) {
-            Err(shortage) => (
-                shortage.to_string(),
-                "start or repair the others, add a manager",
-            ),
+            Err(shortage) => (shortage.to_string(), ManagerRemedy::AddVoters),
             // The leader's check is stricter: it counts only the voters that have caught up.
             Ok(()) if seconds > DEMOTION_SECS_MAX => (
                 "a remaining manager is still catching up, or has not verified its data".into(),
-                "see the leader's log and wait",
+                ManagerRemedy::AwaitCatchUp,
             ),
             Ok(()) => return,
         };
         let message = format!("demotion of manager {name} is deferred: {cause}");
-        let fix = format!("{action}, or cancel with `swarmctl node promote {id}`");
-        self.add(Kind::DemotionDeferred, WARNING, name, message, fix);
+        let fix = [action.into(), Remedy::CancelDemotion { id: id.clone() }];
+        self.add(Kind::DemotionDeferred, Warning, name, message, fix);
     }
 
     fn replication(&mut self, member: &MemberStatus) {
@@ -601,8 +492,8 @@ impl Checks<'_> {
         let lag = self.facts.lag(member).unwrap_or(0);
         if member.reachable && !member.learner && lag > LAG_ENTRIES_MAX {
             let message = format!("manager {name} is {lag} log entries behind the leader");
-            let fix = "check its disk and network; `swarmctl cluster status` shows progress";
-            self.add(Kind::FollowerLag, WARNING, name, message, fix);
+            let fix = [ManagerRemedy::CheckFollower];
+            self.add(Kind::FollowerLag, Warning, name, message, fix);
         }
         // A member's tick is 0 until it has been contacted.
         let tick = member.raft_tick_ms;
@@ -613,8 +504,8 @@ impl Checks<'_> {
                 "raft ticks differ: {tick} ms on {name}, {} ms on {}",
                 own.raft_tick_ms, own.name
             );
-            let fix = "start all managers with the same `--raft-tick`";
-            self.add(Kind::TicksDiffer, WARNING, name, message, fix);
+            let fix = [ManagerRemedy::AlignTicks];
+            self.add(Kind::TicksDiffer, Warning, name, message, fix);
         }
     }
 
@@ -627,52 +518,49 @@ impl Checks<'_> {
         let (cause, fix) = if diverged.is_empty() {
             (
                 "no majority agrees".to_owned(),
-                "back up each manager, compare them with `swarm-db diff`, and restore the \
-                 correct one"
-                    .to_owned(),
+                [ManagerRemedy::CompareBackups],
             )
         } else {
             (
                 format!("the majority differs from {}", diverged.join(", ")),
-                format!(
-                    "on one diverged manager at a time: {}",
-                    self.advice(StorageRemedy::Rejoin(None))
-                ),
+                [ManagerRemedy::RejoinDiverged {
+                    rejoin: self.rejoin(None),
+                }],
             )
         };
         let message = format!(
             "the managers hold different data at index {}: {cause}",
             report.index
         );
-        self.add(Kind::StateDiverged, CRITICAL, CLUSTER, message, fix);
+        self.add(Kind::StateDiverged, Critical, CLUSTER, message, fix);
     }
 
     fn manager(&mut self, status: &StatusResponse) {
         let name = self.facts.node_name(&status.node_id);
         if status.locked {
             let message = "this manager is locked and takes no part in the cluster";
-            let fix = "`swarmctl unlock`";
-            self.add(Kind::ManagerLocked, CRITICAL, name, message, fix);
+            let fix = [ManagerRemedy::Unlock];
+            self.add(Kind::ManagerLocked, Critical, name, message, fix);
         }
         for part in &status.unhealthy {
             let message = format!("manager {name}: {}: {}", part.name, part.reason);
-            let fix = "read `journalctl -u swarmd` there, then `systemctl restart swarmd`";
-            self.add(Kind::ComponentStalled, CRITICAL, name, message, fix);
+            let fix = [ManagerRemedy::Restart];
+            self.add(Kind::ComponentStalled, Critical, name, message, fix);
         }
         if !status.log_repair.is_empty() {
             let repair = &status.log_repair;
             let message = format!("manager {name}: {repair}; that entry was already applied");
-            let fix = "check its disk; `systemctl restart swarmd` there clears this warning";
-            self.add(Kind::LogRepaired, WARNING, name, message, fix);
+            let fix = [ManagerRemedy::CheckDisk];
+            self.add(Kind::LogRepaired, Warning, name, message, fix);
         }
     }
 
     fn store(&mut self) {
         if let Some(error) = &self.facts.store_error {
             let message = format!("cannot read this manager's store: {error}");
-            let fix = "stop it and run `swarm-db verify` on its state directory";
+            let fix = [ManagerRemedy::Verify];
             let id = &self.facts.local.status.host_id;
-            self.add(Kind::StoreUnreadable, CRITICAL, id, message, fix);
+            self.add(Kind::StoreUnreadable, Critical, id, message, fix);
         }
     }
 
@@ -684,7 +572,10 @@ impl Checks<'_> {
         {
             let message = format!("manager {name} has {} MiB of disk space left", free >> 20);
             let severity = critical_if(free < DISK_CRITICAL_BYTES);
-            self.add(Kind::LowDisk, severity, name, message, DISK_FIX);
+            let fix = [ManagerRemedy::FreeSpace {
+                manager: name.into(),
+            }];
+            self.add(Kind::LowDisk, severity, name, message, fix);
         }
     }
 
@@ -693,22 +584,23 @@ impl Checks<'_> {
         let error = &manager.host.pairing_error;
         if !error.is_empty() {
             let message = format!("manager {name} cannot pair with its Docker Engine: {error}");
-            let fix = "remove that cause there; `journalctl -u swarmd` shows each new attempt";
-            self.add(Kind::PairingFailed, CRITICAL, name, message, fix);
+            let fix = [ManagerRemedy::RepairPairing];
+            self.add(Kind::PairingFailed, Critical, name, message, fix);
         }
         if !manager.host.bypassed_plugins.is_empty() {
             let plugins = manager.host.bypassed_plugins.join(", ");
             let message = format!(
                 "swarm commands on {name} bypass the authorization plugins of its Engine: {plugins}"
             );
-            let fix = "keep restricted users from its Docker socket, and give them a \
-                       `listen-docker-api` socket with a role; then remove the plugins";
-            self.add(Kind::PluginBypassed, WARNING, name, message, fix);
+            let fix = [ManagerRemedy::UseRoles];
+            self.add(Kind::PluginBypassed, Warning, name, message, fix);
         }
         for container in &manager.host.stale_mounts {
             let message = format!("container {container} on {name} mounts a former Docker socket");
-            let fix = format!("run `{}` there", stale_mount_command(container));
-            self.add(Kind::StaleSocket, WARNING, name, message, fix);
+            let fix = [Remedy::RemountSocket {
+                container: container.clone(),
+            }];
+            self.add(Kind::StaleSocket, Warning, name, message, fix);
         }
     }
 
@@ -716,11 +608,10 @@ impl Checks<'_> {
         let name = self.facts.node_name(&manager.status.node_id);
         for (driver, cause) in &manager.missing_plugins {
             let message = format!("manager {name} lacks a driver that it needs to lead: {cause}");
-            let fix = format!(
-                "compare `docker plugin ls` there and on the other managers, then install or \
-                 enable {driver}"
-            );
-            self.add(Kind::PluginMissing, WARNING, name, message, fix);
+            let fix = [ManagerRemedy::InstallPlugin {
+                driver: driver.clone(),
+            }];
+            self.add(Kind::PluginMissing, Warning, name, message, fix);
         }
     }
 
@@ -728,19 +619,17 @@ impl Checks<'_> {
         for VolumeFacts { name, fault } in &self.facts.workload.faulty_volumes {
             match fault {
                 VolumeFault::Failing { error, remedy } => {
-                    self.add(Kind::VolumeFailed, WARNING, name, error, remedy.to_string());
+                    self.add(Kind::VolumeFailed, Warning, name, error, [remedy.clone()]);
                 }
                 VolumeFault::InvalidMode => {
                     let message = format!(
                         "volume {name} has scope multi with sharing none, for which CSI has no \
                          access mode"
                     );
-                    let fix = format!(
-                        "stop its tasks, run `docker volume rm --force {}`, which keeps the disk, \
-                         and create it again with `--scope single`",
-                        shell_word(name)
-                    );
-                    self.add(Kind::VolumeInvalid, WARNING, name, message, fix);
+                    let fix = [Remedy::RecreateVolume {
+                        volume: name.clone(),
+                    }];
+                    self.add(Kind::VolumeInvalid, Warning, name, message, fix);
                 }
             }
         }
@@ -751,13 +640,13 @@ impl Checks<'_> {
             return;
         };
         let name = self.facts.node_name(&manager.status.node_id);
-        let fix = "check its backup directory, then run `swarmctl backup create` there";
+        let fix = [ManagerRemedy::BackUp];
         if !backups.error.is_empty() {
             let message = format!(
                 "the last backup of manager {name} failed: {}",
                 backups.error
             );
-            self.add(Kind::BackupFailed, WARNING, name, message, fix);
+            self.add(Kind::BackupFailed, Warning, name, message, fix.clone());
         }
         for path in backups
             .unprotected
@@ -767,19 +656,17 @@ impl Checks<'_> {
             let message = format!(
                 "backup {path} on {name} predates autolock, and gives away every secret of its time"
             );
-            let directory = shell_word(&parent_of(Path::new(path)).to_string_lossy());
-            let fix = format!(
-                "run `swarmctl backup create --dir {directory}` there; then move the old backup to \
-                 a safe place, or give it up with `rm -r {}`",
-                shell_word(path)
-            );
-            self.add(Kind::BackupUnprotected, WARNING, name, message, fix);
+            let fix = [ManagerRemedy::ReplaceBackup {
+                directory: Quoted(parent_of(Path::new(path)).display().to_string()),
+                path: Quoted(path.clone()),
+            }];
+            self.add(Kind::BackupUnprotected, Warning, name, message, fix);
         }
         if backups.outdated {
             let message = format!(
                 "the last backup of manager {name} predates a rotation of the root CA or unlock key"
             );
-            self.add(Kind::BackupStale, WARNING, name, message, fix);
+            self.add(Kind::BackupStale, Warning, name, message, fix.clone());
         }
         let interval = backups.interval_seconds as i64;
         let age = manager
@@ -789,7 +676,7 @@ impl Checks<'_> {
             let (age, interval) = (format_duration(age), format_duration(interval));
             let message =
                 format!("manager {name} has had no backup for {age} (due every {interval})");
-            self.add(Kind::BackupStale, WARNING, name, message, fix);
+            self.add(Kind::BackupStale, Warning, name, message, fix);
         }
     }
 
@@ -797,20 +684,18 @@ impl Checks<'_> {
         let name = self.facts.node_name(&manager.status.node_id);
         let (cause, action) = match &manager.notify {
             Some(notify) if !notify.errors.is_empty() => {
-                (notify.errors.join("; "), "repair the receiver")
+                (notify.errors.join("; "), ManagerRemedy::RepairReceiver)
             }
             // An older release has no notify settings.
             None if self.is_older_release(&manager.status.version) => return,
             None if self.facts.managers().any(|other| other.notify.is_some()) => (
                 "only other managers have a receiver".to_owned(),
-                "run `chmod 600 /etc/swarmd/swarmd.toml`, copy their notify settings to that file \
-                 and reload swarmd",
+                ManagerRemedy::AddReceiver,
             ),
             _ => return,
         };
         let message = format!("manager {name} cannot send notifications: {cause}");
-        let fix = format!("{action}, then run `swarmctl doctor --notify-test` there");
-        self.add(Kind::NotifyFailed, WARNING, name, message, fix);
+        self.add(Kind::NotifyFailed, Warning, name, message, [action]);
     }
 
     fn certificates(&mut self) {
@@ -820,16 +705,16 @@ impl Checks<'_> {
                 let id = &manager.status.host_id;
                 let name = facts.node_name(&manager.status.node_id);
                 let message = format!("the certificate of manager {name} {expiry}");
-                let fix = format!(
-                    "`swarmctl node renew {id}`; without a leader, stop the manager and run \
-                     `swarm-db renew-certs` on its state directory"
-                );
+                let fix = [
+                    Remedy::RenewCertificate { id: id.clone() },
+                    ManagerRemedy::RenewOffline.into(),
+                ];
                 self.add(Kind::CertificateExpiring, severity, name, message, fix);
             }
         }
         if let Some((severity, expiry)) = expiry(facts.local.root_certificate, facts.local.now) {
             let message = format!("the root CA certificate {expiry}");
-            let fix = "`swarmctl ca rotate`";
+            let fix = [ManagerRemedy::RotateRoot];
             self.add(Kind::RootExpiring, severity, CLUSTER, message, fix);
         }
     }
@@ -847,6 +732,11 @@ impl Checks<'_> {
             if node.state != State::Down || node.availability == Availability::Drain {
                 continue;
             }
+            let down = NodeRef {
+                id: id.clone(),
+                name: node.name.clone(),
+            };
+            let remove = Remedy::RemoveNode { node: down.clone() };
             let (kind, message, fix) = match member {
                 Some(member) if !member.reachable => continue,
                 Some(_) if node.swarmd_id.is_some() => (
@@ -855,23 +745,20 @@ impl Checks<'_> {
                         "the Docker Engine of manager {} reaches no manager",
                         node.name
                     ),
-                    "run `systemctl start docker` there, or read `journalctl -u docker`".to_owned(),
+                    vec![Remedy::from(ManagerRemedy::StartEngine)],
                 ),
                 None if node.is_manager => (
                     Kind::FormerManagerDown,
                     format!("former manager {} is down or fenced", node.name),
-                    format!(
-                        "`swarmctl cluster status` there shows how to rejoin; if it is lost for \
-                         good, `swarmctl node rm --force {id}`"
-                    ),
+                    vec![ManagerRemedy::RejoinFormer.into(), remove],
                 ),
                 _ => (
                     Kind::NodeDown,
                     format!("node {} is down", node.name),
-                    format!("start it, or remove it with `swarmctl node rm {id}`"),
+                    vec![Remedy::StartNode { node: down }, remove],
                 ),
             };
-            self.add(kind, WARNING, &node.name, message, fix);
+            self.add(kind, Warning, &node.name, message, fix);
         }
     }
 
@@ -892,11 +779,8 @@ impl Checks<'_> {
                     short_task_name(task),
                     rfc3339_secs(*assigned_at)
                 );
-                let fix = format!(
-                    "correct any endless template in the services of `docker node ps {id}`, then \
-                     run `systemctl restart docker` there, which stops its containers"
-                );
-                self.add(Kind::NodeStuck, WARNING, &node.name, message, fix);
+                let fix = [Remedy::RestartEngine { id: id.clone() }];
+                self.add(Kind::NodeStuck, Warning, &node.name, message, fix);
             }
         }
     }
@@ -911,12 +795,13 @@ impl Checks<'_> {
                 "node {name} has run at {original} and at {copy}, so its disk was copied; only \
                  {original} gets tasks"
             );
-            let fix = format!(
-                "run `docker swarm leave` on the host at {copy}, and join it as a new node; or, to \
-                 go on with its volumes instead, shut both hosts down, and after a minute start \
-                 only that one"
-            );
-            self.add(Kind::NodeCopied, WARNING, name, message, fix);
+            let fix = [
+                Remedy::RejoinCopy {
+                    addr: copy.to_string(),
+                },
+                Remedy::KeepCopy,
+            ];
+            self.add(Kind::NodeCopied, Warning, name, message, fix);
         }
     }
 
@@ -927,7 +812,7 @@ impl Checks<'_> {
             let size = network.used.saturating_add(free);
             if free <= size / 10 {
                 let message = format!("network {name} has {free} of {size} addresses free");
-                self.add(Kind::AddressesLow, WARNING, name, message, ADDRESSES_FIX);
+                self.add(Kind::AddressesLow, Warning, name, message, ADDRESSES_FIX);
             }
         }
         for name in facts
@@ -936,15 +821,16 @@ impl Checks<'_> {
             .flat_map(|leader| &leader.services_sharing_addresses)
         {
             let message = format!("a task of service {name} shares its address with another task");
-            let fix = format!("`swarmctl service update --force {name}`");
-            self.add(Kind::AddressConflict, WARNING, name, message, fix);
+            let fix = [Remedy::Restart {
+                service: name.clone(),
+            }];
+            self.add(Kind::AddressConflict, Warning, name, message, fix);
         }
         let (used, size) = (facts.workload.pool_used, facts.workload.pool_size);
         if used * 10 > size * 9 {
             let message = "over 90% of the default address pool is in use";
-            let fix = "remove unused networks with `swarmctl network rm`, or give new ones a \
-                       `--subnet` outside the pool";
-            self.add(Kind::AddressesLow, WARNING, CLUSTER, message, fix);
+            let fix = [Remedy::FreeSubnets];
+            self.add(Kind::AddressesLow, Warning, CLUSTER, message, fix);
         }
     }
 
@@ -963,9 +849,9 @@ impl Checks<'_> {
         }
         for member in &facts.raft_status().members {
             let fix = if member.engine {
-                "finish the migration with `swarmctl migrate`"
+                [ManagerRemedy::FinishMigration]
             } else if self.is_older_release(&member.version) {
-                "upgrade the package `swarmd` there"
+                [ManagerRemedy::Upgrade]
             } else {
                 continue;
             };
@@ -973,7 +859,78 @@ impl Checks<'_> {
             let message = format!(
                 "if manager {name} leads, a task may start without its data or beside its predecessor"
             );
-            self.add(Kind::OlderManager, WARNING, name, message, fix);
+            self.add(Kind::OlderManager, Warning, name, message, fix);
+        }
+    }
+
+    /// Reports the stateful services that leave it to the cluster whether they wait for their data.
+    fn defaults(&mut self) {
+        let services = self.facts.workload.services.values();
+        let names = format_names(services.clone().filter(|it| it.data.is_unprotected));
+        if !names.is_empty() {
+            let message =
+                format!("these services start on an empty volume if their node is down: {names}");
+            let fix = [Remedy::RequireByDefault];
+            self.add(Kind::VolumeUnprotected, Warning, CLUSTER, message, fix);
+        }
+        let names = format_names(services.filter(|it| it.data.waits_by_default));
+        if !names.is_empty() {
+            let message =
+                format!("these services stay down while the node with their volume is: {names}");
+            let fix = [Remedy::ChooseAffinity];
+            self.add(Kind::VolumeUnlabelled, Note, CLUSTER, message, fix);
+        }
+    }
+
+    fn socket_mounts(&mut self) {
+        let services = self.facts.workload.services.values().filter(|facts| {
+            let mut mounts = facts.service.spec().task().container().mounts.iter();
+            mounts.any(|mount| mount.source.ends_with("/run/docker.sock"))
+        });
+        let names = format_names(services);
+        if !names.is_empty() {
+            let message = format!(
+                "these services mount the Docker socket, which makes them root even with :ro: \
+                 {names}"
+            );
+            let fix = [ManagerRemedy::UseViewSocket];
+            self.add(Kind::DockerSocket, Note, CLUSTER, message, fix);
+        }
+    }
+
+    fn data(&mut self, service: &ServiceFacts) {
+        let name = service.name();
+        for wait in service.data.waits.values() {
+            let diagnosis = &wait.diagnosis;
+            let age_secs = self.facts.workload.now.saturating_sub(wait.since);
+            // A slow stop, a detach and an attach can take minutes together.
+            let may_be_moving = wait.kind == Kind::ClusterVolumeUnavailable
+                && diagnosis.may_pass
+                && age_secs <= STARTING_SECS_MAX;
+            if !diagnosis.may_pass || age_secs > PENDING_SECS_MAX {
+                let message = format!("task {} {}", wait.task, diagnosis.text);
+                let fix = diagnosis.remedies.clone();
+                self.add(wait.kind, critical_if(!may_be_moving), name, message, fix);
+            }
+        }
+        for (slot, diagnosis) in &service.data.left {
+            let message = format!("task {name}.{slot} {}", diagnosis.text);
+            let fix = diagnosis.remedies.clone();
+            self.add(Kind::VolumeLeftBehind, Critical, name, message, fix);
+        }
+        if let Some(Diagnosis { text, remedies, .. }) = &service.data.missed {
+            let message = format!("service {name} {text}");
+            self.add(Kind::VolumeMissed, Warning, name, message, remedies.clone());
+        }
+        if service.data.overlaps_in_updates {
+            let message = format!(
+                "service {name} updates start-first, so two tasks will share its volume, which \
+                 corrupts a database"
+            );
+            let fix = [Remedy::Require {
+                service: name.into(),
+            }];
+            self.add(Kind::VolumeShared, Warning, name, message, fix);
         }
     }
 
@@ -985,13 +942,10 @@ impl Checks<'_> {
             .last_exit
             .as_ref()
             .map(|task| task.status().state());
-        let command = if last_state == Some(TaskState::Rejected) {
-            "explain"
+        let report = if last_state == Some(TaskState::Rejected) {
+            Report::Explain
         } else {
-            "logs"
-        };
-        let fix = |action: &str| {
-            format!("find the cause with `swarmctl service {command} {name}`, then {action}")
+            Report::Logs
         };
         let (scan, object) = (&service.scan, &service.service);
         let delay = object.spec().task().restart().delay;
@@ -1003,8 +957,8 @@ impl Checks<'_> {
         {
             let task = short_task_name(task);
             let message = format!("task {task} has failed {} times in a row", failures.count);
-            let fix = fix("correct the service or roll it back");
-            let finding = self.add(Kind::CrashLoop, WARNING, name, message, fix);
+            let fix = investigate(name, report, Retry::Correct);
+            let finding = self.add(Kind::CrashLoop, Warning, name, message, fix);
             finding.task_error = failures.error.clone();
         }
         let updated_at = object.meta().updated_at.unwrap_or_default().seconds;
@@ -1016,23 +970,18 @@ impl Checks<'_> {
         {
             let tasks = format_task_count(service.progress.unfilled());
             let message = format!("{tasks} of service {name} will not be restarted");
-            let fix = fix(&format!("`swarmctl service update --force {name}`"));
-            let finding = self.add(Kind::RestartsExhausted, WARNING, name, message, fix);
+            let fix = investigate(name, report, Retry::Restart);
+            let finding = self.add(Kind::RestartsExhausted, Warning, name, message, fix);
             finding.task_error = failures::cause(task);
         }
     }
 
     fn schedule(&mut self, service: &ServiceFacts) {
         let (name, state) = (service.name(), &service.schedule);
-        let fix = |command: &str| {
-            format!(
-                "find the cause with `swarmctl service {command} {name}`, then `swarmctl service \
-                 run {name}`"
-            )
-        };
+        let fix = |report| investigate(name, report, Retry::Run);
         if !state.failure.is_empty() {
             let message = format!("the last run of job {name} failed");
-            let finding = self.add(Kind::JobFailed, WARNING, name, message, fix("logs"));
+            let finding = self.add(Kind::JobFailed, Warning, name, message, fix(Report::Logs));
             finding.task_error = state.failure.clone();
         }
         if state.missed != 0 {
@@ -1041,7 +990,7 @@ impl Checks<'_> {
                  leader",
                 rfc3339_secs(state.missed)
             );
-            self.add(Kind::JobMissed, WARNING, name, message, fix("ps"));
+            self.add(Kind::JobMissed, Warning, name, message, fix(Report::Ps));
         }
     }
 
@@ -1059,14 +1008,16 @@ impl Checks<'_> {
             if *reason == REASON_ADDRESSES {
                 self.add(
                     Kind::SubnetExhausted,
-                    CRITICAL,
+                    Critical,
                     name,
                     message,
                     ADDRESSES_FIX,
                 );
             } else if pending.age_secs > PENDING_SECS_MAX {
-                let fix = format!("`swarmctl service explain {name}` lists what would help");
-                self.add(Kind::TasksPending, WARNING, name, message, fix);
+                let fix = [Remedy::Explain {
+                    service: name.into(),
+                }];
+                self.add(Kind::TasksPending, Warning, name, message, fix);
             }
         }
     }
@@ -1077,8 +1028,18 @@ impl Checks<'_> {
         };
         let (name, now) = (service.name(), self.facts.workload.now);
         let (kind, remedy) = match state {
-            UpdateState::RollbackStarted | UpdateState::RollbackPaused => ("rollback", "update"),
-            _ => ("update", "rollback"),
+            UpdateState::RollbackStarted | UpdateState::RollbackPaused => (
+                "rollback",
+                Remedy::Update {
+                    service: name.into(),
+                },
+            ),
+            _ => (
+                "update",
+                Remedy::RollBack {
+                    service: name.into(),
+                },
+            ),
         };
         let starting = service.scan.starting.as_ref();
         let overdue = starting.filter(|task| match task.status().state() {
@@ -1099,24 +1060,33 @@ impl Checks<'_> {
             (_, None) => return,
         };
         let message = format!("the {kind} of service {name} {cause}");
-        let fix = format!(
-            "remove the cause that `swarmctl service explain {name}` shows, or run \
-             `swarmctl service {remedy} {name}`"
-        );
-        self.add(Kind::UpdateBlocked, WARNING, name, message, fix);
+        let fix = [
+            Remedy::Explain {
+                service: name.into(),
+            },
+            remedy,
+        ];
+        self.add(Kind::UpdateBlocked, Warning, name, message, fix);
     }
 }
 
-const DISK_FIX: &str = "free space for its state directory, for example with `docker image prune`";
-const ADDRESSES_FIX: &str = "free addresses with `swarmctl service scale`, or move services to a \
-                              larger network: `swarmctl network create --subnet 0.0.0.0/20 NAME`";
+const ADDRESSES_FIX: [Remedy; 2] = [Remedy::FreeAddresses, Remedy::EnlargeNetwork];
 
-fn critical_if(condition: bool) -> &'static str {
-    if condition { CRITICAL } else { WARNING }
+fn investigate(service: &str, with: Report, then: Retry) -> [Remedy; 1] {
+    let service = service.to_owned();
+    [Remedy::Investigate {
+        service,
+        with,
+        then,
+    }]
+}
+
+fn critical_if(condition: bool) -> Severity {
+    if condition { Critical } else { Warning }
 }
 
 /// Returns the severity and a description if a certificate is overdue for renewal.
-fn expiry(validity: Option<Validity>, now: i64) -> Option<(&'static str, String)> {
+fn expiry(validity: Option<Validity>, now: i64) -> Option<(Severity, String)> {
     let Validity {
         not_before,
         not_after,
@@ -1124,7 +1094,7 @@ fn expiry(validity: Option<Validity>, now: i64) -> Option<(&'static str, String)
     let lifetime = not_after.saturating_sub(not_before);
     let notice_secs = (lifetime / 100 * CERTIFICATE_LEFT_PERCENT).min(CERTIFICATE_NOTICE_SECS_MAX);
     match not_after.saturating_sub(now) {
-        ..=0 => Some((CRITICAL, "has expired".to_owned())),
+        ..=0 => Some((Critical, "has expired".to_owned())),
         secs_left if secs_left < notice_secs => Some((
             // The last fifth of the notice period is critical.
             critical_if(secs_left < notice_secs / 5),

@@ -13,7 +13,7 @@ use crate::services::model::csi::claims::claims;
 use crate::services::model::diagnosis::Diagnosis;
 use crate::services::model::progress::{Progress, is_active};
 use crate::services::model::volumes::homes::{Homes, LeftData};
-use crate::services::model::volumes::spec::{self, Replica};
+use crate::services::model::volumes::spec::{self, Affinity, Replica};
 use crate::storage::{By, ReadTx, StoreError};
 
 /// Maximum number of diagnoses of one kind that are kept for a service.
@@ -33,6 +33,8 @@ pub(super) struct DataFacts {
     pub overlaps_in_updates: bool,
     /// Whether a stateful task may leave its data only because the cluster has no default affinity.
     pub is_unprotected: bool,
+    /// Whether a stateful task would wait for its node only because of the cluster's default.
+    pub waits_by_default: bool,
 }
 
 /// The tasks that wait for the same reason.
@@ -66,6 +68,9 @@ impl DataFacts {
             is_stateful,
             overlaps_in_updates: is_stateful && spec::updates_start_first(service.spec()),
             is_unprotected: homes.nodes().len() > 1 && spec::lacks_setting(service, cluster),
+            waits_by_default: homes.nodes().len() > 1
+                && Affinity::of_cluster(cluster) == Some(Affinity::Require)
+                && spec::follows_default(service, cluster),
             ..facts
         };
         if progress.running < progress.active {

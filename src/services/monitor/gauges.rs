@@ -7,9 +7,10 @@
 use prometheus::proto::MetricFamily;
 use prometheus::{Gauge, GaugeVec, IntCounter, Opts, Registry, Result};
 
-use super::checks::{self, CRITICAL, WARNING};
+use super::checks;
 use super::facts::Facts;
 use super::workload::pending_reasons;
+use crate::api::findings::Severity;
 use crate::api::types::TaskState;
 use crate::api::types::node_status::State;
 use crate::raft::QuorumStatus;
@@ -226,9 +227,9 @@ impl Gauges {
         let findings = checks::evaluate(facts);
         let set_total =
             self.register("swarm_doctor_findings", "Number of findings", ["severity"])?;
-        for severity in [WARNING, CRITICAL] {
-            let matching = findings.iter().filter(|each| each.severity == severity);
-            set_total([severity], matching.count() as f64);
+        for severity in [Severity::Warning, Severity::Critical] {
+            let matching = findings.iter().filter(|each| each.severity() == severity);
+            set_total([&severity.to_string()], matching.count() as f64);
         }
         let set_finding = self.register(
             "swarm_doctor_finding",

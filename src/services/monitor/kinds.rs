@@ -127,6 +127,9 @@ pub(super) enum Kind {
     VolumeShared,
     /// Warning. There are stateful services, and the cluster has no default affinity.
     VolumeUnprotected,
+    /// Note. In a cluster of several nodes, stateful services have no affinity label, and would
+    /// wait for their node.
+    VolumeUnlabelled,
     /// Warning. There are stateful services, and a manager is an Engine or of an older release.
     #[strum(serialize = "volume_unprotected")]
     OlderManager,
@@ -227,6 +230,7 @@ mod tests {
                 Run(REMEDIES, "volumes_at_risk_are_protected")
             }
             Kind::VolumeMissed => Run(REMEDIES, "job_is_moved_to_its_data"),
+            Kind::VolumeUnlabelled => NoCommand("the operator knows which services may move"),
             Kind::OlderManager => NoCommand("it is an upgrade or a migration, by its guide"),
             // The tests run the commands that show the cause, and those that follow its removal.
             Kind::CrashLoop => Run(
@@ -274,7 +278,8 @@ mod tests {
         for kind in Kind::iter() {
             let check = kind.check();
             let has_alert = alerts.contains(&format!("check=\"{check}\""));
-            assert!(has_alert || kind == Kind::DockerSocket, "{kind:?}");
+            let is_note = kind.get_documentation().unwrap().starts_with("Note.");
+            assert!(has_alert || is_note, "{kind:?}");
             match trial(kind) {
                 Run(file, name) => {
                     let text = function(&read(file), name).unwrap_or_default();

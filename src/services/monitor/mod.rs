@@ -290,10 +290,8 @@ impl Monitoring for Collector {
             // A Docker Engine has no such service.
             .filter(|member| !member.engine)
             .filter(|member| member.reachable && facts.manager(&member.node_id).is_none());
-        let mut findings = checks::evaluate(&facts);
-        findings.extend(checks::note_socket_mounts(&facts));
         Ok(Response::new(DiagnoseResponse {
-            findings,
+            findings: checks::diagnose(&facts),
             unchecked_managers: unchecked.map(|member| member.name.clone()).collect(),
         }))
     }

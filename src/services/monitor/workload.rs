@@ -29,6 +29,7 @@ use crate::services::model::csi::diagnosis::awaited_volume;
 use crate::services::model::diagnosis::Diagnosis;
 use crate::services::model::filters::{self, PENDING_REASONS};
 use crate::services::model::progress::{Nodes, Progress, TaskScan};
+use crate::services::model::remedy::NodeNames;
 use crate::services::model::volumes::homes::Homes;
 use crate::services::rpc::dispatcher::Duplicate;
 use crate::storage::tables::counts::TaskCounts;
@@ -57,6 +58,7 @@ pub(super) struct Workload {
     pub now: i64,
     /// By ID. A pair is one node.
     pub nodes: BTreeMap<String, NodeFacts>,
+    pub node_names: NodeNames,
     /// By ID.
     pub services: BTreeMap<String, ServiceFacts>,
     pub tasks: TaskCounts,
@@ -166,6 +168,7 @@ impl Workload {
 
     fn read_data(&mut self, view: &ReadTx) -> Result<(), StoreError> {
         let homes = Homes::read(view)?;
+        self.node_names = homes.node_names();
         let cluster = default_cluster(view)?.unwrap_or_default();
         for facts in self.services.values_mut() {
             facts.data = DataFacts::read(view, &homes, &cluster, &facts.service, facts.progress)?;

@@ -82,13 +82,15 @@ pub fn wait_metric(node: &Swarmd, sample: &str) -> String {
     })
 }
 
-/// Waits until doctor reports exactly `checks` and exits with `code`. Returns the findings.
+/// Waits until doctor reports exactly `checks`, apart from notes, and exits with `code`. Returns
+/// the findings.
 pub fn wait_findings(node: &Swarmd, code: i32, checks: &[&str]) -> Vec<Value> {
     wait_for(&format!("doctor reports {checks:?}"), TIMEOUT, || {
         let output = node.ctl_output(&["doctor", "--format", "json"]);
         let findings: Vec<Value> = serde_json::from_slice(&output.stdout).unwrap_or_default();
         let reported_checks: BTreeSet<_> = findings
             .iter()
+            .filter(|finding| finding["severity"] != "note")
             .filter_map(|finding| finding["check"].as_str())
             .collect();
         if output.status.code() == Some(code)

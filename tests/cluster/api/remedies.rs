@@ -127,7 +127,8 @@ fn volumes_at_risk_are_protected() {
     let checks = ["volume_shared", "volume_unprotected"];
     let findings = wait_findings(&node, EXIT_WARNING, &checks);
     follow(&node, &findings, "volume_unprotected");
-    wait_findings(&node, EXIT_WARNING, &["volume_shared"]);
+    let noted = wait_findings(&node, EXIT_WARNING, &["volume_shared"]);
+    assert_contains(&commands(&noted, "volume_unlabelled")[0], "=prefer");
     follow(&node, &findings, "volume_shared");
     wait_no_findings(&node);
     assert_eq!(ctl(&node, "service ps -q db"), tasks);
@@ -137,7 +138,11 @@ fn volumes_at_risk_are_protected() {
 fn job_is_moved_to_its_data() {
     let node = start(&["--executor=sim", "--hostname=home"]);
     let mount = "--mount source=data,target=/d";
-    ctl(&node, &format!("service create -d --name db {mount} db:1"));
+    let label = format!("--label {AFFINITY_LABEL}=require");
+    ctl(
+        &node,
+        &format!("service create -d --name db {label} {mount} db:1"),
+    );
     wait_running(&node, 1);
     let _other = start_joiner(&node, "worker", &["--executor=sim", "--hostname=other"]);
     ctl(

@@ -15,12 +15,13 @@ use swarm_manager::api::admin::{
     ListRemovedNodesRequest, RemovedNode, RenewNodeCertificateRequest, RestoreNodeRequest,
     TransferVolumesRequest,
 };
+use swarm_manager::api::findings::format_remedies;
 use swarm_manager::api::pair;
 use swarm_manager::api::time;
 use swarm_manager::api::types::{NodeRole, RemoveNodeRequest, node_status};
 use swarm_manager::cells;
 use swarm_manager::cli::output::{Format, Row, print_line, print_rows, sanitize};
-use swarm_manager::services::model::remedy::{self, NodeRef, Remedy};
+use swarm_manager::services::model::remedy::{NodeRef, Remedy};
 
 #[derive(clap::Args)]
 pub struct ReplaceArgs {
@@ -111,15 +112,16 @@ fn warn_of_homes(node: NodeRef, volumes: BTreeSet<String>) {
         node.name,
         volumes.join(", ")
     );
-    let fix = remedy::alternatives(&[
+    let remedies = [
         Remedy::RestoreNode { node: node.clone() },
         Remedy::ReplaceNode {
             old: node.clone(),
             new: None,
         },
         Remedy::ReleaseVolumes { volumes, node },
-    ]);
-    eprintln!("Warning: {}\n  Fix: {}", sanitize(&warning), sanitize(&fix));
+    ];
+    let fix = format_remedies(remedies.iter().map(Remedy::to_string));
+    eprintln!("Warning: {}{fix}", sanitize(&warning));
 }
 
 async fn removed_nodes(context: &mut Context) -> anyhow::Result<Vec<RemovedNode>> {

@@ -21,6 +21,7 @@ use crate::api::task::{self, RUNNING};
 use crate::api::types::{Cluster, Node, Resource, Service, Task};
 use crate::services::model::cluster::default_cluster;
 use crate::services::model::records::{self, Record as _};
+use crate::services::model::remedy::NodeNames;
 use crate::storage::{By, ReadTx, StoreError, StoreObject as _};
 
 /// Number of entries that are kept although no service uses them. They may exceed it by a tenth.
@@ -181,6 +182,13 @@ impl Homes {
 
     pub(crate) fn nodes(&self) -> &BTreeMap<String, Arc<Node>> {
         &self.nodes
+    }
+
+    pub(crate) fn node_names(&self) -> NodeNames {
+        let nodes = Vec::from_iter(self.nodes.values().map(|node| &**node));
+        let copies = self.entries.values().flat_map(|entry| &entry.copies);
+        let removed = copies.filter(|copy| !self.nodes.contains_key(&copy.node_id));
+        NodeNames::new(&nodes, removed.map(|copy| copy.hostname.as_str()))
     }
 
     /// Reads the cluster's settings and all records.

@@ -207,8 +207,13 @@ pub fn is_stateful(service: &Service, cluster: &Cluster) -> bool {
 /// Returns true if the service is stateful, and no label, constraint or default of the cluster says
 /// whether its tasks may leave their data.
 pub fn lacks_setting(service: &Service, cluster: &Cluster) -> bool {
-    Affinity::of_cluster(cluster).is_none()
-        && Affinity::labelled(service.spec()).is_none()
+    Affinity::of_cluster(cluster).is_none() && follows_default(service, cluster)
+}
+
+/// Returns true if the service is stateful, and neither a label nor a constraint says whether its
+/// tasks may leave their data.
+pub(crate) fn follows_default(service: &Service, cluster: &Cluster) -> bool {
+    Affinity::labelled(service.spec()).is_none()
         && is_stateful(service, cluster)
         && !names_node(service.spec().task())
 }

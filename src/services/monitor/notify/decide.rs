@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::event::{Event, Rollback};
 use crate::api::admin::Finding;
 use crate::services::leader::reconcile::Now;
-use crate::services::monitor::checks::{CRITICAL, FINDINGS_PER_CHECK_MAX};
+use crate::services::monitor::checks::FINDINGS_PER_CHECK_MAX;
 
 /// Time for which a finding must last. An election or the restart of a manager takes less.
 const ANNOUNCE_AFTER: Duration = Duration::from_secs(15);
@@ -102,7 +102,7 @@ impl Tracked {
         self.last_seen = now;
         let is_news = match &self.open {
             None => now - self.first_seen >= ANNOUNCE_AFTER,
-            Some(open) => finding.severity == CRITICAL && open.severity != CRITICAL,
+            Some(open) => finding.severity() > open.severity(),
         };
         is_news.then(|| Event::Appeared(self.open.insert(finding.clone()).clone()))
     }

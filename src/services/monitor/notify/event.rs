@@ -6,6 +6,7 @@
 use serde_json::{Value, json};
 
 use crate::api::admin::Finding;
+use crate::api::findings::format_remedies;
 use crate::api::time::rfc3339_secs;
 use crate::api::types::{Resource, Service};
 use crate::services::model::rollout::records;
@@ -123,9 +124,7 @@ pub(super) fn message(host: &str, time: i64, events: &[Event]) -> String {
             Event::RolledBack(_) | Event::Test => entry.event.to_uppercase(),
         };
         text += &format!("\n{heading}: {}", truncate(&entry.message));
-        if !entry.fix.is_empty() {
-            text += &format!("\n  Fix: {}", truncate(&entry.fix));
-        }
+        text += &format_remedies(truncate(&entry.fix).lines().map(str::to_owned));
         entries.push(entry);
     }
     let document: Value = json!({ "text": text, "manager": host, "time": time, "events": entries });

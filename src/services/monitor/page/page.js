@@ -88,8 +88,9 @@ function renderTotal([label, count, total]) {
 }
 
 function renderFinding({ severity, message, fix }) {
-  const parts = fix.split('`').map((part, index) => (index % 2 ? el('code', '', part) : part));
-  return el('li', '', badge([severity, severity]), el('div', '', message, note('Fix: ', ...parts)));
+  const parts = (line) => line.split('`').map((part, n) => (n % 2 ? el('code', '', part) : part));
+  const options = fix.split('\n').map((line, n) => note(n ? 'or: ' : 'Fix: ', ...parts(line)));
+  return el('li', '', badge([severity, severity]), el('div', '', message, ...options));
 }
 
 function renderBackup({ age, interval, failed }) {

@@ -124,6 +124,7 @@ impl Diagnostics {
             allows_engine_managers: capabilities.allows_engine_managers,
             fault: fault.into(),
             storage_error: capabilities.fault,
+            damaged: member.raft_id == raft.raft_id && (raft.is_rolled_back || raft.is_corrupt),
             demotion_seconds: demoted_at.map(|at| time::now().seconds.saturating_sub(at.seconds)),
         }
     }

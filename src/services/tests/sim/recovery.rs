@@ -133,8 +133,11 @@ async fn treat(sim: &mut Simulation, name: &str) -> tonic::Result<String> {
         Operator(sim).force_update(name).await?;
         return Ok(format!("force {name}\n"));
     }
-    // The advice for a task that no node can take is text: to add a node or relax the constraints.
-    let Some(problem) = findings.iter().find(|problem| problem.remedies.is_empty()) else {
+    // The advice for a task that no node can take is to add a node or relax the constraints.
+    let Some(problem) = findings
+        .iter()
+        .find(|it| !it.finding.check.starts_with("volume_"))
+    else {
         return Ok(String::new());
     };
     let paused = paused_node_of_pending_task(&service, &sim.model.lock());

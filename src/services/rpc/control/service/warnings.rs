@@ -80,7 +80,7 @@ fn collect(
             ));
         }
         let is_unasked = policy.label.is_none() && !replica.names_node();
-        if old.is_none() && is_unasked && has_several_nodes(view)? {
+        if is_unasked && has_several_nodes(view)? {
             texts.push(describe_default(name, &volumes, &policy));
         }
     }
@@ -204,16 +204,18 @@ fn rivals(view: &ReadTx, service: &Service) -> Result<Vec<String>, StoreError> {
 
 fn describe_default(name: &str, volumes: &str, policy: &Policy) -> String {
     let effect = if policy.affinity() == Affinity::Require {
-        "waits while that node is unavailable".to_owned()
+        format!(
+            "waits while that node is unavailable; for a proxy, a cache or shared storage, add the \
+             label {AFFINITY_LABEL}=prefer, and for a database {AFFINITY_LABEL}=require"
+        )
     } else {
         format!(
-            "starts empty elsewhere if that node is unavailable; to wait, add the label {AFFINITY_LABEL}=require"
+            "starts empty elsewhere if that node is unavailable; for a database, add the label \
+             {AFFINITY_LABEL}=require, and for a proxy, a cache or shared storage \
+             {AFFINITY_LABEL}=prefer"
         )
     };
-    format!(
-        "service {name} stays on the node that holds volume {volumes}, and {effect}; for a cache \
-         or shared storage, add the label {AFFINITY_LABEL}=none"
-    )
+    format!("service {name} stays on the node that holds volume {volumes}, and {effect}")
 }
 
 fn has_several_nodes(view: &ReadTx) -> Result<bool, StoreError> {

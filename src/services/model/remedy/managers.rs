@@ -1,0 +1,169 @@
+//! The remedies for problems of the raft group and of the managers' hosts.
+
+use std::fmt;
+use std::path::PathBuf;
+
+use crate::storage::dir::remedy::{Remedy as StorageRemedy, shell_word};
+
+/// An act on a manager's host. "There" is the manager that the finding names.
+#[derive(Debug, Clone, PartialEq, Eq, strum_macros::Display)]
+pub enum ManagerRemedy {
+    #[strum(to_string = "if that lasts, compare `swarmctl cluster status` on all managers")]
+    CompareStatuses,
+    #[strum(to_string = "compare `swarmctl cluster status` here and on the manager at {addr}")]
+    CompareStatusWith { addr: String },
+    #[strum(to_string = "start the missing managers")]
+    StartMissing,
+    #[strum(to_string = "if they are lost for good, run `swarmctl cluster recover`")]
+    Recover,
+    #[strum(to_string = "start the other managers, including any that was recovered")]
+    StartRecovered,
+    #[strum(
+        to_string = "to keep this data and lose the writes made there, stop the managers of that \
+                     side for good and run `swarmctl cluster recover` here"
+    )]
+    RecoverFenced,
+    #[strum(to_string = "{rejoin}")]
+    Rejoin { rejoin: Rejoin },
+    #[strum(to_string = "start that manager, and then, {rejoin}")]
+    RejoinOnceStarted { rejoin: Rejoin },
+    #[strum(to_string = "if that lasts, {rejoin}")]
+    RejoinIfLasting { rejoin: Rejoin },
+    #[strum(to_string = "on one diverged manager at a time: {rejoin}")]
+    RejoinDiverged { rejoin: Rejoin },
+    #[strum(to_string = "`swarmctl cluster status` on the manager at {addr} shows how to rejoin")]
+    RejoinPeer { addr: String },
+    #[strum(to_string = "`swarmctl cluster status` there shows how to rejoin")]
+    RejoinFormer,
+    #[strum(
+        to_string = "keep this side, because {reason}; `swarmctl cluster status` on the manager \
+                     at {addr} shows how to rejoin"
+    )]
+    KeepThisSide { addr: String, reason: &'static str },
+    #[strum(
+        to_string = "keep the side at {addr}, because {reason}; to move the writes of this side \
+                     to quarantine, on each of its managers: {rejoin}"
+    )]
+    KeepOtherSide {
+        addr: String,
+        reason: &'static str,
+        rejoin: Rejoin,
+    },
+    #[strum(
+        to_string = "that side has removed this node, so see `swarmctl cluster status` there; to \
+                     move the writes of this side to quarantine, on each of its managers: \
+                     {rejoin}"
+    )]
+    AskOtherSide { rejoin: Rejoin },
+    #[strum(to_string = "run `systemctl start {unit}` there")]
+    Start { unit: &'static str },
+    #[strum(to_string = "run `systemctl start {unit}` there, then `{cli} unlock`")]
+    StartAndUnlock {
+        unit: &'static str,
+        cli: &'static str,
+    },
+    #[strum(to_string = "run `systemctl start docker` there, or read `journalctl -u docker`")]
+    StartEngine,
+    #[strum(to_string = "`swarmctl unlock`")]
+    Unlock,
+    #[strum(to_string = "run `swarmctl unlock` on the manager at {addr}")]
+    UnlockPeer { addr: String },
+    #[strum(
+        to_string = "on manager {manager}, free space for its state directory, for example with \
+                     `docker image prune`"
+    )]
+    FreeSpace { manager: String },
+    #[strum(
+        to_string = "repair the manager at {addr}; `journalctl -u swarmd` there has the details"
+    )]
+    Repair { addr: String },
+    #[strum(to_string = "start or repair the others, or add a manager")]
+    AddVoters,
+    #[strum(to_string = "see the leader's log and wait")]
+    AwaitCatchUp,
+    #[strum(to_string = "check its disk and network; `swarmctl cluster status` shows progress")]
+    CheckFollower,
+    #[strum(to_string = "start all managers with the same `--raft-tick`")]
+    AlignTicks,
+    #[strum(
+        to_string = "back up each manager, compare them with `swarm-db diff`, and restore the \
+                     correct one"
+    )]
+    CompareBackups,
+    #[strum(to_string = "read `journalctl -u swarmd` there, then `systemctl restart swarmd`")]
+    Restart,
+    #[strum(to_string = "check its disk; `systemctl restart swarmd` there clears this warning")]
+    CheckDisk,
+    #[strum(to_string = "stop it and run `swarm-db verify` on its state directory")]
+    Verify,
+    #[strum(to_string = "remove that cause there; `journalctl -u swarmd` shows each new attempt")]
+    RepairPairing,
+    #[strum(
+        to_string = "keep restricted users from its Docker socket, and give them a \
+                     `listen-docker-api` socket with a role; then remove the plugins"
+    )]
+    UseRoles,
+    #[strum(
+        to_string = "if one only reads from a manager, mount `/run/swarmd-view` read-only \
+                     instead, and point it at `/run/swarmd-view/docker.sock`"
+    )]
+    UseViewSocket,
+    #[strum(
+        to_string = "compare `docker plugin ls` there and on the other managers, then install or \
+                     enable {driver}"
+    )]
+    InstallPlugin { driver: String },
+    #[strum(to_string = "check its backup directory, then run `swarmctl backup create` there")]
+    BackUp,
+    #[strum(
+        to_string = "run `swarmctl backup create --dir {directory}` there; then move the old \
+                     backup to a safe place, or give it up with `rm -r {path}`"
+    )]
+    ReplaceBackup { directory: Quoted, path: Quoted },
+    #[strum(to_string = "repair the receiver, then run `swarmctl doctor --notify-test` there")]
+    RepairReceiver,
+    #[strum(
+        to_string = "run `chmod 600 /etc/swarmd/swarmd.toml`, copy their notify settings to that \
+                     file and reload swarmd, then run `swarmctl doctor --notify-test` there"
+    )]
+    AddReceiver,
+    #[strum(
+        to_string = "without a leader, stop the manager and run `swarm-db renew-certs` on its \
+                     state directory"
+    )]
+    RenewOffline,
+    #[strum(to_string = "`swarmctl ca rotate`")]
+    RotateRoot,
+    #[strum(to_string = "finish the migration with `swarmctl migrate`")]
+    FinishMigration,
+    #[strum(to_string = "upgrade the package `swarmd` there")]
+    Upgrade,
+    #[strum(to_string = "fix the others, then run `swarmctl doctor` again")]
+    FixOthers,
+}
+
+/// The steps by which a manager gives up its raft data and joins again.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Rejoin {
+    pub state_dir: PathBuf,
+    pub is_systemd_unit: bool,
+    /// The manager to join through, if the recorded peers will not do.
+    pub addr: Option<String>,
+}
+
+impl fmt::Display for Rejoin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let remedy = StorageRemedy::Rejoin(self.addr.as_deref());
+        f.write_str(&remedy.advice_for(&self.state_dir, self.is_systemd_unit))
+    }
+}
+
+/// An argument of a command. `Display` quotes it for a shell.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Quoted(pub String);
+
+impl fmt::Display for Quoted {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&shell_word(&self.0))
+    }
+}

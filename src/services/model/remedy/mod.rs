@@ -1,0 +1,441 @@
+//! The remedies that doctor, `explain` and `swarmctl` print.
+//!
+//! They are values, so that tests can run them. A list has options of which the operator chooses
+//! one, and each is printed on its own line. The first never gives up data, and those that do come
+//! last.
+
+mod managers;
+mod names;
+
+use std::fmt;
+
+use crate::api::labels::AFFINITY_LABEL;
+use crate::api::naming::{is_unprintable, node_display_name};
+use crate::api::pair::stale_mount_command;
+use crate::api::types::Node;
+use crate::api::types::volume_publish_status::State as PublishState;
+use crate::storage::dir::remedy::shell_word;
+pub use managers::{ManagerRemedy, Quoted, Rejoin};
+pub use names::NodeNames;
+
+/// A deploy that brought a removed constraint back could be a pin to a node without the data.
+const IN_STACK_FILE: &str = ", and make the same change in its stack file";
+
+/// A node, which may have been removed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeRef {
+    pub id: String,
+    pub name: String,
+}
+
+impl From<&Node> for NodeRef {
+    fn from(node: &Node) -> NodeRef {
+        NodeRef {
+            id: node.id.clone(),
+            name: node_display_name(node),
+        }
+    }
+}
+
+/// A subcommand of `swarmctl service` that shows the cause of a failure.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum_macros::Display)]
+#[strum(serialize_all = "lowercase")]
+pub enum Report {
+    Explain,
+    Logs,
+    Ps,
+}
+
+/// The way to try again after a failure.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Retry {
+    Correct,
+    Restart,
+    Run,
+}
+
+/// An act of an operator. Services are given by name, and an `id` is that of a node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Remedy {
+    StartNode {
+        node: NodeRef,
+    },
+    ActivateNode {
+        node: NodeRef,
+    },
+    /// Undo the removal of a node, and start it.
+    RestoreNode {
+        node: NodeRef,
+    },
+    /// Declare that the volumes of `old` are on another node, which may not have joined yet.
+    ReplaceNode {
+        old: NodeRef,
+        new: Option<NodeRef>,
+    },
+    /// Move a service to a node, removing the constraints that the node does not meet. The new
+    /// constraint has the ID, because another node could take the name later.
+    Pin {
+        service: String,
+        node: NodeRef,
+        unmet: Vec<String>,
+    },
+    RemoveConstraints {
+        service: String,
+        constraints: Vec<String>,
+    },
+    /// Replace a service's tasks, so that they are placed again.
+    Restart {
+        service: String,
+    },
+    /// Bring data to a task that cannot be moved to it.
+    CopyVolumes {
+        volumes: Vec<String>,
+        from: NodeRef,
+        to: NodeRef,
+    },
+    /// Give a service the volume affinity `require`.
+    Require {
+        service: String,
+    },
+    RequireByDefault,
+    Explain {
+        service: String,
+    },
+    /// Give up the data of volumes on a node.
+    ReleaseVolumes {
+        volumes: Vec<String>,
+        node: NodeRef,
+    },
+    /// Create a cluster volume.
+    CreateVolume {
+        volume: String,
+    },
+    /// Create another cluster volume in a group.
+    AddToGroup {
+        group: String,
+    },
+    /// Use the member of a group that belongs to a removed service.
+    TakeOverMember {
+        volume: String,
+        service: String,
+    },
+    ActivateVolume {
+        volume: String,
+    },
+    MountReadOnly {
+        volume: String,
+    },
+    /// Remove the cause for which calls to a CSI plugin fail or hang.
+    RepairDriver {
+        driver: String,
+        /// The state of the publish status whose call has failed, if any.
+        failed_in: Option<PublishState>,
+    },
+    /// Find out why a node does not let go of a cluster volume.
+    ReadEngineLog {
+        node: NodeRef,
+    },
+    /// Make a service stop a task before it starts the successor.
+    StopFirst {
+        service: String,
+    },
+    /// End another task's use of a cluster volume.
+    StopRival {
+        task: String,
+        volume: String,
+    },
+    /// Declare that a node is off for good, which frees its cluster volumes.
+    RemoveNode {
+        node: NodeRef,
+    },
+    /// Detach a cluster volume from a node that has not let go of it.
+    ReleaseClusterVolume {
+        volume: String,
+        node: NodeRef,
+    },
+    Manager(ManagerRemedy),
+    DemoteNode {
+        id: String,
+    },
+    CancelDemotion {
+        id: String,
+    },
+    RenewCertificate {
+        id: String,
+    },
+    /// Restart an Engine that accepts no tasks.
+    RestartEngine {
+        id: String,
+    },
+    /// Give a container the current Docker socket.
+    RemountSocket {
+        container: String,
+    },
+    /// Give a new identity to the host at `addr`, whose disk is a copy of a node's.
+    RejoinCopy {
+        addr: String,
+    },
+    KeepCopy,
+    FreeAddresses,
+    EnlargeNetwork,
+    FreeSubnets,
+    /// Find out why a service's tasks fail, and try again.
+    Investigate {
+        service: String,
+        with: Report,
+        then: Retry,
+    },
+    RollBack {
+        service: String,
+    },
+    /// Retry a rollback that is stuck.
+    Update {
+        service: String,
+    },
+    /// Give a service the volume affinity `prefer`, with which it may start without its data.
+    Prefer {
+        service: String,
+    },
+    /// Say for each stateful service whether it may leave its data.
+    ChooseAffinity,
+    /// Create a cluster volume again, with a valid access mode.
+    RecreateVolume {
+        volume: String,
+    },
+}
+
+/// Returns the advice for a driver that works, but refuses to attach or detach a disk.
+fn refusal_advice(failed_in: Option<PublishState>) -> &'static str {
+    match failed_in {
+        Some(PublishState::PendingPublish) => {
+            "; if the disk is attached to another node, as after the restore of a backup, \
+             constrain the service to that node until its task runs"
+        }
+        Some(PublishState::PendingUnpublish) => {
+            "; if the old host still has the disk mounted, stop its containers and unmount the \
+             disk there, or reboot that host"
+        }
+        _ => "",
+    }
+}
+
+impl Remedy {
+    /// Returns the instruction as one line, with commands in backticks.
+    pub fn text(&self, names: &NodeNames) -> String {
+        let text = match self {
+            Remedy::StartNode { node } => format!("start or reconnect node {}", node.name),
+            Remedy::ActivateNode { node } => {
+                format!("run `swarmctl node activate {}`", names.word(&node.id))
+            }
+            Remedy::RestoreNode {
+                node: NodeRef { id, name },
+            } => {
+                format!("run `swarmctl node restore {id}` and start node {name}")
+            }
+            Remedy::ReplaceNode {
+                old,
+                new: Some(new),
+            } => format!(
+                "if the new node {} has the disk of the old one, run `swarmctl node replace {} {}`",
+                new.name,
+                names.word(&old.id),
+                names.word(&new.id)
+            ),
+            Remedy::ReplaceNode { old, new: None } => format!(
+                "once another node has all volumes of node {}, run `swarmctl node replace {} NODE`",
+                old.name,
+                names.word(&old.id)
+            ),
+            Remedy::Pin {
+                service,
+                node: NodeRef { id, name },
+                unmet,
+            } => format!(
+                "to use the data on node {name}, run `swarmctl service update \
+                 {}--constraint-add node.id=={id} {service}`{}",
+                removal_flags(unmet),
+                if unmet.is_empty() { "" } else { IN_STACK_FILE }
+            ),
+            Remedy::RemoveConstraints {
+                service,
+                constraints,
+            } => {
+                let flags = removal_flags(constraints);
+                format!("run `swarmctl service update {flags}{service}`{IN_STACK_FILE}")
+            }
+            Remedy::Restart { service } => {
+                format!("run `swarmctl service update --force {service}`")
+            }
+            Remedy::CopyVolumes { volumes, from, to } => format!(
+                "scale the service to 0, save what it has written on node {}, copy the data there \
+                 from node {}, then run `swarmctl volume release --node {} {}`",
+                to.name,
+                from.name,
+                names.word(&from.id),
+                volumes.join(" ")
+            ),
+            Remedy::Require { service } => format!(
+                "run `swarmctl service update --label-add {AFFINITY_LABEL}=require {service}`, and \
+                 add that label to its stack file"
+            ),
+            Remedy::RequireByDefault => {
+                String::from("run `swarmctl cluster update --volume-affinity require`")
+            }
+            Remedy::Explain { service } => {
+                format!("remove the cause that `swarmctl service explain {service}` shows")
+            }
+            Remedy::ReleaseVolumes {
+                volumes,
+                node: NodeRef { id, name },
+            } => format!(
+                "to go on without the data on node {name}, which is then lost to the service, run \
+                 `swarmctl volume release --node {} {}`",
+                names.word(id),
+                volumes.join(" ")
+            ),
+            Remedy::CreateVolume { volume } => format!(
+                "run `docker volume create --driver PLUGIN --type mount {}`, which a stack file \
+                 does not do",
+                shell_word(volume)
+            ),
+            Remedy::AddToGroup { group } => format!(
+                "run `docker volume create --driver PLUGIN --type mount --group {} NAME` for each \
+                 task that has no volume",
+                shell_word(group)
+            ),
+            Remedy::TakeOverMember { volume, service } => format!(
+                "to take over the data of the removed service {service}, use that service name, \
+                 mount volume {volume} by name, or run `docker volume rm --force {}`, which keeps \
+                 the disk, and create it as before",
+                shell_word(volume)
+            ),
+            Remedy::ActivateVolume { volume } => format!(
+                "run `docker volume update --availability active {}`",
+                shell_word(volume)
+            ),
+            Remedy::MountReadOnly { volume } => {
+                format!("add `readonly` to the mount of volume {volume}")
+            }
+            Remedy::RepairDriver { driver, failed_in } => format!(
+                "check plugin {driver} on the leader with `docker plugin ls` and `journalctl -u \
+                 docker`{}; the call is retried",
+                refusal_advice(*failed_in)
+            ),
+            Remedy::ReadEngineLog { node } => format!(
+                "if that lasts, find the cause in `journalctl -u docker` on node {}",
+                node.name
+            ),
+            Remedy::StopFirst { service } => format!(
+                "run `swarmctl service update --update-order stop-first --rollback-order \
+                 stop-first {service}`{IN_STACK_FILE}"
+            ),
+            Remedy::StopRival { task, volume } => format!(
+                "scale down or move the service of task {task}, or mount `group:NAME` instead of \
+                 volume {volume} to give each task its own; a backup can dump over the network, or \
+                 mount a volume with `--sharing onewriter` read-only"
+            ),
+            Remedy::RemoveNode {
+                node: NodeRef { id, name },
+            } => format!(
+                "if node {name} is powered off for good, run `swarmctl node rm --force {}`",
+                names.word(id)
+            ),
+            Remedy::ReleaseClusterVolume {
+                volume,
+                node: NodeRef { id, name },
+            } => format!(
+                "if node {name} can no longer write to the volume, run `swarmctl volume release \
+                 --node {} {}`",
+                names.word(id),
+                shell_word(volume)
+            ),
+            Remedy::Manager(remedy) => remedy.to_string(),
+            Remedy::DemoteNode { id } => format!(
+                "if it is lost for good, run `swarmctl node demote {}`",
+                names.word(id)
+            ),
+            Remedy::CancelDemotion { id } => format!(
+                "cancel the demotion with `swarmctl node promote {}`",
+                names.word(id)
+            ),
+            Remedy::RenewCertificate { id } => {
+                format!("run `swarmctl node renew {}`", names.word(id))
+            }
+            Remedy::RestartEngine { id } => format!(
+                "correct any endless template in the services of `docker node ps {id}`, then run \
+                 `systemctl restart docker` there, which stops its containers"
+            ),
+            Remedy::RemountSocket { container } => {
+                format!("run `{}` there", stale_mount_command(container))
+            }
+            Remedy::RejoinCopy { addr } => {
+                format!("run `docker swarm leave` on the host at {addr}, and join it as a new node")
+            }
+            Remedy::KeepCopy => String::from(
+                "to go on with its volumes instead, shut both hosts down, and after a minute \
+                 start only that one",
+            ),
+            Remedy::FreeAddresses => String::from(
+                "free addresses with `swarmctl service scale`; each task, service and node uses \
+                 one, and an update needs a spare one",
+            ),
+            Remedy::EnlargeNetwork => String::from(
+                "move services to a larger network: `swarmctl network create --subnet 0.0.0.0/20 \
+                 NAME`",
+            ),
+            Remedy::FreeSubnets => String::from(
+                "remove unused networks with `swarmctl network rm`, or give new ones a `--subnet` \
+                 outside the pool",
+            ),
+            Remedy::Investigate {
+                service,
+                with,
+                then,
+            } => {
+                let then = match then {
+                    Retry::Correct => "correct the service or roll it back".to_owned(),
+                    Retry::Restart => format!("`swarmctl service update --force {service}`"),
+                    Retry::Run => format!("`swarmctl service run {service}`"),
+                };
+                format!("find the cause with `swarmctl service {with} {service}`, then {then}")
+            }
+            Remedy::RollBack { service } => format!("run `swarmctl service rollback {service}`"),
+            Remedy::Update { service } => format!("run `swarmctl service update {service}`"),
+            Remedy::Prefer { service } => format!(
+                "for a proxy, a cache or shared storage, which may start on another node without \
+                 the local data, run `swarmctl service update --label-add {AFFINITY_LABEL}=prefer \
+                 {service}`{IN_STACK_FILE}"
+            ),
+            Remedy::ChooseAffinity => format!(
+                "give a proxy, a cache or a service on shared storage the label \
+                 `{AFFINITY_LABEL}=prefer`, so that it moves, and a database \
+                 `{AFFINITY_LABEL}=require`"
+            ),
+            Remedy::RecreateVolume { volume } => format!(
+                "stop its tasks, run `docker volume rm --force {}`, which keeps the disk, and \
+                 create it again with `--scope single`",
+                shell_word(volume)
+            ),
+        };
+        // A line break in a constraint must not forge another remedy.
+        text.replace(is_unprintable, " ")
+    }
+}
+
+impl From<ManagerRemedy> for Remedy {
+    fn from(remedy: ManagerRemedy) -> Remedy {
+        Remedy::Manager(remedy)
+    }
+}
+
+/// The instruction, with node IDs in its commands.
+impl fmt::Display for Remedy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text(&NodeNames::default()))
+    }
+}
+
+fn removal_flags(constraints: &[String]) -> String {
+    let flag = |constraint: &String| format!("--constraint-rm {} ", shell_word(constraint));
+    constraints.iter().map(flag).collect()
+}
