@@ -1,5 +1,7 @@
 //! End-to-end tests of `swarmd` processes and the command-line tools.
 
+#![allow(clippy::unwrap_used)]
+
 #[path = "../harness/mod.rs"]
 mod harness;
 

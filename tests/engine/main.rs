@@ -1,6 +1,8 @@
 //! Tests with real Docker Engines: as members of a `swarmd` cluster, and as the reference whose
 //! behaviour `swarmd` must match.
 
+#![allow(clippy::unwrap_used)]
+
 #[path = "../harness/mod.rs"]
 mod harness;
 

@@ -1,5 +1,7 @@
 //! Storage integration tests: crashes, full disks, key rotation and `swarm-db`.
 
+#![allow(clippy::unwrap_used)]
+
 mod backup;
 #[path = "../../src/testutil/child.rs"]
 mod child;
