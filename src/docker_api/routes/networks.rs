@@ -61,6 +61,10 @@ pub(super) async fn await_removals(client: Client, call: &Call) {
 fn concerned_networks(call: &Call) -> Option<ListNetworksRequest> {
     if call.method == Method::POST {
         let spec: NetworkSpec = decode_body(call).ok()?;
+        if spec.ingress {
+            // It replaces the old ingress network, whatever the name of that is.
+            return Some(ListNetworksRequest::default());
+        }
         let name = spec.annotations?.name;
         return Some(ListNetworksRequest::matching(vec![name], Vec::new()));
     }

@@ -41,7 +41,7 @@ pub use self::error::remedy;
 pub(crate) use self::error::{AllocError, is_address_shortage};
 pub(crate) use self::ipam::parse_address;
 pub(crate) use self::networks::{AddressSpace, validate_ipam_config};
-pub(crate) use self::removal::{NetworkRemover, remove_network};
+pub(crate) use self::removal::{NetworkRemover, remove_network, tasks_on_network};
 use self::state::State;
 use self::update::{ApplyOutcome, Update};
 use crate::api::admin::NetworkStatus;

@@ -5,23 +5,42 @@
 //! with `pending_delete` while nodes that are up have tasks on it. It stays listed, keeps its name
 //! and subnets, and accepts no new users.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::api::task;
 use crate::api::types::{Network, Node, Task};
-use crate::services::leader::reconcile::{Now, Reconciler, update_in_batches};
+use crate::api::{network, task};
+use crate::services::leader::reconcile::{Now, Reconciler, read, update_in_batches};
 use crate::storage::{Action, By, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx};
 
 /// Interval between checks of the marked networks. Watching tasks and nodes instead would cost
 /// time even while no network is marked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Deletes a network, or marks it if a node that is up has not stopped all of its tasks.
-pub(crate) fn remove_network(tx: &mut Tx, network: &Network) -> Result<(), StoreError> {
-    for task in tx.find::<Task>(By::ReferencedNetwork(network.id.clone()))? {
+/// Returns a selector of the tasks on a network. The index has only the networks that a spec names,
+/// so the ingress network needs a scan of all tasks, which must not hold up a transaction.
+pub(crate) fn tasks_on_network(view: &ReadTx, id: &str) -> Result<By, StoreError> {
+    let mut selectors = vec![By::ReferencedNetwork(id.to_owned())];
+    if view
+        .get::<Network>(id)?
+        .is_some_and(|it| network::is_ingress(&it))
+    {
+        view.each::<Task>(By::All, |task| {
+            let mut attached = task.networks.iter().flat_map(|it| &it.network);
+            if !task::has_stopped(task) && attached.any(|network| network.id == id) {
+                selectors.push(By::IdPrefix(task.id.clone()));
+            }
+        })?;
+    }
+    Ok(By::Or(selectors))
+}
+
+/// Deletes a network, or marks it if a node that is up has not stopped all of its `tasks`, which
+/// [`tasks_on_network`] has selected.
+pub(crate) fn remove_network(tx: &mut Tx, network: &Network, tasks: By) -> Result<(), StoreError> {
+    for task in tx.find::<Task>(tasks)? {
         if !task::has_stopped(&task)
             && let Some(node) = tx.get::<Node>(&task.node_id)?
             && !task::is_down(&node)
@@ -86,9 +105,18 @@ impl Reconciler for NetworkRemover {
     }
 
     async fn perform(store: Store, ids: Vec<String>) -> Result<(), StoreError> {
+        let select = move |view: &ReadTx| -> Result<BTreeMap<String, By>, StoreError> {
+            ids.into_iter()
+                .map(|id| Ok((id.clone(), tasks_on_network(view, &id)?)))
+                .collect()
+        };
+        let tasks = read(&store, select).await?;
+        let ids = Vec::from_iter(tasks.keys().cloned());
         let removals = update_in_batches(&store, ids, "remove a network", |tx, id| {
             let network = tx.get::<Network>(id)?;
-            network.map_or(Ok(()), |network| remove_network(tx, &network))
+            network.map_or(Ok(()), |network| {
+                remove_network(tx, &network, tasks[id].clone())
+            })
         });
         removals.await.map(drop)
     }

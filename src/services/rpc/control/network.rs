@@ -19,9 +19,10 @@ use crate::api::task::{self, COMPLETE};
 use crate::api::types::*;
 use crate::api::{ids, validate};
 use crate::services::controllers::allocator::{
-    AddressSpace, Allocator, remove_network, validate_ipam_config,
+    AddressSpace, Allocator, remove_network, tasks_on_network, validate_ipam_config,
 };
 use crate::services::controllers::orchestrator::updater;
+use crate::services::leader::reconcile::read;
 use crate::storage::{By, ReadTx, StoreError, Tx};
 
 /// Maximum encoded size of a spec. Every attached task and node stores a copy of it.
@@ -70,10 +71,12 @@ impl ControlService {
     ) -> ControlResult<Response<RemoveNetworkResponse>> {
         required(&request.network_id)?;
         let candidates = self.rollback_candidates().await?;
+        let id = request.network_id.clone();
+        let tasks = read(&self.store, move |view| tasks_on_network(view, &id)).await?;
         let remove = move |tx: &mut Tx| -> ControlResult<()> {
             let network = fetch_for_update::<Network>(tx, &request.network_id)?;
             check_removable(tx, &network, candidates)?;
-            Ok(remove_network(tx, &network)?)
+            Ok(remove_network(tx, &network, tasks)?)
         };
         self.update(remove).await?;
         Ok(Response::new(RemoveNetworkResponse {}))
@@ -104,11 +107,13 @@ impl Scan for ListNetworksRequest {
     }
 }
 
-/// Returns whether an ingress network exists. Tries the default name before scanning the table.
+/// Returns whether an ingress network takes new users. Tries the default name before a scan.
 pub(super) fn has_ingress(tx: &Tx) -> Result<bool, StoreError> {
     let exists = |by| -> Result<bool, StoreError> {
         let networks = tx.find::<Network>(by)?;
-        Ok(networks.iter().any(|network| network::is_ingress(network)))
+        Ok(networks
+            .iter()
+            .any(|it| network::is_ingress(it) && !it.pending_delete))
     };
     Ok(exists(By::Name(INGRESS_NAME.into()))? || exists(By::All)?)
 }
@@ -172,7 +177,12 @@ pub(super) fn create(tx: &mut Tx, network: Network) -> ControlResult<Arc<Network
     }
     let mut space = AddressSpace::new(tx.find::<Cluster>(By::All)?.pop().as_deref());
     let mut networks = tx.find::<Network>(By::All)?;
-    networks.iter().for_each(|existing| space.insert(existing));
+    for existing in &networks {
+        if network::is_ingress(existing) && network::is_ingress(&network) {
+            check_not_being_removed(existing)?;
+        }
+        space.insert(existing);
+    }
     // If this network needs an automatic subnet, first set one aside for each existing network that
     // is still waiting for its own.
     let needs_subnet = |network: &Network| {

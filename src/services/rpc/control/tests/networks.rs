@@ -204,26 +204,57 @@ async fn removed_network_stays_while_a_node_that_is_up_has_a_task_on_it() {
         assert!(result.contains("network app is being removed"), "{result}");
     }
 
-    // Each pass is that of a new leader.
-    let run_pass = async || {
-        let (mut remover, now) = (NetworkRemover::default(), Now::system());
-        env.store.view(|view| remover.load(view, now)).unwrap();
-        let work = remover.plan(now).unwrap();
-        let store = Store::clone(&env.store);
-        NetworkRemover::perform(store, work).await.unwrap();
-        env.all::<Network>().len()
-    };
-    assert_eq!(run_pass().await, 1);
+    assert_eq!(run_remover(&env).await, 1);
     let stopped = env.store.update(|tx| tx.delete::<Task>("up"));
     stopped.await.unwrap();
-    assert_eq!(run_pass().await, 1);
+    assert_eq!(run_remover(&env).await, 1);
     let lost = env.store.update(|tx| {
         let mut node = Node::clone(&tx.get::<Node>("lost")?.unwrap());
         node.status.get_or_insert_default().state = node_status::State::Down as i32;
         tx.update(node)
     });
     lost.await.unwrap();
-    assert_eq!(run_pass().await, 0);
+    assert_eq!(run_remover(&env).await, 0);
+}
+
+/// Runs a pass of a new leader, and returns the number of networks that are left.
+async fn run_remover(env: &Fixture) -> usize {
+    let (mut remover, now) = (NetworkRemover::default(), Now::system());
+    env.store.view(|view| remover.load(view, now)).unwrap();
+    let work = remover.plan(now).unwrap();
+    let store = Store::clone(&env.store);
+    NetworkRemover::perform(store, work).await.unwrap();
+    env.all::<Network>().len()
+}
+
+#[tokio::test]
+async fn removed_ingress_network_stays_until_the_tasks_with_ports_have_stopped() {
+    let env = Fixture::new();
+    env.put([ingress_network()]).await;
+    env.put([node("n", NodeRole::Worker, node_status::State::Ready)])
+        .await;
+    let mut tasks = ["published", "other"].map(|id| task(id, "removed", "n", TaskState::Running));
+    tasks[0].networks.push(NetworkAttachment {
+        network: Some(ingress_network()),
+        ..Default::default()
+    });
+    env.put(tasks).await;
+    assert_eq!(remove(&env, "ingressid").await, "OK");
+    assert_eq!(run_remover(&env).await, 1);
+
+    let successor = NetworkSpec {
+        ingress: true,
+        ..spec("wide")
+    };
+    let refusal = status_text(&create(&env, successor.clone()).await);
+    assert!(refusal.contains("is being removed"), "{refusal}");
+    let web = spec_with_ports("web", &[port(80, port_config::PublishMode::Ingress)]);
+    assert!(env.try_create(web).await.contains("no ingress network"));
+
+    let stopped = env.store.update(|tx| tx.delete::<Task>("published"));
+    stopped.await.unwrap();
+    assert_eq!(run_remover(&env).await, 0);
+    ok(create(&env, successor).await);
 }
 
 #[tokio::test]
