@@ -2,6 +2,8 @@
 //!
 //! Promotion and demotion only set a node's desired role, which the role manager then applies.
 
+use std::fs::File;
+use std::io::{BufRead, BufReader};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +19,9 @@ use crate::identity::tls::connect::connect_manager;
 use crate::raft::transport::handshake::fetch_capabilities;
 use crate::raft::{self, Handle, Leadership, MemberView, QuorumShortage, RaftError, Voter};
 use crate::storage::ProposeError;
+
+/// Maximum number of routes that are read. A router can have a million.
+const ROUTES_MAX: usize = 1024;
 
 /// The longest that an unresponsive manager delays [`Group::host_subnets`].
 const SUBNETS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -191,14 +196,41 @@ pub(super) fn fill_manager_status(members: &[MemberView], node: &mut Node) {
     }
 }
 
-/// Returns the subnets of this host's network interfaces.
+/// Returns the subnets of this host's network interfaces and routes.
 pub(crate) fn local_subnets() -> Vec<IpNet> {
     let interfaces = if_addrs::get_if_addrs().unwrap_or_default().into_iter();
     let subnets = interfaces.filter_map(|interface| match interface.addr {
         if_addrs::IfAddr::V4(addr) => IpNet::new(addr.ip.into(), addr.prefixlen).ok(),
         if_addrs::IfAddr::V6(_) => None,
     });
-    subnets.map(|subnet| subnet.trunc()).collect()
+    let mut subnets = Vec::from_iter(subnets.map(|subnet| subnet.trunc()));
+    // Unlike the file `route`, this has every routing table, such as that of a VPN.
+    if let Ok(file) = File::open("/proc/thread-self/net/fib_trie") {
+        subnets.extend(routes(BufReader::new(file)).take(ROUTES_MAX));
+    }
+    subnets.sort_unstable();
+    subnets.dedup();
+    subnets
+}
+
+/// Yields the destinations in the kernel's listing of IPv4 routes, except for default routes.
+fn routes(listing: impl BufRead) -> impl Iterator<Item = IpNet> {
+    let mut address = String::new();
+    listing
+        .lines()
+        .map_while(Result::ok)
+        .filter_map(
+            move |line| match Vec::from_iter(line.split_whitespace())[..] {
+                ["|--", leaf] => {
+                    address = leaf.to_owned();
+                    None
+                }
+                [length, _, "UNICAST", ..] if length != "/0" => {
+                    format!("{address}{length}").parse().ok()
+                }
+                _ => None,
+            },
+        )
 }
 
 #[cfg(test)]

@@ -81,7 +81,13 @@ fn bare_init_chooses_the_address_that_docker_would() {
         "docker network create -o com.docker.network.bridge.name=custom net
         docker run -d --network net --stop-timeout 0 $IMAGE sleep 1000",
     );
+    machine
+        .sh("ip route add 10.0.0.0/16 via 192.0.2.9; ip route add 10.1.0.0/16 dev eth0 table 52");
     assert_contains(&machine.sh("docker swarm init"), "192.0.2.1:2377");
+    machine.wait_output(
+        "docker network inspect ingress -f '{{(index .IPAM.Config 0).Subnet}}'",
+        "10.2.0.0/24",
+    );
     machine.sh("docker swarm leave --force");
 
     // No interface has this address, as behind NAT.

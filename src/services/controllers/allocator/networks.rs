@@ -215,8 +215,16 @@ impl AddressSpace {
                 .iter()
                 .find_map(|pool| lowest_free(*pool, prefix_len, &used))
         };
-        choose(&self.avoided.blocks, &self.host_subnets)
-            .or_else(|| choose(&self.avoided.blocks, &[]))
+        // If the hosts leave no room, their widest subnets are ignored first. A route to 10.0.0.0/8
+        // covers the whole default pool, but the LAN within it can still be avoided.
+        let mut host_subnets = self.host_subnets.clone();
+        while let Some(widest) = host_subnets.iter().map(IpNet::prefix_len).min() {
+            if let Some(subnet) = choose(&self.avoided.blocks, &host_subnets) {
+                return Ok(subnet);
+            }
+            host_subnets.retain(|subnet| subnet.prefix_len() > widest);
+        }
+        choose(&self.avoided.blocks, &[])
             .or_else(|| choose(&[], &[]))
             .ok_or_else(|| AllocError::SubnetsExhausted {
                 prefix_len,
@@ -354,6 +362,19 @@ mod tests {
                 .unwrap()
                 .trunc()
         })
+    }
+
+    #[test]
+    fn automatic_subnet_avoids_the_narrow_routes_if_it_cannot_avoid_all() {
+        for (routes, expected) in [
+            ("10.0.0.2/32 10.0.0.0/16", "10.1.0.0/24"),
+            ("0.0.0.0/1 10.0.0.0/8 10.0.0.0/20", "10.0.16.0/24"),
+            ("10.0.0.0/8", "10.0.0.0/24"),
+        ] {
+            let mut space = AddressSpace::new(None);
+            space.host_subnets = routes.split(' ').map(|it| it.parse().unwrap()).collect();
+            assert_eq!(space.choose_subnet(24, &[]).unwrap().to_string(), expected);
+        }
     }
 
     proptest! {
