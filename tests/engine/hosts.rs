@@ -99,6 +99,11 @@ fn bare_init_chooses_the_address_that_docker_would() {
         machine.sh("docker node inspect self -f {{.Status.Addr}}"),
         "192.0.2.200"
     );
+    machine.sh("docker swarm leave --force");
+    assert_contains(
+        &machine.sh("docker swarm init --listen-addr ::1"),
+        "[::1]:2377",
+    );
 }
 
 /// Creates a swarm of one machine with `docker swarm init {flags}`, and reboots it elsewhere.

@@ -52,9 +52,11 @@ impl Launch {
         self
     }
 
-    /// Advertises `addr`, unless an address has been chosen.
-    pub(crate) fn advertise_by_default(&mut self, addr: Option<String>) {
-        if self.settings.advertise_addr(&self.config).is_none() {
+    /// Advertises `addr`, unless an address has been chosen or the listener is bound to one.
+    fn advertise_by_default(&mut self, addr: Option<String>) {
+        if self.settings.advertise_addr(&self.config).is_none()
+            && self.listen_addr().ip().is_unspecified()
+        {
             self.settings.advertise_addr = addr;
         }
     }
@@ -64,9 +66,11 @@ impl Launch {
         mut self,
         node: NodeOptions,
         cluster: ClusterOptions,
+        default_advertise_addr: Option<String>,
         bridges: &[String],
     ) -> Result<Launch> {
         self.set_node_options(node)?;
+        self.advertise_by_default(default_advertise_addr);
         if self.check_advertise_addr().is_err() {
             // Unlike its address, the name still holds after the host is renumbered.
             self.advertise_by_default(addresses::preferred_interface(bridges));
@@ -115,8 +119,10 @@ impl Launch {
         node: NodeOptions,
         managers: &[String],
         token: String,
+        default_advertise_addr: Option<String>,
     ) -> Result<Launch> {
         self.set_node_options(node)?;
+        self.advertise_by_default(default_advertise_addr);
         if managers.is_empty() {
             return Err(Error::invalid("at least 1 RemoteAddr is required to join"));
         }

@@ -324,15 +324,16 @@ impl Daemon {
         if !launch.config.keys.autolock {
             launch.config.keys.unlock_key = None;
         }
+        let mut default_addr = None;
         match command {
             Command::Init(node, cluster) => {
                 let mut bridges = Vec::new();
                 if let Some(pairing) = &self.pairing {
                     pairing.check_inactive().await.map_err(unavailable)?;
-                    launch.advertise_by_default(pairing.default_advertise_addr().await);
+                    default_addr = pairing.default_advertise_addr().await;
                     bridges = pairing.named_bridges().await;
                 }
-                let launch = launch.init(node, cluster, &bridges)?;
+                let launch = launch.init(node, cluster, default_addr, &bridges)?;
                 // This marker keeps a removed node from creating a cluster by accident. `init` asks
                 // for one explicitly.
                 Marker::JoinPending
@@ -347,9 +348,9 @@ impl Daemon {
             } => {
                 if let Some(pairing) = &self.pairing {
                     pairing.check_reachable().await.map_err(unavailable)?;
-                    launch.advertise_by_default(pairing.default_advertise_addr().await);
+                    default_addr = pairing.default_advertise_addr().await;
                 }
-                let launch = launch.join(node, &managers, token).await?;
+                let launch = launch.join(node, &managers, token, default_addr).await?;
                 if let Some(pairing) = &self.pairing
                     && pairing.is_manager().await
                 {
