@@ -37,7 +37,7 @@ pub use error::{Error, Result};
 pub(crate) use listener::{Capacity, Listener};
 pub use listener::{ListenAddress, ListenerSetting, TlsFiles};
 pub use models::{NetworkResource, ToJson, container_of, mode_name};
-pub use proxy::Upstream;
+pub use proxy::{Upstream, engine_config};
 pub use request::ApiVersion;
 pub use state::{LocalNode, NodeState};
 

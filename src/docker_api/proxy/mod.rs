@@ -6,6 +6,7 @@
 //! and the Engine. [`standalone`] puts a second process in front, which shares the route table.
 
 mod backends;
+pub mod engine_config;
 mod events;
 mod networks;
 pub(crate) mod standalone;

@@ -10,7 +10,6 @@
 //! `leave` returns to `Inactive` from any phase, or exits if there is no Docker API. The daemon
 //! holds the state directory's lock throughout and executes one command at a time.
 
-pub mod engine_config;
 mod launch;
 mod mounts;
 mod pairing;

@@ -20,7 +20,6 @@ use time::format_description::well_known::Rfc3339;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::engine_config::EngineConfig;
 use super::launch::{Launch, find_manager};
 use super::mounts::{self, text};
 use super::settings::Settings;
@@ -31,6 +30,7 @@ use crate::api::types::control_client::ControlClient;
 use crate::api::types::node_ca_client::NodeCaClient;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::{IssueNodeCertificateRequest, ListClustersRequest};
+use crate::docker_api::engine_config::EngineConfig;
 use crate::docker_api::proxy::Upstream;
 use crate::identity::enroll::join::request_kek;
 use crate::identity::tls::connect::connect_manager;

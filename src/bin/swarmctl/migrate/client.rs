@@ -23,7 +23,7 @@ use swarm_manager::api::types::{
 };
 use swarm_manager::api::unknown::UnknownFields;
 use swarm_manager::cli::connect::{control_socket, engine_control_socket};
-use swarm_manager::node::daemon::engine_config::{EngineConfig, flag_values};
+use swarm_manager::docker_api::engine_config::{EngineConfig, flag_values};
 use swarm_manager::services::model::volumes::spec::{is_stateful, names_node};
 use tonic::transport::Channel;
 use tonic::{Code, Request};

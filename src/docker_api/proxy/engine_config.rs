@@ -38,7 +38,7 @@ impl EngineConfig {
     }
 
     /// Returns the address or interface to advertise if `init` or `join` names none.
-    pub(super) fn default_advertise_addr(&self) -> Option<String> {
+    pub(crate) fn default_advertise_addr(&self) -> Option<String> {
         let flag = flag_values(&self.flags, "--swarm-default-advertise-addr").last();
         let addr = flag.or(self.file["swarm-default-advertise-addr"].as_str());
         addr.filter(|addr| !addr.is_empty()).map(str::to_owned)
