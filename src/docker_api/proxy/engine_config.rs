@@ -39,9 +39,19 @@ impl EngineConfig {
 
     /// Returns the address or interface to advertise if `init` or `join` names none.
     pub(crate) fn default_advertise_addr(&self) -> Option<String> {
-        let flag = flag_values(&self.flags, "--swarm-default-advertise-addr").last();
-        let addr = flag.or(self.file["swarm-default-advertise-addr"].as_str());
-        addr.filter(|addr| !addr.is_empty()).map(str::to_owned)
+        self.setting("swarm-default-advertise-addr")
+            .map(str::to_owned)
+    }
+
+    /// Returns the directory of the Engine's images, containers and volumes.
+    pub(super) fn data_root(&self) -> &str {
+        self.setting("data-root").unwrap_or("/var/lib/docker")
+    }
+
+    fn setting(&self, name: &str) -> Option<&str> {
+        let flag = flag_values(&self.flags, &format!("--{name}")).last();
+        let value = flag.or(self.file[name].as_str());
+        value.filter(|value| !value.is_empty())
     }
 }
 

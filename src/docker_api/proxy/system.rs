@@ -12,6 +12,7 @@ use http::{HeaderValue, StatusCode};
 use serde_json::Value;
 
 use super::backends::{Backends, array_elements};
+use super::engine_config::EngineConfig;
 use crate::docker_api::routes::response::json;
 use crate::docker_api::{Error, NodeState, Result};
 
@@ -19,19 +20,17 @@ use crate::docker_api::{Error, NodeState, Result};
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
 /// An Engine that starts serves nothing while it waits for its manager, which may be waiting for
 /// `docker swarm unlock`. That command sends two of these requests first.
-const LOCKED_TIMEOUT: Duration = Duration::from_millis(750);
+const LOCKED_TIMEOUT: Duration = Duration::from_millis(150);
 
-/// Awaits a call to the Engine, but only briefly while this node is locked.
+/// Awaits a call to the Engine. While this node is locked, the Engine must first answer a ping
+/// promptly. The call itself has no such limit, since `/info` is slow on a busy host.
 async fn ask_engine<T>(backends: &Backends, call: impl Future<Output = Result<T>>) -> Result<T> {
-    if !matches!(backends.api.state(), NodeState::Locked) {
-        return call.await;
+    let engine = &backends.engine;
+    if matches!(backends.api.state(), NodeState::Locked) {
+        let ping = tokio::time::timeout(LOCKED_TIMEOUT, engine.stream("/_ping")).await;
+        ping.map_err(|_| engine.unreachable("it may be waiting for `docker swarm unlock`"))??;
     }
-    let result = tokio::time::timeout(LOCKED_TIMEOUT, call).await;
-    result.map_err(|_| {
-        backends
-            .engine
-            .unreachable("it may be waiting for `docker swarm unlock`")
-    })?
+    call.await
 }
 
 pub(crate) async fn ping(backends: &Backends, request: Request) -> Result<Response> {
@@ -69,11 +68,14 @@ pub(crate) async fn info(backends: &Backends, uri: &str) -> Result<Response> {
         backends.swarm_get(uri),
         ask_engine(backends, backends.engine.get(uri))
     );
-    let swarmd_info = swarmd_info?;
+    let mut swarmd_info = swarmd_info?;
     let swarm = swarmd_info["Swarm"].clone();
     let (mut info, extra_warnings) = match engine_info {
         Ok(info) => (info, array_elements(&swarm["Warnings"]).collect()),
         Err(error) if error.status == StatusCode::SERVICE_UNAVAILABLE => {
+            if let Some(config) = EngineConfig::read(backends.engine.socket()).await {
+                swarmd_info["DockerRootDir"] = config.data_root().into();
+            }
             (swarmd_info, vec![warning(&error)])
         }
         Err(error) => return Err(error),

@@ -1,9 +1,10 @@
-//! The volume routes, between a real Control service and a fake Engine.
+//! The merged routes, between a real Control service and a fake Engine.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use axum::Router;
 use axum::extract::Request;
@@ -339,4 +340,26 @@ async fn limited_role_sees_no_options_flags_or_contexts() {
         assert!(!shown.contains("needle"), "{shown}");
     }
     assert_eq!(pair.call("DELETE /volumes/v").await.0, 403);
+}
+
+#[tokio::test(start_paused = true)]
+async fn locked_host_answers_promptly_for_an_engine_that_waits_for_its_manager() {
+    let dir = TempDir::new().unwrap();
+    let socket = dir.path().join("engine");
+    let _silent_engine = UnixListener::bind(&socket).unwrap();
+    let node = watch::Sender::new(LocalNode {
+        state: NodeState::Locked,
+        ..Default::default()
+    });
+    let api = Api::new(node.subscribe(), Lifecycle::channel().0);
+    let router = api.router(Some(Upstream::engine(socket)), None);
+    let get = async |uri: &str| {
+        let request = upstream::request(http::Method::GET, uri, "".into()).unwrap();
+        router.clone().oneshot(request).await.unwrap()
+    };
+    let start = tokio::time::Instant::now();
+    assert_eq!(get("/_ping").await.headers()["swarm"], "locked");
+    let info = decode(get("/info").await).await.unwrap();
+    assert!(start.elapsed() < Duration::from_millis(500));
+    assert!(info["DockerRootDir"].as_str().unwrap().starts_with('/'));
 }
