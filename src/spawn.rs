@@ -9,7 +9,7 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 
-use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process_group};
+use rustix::process::{DumpableBehavior, Pid, Resource, Rlimit, Signal, kill_process_group};
 
 /// The original `RLIMIT_NOFILE`, if it has been raised.
 static ORIGINAL_NOFILE_LIMIT: OnceLock<Rlimit> = OnceLock::new();
@@ -27,6 +27,21 @@ pub fn raise_open_files_limit() {
             ORIGINAL_NOFILE_LIMIT.get_or_init(|| original);
         }
         Err(error) => eprintln!("Warning: cannot raise the limit on open files: {error}"),
+    }
+}
+
+/// Keeps a crash from writing the keys in this process's memory to the disk.
+pub fn disable_core_dumps() {
+    let mut limit = rustix::process::getrlimit(Resource::Core);
+    limit.current = Some(0);
+    let mut result = rustix::process::setrlimit(Resource::Core, limit);
+    // A crash reporter in `kernel.core_pattern` may ignore the limit, but gets nothing of a process
+    // that is not dumpable. Another user than root would lose the access to its files in `/proc`.
+    if rustix::process::geteuid().is_root() {
+        result = rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable);
+    }
+    if let Err(error) = result {
+        eprintln!("Warning: cannot disable core dumps: {error}");
     }
 }
 

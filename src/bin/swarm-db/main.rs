@@ -108,6 +108,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
+    swarm_manager::spawn::disable_core_dumps();
     // RocksDB and raft-engine create files with the default mode; keep them private.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     #[cfg(feature = "failpoints")]

@@ -39,6 +39,7 @@ const TOKEN_HINT: &str = "A join token looks like SWMTKN-1-<digest>-<secret>. To
      tokens` or `swarmctl token create` on a manager.";
 
 fn main() -> ExitCode {
+    swarm_manager::spawn::disable_core_dumps();
     // RocksDB and raft-engine create files with the default mode; keep them private. Sockets and
     // task processes set their own modes.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));

@@ -93,3 +93,18 @@ fn state_directory_contains_no_plaintext() {
             .exists()
     );
 }
+
+#[test]
+fn abort_dumps_no_core() {
+    use rustix::process::{Resource, Signal, getrlimit, setrlimit};
+    use std::os::unix::process::ExitStatusExt as _;
+
+    let mut limit = getrlimit(Resource::Core);
+    limit.current = limit.maximum;
+    setrlimit(Resource::Core, limit).unwrap();
+    let mut node = Swarmd::start(&[]);
+    node.signal(Signal::ABORT);
+    let status = node.wait_exit();
+    assert_eq!(status.signal(), Some(libc::SIGABRT));
+    assert!(!status.core_dumped());
+}
