@@ -323,14 +323,14 @@ impl Authorizer<'_> {
     }
 
     /// Returns the ports on which the nodes of this cluster reach each other, and those of the
-    /// registries on loopback. An Engine sends their logins to any server that has the port.
+    /// registries that it is logged in to.
     fn cluster_ports(&self) -> ControlResult<Vec<u32>> {
         let mut ports = Vec::from(DEFAULT_CLUSTER_PORTS);
         for cluster in self.tx.find::<Cluster>(By::All)? {
             ports.push(cluster.vxlanudp_port);
         }
         for login in self.tx.find::<Secret>(all_logins())? {
-            ports.extend(login_registry(&login).and_then(loopback_port));
+            ports.extend(login_registry(&login).into_iter().flat_map(registry_ports));
         }
         for manager in self.managers {
             let advertised = manager.addr.rsplit_once(':');
@@ -397,12 +397,21 @@ fn is_hidden_version(object: &AnyObject) -> bool {
         && labels.is_some_and(|labels| labels.contains_key(REMOVED_LABEL))
 }
 
-/// Returns the port of `HOST:PORT` if the host is the local one.
-fn loopback_port(registry: &str) -> Option<u32> {
-    let (host, port) = registry.rsplit_once(':')?;
-    let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
-    let is_loopback = host == "localhost" || address.is_ok_and(|ip| ip.is_loopback());
-    port.parse().ok().filter(|_| is_loopback)
+/// Returns the ports at which a service could pose as a registry. Any name may lead to a node, and
+/// an Engine sends the login of an insecure registry to any server that has the port.
+///
+/// A domain without a port, such as `docker.io`, is taken to have a certificate. Otherwise one login
+/// would keep every client from publishing a web server.
+fn registry_ports(registry: &str) -> Vec<u32> {
+    let port = registry
+        .rsplit_once(':')
+        .and_then(|(_, port)| port.parse().ok());
+    let is_address = registry.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+    match port {
+        Some(port) => vec![port],
+        None if is_address || registry == "localhost" => vec![80, 443],
+        None => Vec::new(),
+    }
 }
 
 fn is_in_namespace(name: &str, stack: &str) -> bool {

@@ -501,7 +501,12 @@ async fn configured_ports_of_the_cluster_are_reserved() {
         ..Default::default()
     };
     *fixture.group.members.lock() = Some(vec![manager]);
-    let registries = ["127.0.0.1:5000", "localhost:5001", "example.com:4243"];
+    let registries = [
+        "127.0.0.1:5000",
+        "node1:5001",
+        "[fd00::1]:5002",
+        "docker.io",
+    ];
     let logins = registries.map(|registry| new_login(registry, "user", "password"));
     fixture.put(logins).await;
     let publishing = |number| {
@@ -510,13 +515,20 @@ async fn configured_ports_of_the_cluster_are_reserved() {
             spec.endpoint.get_or_insert_default().ports = ports
         })
     };
-    for number in [7789, 4242, 5000, 5001] {
+    for number in [7789, 4242, 5000, 5001, 5002] {
         assert_refused(
             &deploy(&fixture, publishing(number)).await,
             "reserved for the hosts",
         );
     }
-    assert_eq!(deploy(&fixture, publishing(4243)).await, "OK");
+    assert_eq!(deploy(&fixture, publishing(443)).await, "OK");
+    fixture
+        .put([new_login("192.0.2.1", "user", "password")])
+        .await;
+    assert_refused(
+        &redeploy(&fixture, publishing(80)).await,
+        "reserved for the hosts",
+    );
 }
 
 /// The service is stored as an earlier release did, and the index is loaded only after its removal.
