@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use crate::api::admin::Finding;
 use crate::api::findings::format_remedies;
+use crate::api::naming::is_unprintable;
 use crate::api::time::rfc3339_secs;
 use crate::api::types::{Resource, Service};
 use crate::services::model::rollout::records;
@@ -97,6 +98,17 @@ impl Entry {
         }
     }
 
+    /// Blanks line breaks and escapes. A message may quote a client's text, such as a constraint,
+    /// which could otherwise add a line that reads like another event. A fix has a line per remedy.
+    fn printable(self) -> Entry {
+        Entry {
+            subject: self.subject.replace(is_unprintable, " "),
+            message: self.message.replace(is_unprintable, " "),
+            fix: self.fix.replace(|c| c != '\n' && is_unprintable(c), " "),
+            ..self
+        }
+    }
+
     fn of_finding(event: &'static str, finding: &Finding) -> Entry {
         Entry {
             event,
@@ -115,7 +127,7 @@ pub(super) fn message(host: &str, time: i64, events: &[Event]) -> String {
     let mut text = format!("Swarm manager {host}, {time}");
     let mut entries = Vec::new();
     for event in events {
-        let entry = Entry::of(event);
+        let entry = Entry::of(event).printable();
         let heading = match event {
             Event::Appeared(finding) => {
                 format!("{} {}", finding.severity.to_uppercase(), finding.check)

@@ -226,6 +226,19 @@ fn message_has_no_error_of_a_task_and_no_part_of_a_command() {
     assert_eq!(message["events"][1]["event"], "cleared");
 }
 
+#[test]
+fn quoted_text_cannot_add_a_line_to_a_message() {
+    let finding = Finding {
+        message: "no node has a==b\nCLEARED x\rCLEARED y\u{2028}z".into(),
+        ..Default::default()
+    };
+    let message = event::message("host1", 0, &[event::Event::Appeared(finding)]);
+    let message: Value = serde_json::from_str(&message).unwrap();
+    let line = "no node has a==b CLEARED x CLEARED y z";
+    assert!(message["text"].as_str().unwrap().ends_with(line));
+    assert_eq!(message["events"][0]["message"], line);
+}
+
 /// A receiver that hangs until it is switched on. It rejects the message `bad`.
 #[derive(Default)]
 struct Switched {
