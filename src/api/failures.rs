@@ -6,7 +6,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::labels::{FAILURES_LABEL, LAST_ERROR_LABEL};
+use super::labels::{FAILURES_LABEL, LAST_ERROR_LABEL, NOTE_LABEL};
 use super::task;
 use super::types::restart_policy::RestartCondition;
 use super::types::task_status::RuntimeStatus;
@@ -17,6 +17,11 @@ pub const CRASH_LOOP_FAILURES: u64 = 3;
 
 /// Maximum length of an error that is copied into another object.
 const ERROR_CHARS_MAX: usize = 1_000;
+
+/// The beginning of an Engine's error for a container that has exited; `CODE)` follows.
+const EXIT_ERROR: &str = "task: non-zero exit (";
+/// The beginning of an Engine's error after a failed pull.
+const IMAGE_ERROR: &str = "No such image";
 
 /// A task that has run for this long is taken for a server, which is not meant to exit.
 const SERVER_RUN_MIN: Duration = Duration::from_secs(5 * 60);
@@ -98,6 +103,29 @@ pub fn cause(task: &Task) -> String {
                 .to_owned()
         }
         _ => error,
+    }
+}
+
+/// Reduces a task's error to the part that is safe to show without the task's spec, or else
+/// replaces it with `placeholder`. A node's error can quote any part of the spec, such as a command
+/// or the options of a mount, so only known beginnings are kept.
+pub(crate) fn redact_error(task: &mut Task, placeholder: &str) {
+    let note = task
+        .annotations
+        .as_ref()
+        .and_then(|it| it.labels.get(NOTE_LABEL));
+    // A manager writes the note, and the errors until the task is assigned.
+    if let Some(status) = &mut task.status
+        && status.state >= task::ASSIGNED
+        && !status.err.is_empty()
+        && note != Some(&status.err)
+    {
+        let error = &mut status.err;
+        match error.find(')') {
+            Some(end) if error.starts_with(EXIT_ERROR) => error.truncate(end + 1),
+            _ if error.starts_with(IMAGE_ERROR) => error.truncate(IMAGE_ERROR.len()),
+            _ => placeholder.clone_into(error),
+        }
     }
 }
 

@@ -4,11 +4,9 @@
 //! credentials tend to end up: commands, driver options, and the errors that quote them.
 
 use crate::api::admin::Scope;
-use crate::api::labels::NOTE_LABEL;
+use crate::api::failures::redact_error;
 use crate::api::types::*;
 
-/// The beginning of an Engine's error for a container that has exited; `CODE)` follows.
-const EXIT_ERROR: &str = "task: non-zero exit (";
 const HIDDEN_ERROR: &str = "error hidden from this role";
 
 /// An object that a client can read.
@@ -72,19 +70,9 @@ impl Redact for Task {
             return;
         }
         self.spec.iter_mut().for_each(blank_task);
+        redact_error(self, HIDDEN_ERROR);
         // The labels hold the error of the task's predecessor.
-        let labels = std::mem::take(&mut self.annotations.get_or_insert_default().labels);
-        // A manager writes the note, and the errors until the task is assigned.
-        if let Some(status) = &mut self.status
-            && status.state >= TaskState::Assigned as i32
-            && !status.err.is_empty()
-            && labels.get(NOTE_LABEL) != Some(&status.err)
-        {
-            match status.err.find(')') {
-                Some(end) if status.err.starts_with(EXIT_ERROR) => status.err.truncate(end + 1),
-                _ => status.err = HIDDEN_ERROR.to_owned(),
-            }
-        }
+        self.annotations.get_or_insert_default().labels.clear();
     }
 }
 

@@ -222,6 +222,7 @@ fn only_the_listed_texts_of_other_stacks_are_shown() {
 fn errors_that_may_quote_a_spec_are_hidden() {
     for (state, error, shown) in [
         (TaskState::Pending, "no suitable node", "no suitable node"),
+        (TaskState::Rejected, "No such image: a", "No such image"),
         (TaskState::Running, "left the data", "left the data"),
         (
             TaskState::Rejected,

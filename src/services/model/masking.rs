@@ -1,4 +1,4 @@
-//! The masking of confidential values in an error that an Engine or a plugin has written.
+//! The masking of confidential values in an error that a plugin has written.
 
 use std::collections::HashSet;
 
@@ -35,7 +35,7 @@ mod tests {
     use super::{mask, values_of};
 
     #[test]
-    fn environment_values_are_masked_also_in_part_or_escaped() {
+    fn values_are_masked_also_in_part_or_escaped() {
         let env = [
             "URL=pg://app:hunter2@db",
             "KEY=first\nsecond\0third",

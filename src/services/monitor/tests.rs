@@ -560,13 +560,7 @@ async fn crash_loop_starts_at_three_failures_and_ends_with_a_stable_task() {
 async fn nodes_show_current_tasks_and_the_detail_puts_them_before_failures() {
     let test_store = store_with_service().await;
     let store = test_store.store();
-    let mut failed = Task::clone(&*add_task(&store, TaskState::Failed, 1).await);
-    failed.spec.get_or_insert_default().runtime =
-        Some(task_spec::Runtime::Container(ContainerSpec {
-            env: vec!["PASSWORD=hunter2".into()],
-            ..Default::default()
-        }));
-    store.update(|tx| tx.update(failed)).await.unwrap();
+    add_task(&store, TaskState::Failed, 1).await;
     assert!(store.view(page::count_tasks_by_node).unwrap().is_empty());
     for _ in 0..100 {
         add_task(&store, TaskState::Running, 2).await;
@@ -574,7 +568,10 @@ async fn nodes_show_current_tasks_and_the_detail_puts_them_before_failures() {
     let detail = |id: &str| store.view(|view| page::service::detail(view, id)).unwrap();
     let web = detail("web");
     assert_eq!(web["tasks"][0]["state"], "running");
-    assert_eq!(web["tasks"][50]["error"], "invalid variable PASSWORD=•••");
+    assert_eq!(
+        web["tasks"][50]["error"],
+        "error hidden; see `docker service ps --no-trunc`"
+    );
     assert_eq!(web["tasks"].as_array().unwrap().len(), 51);
     assert_eq!(web["total"], 101);
     assert!(detail("missing").is_null());

@@ -1,7 +1,7 @@
 //! The status page: static assets, and the JSON documents that they poll.
 //!
 //! The page has no authentication, so the documents contain only selected fields. They have no
-//! labels, arguments or environment, and the errors of tasks are masked where they quote the latter.
+//! labels, arguments or environment, and no more of a task's error than the role `view` sees.
 
 pub(super) mod service;
 

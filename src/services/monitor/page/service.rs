@@ -10,12 +10,12 @@ use crate::api::task::{self, RUNNING};
 use crate::api::types::{Service, Task};
 use crate::api::{failures, naming};
 use crate::services::model::history::query::{actor_text, records_of};
-use crate::services::model::masking::{mask, values_of};
 use crate::storage::{By, ReadTx, StoreError};
 
 /// Maximum number of current tasks that are sent, and of ended ones.
 const TASKS_MAX: usize = 50;
 const CHANGES_MAX: usize = 10;
+const HIDDEN_ERROR: &str = "error hidden; see `docker service ps --no-trunc`";
 
 /// Returns the content of `/services/ID`, which is `null` if there is no such service.
 pub(crate) fn detail(view: &ReadTx, id: &str) -> Result<Value, StoreError> {
@@ -70,13 +70,14 @@ fn select_tasks(view: &ReadTx, service_id: &str) -> Result<Vec<Arc<Task>>, Store
 }
 
 fn task_json(task: &Task) -> Value {
-    let env = &task.spec().container().env;
+    let mut redacted = task.clone();
+    failures::redact_error(&mut redacted, HIDDEN_ERROR);
     json!({
         "name": naming::short_task_name(task),
         "node": task.node_id,
         "state": task.status().state().as_str_name().to_lowercase(),
         "desired": task.desired_state().as_str_name().to_lowercase(),
         "time": task::status_time(task).unwrap_or_default().seconds,
-        "error": mask(&failures::cause(task), values_of(env)),
+        "error": failures::cause(&redacted),
     })
 }
