@@ -100,14 +100,6 @@ impl ImageRef {
         Ok(reference)
     }
 
-    /// Returns the host, with any port, that serves the registry's API.
-    pub(crate) fn registry_host(&self) -> &str {
-        match self.domain.as_str() {
-            DEFAULT_DOMAIN => DEFAULT_REGISTRY_HOST,
-            domain => domain,
-        }
-    }
-
     fn validate(&self) -> Result<(), ImageRefError> {
         if !DOMAIN.is_match(&self.domain) {
             return Err(ImageRefError::Domain);
@@ -133,6 +125,14 @@ pub(crate) fn canonical_domain(domain: &str) -> String {
     match domain.to_ascii_lowercase().as_str() {
         LEGACY_DEFAULT_DOMAIN | DEFAULT_REGISTRY_HOST => DEFAULT_DOMAIN.to_owned(),
         other => other.to_owned(),
+    }
+}
+
+/// Returns the host, with any port, that serves the API of the registry `domain`.
+pub(crate) fn registry_host(domain: &str) -> &str {
+    match domain {
+        DEFAULT_DOMAIN => DEFAULT_REGISTRY_HOST,
+        other => other,
     }
 }
 
@@ -192,7 +192,7 @@ mod tests {
             ("index.docker.io/team/app", DEFAULT_REGISTRY_HOST),
             ("example.com:5000/app", "example.com:5000"),
         ] {
-            assert_eq!(ImageRef::parse(image).unwrap().registry_host(), host);
+            assert_eq!(registry_host(&ImageRef::parse(image).unwrap().domain), host);
         }
     }
 

@@ -38,6 +38,7 @@ pub(crate) use listener::{Capacity, Listener};
 pub use listener::{ListenAddress, ListenerSetting, TlsFiles};
 pub use models::{NetworkResource, ToJson, container_of, mode_name};
 pub use proxy::{Upstream, engine_config};
+pub use registry::{LoginCheck, check_login};
 pub use request::ApiVersion;
 pub use state::{LocalNode, NodeState};
 

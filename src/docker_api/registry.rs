@@ -1,4 +1,4 @@
-//! Lookup of an image's digest and platforms in its registry.
+//! Lookup of an image's digest and platforms in its registry, and the check of a login.
 //!
 //! Registries are reached over HTTPS and verified against the system's root certificates. As in
 //! Docker, a registry on `localhost` or 127.0.0.0/8 may also use plain HTTP.
@@ -16,7 +16,8 @@ use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 
 use super::error::{Error, Result};
-use crate::api::image_ref::ImageRef;
+use super::proxy::Upstream;
+use crate::api::image_ref::{ImageRef, parse_domain, registry_host, server_address};
 use crate::runtime::blocking;
 
 /// Shorter than the request deadline, so that a service is still created if its registry hangs.
@@ -39,16 +40,70 @@ pub(crate) async fn inspect(image: &str, auth: &str) -> Result<Value> {
     let reference = ImageRef::parse(image)
         .map_err(|_| Error::invalid(format!("invalid reference format: {image:?}")))?;
     let auth = decode_credentials(auth).unwrap_or(RegistryAuth::Anonymous);
-    let lookup = async { describe(&Repository::open(&reference, auth).await?, &reference).await };
-    let result = tokio::time::timeout(TIMEOUT, lookup).await;
-    result
-        .unwrap_or_else(|_| Err(Error::internal("registry timed out")))
-        .map_err(|error| {
-            Error::new(
+    let lookup = async {
+        let repository = Repository::open(&reference.domain, Some(&reference.path), auth).await?;
+        describe(&repository, &reference).await
+    };
+    with_timeout(lookup).await.map_err(|error| {
+        Error::new(
+            error.status,
+            format!("cannot resolve image {image}: {error}"),
+        )
+    })
+}
+
+/// A registry's verdict on a user name and password.
+#[derive(Debug)]
+pub enum LoginCheck {
+    Accepted,
+    Rejected(Error),
+    /// The registry could not be asked, or has failed.
+    Unknown(Error),
+}
+
+/// Tries a login at a registry. If that gives no verdict, `engine` is asked to try, since only an
+/// Engine is configured with private CAs, proxies and insecure registries.
+pub async fn check_login(
+    host: &str,
+    username: &str,
+    password: &str,
+    engine: &Upstream,
+) -> LoginCheck {
+    let Some(domain) = parse_domain(host) else {
+        return LoginCheck::Unknown(Error::invalid("invalid registry host"));
+    };
+    let direct = async {
+        let auth = RegistryAuth::Basic(username.to_owned(), password.to_owned());
+        let root = Repository::open(&domain, None, auth).await?;
+        send(root.client.get(&root.url), &root.auth).await
+    };
+    let cause = match with_timeout(direct).await {
+        Ok(_) => return LoginCheck::Accepted,
+        Err(error)
+            if matches!(
                 error.status,
-                format!("cannot resolve image {image}: {error}"),
-            )
-        })
+                StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN
+            ) =>
+        {
+            return LoginCheck::Rejected(error);
+        }
+        Err(error) => error,
+    };
+    let address = server_address(&domain);
+    let login = json!({ "username": username, "password": password, "serveraddress": address });
+    match with_timeout(engine.post("/auth", Some(login))).await {
+        Ok(_) => LoginCheck::Accepted,
+        // An Engine's own status for a rejection depends on the registry's kind of authentication.
+        Err(error) if error.message.to_lowercase().contains("unauthorized") => {
+            LoginCheck::Rejected(error)
+        }
+        Err(_) => LoginCheck::Unknown(cause),
+    }
+}
+
+async fn with_timeout<T>(call: impl Future<Output = Result<T>>) -> Result<T> {
+    let result = tokio::time::timeout(TIMEOUT, call).await;
+    result.unwrap_or_else(|_| Err(Error::internal("registry timed out")))
 }
 
 /// The credentials for a registry.
@@ -68,10 +123,11 @@ struct Repository {
 
 impl Repository {
     /// Contacts the registry and, if it requires a token, obtains one with the credentials.
-    async fn open(reference: &ImageRef, mut auth: RegistryAuth) -> Result<Repository> {
+    /// Without a `name`, the client is one of the API's root.
+    async fn open(domain: &str, name: Option<&str>, mut auth: RegistryAuth) -> Result<Repository> {
         // Fails only if a provider is already installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let (host, name) = (reference.registry_host(), reference.path.as_str());
+        let host = registry_host(domain);
         // Never send credentials in plaintext, even if the token URL or a redirect says `http`.
         let builder = Client::builder().https_only(!is_loopback(host));
         // Building a client reads the system's root certificates from disk.
@@ -96,7 +152,7 @@ impl Repository {
         }
         Ok(Repository {
             client,
-            url: base + name,
+            url: base + name.unwrap_or_default(),
             auth,
         })
     }
@@ -109,7 +165,11 @@ impl Repository {
 }
 
 /// Returns the request for a pull token, if `ping`, the response to `GET /v2/`, asks for one.
-fn token_request(client: &Client, ping: &Response, repository: &str) -> Option<RequestBuilder> {
+fn token_request(
+    client: &Client,
+    ping: &Response,
+    repository: Option<&str>,
+) -> Option<RequestBuilder> {
     let header = ping.headers().get(WWW_AUTHENTICATE)?.to_str().ok()?;
     let challenges = http_auth::parse_challenges(header).ok()?;
     let bearer = challenges
@@ -122,7 +182,7 @@ fn token_request(client: &Client, ping: &Response, repository: &str) -> Option<R
             .find(|(key, _)| key.eq_ignore_ascii_case(name))?;
         Some(value.to_unescaped())
     };
-    let scope = Some(format!("repository:{repository}:pull"));
+    let scope = repository.map(|name| format!("repository:{name}:pull"));
     Some(
         client
             .get(param("realm")?)
@@ -280,5 +340,32 @@ mod tests {
         // Not a loopback address, although a connection to it would stay on this host.
         let error = lookup_error("0.0.0.0").await;
         assert!(error.contains("not sent to 0.0.0.0 without TLS"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn login_is_rejected_only_by_a_verdict_of_the_token_server() {
+        for (status, expected) in [
+            (StatusCode::OK, "Accepted"),
+            (StatusCode::UNAUTHORIZED, "Rejected"),
+            (StatusCode::FORBIDDEN, "Rejected"),
+            (StatusCode::TOO_MANY_REQUESTS, "Unknown"),
+        ] {
+            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let host = listener.local_addr().unwrap().to_string();
+            let challenge = format!(r#"Bearer realm="http://{host}/token""#);
+            let router = Router::new()
+                .route(
+                    "/v2/",
+                    get(move || async move { [(WWW_AUTHENTICATE, challenge)] }),
+                )
+                .route(
+                    "/token",
+                    get(move || async move { (status, r#"{"token":"t"}"#) }),
+                );
+            tokio::spawn(axum::serve(listener, router).into_future());
+            let engine = Upstream::engine("/nonexistent".into());
+            let check = check_login(&host, "user", "secret", &engine).await;
+            assert!(format!("{check:?}").starts_with(expected), "{check:?}");
+        }
     }
 }

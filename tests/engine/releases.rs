@@ -49,7 +49,7 @@ impl Host {
             cat >registry.yml <<END
 version: 0.1
 storage: {{filesystem: {{rootdirectory: $PWD/registry}}}}
-http: {{addr: "127.0.0.1:5000"}}
+http: {{addr: ":5000"}}
 auth: {{htpasswd: {{realm: test, path: $PWD/htpasswd}}}}
 END
             echo $PWD/registry.yml"#
@@ -81,7 +81,10 @@ fn rollback_returns_to_what_worked() {
         return;
     }
     let lan = Lan::new();
-    let host = Host(Machine::start(&lan, Setup::Pair));
+    let mut host = Host(Machine::start(&lan, Setup::Pair));
+    host.0
+        .engine
+        .reconfigure(r#"{"insecure-registries": ["192.0.2.1:5000"]}"#);
     host.sh("docker swarm init --advertise-addr 192.0.2.1");
     forced_update_of_a_bad_release_is_rolled_back(&host);
     secret_and_config_are_replaced_before_they_are_removed(&host);
@@ -170,10 +173,20 @@ fn pulls_use_the_newest_password(host: &Host) {
     host.wait(release, "1");
     assert_contains(&host.sh("swarmctl registry ls"), "127.0.0.1:5000  ada");
 
+    // Only the Engine knows that it may use plain HTTP for the second address.
+    let wrong_login = "echo wrong | swarmctl registry login -u eve --password-stdin";
+    for address in ["127.0.0.1:5000", "192.0.2.1:5000"] {
+        host.0
+            .assert_fails(&format!("{wrong_login} {address}"), "401 Unauthorized");
+    }
+    assert!(!host.sh("swarmctl registry ls").contains("eve"));
+    let unreachable = host.sh(&format!("{wrong_login} 127.0.0.1:5001 2>&1"));
+    assert_contains(&unreachable, "stored, but could not be checked");
+
     // Neither kind of renewal restarts the task or is a release.
     let container = host.sh("live app");
     host.sh(
-        "echo wrong | swarmctl registry login 127.0.0.1:5000 -u ada --password-stdin
+        "echo third | swarmctl registry login 127.0.0.1:5000 -u ada --password-stdin
          docker login -u ada -p third 127.0.0.1:5000
          docker service update -q --with-registry-auth app",
     );

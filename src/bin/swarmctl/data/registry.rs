@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
 use clap::Subcommand;
 
 use super::kind::read_input;
@@ -12,13 +12,14 @@ use swarm_manager::api::admin::{
     CreateLoginRequest, ListLoginsRequest, RegistryLogin, RemoveLoginRequest,
 };
 use swarm_manager::api::time::rfc3339_secs;
-use swarm_manager::cli::output::{Row, print_rows, print_text_or_message};
+use swarm_manager::cli::output::{Row, print_rows, print_text_or_message, sanitize};
+use swarm_manager::docker_api::{LoginCheck, Upstream, check_login};
 
 #[derive(Subcommand)]
 pub enum Command {
     /// Store or renew the credentials with which nodes pull images from a registry
     ///
-    /// No task restarts. The registry is not contacted, so a wrong password shows at the next pull.
+    /// No task restarts. Credentials that the registry rejects are not stored.
     #[command(
         after_help = "Example:\n  swarmctl registry login registry.example.com --username ci --password-stdin <token.txt"
     )]
@@ -53,7 +54,21 @@ pub async fn run(context: &mut Context, command: Command) -> Result<()> {
                 username,
                 password: input.trim_end_matches(['\r', '\n']).to_owned(),
             };
-            client.create_login(request).await?
+            let CreateLoginRequest {
+                host,
+                username,
+                password,
+            } = &request;
+            let check = check_login(host, username, password, &local_engine()).await;
+            if let LoginCheck::Rejected(error) = &check {
+                bail!("cannot log in to {host}: {error}; check the user name and password");
+            }
+            let response = client.create_login(request).await?;
+            if let LoginCheck::Unknown(error) = check {
+                let cause = sanitize(&error.message);
+                eprintln!("Warning: the login is stored, but could not be checked: {cause}");
+            }
+            response
         }
         Command::Logout { host } => client.remove_login(RemoveLoginRequest { host }).await?,
         Command::Ls => {
@@ -64,6 +79,15 @@ pub async fn run(context: &mut Context, command: Command) -> Result<()> {
     };
     let login = response.into_inner();
     print_text_or_message(context.format, &format!("{}\n", login.host), &login)
+}
+
+/// Returns the Engine at the socket that the `docker` CLI uses on this host.
+fn local_engine() -> Upstream {
+    let host = std::env::var("DOCKER_HOST").unwrap_or_default();
+    let socket = host
+        .strip_prefix("unix://")
+        .unwrap_or("/var/run/docker.sock");
+    Upstream::engine(socket.into())
 }
 
 #[derive(serde::Serialize)]
