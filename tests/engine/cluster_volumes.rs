@@ -174,6 +174,10 @@ fn synced_writes_survive_a_move_and_a_return_with_a_driver_that_does_not_attach(
     let sync_and_read =
         format!("docker exec $({CONTAINER}) sh -ec 'cat /data/starts; busybox sync -f /data'");
     site.host(1).wait_output(&sync_and_read, "host1");
+    site.host(1).assert_fails(
+        &format!("docker restart $({CONTAINER})"),
+        "update --force db",
+    );
     site.driver.take_calls();
 
     for (from, to, starts) in [(1, 2, "host1\nhost2"), (2, 1, "host1\nhost2\nhost1")] {

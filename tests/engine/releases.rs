@@ -88,7 +88,23 @@ fn rollback_returns_to_what_worked() {
     host.sh("docker swarm init --advertise-addr 192.0.2.1");
     forced_update_of_a_bad_release_is_rolled_back(&host);
     secret_and_config_are_replaced_before_they_are_removed(&host);
+    container_of_a_database_is_replaced_instead_of_restarted(&host);
     pulls_use_the_newest_password(&host);
+}
+
+fn container_of_a_database_is_replaced_instead_of_restarted(host: &Host) {
+    let flags = "--network host --update-monitor 1ms --mount src=data,dst=/data";
+    host.0.create_service("store", flags);
+    host.wait("live store | wc -l", "1");
+    let old = host.sh("live store");
+    let refusal = host.0.try_sh(&format!("docker restart {old}")).unwrap_err();
+    assert_eq!(host.sh("live store"), old);
+
+    let remedy = refusal.split('`').nth(1).expect(&refusal);
+    host.sh(&format!("{remedy} --detach"));
+    host.wait(&format!("live store | grep -vc {old}"), "1");
+    host.0.assert_fails(&format!("docker start {old}"), remedy);
+    host.sh("docker run --rm --network host -v data:/data $IMAGE true; docker service rm store");
 }
 
 fn forced_update_of_a_bad_release_is_rolled_back(host: &Host) {

@@ -6,6 +6,7 @@
 //! and the Engine. [`standalone`] puts a second process in front, which shares the route table.
 
 mod backends;
+mod containers;
 pub mod engine_config;
 mod events;
 mod networks;
@@ -60,6 +61,7 @@ async fn route(backends: &Backends, request: Request) -> Result<Response> {
             Ok(backends.api.handle(request).await)
         }
         Route::Swarm => Ok(backends.api.handle(request).await),
+        Route::ContainerStart(name) => containers::start(&backends.engine, &name, request).await,
         Route::Ping => system::ping(backends, request).await,
         Route::Version => system::version(backends, &uri.to_string()).await,
         Route::Info => system::info(backends, &uri.to_string()).await,

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::table::Route;
 use super::upstream::{self, Upstream};
 use super::volumes::{self, Wanted};
-use super::{into_router, system};
+use super::{containers, into_router, system};
 use crate::docker_api::request::decode_path;
 use crate::docker_api::{Error, Result, USER_HEADER};
 use crate::identity::origin::Origin;
@@ -73,6 +73,9 @@ impl Proxy {
         let route = Route::of(request.method(), request.uri());
         let timeout = match route {
             Route::Engine => return self.engine.forward(request).await,
+            Route::ContainerStart(name) => {
+                return containers::start(&self.engine, &name, request).await;
+            }
             Route::Ping => PING_PROBE_TIMEOUT,
             _ => PROBE_TIMEOUT,
         };
@@ -134,9 +137,11 @@ impl Proxy {
                 },
                 _ => self.engine.forward(request).await,
             },
-            Route::Engine | Route::Ping | Route::Version | Route::Networks(_) => {
-                self.engine.forward(request).await
-            }
+            Route::Engine
+            | Route::ContainerStart(_)
+            | Route::Ping
+            | Route::Version
+            | Route::Networks(_) => self.engine.forward(request).await,
         }
     }
 

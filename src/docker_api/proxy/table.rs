@@ -17,10 +17,12 @@ const ENGINE_EVENTS: &[&str] = &[
     "volume",
 ];
 
-/// The server of a request. All routes but the first two combine the answers of both.
+/// The server of a request. All routes but the first three combine the answers of both.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Route {
     Engine,
+    /// `/containers/{0}/start` or `restart`, which the Engine serves after a check.
+    ContainerStart(String),
     Swarm,
     /// A swarm route whose body may name the Engine's networks.
     ServiceWrite,
@@ -51,6 +53,10 @@ impl Route {
             ("GET" | "DELETE", "networks", _) | ("POST", "networks", "create" | "prune") => {
                 Route::Networks(rest.to_owned())
             }
+            ("POST", "containers", _) => match rest.rsplit_once('/') {
+                Some((name, "start" | "restart")) => Route::ContainerStart(name.to_owned()),
+                _ => Route::Engine,
+            },
             ("PUT", "volumes", _) => Route::Swarm,
             ("GET" | "DELETE", "volumes", _) | ("POST", "volumes", "create") => {
                 Route::Volumes(rest.to_owned())

@@ -1,0 +1,87 @@
+//! The start and restart of a container, which are refused if two writers would share a volume.
+//!
+//! A task ends with its container's first exit, and the cluster replaces it. After `docker restart`,
+//! the old container of a database would run beside the new one, on the same files, and no manager
+//! would know. The check needs only the Engine, so it also holds while the manager is down.
+
+use axum::extract::Request;
+use axum::response::Response;
+use http::StatusCode;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::Value;
+
+use super::upstream::Upstream;
+use crate::docker_api::{Error, Result};
+
+/// Forwards a request to start or restart `container`, unless it is a task's and writes to a volume.
+pub(super) async fn start(
+    engine: &Upstream,
+    container: &str,
+    request: Request,
+) -> Result<Response> {
+    let encoded = utf8_percent_encode(container, NON_ALPHANUMERIC).to_string();
+    // If the container or the Engine is missing, the request itself gets the proper error.
+    if let Ok(details) = engine.get(&format!("/containers/{encoded}/json")).await
+        && let Some(service) = service_of_writer(&details)
+    {
+        let message = format!(
+            "cannot start or restart container {container}: it belongs to service {service}, and \
+             would write to its volume beside the task that replaces it; run `docker service \
+             update --force {service}`"
+        );
+        return Err(Error::new(StatusCode::CONFLICT, message));
+    }
+    engine.forward(request).await
+}
+
+/// Returns the service's name if the container is a task's and can write to a named volume.
+fn service_of_writer(container: &Value) -> Option<&str> {
+    let label = |name: &str| container["Config"]["Labels"][name].as_str();
+    // A container also has these labels if its image was committed from a task.
+    let is_task = container["Name"]
+        .as_str()?
+        .ends_with(label("com.docker.swarm.task.id")?);
+    let mounts = container["HostConfig"]["Mounts"].as_array()?;
+    let is_writer = mounts
+        .iter()
+        .any(|mount| is_named_volume(mount) && mount["ReadOnly"] != true);
+    label("com.docker.swarm.service.name").filter(|_| is_task && is_writer)
+}
+
+fn is_named_volume(mount: &Value) -> bool {
+    let source = mount["Source"].as_str().unwrap_or_default();
+    match mount["Type"].as_str() {
+        Some("volume") => !source.is_empty(),
+        // An Engine binds a cluster volume from its plugin's directory.
+        _ => source.contains("/propagated-mount/"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_a_task_that_can_write_to_a_named_volume_is_a_writer() {
+        for (name, kind, source, is_read_only, expected) in [
+            ("/db.1.t1", "volume", "data", false, Some("db")),
+            ("/db.1.t1", "volume", "data", true, None),
+            ("/db.1.t1", "volume", "", false, None),
+            ("/db.1.t1", "bind", "/run/docker.sock", false, None),
+            ("/copy", "volume", "data", false, None),
+        ] {
+            let mount = json!({ "Type": kind, "Source": source, "ReadOnly": is_read_only });
+            let container = json!({
+                "Name": name,
+                "Config": { "Labels": {
+                    "com.docker.swarm.task.id": "t1",
+                    "com.docker.swarm.service.name": "db",
+                }},
+                "HostConfig": { "Mounts": [mount] },
+            });
+            assert_eq!(service_of_writer(&container), expected, "{container}");
+        }
+    }
+}
