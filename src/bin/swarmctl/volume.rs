@@ -34,6 +34,7 @@ pub enum Command {
     ///
     /// A cluster volume is detached from nodes that are down, or with --node from one that fails to
     /// unmount it. Make sure that the node is off: if it still writes, the data gets corrupted.
+    /// If the driver has failed to detach the volume, that call is given up.
     #[command(after_help = "Example:\n  swarmctl volume release shop_data --node worker-1")]
     Release {
         #[arg(required = true)]
@@ -144,6 +145,12 @@ async fn release(
         }
         for node in response.detached_node_ids.iter().map(|id| names.node(id)) {
             eprintln!("Detaching volume {name} from node {node}, without waiting for that node.");
+        }
+        for node in response.skipped_node_ids.iter().map(|id| names.node(id)) {
+            eprintln!(
+                "Gave up detaching volume {name} from node {node}. If the storage service still \
+                 shows the disk there, detach it by hand."
+            );
         }
         print_line(name)?;
     }

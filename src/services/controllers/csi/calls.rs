@@ -288,10 +288,7 @@ impl Call {
                 }
             }
             (Call::Detach(node_id), _) => {
-                let statuses = &mut new.volume.publish_status;
-                statuses.retain(|status| status.node_id != *node_id);
-                new.record.csi_node_ids.remove(node_id);
-                new.record.released_node_ids.retain(|id| id != node_id);
+                state::end_detach(&mut new.volume, &mut new.record, node_id)
             }
             _ => {}
         }

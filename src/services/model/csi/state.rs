@@ -205,6 +205,33 @@ pub(crate) fn release(tx: &mut Tx, volume: Volume, node_id: &str) -> Result<(), 
     begin_detach(tx, volume, node_id)
 }
 
+/// Returns true if the driver has failed to detach the volume from the node of this status.
+pub(crate) fn has_detach_failed(status: &VolumePublishStatus) -> bool {
+    status.state() == State::PendingUnpublish && !status.message.is_empty()
+}
+
+/// Frees a volume from a node that awaits its detach. Any other state belongs to a later use.
+pub(crate) fn end_detach(volume: &mut Volume, record: &mut ClusterVolumeState, node_id: &str) {
+    if is_in_state(volume, node_id, State::PendingUnpublish) {
+        volume.publish_status.retain(|it| it.node_id != node_id);
+        record.csi_node_ids.remove(node_id);
+        record.released_node_ids.retain(|id| id != node_id);
+    }
+}
+
+/// Frees a volume from a node without the detach. A driver that has refused to attach a disk, as
+/// to a node in another zone, may refuse for ever to detach it from there.
+pub(crate) fn skip_detach(
+    tx: &mut Tx,
+    mut volume: Volume,
+    node_id: &str,
+) -> Result<(), StoreError> {
+    let mut record = stored::get(&*tx, &volume.id)?;
+    end_detach(&mut volume, &mut record, node_id);
+    records::put(tx, &volume.id, &record)?;
+    tx.update(volume).map(drop)
+}
+
 /// Returns true if a released node can unmount the volume, because its agent has reported the end
 /// of every task that used it there.
 pub(crate) fn can_unmount_released(

@@ -316,9 +316,9 @@ fn summary(before: &AnyObject, after: &AnyObject) -> Vec<String> {
         (AnyObject::Volume(old), AnyObject::Volume(new)) => {
             let state = new.spec().availability();
             add(old.spec().availability() != state, state.as_str_name());
-            for status in &new.publish_status {
+            for status in &old.publish_status {
                 let text = format!("released from node {}", status.node_id);
-                add(!old.publish_status.contains(status), &text);
+                add(!new.publish_status.contains(status), &text);
             }
         }
         (AnyObject::Resource(old), AnyObject::Resource(new)) => {

@@ -78,7 +78,7 @@ pub(super) struct Disks {
     members: BTreeMap<(String, u64, String), String>,
     /// The disks with a call in progress.
     busy: BTreeSet<String>,
-    /// The disks whose volumes were removed by force. No rule holds for them.
+    /// The disks whose volumes were removed by force, or freed without a detach. No rule holds for them.
     pub abandoned: BTreeSet<String>,
     /// The IDs of the tasks on nodes that an operator has said are off.
     pub given_up_tasks: BTreeSet<String>,

@@ -315,7 +315,15 @@ impl Operator<'_> {
             name: volume.to_owned(),
             node_id: node_id.unwrap_or_default().to_owned(),
         });
-        Nodes::release_volume(&self.0.managers.control, request).await?;
+        let response = Nodes::release_volume(&self.0.managers.control, request).await?;
+        if !response.get_ref().skipped_node_ids.is_empty() {
+            self.0
+                .model
+                .lock()
+                .disks
+                .abandoned
+                .insert(volume.to_owned());
+        }
         if let Some(node_id) = node_id {
             self.0.model.lock().give_up_node(node_id, Some(volume));
         }

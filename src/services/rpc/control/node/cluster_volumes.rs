@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use crate::api::admin::{ClusterVolumeAttachment, ClusterVolumeSummary, ReleaseVolumeRequest};
+use crate::api::admin::{
+    ClusterVolumeAttachment, ClusterVolumeSummary, ReleaseVolumeRequest, ReleaseVolumeResponse,
+};
 use crate::api::naming::{node_display_name, short_task_name};
 use crate::api::task;
 use crate::api::types::volume_publish_status::State;
@@ -51,8 +53,12 @@ fn summarize(status: &VolumePublishStatus) -> ClusterVolumeAttachment {
 }
 
 /// Has a volume detached without waiting for its nodes: those that are down, or the requested one
-/// if it fails to unmount the volume. Returns their IDs, or `NotFound` if no such node has it.
-pub(super) fn release(tx: &mut Tx, request: &ReleaseVolumeRequest) -> ControlResult<Vec<String>> {
+/// if it fails to unmount the volume. A detach that has already failed is skipped. Returns
+/// `NotFound` if no such node has the volume.
+pub(super) fn release(
+    tx: &mut Tx,
+    request: &ReleaseVolumeRequest,
+) -> ControlResult<ReleaseVolumeResponse> {
     let volume = tx.find::<Volume>(By::Name(request.name.clone()))?.pop();
     let volume = volume.unwrap_or_default();
     let mut released = Vec::new();
@@ -62,7 +68,7 @@ pub(super) fn release(tx: &mut Tx, request: &ReleaseVolumeRequest) -> ControlRes
             continue;
         }
         match find_objection(tx, &volume, status, request)? {
-            None => released.push(status.node_id.clone()),
+            None => released.push(status),
             Some(cause) => {
                 let name = &request.name;
                 refusal =
@@ -73,11 +79,19 @@ pub(super) fn release(tx: &mut Tx, request: &ReleaseVolumeRequest) -> ControlRes
     if released.is_empty() {
         return Err(refusal);
     }
-    for node_id in &released {
+    let mut response = ReleaseVolumeResponse::default();
+    for status in released {
         let current = tx.get::<Volume>(&volume.id)?.ok_or(StoreError::NotExist)?;
-        state::release(tx, Arc::unwrap_or_clone(current), node_id)?;
+        let (current, node_id) = (Arc::unwrap_or_clone(current), &status.node_id);
+        if state::has_detach_failed(status) {
+            state::skip_detach(tx, current, node_id)?;
+            response.skipped_node_ids.push(node_id.clone());
+        } else {
+            state::release(tx, current, node_id)?;
+            response.detached_node_ids.push(node_id.clone());
+        }
     }
-    Ok(released)
+    Ok(response)
 }
 
 /// Returns the reason, with its remedy, why a volume must not be taken from a node.

@@ -42,11 +42,11 @@ pub(super) async fn release(
         (Err(error), Err(NotFound { .. })) => Err(error),
         (Ok(released), Err(NotFound { .. } | FailedPrecondition(_))) => Ok(ReleaseVolumeResponse {
             released,
-            detached_node_ids: Vec::new(),
+            ..Default::default()
         }),
         (released, detached) => Ok(ReleaseVolumeResponse {
             released: released.unwrap_or_default(),
-            detached_node_ids: detached?,
+            ..detached?
         }),
     }
 }
