@@ -4,8 +4,9 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use super::copy::{DataCopy, Since};
 use super::spec::{Affinity, Policy, Replica, Scale};
-use crate::api::admin::{VolumeCopy, VolumePin};
+use crate::api::admin::VolumePin;
 
 /// Maximum number of homes that a text lists.
 const LISTED_HOMES_MAX: usize = 4;
@@ -22,7 +23,7 @@ pub(crate) struct Home {
 }
 
 impl Home {
-    pub(crate) fn new(volume: &str, copy: &VolumeCopy) -> Home {
+    pub(crate) fn new(volume: &str, copy: &DataCopy) -> Home {
         let hostname = if copy.hostname.is_empty() {
             &copy.node_id
         } else {
@@ -74,7 +75,7 @@ pub(super) struct Facts<'a> {
     pub replica: &'a Replica,
     pub policy: &'a Policy,
     /// The name and the copies of each writable volume, the current copy first.
-    pub copies: Vec<(&'a str, Cow<'a, [VolumeCopy]>)>,
+    pub copies: Vec<(&'a str, Cow<'a, [DataCopy]>)>,
     /// The service's pin, if it applies to the task.
     pub pin: Option<&'a VolumePin>,
 }
@@ -134,15 +135,15 @@ pub(super) fn decide(facts: &Facts<'_>, neighbors: impl FnOnce() -> Vec<Neighbor
 }
 
 impl Facts<'_> {
-    fn current_copies(&self) -> impl Iterator<Item = (&str, &VolumeCopy)> {
+    fn current_copies(&self) -> impl Iterator<Item = (&str, &DataCopy)> {
         let volumes = self.copies.iter();
         volumes.filter_map(|(volume, copies)| Some((*volume, copies.first()?)))
     }
 
     /// Returns the copies that bind the task. A replica that has just become stateful, such as the
     /// survivor of a scale-down, is bound to the node on which it last ran.
-    pub(super) fn homes(&self) -> Vec<(&str, &VolumeCopy)> {
-        let homes = Vec::from_iter(self.current_copies().filter(|(_, copy)| !copy.is_hint));
+    pub(super) fn homes(&self) -> Vec<(&str, &DataCopy)> {
+        let homes = Vec::from_iter(self.current_copies().filter(|(_, copy)| !copy.is_hint()));
         if homes.is_empty() && self.replica.is_stateful(self.policy) {
             return self.current_copies().collect();
         }
@@ -151,10 +152,14 @@ impl Facts<'_> {
 }
 
 /// Returns the move that a pin permits. It does not cover a home that was established after it.
-fn follow_pin(pin: Option<&VolumePin>, own: &[(&str, &VolumeCopy)]) -> Option<Decision> {
+fn follow_pin(pin: Option<&VolumePin>, own: &[(&str, &DataCopy)]) -> Option<Decision> {
     let pin = pin?;
     let left = Vec::from_iter(own.iter().filter(|(_, copy)| copy.node_id != pin.node_id));
-    if left.is_empty() || left.iter().any(|(_, copy)| copy.since > pin.since) {
+    if left.is_empty()
+        || left
+            .iter()
+            .any(|(_, copy)| copy.since > Since::Version(pin.since))
+    {
         return None;
     }
     Some(Decision::Pinned {

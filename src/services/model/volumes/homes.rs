@@ -8,12 +8,13 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
+use super::copy::{DataCopy, Since};
 use super::decision::{Decision, Facts, Home, Neighbor, NeighborData, by_node, decide};
 use super::spec::{Affinity, Policy, Replica, Scale};
 use super::stored::{self, SlotData};
 use super::upkeep::{Chore, Key, choose_evictions};
 use super::{pin, tasks};
-use crate::api::admin::{LocalVolume, VolumeCopy, VolumePin};
+use crate::api::admin::{LocalVolume, VolumePin};
 use crate::api::labels::MOVED_TASK_LABEL;
 use crate::api::naming::node_display_name;
 use crate::api::pair;
@@ -76,7 +77,7 @@ struct Owner {
 #[derive(Debug, Default)]
 struct Entry {
     /// The current copy comes first.
-    copies: Vec<VolumeCopy>,
+    copies: Vec<DataCopy>,
     /// The log index at which the copies last changed.
     version: u64,
     task_ids: Vec<Arc<str>>,
@@ -120,7 +121,7 @@ pub(crate) struct MissedData {
 struct Writer<'a> {
     replica: &'a Replica,
     policy: &'a Policy,
-    home: &'a VolumeCopy,
+    home: &'a DataCopy,
 }
 
 /// The running writers of one volume.
@@ -129,7 +130,7 @@ struct Writers<'a> {
     all: Vec<Writer<'a>>,
     node_ids: BTreeSet<&'a str>,
     /// A copy that a writer has left, and that writer's home, by the ID of the copy's node.
-    left: HashMap<&'a str, (&'a VolumeCopy, &'a VolumeCopy)>,
+    left: HashMap<&'a str, (&'a DataCopy, &'a DataCopy)>,
 }
 
 impl Writers<'_> {
@@ -144,7 +145,7 @@ impl Writers<'_> {
     ) -> Option<MissedData> {
         let left = self.left.get(node_id);
         // A writer that has left unasked is reported itself, and the reader has the better copy.
-        if self.node_ids.contains(node_id) || left.is_some_and(|(copy, _)| !copy.left_by_pin) {
+        if self.node_ids.contains(node_id) || left.is_some_and(|(copy, _)| !copy.is_left_by_pin()) {
             return None;
         }
         let followed = self.all.iter().take(FOLLOWED_SLOTS_MAX).find(|writer| {
@@ -331,7 +332,7 @@ impl Homes {
         if resource.kind != LocalVolume::KIND {
             return false;
         }
-        let mut changes: BTreeMap<Key, Vec<VolumeCopy>> = BTreeMap::new();
+        let mut changes: BTreeMap<Key, Vec<DataCopy>> = BTreeMap::new();
         if let Some(old) = old.and_then(records::read::<LocalVolume>) {
             for service in stored::services(&old) {
                 changes.insert(Key::new(&old.name, service, old.slot), Vec::new());
@@ -342,7 +343,7 @@ impl Homes {
                 changes
                     .entry(Key::new(&name, &copy.service, slot))
                     .or_default()
-                    .push(copy);
+                    .push(copy.into());
             }
             if resource
                 .annotations
@@ -554,8 +555,10 @@ impl Homes {
             return Vec::new();
         };
         let left = copies.iter().filter_map(|(volume, copies)| {
-            let copy = copies.iter().find(|copy| copy.since <= version)?;
-            let is_left = pin.since == version && !copy.is_hint && copy.node_id != pin.node_id;
+            let copy = copies
+                .iter()
+                .find(|copy| copy.since <= Since::Version(version))?;
+            let is_left = pin.since == version && !copy.is_hint() && copy.node_id != pin.node_id;
             is_left.then(|| Home::new(volume, copy))
         });
         left.collect()
@@ -565,7 +568,7 @@ impl Homes {
     pub(crate) fn home_before_pin(&self, replica: &Replica) -> Option<Home> {
         let facts = self.facts(replica)?;
         facts.copies.iter().find_map(|(volume, copies)| {
-            let copy = copies.get(1).filter(|copy| copy.left_by_pin)?;
+            let copy = copies.get(1).filter(|copy| copy.is_left_by_pin())?;
             let has_node = self.nodes.contains_key(&copy.node_id);
             has_node.then(|| Home::new(volume, copy))
         })
@@ -623,8 +626,9 @@ impl Homes {
             for by_pin in [false, true] {
                 let homes = facts.copies.iter().flat_map(|(volume, copies)| {
                     let older = copies.iter().skip(1);
-                    let older = older
-                        .filter(move |copy| copy.node_id != *node_id && copy.left_by_pin == by_pin);
+                    let older = older.filter(move |copy| {
+                        copy.node_id != *node_id && copy.is_left_by_pin() == by_pin
+                    });
                     older.map(move |copy| Home::new(volume, copy))
                 });
                 left.extend(by_node(homes).into_iter().map(|data| LeftData {
@@ -672,7 +676,7 @@ impl Homes {
                 continue;
             };
             let found = self.running_users(entry).find(|(user, _, node_id)| {
-                !home.is_hint && home.node_id == *node_id && user.replica.writes(&key.volume)
+                !home.is_hint() && home.node_id == *node_id && user.replica.writes(&key.volume)
             });
             let Some((user, policy, node_id)) = found else {
                 continue;
@@ -776,7 +780,7 @@ impl Homes {
         let copies = entries
             .iter()
             .filter_map(|(key, entry)| Some((key.slot, self.copy_to_follow(key, entry, facts)?)));
-        let mut copies: Vec<(u64, VolumeCopy)> = copies.collect();
+        let mut copies: Vec<(u64, DataCopy)> = copies.collect();
         copies.sort_by_key(|(slot, copy)| (SlotData::of(copy), *slot));
         copies.truncate(replicas.max(1));
 
@@ -804,7 +808,7 @@ impl Homes {
         let uses = copies.into_iter().map(|(slot, copy)| {
             let writer = writer_in(slot);
             let is_current = writer.is_some();
-            let is_unbound = copy.is_hint
+            let is_unbound = copy.is_hint()
                 && (service == facts.replica.service || !writer.is_some_and(is_stateful));
             if is_unbound || owner.is_some_and(|it| it.policy.scale == Scale::Job) {
                 let is_followed =
@@ -852,7 +856,7 @@ impl Homes {
 
     /// Returns an entry's current copy, or the one that its task is about to make, so that services
     /// which are placed at the same time land together. A job stays with the recorded data.
-    fn copy_to_follow(&self, key: &Key, entry: &Entry, facts: &Facts<'_>) -> Option<VolumeCopy> {
+    fn copy_to_follow(&self, key: &Key, entry: &Entry, facts: &Facts<'_>) -> Option<DataCopy> {
         let recorded = entry.copies.first();
         let mut users = entry
             .task_ids
@@ -865,11 +869,10 @@ impl Homes {
         if recorded.is_some() && facts.policy.scale == Scale::Job {
             return recorded.cloned();
         }
-        Some(VolumeCopy {
+        Some(DataCopy {
             service: key.service.clone(),
             node_id: node.id.clone(),
             hostname: node_display_name(node),
-            is_hint: recorded.is_none_or(|copy| copy.is_hint),
             ..recorded.cloned().unwrap_or_default()
         })
     }

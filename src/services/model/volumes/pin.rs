@@ -177,7 +177,7 @@ fn left_for_copies(
     for volume in stored::of_service(source, name)? {
         let copies = stored::copies_of(&volume, name);
         let replica = Replica::of_spec(service_id, spec, volume.slot);
-        if let Some(home) = copies.first().filter(|copy| !copy.is_hint)
+        if let Some(home) = copies.first().filter(|copy| !copy.is_hint())
             && home.node_id != node_id
             && replica.is_some_and(|replica| replica.writes(&volume.name))
         {

@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ring::digest::{SHA256, digest};
 
+use super::copy::{DataCopy, Role, Since};
 use super::spec::{Policy, Replica};
-use crate::api::admin::{LocalVolume, VolumeCopy};
+use crate::api::admin::LocalVolume;
 use crate::api::ids::{ID_LEN, to_base36};
 use crate::api::types::{Cluster, IndexEntry, Resource, Service};
 use crate::services::model::cluster::DEFAULT_CLUSTER;
@@ -81,11 +82,11 @@ pub(crate) fn services(volume: &LocalVolume) -> BTreeSet<&str> {
 }
 
 /// Returns a service's copies, the current one first.
-pub(crate) fn copies_of(volume: &LocalVolume, service: &str) -> Vec<VolumeCopy> {
+pub(crate) fn copies_of(volume: &LocalVolume, service: &str) -> Vec<DataCopy> {
     let copies = volume.copies.iter();
     copies
         .filter(|copy| copy.service == service)
-        .cloned()
+        .map(|copy| copy.clone().into())
         .collect()
 }
 
@@ -94,7 +95,7 @@ pub(crate) fn copies_of(volume: &LocalVolume, service: &str) -> Vec<VolumeCopy> 
 pub(crate) fn set_copies(
     volume: &mut LocalVolume,
     service: &str,
-    mut copies: Vec<VolumeCopy>,
+    mut copies: Vec<DataCopy>,
 ) -> bool {
     let mut nodes = BTreeSet::new();
     copies.retain(|copy| nodes.insert(copy.node_id.clone()));
@@ -102,12 +103,13 @@ pub(crate) fn set_copies(
         copies.drain(COPIES_PER_SERVICE_MAX - 1..copies.len() - 1);
     }
     for (age, copy) in copies.iter_mut().enumerate() {
-        copy.left_behind = age > 0;
-        copy.left_by_pin &= copy.left_behind;
-        copy.is_tentative &= !copy.left_behind;
+        copy.role = match (age, copy.role) {
+            (0, Role::Left | Role::LeftByPin) => Role::Home,
+            (1.., Role::Home | Role::TentativeHome) => Role::Left,
+            (_, role) => role,
+        };
     }
-    let stored = volume.copies.iter().filter(|copy| copy.service == service);
-    if stored.eq(&copies) {
+    if copies_of(volume, service) == copies {
         return false;
     }
     let position = volume
@@ -116,7 +118,9 @@ pub(crate) fn set_copies(
         .position(|copy| copy.service == service);
     volume.copies.retain(|copy| copy.service != service);
     let position = position.unwrap_or(volume.copies.len());
-    volume.copies.splice(position..position, copies);
+    volume
+        .copies
+        .splice(position..position, copies.into_iter().map(Into::into));
     true
 }
 
@@ -170,10 +174,10 @@ pub(crate) enum SlotData {
 }
 
 impl SlotData {
-    pub(super) fn of(copy: &VolumeCopy) -> SlotData {
-        if copy.is_hint {
+    pub(super) fn of(copy: &DataCopy) -> SlotData {
+        if copy.is_hint() {
             SlotData::Hint
-        } else if copy.since == 0 {
+        } else if copy.since == Since::Retired {
             SlotData::RetiredHome
         } else {
             SlotData::Home
@@ -193,7 +197,7 @@ pub(crate) fn slots_with_data(
     let name = &service.spec().annotations().name;
     view.each::<Resource>(by_service(name), |resource| {
         if let Some(volume) = records::read::<LocalVolume>(resource)
-            && let Some(copy) = volume.copies.iter().find(|copy| copy.service == *name)
+            && let Some(copy) = copies_of(&volume, name).first()
             && let Some(replica) = Replica::of_service(service, volume.slot)
             && replica.writes(&volume.name)
         {

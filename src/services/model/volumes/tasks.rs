@@ -8,11 +8,12 @@ use std::borrow::Cow;
 
 use prost_types::Timestamp;
 
+use super::copy::{DataCopy, FirstTask, Role, Since};
 use super::decision::{Decision, Facts, decide};
 use super::pin;
 use super::spec::{Affinity, Policy, Replica, Scale};
 use super::stored;
-use crate::api::admin::{LocalVolume, VolumeCopy, VolumePin};
+use crate::api::admin::{LocalVolume, VolumePin};
 use crate::api::labels::RELEASED_LABEL;
 use crate::api::naming::node_display_name;
 use crate::api::task::{self, FAILED, ORPHANED, REJECTED, RUNNING, SHUTDOWN};
@@ -24,9 +25,6 @@ use crate::storage::{By, Source, StoreError, Tx};
 /// Number of copies above which a record takes only homes that no other record holds. A volume that
 /// every service mounts beside its own would otherwise outgrow a log entry.
 const CROWDED_COPIES: usize = 32;
-
-/// The `since` of a home that was found in use. It precedes every pin.
-const SINCE_UNKNOWN: u64 = 1;
 
 /// The beginning of an Engine's error for a container whose process it could not create.
 const START_ERROR_PREFIX: &str = "starting container failed";
@@ -161,8 +159,11 @@ pub(super) fn is_recorded(facts: &Facts<'_>, node_id: &str) -> bool {
         .filter_map(|(_, copies)| copies.first())
         .peekable();
     current.peek().is_some()
-        && current
-            .all(|copy| copy.node_id == node_id && copy.since > 0 && !(copy.is_hint && is_stateful))
+        && current.all(|copy| {
+            copy.node_id == node_id
+                && copy.since != Since::Retired
+                && !(copy.is_hint() && is_stateful)
+        })
 }
 
 /// Records what an agent's report proves about a task's home: that it is in service, or that the
@@ -197,12 +198,13 @@ fn confirm_home(tx: &mut Tx, task: &Task, end: &TaskStatus) -> Result<(), StoreE
     }
     for name in &replica.writable {
         let mut volume = stored::get(&*tx, name, task.slot)?;
-        let mut copies = volume.copies.iter_mut();
-        let tentative = copies.find(|copy| {
-            copy.is_tentative && copy.service == replica.service && copy.node_id == task.node_id
-        });
-        if let Some(copy) = tentative {
-            copy.is_tentative = false;
+        let mut copies = stored::copies_of(&volume, &replica.service);
+        if let Some(copy) = copies.first_mut()
+            && copy.role == Role::TentativeHome
+            && copy.node_id == task.node_id
+        {
+            copy.role = Role::Home;
+            stored::set_copies(&mut volume, &replica.service, copies);
             stored::put(tx, &volume)?;
         }
     }
@@ -217,12 +219,12 @@ fn drop_home(tx: &mut Tx, task: &Task) -> Result<(), StoreError> {
     for name in &replica.writable {
         let mut volume = stored::get(&*tx, name, task.slot)?;
         let mut copies = stored::copies_of(&volume, &replica.service);
-        let Some(position) = copies.iter().position(|copy| copy.first_task_id == task.id) else {
+        let is_own = |copy: &DataCopy| copy.first_task.as_ref().is_some_and(|it| it.id == task.id);
+        let Some(position) = copies.iter().position(is_own) else {
             continue;
         };
         let mut copy = copies.remove(position);
-        if copy.has_older_data {
-            copy.first_task_id.clear();
+        if copy.first_task.take().is_some_and(|it| it.has_older_data) {
             copies.push(copy);
         }
         stored::set_copies(&mut volume, &replica.service, copies);
@@ -289,7 +291,7 @@ pub(crate) fn before_new_spec(
     for mut volume in stored::of_service(&*tx, &pin.service)? {
         let mut copies = stored::copies_of(&volume, &pin.service);
         let has_moved = matches!(copies.as_slice(), [new, old, ..]
-            if new.is_tentative && new.node_id == pin.node_id && old.left_by_pin);
+            if new.role == Role::TentativeHome && new.node_id == pin.node_id && old.is_left_by_pin());
         if !has_moved {
             continue;
         }
@@ -302,7 +304,7 @@ pub(crate) fn before_new_spec(
             continue;
         }
         copies.swap(0, 1);
-        copies[1].left_by_pin = true;
+        copies[1].role = Role::LeftByPin;
         stored::set_copies(&mut volume, &pin.service, copies);
         stored::put(tx, &volume)?;
         for task in moved.iter().filter(|task| task::is_runnable(task)) {
@@ -395,7 +397,7 @@ impl Slot {
 
     /// Returns true if the task's node is to be a home, not a hint.
     fn gets_home(&self, tx: &Tx, task: &Task) -> Result<bool, StoreError> {
-        if self.facts().homes().iter().any(|(_, copy)| !copy.is_hint) {
+        if self.facts().homes().iter().any(|(_, copy)| !copy.is_hint()) {
             return Ok(true);
         }
         if !self.replica.is_stateful(&self.policy) {
@@ -414,27 +416,30 @@ impl Slot {
     /// Makes the copies on the task's node the current ones.
     fn record(mut self, tx: &mut Tx, task: &Task, occasion: Use) -> Result<(), StoreError> {
         let node = tx.get::<Node>(&task.node_id)?;
-        let new = VolumeCopy {
+        let new = DataCopy {
             service: self.replica.service.clone(),
             node_id: task.node_id.clone(),
             hostname: node.as_deref().map(node_display_name).unwrap_or_default(),
             stack: self.policy.stack.clone().unwrap_or_default(),
-            is_hint: !self.gets_home(tx, task)?,
-            since: tx.stamp().version.max(SINCE_UNKNOWN),
-            first_task_id: task.id.clone(),
-            ..VolumeCopy::default()
+            role: if self.gets_home(tx, task)? {
+                Role::Home
+            } else {
+                Role::Hint
+            },
+            since: Since::Version(tx.stamp().version),
+            first_task: None,
         };
         self.volumes.sort_by_key(|volume| volume.copies.len());
         for (position, volume) in self.volumes.iter_mut().enumerate() {
             let copies = stored::copies_of(volume, &new.service);
-            let is_optional = copies.is_empty() && (new.is_hint || position > 0);
+            let is_optional = copies.is_empty() && (new.is_hint() || position > 0);
             if is_optional && volume.copies.len() >= CROWDED_COPIES {
                 continue;
             }
-            let spent_id = spent_first_task_id(tx, &copies, &new.node_id)?;
-            let mut copies = with_current(copies, new.clone(), occasion);
-            if let Some(id) = spent_id {
-                copies[0].first_task_id = id;
+            let spent = spent_first_task(tx, &copies, &new.node_id)?;
+            let mut copies = with_current(copies, new.clone(), task, occasion);
+            if spent.is_some() {
+                copies[0].first_task = spent;
             }
             if stored::set_copies(volume, &new.service, copies) {
                 stored::put(tx, volume)?;
@@ -444,47 +449,60 @@ impl Slot {
     }
 }
 
-/// Returns the first task's ID of the current copy, if that copy is on the node and the task can no
-/// longer report that it never started. Such an ID has no effect, and is kept to save a write.
-fn spent_first_task_id(
+/// Returns the first task of the current copy, if that copy is on the node and the task can no
+/// longer report that it never started. Such an entry has no effect, and is kept to save a write.
+fn spent_first_task(
     tx: &Tx,
-    copies: &[VolumeCopy],
+    copies: &[DataCopy],
     node_id: &str,
-) -> Result<Option<String>, StoreError> {
+) -> Result<Option<FirstTask>, StoreError> {
     let current = copies.first().filter(|copy| copy.node_id == node_id);
-    let Some(copy) = current.filter(|copy| !copy.first_task_id.is_empty()) else {
+    let Some(first) = current.and_then(|copy| copy.first_task.as_ref()) else {
         return Ok(None);
     };
-    let first_task = tx.get::<Task>(&copy.first_task_id)?;
+    let first_task = tx.get::<Task>(&first.id)?;
     let is_spent =
         first_task.is_none_or(|task| (RUNNING..ORPHANED).contains(&task::observed_state(&task)));
-    Ok(is_spent.then(|| copy.first_task_id.clone()))
+    Ok(is_spent.then(|| first.clone()))
 }
 
-/// Returns a service's copies after it has used the volume on the node of `new`.
+/// Returns a service's copies after `task` has used the volume on the node of `new`.
 fn with_current(
-    mut copies: Vec<VolumeCopy>,
-    mut new: VolumeCopy,
+    mut copies: Vec<DataCopy>,
+    mut new: DataCopy,
+    task: &Task,
     occasion: Use,
-) -> Vec<VolumeCopy> {
+) -> Vec<DataCopy> {
     let position = copies.iter().position(|copy| copy.node_id == new.node_id);
     match occasion {
         Use::Start { is_pinned } if position != Some(0) => {
-            new.has_older_data = position.is_some();
-            new.is_tentative = is_pinned;
-            if let Some(left) = copies.first_mut() {
-                left.left_by_pin = is_pinned;
-                left.is_hint &= new.is_hint;
+            new.first_task = Some(FirstTask {
+                id: task.id.clone(),
+                has_older_data: position.is_some(),
+            });
+            if is_pinned && !new.is_hint() {
+                new.role = Role::TentativeHome;
+            }
+            if let Some(left) = copies.first_mut()
+                && !(left.is_hint() && new.is_hint())
+            {
+                left.role = if is_pinned {
+                    Role::LeftByPin
+                } else {
+                    Role::Left
+                };
             }
         }
         // Another task may have written here, so this one's failure must not drop the copy.
         _ => {
-            new.first_task_id.clear();
-            new.since = position.map_or(0, |at| copies[at].since).max(SINCE_UNKNOWN);
-            new.is_tentative = position.is_some_and(|at| copies[at].is_tentative);
+            let old = position.map(|at| &copies[at]);
+            new.since = old.map_or(Since::Unknown, |old| old.since.max(Since::Unknown));
+            if old.is_some_and(|old| old.role == Role::TentativeHome) {
+                new.role = Role::TentativeHome;
+            }
         }
     }
-    copies.retain(|copy| !copy.is_hint);
+    copies.retain(|copy| !copy.is_hint());
     copies.insert(0, new);
     copies
 }

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use super::cluster_volumes;
 use crate::api::admin::{
     LocalVolume, ReleaseVolumeRequest, ReleaseVolumeResponse, TransferVolumesRequest,
-    TransferVolumesResponse, VolumeCopy,
+    TransferVolumesResponse,
 };
 use crate::api::naming::node_display_name;
 use crate::api::task::{self, RUNNING};
 use crate::api::types::{Node, Service, Task};
+use crate::services::model::volumes::copy::{DataCopy, Role, Since};
 use crate::services::model::volumes::spec::local_volumes;
 use crate::services::model::volumes::{stored, tasks};
 use crate::services::rpc::control::error::{ControlError, ControlResult};
@@ -56,7 +57,7 @@ async fn release_local(
     request: ReleaseVolumeRequest,
 ) -> ControlResult<Vec<LocalVolume>> {
     let name = required(&request.name)?.to_owned();
-    let matches = move |volume: &LocalVolume, copy: &VolumeCopy| {
+    let matches = move |volume: &LocalVolume, copy: &DataCopy| {
         volume.name == request.name
             && (request.node_id.is_empty() || copy.node_id == request.node_id)
     };
@@ -110,10 +111,14 @@ pub(super) async fn transfer(
 /// so that the volumes of a replica tend to change together.
 async fn find(
     control: &ControlService,
-    matches: impl Fn(&LocalVolume, &VolumeCopy) -> bool + Send + 'static,
+    matches: impl Fn(&LocalVolume, &DataCopy) -> bool + Send + 'static,
 ) -> ControlResult<Vec<(String, u64)>> {
-    let has_match =
-        move |volume: &LocalVolume| volume.copies.iter().any(|copy| matches(volume, copy));
+    let has_match = move |volume: &LocalVolume| {
+        volume
+            .copies
+            .iter()
+            .any(|copy| matches(volume, &copy.clone().into()))
+    };
     let found = control.list(move |view| Ok(stored::list(view, has_match)?));
     let mut found = found.await?.into_inner();
     found.sort_by_key(|volume| volume.slot);
@@ -127,7 +132,7 @@ async fn find(
 async fn edit_all(
     control: &ControlService,
     keys: Vec<(String, u64)>,
-    choose: impl Fn(&Tx, &LocalVolume, &VolumeCopy) -> ControlResult<Edit> + Send + Sync + 'static,
+    choose: impl Fn(&Tx, &LocalVolume, &DataCopy) -> ControlResult<Edit> + Send + Sync + 'static,
 ) -> ControlResult<Vec<LocalVolume>> {
     let writer = control.clone();
     let write = async move {
@@ -152,7 +157,7 @@ fn edit(
     tx: &mut Tx,
     name: &str,
     slot: u64,
-    choose: &impl Fn(&Tx, &LocalVolume, &VolumeCopy) -> ControlResult<Edit>,
+    choose: &impl Fn(&Tx, &LocalVolume, &DataCopy) -> ControlResult<Edit>,
 ) -> ControlResult<LocalVolume> {
     let old = stored::get(&*tx, name, slot)?;
     let mut new = old.clone();
@@ -164,22 +169,21 @@ fn edit(
                 Edit::Keep => copies.push(copy),
                 Edit::Drop => changed.push(copy),
                 Edit::MoveTo(node) => {
-                    copies.push(VolumeCopy {
+                    copies.push(DataCopy {
                         node_id: node.id.clone(),
                         hostname: node_display_name(&node),
                         // A retired slot stays retired.
-                        since: if copy.since == 0 {
-                            0
-                        } else {
-                            tx.stamp().version
+                        since: match copy.since {
+                            Since::Retired => Since::Retired,
+                            _ => Since::Version(tx.stamp().version),
                         },
-                        first_task_id: String::new(),
+                        first_task: None,
                         ..copy.clone()
                     });
                     // The new node may turn out not to have the data.
-                    if !copy.is_hint {
-                        copies.push(VolumeCopy {
-                            left_by_pin: true,
+                    if !copy.is_hint() {
+                        copies.push(DataCopy {
+                            role: Role::LeftByPin,
                             ..copy.clone()
                         });
                     }
@@ -198,13 +202,13 @@ fn edit(
         }
     }
     Ok(LocalVolume {
-        copies: changed,
+        copies: changed.into_iter().map(Into::into).collect(),
         ..old
     })
 }
 
 /// Returns true if a task may be writing to the copy, on a node that is not known to be lost.
-fn is_in_use(tx: &Tx, volume: &LocalVolume, copy: &VolumeCopy) -> Result<bool, StoreError> {
+fn is_in_use(tx: &Tx, volume: &LocalVolume, copy: &DataCopy) -> Result<bool, StoreError> {
     let is_up = tx
         .get::<Node>(&copy.node_id)?
         .is_some_and(|node| !task::is_down(&node));
@@ -215,7 +219,7 @@ fn is_in_use(tx: &Tx, volume: &LocalVolume, copy: &VolumeCopy) -> Result<bool, S
 }
 
 /// Returns the runnable tasks that write to a copy, or are prepared to.
-fn users(tx: &Tx, volume: &LocalVolume, copy: &VolumeCopy) -> Result<Vec<Arc<Task>>, StoreError> {
+fn users(tx: &Tx, volume: &LocalVolume, copy: &DataCopy) -> Result<Vec<Arc<Task>>, StoreError> {
     let Some(service) = tx.find::<Service>(By::Name(copy.service.clone()))?.pop() else {
         return Ok(Vec::new());
     };

@@ -1,0 +1,119 @@
+//! The form in which the rules see a stored [`VolumeCopy`].
+
+use crate::api::admin::VolumeCopy;
+
+/// The data that one service has written to a volume on one node.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct DataCopy {
+    pub service: String,
+    pub node_id: String,
+    /// The node's name and the service's stack, which outlive both.
+    pub hostname: String,
+    pub stack: String,
+    pub role: Role,
+    pub since: Since,
+    pub first_task: Option<FirstTask>,
+}
+
+/// The meaning of a copy for the placement of its replica.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Role {
+    /// The only copy of a replica that is not stateful. Its node merely wins a tie.
+    #[default]
+    Hint,
+    Home,
+    /// A home that a pin has chosen, and on which no task has yet ended after outlasting the monitor
+    /// period. A rollback takes the move back.
+    TentativeHome,
+    /// A former home that the replica has left unasked.
+    Left,
+    /// A former home that the replica has left for a pin, or whose node was replaced.
+    LeftByPin,
+}
+
+/// The time at which a copy became the current one, earliest first.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Since {
+    /// Release 0.2 recorded the copy, and no task has used it since.
+    #[default]
+    Retired,
+    /// The copy was found in use, and precedes every pin.
+    Unknown,
+    /// An object version.
+    Version(u64),
+}
+
+/// The task that made a copy the current one. If it never starts, the previous copy becomes current
+/// again.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct FirstTask {
+    pub id: String,
+    /// Whether the copy existed before this task.
+    pub has_older_data: bool,
+}
+
+impl DataCopy {
+    pub(crate) fn is_hint(&self) -> bool {
+        self.role == Role::Hint
+    }
+
+    pub(super) fn is_left_by_pin(&self) -> bool {
+        self.role == Role::LeftByPin
+    }
+}
+
+impl From<VolumeCopy> for DataCopy {
+    fn from(stored: VolumeCopy) -> DataCopy {
+        let role = if stored.is_hint {
+            Role::Hint
+        } else if stored.left_by_pin {
+            Role::LeftByPin
+        } else if stored.left_behind {
+            Role::Left
+        } else if stored.is_tentative {
+            Role::TentativeHome
+        } else {
+            Role::Home
+        };
+        let first_task = FirstTask {
+            id: stored.first_task_id,
+            has_older_data: stored.has_older_data,
+        };
+        DataCopy {
+            service: stored.service,
+            node_id: stored.node_id,
+            hostname: stored.hostname,
+            stack: stored.stack,
+            role,
+            since: match stored.since {
+                0 => Since::Retired,
+                1 => Since::Unknown,
+                version => Since::Version(version),
+            },
+            first_task: Some(first_task).filter(|task| !task.id.is_empty()),
+        }
+    }
+}
+
+impl From<DataCopy> for VolumeCopy {
+    fn from(copy: DataCopy) -> VolumeCopy {
+        let first_task = copy.first_task.unwrap_or_default();
+        VolumeCopy {
+            service: copy.service,
+            node_id: copy.node_id,
+            hostname: copy.hostname,
+            stack: copy.stack,
+            is_hint: copy.role == Role::Hint,
+            is_tentative: copy.role == Role::TentativeHome,
+            left_behind: matches!(copy.role, Role::Left | Role::LeftByPin),
+            left_by_pin: copy.role == Role::LeftByPin,
+            since: match copy.since {
+                Since::Retired => 0,
+                Since::Unknown => 1,
+                Since::Version(version) => version.max(1),
+            },
+            first_task_id: first_task.id,
+            has_older_data: first_task.has_older_data,
+        }
+    }
+}
