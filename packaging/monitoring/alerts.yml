@@ -119,6 +119,11 @@ groups:
         for: 15s
         annotations:
           summary: Tasks of {{ $labels.subject }} cannot be scheduled
+      - alert: SwarmTaskStuck
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="task_stuck"})
+        for: 1m
+        annotations:
+          summary: A task of {{ $labels.subject }} does not start
       - alert: SwarmVolumeLeftBehind
         expr: max by (job, severity, subject) (swarm_doctor_finding{check="volume_left_behind"})
         annotations:

@@ -143,6 +143,9 @@ table! {
     /// only text of a status that `docker service ps` prints.
     NOTE_LABEL = "swarmmanager.note", [Task], Type::Internal, None;
 
+    /// The thing that the allocator lacks for the task, as a code such as `free-address`.
+    LACK_LABEL = "swarmmanager.lacks", [Task], Type::Internal, None;
+
     /// The restart delay of one replacement task, instead of the policy's: a backoff, or what is
     /// left of the delay when a node is marked down.
     DELAY_LABEL = "swarmmanager.restart-delay", [Task], Type::Internal, None;

@@ -144,10 +144,14 @@ impl Shop {
         self.machines[(index + 1) % 3].wait_output(&state, "down");
     }
 
-    /// Waits until doctor and `explain` say that the database waits for its home.
+    /// Waits until doctor, `explain` and `docker` say that the database waits for its home.
     fn assert_wait_is_explained(&self) {
         let text = format!("volume shop_data on node {}", self.machines[HOME].host.name);
-        for command in ["swarmctl doctor", "swarmctl service explain shop_db"] {
+        for command in [
+            "swarmctl doctor",
+            "swarmctl service explain shop_db",
+            "docker service ps --no-trunc shop_db",
+        ] {
             let script = format!("{command} | tee /dev/stderr | grep -q '{text}'");
             self.machines[1].wait_output(&script, "");
         }

@@ -120,7 +120,7 @@ def check_workload(page):
     expect(page.locator("#services")).to_contain_text("updating")
     expect(page.locator("#services tr", has_text="shop_search").locator(".critical")).to_have_text("down")
     expect(page.locator("#health .critical")).to_contain_text("down")
-    expect(page.locator("#services")).to_contain_text("insufficient resources")
+    expect(page.locator("#services")).to_contain_text("with less than")
     expect(page.locator("#findings")).to_contain_text("swarmctl service logs shop_mailer")
     expect(page.locator("#findings")).to_contain_text("swarmctl service explain shop_search")
 
@@ -136,7 +136,7 @@ def check_service_detail(page):
 
     services.get_by_role("link", name="shop", exact=True).click()
     services.get_by_role("link", name="shop_search").click()
-    expect(tasks).to_contain_text("no suitable node (insufficient resources")
+    expect(tasks).to_contain_text("no suitable node: ")
     services.get_by_role("link", name="shop_mailer").click()
     expect(tasks.locator("tr", has=page.locator(".critical")).first).to_contain_text("exit (3)")
     expect(page.locator("#summary")).to_contain_text("mailer:2")

@@ -177,7 +177,7 @@ NODES  REASON                                 EXAMPLES
 
 Suggestions:
   add a node with 1.5 GiB of memory free, or lower the reservations
-  swarmctl node activate worker-4
+  run `swarmctl node activate worker-4`
 ";
     assert_eq!(fixture.explain_task("db1").await, task_text);
     let summary = "\
@@ -388,6 +388,8 @@ async fn down_node_that_holds_addresses_is_named() {
     let web = service("web", 1, 0);
     let mut waiting = task(&web, 1, TaskState::New, "");
     waiting.status.get_or_insert_default().err = "network net: 0 of 5 addresses free".into();
+    let labels = &mut waiting.annotations.get_or_insert_default().labels;
+    labels.insert(crate::api::labels::LACK_LABEL.into(), "free-address".into());
     waiting
         .spec
         .get_or_insert_default()
@@ -399,7 +401,7 @@ async fn down_node_that_holds_addresses_is_named() {
     let fixture = Fixture::new(nodes, vec![web], vec![waiting]).await;
     let text = fixture.explain_task("web1").await;
     assert!(
-        text.contains("node rm dead") && !text.contains("alive"),
+        text.contains("node rm --force dead") && !text.contains("alive"),
         "{text}"
     );
 }

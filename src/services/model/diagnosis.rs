@@ -1,14 +1,13 @@
-//! The reasons why a task is apart from its data, and their remedies: the one definition that
-//! doctor, `explain` and the status page share.
+//! The ways to bring a task and its data together, and the diagnoses of tasks that run without it.
 
 use super::remedy::{NodeRef, Remedy};
 use super::volumes::decision::{Decision, Home};
 use super::volumes::homes::{Homes, LeftData, MissedData};
-use super::volumes::spec::Replica;
+use super::volumes::spec::{Affinity, Replica, names_node};
 use crate::api::constraint::Constraint;
-use crate::api::task::{self, PENDING};
+use crate::api::task;
+use crate::api::types::Service;
 use crate::api::types::node_status::State;
-use crate::api::types::{Service, Task};
 
 /// A problem of one task.
 #[derive(Debug, Clone)]
@@ -16,45 +15,9 @@ pub(crate) struct Diagnosis {
     /// A predicate whose subject is the task, such as "waits for volume a on node b".
     pub text: String,
     pub remedies: Vec<Remedy>,
-    /// Whether the problem often ends by itself within seconds.
-    pub may_pass: bool,
 }
 
 impl Diagnosis {
-    /// Returns true if it names no cause, and leaves that to `explain`. A wait for a cluster volume
-    /// then takes its place.
-    pub(crate) fn is_vague(&self) -> bool {
-        matches!(self.remedies.first(), Some(Remedy::Explain { .. }))
-    }
-
-    /// Diagnoses an active task that its volumes keep pending, or on a down node.
-    pub(crate) fn of_wait_for_data(
-        homes: &Homes,
-        service: &Service,
-        task: &Task,
-    ) -> Option<Diagnosis> {
-        let node = homes.nodes().get(&task.node_id);
-        if task::observed_state(task) != PENDING && !node.is_some_and(|node| task::is_down(node)) {
-            return None;
-        }
-        let decision = homes.decide(task);
-        let remedies = match &decision {
-            Decision::Require(home) => return Some(wait_for_home(homes, service, home)),
-            Decision::Conflict(several) => resolve_conflict(homes, service, several),
-            Decision::AwaitHome { service, .. } => vec![Remedy::Explain {
-                service: service.clone(),
-            }],
-            Decision::Anywhere { .. } | Decision::Prefer(_) | Decision::Pinned { .. } => {
-                return None;
-            }
-        };
-        Some(Diagnosis {
-            text: decision.to_string(),
-            remedies,
-            may_pass: true,
-        })
-    }
-
     /// Diagnoses a scheduled job that is constrained to a node without the data that it mounts, as
     /// after the move of a database. Its runs succeed on an empty or outdated volume.
     pub(crate) fn of_missed_data(homes: &Homes, job: &Service) -> Option<Diagnosis> {
@@ -84,7 +47,6 @@ impl Diagnosis {
         Diagnosis {
             text: format!("runs without the data of service {}: {home}", home.service),
             remedies: vec![remedy],
-            may_pass: false,
         }
     }
 
@@ -105,23 +67,21 @@ impl Diagnosis {
             None => vec![pin(homes, service, home)],
         };
         remedies.push(release(home));
-        Diagnosis {
-            text,
-            remedies,
-            may_pass: false,
-        }
+        Diagnosis { text, remedies }
     }
 }
 
 /// The reason why a home takes no task at all.
-struct Outage {
-    state: &'static str,
-    remedies: Vec<Remedy>,
-    may_pass: bool,
+#[derive(Debug)]
+pub(crate) struct Outage {
+    pub state: &'static str,
+    pub remedies: Vec<Remedy>,
+    /// Whether it often ends by itself within seconds.
+    pub may_pass: bool,
 }
 
 impl Outage {
-    fn of(homes: &Homes, home: &Home) -> Option<Outage> {
+    pub(super) fn of(homes: &Homes, home: &Home) -> Option<Outage> {
         let node = node_of(home);
         let Some(stored) = homes.nodes().get(&home.node_id) else {
             return Some(Outage::of_lost(
@@ -176,36 +136,20 @@ impl Outage {
     }
 }
 
-fn wait_for_home(homes: &Homes, service: &Service, home: &Home) -> Diagnosis {
-    let constraints = unmet_constraints(homes, service, home);
-    let service = service.spec().annotations().name.clone();
-    let mut diagnosis = match Outage::of(homes, home) {
-        Some(outage) => Diagnosis {
-            text: format!("waits for {home}, which is {}", outage.state),
-            remedies: outage.remedies,
-            may_pass: outage.may_pass,
-        },
-        None if !constraints.is_empty() => Diagnosis {
-            text: format!("waits for {home}, which does not meet its constraints"),
-            remedies: vec![Remedy::RemoveConstraints {
-                service,
-                constraints,
-            }],
-            may_pass: false,
-        },
-        None => Diagnosis {
-            text: format!("waits for {home}, which cannot take it"),
-            remedies: vec![Remedy::Explain { service }],
-            may_pass: true,
-        },
-    };
-    diagnosis.remedies.push(release(home));
-    diagnosis
+/// Returns the ways to start a task away from its home. The label is offered only to a service
+/// that has not chosen to wait.
+pub(super) fn leave(service: &Service, home: &Home) -> impl Iterator<Item = Remedy> {
+    let spec = service.spec();
+    let has_chosen = Affinity::labelled(spec).is_some() || names_node(spec.task());
+    let prefer = (task::is_replicated(service) && !has_chosen).then(|| Remedy::Prefer {
+        service: spec.annotations().name.clone(),
+    });
+    prefer.into_iter().chain([release(home)])
 }
 
 /// Returns the remedies for a task whose data is on several nodes. A job owns none of that data,
 /// so it only has to choose.
-fn resolve_conflict(homes: &Homes, service: &Service, several: &[Home]) -> Vec<Remedy> {
+pub(super) fn resolve_conflict(homes: &Homes, service: &Service, several: &[Home]) -> Vec<Remedy> {
     let [first, second, ..] = several else {
         return Vec::new();
     };
@@ -215,7 +159,7 @@ fn resolve_conflict(homes: &Homes, service: &Service, several: &[Home]) -> Vec<R
     vec![copy(second, node_of(first)), release(second)]
 }
 
-fn unmet_constraints(homes: &Homes, service: &Service, home: &Home) -> Vec<String> {
+pub(super) fn unmet_constraints(homes: &Homes, service: &Service, home: &Home) -> Vec<String> {
     let Some(node) = homes.nodes().get(&home.node_id) else {
         return Vec::new();
     };

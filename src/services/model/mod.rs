@@ -19,3 +19,4 @@ pub mod remedy;
 pub(crate) mod rollout;
 pub mod tasks;
 pub mod volumes;
+pub(crate) mod wait;

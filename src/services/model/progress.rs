@@ -21,6 +21,10 @@ use crate::api::types::{Node, Service, Task, TaskState};
 use crate::storage::tables::counts::TaskCounts;
 use crate::storage::{By, ReadTx, StoreError};
 
+/// Time in which a ready node must respond: accept a task, which it does before it pulls the image,
+/// or report the end of a task whose grace period is over.
+pub(super) const RESPONSE_MAX: Duration = Duration::from_secs(2 * 60);
+
 /// The nodes of one store view, read once for any number of services.
 #[derive(Default)]
 pub(crate) struct Nodes {
@@ -177,9 +181,9 @@ pub(crate) struct TaskScan {
     pub is_unstable: bool,
     /// Whether a current task is on its way to running or, in a job, to completion.
     pub is_advancing: bool,
-    /// The oldest current task that is not running yet.
-    pub starting: Option<Arc<Task>>,
-    /// A current task that the allocator, the scheduler or a volume's driver has refused.
+    /// A current task that [`is_slow`].
+    pub slow: Option<Arc<Task>>,
+    /// A current task that [`is_refused`].
     pub blocked: Option<Arc<Task>>,
     /// A task that has been told to stop, but is still running.
     pub stopping: Option<Arc<Task>>,
@@ -209,7 +213,7 @@ impl TaskScan {
         let mut scan = TaskScan::default();
         view.each::<Task>(By::ServiceId(service.id.clone()), |task| {
             let is_old = task::time_in_state(task, now) >= stable_after;
-            scan.add(service, task, nodes.of_task(task), is_old);
+            scan.add(service, task, nodes.of_task(task), is_old, now);
         })?;
         if progress.unfilled() > 0 || task::is_idle(service) {
             scan.add_ended(view, service, nodes)?;
@@ -217,7 +221,14 @@ impl TaskScan {
         Ok(scan)
     }
 
-    fn add(&mut self, service: &Service, task: &Arc<Task>, node: Option<&Node>, is_old: bool) {
+    fn add(
+        &mut self,
+        service: &Service,
+        task: &Arc<Task>,
+        node: Option<&Node>,
+        is_old: bool,
+        now: Timestamp,
+    ) {
         let state = task::observed_state(task);
         let is_running = state == RUNNING && !node.is_some_and(task::is_down);
         let status_time = task::status_time_key;
@@ -246,21 +257,13 @@ impl TaskScan {
         }
         self.updated += u64::from(is_running);
         self.is_unstable |= is_running && !is_old;
-        // An assigned task is held back until its cluster volumes are attached.
-        let is_waiting = state < ASSIGNED || (state == ASSIGNED && !task.volumes.is_empty());
-        if is_waiting && !task.status().err.is_empty() {
+        if is_refused(task) {
             self.blocked.get_or_insert_with(|| task.clone());
         } else {
             self.is_advancing |= !is_running || task::is_job(service);
         }
-        let created = task::creation_key;
-        if state < RUNNING
-            && self
-                .starting
-                .as_deref()
-                .is_none_or(|oldest| created(task) < created(oldest))
-        {
-            self.starting = Some(task.clone());
+        if is_slow(task, node.is_some_and(task::is_down), now) {
+            self.slow.get_or_insert_with(|| task.clone());
         }
         if !(is_running && is_old)
             && let Some(failures) = Failures::before(task)
@@ -299,6 +302,24 @@ pub(crate) fn is_active(task: &Task, service: &Service) -> bool {
     task::is_runnable(task)
         && !task::is_completed_job_task(task)
         && !task::is_stale_iteration(task, service)
+}
+
+/// Returns true if the allocator, the scheduler or a volume's driver has refused the task.
+pub(crate) fn is_refused(task: &Task) -> bool {
+    let state = task::observed_state(task);
+    // An assigned task is held back until its cluster volumes are attached.
+    let is_held = state < ASSIGNED || (state == ASSIGNED && !task.volumes.is_empty());
+    is_held && !task.status().err.is_empty()
+}
+
+/// Returns true if a task's node is down, or has left it in one state for long. The status of such a
+/// task does not show that it waits.
+pub(crate) fn is_slow(task: &Task, is_node_down: bool, now: Timestamp) -> bool {
+    let state = task::observed_state(task);
+    let is_starting = state < task.desired_state.min(RUNNING);
+    task::is_runnable(task)
+        && (ASSIGNED..=RUNNING).contains(&state)
+        && (is_node_down || (is_starting && task::time_in_state(task, now) >= RESPONSE_MAX))
 }
 
 /// The last task of an unfilled slot.

@@ -8,13 +8,13 @@ use std::path::Path;
 use super::drivers::{VolumeFacts, VolumeFault};
 use super::facts::{Facts, Manager};
 use super::kinds::Kind;
-use super::workload::{REASON_ADDRESSES, ServiceFacts, age_secs};
+use super::workload::ServiceFacts;
 use crate::api::admin::{
     Fault, Finding, KeepReason, MemberStatus, SplitBrainPeer, StatusResponse, Validity,
 };
 use crate::api::failures::{self, CRASH_LOOP_FAILURES};
 use crate::api::findings::Severity::{self, Critical, Note, Warning};
-use crate::api::naming::short_task_name;
+use crate::api::naming::{node_display_name, short_task_name};
 use crate::api::task::has_failed;
 use crate::api::time::rfc3339_secs;
 use crate::api::types::TaskState;
@@ -26,6 +26,7 @@ use crate::services::model::diagnosis::Diagnosis;
 use crate::services::model::remedy::{
     ManagerRemedy, NodeRef, Quoted, Rejoin, Remedy, Report, Retry,
 };
+use crate::services::model::wait::{Cause, Lack};
 use crate::services::rpc::dispatcher::Duplicate;
 use crate::storage::dir::files::parent_of;
 
@@ -49,14 +50,8 @@ const DISK_CRITICAL_BYTES: u64 = 256 << 20;
 const CERTIFICATE_LEFT_PERCENT: i64 = 15;
 /// Maximum advance notice of an expiry, which matters for long-lived certificates such as the root.
 const CERTIFICATE_NOTICE_SECS_MAX: i64 = 90 * DAY;
-/// Time that a task may wait for the allocator or the scheduler. Also the time after a service
-/// update during which replicas may have no task.
+/// Time after a service update during which replicas may have no task, or their tasks no node.
 const PENDING_SECS_MAX: i64 = 30;
-/// Time allowed for an update's new task to start, including the image pull and stopping the
-/// previous task.
-const STARTING_SECS_MAX: i64 = 5 * MINUTE;
-/// Time in which a ready node must accept a task, which it does before it pulls the image.
-const UNACCEPTED_SECS_MAX: i64 = 2 * MINUTE;
 /// With at least this restart delay, successful exits count as periodic runs, not a crash loop.
 const PERIODIC_DELAY_SECS: i64 = MINUTE;
 /// Maximum findings listed per check. The rest are counted in one additional finding.
@@ -93,7 +88,6 @@ fn run_all(facts: &Facts) -> Checks<'_> {
     }
     checks.certificates();
     checks.nodes();
-    checks.stuck_nodes();
     checks.copied_nodes();
     checks.addresses();
     checks.older_managers();
@@ -101,9 +95,9 @@ fn run_all(facts: &Facts) -> Checks<'_> {
     checks.defaults();
     checks.socket_mounts();
     for service in facts.workload.services.values() {
+        checks.waits(service);
         checks.data(service);
         checks.failures(service);
-        checks.pending(service);
         checks.rollout(service);
         checks.schedule(service);
     }
@@ -120,10 +114,11 @@ pub(crate) struct Problem {
 /// Returns the problems of the services in `view` at `now`, in Unix seconds.
 #[cfg(test)]
 pub(crate) fn diagnose_store(view: &crate::storage::ReadTx, now: i64) -> Vec<Problem> {
-    let facts = Facts {
+    let mut facts = Facts {
         workload: super::Workload::read(view, now).unwrap().into(),
         ..Facts::default()
     };
+    facts.local.status.leader_raft_id = 1;
     let mut problems = run_all(&facts).problems;
     problems.sort_by_key(|problem| Reverse(problem.finding.severity()));
     problems
@@ -762,29 +757,6 @@ impl Checks<'_> {
         }
     }
 
-    /// Reports nodes that send heartbeats but take no tasks, like an Engine in an endless template.
-    fn stuck_nodes(&mut self) {
-        let facts = self.facts;
-        if facts.raft_status().leader_raft_id == 0 {
-            return;
-        }
-        for (id, node) in &facts.workload.nodes {
-            if let Some((assigned_at, task)) = &node.unaccepted
-                && node.state == State::Ready
-                && facts.workload.now.saturating_sub(*assigned_at) > UNACCEPTED_SECS_MAX
-            {
-                let message = format!(
-                    "node {} is ready, but has not accepted task {} since {}",
-                    node.name,
-                    short_task_name(task),
-                    rfc3339_secs(*assigned_at)
-                );
-                let fix = [Remedy::RestartEngine { id: id.clone() }];
-                self.add(Kind::NodeStuck, Warning, &node.name, message, fix);
-            }
-        }
-    }
-
     fn copied_nodes(&mut self) {
         for node in self.facts.workload.nodes.values() {
             let Some(Duplicate { original, copy }) = &node.duplicate else {
@@ -812,7 +784,8 @@ impl Checks<'_> {
             let size = network.used.saturating_add(free);
             if free <= size / 10 {
                 let message = format!("network {name} has {free} of {size} addresses free");
-                self.add(Kind::AddressesLow, Warning, name, message, ADDRESSES_FIX);
+                let fix = [Remedy::FreeAddresses, Remedy::EnlargeNetwork];
+                self.add(Kind::AddressesLow, Warning, name, message, fix);
             }
         }
         for name in facts
@@ -900,19 +873,6 @@ impl Checks<'_> {
 
     fn data(&mut self, service: &ServiceFacts) {
         let name = service.name();
-        for wait in service.data.waits.values() {
-            let diagnosis = &wait.diagnosis;
-            let age_secs = self.facts.workload.now.saturating_sub(wait.since);
-            // A slow stop, a detach and an attach can take minutes together.
-            let may_be_moving = wait.kind == Kind::ClusterVolumeUnavailable
-                && diagnosis.may_pass
-                && age_secs <= STARTING_SECS_MAX;
-            if !diagnosis.may_pass || age_secs > PENDING_SECS_MAX {
-                let message = format!("task {} {}", wait.task, diagnosis.text);
-                let fix = diagnosis.remedies.clone();
-                self.add(wait.kind, critical_if(!may_be_moving), name, message, fix);
-            }
-        }
         for (slot, diagnosis) in &service.data.left {
             let message = format!("task {name}.{slot} {}", diagnosis.text);
             let fix = diagnosis.remedies.clone();
@@ -994,30 +954,30 @@ impl Checks<'_> {
         }
     }
 
-    fn pending(&mut self, service: &ServiceFacts) {
-        let name = service.name();
-        for (reason, pending) in service.other_pending() {
-            let cause = if pending.error.is_empty() {
-                *reason
-            } else {
-                &pending.error
+    fn waits(&mut self, service: &ServiceFacts) {
+        for (count, wait) in service.overdue_waits() {
+            let mut subject = service.name().to_owned();
+            let kind = match &wait.cause {
+                Cause::Home(..) | Cause::NoHome(_) => Kind::VolumeUnavailable,
+                Cause::ClusterVolume { .. } => Kind::ClusterVolumeUnavailable,
+                Cause::Allocation(Some(Lack::FreeAddress)) => Kind::SubnetExhausted,
+                _ if wait.pending_reason().is_some() => Kind::TasksPending,
+                // Without a leader, the nodes' reports are not stored.
+                _ if self.facts.raft_status().leader_raft_id == 0 => continue,
+                Cause::Acceptance(node) => {
+                    subject = node_display_name(node);
+                    Kind::NodeStuck
+                }
+                _ => Kind::TaskStuck,
             };
-            let tasks = format_task_count(pending.count);
-            let age = format_duration(pending.age_secs);
-            let message = format!("{tasks} of service {name} pending for {age}: {cause}");
-            if *reason == REASON_ADDRESSES {
-                self.add(
-                    Kind::SubnetExhausted,
-                    Critical,
-                    name,
-                    message,
-                    ADDRESSES_FIX,
-                );
-            } else if pending.age_secs > PENDING_SECS_MAX {
-                let fix = [Remedy::Explain {
-                    service: name.into(),
-                }];
-                self.add(Kind::TasksPending, Warning, name, message, fix);
+            let mut message = wait.describe(*count);
+            if !wait.is_for_data() {
+                message += &format!(" (for {})", format_duration(wait.age.as_secs() as i64));
+            }
+            let severity = critical_if(wait.is_critical());
+            let finding = self.add(kind, severity, &subject, message, wait.remedies.clone());
+            if kind == Kind::TaskStuck {
+                finding.task_error = failures::cause(&wait.task);
             }
         }
     }
@@ -1026,7 +986,7 @@ impl Checks<'_> {
         let Some(state) = service.rollout() else {
             return;
         };
-        let (name, now) = (service.name(), self.facts.workload.now);
+        let name = service.name();
         let (kind, remedy) = match state {
             UpdateState::RollbackStarted | UpdateState::RollbackPaused => (
                 "rollback",
@@ -1041,17 +1001,16 @@ impl Checks<'_> {
                 },
             ),
         };
-        let starting = service.scan.starting.as_ref();
-        let overdue = starting.filter(|task| match task.status().state() {
-            TaskState::New | TaskState::Pending => age_secs(task, now) > PENDING_SECS_MAX,
-            _ => age_secs(task, now) > STARTING_SECS_MAX,
-        });
+        let overdue = service
+            .overdue_waits()
+            .map(|(_, wait)| (&wait.task, wait.age.as_secs() as i64))
+            .find(|(_, age)| *age > PENDING_SECS_MAX);
         let cause = match (state, overdue) {
             (UpdateState::Paused | UpdateState::RollbackPaused, _) => {
                 "is paused after a failure".to_owned()
             }
-            (_, Some(task)) => {
-                let age = format_duration(age_secs(task, now));
+            (_, Some((task, age))) => {
+                let age = format_duration(age);
                 format!(
                     "has waited {age} for task {} to start",
                     short_task_name(task)
@@ -1069,8 +1028,6 @@ impl Checks<'_> {
         self.add(Kind::UpdateBlocked, Warning, name, message, fix);
     }
 }
-
-const ADDRESSES_FIX: [Remedy; 2] = [Remedy::FreeAddresses, Remedy::EnlargeNetwork];
 
 fn investigate(service: &str, with: Report, then: Retry) -> [Remedy; 1] {
     let service = service.to_owned();

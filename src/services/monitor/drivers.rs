@@ -8,8 +8,9 @@ use futures::future::join_all;
 use crate::api::types::volume_access_mode::{Scope, Sharing};
 use crate::api::types::{Secret, Volume};
 use crate::services::model::csi::full_name;
-use crate::services::model::csi::{diagnosis, stored};
+use crate::services::model::csi::stored;
 use crate::services::model::remedy::Remedy;
+use crate::services::model::wait::cluster_volumes;
 use crate::services::plugins::{PluginType, Plugins, ResolveError};
 use crate::storage::{By, ReadTx, StoreError};
 
@@ -45,7 +46,7 @@ pub(super) fn faulty_volumes(view: &ReadTx) -> Result<Vec<VolumeFacts>, StoreErr
         if let Some(error) = stored::errors(&volume, &record).next() {
             add(VolumeFault::Failing {
                 error: error.to_owned(),
-                remedy: diagnosis::repair_driver(&volume),
+                remedy: cluster_volumes::repair_driver(&volume),
             });
         }
         Ok::<_, StoreError>(())

@@ -6,14 +6,15 @@
 
 use prometheus::proto::MetricFamily;
 use prometheus::{Gauge, GaugeVec, IntCounter, Opts, Registry, Result};
+use strum::VariantArray as _;
 
 use super::checks;
 use super::facts::Facts;
-use super::workload::pending_reasons;
 use crate::api::findings::Severity;
 use crate::api::types::TaskState;
 use crate::api::types::node_status::State;
 use crate::raft::QuorumStatus;
+use crate::services::model::wait::PendingReason;
 use crate::services::rpc::dispatcher::Dispatcher;
 use crate::storage::Store;
 
@@ -190,13 +191,13 @@ impl Gauges {
             let count = workload.tasks.observed(state);
             set_tasks([&state.as_str_name().to_lowercase()], count as f64);
         }
-        let reasons = Vec::from_iter(pending_reasons()).join("`, `");
+        let reasons = Vec::from_iter(PendingReason::VARIANTS.iter().map(<&str>::from)).join("`, `");
         let help = format!("Tasks that wait for the allocator or the scheduler: `{reasons}`");
         let set_pending = self.register("swarm_manager_pending_tasks", &help, ["reason"])?;
-        for reason in pending_reasons() {
+        for reason in PendingReason::VARIANTS {
             let services = workload.services.values();
-            let counts = services.filter_map(|service| Some(service.pending.get(reason)?.count));
-            set_pending([reason], counts.sum::<u64>() as f64);
+            let counts = services.filter_map(|service| service.pending.get(reason));
+            set_pending([reason.into()], counts.sum::<u64>() as f64);
         }
         let help = "Scheduled jobs whose last run `failed` or was `missed`";
         let set_jobs = self.register("swarm_manager_failing_jobs", help, ["reason"])?;

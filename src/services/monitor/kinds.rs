@@ -106,6 +106,10 @@ pub(super) enum Kind {
     SubnetExhausted,
     /// Warning. A task has been pending for 30 s.
     TasksPending,
+    /// Warning. A task has spent 5 minutes on one step of its start, such as the pull, or in the
+    /// restart delay after a failure; or its predecessor has not stopped for 2 minutes. A start or
+    /// grace period adds up to 4 minutes.
+    TaskStuck,
     /// Critical. A task waits for the node that has its
     /// [local volume](../volumes.md#local-volumes).
     VolumeUnavailable,
@@ -140,8 +144,7 @@ pub(super) enum Kind {
     /// Warning. The restart policy leaves a failed task of a service or job down, and the service
     /// has not changed for 30 s.
     RestartsExhausted,
-    /// Warning. An update is paused, or a new task is pending for 30 s or starting for five
-    /// minutes.
+    /// Warning. An update is paused, or one of its tasks has waited long enough for a finding.
     UpdateBlocked,
     /// Warning. The last run of a [scheduled job](../stacks.md#scheduled-jobs) failed.
     JobFailed,
@@ -210,6 +213,7 @@ mod tests {
             Kind::DockerSocket => NoCommand("the operator knows which services only read"),
             Kind::NodeDown => NoCommand("the host must be started"),
             Kind::FormerManagerDown => NoCommand("that host has the command, as `Fenced`"),
+            Kind::TaskStuck => NoCommand("the node's log has the cause"),
             Kind::NodeStuck => NoCommand("a template must be corrected first"),
             Kind::NodeCopied => Run(HOSTS, "copied_worker"),
             Kind::AddressConflict => Run(REMEDIES, "tasks_that_share_an_address_are_replaced"),

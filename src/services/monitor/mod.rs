@@ -59,6 +59,8 @@ pub(crate) use checks::explain_no_leader;
 pub(crate) use checks::{Problem, diagnose_store};
 use facts::Facts;
 use notify::Notifier;
+#[cfg(test)]
+pub(crate) use page::service::detail as page_detail;
 use workload::Workload;
 
 /// The longest that an unresponsive manager delays a diagnosis.

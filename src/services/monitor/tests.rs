@@ -17,7 +17,6 @@ use crate::api::admin::{
 use crate::api::failures::Failures;
 use crate::api::naming::STACK_LABEL;
 use crate::api::time;
-use crate::api::types::update_status::UpdateState;
 use crate::api::types::*;
 use crate::storage::Store;
 use crate::storage::testutil::TestStore;
@@ -326,50 +325,6 @@ fn nearly_full_network_is_reported() {
 }
 
 #[test]
-fn image_pull_gets_extra_time_before_update_counts_as_blocked() {
-    let findings_with = |update, state, age_seconds| {
-        let (mut service, mut task) = (Service::default(), Task::default());
-        service
-            .update_status
-            .get_or_insert_default()
-            .set_state(update);
-        task.status.get_or_insert_default().set_state(state);
-        task.meta.get_or_insert_default().created_at = Some(Timestamp::default());
-        let mut facts = ServiceFacts {
-            service: Arc::new(service),
-            ..Default::default()
-        };
-        facts.scan.starting = Some(Arc::new(task));
-        let services = [("web".to_owned(), facts)].into();
-        findings(|facts| {
-            facts.workload = Arc::new(Workload {
-                now: age_seconds,
-                services,
-                ..Default::default()
-            })
-        })
-    };
-    // A task may be pending for 30 seconds, but may take 300 to start once it is assigned.
-    let blocked = "warning update_blocked";
-    assert_eq!(
-        findings_with(UpdateState::Updating, TaskState::Preparing, 120),
-        ""
-    );
-    assert_eq!(
-        findings_with(UpdateState::Updating, TaskState::Preparing, 400),
-        blocked
-    );
-    assert_eq!(
-        findings_with(UpdateState::Updating, TaskState::Pending, 120),
-        blocked
-    );
-    assert_eq!(
-        findings_with(UpdateState::Paused, TaskState::Ready, 0),
-        blocked
-    );
-}
-
-#[test]
 fn failed_and_missed_runs_are_reported() {
     let change = |facts: &mut Facts| {
         let mut job = ServiceFacts::default();
@@ -499,9 +454,7 @@ fn facts_at(store: &Store, now: i64) -> Facts {
 }
 
 #[tokio::test]
-async fn ready_node_that_accepts_no_task_is_named() {
-    use crate::api::types::{Node, node_status};
-
+async fn task_that_its_node_does_not_start_is_reported() {
     let test_store = store_with_service().await;
     let (store, now) = (test_store.store(), time::now().seconds);
     let mut node = Node {
@@ -512,12 +465,42 @@ async fn ready_node_that_accepts_no_task_is_named() {
         .get_or_insert_default()
         .set_state(node_status::State::Ready);
     store.update(|tx| tx.create(node)).await.unwrap();
-    let mut task = Arc::unwrap_or_clone(add_task(&store, TaskState::Assigned, now).await);
-    task.node_id = "n1".into();
-    store.update(|tx| tx.update(task)).await.unwrap();
-    let is_stuck_at =
-        |time| findings(|facts| *facts = facts_at(&store, time)).contains("node_stuck");
-    assert_eq!([now, now + DAY].map(is_stuck_at), [false, true]);
+    let mut stored = add_task(&store, TaskState::New, now).await;
+    let findings_after = |secs| findings(|facts| *facts = facts_at(&store, now + secs));
+    for (state, patience, check, text) in [
+        (
+            TaskState::Assigned,
+            120,
+            "node_stuck",
+            "n1 has not accepted",
+        ),
+        (
+            TaskState::Preparing,
+            300,
+            "task_stuck",
+            "preparing on node n1",
+        ),
+        (
+            TaskState::Starting,
+            300,
+            "task_stuck",
+            "starting on node n1",
+        ),
+    ] {
+        let mut task = Task::clone(&stored);
+        task.node_id = "n1".into();
+        task.status.get_or_insert_default().set_state(state);
+        stored = store.update(|tx| tx.update(task)).await.unwrap();
+        assert_eq!(findings_after(patience - 1), "");
+        assert_eq!(findings_after(patience), format!("warning {check}"));
+        let message = checks::evaluate(&facts_at(&store, now + DAY))
+            .remove(0)
+            .message;
+        assert!(
+            message.contains(text) && !message.contains("hunter2"),
+            "{message}"
+        );
+    }
 }
 
 #[tokio::test]
@@ -631,8 +614,8 @@ async fn page_shows_a_wait_for_a_cluster_volume() {
 
     let row = page::status(&facts_at(&store, 100), &Default::default())["services"][0].take();
     let text = "waits for volume data (it does not exist)";
-    let expected = serde_json::json!([{ "label": "1 waiting", "text": text }]);
-    assert_eq!(row["data"], expected);
+    let expected = serde_json::json!([{ "count": 1, "text": text, "style": "busy" }]);
+    assert_eq!(row["waits"], expected);
 }
 
 #[tokio::test]

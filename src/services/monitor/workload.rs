@@ -4,6 +4,7 @@
 //! volumes, an unfinished update or tasks that are starting or have exited.
 //! Each `now` is in Unix seconds.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,22 +16,20 @@ use super::data::DataFacts;
 use super::drivers::{self, VolumeFacts};
 use crate::api::admin::ScheduleState;
 use crate::api::network::DEFAULT_ADDRESS_POOL;
-use crate::api::task::{self, COMPLETE, FAILED, NEW, REJECTED, REMOVE, RUNNING};
+use crate::api::task::{self, COMPLETE, FAILED, REJECTED, REMOVE, RUNNING};
 use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State;
 use crate::api::types::update_status::UpdateState;
-use crate::api::types::{Network, Node, NodeRole, Service, Task};
+use crate::api::types::{Network, Node, NodeRole, Service};
 use crate::api::{naming, pair};
-use crate::services::controllers::allocator;
 use crate::services::controllers::orchestrator::jobs::schedule;
 use crate::services::model::cluster::default_cluster;
 use crate::services::model::cron;
-use crate::services::model::csi::diagnosis::awaited_volume;
 use crate::services::model::diagnosis::Diagnosis;
-use crate::services::model::filters::{self, PENDING_REASONS};
 use crate::services::model::progress::{Nodes, Progress, TaskScan};
 use crate::services::model::remedy::NodeNames;
 use crate::services::model::volumes::homes::Homes;
+use crate::services::model::wait::{PendingReason, Wait, Waits};
 use crate::services::rpc::dispatcher::Duplicate;
 use crate::storage::tables::counts::TaskCounts;
 use crate::storage::{By, ReadTx, StoreError};
@@ -38,19 +37,8 @@ use crate::storage::{By, ReadTx, StoreError};
 /// A task that has run this long no longer counts as crash-looping.
 const STABLE_AFTER: Duration = Duration::from_secs(5 * 60);
 
-/// The number of characters to which the errors of pending tasks are truncated.
-const TEXT_CHARS_MAX: usize = 300;
-
-/// The pending reason for tasks whose network has no free address.
-pub(super) const REASON_ADDRESSES: &str = "addresses";
-/// The pending reason for tasks with any other allocation error.
-const REASON_ALLOCATION: &str = "allocation";
-/// The pending reason for tasks that have not been processed yet.
-const REASON_QUEUED: &str = "queued";
-/// The pending reason for tasks that wait for their data.
-const REASON_VOLUME: &str = "volume";
-/// The pending reason for tasks that find no ready node.
-const REASON_NO_NODE: &str = "no_node";
+/// Maximum number of waits that are kept for a service.
+const WAITS_MAX: usize = 10;
 
 #[derive(Default)]
 pub(super) struct Workload {
@@ -78,8 +66,6 @@ pub(super) struct NodeFacts {
     pub swarmd_id: Option<String>,
     /// Whether the host has the manager role, as a raft member or not.
     pub is_manager: bool,
-    /// The earliest assigned task that the node has not reported on, with its time of assignment.
-    pub unaccepted: Option<(i64, Arc<Task>)>,
     pub duplicate: Option<Duplicate>,
 }
 
@@ -89,8 +75,10 @@ pub(super) struct ServiceFacts {
     pub progress: Progress,
     /// Empty unless the service has an unfinished update or tasks that are starting or have exited.
     pub scan: TaskScan,
-    /// By the reason why the tasks wait, one of [`pending_reasons`].
-    pub pending: BTreeMap<&'static str, Pending>,
+    /// The number of tasks that have no node yet.
+    pub pending: BTreeMap<PendingReason, u64>,
+    /// The reasons why tasks are not running, most urgent first, each with its number of tasks.
+    pub waits: Vec<(u64, Wait)>,
     /// Empty unless the service is a scheduled job.
     pub schedule: ScheduleState,
     pub next_run: Option<i64>,
@@ -107,10 +95,35 @@ impl ServiceFacts {
         labels.get(naming::STACK_LABEL)
     }
 
-    /// Returns the pending tasks by reason, except those that [`DataFacts::waits`] explains.
-    pub(super) fn other_pending(&self) -> impl Iterator<Item = (&&'static str, &Pending)> {
-        let pending = self.pending.iter();
-        pending.filter(|(reason, _)| **reason != REASON_VOLUME || self.data.waits.is_empty())
+    pub(super) fn overdue_waits(&self) -> impl Iterator<Item = &(u64, Wait)> {
+        self.waits.iter().filter(|(_, wait)| wait.is_overdue())
+    }
+
+    fn read_waits(
+        &mut self,
+        view: &ReadTx,
+        waits: &Waits<'_>,
+        nodes: &Nodes,
+    ) -> Result<(), StoreError> {
+        let counts = view.task_counts_of_service(&self.service.id);
+        let starting = counts.sum(|desired, state| desired <= COMPLETE && state < RUNNING);
+        // The progress leaves out the tasks on down nodes.
+        if starting == 0 && counts.sum(|_, state| state == RUNNING) == self.progress.running {
+            return Ok(());
+        }
+        for (count, task) in waits.groups(&self.service, nodes)? {
+            let Some(wait) = waits.of(&task)? else {
+                continue;
+            };
+            if let Some(reason) = wait.pending_reason() {
+                *self.pending.entry(reason).or_default() += count;
+            }
+            self.waits.push((count, wait));
+            self.waits
+                .sort_by_key(|(_, it)| Reverse((it.is_overdue(), it.is_critical(), it.age)));
+            self.waits.truncate(WAITS_MAX);
+        }
+        Ok(())
     }
 
     /// Returns the number of desired tasks, without those that run only once and have succeeded.
@@ -134,14 +147,6 @@ impl ServiceFacts {
     }
 }
 
-/// Tasks that wait for the allocator or the scheduler, with the age and error of the oldest.
-#[derive(Default)]
-pub(super) struct Pending {
-    pub count: u64,
-    pub age_secs: i64,
-    pub error: String,
-}
-
 impl Workload {
     /// Summarizes `view` at `now`, in Unix seconds.
     pub(crate) fn read(view: &ReadTx, now: i64) -> Result<Workload, StoreError> {
@@ -155,66 +160,40 @@ impl Workload {
         for node in nodes.iter().filter(|node| pair::engine_id(node).is_none()) {
             workload.nodes.insert(node.id.clone(), node_facts(node));
         }
+        let waits = Waits::new(
+            view,
+            Timestamp {
+                seconds: now,
+                nanos: 0,
+            },
+        );
         for service in &view.find::<Service>(By::All)? {
-            let facts = service_facts(view, service, &nodes, now)?;
+            let mut facts = service_facts(view, service, &nodes, now)?;
+            facts.read_waits(view, &waits, &nodes)?;
             workload.services.insert(service.id.clone(), facts);
         }
-        workload.read_unaccepted(view)?;
-        workload.read_pending(view, now)?;
         workload.read_cluster(view)?;
-        workload.read_data(view)?;
+        workload.read_data(view, waits.homes()?)?;
         Ok(workload)
     }
 
-    fn read_data(&mut self, view: &ReadTx) -> Result<(), StoreError> {
-        let homes = Homes::read(view)?;
+    fn read_data(&mut self, view: &ReadTx, homes: &Homes) -> Result<(), StoreError> {
         self.node_names = homes.node_names();
         let cluster = default_cluster(view)?.unwrap_or_default();
         for facts in self.services.values_mut() {
-            facts.data = DataFacts::read(view, &homes, &cluster, &facts.service, facts.progress)?;
+            facts.data = DataFacts::of(homes, &cluster, &facts.service);
         }
         for left in homes.left_behind() {
             if let Some(facts) = self.services.get_mut(&left.service_id) {
-                facts.data.add_left(&homes, &facts.service, &left);
+                facts.data.add_left(homes, &facts.service, &left);
             }
         }
         for (service_id, missed) in homes.missed_by_readers() {
             if let Some(facts) = self.services.get_mut(service_id) {
-                facts.data.missed = Some(Diagnosis::of_reader(&homes, &facts.service, &missed));
+                facts.data.missed = Some(Diagnosis::of_reader(homes, &facts.service, &missed));
             }
         }
         Ok(())
-    }
-
-    fn read_pending(&mut self, view: &ReadTx, now: i64) -> Result<(), StoreError> {
-        let is_pending = |desired, observed| desired <= COMPLETE && observed < task::ASSIGNED;
-        view.each_task_in_states(is_pending, |task| {
-            if let Some(service) = self.services.get_mut(&task.service_id) {
-                let pending = service.pending.entry(pending_reason(task)).or_default();
-                pending.count += 1;
-                if pending.count == 1 || age_secs(task, now) > pending.age_secs {
-                    pending.age_secs = age_secs(task, now);
-                    pending.error = truncate(&task.status().err);
-                }
-            }
-        })
-    }
-
-    fn read_unaccepted(&mut self, view: &ReadTx) -> Result<(), StoreError> {
-        let is_unaccepted = |_, observed| observed == task::ASSIGNED;
-        view.each_task_in_states(is_unaccepted, |task| {
-            // A task that is held back has not been sent to its node.
-            if let Some(node) = self.nodes.get_mut(&task.node_id)
-                && matches!(awaited_volume(view, task), Ok(None))
-            {
-                let time = task.status().timestamp.or(task.meta().created_at);
-                let assigned_at = time.unwrap_or_default().seconds;
-                let earliest = node.unaccepted.as_ref();
-                if earliest.is_none_or(|(earliest, _)| assigned_at < *earliest) {
-                    node.unaccepted = Some((assigned_at, task.clone()));
-                }
-            }
-        })
     }
 
     fn read_cluster(&mut self, view: &ReadTx) -> Result<(), StoreError> {
@@ -249,7 +228,7 @@ fn node_facts(node: &Node) -> NodeFacts {
         availability: node.spec().availability(),
         swarmd_id: pair::hidden_swarmd_id(node).map(str::to_owned),
         is_manager: pair::effective_role(node) == NodeRole::Manager as i32,
-        unaccepted: None,
+
         duplicate: Duplicate::of(node),
     }
 }
@@ -289,36 +268,4 @@ fn service_facts(
         facts.scan = TaskScan::read(view, service, nodes, facts.progress, STABLE_AFTER, now)?;
     }
     Ok(facts)
-}
-
-/// Returns all reasons why a task can be pending.
-pub(super) fn pending_reasons() -> impl Iterator<Item = &'static str> {
-    let others = [
-        REASON_NO_NODE,
-        REASON_ADDRESSES,
-        REASON_ALLOCATION,
-        REASON_QUEUED,
-    ];
-    PENDING_REASONS
-        .map(|(_, reason)| reason)
-        .into_iter()
-        .chain(others)
-}
-
-fn pending_reason(task: &Task) -> &'static str {
-    match task.status().err.as_str() {
-        "" => REASON_QUEUED,
-        error if allocator::is_address_shortage(error) => REASON_ADDRESSES,
-        _ if task::observed_state(task) == NEW => REASON_ALLOCATION,
-        error => filters::pending_reason(error).unwrap_or(REASON_NO_NODE),
-    }
-}
-
-pub(super) fn age_secs(task: &Task, now: i64) -> i64 {
-    let created_at = task.meta().created_at;
-    created_at.map_or(0, |time| now.saturating_sub(time.seconds))
-}
-
-fn truncate(text: &str) -> String {
-    text.chars().take(TEXT_CHARS_MAX).collect()
 }

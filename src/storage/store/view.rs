@@ -116,7 +116,7 @@ impl ReadTx {
     }
 
     /// Returns the sorted IDs of the nodes that are down. The result is cached.
-    fn down_node_ids(&self) -> Result<&[String], StoreError> {
+    pub(crate) fn down_node_ids(&self) -> Result<&[String], StoreError> {
         let cached = &self.state.summary.down_node_ids;
         if let Some(ids) = cached.get() {
             return Ok(ids);

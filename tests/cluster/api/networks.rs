@@ -89,7 +89,7 @@ fn task_explain_reports_exhausted_network() {
     ctl("service create -d --name b --network small x");
     let summary = "allocation failed: network small: 0 of 5 addresses free";
     wait_json(&manager, "task explain b.1", "/summary", summary);
-    assert!(ctl("service explain b").contains("larger --subnet"));
+    assert!(ctl("service explain b").contains("larger network"));
     ctl("service scale a=1");
     wait_json(&manager, "task explain b.1", "/state", "RUNNING");
 }

@@ -143,7 +143,7 @@ fn waiting_reports_crash_loops_blocked_tasks_and_skipped_nodes() {
     wait_for("the scheduler's reason", TIMEOUT, || {
         let (_, report) = run(&node, "service scale --wait-timeout 0s big=1", 1);
         report
-            .contains("insufficient resources")
+            .contains("less than 9999 CPUs free")
             .then_some(())
             .ok_or(report)
     });

@@ -6,7 +6,7 @@ use swarm_manager::api::naming::short_task_name;
 use swarm_manager::api::task::reservations;
 use swarm_manager::api::types::{Node, Resources, Task, TaskState};
 use swarm_manager::services::model::filters::rejection::Resource;
-use swarm_manager::services::rpc::explain::amount;
+use swarm_manager::services::model::filters::text::amount;
 
 /// Maximum number of tasks listed, largest reservation first.
 const TASKS_SHOWN: usize = 5;

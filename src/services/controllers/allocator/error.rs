@@ -4,6 +4,8 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
+use crate::services::model::wait::Lack;
+
 /// The reason why a network, service, task or node cannot be allocated. Networks and services are
 /// identified by name, except in `NetworkNotFound` and `DuplicateIngress`, which hold an ID.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -81,26 +83,16 @@ impl AllocError {
             Self::PortsExhausted { .. } => "ports_exhausted",
         }
     }
-}
 
-/// Returns whether a task's error says that its network has no free address.
-pub(crate) fn is_address_shortage(error: &str) -> bool {
-    error.contains("addresses free")
-}
-
-/// Suggests how to fix an [`AllocError`], given its text from a task's status.
-pub fn remedy(error: &str) -> &'static str {
-    if is_address_shortage(error) {
-        "scale down services on this network, or recreate it with a larger --subnet; each task, \
-         service and node uses one address, and a start-first update needs a spare one \
-         (swarmctl network ls)"
-    } else if error.starts_with("port ") || error.contains("ports free") {
-        "publish a different port (swarmctl service update --publish-rm, --publish-add)"
-    } else if error == AllocError::IngressMissing.to_string() {
-        "create an ingress network (swarmctl network create --ingress ingress)"
-    } else if error.contains(": address ") {
-        "request a free address in one of the network's subnets (swarmctl network inspect)"
-    } else {
-        "attach the service to a network that is ready (swarmctl network ls)"
+    pub(super) fn lack(&self) -> Lack {
+        match self {
+            Self::AddressesExhausted { .. } | Self::AddressesReservedForNodes { .. } => {
+                Lack::FreeAddress
+            }
+            Self::AddressInUse { .. } | Self::AddressOutOfRange { .. } => Lack::RequestedAddress,
+            Self::PortInUse { .. } | Self::PortsExhausted { .. } => Lack::Port,
+            Self::IngressMissing => Lack::Ingress,
+            _ => Lack::Network,
+        }
     }
 }

@@ -37,8 +37,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::error;
 
-pub use self::error::remedy;
-pub(crate) use self::error::{AllocError, is_address_shortage};
+pub(crate) use self::error::AllocError;
 pub(crate) use self::ipam::parse_address;
 pub(crate) use self::networks::{AddressSpace, validate_ipam_config};
 pub(crate) use self::removal::{NetworkRemover, remove_network, tasks_on_network};
@@ -51,6 +50,7 @@ use crate::services::leader::LeaderService;
 use crate::services::leader::reconcile::{Now, Reconciler, read, update_in_batches};
 use crate::services::leader::scan::{TaskLoader, load_alone, scanning_loop};
 use crate::services::members::local_subnets;
+use crate::services::model::wait::Lack;
 use crate::storage::{Change, EventBatch, Interest, ReadTx, Store, StoreError, Table};
 
 /// Time from a change of the ledger to the next audit, which rebuilds the ledger from the store and
@@ -264,6 +264,7 @@ impl Reconciler for AllocatorLoop {
                         errors.push(Update::TaskError {
                             id: id.clone(),
                             error: "task is too large to store; attach fewer networks".to_owned(),
+                            lack: Lack::Network,
                         });
                     }
                 }

@@ -436,12 +436,12 @@ impl State {
                 service,
             }),
             Err(blocked) => {
-                let error = blocked.error.as_ref().map(ToString::to_string);
+                let error = blocked.error.as_ref().map(|it| (it.to_string(), it.lack()));
                 self.park(Key::Task(id.clone()), blocked);
                 // Also wait for the service: an update can unblock the task, for example by
                 // unpublishing a port.
                 self.queue.park(Key::Task(id.clone()), service_wait);
-                Some(Update::TaskError { id, error: error? })
+                error.map(|(error, lack)| Update::TaskError { id, error, lack })
             }
         }
     }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use prost_types::Timestamp;
 
+use crate::api::labels::LACK_LABEL;
 use crate::api::network::trim_attachments;
 use crate::api::task::{self, COMPLETE, NEW, PENDING, RUNNING};
 use crate::api::types::{
@@ -11,6 +12,7 @@ use crate::api::types::{
     Task, TaskState, TaskStatus,
 };
 use crate::services::model::tasks::lifecycle;
+use crate::services::model::wait::Lack;
 use crate::storage::tables::Schema as _;
 use crate::storage::{StoreError, Tx};
 
@@ -134,6 +136,7 @@ pub(super) enum Update {
     TaskError {
         id: String,
         error: String,
+        lack: Lack,
     },
     /// Sets the desired state of a standalone container's task to `RUNNING`.
     StartTask {
@@ -227,6 +230,9 @@ impl Update {
                     .as_ref()
                     .and_then(|service| service.endpoint.clone());
                 task.endpoint = endpoint.or(task.endpoint);
+                if let Some(annotations) = &mut task.annotations {
+                    annotations.labels.remove(LACK_LABEL);
+                }
                 task.status = Some(TaskStatus {
                     state: PENDING,
                     timestamp: Some(now),
@@ -242,12 +248,14 @@ impl Update {
                     should_start
                 })?;
             }
-            Update::TaskError { id, error } => {
+            Update::TaskError { id, error, lack } => {
                 lifecycle::edit(tx, id, |task| {
                     let status = task.status.get_or_insert_default();
                     let previous = std::mem::replace(&mut status.err, error.clone());
                     status.timestamp = Some(now);
-                    previous != *error && needs_allocation(task)
+                    let labels = &mut task.annotations.get_or_insert_default().labels;
+                    let old_lack = labels.insert(LACK_LABEL.into(), <&str>::from(lack).into());
+                    (previous != *error || old_lack.is_none()) && needs_allocation(task)
                 })?;
             }
         }

@@ -5,8 +5,6 @@
 //! so that tasks can be placed on the copy by the real scheduling code. Both hold the scheduler's
 //! lock for only one traversal of the nodes.
 
-use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tokio::time::Instant;
@@ -16,52 +14,9 @@ use super::commit::DecisionKind;
 use super::state::State;
 use super::volumes::{Target, target};
 use crate::api::types::{Node, Service, Task};
-use crate::services::model::filters::nodes::Nodes;
-use crate::services::model::filters::rejection::{Reason, Shortage};
-use crate::services::model::filters::{Filter, Requirements};
+use crate::services::model::filters::Requirements;
+use crate::services::model::filters::survey::{Survey, survey};
 use crate::services::model::volumes::decision::Decision;
-use crate::services::model::volumes::homes::Homes;
-
-/// Maximum example nodes per reason.
-pub(crate) const EXAMPLES_MAX: usize = 5;
-
-/// The filter results of all nodes for one task.
-#[derive(Debug, Default)]
-pub(crate) struct Survey {
-    /// Number of nodes evaluated.
-    pub nodes: u32,
-    /// Number of nodes that pass all filters.
-    pub suitable: u32,
-    /// The rejections, most frequent first.
-    pub rejections: Vec<RejectionGroup>,
-}
-
-/// The nodes rejected for one reason.
-#[derive(Debug)]
-pub(crate) struct RejectionGroup {
-    pub filter: Filter,
-    pub reason: Reason,
-    /// Number of nodes rejected for this reason.
-    pub nodes: u32,
-    /// The nodes with the smallest shortage, then the lowest IDs.
-    pub examples: Vec<ExampleNode>,
-}
-
-/// A rejected node. `shortages` is empty unless it was rejected for its resources.
-#[derive(Debug)]
-pub(crate) struct ExampleNode {
-    pub node: Arc<Node>,
-    pub shortages: Vec<Shortage>,
-}
-
-impl ExampleNode {
-    /// Returns the sort key: the missing amount of each resource, then the node ID.
-    fn sort_key(&self) -> (Vec<i128>, &str) {
-        let shortages = self.shortages.iter();
-        let missing = shortages.map(|shortage| shortage.needed - shortage.free);
-        (missing.collect(), &self.node.id)
-    }
-}
 
 impl SchedulerView {
     /// Returns a task's requirements, including the node to which a volume binds it now.
@@ -83,11 +38,6 @@ impl SchedulerView {
     /// Decides where a task, or its replacement, may run because of its volumes.
     pub(crate) fn decide(&self, task: &Task) -> Decision {
         self.state().lock().volumes.decide(task)
-    }
-
-    /// Runs a query on the index of homes, under the scheduler's lock.
-    pub(crate) fn with_homes<R>(&self, query: impl FnOnce(&Homes) -> R) -> R {
-        query(&self.state().lock().volumes)
     }
 
     /// Evaluates all nodes, or only `preassigned_node` if it is given. Returns `None` if no model
@@ -157,55 +107,5 @@ impl DryRunModel {
         let nodes = &self.0.nodes;
         let ranking = nodes.ranking();
         ranking.filter_map(|index| Some(&nodes.info(index)?.id))
-    }
-}
-
-fn survey(
-    nodes: &Nodes,
-    service_id: &str,
-    requirements: &Requirements,
-    skip: impl Fn(&str) -> bool,
-) -> Survey {
-    let mut survey = Survey::default();
-    let mut groups: BTreeMap<Reason, RejectionGroup> = BTreeMap::new();
-    for index in nodes.ranking() {
-        let known_node = nodes.node_and_info(index);
-        let Some((node, info)) = known_node.filter(|(node, _)| !skip(&node.id)) else {
-            continue;
-        };
-        survey.nodes += 1;
-        let Some((_, Some(filter))) = requirements.run_filters(nodes, index, service_id) else {
-            survey.suitable += 1;
-            continue;
-        };
-        let (reason, shortages) =
-            requirements.rejection_reason(filter, node, info, &nodes.reservations);
-        let group = groups.entry(reason.clone()).or_insert(RejectionGroup {
-            filter,
-            reason,
-            nodes: 0,
-            examples: Vec::new(),
-        });
-        group.nodes += 1;
-        group.add_example(ExampleNode {
-            node: Arc::clone(node),
-            shortages,
-        });
-    }
-    survey.rejections = groups.into_values().collect();
-    // The sort is stable, so ties stay in reason order.
-    survey.rejections.sort_by_key(|group| Reverse(group.nodes));
-    survey
-}
-
-impl RejectionGroup {
-    /// Adds an example, keeping only those with the smallest shortages.
-    fn add_example(&mut self, example: ExampleNode) {
-        let sorts_before = |other: &ExampleNode| other.sort_key() <= example.sort_key();
-        let at = self.examples.partition_point(sorts_before);
-        if at < EXAMPLES_MAX {
-            self.examples.insert(at, example);
-            self.examples.truncate(EXAMPLES_MAX);
-        }
     }
 }

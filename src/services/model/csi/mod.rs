@@ -2,10 +2,8 @@
 //!
 //! - `state`, `stored`: the rules that all components share, and each volume's record.
 //! - `claims`, `owners`, `reservations`: the scheduler's choice of a task's volumes.
-//! - `diagnosis`: the reasons why a task waits, for doctor and `explain`.
 
 pub(crate) mod claims;
-pub(crate) mod diagnosis;
 pub(crate) mod owners;
 pub(crate) mod reservations;
 pub(crate) mod state;

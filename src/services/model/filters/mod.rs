@@ -9,8 +9,10 @@ pub(crate) mod fit;
 pub(crate) mod nodes;
 mod order;
 pub mod rejection;
+pub(crate) mod survey;
 #[cfg(test)]
 mod tests;
+pub mod text;
 
 use std::fmt;
 use std::sync::Arc;
@@ -87,26 +89,6 @@ impl Filter {
             _ => format!("{text} on {count} {nodes}"),
         }
     }
-}
-
-/// The filters that can keep a task from a ready node, with their names in metrics. They are listed
-/// last to first, because a node that a later filter rejects came closer to fitting. A volume
-/// comes before all others, since it leaves the task only one node.
-pub(crate) const PENDING_REASONS: [(Filter, &str); 8] = [
-    (Filter::Volume, "volume"),
-    (Filter::MaxReplicas, "max_replicas"),
-    (Filter::HostPort, "host_port"),
-    (Filter::Platform, "platform"),
-    (Filter::Constraint, "constraint"),
-    (Filter::Plugin, "plugin"),
-    (Filter::Resource, "resources"),
-    (Filter::Executor, "executor"),
-];
-
-/// Returns the first of [`PENDING_REASONS`] that a pending task's error names.
-pub(crate) fn pending_reason(error: &str) -> Option<&'static str> {
-    let mut reasons = PENDING_REASONS.into_iter();
-    reasons.find_map(|(filter, reason)| error.contains(filter.text()).then_some(reason))
 }
 
 /// The number of nodes that each filter rejected. `Display` lists them by descending count, with
@@ -259,6 +241,12 @@ impl Requirements {
             }
             other => self.passes_static(other, node),
         })
+    }
+
+    /// Returns true if other tasks can keep a task with these requirements from a node.
+    pub(crate) fn depends_on_usage(&self) -> bool {
+        (self.nano_cpus, self.memory_bytes, self.max_replicas) != (0, 0, 0)
+            || !(self.generic.is_empty() && self.host_ports.is_empty() && self.claims.is_empty())
     }
 
     /// Returns the first static filter that rejects the node.

@@ -6,6 +6,7 @@
 
 mod managers;
 mod names;
+mod tasks;
 
 use std::fmt;
 
@@ -17,6 +18,7 @@ use crate::api::types::volume_publish_status::State as PublishState;
 use crate::storage::dir::remedy::shell_word;
 pub use managers::{ManagerRemedy, Quoted, Rejoin};
 pub use names::NodeNames;
+pub use tasks::TaskRemedy;
 
 /// A deploy that brought a removed constraint back could be a pin to a node without the data.
 const IN_STACK_FILE: &str = ", and make the same change in its stack file";
@@ -131,7 +133,7 @@ pub enum Remedy {
         /// The state of the publish status whose call has failed, if any.
         failed_in: Option<PublishState>,
     },
-    /// Find out why a node does not let go of a cluster volume.
+    /// Find out why a node does not start or stop a task, or let go of a cluster volume.
     ReadEngineLog {
         node: NodeRef,
     },
@@ -201,6 +203,18 @@ pub enum Remedy {
     /// Create a cluster volume again, with a valid access mode.
     RecreateVolume {
         volume: String,
+    },
+    Task(TaskRemedy),
+    /// Give a node the label, as `KEY=VALUE`, that a constraint asks for.
+    LabelNode {
+        id: String,
+        label: String,
+    },
+    /// Keep services off a node, to make room for a task that can run only there. A forced update
+    /// would not do: it may place the new tasks on the same node.
+    MoveAway {
+        services: Vec<String>,
+        node: NodeRef,
     },
 }
 
@@ -416,6 +430,24 @@ impl Remedy {
                  create it again with `--scope single`",
                 shell_word(volume)
             ),
+            Remedy::Task(remedy) => remedy.to_string(),
+            Remedy::LabelNode { id, label } => format!(
+                "label a node, as with `swarmctl node update --label-add {} {}`, or change the \
+                 constraint",
+                shell_word(label),
+                names.word(id)
+            ),
+            Remedy::MoveAway {
+                services,
+                node: NodeRef { id, name },
+            } => {
+                let update = format!("swarmctl service update --constraint-add 'node.id!={id}'");
+                let commands = Vec::from_iter(services.iter().map(|it| format!("{update} {it}")));
+                format!(
+                    "to make room on node {name}, run `{}`; the constraint can be removed afterwards",
+                    commands.join(" && ")
+                )
+            }
         };
         // A line break in a constraint must not forge another remedy.
         text.replace(is_unprintable, " ")

@@ -17,6 +17,7 @@ use crate::api::naming::STACK_LABEL;
 use crate::api::task::{ASSIGNED, COMPLETE, RUNNING};
 use crate::api::types::{Node, Task};
 use crate::raft::QuorumStatus;
+use crate::services::model::wait::Wait;
 use crate::storage::{By, ReadTx, StoreError};
 
 /// The path, content type and content of each asset.
@@ -150,13 +151,9 @@ fn backup_json(manager: &Manager) -> Option<Value> {
 }
 
 fn service_json(service: &ServiceFacts) -> Value {
-    let pending = service.other_pending().map(|(reason, pending)| {
-        json!({ "reason": reason, "count": pending.count, "error": pending.error })
-    });
-    let waits =
-        service.data.waits.iter().map(
-            |(text, wait)| json!({ "label": format!("{} waiting", wait.count), "text": text }),
-        );
+    let waits = service.waits.iter().filter(|(_, wait)| wait.is_overdue() || wait.pending_reason().is_some()).map(|(count, wait)| {
+json!({ "count": count, "text": wait.to_string(), "style": wait_style(wait) })
+});
     let left = service.data.left.iter();
     let left = left.map(|(_, left)| json!({ "label": "without its data", "text": left.text }));
     let rollout = service.rollout().map(|state| {
@@ -177,10 +174,19 @@ fn service_json(service: &ServiceFacts) -> Value {
         "running": service.progress.running,
         "down": service.is_down(),
         "job": job,
-        "pending": Value::from_iter(pending),
-        "data": Value::from_iter(waits.chain(left)),
+        "waits": Value::from_iter(waits),
+        "data": Value::from_iter(left),
         "rollout": rollout,
     })
+}
+
+/// Returns the CSS class of a task that waits.
+fn wait_style(wait: &Wait) -> &'static str {
+    match (wait.is_overdue(), wait.is_critical()) {
+        (false, _) => "busy",
+        (true, false) => "warning",
+        (true, true) => "critical",
+    }
 }
 
 fn nodes_json(facts: &Facts, tasks_by_node: &TasksByNode) -> Value {

@@ -10,14 +10,6 @@ const ROLLOUTS = {
   rollback_started: ['warning', 'rolling back'],
   rollback_paused: ['critical', 'rollback paused'],
 };
-// Why a task that has no error waits in a state.
-const WAITS = {
-  new: 'waiting for its addresses',
-  pending: 'waiting for the scheduler',
-  assigned: 'waiting for its node to accept it',
-  preparing: 'pulling its image or creating its container',
-  starting: 'starting, or waiting for its health check',
-};
 
 const filter = document.getElementById('filter');
 const collator = new Intl.Collator(undefined, { numeric: true });
@@ -142,7 +134,7 @@ function renderRuns({ last, next }) {
   return note(runs.join(' · '));
 }
 
-function renderService({ id, stack, name, running, desired, down, job, rollout, pending, data }) {
+function renderService({ id, stack, name, running, desired, down, job, rollout, waits, data }) {
   const status = down ? [badge(['critical', 'down'])] : [];
   if (job?.failed) status.push(badge(['warning', 'last run failed']));
   for (const { label, text } of data) status.push(badge(['critical', label]), note(text));
@@ -151,8 +143,8 @@ function renderService({ id, stack, name, running, desired, down, job, rollout, 
     const progress = el('span', 'muted', `${rollout.updated} of ${desired}`);
     status.push(el('div', '', badge(ROLLOUTS[rollout.state]), bar, progress));
   }
-  for (const { count, reason, error } of pending) {
-    status.push(badge(['warning', `${count} pending`]), note(error || reason));
+  for (const { count, text, style } of waits) {
+    status.push(badge([style, `${count} waiting`]), note(text));
   }
   if (!status.length) {
     const settled = desired ? ['good', 'running'] : ['muted', 'idle'];
@@ -168,15 +160,12 @@ function formatTime(seconds) {
   return isToday ? time.toLocaleTimeString() : time.toLocaleString();
 }
 
-function renderTask({ name, node, state, desired, time, error }) {
+function renderTask({ name, node, state, desired, time, error, wait }) {
   const failed = state === 'failed' || state === 'rejected';
   const isCurrent = desired !== 'shutdown' && desired !== 'remove';
-  let [style, reason] = [failed ? 'critical' : 'muted', ''];
-  if (isCurrent && !failed && state !== 'complete') {
-    style = state === 'running' ? 'good' : 'busy';
-    reason = desired === 'ready' ? 'waiting for the restart delay or its predecessor' : WAITS[state];
-  }
-  return row(name, node, badge([style, state]), formatTime(time), error || reason || '');
+  let style = failed ? 'critical' : 'muted';
+  if (isCurrent && state === 'running') style = 'good';
+  return row(name, node, badge([wait?.style ?? style, state]), formatTime(time), wait?.text ?? error);
 }
 
 function showDetail(detail) {

@@ -6,10 +6,13 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 
+use super::wait_style;
 use crate::api::task::{self, RUNNING};
+use crate::api::time;
 use crate::api::types::{Service, Task};
 use crate::api::{failures, naming};
 use crate::services::model::history::query::{actor_text, records_of};
+use crate::services::model::wait::{Wait, Waits};
 use crate::storage::{By, ReadTx, StoreError};
 
 /// Maximum number of current tasks that are sent, and of ended ones.
@@ -22,7 +25,11 @@ pub(crate) fn detail(view: &ReadTx, id: &str) -> Result<Value, StoreError> {
     let Some(service) = view.get::<Service>(id)? else {
         return Ok(Value::Null);
     };
-    let tasks = select_tasks(view, id)?;
+    let waits = Waits::new(view, time::now());
+    let mut tasks = Vec::new();
+    for task in select_tasks(view, id)? {
+        tasks.push(task_json(&task, waits.of(&task)?));
+    }
     let ports = service.endpoint().ports.iter().map(|port| {
         let (protocol, mode) = (
             port.protocol().as_str_name(),
@@ -42,7 +49,7 @@ pub(crate) fn detail(view: &ReadTx, id: &str) -> Result<Value, StoreError> {
         "image": service.spec().task().container().image,
         "ports": Value::from_iter(ports),
         "total": view.task_counts_of_service(id).total(),
-        "tasks": Value::from_iter(tasks.iter().map(|task| task_json(task))),
+        "tasks": tasks,
         "changes": Value::from_iter(changes),
     }))
 }
@@ -50,11 +57,13 @@ pub(crate) fn detail(view: &ReadTx, id: &str) -> Result<Value, StoreError> {
 /// Returns the waiting tasks, the running ones and the ended ones, each newest first. Beyond
 /// [`TASKS_MAX`], waiting and failed tasks are preferred.
 fn select_tasks(view: &ReadTx, service_id: &str) -> Result<Vec<Arc<Task>>, StoreError> {
+    let down = view.down_node_ids()?;
     let (mut current, mut ended) = (BTreeMap::new(), BTreeMap::new());
     view.each::<Task>(By::ServiceId(service_id.to_owned()), |task| {
         let state = task::observed_state(task);
         let (tasks, is_notable) = if task::is_runnable(task) && state <= RUNNING {
-            (&mut current, state < RUNNING)
+            let is_down = down.binary_search(&task.node_id).is_ok();
+            (&mut current, state < RUNNING || is_down)
         } else {
             (&mut ended, task::has_failed(task))
         };
@@ -69,7 +78,7 @@ fn select_tasks(view: &ReadTx, service_id: &str) -> Result<Vec<Arc<Task>>, Store
     Ok(current.into_values().rev().chain(ended).collect())
 }
 
-fn task_json(task: &Task) -> Value {
+fn task_json(task: &Task, wait: Option<Wait>) -> Value {
     let mut redacted = task.clone();
     failures::redact_error(&mut redacted, HIDDEN_ERROR);
     json!({
@@ -79,5 +88,6 @@ fn task_json(task: &Task) -> Value {
         "desired": task.desired_state().as_str_name().to_lowercase(),
         "time": task::status_time(task).unwrap_or_default().seconds,
         "error": failures::cause(&redacted),
+        "wait": wait.map(|wait| json!({ "text": wait.to_string(), "style": wait_style(&wait) })),
     })
 }

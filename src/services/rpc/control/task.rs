@@ -3,18 +3,23 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use prost_types::Timestamp;
 use tonic::{Request, Response};
 
 use super::error::ControlResult;
 use super::list::filter::{NameFilters, Values, enum_matches, first_or_all, labels_match};
 use super::list::{Emit, Scan};
-use super::{ControlService, fetch_for_update, required};
+use super::{ControlService, fetch, fetch_for_update, required};
+use crate::api::labels::NOTE_LABEL;
 use crate::api::naming::{STACK_LABEL, runtime_name, task_name};
 use crate::api::task::{REMOVE, has_stopped, writes_to_mount};
+use crate::api::time;
 use crate::api::types::*;
+use crate::services::model::progress::is_slow;
 use crate::services::model::rollout::is_outdated;
 use crate::services::model::tasks::lifecycle;
 use crate::services::model::tasks::stop::StopReason;
+use crate::services::model::wait::Waits;
 use crate::storage::{By, ReadTx, Tx};
 
 impl ControlService {
@@ -22,8 +27,20 @@ impl ControlService {
         &self,
         request: GetTaskRequest,
     ) -> ControlResult<Response<GetTaskResponse>> {
-        let respond = |task| GetTaskResponse { task };
-        self.read_object(&request.task_id, respond).await
+        let (id, now) = (required(&request.task_id)?, time::now());
+        let read = |tx: &ReadTx| {
+            let task = fetch::<Task>(tx, id)?;
+            Ok((may_hide_wait(tx, &task, now)?, task))
+        };
+        let response = self.read(read).await?;
+        let respond = |task| GetTaskResponse { task: Some(task) };
+        if let (true, task) = response.get_ref() {
+            let task = Arc::new(task.clone());
+            return self
+                .list(move |tx| with_wait(tx, &Waits::new(tx, now), task, now).map(respond))
+                .await;
+        }
+        Ok(response.map(|(_, task)| respond(task)))
     }
 
     pub(super) async fn remove_task(
@@ -85,6 +102,8 @@ impl Scan for ListTasksRequest {
                 .map_or(By::All, By::DesiredState),
             (by, _) => by,
         };
+        let now = time::now();
+        let waits = Waits::new(tx, now);
         let mut service_cache = HashMap::new();
         tx.try_each(by, |task: Arc<Task>| {
             let name = names.has_name_filter().then(|| task_name(&task));
@@ -97,11 +116,39 @@ impl Scan for ListTasksRequest {
                 && labels_match(&filters.labels, &task.service_annotations().labels)
                 && (!filters.up_to_date || is_up_to_date(tx, &mut service_cache, &task)?)
             {
-                emit(Arc::unwrap_or_clone(task))?;
+                emit(with_wait(tx, &waits, task, now)?)?;
             }
             Ok(())
         })
     }
+}
+
+/// Returns true if the task's wait is worth computing, which may read all services.
+fn may_hide_wait(tx: &ReadTx, task: &Task, now: Timestamp) -> ControlResult<bool> {
+    let is_down = tx.down_node_ids()?.binary_search(&task.node_id).is_ok();
+    Ok(is_slow(task, is_down, now) && (is_down || task.status().err.is_empty()))
+}
+
+/// Returns a task as clients see it. If it waits although its status does not say so, as when it was
+/// last reported running on a node that is now down, the wait is its error.
+fn with_wait(
+    tx: &ReadTx,
+    waits: &Waits<'_>,
+    task: Arc<Task>,
+    now: Timestamp,
+) -> ControlResult<Task> {
+    if may_hide_wait(tx, &task, now)?
+        && let Some(wait) = waits.of(&task)?
+        && wait.is_overdue()
+    {
+        let mut task = Task::clone(&task);
+        // The note marks the error as a manager's, which a client of any role may read.
+        let labels = &mut task.annotations.get_or_insert_default().labels;
+        labels.insert(NOTE_LABEL.to_owned(), wait.to_string());
+        task.status.get_or_insert_default().err = wait.to_string();
+        return Ok(task);
+    }
+    Ok(Arc::unwrap_or_clone(task))
 }
 
 /// Selects the tasks of a stack's services. Also selects the tasks of all removed services, since

@@ -56,7 +56,13 @@ pub(super) fn assess(
         .restarting
         .as_ref()
         .filter(|(task, _)| !is_updating && task.spec().restart().max_attempts == 0);
-    let obstacle = obstacle(&scan, &nodes);
+    let wait = match scan.blocked.as_ref().or(scan.slow.as_ref()) {
+        Some(task) => context.waits.of(task)?,
+        None => None,
+    };
+    let obstacle = wait
+        .map(|wait| wait.describe(1))
+        .or_else(|| obstacle(&scan, &nodes));
     let obstacle = obstacle.or_else(|| has_no_node.then(|| "no node is eligible".to_owned()));
     Ok(ServiceProgress {
         phase: phase.into(),
@@ -68,11 +74,9 @@ pub(super) fn assess(
     })
 }
 
-/// Describes the task that best explains a delay.
+/// Describes the task that best explains a delay which is not a wait.
 fn obstacle(scan: &TaskScan, nodes: &Nodes) -> Option<String> {
-    let (task, state) = if let Some(task) = scan.blocked.as_deref() {
-        (task, format!("is pending: {}", task.status().err))
-    } else if let Some((task, failures)) = &scan.restarting {
+    let (task, state) = if let Some((task, failures)) = &scan.restarting {
         // The node is left out, because the failures may have been on other nodes.
         return Some(format!("task {} {failures}", short_task_name(task)));
     } else if let Some(task) = scan.abandoned.as_deref() {

@@ -10,7 +10,6 @@ mod rebalance;
 mod service;
 mod simulate;
 mod task;
-mod text;
 
 use std::sync::Arc;
 
@@ -29,15 +28,14 @@ use crate::api::admin::{
 use crate::api::task::monitor_period;
 use crate::api::types::{Resource, Service, ServiceSpec, Task};
 use crate::services::controllers::scheduler::SchedulerView;
-use crate::services::controllers::scheduler::survey::Survey;
 use crate::services::leader::reconcile::Now;
 use crate::services::model::cluster::default_cluster;
+use crate::services::model::filters::survey::Survey;
 use crate::services::model::progress::{Nodes, Progress, TaskScan};
 use crate::services::model::rollout::records;
 use crate::services::model::tasks::lifecycle::{IdSource, TaskFactory};
+use crate::services::model::wait::Waits;
 use crate::storage::{ProposeError, ReadTx, Store, StoreError};
-
-pub use text::amount;
 
 const CONCURRENT_REQUESTS_MAX: usize = 2;
 
@@ -53,6 +51,7 @@ pub(crate) struct Explainer {
 struct ExplainContext<'a> {
     view: &'a ReadTx,
     scheduler: &'a SchedulerView,
+    waits: Waits<'a>,
     now: Timestamp,
 }
 
@@ -107,11 +106,17 @@ impl Explainer {
         let (store, scheduler) = (self.store.clone(), self.scheduler.clone());
         let work = move || {
             let _permit = permit;
+            let now = Now::system().wall;
+            let survey = |task: &Task| {
+                let preassigned = Some(task.node_id.as_str()).filter(|id| !id.is_empty());
+                scheduler.survey(&task.service_id, &scheduler.requirements(task), preassigned)
+            };
             store.view(|view| {
                 handler(&ExplainContext {
                     view,
                     scheduler: &scheduler,
-                    now: Now::system().wall,
+                    waits: Waits::new(view, now).with_scheduler(&survey),
+                    now,
                 })
             })
         };
@@ -128,7 +133,7 @@ impl Orchestration for Explainer {
     ) -> Result<Response<ExplainTaskResponse>, Status> {
         let response = self.run_with_context(move |context| {
             let task = fetch::<Task>(context.view, required(&request.get_ref().task_id)?)?;
-            let explanation = Some(task::explain(context, &task)?);
+            let explanation = Some(task::explain(context, &Arc::new(task))?);
             Ok(ExplainTaskResponse { explanation })
         });
         Ok(Response::new(response.await?))

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{ExplainContext, not_leader_error, text};
+use super::{ExplainContext, not_leader_error};
 use crate::api::admin::{PlannedMove, RebalanceRequest, RebalanceResponse};
 use crate::api::naming::{node_display_name, short_task_name};
 use crate::api::task::{self, RUNNING};
@@ -20,6 +20,7 @@ use crate::services::controllers::orchestrator::rebalance;
 use crate::services::controllers::scheduler::rebalance::MovableTasks;
 use crate::services::leader::reconcile::update_in_batches;
 use crate::services::model::csi::claims::claims;
+use crate::services::model::filters::text;
 use crate::services::model::rollout::has_unfinished_update;
 use crate::services::model::tasks::history::has_exited;
 use crate::services::model::tasks::lifecycle::{SlotKey, TaskFactory};

@@ -1,37 +1,24 @@
 //! Explanation of a service, with tasks grouped by what they are waiting for.
 
 use std::cmp::Reverse;
-use std::collections::HashMap;
-use std::sync::Arc;
 
 use super::ExplainContext;
-use super::task::{Stage, explain as explain_task, node_error_remedy};
+use super::task::explain as explain_task;
 use crate::api::admin::{ExplainServiceResponse, WaitingTasks};
 use crate::api::failures::{self, Failures};
 use crate::api::naming::short_task_name;
 use crate::api::task;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, Task};
-use crate::services::model::progress::{Nodes, is_active};
+use crate::services::model::progress::Nodes;
+use crate::services::model::remedy::TaskRemedy;
 use crate::services::model::rollout::describe_skipped_nodes;
 use crate::services::model::rollout::is_paused;
 use crate::services::model::tasks::history::has_exited;
 use crate::services::rpc::control::ControlResult;
-use crate::storage::By;
 
 /// Maximum number of groups to explain. Each may require a scan of all nodes.
 const GROUPS_MAX: usize = 10;
-
-/// The properties that the waiting tasks of one group share.
-#[derive(PartialEq, Eq, Hash)]
-struct GroupKey {
-    stage: Stage,
-    observed_state: i32,
-    error: String,
-    spec_version: Option<u64>,
-    /// The ID of the tasks' node, if they are waiting for an unreachable one.
-    unreachable_node: Option<String>,
-}
 
 pub(super) fn explain(
     context: &ExplainContext<'_>,
@@ -58,7 +45,7 @@ pub(super) fn explain(
     if unfilled > 0 {
         explanation.unfilled_reason = unfilled_reason(scan.ended.as_deref());
     }
-    let mut groups = waiting_groups(context, service, &nodes)?;
+    let mut groups = context.waits.groups(service, &nodes)?;
     groups.sort_by_key(|(size, example)| (Reverse(*size), example.slot, example.id.clone()));
     explanation.omitted = groups.iter().skip(GROUPS_MAX).map(|(tasks, _)| tasks).sum();
     for (tasks, example) in groups.into_iter().take(GROUPS_MAX) {
@@ -76,37 +63,6 @@ pub(super) fn explain(
     Ok(explanation)
 }
 
-/// Groups the active tasks that are not running. Returns each group's size, and its task with the
-/// lowest slot as an example.
-fn waiting_groups(
-    context: &ExplainContext<'_>,
-    service: &Service,
-    nodes: &Nodes,
-) -> ControlResult<Vec<(u64, Arc<Task>)>> {
-    let mut groups = HashMap::new();
-    let by = By::ServiceId(service.id.clone());
-    context.view.each::<Task>(by, |task| {
-        let stage = Stage::of(task, nodes.of_task(task));
-        if stage == Stage::Running || !is_active(task, service) {
-            return;
-        }
-        let earlier_failures = Failures::of_predecessors_until_running(task);
-        let key = GroupKey {
-            stage,
-            observed_state: task::observed_state(task),
-            error: earlier_failures.map_or_else(|| failures::cause(task), |earlier| earlier.error),
-            spec_version: task.spec_version.map(|version| version.index),
-            unreachable_node: (stage == Stage::UnreachableNode).then(|| task.node_id.clone()),
-        };
-        let (size, example) = groups.entry(key).or_insert_with(|| (0, Arc::clone(task)));
-        *size += 1;
-        if task.slot < example.slot {
-            *example = Arc::clone(task);
-        }
-    })?;
-    Ok(groups.into_values().collect())
-}
-
 fn unfilled_reason(ended: Option<&Task>) -> String {
     let Some(last) = ended else {
         return "their tasks are being created".to_owned();
@@ -118,7 +74,8 @@ fn unfilled_reason(ended: Option<&Task>) -> String {
     } else {
         "was stopped".to_owned()
     };
-    let remedy = node_error_remedy(&cause).map_or(String::new(), |remedy| format!("; {remedy}"));
+    let remedy = TaskRemedy::for_engine_error(&last.status().err);
+    let remedy = remedy.map_or(String::new(), |remedy| format!("; {remedy}"));
     format!(
         "their tasks have ended, and the restart policy does not replace them; {} {cause}{remedy}",
         short_task_name(last)

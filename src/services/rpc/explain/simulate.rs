@@ -7,7 +7,7 @@ use std::sync::Arc;
 use prost::Message as _;
 use tokio::time::Instant;
 
-use super::{ExplainContext, not_leader_error, text};
+use super::{ExplainContext, not_leader_error};
 use crate::api::admin::{NodeShare, SimulateServiceResponse};
 use crate::api::ids::new_id;
 use crate::api::naming::node_display_name;
@@ -16,6 +16,7 @@ use crate::api::types::service_spec::Mode;
 use crate::api::types::{Service, ServiceSpec, Task, Version};
 use crate::services::controllers::scheduler::survey::DryRunModel;
 use crate::services::model::filters::Requirements;
+use crate::services::model::filters::text;
 use crate::services::rpc::control::ControlResult;
 use crate::storage::By;
 

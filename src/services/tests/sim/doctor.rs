@@ -4,16 +4,18 @@ use tonic::{Code, Result, Status};
 
 use super::Simulation;
 use super::host::Power;
-use super::operator::Operator;
+use super::operator::{Operator, request};
 use super::oracle::AFFINITY;
 use super::volumes::default_spec;
+use crate::api::findings::format_remedies;
 use crate::api::time;
-use crate::api::types::ServiceSpec;
+use crate::api::types::control_server::Control as _;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::update_config::UpdateOrder;
 use crate::api::types::volume_spec::VolumeAvailability;
+use crate::api::types::{ListTasksRequest, ServiceSpec};
 use crate::services::model::remedy::Remedy;
-use crate::services::monitor::{Problem, diagnose_store};
+use crate::services::monitor::{Problem, diagnose_store, page_detail};
 
 /// Returns doctor's findings about a service.
 pub(super) fn consult(sim: &Simulation, service: &str) -> Vec<Problem> {
@@ -26,11 +28,41 @@ pub(super) fn consult(sim: &Simulation, service: &str) -> Vec<Problem> {
     problems
 }
 
+/// Returns what doctor, the list of tasks and the status page say about a service's waits.
+pub(super) async fn why(sim: &Simulation, service: &str) -> Result<String> {
+    let mut lines = Vec::new();
+    for Problem { finding, .. } in consult(sim, service) {
+        let fix = format_remedies(finding.fix.lines().map(str::to_owned));
+        lines.push(format!("{}: {}{fix}", finding.check, finding.message));
+    }
+    let id = Operator(sim).service(service)?.id.clone();
+    let request = request(ListTasksRequest::default());
+    for task in sim
+        .managers
+        .control
+        .list_tasks(request)
+        .await?
+        .into_inner()
+        .tasks
+    {
+        if task.service_id == id && super::oracle::is_wanted(&task) {
+            lines.push(format!(
+                "ps: {:?} {:?}",
+                task.status().state(),
+                task.status().err
+            ));
+        }
+    }
+    let page = sim.managers.store.view(|view| page_detail(view, &id));
+    lines.push(format!("page: {}", page.unwrap()["tasks"][0]["wait"]));
+    Ok(lines.join("\n"))
+}
+
 /// Runs the first remedy or, if the host is gone, one without it. Returns the text of that remedy.
 pub(super) async fn follow(sim: &Simulation, problem: &Problem) -> Result<String> {
     let remedy = match problem.remedies.as_slice() {
         [] => return Err(Status::internal("there is no remedy")),
-        [Remedy::ReleaseVolumes { .. }, ..] => {
+        [Remedy::ReleaseVolumes { .. } | Remedy::Prefer { .. }, ..] => {
             return Err(Status::internal("the first remedy gives up data"));
         }
         [.., last @ Remedy::ReleaseVolumes { node, .. }] if is_destroyed(sim, &node.id) => last,
@@ -103,6 +135,14 @@ async fn run(sim: &Simulation, remedy: &Remedy) -> Result<()> {
                 operator.release(volume, Some(&from.id)).await?;
             }
         }
+        Remedy::MoveAway { services, node } => {
+            for service in services {
+                let avoid = |spec: &mut ServiceSpec| {
+                    constraints_mut(spec).push(format!("node.id!={}", node.id))
+                };
+                operator.update(service, avoid).await?;
+            }
+        }
         Remedy::Require { service } => {
             let add_label = |spec: &mut ServiceSpec| {
                 let labels = &mut spec.annotations.get_or_insert_default().labels;
@@ -144,7 +184,10 @@ async fn run(sim: &Simulation, remedy: &Remedy) -> Result<()> {
         }
         Remedy::RemoveNode { node } => operator.remove_node(&node.id).await?,
         // The cause is a fault that has ended, or a service with a finding of its own.
-        Remedy::Explain { .. } | Remedy::RepairDriver { .. } | Remedy::ReadEngineLog { .. } => {}
+        Remedy::Explain { .. }
+        | Remedy::Task(_)
+        | Remedy::RepairDriver { .. }
+        | Remedy::ReadEngineLog { .. } => {}
         _ => return Err(Status::unimplemented(format!("cannot simulate: {remedy}"))),
     }
     Ok(())

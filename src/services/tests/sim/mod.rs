@@ -98,6 +98,8 @@ enum Rule {
     NoLeak,
     /// Once faults end, every service reaches full scale, if need be through doctor's remedies.
     Recovers,
+    /// A service that is below its scale for ten minutes has a finding.
+    ReportsShortfall,
     /// The leader's memory and the indexes match the stored objects.
     MatchesStore,
     /// No leader service fails, and nothing panics.

@@ -198,6 +198,7 @@ impl Generator {
         };
         generator.set_up(theme);
         generator.add_events(theme);
+        generator.add("{||neglect}");
         generator.add(theme.ending);
         generator.script
     }

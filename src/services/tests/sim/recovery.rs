@@ -21,6 +21,9 @@ const ROUNDS_MAX: usize = 80;
 /// Number of rounds without progress after which the operator asks doctor.
 const PATIENCE: usize = 4;
 
+/// Time for which a service may be below its scale without a finding.
+const NEGLECT: Duration = Duration::from_secs(10 * 60);
+
 /// Ends all faults and checks that the services recover, that a new leader finds nothing to do, and
 /// that a further update reaches every slot. Returns the remedies that were needed.
 pub(super) async fn check(sim: &mut Simulation) -> String {
@@ -44,6 +47,42 @@ pub(super) async fn check(sim: &mut Simulation) -> String {
         sim.violate(Rule::MatchesStore, format!("{:?}", report.faults));
     }
     remedies
+}
+
+/// Leaves the cluster and its faults alone for ten minutes. Doctor must then report each service
+/// that was below its scale throughout. Returns early once there is no such service.
+pub(super) async fn neglect(sim: &Simulation) {
+    let mut services = Operator(sim).services();
+    for _ in 0..NEGLECT.as_secs() / REACTION_TIME.as_secs() {
+        sim.wait(REACTION_TIME).await;
+        // A rollback may have changed the scale.
+        let current = Operator(sim).services().into_iter();
+        let short = current.filter(|it| is_below_scale(it, &sim.model.lock()));
+        services = short
+            .filter(|it| services.iter().any(|old| old.id == it.id))
+            .collect();
+        if services.is_empty() {
+            return;
+        }
+    }
+    for service in services {
+        let name = &service.spec().annotations().name;
+        let about_settings = ["volume_shared", "volume_missed", "volume_left_behind"];
+        let mut problems = doctor::consult(sim, name).into_iter();
+        if problems.all(|it| about_settings.contains(&it.finding.check.as_str())) {
+            sim.violate(Rule::ReportsShortfall, name);
+        }
+    }
+}
+
+/// Returns true if the hosts run fewer containers of a service than its spec asks for.
+fn is_below_scale(service: &Service, model: &Model) -> bool {
+    // Doctor reports a lost node of a global service as such.
+    let nodes = eligible_nodes(service, model).filter(|node| !crate::api::task::is_down(node));
+    let desired = replicas(service).unwrap_or(nodes.count() as u64);
+    let running = live_containers(&model.hosts)
+        .filter(|it| it.task.service_id == service.id && it.phase == Phase::Running);
+    service.job_status.is_none() && (running.count() as u64) < desired
 }
 
 /// Repairs the hosts that still exist. Writes nothing to the store: that would wake the leader

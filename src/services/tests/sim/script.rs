@@ -7,6 +7,8 @@
 //! | `show [SERVICE]` | prints the processes on the hosts, and the tasks that wait |
 //! | `count [SERVICE]` | prints the number of processes on each host |
 //! | `status SERVICE` | prints its progress, update status and findings |
+//! | `why SERVICE` | prints its findings, and its waits as the API and the page show them |
+//! | `neglect` | waits ten minutes, in which a service below its scale must get a finding |
 //! | `doctor SERVICE` | follows doctor's advice |
 //! | `check` | ends all faults and checks the end state; see [`super::recovery`] |
 //! | `deploy SERVICE [KEY=VALUE...]` | creates or updates a service; see [`configure`] |
@@ -140,6 +142,8 @@ async fn run_command(sim: &mut Simulation, command: &Command) -> ScriptResult<St
         "show" => return Ok(show(sim, word(args).ok())),
         "count" => return Ok(count(sim, word(args).ok())),
         "status" => return Ok(rollouts::status(sim, word(args)?).await?),
+        "why" => return Ok(doctor::why(sim, word(args)?).await?),
+        "neglect" => recovery::neglect(sim).await,
         "doctor" => {
             let mut output = String::new();
             for problem in doctor::consult(sim, word(args)?) {

@@ -22,6 +22,7 @@ use crate::services::model::volumes::spec::{
     Affinity, Policy, Replica, Scale, updates_start_first,
 };
 use crate::services::model::volumes::{pin, stored};
+use crate::services::model::wait::cluster_volumes;
 use crate::storage::{By, ReadTx, Store, StoreError, StoreObject as _};
 
 /// Maximum number of a service's slots that are examined.
@@ -112,7 +113,7 @@ fn cluster_mounts(
     for claim in claims::claims(spec.task()).iter().take(CLAIMS_MAX) {
         let (source, volumes) = (&claim.source, claims::candidates(view, claim)?);
         if volumes.is_empty() {
-            let fix = csi::diagnosis::create(claim);
+            let fix = cluster_volumes::create(claim);
             texts.push(format!(
                 "service {name} will wait: cluster volume {source} does not exist; {fix}"
             ));

@@ -1,22 +1,20 @@
-//! Descriptions of scheduling failures and suggested fixes.
+//! Descriptions of scheduling failures.
 //!
 //! Unlike the scheduler's texts in `status.err`, these need not match SwarmKit.
 
+use super::rejection::{Reason, Resource, Shortage};
+use super::survey::{ExampleNode, RejectionGroup};
 use crate::api::admin::{RejectedNode, RejectionReport, Shortage as ShortageInfo};
-use crate::api::constraint::unknown_key_warning;
 use crate::api::naming::node_display_name;
 use crate::api::types::TaskSpec;
-use crate::services::controllers::scheduler::survey::{ExampleNode, RejectionGroup};
-use crate::services::model::csi::claims::{Cause, Obstacle};
-use crate::services::model::filters::rejection::{Reason, Resource, Shortage};
-use crate::storage::dir::remedy::shell_word;
+use crate::services::model::csi::claims::Cause;
 
 /// Maximum number of reasons listed per task. A limit is needed because each placement constraint
 /// can add a reason.
-const REASONS_MAX: usize = 20;
+pub(crate) const REASONS_MAX: usize = 20;
 
-/// Maximum number of nodes named in one suggestion.
-const SUGGESTED_NODES_MAX: usize = 3;
+/// The number of characters to which a constraint is truncated.
+const CONSTRAINT_CHARS_MAX: usize = 200;
 
 const NANO_CPUS_PER_CPU: i128 = 1_000_000_000;
 /// Memory units with the base-2 logarithm of their size, largest first.
@@ -66,7 +64,7 @@ fn required_amount(shortage: &Shortage) -> String {
 }
 
 /// Lists what the task needs of each resource that the group's nodes lack.
-fn required_amounts(group: &RejectionGroup) -> String {
+pub(crate) fn required_amounts(group: &RejectionGroup) -> String {
     // All nodes of a group lack the same resources, so any of them will do.
     let example = group.examples.first();
     let shortages = example.map_or(&[][..], |example| &example.shortages);
@@ -74,13 +72,13 @@ fn required_amounts(group: &RejectionGroup) -> String {
     required_amounts.join(" and ")
 }
 
-fn port_text((protocol, number): &(i32, u32)) -> String {
+pub(crate) fn port_text((protocol, number): &(i32, u32)) -> String {
     let protocol = crate::api::types::port_config::Protocol::try_from(*protocol);
     let protocol = protocol.map_or("tcp", |protocol| protocol.as_str_name());
     format!("{number}/{}", protocol.to_lowercase())
 }
 
-fn constraint(spec: &TaskSpec, position: usize) -> &str {
+pub(crate) fn constraint(spec: &TaskSpec, position: usize) -> &str {
     let constraint = spec.placement().constraints.get(position);
     constraint.map_or("a constraint", String::as_str)
 }
@@ -99,7 +97,10 @@ pub(crate) fn reason(group: &RejectionGroup, spec: &TaskSpec) -> String {
         Reason::Plugin((kind, name)) => {
             format!("without the {} plugin {name}", kind.to_lowercase())
         }
-        Reason::Constraint(position) => format!("not satisfying {}", constraint(spec, *position)),
+        Reason::Constraint(position) => {
+            let constraint = constraint(spec, *position);
+            format!("not satisfying {constraint:.CONSTRAINT_CHARS_MAX$}")
+        }
         Reason::Platform(os, architecture) => format!("of another platform ({os}/{architecture})"),
         Reason::HostPort(used) => format!("with port {} in use", port_text(used)),
         Reason::MaxReplicas(max) => format!("at the limit of {max} per node"),
@@ -115,92 +116,6 @@ pub(crate) fn reason(group: &RejectionGroup, spec: &TaskSpec) -> String {
     }
 }
 
-/// Suggests how to make the rejected nodes suitable. Nodes without the task's data must not be.
-fn suggestion(group: &RejectionGroup, spec: &TaskSpec) -> Option<String> {
-    let names = group.examples.iter().take(SUGGESTED_NODES_MAX);
-    let names: Vec<String> = names
-        .map(|example| node_display_name(&example.node))
-        .collect();
-    let first = names.first().map_or("NODE", String::as_str);
-    Some(match &group.reason {
-        Reason::Volume(_) => return None,
-        Reason::ClusterVolume(obstacle) => return volume_suggestion(obstacle, &group.examples),
-        Reason::Down | Reason::Unreachable => format!("restart {}", names.join(", ")),
-        Reason::Drained | Reason::Paused => format!("swarmctl node activate {first}"),
-        Reason::NoProcessExecutor => {
-            "add a swarmd node with --executor process, or use a container image".to_owned()
-        }
-        Reason::NoContainerExecutor => {
-            "add a Docker Engine node, or run a host process (image `host`)".to_owned()
-        }
-        Reason::Resources(_) => {
-            let required_amounts = required_amounts(group);
-            format!("add a node with {required_amounts} free, or lower the reservations")
-        }
-        Reason::Plugin((_, name)) => format!("install the plugin {name} on a node"),
-        Reason::Constraint(position) => {
-            let constraint = constraint(spec, *position);
-            match constraint.split_once("==") {
-                Some((key, value)) if key.trim().starts_with("node.labels.") => {
-                    let label = key.trim().trim_start_matches("node.labels.");
-                    let label = shell_word(&format!("{label}={}", value.trim()));
-                    format!(
-                        "label a node (swarmctl node update --label-add {label} {first}), or \
-                         change the constraint"
-                    )
-                }
-                _ => unknown_key_warning(constraint).unwrap_or_else(|| {
-                    format!("add a node that satisfies {constraint}, or change the constraint")
-                }),
-            }
-        }
-        Reason::Platform(..) => {
-            "use an image for the nodes' platform, or add a node that the image supports".to_owned()
-        }
-        Reason::HostPort(used) => {
-            let port = port_text(used);
-            format!("free port {port} on a node, or publish another port")
-        }
-        Reason::MaxReplicas(_) => {
-            "add a node, or raise the limit (--replicas-max-per-node)".to_owned()
-        }
-    })
-}
-
-/// Suggests how to make nodes suitable for a cluster volume. A cause that lies with the volume has
-/// a diagnosis instead.
-fn volume_suggestion(obstacle: &Obstacle, examples: &[ExampleNode]) -> Option<String> {
-    let Obstacle { volume, detail, .. } = obstacle;
-    let outdated = examples.iter().find_map(|example| {
-        let version = &example.node.description().engine().engine_version;
-        lacks_csi(version).then(|| (node_display_name(&example.node), version))
-    });
-    Some(match (obstacle.cause, outdated) {
-        (Cause::NoDriver, Some((name, version))) => format!(
-            "Docker Engine {version} on node {name} cannot use CSI plugins; upgrade it to 28 or \
-             newer, and install the plugin {detail}"
-        ),
-        (Cause::NoDriver, None) => format!(
-            "install and enable the plugin {detail} on a node, which reports it within 20 s"
-        ),
-        (Cause::Limit, _) => "add a node, or move other cluster volumes away".to_owned(),
-        (Cause::Topology, _) => format!(
-            "add a node whose labels match the AccessibleTopology in `docker volume inspect {}`",
-            shell_word(volume)
-        ),
-        _ => return None,
-    })
-}
-
-/// Returns true for the releases of Docker Engine that never report a CSI plugin.
-fn lacks_csi(engine_version: &str) -> bool {
-    let mut numbers = engine_version.split('.').map(str::parse::<u32>);
-    let (Some(Ok(major)), Some(Ok(minor))) = (numbers.next(), numbers.next()) else {
-        return false;
-    };
-    (1..23).contains(&major) || ((26, 1)..=(27, 3)).contains(&(major, minor))
-}
-
 /// Lists the node count per reason, such as `3 with less than 2 GiB of memory free, 1 drained`.
 pub(crate) fn reasons(groups: &[RejectionGroup], spec: &TaskSpec) -> String {
     let reasons = groups.iter().take(REASONS_MAX);
@@ -212,14 +127,6 @@ pub(crate) fn reasons(groups: &[RejectionGroup], spec: &TaskSpec) -> String {
         texts.push(format!("{others} for other reasons"));
     }
     texts.join(", ")
-}
-
-/// Returns one suggestion per reason.
-pub(crate) fn suggestions(groups: &[RejectionGroup], spec: &TaskSpec) -> Vec<String> {
-    let reasons = groups.iter().take(REASONS_MAX);
-    reasons
-        .filter_map(|group| suggestion(group, spec))
-        .collect()
 }
 
 /// Converts the reasons to their API form.
@@ -262,17 +169,6 @@ fn rejected_node(example: &ExampleNode) -> RejectedNode {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn engines_without_csi_are_recognized() {
-        let lacking = ["20.10.24", "26.1.5+dfsg1", "27.3.1"];
-        assert!(lacking.into_iter().all(lacks_csi));
-        assert!(
-            !["26.0.2", "27.4.0", "28.5.2", "dev", ""]
-                .into_iter()
-                .any(lacks_csi)
-        );
-    }
 
     #[test]
     fn amounts_are_short_and_never_rounded_up() {

@@ -1,44 +1,23 @@
-//! The reasons why a task waits for a cluster volume, and their remedies. They are derived from the
-//! store alone, so that doctor gives the same answer as `explain`, on any manager.
+//! The reasons why a task waits for a cluster volume, and their remedies.
 
 use std::sync::Arc;
 
-use super::claims::{self, Cause, Claim, Obstacle, User};
-use super::{owners, state, stored};
+use super::finder::Found;
 use crate::api::constraint::Constraint;
 use crate::api::naming::{node_display_name, short_task_name};
-use crate::api::task::{self, ASSIGNED, PENDING};
+use crate::api::task;
 use crate::api::types::volume_publish_status::State;
 use crate::api::types::{Node, Service, Task, Volume, VolumePublishStatus};
-use crate::services::model::diagnosis::Diagnosis;
+use crate::services::model::csi::claims::{self, Cause, Claim, Obstacle, User};
+use crate::services::model::csi::{owners, state, stored};
 use crate::services::model::remedy::{NodeRef, Remedy};
 use crate::services::model::volumes::decision::Decision;
 use crate::services::model::volumes::spec::updates_start_first;
 use crate::storage::{By, ReadTx, StoreError};
 
-/// Diagnoses an active task that a cluster volume keeps from starting. Returns `None` if the cause
-/// is a property of the nodes, such as a missing driver, which the scheduler's survey explains.
-///
-/// `decision` has the nodes that the task's local volumes allow.
-pub(crate) fn of_wait(
-    view: &ReadTx,
-    service: &Service,
-    task: &Task,
-    decision: &Decision,
-) -> Result<Option<Diagnosis>, StoreError> {
-    match task::observed_state(task) {
-        PENDING => of_pending(view, service, task, decision),
-        ASSIGNED => of_assigned(view, task),
-        _ => Ok(None),
-    }
-}
-
 /// Returns a volume of an assigned task that is not attached to its node yet. Until there is none,
 /// the node does not get the task.
-pub(crate) fn awaited_volume(
-    view: &ReadTx,
-    task: &Task,
-) -> Result<Option<Arc<Volume>>, StoreError> {
+fn awaited_volume(view: &ReadTx, task: &Task) -> Result<Option<Arc<Volume>>, StoreError> {
     for attachment in &task.volumes {
         if let Some(volume) = view.get::<Volume>(&attachment.id)?
             && !state::is_in_state(&volume, &task.node_id, State::Published)
@@ -49,7 +28,7 @@ pub(crate) fn awaited_volume(
     Ok(None)
 }
 
-fn of_assigned(view: &ReadTx, task: &Task) -> Result<Option<Diagnosis>, StoreError> {
+pub(super) fn of_assigned(view: &ReadTx, task: &Task) -> Result<Option<Found>, StoreError> {
     let Some(volume) = awaited_volume(view, task)? else {
         return Ok(None);
     };
@@ -57,13 +36,13 @@ fn of_assigned(view: &ReadTx, task: &Task) -> Result<Option<Diagnosis>, StoreErr
         && let Some(node) = view.get::<Node>(&task.node_id)?
     {
         let (volume, node) = (name_of(&volume).to_owned(), NodeRef::from(&*node));
-        let text = waits_for(&volume, &format!("{} must first unmount it", node.name));
+        let why = format!("{} must first unmount it", node.name);
         let read_log = Remedy::ReadEngineLog { node: node.clone() };
-        return Ok(Some(Diagnosis {
-            text,
-            remedies: vec![read_log, Remedy::ReleaseClusterVolume { volume, node }],
-            may_pass: true,
-        }));
+        let release = Remedy::ReleaseClusterVolume {
+            volume: volume.clone(),
+            node,
+        };
+        return Ok(Some(waits_for(&volume, why, vec![read_log, release])));
     }
     let why = match state::status(&volume, &task.node_id) {
         Some(status) if !status.message.is_empty() => status.message.clone(),
@@ -73,19 +52,21 @@ fn of_assigned(view: &ReadTx, task: &Task) -> Result<Option<Diagnosis>, StoreErr
             format!("it is being attached to {name}")
         }
     };
-    Ok(Some(Diagnosis {
-        text: waits_for(name_of(&volume), &why),
-        remedies: vec![repair_driver(&volume)],
-        may_pass: true,
-    }))
+    Ok(Some(waits_for(
+        name_of(&volume),
+        why,
+        vec![repair_driver(&volume)],
+    )))
 }
 
-fn of_pending(
+/// Returns `None` if the cause is a property of the nodes, such as a missing driver, which a survey
+/// explains. `decision` has the nodes that the task's local volumes allow.
+pub(super) fn of_pending(
     view: &ReadTx,
     service: &Service,
     task: &Task,
     decision: &Decision,
-) -> Result<Option<Diagnosis>, StoreError> {
+) -> Result<Option<Found>, StoreError> {
     let claims = claims::of_task(task);
     if claims.is_empty() {
         return Ok(None);
@@ -112,17 +93,18 @@ fn of_pending(
     Ok(None)
 }
 
-fn waits_for(volume: &str, why: &str) -> String {
-    format!("waits for volume {volume} ({why})")
+fn waits_for(volume: &str, why: String, remedies: Vec<Remedy>) -> Found {
+    let cause = super::Cause::ClusterVolume {
+        volume: volume.to_owned(),
+        why,
+        is_on_down_node: matches!(remedies.first(), Some(Remedy::StartNode { .. })),
+    };
+    (cause, remedies)
 }
 
-fn of_missing(claim: &Claim) -> Diagnosis {
+fn of_missing(claim: &Claim) -> Found {
     let why = Obstacle::without_candidate(Cause::Missing, claim).why(None);
-    Diagnosis {
-        text: waits_for(&claim.source, &why),
-        remedies: vec![create(claim)],
-        may_pass: true,
-    }
+    waits_for(&claim.source, why, vec![create(claim)])
 }
 
 /// Returns the remedy for a claim that no volume matches.
@@ -171,7 +153,7 @@ fn permitted_nodes(view: &ReadTx, task: &Task) -> Result<Vec<Arc<Node>>, StoreEr
 }
 
 /// A volume that cannot serve a claim.
-struct Wait<'a> {
+struct Candidate<'a> {
     claim: &'a Claim,
     volume: Arc<Volume>,
     obstacle: Obstacle,
@@ -179,7 +161,7 @@ struct Wait<'a> {
     holder: Option<Arc<Node>>,
 }
 
-impl Wait<'_> {
+impl Candidate<'_> {
     fn is_stranded(&self) -> bool {
         self.holder.as_deref().is_some_and(task::is_down)
     }
@@ -195,7 +177,7 @@ impl Wait<'_> {
         view: &ReadTx,
         service: &Service,
         task: &Task,
-    ) -> Result<Option<Diagnosis>, StoreError> {
+    ) -> Result<Option<Found>, StoreError> {
         let name = name_of(&self.volume).to_owned();
         let mut obstacle = self.obstacle.clone();
         let remedies = match (obstacle.cause, &self.holder) {
@@ -219,11 +201,7 @@ impl Wait<'_> {
             (Cause::Limit | Cause::Topology | Cause::NoDriver, _) => return Ok(None),
         };
         let why = obstacle.why(self.holder.as_deref());
-        Ok(Some(Diagnosis {
-            text: waits_for(&obstacle.volume, &why),
-            may_pass: !matches!(remedies.first(), Some(Remedy::StartNode { .. })),
-            remedies,
-        }))
+        Ok(Some(waits_for(&obstacle.volume, why, remedies)))
     }
 
     /// Returns the ways to get the volume away from the node or the task that has it.
@@ -278,12 +256,12 @@ fn closest_candidate<'a>(
     claim: &'a Claim,
     candidates: Vec<Arc<Volume>>,
     nodes: &[Arc<Node>],
-) -> Result<Option<Wait<'a>>, StoreError> {
+) -> Result<Option<Candidate<'a>>, StoreError> {
     let mut waits = Vec::new();
     for volume in candidates {
         let record = stored::get(view, &volume.id)?;
         if owners::is_taken(&volume, &record.owner, claim) {
-            waits.push(Wait {
+            waits.push(Candidate {
                 claim,
                 volume,
                 obstacle: Obstacle::without_candidate(Cause::Taken, claim),
@@ -302,14 +280,14 @@ fn closest_candidate<'a>(
         };
         let obstacle = Obstacle::new(&volume, refusal, &record.error);
         let holder = holder_id.map_or(Ok(None), |id| view.get(id))?;
-        waits.push(Wait {
+        waits.push(Candidate {
             claim,
             volume,
             obstacle,
             holder,
         });
     }
-    Ok(waits.into_iter().min_by_key(Wait::rank))
+    Ok(waits.into_iter().min_by_key(Candidate::rank))
 }
 
 /// Returns the remedy for a call to the volume's driver that fails or hangs.

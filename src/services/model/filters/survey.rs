@@ -1,0 +1,102 @@
+//! The results of the filters on all nodes for one task, grouped by reason.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::nodes::Nodes;
+use super::rejection::{Reason, Shortage};
+use super::{Filter, Requirements};
+use crate::api::types::Node;
+
+/// Maximum example nodes per reason.
+const EXAMPLES_MAX: usize = 5;
+
+/// The filter results of all nodes for one task.
+#[derive(Debug, Default)]
+pub(crate) struct Survey {
+    /// Number of nodes evaluated.
+    pub nodes: u32,
+    /// Number of nodes that pass all filters.
+    pub suitable: u32,
+    /// The rejections, most frequent first.
+    pub rejections: Vec<RejectionGroup>,
+}
+
+/// The nodes rejected for one reason.
+#[derive(Debug)]
+pub(crate) struct RejectionGroup {
+    pub filter: Filter,
+    pub reason: Reason,
+    /// Number of nodes rejected for this reason.
+    pub nodes: u32,
+    /// The nodes with the smallest shortage, then the lowest IDs.
+    pub examples: Vec<ExampleNode>,
+}
+
+/// A rejected node. `shortages` is empty unless it was rejected for its resources.
+#[derive(Debug)]
+pub(crate) struct ExampleNode {
+    pub node: Arc<Node>,
+    pub shortages: Vec<Shortage>,
+}
+
+impl ExampleNode {
+    /// Returns the sort key: the missing amount of each resource, then the node ID.
+    fn sort_key(&self) -> (Vec<i128>, &str) {
+        let shortages = self.shortages.iter();
+        let missing = shortages.map(|shortage| shortage.needed - shortage.free);
+        (missing.collect(), &self.node.id)
+    }
+}
+
+/// Evaluates the nodes, except those for whose ID `skip` returns true.
+pub(crate) fn survey(
+    nodes: &Nodes,
+    service_id: &str,
+    requirements: &Requirements,
+    skip: impl Fn(&str) -> bool,
+) -> Survey {
+    let mut survey = Survey::default();
+    let mut groups: BTreeMap<Reason, RejectionGroup> = BTreeMap::new();
+    for index in nodes.ranking() {
+        let known_node = nodes.node_and_info(index);
+        let Some((node, info)) = known_node.filter(|(node, _)| !skip(&node.id)) else {
+            continue;
+        };
+        survey.nodes += 1;
+        let Some((_, Some(filter))) = requirements.run_filters(nodes, index, service_id) else {
+            survey.suitable += 1;
+            continue;
+        };
+        let (reason, shortages) =
+            requirements.rejection_reason(filter, node, info, &nodes.reservations);
+        let group = groups.entry(reason.clone()).or_insert(RejectionGroup {
+            filter,
+            reason,
+            nodes: 0,
+            examples: Vec::new(),
+        });
+        group.nodes += 1;
+        group.add_example(ExampleNode {
+            node: Arc::clone(node),
+            shortages,
+        });
+    }
+    survey.rejections = groups.into_values().collect();
+    // The sort is stable, so ties stay in reason order.
+    survey.rejections.sort_by_key(|group| Reverse(group.nodes));
+    survey
+}
+
+impl RejectionGroup {
+    /// Adds an example, keeping only those with the smallest shortages.
+    fn add_example(&mut self, example: ExampleNode) {
+        let sorts_before = |other: &ExampleNode| other.sort_key() <= example.sort_key();
+        let at = self.examples.partition_point(sorts_before);
+        if at < EXAMPLES_MAX {
+            self.examples.insert(at, example);
+            self.examples.truncate(EXAMPLES_MAX);
+        }
+    }
+}

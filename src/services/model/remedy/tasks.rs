@@ -1,0 +1,93 @@
+//! The remedies for a task that lacks a node, a network or an image.
+
+use super::Quoted;
+
+/// A change to a service or to the cluster, whose details the operator chooses.
+#[derive(Debug, Clone, PartialEq, Eq, strum_macros::Display)]
+pub enum TaskRemedy {
+    #[strum(to_string = "add a swarmd node with --executor process, or use a container image")]
+    AddProcessExecutor,
+    #[strum(to_string = "add a Docker Engine node, or run a host process (image host)")]
+    AddEngine,
+    #[strum(to_string = "add a node with {amounts} free, or lower the reservations")]
+    AddResources { amounts: String },
+    #[strum(
+        to_string = "free {amounts} on node {node}: scale down the services there, or lower the \
+                     reservations"
+    )]
+    FreeResources { amounts: String, node: String },
+    #[strum(
+        to_string = "install and enable the plugin {plugin} on a node, which reports it within 20 \
+                     s"
+    )]
+    InstallPlugin { plugin: String },
+    #[strum(
+        to_string = "Docker Engine {version} on node {node} cannot use CSI plugins; upgrade it to \
+                     28 or newer, and install the plugin {plugin}"
+    )]
+    UpgradeEngine {
+        node: String,
+        version: String,
+        plugin: String,
+    },
+    #[strum(to_string = "add a node that satisfies {constraint}, or change the constraint")]
+    MeetConstraint { constraint: String },
+    #[strum(to_string = "{warning}")]
+    CorrectConstraint { warning: String },
+    #[strum(
+        to_string = "use an image for the nodes' platform, or add a node that the image supports"
+    )]
+    ChangePlatform,
+    #[strum(to_string = "free port {port} on a node, or publish another port")]
+    FreeHostPort { port: String },
+    #[strum(to_string = "add a node, or raise the limit (--replicas-max-per-node)")]
+    RaiseReplicasPerNode,
+    #[strum(to_string = "add a node, or move other cluster volumes away")]
+    SpreadVolumes,
+    #[strum(
+        to_string = "add a node whose labels match the AccessibleTopology in `docker volume \
+                     inspect {volume}`"
+    )]
+    MeetTopology { volume: Quoted },
+    #[strum(
+        to_string = "publish a different port (swarmctl service update --publish-rm, \
+                     --publish-add)"
+    )]
+    ChangePort,
+    #[strum(to_string = "run `swarmctl network create --ingress ingress`")]
+    CreateIngress,
+    #[strum(
+        to_string = "request a free address in one of the network's subnets (swarmctl network \
+                     inspect)"
+    )]
+    ChangeAddress,
+    #[strum(
+        to_string = "attach the service to a network that `swarmctl network ls` shows as ready"
+    )]
+    ChangeNetwork,
+    #[strum(
+        to_string = "a local network of the node has the subnet of one of the service's networks; \
+                     remove it there (docker network ls -f scope=local), or recreate the \
+                     service's network with another --subnet"
+    )]
+    RemoveLocalNetwork,
+    #[strum(
+        to_string = "the node could not pull the image; check its name, and whether the registry \
+                     credentials are missing or have expired (swarmctl registry login, or docker \
+                     service update --with-registry-auth)"
+    )]
+    CheckImage,
+}
+
+impl TaskRemedy {
+    /// Returns the remedy for an error that an Engine has reported, which comes only as text.
+    pub(crate) fn for_engine_error(error: &str) -> Option<TaskRemedy> {
+        if error.contains("Pool overlaps") {
+            return Some(TaskRemedy::RemoveLocalNetwork);
+        }
+        // An Engine only logs why a pull has failed.
+        error
+            .contains("No such image")
+            .then_some(TaskRemedy::CheckImage)
+    }
+}

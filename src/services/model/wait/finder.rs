@@ -1,0 +1,380 @@
+//! The function from a task to its [`Wait`].
+
+use std::cell::{Cell, OnceCell};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use prost_types::Timestamp;
+
+use super::{Cause, HomeFault, Lack, Stage, Wait, cluster_volumes, placement};
+use crate::api::failures::{self, Failures};
+use crate::api::labels::LACK_LABEL;
+use crate::api::task::{self, ASSIGNED, READY};
+use crate::api::time;
+use crate::api::types::{Network, Node, Service, Task};
+use crate::services::model::diagnosis::{self, Outage};
+use crate::services::model::filters::Requirements;
+use crate::services::model::filters::nodes::Nodes;
+use crate::services::model::filters::survey::{Survey, survey};
+use crate::services::model::progress::{self, is_active, is_refused, is_slow};
+use crate::services::model::remedy::{NodeRef, Remedy, Report, Retry, TaskRemedy};
+use crate::services::model::tasks::lifecycle::SlotKey;
+use crate::services::model::tasks::predecessors;
+use crate::services::model::volumes::decision::Decision;
+use crate::services::model::volumes::homes::Homes;
+use crate::services::model::volumes::spec::Replica;
+use crate::storage::{By, ReadTx, StoreError};
+
+/// Maximum number of nodes that are examined for all pending tasks together. The waits of further
+/// tasks quote the scheduler's error.
+const EXAMINED_NODES_MAX: usize = 500_000;
+/// Maximum number of down nodes whose removal is suggested for their addresses.
+const DOWN_NODES_MAX: usize = 5;
+
+/// A cause and its remedies.
+pub(super) type Found = (Cause, Vec<Remedy>);
+
+/// A survey in the scheduler's model, which returns `None` while no model is loaded.
+type Surveyor<'a> = &'a dyn Fn(&Task) -> Option<Survey>;
+
+/// The waits in one store view. Its indexes are read when the first task needs them.
+pub(crate) struct Waits<'a> {
+    view: &'a ReadTx,
+    now: Timestamp,
+    scheduler: Option<Surveyor<'a>>,
+    homes: OnceCell<Result<Homes, StoreError>>,
+    /// The nodes without their tasks, which is enough for most filters.
+    empty_nodes: OnceCell<Result<Nodes, StoreError>>,
+    used_nodes: OnceCell<Result<Nodes, StoreError>>,
+    examined_nodes: Cell<usize>,
+}
+
+impl<'a> Waits<'a> {
+    pub(crate) fn new(view: &'a ReadTx, now: Timestamp) -> Waits<'a> {
+        Waits {
+            view,
+            now,
+            scheduler: None,
+            homes: OnceCell::new(),
+            empty_nodes: OnceCell::new(),
+            used_nodes: OnceCell::new(),
+            examined_nodes: Cell::new(0),
+        }
+    }
+
+    /// Uses the leader's scheduler for surveys, which saves reading all tasks.
+    pub(crate) fn with_scheduler(mut self, survey: Surveyor<'a>) -> Waits<'a> {
+        self.scheduler = Some(survey);
+        self
+    }
+
+    pub(crate) fn homes(&self) -> Result<&Homes, StoreError> {
+        let homes = self.homes.get_or_init(|| Homes::read(self.view));
+        homes.as_ref().map_err(Clone::clone)
+    }
+
+    /// Groups a service's active tasks that are not running, so that one [`Wait`] serves for all
+    /// that look alike. Returns each group's size and the task that has been in its state longest.
+    pub(crate) fn groups(
+        &self,
+        service: &Service,
+        nodes: &progress::Nodes,
+    ) -> Result<Vec<(u64, Arc<Task>)>, StoreError> {
+        let order = |task: &Task| (task::status_time_key(task), task.slot);
+        let (mut groups, mut positions) = (Vec::new(), HashMap::new());
+        self.view
+            .each::<Task>(By::ServiceId(service.id.clone()), |task| {
+                let stage = Stage::of(task, nodes.of_task(task));
+                if stage == Stage::Running || !is_active(task, service) {
+                    return;
+                }
+                let is_node_at_fault = is_slow(task, stage == Stage::UnreachableNode, self.now);
+                let key = (
+                    stage,
+                    task::observed_state(task),
+                    failures::cause(task),
+                    Failures::of_predecessors_until_running(task).map(|earlier| earlier.error),
+                    task.spec_version.map(|version| version.index),
+                    is_node_at_fault.then(|| task.node_id.clone()),
+                );
+                let position = *positions.entry(key).or_insert(groups.len());
+                if position == groups.len() {
+                    groups.push((0, Arc::clone(task)));
+                }
+                let (size, oldest) = &mut groups[position];
+                *size += 1;
+                if order(task) < order(oldest) {
+                    *oldest = Arc::clone(task);
+                }
+            })?;
+        Ok(groups)
+    }
+
+    /// Returns why a task is not running, or `None` if it runs, has ended or was told to stop.
+    pub(crate) fn of(&self, task: &Arc<Task>) -> Result<Option<Wait>, StoreError> {
+        let node = self.view.get::<Node>(&task.node_id)?;
+        // The attachment of a standalone container has no service.
+        let service = self
+            .view
+            .get::<Service>(&task.service_id)?
+            .unwrap_or_default();
+        let mut survey = None;
+        let (cause, mut remedies) = match (Stage::of(task, node.as_deref()), node) {
+            (Stage::Running | Stage::Stopping | Stage::Ended, _) => return Ok(None),
+            (Stage::Allocation, _) => self.for_allocator(task)?,
+            (Stage::Scheduling, _) => self.for_scheduler(&service, task, &mut survey)?,
+            (_, None) => (Cause::LostNode(None), Vec::new()),
+            (Stage::UnreachableNode, Some(node)) => self.on_lost_node(&service, task, node)?,
+            (Stage::StartDelay | Stage::Starting, Some(node)) => {
+                self.on_node(&service, task, node)?
+            }
+        };
+        if remedies.is_empty() || matches!(cause, Cause::Node { .. }) {
+            let service = task.service_annotations().name.clone();
+            remedies.push(Remedy::Explain { service });
+        }
+        if let Cause::Home(home, _) = &cause {
+            remedies.extend(diagnosis::leave(&service, home));
+        }
+        let since = match &cause {
+            Cause::Predecessor { task, .. } => task.meta().updated_at,
+            Cause::LostNode(Some(node)) => node.meta().updated_at,
+            // A task may have been ready long before it was told to start.
+            Cause::Agent(_) if task::observed_state(task) == READY => task.meta().updated_at,
+            Cause::Acceptance(_) | Cause::Agent(_) => task::status_time(task),
+            _ => None,
+        };
+        Ok(Some(Wait {
+            task: Arc::clone(task),
+            cause,
+            remedies,
+            age: self.elapsed(since.or(task.meta().created_at)),
+            survey,
+        }))
+    }
+
+    fn elapsed(&self, since: Option<Timestamp>) -> Duration {
+        time::to_std_or_zero(since.map(|since| time::between(&since, &self.now)).as_ref())
+    }
+
+    fn for_allocator(&self, task: &Task) -> Result<Found, StoreError> {
+        if !is_refused(task) {
+            return Ok((Cause::Allocator, Vec::new()));
+        }
+        let label = task.annotations().labels.get(LACK_LABEL);
+        let lack = label.and_then(|text| text.parse().ok());
+        let remedies = match lack {
+            Some(Lack::FreeAddress) => self.free_addresses(task)?,
+            Some(Lack::RequestedAddress) => vec![Remedy::Task(TaskRemedy::ChangeAddress)],
+            Some(Lack::Port) => vec![Remedy::Task(TaskRemedy::ChangePort)],
+            Some(Lack::Ingress) => vec![Remedy::Task(TaskRemedy::CreateIngress)],
+            Some(Lack::Network) => vec![Remedy::Task(TaskRemedy::ChangeNetwork)],
+            None => Vec::new(),
+        };
+        Ok((Cause::Allocation(lack), remedies))
+    }
+
+    /// Returns the ways to get an address. Down nodes and their tasks keep their addresses until
+    /// they are removed, because they may still be running.
+    fn free_addresses(&self, task: &Task) -> Result<Vec<Remedy>, StoreError> {
+        let is_wanted = |network: &Network| {
+            let mut wanted = task.spec().networks.iter();
+            wanted.any(|config| config.target == network.id)
+                || (network.spec().ingress && !task.endpoint().ports.is_empty())
+        };
+        let holders = self.homes()?.nodes().values().filter(|node| {
+            task::is_down(node) && node.attachments.iter().any(|it| is_wanted(it.network()))
+        });
+        let holders = holders.take(DOWN_NODES_MAX).map(|it| NodeRef::from(&**it));
+        let mut remedies = vec![Remedy::FreeAddresses, Remedy::EnlargeNetwork];
+        remedies.extend(holders.map(|node| Remedy::RemoveNode { node }));
+        Ok(remedies)
+    }
+
+    /// Examines a pending task, and stores the results of the filters in `results` if it runs them.
+    fn for_scheduler(
+        &self,
+        service: &Service,
+        task: &Task,
+        results: &mut Option<Survey>,
+    ) -> Result<Found, StoreError> {
+        let decision = self.decide(task)?;
+        if let Some(found) = self.for_data(service, &decision)? {
+            return Ok(found);
+        }
+        let (mut holders, mut remedies) = (Vec::new(), Vec::new());
+        if self.examined_nodes.get() < EXAMINED_NODES_MAX {
+            let nodes = self.view.count::<Node>(By::All)?;
+            self.examined_nodes.set(self.examined_nodes.get() + nodes);
+            if let Some(found) = cluster_volumes::of_pending(self.view, service, task, &decision)? {
+                return Ok(found);
+            }
+            let mut needs = Requirements::of(task);
+            if let Decision::Require(home) = &decision {
+                needs.volume = Some((home.volumes.join(" "), Some(home.node_id.clone())));
+            }
+            *results = self.survey(task, &needs)?;
+            if let Some(survey) = results.as_ref().filter(|survey| survey.suitable == 0) {
+                let only = placement::only_node(self.nodes(/* with_tasks */ false)?, task, &needs);
+                if let Some(node) = only.filter(|_| needs.depends_on_usage()) {
+                    let nodes = self.nodes(/* with_tasks */ true)?;
+                    holders = placement::holders(self.view, nodes, task, node)?;
+                    remedies.extend(placement::make_room(nodes, task, node, &holders));
+                }
+                remedies.extend(placement::remedies(survey, task.spec(), only));
+            }
+        }
+        let may_fit = results.as_ref().is_none_or(|survey| survey.suitable > 0);
+        let cause = match decision {
+            _ if may_fit && !is_refused(task) => Cause::Scheduler,
+            Decision::Require(home) => Cause::Home(home, HomeFault::Unfit { holders }),
+            _ => Cause::Node { holders },
+        };
+        Ok((cause, remedies))
+    }
+
+    /// Runs the filters. The store is not read for a task that the scheduler has yet to try.
+    fn survey(&self, task: &Task, needs: &Requirements) -> Result<Option<Survey>, StoreError> {
+        let known = self.scheduler.and_then(|survey| survey(task));
+        if known.is_some() || !is_refused(task) {
+            return Ok(known);
+        }
+        let nodes = self.nodes(needs.depends_on_usage())?;
+        let skip = |id: &str| !task.node_id.is_empty() && task.node_id != id;
+        Ok(Some(survey(nodes, &task.service_id, needs, skip)))
+    }
+
+    fn nodes(&self, with_tasks: bool) -> Result<&Nodes, StoreError> {
+        let nodes = if with_tasks {
+            self.used_nodes
+                .get_or_init(|| placement::read_usage(self.view))
+        } else {
+            self.empty_nodes
+                .get_or_init(|| placement::read_nodes(self.view))
+        };
+        nodes.as_ref().map_err(Clone::clone)
+    }
+
+    fn decide(&self, task: &Task) -> Result<Decision, StoreError> {
+        Ok(match Replica::of_task(task) {
+            Some(replica) => self.homes()?.decide_for(&replica),
+            None => Decision::ANYWHERE,
+        })
+    }
+
+    /// Returns the wait of a task whose local volumes leave it no node, however much room there is.
+    fn for_data(
+        &self,
+        service: &Service,
+        decision: &Decision,
+    ) -> Result<Option<Found>, StoreError> {
+        let remedies = match decision {
+            Decision::Require(home) => {
+                let constraints = diagnosis::unmet_constraints(self.homes()?, service, home);
+                let service = service.spec().annotations().name.clone();
+                let (remedies, fault) = match Outage::of(self.homes()?, home) {
+                    Some(outage) => (outage.remedies.clone(), HomeFault::Outage(outage)),
+                    None if constraints.is_empty() => return Ok(None),
+                    None => (
+                        vec![Remedy::RemoveConstraints {
+                            service,
+                            constraints,
+                        }],
+                        HomeFault::Constraints,
+                    ),
+                };
+                return Ok(Some((Cause::Home(home.clone(), fault), remedies)));
+            }
+            Decision::Conflict(homes) => diagnosis::resolve_conflict(self.homes()?, service, homes),
+            Decision::AwaitHome { service, .. } => vec![Remedy::Explain {
+                service: service.clone(),
+            }],
+            Decision::Anywhere { .. } | Decision::Prefer(_) | Decision::Pinned { .. } => {
+                return Ok(None);
+            }
+        };
+        Ok(Some((Cause::NoHome(decision.clone()), remedies)))
+    }
+
+    fn on_lost_node(
+        &self,
+        service: &Service,
+        task: &Task,
+        node: Arc<Node>,
+    ) -> Result<Found, StoreError> {
+        if task::is_down(&node)
+            && let Some(found) = self.for_data(service, &self.decide(task)?)?
+        {
+            return Ok(found);
+        }
+        let lost = NodeRef::from(&*node);
+        let start = Remedy::StartNode { node: lost.clone() };
+        let remedies = vec![start, Remedy::RemoveNode { node: lost }];
+        Ok((Cause::LostNode(Some(node)), remedies))
+    }
+
+    fn on_node(
+        &self,
+        service: &Service,
+        task: &Task,
+        node: Arc<Node>,
+    ) -> Result<Found, StoreError> {
+        let state = task::observed_state(task);
+        if state == ASSIGNED
+            && let Some(found) = cluster_volumes::of_assigned(self.view, task)?
+        {
+            return Ok(found);
+        }
+        if task.desired_state == READY
+            && let Some(found) = self.for_start(service, task)?
+        {
+            return Ok(found);
+        }
+        if state == ASSIGNED {
+            let id = node.id.clone();
+            return Ok((Cause::Acceptance(node), vec![Remedy::RestartEngine { id }]));
+        }
+        if state >= task.desired_state {
+            return Ok((Cause::Start, Vec::new()));
+        }
+        let service = task.service_annotations().name.clone();
+        let read_log = Remedy::ReadEngineLog {
+            node: NodeRef::from(&*node),
+        };
+        Ok((
+            Cause::Agent(node),
+            vec![read_log, Remedy::Restart { service }],
+        ))
+    }
+
+    /// Returns the wait that keeps the leader from starting a prepared task.
+    fn for_start(&self, service: &Service, task: &Task) -> Result<Option<Found>, StoreError> {
+        let awaited = predecessors::awaited(self.view, service, task)?;
+        if let Some(old) = awaited.into_iter().find(|old| !task::is_runnable(old))
+            && let Some(node) = self.view.get::<Node>(&old.node_id)?
+        {
+            let host = NodeRef::from(&*node);
+            let read_log = Remedy::ReadEngineLog { node: host.clone() };
+            let remedies = vec![read_log, Remedy::RemoveNode { node: host }];
+            return Ok(Some((Cause::Predecessor { task: old, node }, remedies)));
+        }
+        let left = task::start_delay(task).saturating_sub(self.elapsed(task.meta().created_at));
+        if left.is_zero() {
+            return Ok(None);
+        }
+        let mut earlier = SlotKey::of(task, service).tasks(|by| self.view.find::<Task>(by))?;
+        earlier.retain(|other| other.id != task.id);
+        let follows_failure = task::last_in_slot(&earlier).is_some_and(|it| task::has_failed(it));
+        let retry = follows_failure.then(|| Remedy::Investigate {
+            service: task.service_annotations().name.clone(),
+            with: Report::Ps,
+            then: Retry::Restart,
+        });
+        let cause = Cause::RestartDelay {
+            left,
+            follows_failure,
+        };
+        Ok(Some((cause, Vec::from_iter(retry))))
+    }
+}

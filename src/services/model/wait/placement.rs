@@ -1,0 +1,263 @@
+//! The remedies for a task that no node takes.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+
+use crate::api::constraint::unknown_key_warning;
+use crate::api::naming::node_display_name;
+use crate::api::task::{self, ASSIGNED, RUNNING};
+use crate::api::types::{Node, Task, TaskSpec};
+use crate::api::{generic, pair};
+use crate::services::model::csi::claims::{Cause, Obstacle};
+use crate::services::model::csi::reservations::Reservations;
+use crate::services::model::filters::nodes::{NodeIndex, Nodes, TaskUsage, host_ports};
+use crate::services::model::filters::rejection::{Reason, Resource};
+use crate::services::model::filters::survey::{RejectionGroup, Survey, survey};
+use crate::services::model::filters::{Requirements, text};
+use crate::services::model::remedy::{NodeRef, Quoted, Remedy, TaskRemedy};
+use crate::services::model::volumes::spec::Replica;
+use crate::storage::{By, ReadTx, StoreError};
+
+/// Maximum number of services that are tried for a move.
+const MOVED_SERVICES_MAX: usize = 16;
+
+/// Reads the nodes as the scheduler sees them, but without their tasks.
+pub(super) fn read_nodes(view: &ReadTx) -> Result<Nodes, StoreError> {
+    let mut nodes = Nodes::default();
+    view.each::<Node>(By::All, |node| {
+        if pair::engine_id(node).is_none() {
+            nodes.set_node(node);
+        }
+    })?;
+    Ok(nodes)
+}
+
+/// Reads the nodes with their tasks and cluster volumes.
+pub(super) fn read_usage(view: &ReadTx) -> Result<Nodes, StoreError> {
+    let mut nodes = read_nodes(view)?;
+    nodes.reservations = Reservations::read(view)?;
+    let is_placed = |_, observed| (ASSIGNED..=RUNNING).contains(&observed);
+    view.each_task_in_states(is_placed, |task| {
+        let index = nodes.find_or_allocate(&task.node_id);
+        add(&mut nodes, index, task);
+    })?;
+    Ok(nodes)
+}
+
+fn add(nodes: &mut Nodes, index: NodeIndex, task: &Task) {
+    let id: Arc<str> = task.id.as_str().into();
+    nodes.add_task(index, &id, &usage(task), &task.assigned_generic_resources);
+    nodes.reservations.observe_task(&id, task);
+}
+
+fn usage(task: &Task) -> TaskUsage {
+    TaskUsage::of(task.service_id.as_str().into(), task)
+}
+
+fn fits(nodes: &Nodes, index: NodeIndex, task: &Task, needs: &Requirements) -> bool {
+    matches!(
+        needs.run_filters(nodes, index, &task.service_id),
+        Some((_, None))
+    )
+}
+
+/// Returns the node to which a task is bound: by its data, its constraints or its mode.
+pub(super) fn only_node<'a>(
+    nodes: &'a Nodes,
+    task: &Task,
+    needs: &Requirements,
+) -> Option<&'a Node> {
+    let all = nodes.ranking().filter_map(|it| nodes.node_and_info(it));
+    let mut allowed = all.map(|(node, _)| &**node).filter(|node| {
+        (task.node_id.is_empty() || task.node_id == node.id)
+            && needs.static_rejection(node).is_none()
+    });
+    allowed.next().filter(|_| allowed.next().is_none())
+}
+
+/// Returns the tasks that hold the resources or the port which `task` lacks on a node, those with
+/// the largest share first.
+pub(super) fn holders(
+    view: &ReadTx,
+    nodes: &Nodes,
+    task: &Task,
+    node: &Node,
+) -> Result<Vec<Arc<Task>>, StoreError> {
+    let needs = Requirements::of(task);
+    let rejections = survey(nodes, &task.service_id, &needs, |id| id != node.id).rejections;
+    let lacking = match rejections.first().map(|group| &group.reason) {
+        Some(Reason::Resources(lacking)) => lacking.as_slice(),
+        _ => &[],
+    };
+    let shares = |other: &Task| {
+        let reserved = task::reservations(other);
+        let has_port = host_ports(other)
+            .iter()
+            .any(|it| needs.host_ports.contains(it));
+        let amounts = lacking.iter().map(|resource| match resource {
+            Resource::Cpu => reserved.nano_cpus,
+            Resource::Memory => reserved.memory_bytes,
+            Resource::Generic(kind) => generic::amount(&reserved.generic, kind).unwrap_or(0),
+        });
+        Vec::from_iter([i64::from(has_port)].into_iter().chain(amounts))
+    };
+    let mut holders = view.find::<Task>(By::NodeId(node.id.clone()))?;
+    holders.retain(|it| !task::has_stopped(it) && shares(it).iter().any(|share| *share > 0));
+    holders.sort_by_cached_key(|it| {
+        (
+            Reverse(shares(it)),
+            it.service_annotations().name.clone(),
+            it.slot,
+        )
+    });
+    Ok(holders)
+}
+
+/// Returns a move of some `holders` after which `task` fits on its node. A service is moved only if
+/// it has no data there, and other nodes have room for its tasks.
+pub(super) fn make_room(
+    nodes: &Nodes,
+    task: &Task,
+    node: &Node,
+    holders: &[Arc<Task>],
+) -> Option<Remedy> {
+    let (index, needs) = (nodes.find(&node.id)?, Requirements::of(task));
+    let mut service_ids: Vec<&str> = Vec::new();
+    for holder in holders
+        .iter()
+        .filter(|it| it.service_id != task.service_id && is_movable(it))
+    {
+        if service_ids.len() < MOVED_SERVICES_MAX && !service_ids.contains(&&*holder.service_id) {
+            service_ids.push(&holder.service_id);
+        }
+    }
+    let is_involved = |id: &str| id == task.service_id || service_ids.contains(&id);
+    let (mut nodes, mut services) = (nodes.copy(is_involved), Vec::new());
+    for id in &service_ids {
+        let tasks = Vec::from_iter(holders.iter().filter(|it| it.service_id == *id));
+        let Some(moved) = move_away(nodes.copy(is_involved), index, &tasks) else {
+            continue;
+        };
+        nodes = moved;
+        services.push(tasks.first()?.service_annotations().name.clone());
+        if fits(&nodes, index, task, &needs) {
+            let node = NodeRef::from(node);
+            return Some(Remedy::MoveAway { services, node });
+        }
+    }
+    None
+}
+
+/// Returns true for a task of a replicated service that leaves no data behind when it moves.
+fn is_movable(task: &Task) -> bool {
+    task.slot != 0
+        && task.job_iteration.is_none()
+        && !task::writes_to_mount(task)
+        && Replica::of_task(task).is_none()
+}
+
+/// Returns the nodes after `tasks` have left the node `from`, if all of them find another.
+fn move_away(mut nodes: Nodes, from: NodeIndex, tasks: &[&Arc<Task>]) -> Option<Nodes> {
+    for task in tasks {
+        let needs = Requirements::of(task);
+        let to = nodes
+            .ranking()
+            .find(|to| *to != from && fits(&nodes, *to, task, &needs))?;
+        nodes.remove_task(from, &task.id, &usage(task));
+        add(&mut nodes, to, task);
+    }
+    Some(nodes)
+}
+
+/// Returns a remedy for each reason for which nodes were rejected. `only` is the [`only_node`].
+pub(super) fn remedies(survey: &Survey, spec: &TaskSpec, only: Option<&Node>) -> Vec<Remedy> {
+    let groups = survey.rejections.iter().take(text::REASONS_MAX);
+    Vec::from_iter(groups.filter_map(|group| remedy(group, spec, only)))
+}
+
+/// Says how to make the rejected nodes suitable. Nodes without the task's data must not be.
+fn remedy(group: &RejectionGroup, spec: &TaskSpec, only: Option<&Node>) -> Option<Remedy> {
+    let node = NodeRef::from(&*group.examples.first()?.node);
+    Some(Remedy::Task(match &group.reason {
+        Reason::Volume(_) => return None,
+        Reason::Down | Reason::Unreachable => return Some(Remedy::StartNode { node }),
+        Reason::Drained | Reason::Paused => return Some(Remedy::ActivateNode { node }),
+        Reason::ClusterVolume(obstacle) => volume_remedy(obstacle, group)?,
+        Reason::NoProcessExecutor => TaskRemedy::AddProcessExecutor,
+        Reason::NoContainerExecutor => TaskRemedy::AddEngine,
+        Reason::Resources(_) => {
+            let amounts = text::required_amounts(group);
+            match only.map(node_display_name) {
+                Some(node) => TaskRemedy::FreeResources { amounts, node },
+                None => TaskRemedy::AddResources { amounts },
+            }
+        }
+        Reason::Plugin((_, name)) => TaskRemedy::InstallPlugin {
+            plugin: name.clone(),
+        },
+        Reason::Constraint(position) => {
+            let constraint = text::constraint(spec, *position).to_owned();
+            if let Some((key, value)) = constraint.split_once("==")
+                && let Some(key) = key.trim().strip_prefix("node.labels.")
+            {
+                let label = format!("{key}={}", value.trim());
+                return Some(Remedy::LabelNode { id: node.id, label });
+            }
+            match unknown_key_warning(&constraint) {
+                Some(warning) => TaskRemedy::CorrectConstraint { warning },
+                None => TaskRemedy::MeetConstraint { constraint },
+            }
+        }
+        Reason::Platform(..) => TaskRemedy::ChangePlatform,
+        Reason::HostPort(used) => TaskRemedy::FreeHostPort {
+            port: text::port_text(used),
+        },
+        Reason::MaxReplicas(_) => TaskRemedy::RaiseReplicasPerNode,
+    }))
+}
+
+/// Says how to make nodes suitable for a cluster volume. A cause that lies with the volume is a
+/// wait of its own.
+fn volume_remedy(obstacle: &Obstacle, group: &RejectionGroup) -> Option<TaskRemedy> {
+    let (volume, plugin) = (Quoted(obstacle.volume.clone()), obstacle.detail.clone());
+    let outdated = group.examples.iter().find_map(|example| {
+        let version = &example.node.description().engine().engine_version;
+        lacks_csi(version).then(|| (node_display_name(&example.node), version.clone()))
+    });
+    Some(match (obstacle.cause, outdated) {
+        (Cause::NoDriver, Some((node, version))) => TaskRemedy::UpgradeEngine {
+            node,
+            version,
+            plugin,
+        },
+        (Cause::NoDriver, None) => TaskRemedy::InstallPlugin { plugin },
+        (Cause::Limit, _) => TaskRemedy::SpreadVolumes,
+        (Cause::Topology, _) => TaskRemedy::MeetTopology { volume },
+        _ => return None,
+    })
+}
+
+/// Returns true for the releases of Docker Engine that never report a CSI plugin.
+fn lacks_csi(engine_version: &str) -> bool {
+    let mut numbers = engine_version.split('.').map(str::parse::<u32>);
+    let (Some(Ok(major)), Some(Ok(minor))) = (numbers.next(), numbers.next()) else {
+        return false;
+    };
+    (1..23).contains(&major) || ((26, 1)..=(27, 3)).contains(&(major, minor))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn engines_without_csi_are_recognized() {
+        let lacking = ["20.10.24", "26.1.5+dfsg1", "27.3.1"];
+        assert!(lacking.into_iter().all(lacks_csi));
+        assert!(
+            !["26.0.2", "27.4.0", "28.5.2", "dev", ""]
+                .into_iter()
+                .any(lacks_csi)
+        );
+    }
+}
