@@ -103,6 +103,10 @@ table! {
     FAILED_TASK_RETENTION_LABEL = "swarmmanager.failed-task-retention",
         [Cluster], Type::Duration, Some("5m");
 
+    /// The time for which a drained node keeps running tasks whose replacements are not ready. `0s`
+    /// stops them at once, as Docker does.
+    DRAIN_DEADLINE_LABEL = "swarmmanager.drain-deadline", [Cluster], Type::Duration, Some("2m");
+
     /// The time after which a down worker without runnable tasks is removed. `0s` removes none.
     DOWN_NODE_RETENTION_LABEL = "swarmmanager.down-node-retention",
         [Cluster], Type::Duration, Some("0s");
@@ -136,7 +140,8 @@ table! {
     /// The longest time for which the task, or one that it replaced during an update, was running.
     LONGEST_RUN_LABEL = "swarmmanager.longest-run", [Task], Type::Internal, None;
 
-    /// On a task whose container was lost in a restart of its Engine.
+    /// On a task whose container was lost, as in a restart of its Engine. The value is
+    /// `unstarted` if the task had not been running.
     INTERRUPTED_LABEL = "swarmmanager.interrupted", [Task], Type::Internal, None;
 
     /// A warning from the scheduler. While the task runs, it is shown as the error, which is the
@@ -153,10 +158,14 @@ table! {
     /// On a task that must be replaced, because its volumes were released or given to another node.
     RELEASED_LABEL = "swarmmanager.volumes-released", [Task], Type::Internal, None;
 
-    /// On a task that a rebalance created, the ID of the task that it replaces.
+    /// On a task that was created while its predecessor ran: that task's ID, the cause, the order,
+    /// and the IDs of the nodes that rejected earlier attempts.
+    REPLACES_LABEL = "swarmmanager.replaces", [Task], Type::Internal, None;
+
+    /// On a task that release 0.3 created for a move, the ID of the task that it replaces.
     MOVED_TASK_LABEL = "swarmmanager.moved-task", [Task], Type::Internal, None;
 
-    /// On a task that a rebalance created, the ID of the replaced task's node.
+    /// On a task that release 0.3 created for a move, the ID of the replaced task's node.
     MOVED_NODE_LABEL = "swarmmanager.moved-node", [Task], Type::Internal, None;
 
     /// The reason for which a manager stopped the task, as a code such as `update`.

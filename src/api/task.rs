@@ -59,6 +59,9 @@ const EVICTED_REASON: &str = "constraint";
 /// Stop reason of a task that was evicted because of a cluster volume.
 const VOLUME_EVICTED_REASON: &str = "cluster-volume";
 
+/// The value of [`INTERRUPTED_LABEL`] on a task that had not been running.
+const UNSTARTED: &str = "unstarted";
+
 /// Returns true if the task was evicted because it no longer fits its node, or must give up a
 /// cluster volume. An eviction does not count as a failure.
 pub(crate) fn was_evicted(task: &Task) -> bool {
@@ -78,9 +81,21 @@ pub(crate) fn was_interrupted(task: &Task) -> bool {
     task.annotations().labels.contains_key(INTERRUPTED_LABEL)
 }
 
+/// Returns true if the task's container vanished before it ran, as with `docker container prune`.
+pub(crate) fn was_lost_unstarted(task: &Task) -> bool {
+    let value = task.annotations().labels.get(INTERRUPTED_LABEL);
+    value.is_some_and(|value| value == UNSTARTED)
+}
+
+/// Marks a task whose end is about to be stored.
 pub(crate) fn mark_interrupted(task: &mut Task) {
+    let value = if observed_state(task) < RUNNING {
+        UNSTARTED
+    } else {
+        ""
+    };
     let labels = &mut task.annotations.get_or_insert_default().labels;
-    labels.insert(INTERRUPTED_LABEL.to_owned(), String::new());
+    labels.insert(INTERRUPTED_LABEL.to_owned(), value.to_owned());
 }
 
 pub fn reservations(task: &Task) -> &Resources {
@@ -98,6 +113,11 @@ pub fn data_references(spec: &TaskSpec) -> impl Iterator<Item = &String> {
 /// COMPLETE.
 pub fn is_runnable(task: &Task) -> bool {
     task.desired_state <= COMPLETE
+}
+
+/// Returns true if the task is running and has not been told to stop.
+pub(crate) fn is_serving(task: &Task) -> bool {
+    is_runnable(task) && observed_state(task) == RUNNING
 }
 
 /// Returns true if the task failed or was rejected.
@@ -368,6 +388,12 @@ pub(crate) fn start_delay(task: &Task) -> Duration {
 /// Returns the delay stored in [`DELAY_LABEL`], if the task has one.
 pub(crate) fn own_delay(task: &Task) -> Option<Duration> {
     labels::duration(task.annotations(), DELAY_LABEL)
+}
+
+pub(crate) fn set_own_delay(task: &mut Task, delay: Duration) {
+    let labels = &mut task.annotations.get_or_insert_default().labels;
+    let delay = humantime::format_duration(delay).to_string();
+    labels.insert(DELAY_LABEL.to_owned(), delay);
 }
 
 /// Returns a task as its node may see it. An Engine puts a task's labels on its container, and the

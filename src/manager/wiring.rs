@@ -24,6 +24,7 @@ use crate::services::controllers::keys::dek_rotation::DekRotator;
 use crate::services::controllers::keys::kek_rotation::Autolock;
 use crate::services::controllers::keys::network;
 use crate::services::controllers::keys::root_key::RootKeyService;
+use crate::services::controllers::orchestrator::drain_timer::DrainTimer;
 use crate::services::controllers::orchestrator::enforcer::Enforcer;
 use crate::services::controllers::orchestrator::enforcer::volumes::VolumeEnforcer;
 use crate::services::controllers::orchestrator::global::GlobalOrchestrator;
@@ -187,6 +188,7 @@ impl Services {
             control_loop(|_| JobOrchestrator::default()),
             control_loop(|_| GlobalOrchestrator::default()),
             control_loop(|_| JobTimer::default()),
+            control_loop(|_| DrainTimer::default()),
             control_loop(|_| VersionGc::default()),
             role_manager(Arc::new(self.member.clone())),
             background("consistency", move |term| {

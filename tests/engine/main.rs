@@ -13,6 +13,7 @@ mod cluster_volumes;
 mod compare;
 mod confinement;
 mod docker_cli;
+mod downtime;
 mod everyday;
 mod failover;
 mod history;

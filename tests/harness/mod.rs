@@ -20,6 +20,7 @@ pub mod plugin;
 pub mod postgres;
 pub mod process;
 pub mod recipe;
+pub mod registry;
 #[path = "../../src/testutil/scale.rs"]
 mod scale;
 pub mod swarmd;

@@ -1,4 +1,4 @@
-//! Moving running tasks on request: onto a new node to even out the load, or off a paused node.
+//! Moving running tasks on request, to even out the load.
 
 use std::time::Duration;
 
@@ -8,10 +8,9 @@ use crate::api::admin::orchestration_server::Orchestration as _;
 use crate::api::admin::{RebalanceRequest, RebalanceResponse};
 use crate::api::defaults::update_config;
 use crate::api::task::{self, RUNNING};
-use crate::api::types::node_spec::Availability;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::update_config::UpdateOrder;
-use crate::api::types::{Node, ReplicatedService, Service, UpdateConfig};
+use crate::api::types::{ReplicatedService, Service, UpdateConfig};
 use crate::services::model::tasks::stop::reason_of;
 use crate::services::rpc::explain::Explainer;
 use crate::services::testutil::objects::{node, service};
@@ -201,55 +200,4 @@ fn move_keeps_old_task_if_the_new_one_exits_at_once() {
         world.advance(Duration::from_secs(30));
         assert_eq!(running_per_node(&world), [6, 6, 0], "{}", world.trace);
     }
-}
-
-fn pause(world: &mut World, id: &str) {
-    let mut node: Node = world.get(id).unwrap();
-    node.spec
-        .get_or_insert_default()
-        .set_availability(Availability::Pause);
-    world.put(node);
-    world.settle();
-}
-
-/// Asks for the tasks of `n1` to be moved off it, two at a time.
-fn request_drain(world: &World) -> RebalanceResponse {
-    let explainer = Explainer::new(world.store.store(), world.scheduler.clone());
-    let request = RebalanceRequest {
-        drain_node_id: "n1".to_owned(),
-        parallelism_max: 2,
-        ..RebalanceRequest::default()
-    };
-    world
-        .runtime
-        .block_on(explainer.rebalance(Request::new(request)))
-        .unwrap()
-        .into_inner()
-}
-
-#[test]
-fn start_first_drain_keeps_all_replicas_across_leader_changes() {
-    // Change leaders at each of the first twelve steps in turn.
-    for step in 0..12 {
-        let mut world = start_world(Some(update_config()));
-        pause(&mut world, "n1");
-        request_drain(&world);
-        world.run_with_leader_changes(&[step], |world, _| {
-            assert!(request_drain(world).in_progress <= 2);
-            assert!(running_per_node(world).iter().sum::<usize>() >= REPLICAS);
-        });
-        assert_eq!(running_per_node(&world), [0, 6, 6], "{}", world.trace);
-        assert_eq!(request_drain(&world), RebalanceResponse::default());
-    }
-}
-
-#[test]
-fn drain_reports_tasks_that_cannot_move_and_leaves_them_running() {
-    let mut world = start_world(None);
-    for id in ["n1", "n2", "n3"] {
-        pause(&mut world, id);
-    }
-    let response = request_drain(&world);
-    assert_eq!((response.started, response.moves.len()), (0, 6));
-    assert_eq!(response.notes[0], "web.1: no suitable node: 3 paused");
 }

@@ -281,22 +281,19 @@ fn rotation_switches_services_in_turn_and_stops_at_a_failure() {
 }
 
 #[test]
-fn start_first_drain_waits_for_a_node_that_can_take_the_tasks() {
+fn start_first_drain_moves_the_tasks() {
     let node = Swarmd::start(PROCESS_EXECUTOR);
     run_ok(
         &node,
         "service create --name web --update-monitor 1ms host sleep 1000",
     );
-    wait_for("the blocked task is reported", TIMEOUT, || {
-        let (_, report) = run(&node, "node drain --start-first --timeout 0s self", 1);
-        report
-            .contains("web.1: no suitable node")
-            .then_some(())
-            .ok_or(report)
-    });
-    assert!(run_ok(&node, "service ls").contains("1/1"));
-
     let worker = start_joiner(&node, "worker", PROCESS_EXECUTOR);
+    wait_for("the worker is ready", TIMEOUT, || {
+        let nodes = run_ok(&node, "node ls");
+        (nodes.matches("Ready").count() == 2)
+            .then_some(())
+            .ok_or(nodes)
+    });
     run_ok(&node, "node drain --start-first self");
     let tasks = node.ctl_json(&["service", "ps", "web"]);
     assert_eq!(tasks[0]["node_id"], id_of(&worker), "{tasks}");

@@ -19,9 +19,9 @@ use crate::resolve::{self, cluster_name};
 use crate::{doctor, key_value};
 use swarm_manager::api::admin::{MemberStatus, RotateDataKeyRequest, StatusResponse};
 use swarm_manager::api::labels::{
-    AFFINITY_LABEL, DOWN_NODE_RETENTION_LABEL, FAILED_TASK_RETENTION_LABEL, HISTORY_BYTES_LABEL,
-    HISTORY_RETENTION_LABEL, HISTORY_SECRET_RETENTION_LABEL, HISTORY_SPECS_LABEL,
-    IMMUTABLE_STACK_DATA_LABEL, MAX_REPLICAS_LABEL,
+    AFFINITY_LABEL, DOWN_NODE_RETENTION_LABEL, DRAIN_DEADLINE_LABEL, FAILED_TASK_RETENTION_LABEL,
+    HISTORY_BYTES_LABEL, HISTORY_RETENTION_LABEL, HISTORY_SECRET_RETENTION_LABEL,
+    HISTORY_SPECS_LABEL, IMMUTABLE_STACK_DATA_LABEL, MAX_REPLICAS_LABEL,
 };
 use swarm_manager::api::types::*;
 use swarm_manager::cells;
@@ -92,6 +92,9 @@ pub struct UpdateArgs {
     /// How long to keep failed tasks of slots removed by scaling down (default 5m)
     #[arg(long, value_parser = humantime::parse_duration)]
     failed_task_retention: Option<Duration>,
+    /// How long a drained node keeps tasks whose replacements are not ready (default 2m)
+    #[arg(long, value_parser = humantime::parse_duration)]
+    drain_deadline: Option<Duration>,
     /// Remove workers that have no tasks and have been down this long, such as 720h (0s disables)
     #[arg(long, value_parser = humantime::parse_duration)]
     down_node_retention: Option<Duration>,
@@ -432,6 +435,7 @@ async fn update(context: &mut Context, args: &UpdateArgs) -> anyhow::Result<()> 
             DOWN_NODE_RETENTION_LABEL,
             duration(args.down_node_retention),
         ),
+        (DRAIN_DEADLINE_LABEL, duration(args.drain_deadline)),
         (HISTORY_RETENTION_LABEL, duration(args.history_retention)),
         (HISTORY_SECRET_RETENTION_LABEL, secret_retention),
         (HISTORY_SPECS_LABEL, text(args.history_specs)),

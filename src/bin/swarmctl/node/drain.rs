@@ -1,8 +1,6 @@
 //! `swarmctl node drain`: moves all tasks off a node and optionally waits for their replacements.
 //!
-//! A plain drain stops the node's tasks at once. With `--start-first`, the node is paused instead,
-//! the leader starts a replacement for each replica before stopping it, and the node is drained
-//! only after the replacements have proven stable.
+//! The leader moves the tasks, so interrupting the command does not interrupt the drain.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,30 +8,23 @@ use std::time::Duration;
 use anyhow::bail;
 use tokio::time::Instant;
 
-use super::spec::{set_availability, update_spec};
+use super::spec::update_spec;
 use crate::context::Context;
 use crate::progress::Progress;
 use crate::resolve;
-use crate::service::rebalance;
-use swarm_manager::api::admin::RebalanceRequest;
-use swarm_manager::api::failures::{self, Failures};
+use swarm_manager::api::failures::Failures;
 use swarm_manager::api::naming::{node_display_name, short_task_name};
-use swarm_manager::api::task::{
-    has_stopped, is_completed_job_task, is_down, is_drained, is_runnable, is_terminal,
-    monitor_period, slot_order_key,
-};
+use swarm_manager::api::task::{has_stopped, is_completed_job_task, is_down, is_runnable};
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::*;
-use swarm_manager::cli::output::sanitize;
+use swarm_manager::cli::output::{print_line, sanitize};
 use swarm_manager::services::model::volumes::spec::{Affinity, local_volumes};
+use swarm_manager::services::rpc::control::METADATA_START_FIRST;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Maximum number of reasons reported on timeout.
 const REASONS_MAX: usize = 10;
-
-/// Maximum concurrent moves in a start-first drain. Each move runs one extra task.
-const PARALLEL_MOVES_MAX: u32 = 100;
 
 #[derive(clap::Args)]
 pub struct DrainArgs {
@@ -41,12 +32,12 @@ pub struct DrainArgs {
     /// Wait until the node is empty and its tasks run elsewhere
     #[arg(short, long)]
     wait: bool,
-    /// Stop each replica only once its replacement runs, whatever the service's update order. The
-    /// node is paused until all have moved. Implies --wait
+    /// Stop each replica only once its replacement runs, whatever the service's update order, unless
+    /// it has a volume of its own. Implies --wait
     #[arg(long)]
     start_first: bool,
-    /// Give up waiting after this time; the node stays drained or paused
-    #[arg(long, default_value = "120s", value_parser = humantime::parse_duration)]
+    /// Give up waiting after this time; the node stays drained
+    #[arg(long, default_value = "180s", value_parser = humantime::parse_duration)]
     timeout: Duration,
 }
 
@@ -56,22 +47,17 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
     let homes = crate::volume::homes_on(context, &node.id).await?;
     let staying = report_volumes(context, &node, &homes, &initial_tasks).await?;
     initial_tasks.retain(|task| !staying.contains(&replica_of(task)));
+    let flag = args.start_first.then_some(METADATA_START_FIRST);
+    let drain = |spec: &mut NodeSpec| spec.set_availability(Availability::Drain);
+    print_line(update_spec(context, &node.id, flag, drain).await?)?;
     if !args.wait && !args.start_first {
-        return set_availability(context, &node.id, Availability::Drain).await;
+        return Ok(());
     }
     let service_ids: BTreeSet<String> = initial_tasks
         .iter()
         .map(|task| task.service_id.clone())
         .collect();
-    let mut deadline = Instant::now() + args.timeout;
-    if args.start_first && !is_drained(&node) {
-        move_replicas(context, &node.id, &service_ids, deadline).await?;
-        let moved_at = Instant::now();
-        monitor_replacements(context, &initial_tasks).await?;
-        // The monitor period does not count against the timeout.
-        deadline += moved_at.elapsed();
-    }
-    set_availability(context, &node.id, Availability::Drain).await?;
+    let deadline = Instant::now() + args.timeout;
     let staying_volumes = homes
         .iter()
         .filter(|(replica, _)| staying.contains(*replica));
@@ -158,117 +144,6 @@ fn replica_of(task: &Task) -> (String, u64) {
     (task.service_annotations().name.clone(), task.slot)
 }
 
-/// Pauses the node and moves its replicas start-first. If this is interrupted, the moves in
-/// progress finish and the other tasks keep running.
-async fn move_replicas(
-    context: &mut Context,
-    node_id: &str,
-    service_ids: &BTreeSet<String>,
-    deadline: Instant,
-) -> anyhow::Result<()> {
-    let pause = |spec: &mut NodeSpec| spec.set_availability(Availability::Pause);
-    update_spec(context, node_id, /* force */ false, pause).await?;
-    let request = RebalanceRequest {
-        drain_node_id: node_id.to_owned(),
-        parallelism_max: PARALLEL_MOVES_MAX,
-        ..Default::default()
-    };
-    let mut progress = Progress::new("running elsewhere");
-    let mut total = 0;
-    loop {
-        let time_left = deadline.saturating_duration_since(Instant::now());
-        let response = rebalance::send(context, &request, time_left).await?;
-        let remaining = response.moves.len() as u64 + response.in_progress;
-        total = remaining.max(total);
-        let detail = response.notes.first().map_or("", String::as_str);
-        progress.show(total - remaining, total, detail);
-        if remaining == 0 {
-            progress.finish();
-            return Ok(());
-        }
-        if Instant::now() >= deadline {
-            let mut notes = response.notes;
-            let replacements = pending_replacements(context, service_ids, node_id).await?;
-            notes.extend(blockers(&[], &replacements));
-            if notes.is_empty() {
-                notes = blockers(&tasks_on_node(context, node_id).await?, &[]);
-            }
-            let notes: String = notes.iter().map(|note| format!("; {note}")).collect();
-            bail!(
-                "{remaining} of {total} tasks did not move, so the node is only paused{notes}; try \
-                 again, or drain without --start-first"
-            );
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// Watches the replacements of the moved replicas for their service's update monitor period, and
-/// fails if one stops.
-async fn monitor_replacements(context: &mut Context, initial_tasks: &[Task]) -> anyhow::Result<()> {
-    let is_replica =
-        |task: &&Task| task.slot != 0 && task.job_iteration.is_none() && is_serving(task);
-    let moved_tasks: Vec<&Task> = initial_tasks.iter().filter(is_replica).collect();
-    let mut services = resolve::services(context).await?;
-    services.retain(|service| moved_tasks.iter().any(|task| task.service_id == service.id));
-    let mut first_replacements: BTreeMap<String, String> = BTreeMap::new();
-    let mut progress = Progress::new("services monitored");
-    let (started, total) = (Instant::now(), services.len() as u64);
-    while !services.is_empty() {
-        let elapsed = started.elapsed();
-        let filters = resolve::service_filter(services.iter().map(|service| service.id.clone()));
-        let mut tasks = resolve::tasks_where(context, filters, |task| {
-            task.desired_state < TaskState::Remove as i32
-                && moved_tasks.iter().any(|old| old.slot == task.slot)
-        })
-        .await?;
-        tasks.sort_by_key(slot_order_key);
-        for old in &moved_tasks {
-            if let Some(cause) = replacement_failure(old, &tasks, &mut first_replacements) {
-                bail!(
-                    "{} stopped after it moved, so the node is only paused: {cause}",
-                    short_task_name(old)
-                );
-            }
-        }
-        services.retain(|service| elapsed < monitor_period(service));
-        progress.show(total - services.len() as u64, total, "");
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-    progress.finish();
-    Ok(())
-}
-
-/// Returns the cause if the replacement of `old` has stopped. `tasks` are sorted oldest first.
-/// `first_replacements` maps the ID of each moved task to the ID of the first replacement seen for
-/// it, so that a restart cannot hide a failure.
-fn replacement_failure(
-    old: &Task,
-    tasks: &[Task],
-    first_replacements: &mut BTreeMap<String, String>,
-) -> Option<String> {
-    let mut replacements = tasks.iter().filter(|task| {
-        task.slot == old.slot && task.service_id == old.service_id && task.id != old.id
-    });
-    let newest = replacements.clone().next_back()?;
-    let first = first_replacements
-        .entry(old.id.clone())
-        .or_insert_with(|| newest.id.clone());
-    if *first == newest.id && is_serving(newest) {
-        return None;
-    }
-    let cause = replacements
-        .rfind(|task| is_terminal(task))
-        .map(failures::cause);
-    let cause = cause.filter(|cause| !cause.is_empty());
-    Some(cause.unwrap_or_else(|| "it was replaced".to_owned()))
-}
-
-/// Returns true if the task is running and is meant to keep running.
-fn is_serving(task: &Task) -> bool {
-    is_runnable(task) && task.status().state() == TaskState::Running
-}
-
 /// Returns the node's service tasks that have not terminated.
 async fn tasks_on_node(context: &mut Context, node_id: &str) -> anyhow::Result<Vec<Task>> {
     let is_active = |task: &Task| !task.service_id.is_empty() && !has_stopped(task);
@@ -342,30 +217,6 @@ mod tests {
             }),
             ..Default::default()
         }
-    }
-
-    #[test]
-    fn restart_does_not_hide_a_failed_replacement() {
-        let old = task(1, TaskState::Running, "");
-        let new = |id: &str, state, err: &str| Task {
-            id: id.to_owned(),
-            ..task(1, state, err)
-        };
-        let mut first_replacements = BTreeMap::new();
-        let tasks = [new("b", TaskState::Running, "")];
-        assert_eq!(
-            replacement_failure(&old, &tasks, &mut first_replacements),
-            None
-        );
-        let tasks = [
-            new("b", TaskState::Failed, "boom"),
-            new("c", TaskState::Running, ""),
-        ];
-        assert!(
-            replacement_failure(&old, &tasks, &mut first_replacements)
-                .unwrap()
-                .contains("boom")
-        );
     }
 
     #[test]

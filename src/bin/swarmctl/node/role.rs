@@ -14,6 +14,7 @@ use crate::context::Context;
 use crate::resolve;
 use swarm_manager::api::types::*;
 use swarm_manager::cli::output::print_line;
+use swarm_manager::services::rpc::control::METADATA_FORCE;
 
 /// Interval for polling a node's role.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -55,7 +56,7 @@ pub async fn demote(context: &mut Context, args: DemoteArgs) -> anyhow::Result<(
 /// Demotes a manager and waits until it has left the raft group, so that it can be removed.
 pub async fn demote_for_removal(context: &mut Context, id: &str) -> anyhow::Result<()> {
     let edit = |spec: &mut NodeSpec| spec.set_desired_role(NodeRole::Worker);
-    update_spec(context, id, /* force */ false, edit).await?;
+    update_spec(context, id, /* flag */ None, edit).await?;
     let deadline = Instant::now() + DEMOTION_TIMEOUT;
     let is_done = |node: &Node| has_role(node, NodeRole::Worker);
     wait_for_role(context, id, NodeRole::Worker, deadline, is_done).await
@@ -80,7 +81,9 @@ async fn set_roles(
     for group in [others, connected] {
         for node in &group {
             let edit = |spec: &mut NodeSpec| spec.set_desired_role(target);
-            print_line(update_spec(context, &node.id, force, edit).await?)?;
+            print_line(
+                update_spec(context, &node.id, force.then_some(METADATA_FORCE), edit).await?,
+            )?;
         }
         for node in group.iter().filter(|_| args.wait) {
             if closes_socket(node) {

@@ -7,7 +7,6 @@ use swarm_manager::api::pair;
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::{NodeSpec, UpdateNodeRequest};
 use swarm_manager::cli::output::print_line;
-use swarm_manager::services::rpc::control::METADATA_FORCE;
 
 /// Sets the node's availability and prints its ID.
 pub async fn set_availability(
@@ -18,22 +17,22 @@ pub async fn set_availability(
     update_and_print(context, reference, |spec| spec.set_availability(target)).await
 }
 
-/// Calls [`update_spec`] without force and prints the node's ID.
+/// Calls [`update_spec`] without a flag and prints the node's ID.
 pub async fn update_and_print(
     context: &mut Context,
     reference: &str,
     edit: impl Fn(&mut NodeSpec),
 ) -> anyhow::Result<()> {
-    let id = update_spec(context, reference, /* force */ false, edit).await?;
+    let id = update_spec(context, reference, /* flag */ None, edit).await?;
     print_line(id)
 }
 
 /// Applies `edit` to the node's spec, retrying on version conflicts, and returns the node's ID.
-/// `force` overrides safety checks and sends even an unchanged spec.
+/// With a `flag` for the request's metadata, even an unchanged spec is sent.
 pub async fn update_spec(
     context: &mut Context,
     reference: &str,
-    force: bool,
+    flag: Option<&'static str>,
     edit: impl Fn(&mut NodeSpec),
 ) -> anyhow::Result<String> {
     let mut conflicts = ConflictBackoff::default();
@@ -41,7 +40,7 @@ pub async fn update_spec(
         let node = resolve::node(context, reference).await?;
         let mut spec = node.spec.clone().unwrap_or_default();
         edit(&mut spec);
-        if Some(&spec) == node.spec.as_ref() && !force {
+        if Some(&spec) == node.spec.as_ref() && flag.is_none() {
             return Ok(node.id);
         }
         let update = UpdateNodeRequest {
@@ -49,7 +48,7 @@ pub async fn update_spec(
             node_version: node.meta().version,
             spec: Some(spec),
         };
-        let request = request_with_flag(update, force.then_some(METADATA_FORCE));
+        let request = request_with_flag(update, flag);
         match context.control.update_node(pair::merged(request)).await {
             Ok(_) => return Ok(node.id),
             Err(status) => conflicts.back_off(status).await?,

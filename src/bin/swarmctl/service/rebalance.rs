@@ -95,7 +95,7 @@ pub async fn run(context: &mut Context, args: &RebalanceArgs) -> anyhow::Result<
 }
 
 /// Sends a request, retrying transient errors for up to `timeout`.
-pub async fn send(
+async fn send(
     context: &mut Context,
     request: &RebalanceRequest,
     timeout: Duration,

@@ -437,11 +437,20 @@ impl State {
             }),
             Err(blocked) => {
                 let error = blocked.error.as_ref().map(|it| (it.to_string(), it.lack()));
+                let full_network_id = match &blocked.wait {
+                    Wait::Capacity(id) | Wait::TaskCapacity(id) => Some(id.clone()),
+                    _ => None,
+                };
                 self.park(Key::Task(id.clone()), blocked);
                 // Also wait for the service: an update can unblock the task, for example by
                 // unpublishing a port.
                 self.queue.park(Key::Task(id.clone()), service_wait);
-                error.map(|(error, lack)| Update::TaskError { id, error, lack })
+                error.map(|(error, lack)| Update::TaskError {
+                    id,
+                    error,
+                    lack,
+                    full_network_id,
+                })
             }
         }
     }

@@ -11,7 +11,7 @@ use crate::api::types::{
     Endpoint, EndpointSpec, Network, NetworkAttachment, NetworkAttachmentConfig, Node, Service,
     Task, TaskState, TaskStatus,
 };
-use crate::services::model::tasks::lifecycle;
+use crate::services::model::tasks::{lifecycle, replace};
 use crate::services::model::wait::Lack;
 use crate::storage::tables::Schema as _;
 use crate::storage::{StoreError, Tx};
@@ -137,6 +137,8 @@ pub(super) enum Update {
         id: String,
         error: String,
         lack: Lack,
+        /// The network that has no address left, if that is the reason.
+        full_network_id: Option<String>,
     },
     /// Sets the desired state of a standalone container's task to `RUNNING`.
     StartTask {
@@ -248,7 +250,12 @@ impl Update {
                     should_start
                 })?;
             }
-            Update::TaskError { id, error, lack } => {
+            Update::TaskError {
+                id,
+                error,
+                lack,
+                full_network_id,
+            } => {
                 lifecycle::edit(tx, id, |task| {
                     let status = task.status.get_or_insert_default();
                     let previous = std::mem::replace(&mut status.err, error.clone());
@@ -257,6 +264,9 @@ impl Update {
                     let old_lack = labels.insert(LACK_LABEL.into(), <&str>::from(lack).into());
                     (previous != *error || old_lack.is_none()) && needs_allocation(task)
                 })?;
+                if let Some(network_id) = full_network_id {
+                    replace::free_address(tx, id, network_id)?;
+                }
             }
         }
         Ok(ApplyOutcome::Done)

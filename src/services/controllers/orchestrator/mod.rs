@@ -9,23 +9,21 @@
 //! and [`global`] services. Each queues the objects affected by store events, and then processes
 //! the queue in one round of transactions, called a [`pass`].
 //!
-//! Tasks are replaced by [`restart`] when they terminate or lose their node, by the [`updater`]
-//! when the spec changes, and by [`rebalance`] on request. A replacement is created with desired
-//! state READY, and is called *prepared* until [`start`] lets it run, once its [`predecessors`]
-//! have stopped.
+//! Tasks are replaced when they terminate or lose their node, and by the [`updater`] when the spec
+//! changes. [`crate::services::model::tasks`] has the steps, which each pass drives.
 //!
 //! The [`enforcer`] evicts tasks that no longer fit their node; the [`reaper`] deletes old tasks.
 //!
 //! All of this is level-triggered (see [`crate::services::leader::reconcile`]): every transaction rereads the
 //! objects it depends on, and a new leader continues from the store alone ([`resume`]).
 
+pub(crate) mod drain_timer;
 pub(crate) mod enforcer;
 pub(crate) mod global;
 pub mod jobs;
 mod mode;
 mod pass;
 pub mod reaper;
-pub(crate) mod rebalance;
 mod reconciler;
 pub(crate) mod replicated;
 mod resume;

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::updater::{PlannedStep, UpdateResults};
 use crate::api::task;
@@ -27,8 +28,6 @@ pub(crate) trait ServiceMode: Debug + Default + Send + Sync + 'static {
     const REMOVES_OWNERLESS_TASKS: bool = false;
     /// Whether tasks are bound to nodes, so that a change to a healthy node may require new tasks.
     const NODE_BOUND: bool = false;
-    /// Whether this mode's tasks can be moved to another node on request; see [`super::rebalance`].
-    const SUPPORTS_REBALANCE: bool = false;
 
     /// Returns true if the service has this mode.
     fn owns(service: &Service) -> bool;
@@ -119,6 +118,23 @@ pub(crate) struct Pass<M> {
     /// Result: the outcomes of `update_steps`, and the outdated slots that the pass found.
     pub update_results: UpdateResults,
     pub factory: TaskFactory,
+}
+
+impl<M> Pass<M> {
+    /// Has the updater look for outdated tasks in `slots`, which lists the occupants of each slot.
+    /// Also resumes the start-first replacements there, which another leader may have begun.
+    pub(super) async fn survey(
+        &mut self,
+        store: &Store,
+        service: &Arc<Service>,
+        slots: Vec<Vec<Arc<Task>>>,
+    ) -> Result<(), StoreError> {
+        let overlapping = slots.iter().filter(|tasks| tasks.len() > 1).flatten();
+        let started = overlapping.filter(|task| task.desired_state == task::RUNNING);
+        self.delayed_starts
+            .extend(started.map(|task| DelayedStart::after(&task.id, Duration::ZERO)));
+        self.update_results.survey(store, service, slots).await
+    }
 }
 
 /// Reads a node (`None` if it was removed) and all tasks on it.

@@ -9,14 +9,17 @@
 use tracing::debug;
 
 use super::mode::{Pass, ServiceMode};
-use super::{rebalance, updater};
+use super::updater;
 use crate::api::task::{self, REMOVE};
 use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::{read, skip_object_error, update_items};
+use crate::services::model::drain;
 use crate::services::model::tasks::lifecycle::{self, TaskFactory};
+use crate::services::model::tasks::replace::{self, Replacement};
 use crate::services::model::tasks::restart::RestartContext;
 use crate::services::model::tasks::start::{self, DelayedStart, StartOutcome};
 use crate::services::model::tasks::stop::StopReason;
+use crate::services::model::tasks::succession::Cause;
 use crate::services::model::volumes::tasks::{Binding, binding};
 use crate::storage::{Batch, By, ReadTx, Store, StoreError, Tx};
 
@@ -106,9 +109,9 @@ async fn start_tasks<M>(
     pass: &mut Pass<M>,
 ) -> Result<Vec<DelayedStart>, StoreError> {
     let mut batch = store.batch();
-    let ids: Vec<&String> = pass.due_starts.iter().map(|due| &due.task_id).collect();
-    let outcomes = update_items(&mut batch, "start a task", &ids, |tx, id| {
-        start::try_start(tx, id)
+    let factory = &pass.factory;
+    let outcomes = update_items(&mut batch, "start a task", &pass.due_starts, |tx, due| {
+        replace::advance(tx, due, factory)
     })
     .await?;
     batch.commit().await?;
@@ -166,11 +169,6 @@ fn repair_if_needed<M: ServiceMode>(
     let Some(task) = tx.get::<Task>(id)? else {
         return Ok(None);
     };
-    // A rebalance moves a task by starting a new one on another node. If this is such a new task
-    // and the old one still runs, `finish` stops one of the two, so no replacement is needed.
-    if M::SUPPORTS_REBALANCE && rebalance::can_finish_move(&task) && rebalance::finish(tx, &task)? {
-        return Ok(None);
-    }
     if !task::needs_repair(&task, must_leave_node::<M>(tx, &task)?) {
         return Ok(None);
     }
@@ -178,6 +176,13 @@ fn repair_if_needed<M: ServiceMode>(
     let Some(service) = service.filter(|service| M::owns(service)) else {
         return Ok(None);
     };
+    // A successor is not worth moving while the task that it replaces still runs.
+    if drain::spares(&*tx, &task)? && Replacement::read(&*tx, id)?.is_none() {
+        if !M::NODE_BOUND {
+            replace::begin_move(tx, &service, &task, Cause::Drain, context.factory)?;
+        }
+        return Ok(None);
+    }
     let slot = task.slot;
     debug!(task = id, service = service.id, slot, "replacing task");
     if task::is_stale_iteration(&task, &service) {

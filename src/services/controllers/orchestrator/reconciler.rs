@@ -11,17 +11,20 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::mode::{Pass, Pending, ServiceMode};
+use super::pass;
 use super::resume::Search;
 use super::updater::{UpdateResults, Updates};
-use super::{pass, rebalance};
+use crate::api::admin::NodeDrain;
 use crate::api::task::{self, ASSIGNED, READY};
 use crate::api::types::{Cluster, Node, Service, Task, node_status};
 use crate::services::leader::reconcile::{Now, Reconciler};
 use crate::services::leader::scan::{TaskLoader, load_alone};
 use crate::services::model::cluster::{DEFAULT_CLUSTER, default_cluster};
-use crate::services::model::tasks::history::RestartHistory;
+use crate::services::model::records;
+use crate::services::model::tasks::history::{RestartHistory, has_exited};
 use crate::services::model::tasks::lifecycle::{IdSource, TaskFactory};
 use crate::services::model::tasks::start::{DelayedStart, DelayedStarts};
+use crate::services::model::tasks::succession::{Cause, Succession};
 use crate::services::model::volumes::tasks::is_released;
 use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, ReadTx, Store, StoreError, Table,
@@ -89,10 +92,7 @@ impl<M: ServiceMode> TaskLoader for Orchestrator<M> {
     }
 
     fn load_task(&mut self, search: &mut Search, task: &Arc<Task>, now: Now) {
-        search.add(task, now, |task| {
-            self.may_need_repair(task)
-                || (M::SUPPORTS_REBALANCE && rebalance::can_finish_move(task))
-        });
+        search.add(task, now, |task| self.may_need_repair(task));
     }
 
     fn finish_load(&mut self, search: Search, view: &ReadTx, now: Now) -> Result<(), StoreError> {
@@ -121,9 +121,15 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
     const NAME: &'static str = M::NAME;
 
     fn interests(&self) -> Vec<Interest> {
-        [Table::Service, Table::Task, Table::Node, Table::Cluster]
-            .map(Interest::Table)
-            .to_vec()
+        [
+            Table::Service,
+            Table::Task,
+            Table::Node,
+            Table::Cluster,
+            Table::Resource,
+        ]
+        .map(Interest::Table)
+        .to_vec()
     }
 
     fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
@@ -168,6 +174,10 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
                     self.delayed_starts.retry_blocked_on(&node.id, now.instant);
                     let old = change.old::<Node>().map(|old| &**old);
                     self.observe_node(node, old, change.action);
+                }
+                AnyObject::Resource(resource) if change.action == Action::Remove => {
+                    let ended = records::read::<NodeDrain>(resource);
+                    self.pending.nodes.extend(ended.map(|drain| drain.node_id));
                 }
                 AnyObject::Cluster(cluster) if is_default(cluster) => {
                     self.cluster = (change.action != Action::Remove).then(|| Arc::clone(cluster));
@@ -290,14 +300,13 @@ impl<M: ServiceMode> Orchestrator<M> {
         if self.may_need_repair(task) {
             self.pending.tasks.insert(task.id.clone());
         }
-        if M::SUPPORTS_REBALANCE && rebalance::can_finish_move(task) {
-            self.pending.tasks.insert(task.id.clone());
-            if let Some(delay) = rebalance::settling_delay(task) {
-                self.delayed_starts.schedule(delay, now.instant);
-            }
-            // `task` is the new task of a move. If the old one was restarted meanwhile, the slot has
-            // a surplus task.
-            self.pending.services.insert(task.service_id.clone());
+        // If an update has called off this move, the task on the drained node needs another one.
+        if !task::is_runnable(task)
+            && !has_exited(task)
+            && let Some(succession) = Succession::of(task)
+            && (succession.cause == Cause::Drain || task::observed_state(task) < task::RUNNING)
+        {
+            self.pending.tasks.insert(succession.predecessor_id);
         }
     }
 

@@ -46,7 +46,6 @@ struct ScaleUp {
 impl ServiceMode for ReplicatedMode {
     const NAME: &'static str = "replicated-orchestrator";
     const REMOVES_OWNERLESS_TASKS: bool = true;
-    const SUPPORTS_REBALANCE: bool = true;
 
     fn owns(service: &Service) -> bool {
         task::is_replicated(service)
@@ -110,9 +109,7 @@ impl ServiceMode for ReplicatedMode {
         let occupants = remaining.iter().filter_map(|slot| slots.occupied.get(slot));
         let occupants = occupants.cloned().collect();
         // Let the updater look for outdated tasks in the slots that remain.
-        pass.update_results
-            .survey(store, &service, occupants)
-            .await?;
+        pass.survey(store, &service, occupants).await?;
         if desired > occupied {
             return scale_up(batch, pass, &service, slots, &data, desired - occupied).await;
         }

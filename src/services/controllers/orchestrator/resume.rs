@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::mode::{Pending, ServiceMode};
-use super::rebalance;
 use super::steady::SteadyCheck;
 use super::updater::slot::{Vacancy, vacancy_reason};
 use crate::api::task::{self, COMPLETE, READY};
@@ -101,8 +100,6 @@ impl Search {
         if needs_repair(task) {
             unfinished.pending.tasks.insert(task.id.clone());
         }
-        let settling = rebalance::settling_delay(task);
-        unfinished.delayed_starts.extend(settling);
         if task.desired_state == READY && task::observed_state(task) <= COMPLETE {
             let delay = task::start_delay(task).saturating_sub(task::time_in_state(task, now.wall));
             self.unstarted

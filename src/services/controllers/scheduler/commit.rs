@@ -15,7 +15,7 @@ use crate::services::leader::reconcile::update_in_batches;
 use crate::services::model::csi::{claims, owners};
 use crate::services::model::filters::Requirements;
 use crate::services::model::tasks::lifecycle::{self, EditOutcome};
-use crate::services::model::tasks::start;
+use crate::services::model::tasks::replace;
 use crate::storage::{Store, StoreError, Tx};
 
 const ASSIGNED_MESSAGE: &str = "scheduler assigned task to node";
@@ -46,6 +46,8 @@ pub enum DecisionKind {
     KeepPending { node_id: String, reason: String },
     /// Shut down a task that was told to stop before it was placed.
     ShutDown,
+    /// Stop the running task that this one replaces.
+    StopPredecessor,
 }
 
 /// A node and the resources that a task claims on it.
@@ -59,12 +61,14 @@ pub struct Placement {
     pub volumes: Vec<VolumeAttachment>,
     /// The text that reports a volume whose data stays on another node.
     pub volume_note: Option<String>,
+    /// The ID of the task's predecessor, if the task gets what that one still holds.
+    pub in_place_of: Option<String>,
 }
 
 /// The result of committing a decision.
 #[derive(Debug, Clone)]
 pub enum CommitResult {
-    /// The decision is stored, or was a `KeepPending` or `ShutDown` that is no longer needed.
+    /// The decision is stored, or places no task and is no longer needed.
     Done,
     /// The placement is stale or the write failed. Holds the current task, if it still exists.
     Rejected(Option<Arc<Task>>),
@@ -102,6 +106,10 @@ fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<CommitResul
             edit_pending(tx, id, node_id, |task| set_reason(task, reason, now))?;
             return Ok(CommitResult::Done);
         }
+        DecisionKind::StopPredecessor => {
+            replace::make_room(tx, id)?;
+            return Ok(CommitResult::Done);
+        }
         DecisionKind::ShutDown => {
             edit_pending(tx, id, "", |task| {
                 let status = task.status.get_or_insert_default();
@@ -124,14 +132,21 @@ fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<CommitResul
     };
     let assign = |task: &mut Task| assign(task, placement, status);
     let requirements = &placement.requirements;
+    let in_place_of = placement.in_place_of.as_deref();
     if let Some(node) = node.filter(|node| requirements.static_rejection(node).is_none())
-        && claims::can_reserve(&*tx, &requirements.claims, &placement.volumes, &node)?
+        && claims::can_reserve(
+            &*tx,
+            &requirements.claims,
+            &placement.volumes,
+            &node,
+            in_place_of,
+        )?
         && owners::allow(&*tx, id, &placement.volumes)?
         && let EditOutcome::Written = edit_pending(tx, id, current_node_id, assign)?
     {
         claims::reserve(tx, &placement.volumes, &node)?;
         owners::assign(tx, id, &placement.volumes)?;
-        start::try_start_on_assignment(tx, id)?;
+        replace::after_assignment(tx, id, in_place_of.is_some())?;
         return Ok(CommitResult::Done);
     }
     Ok(CommitResult::Rejected(tx.get::<Task>(id)?))

@@ -12,6 +12,7 @@
 //! - [`queue`]: pending tasks, in groups of interchangeable ones.
 //! - [`placement`], [`failures`]: node ranking.
 //! - `volumes`: the node that a task's local volumes leave it.
+//! - `successors`: tasks that replace a running one.
 //! - [`debounce`], [`pass`], [`commit`]: timing, making and committing decisions.
 //! - [`survey`], [`rebalance`]: read-only queries for explanations and rebalancing.
 //!
@@ -21,11 +22,13 @@
 pub mod commit;
 mod debounce;
 mod failures;
+mod load;
 mod pass;
 mod placement;
 mod queue;
 pub(crate) mod rebalance;
 pub mod state;
+mod successors;
 pub(crate) mod survey;
 #[cfg(test)]
 mod tests;

@@ -17,6 +17,7 @@ use super::state::State;
 use super::volumes::{Target, cluster_waiting_reason, is_tied, target, waiting_reason};
 use crate::services::model::filters::nodes::{NodeIndex, Nodes};
 use crate::services::model::filters::{Filter, Requirements};
+use crate::services::model::tasks::succession::Order;
 use crate::services::model::volumes::decision::list;
 
 /// Maximum placements per pass, which keeps a pass and its commit to a fraction of a second. A
@@ -26,8 +27,8 @@ const PLACEMENTS_MAX: usize = 10_000;
 const EXPLANATIONS_MAX: usize = 2_000;
 
 /// The decisions of a pass so far, and its remaining budget.
-struct PassState {
-    now: Instant,
+pub(super) struct PassState {
+    pub now: Instant,
     decisions: Vec<Decision>,
     placements_left: usize,
     explanations_left: usize,
@@ -36,11 +37,15 @@ struct PassState {
 }
 
 impl PassState {
-    fn decide(&mut self, task_id: Arc<str>, kind: DecisionKind) {
+    pub(super) fn is_exhausted(&self) -> bool {
+        self.placements_left == 0
+    }
+
+    pub(super) fn decide(&mut self, task_id: Arc<str>, kind: DecisionKind) {
         self.decisions.push(Decision { task_id, kind });
     }
 
-    fn request_pass_at(&mut self, at: Instant) {
+    pub(super) fn request_pass_at(&mut self, at: Instant) {
         self.next_pass_at = Some(self.next_pass_at.map_or(at, |earlier| earlier.min(at)));
     }
 }
@@ -74,12 +79,14 @@ impl State {
                 if have_volumes_changed && !group.requirements.claims.is_empty() {
                     group.blocked = None;
                 }
+                let held = self.place_successors(&mut group, &mut pass);
                 let waiting = self.return_to_volumes(&mut group, &mut pass);
                 self.schedule_group(&mut group, &changed_nodes, &mut pass);
-                group.tasks.extend(waiting);
+                group.tasks.extend(waiting.into_iter().chain(held));
                 self.queue.put_back(id, group);
             }
         }
+        self.unblock_successors(&mut pass);
         (pass.decisions, pass.next_pass_at)
     }
 
@@ -116,11 +123,17 @@ impl State {
     /// Checks one preassigned task. Returns `None` if there is nothing to write: its node is
     /// unknown, or rejects it for the same reason as before.
     fn confirm_one(&mut self, task_id: &Arc<str>) -> Option<DecisionKind> {
-        let preassigned = self.unconfirmed.get_mut(task_id)?;
+        let preassigned = self.unconfirmed.get(task_id)?;
         let index = self.nodes.find(&preassigned.node_id)?;
         let (service, requirements) = (&preassigned.service, &preassigned.requirements);
         let usage = requirements.usage(service);
-        let placement = match try_node(&self.nodes, index, service, requirements) {
+        let stops_first = self
+            .predecessor_of(task_id)
+            .filter(|(it, _)| it.order != Order::StartFirst);
+        let in_place = stops_first.and_then(|_| self.try_in_place(task_id, service, requirements));
+        let attempt =
+            in_place.map_or_else(|| try_node(&self.nodes, index, service, requirements), Ok);
+        let placement = match attempt {
             Ok(placement) => placement,
             Err(filter) => {
                 let reason = match filter? {
@@ -129,6 +142,7 @@ impl State {
                     }
                     filter => filter.describe(1),
                 };
+                let preassigned = self.unconfirmed.get_mut(task_id)?;
                 let node_id = preassigned.node_id.clone();
                 let reported = preassigned.reported_rejection.replace(reason.clone());
                 let is_new = reported.as_ref() != Some(&reason);
@@ -351,7 +365,7 @@ impl State {
         }
     }
 
-    fn assign(
+    pub(super) fn assign(
         &mut self,
         task_id: Arc<str>,
         service: &Arc<str>,
@@ -408,7 +422,7 @@ impl State {
 
 /// Returns the placement of a task of the service on one node. Fails with the filter that rejects
 /// the node, or with `None` if the node was removed or has not been seen yet.
-fn try_node(
+pub(super) fn try_node(
     nodes: &Nodes,
     index: NodeIndex,
     service: &str,
@@ -418,7 +432,7 @@ fn try_node(
         Some((info, None)) => info,
         rejected => return Err(rejected.and_then(|(_, filter)| filter)),
     };
-    let generic = nodes.select_generic(index, &requirements.generic);
+    let generic = info.select_generic(&requirements.generic);
     let (node, _) = nodes.node_and_info(index).ok_or(None)?;
     let volumes = nodes.reservations.choose(&requirements.claims, node);
     Ok(Placement {
@@ -427,5 +441,6 @@ fn try_node(
         generic: generic.ok_or(Some(Filter::Resource))?,
         volumes: volumes.or(Err(Some(Filter::ClusterVolume)))?,
         volume_note: None,
+        in_place_of: None,
     })
 }

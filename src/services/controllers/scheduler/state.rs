@@ -6,6 +6,8 @@
 //!
 //! A placement counts against its node as soon as it is decided, and is *tentative* until the store
 //! event of its commit arrives. Until then, older events for that task are ignored.
+//!
+//! A stop-first successor on its predecessor's node is charged only what it needs beyond that task.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,12 +17,14 @@ use tokio::time::Instant;
 use super::commit::Placement;
 use super::debounce::Debounce;
 use super::failures::RecentFailures;
-use super::queue::{ArrivalNumber, GroupId, GroupKey, Queue};
-use crate::api::task::{self, PENDING, RUNNING};
-use crate::api::types::{Node, Resource, Service, Task};
+use super::queue::{ArrivalNumber, Group, GroupId, GroupKey, Queue};
+use crate::api::generic;
+use crate::api::task::{self, PENDING, READY, REJECTED, RUNNING};
+use crate::api::types::{GenericResource, Node, Resource, Service, Task};
 use crate::services::model::csi::claims::{self, Claim};
 use crate::services::model::filters::Requirements;
 use crate::services::model::filters::nodes::{HashMap, NodeIndex, Nodes, TaskUsage};
+use crate::services::model::tasks::succession::{Order, Succession};
 use crate::services::model::volumes::homes::Homes;
 use crate::storage::{Action, AnyObject, Change};
 
@@ -46,6 +50,20 @@ pub struct State {
     pub unconfirmed: Unconfirmed,
     /// The spec versions of withdrawn tasks that have no node, by service ID and task ID.
     pub withdrawn: HashMap<Arc<str>, BTreeMap<Arc<str>, u64>>,
+    /// The tasks that replace a running one and have not been told to start, by ID.
+    successors: BTreeMap<Arc<str>, Successor>,
+    /// The IDs of those tasks, by the ID of their predecessor.
+    successor_ids: HashMap<String, Arc<str>>,
+    /// The IDs of the placed tasks that have been told to stop, by node.
+    stopping: HashMap<NodeIndex, BTreeSet<Arc<str>>>,
+}
+
+#[derive(Debug)]
+struct Successor {
+    succession: Succession,
+    /// The task's whole usage and generic resources, including what its predecessor holds.
+    usage: TaskUsage,
+    generic: Vec<GenericResource>,
 }
 
 #[derive(Debug)]
@@ -91,6 +109,10 @@ pub(crate) struct Preassigned {
 }
 
 impl Unconfirmed {
+    pub(crate) fn get(&self, task_id: &str) -> Option<&Preassigned> {
+        self.tasks.get(task_id)
+    }
+
     pub(crate) fn get_mut(&mut self, task_id: &str) -> Option<&mut Preassigned> {
         self.tasks.get_mut(task_id)
     }
@@ -219,13 +241,148 @@ impl State {
     }
 
     pub fn observe_task(&mut self, task: &Task, now: Instant) -> bool {
+        let needs_pass = self.update_stage(task, now);
+        if task.desired_state == READY || !self.successors.is_empty() {
+            self.observe_succession(task);
+        }
+        if !task::is_runnable(task)
+            && let Some((index, _)) = self.placed(&task.id)
+        {
+            let id = intern(&self.tasks, &task.id);
+            self.stopping.entry(index).or_default().insert(id);
+        }
+        needs_pass
+    }
+
+    /// Updates the charges after a change to a task that may be a successor or a predecessor.
+    fn observe_succession(&mut self, task: &Task) {
+        if !self.tasks.contains_key(task.id.as_str()) || self.is_tentative(&task.id) {
+            return;
+        }
+        let id = intern(&self.tasks, &task.id);
+        let usage = TaskUsage::of(intern(&self.spec_versions, &task.service_id), task);
+        let generic = task.assigned_generic_resources.clone();
+        if task.desired_state == READY
+            && let Some(succession) = Succession::of(task)
+        {
+            self.successor_ids
+                .insert(succession.predecessor_id.clone(), Arc::clone(&id));
+            self.successors.insert(
+                Arc::clone(&id),
+                Successor {
+                    succession,
+                    usage,
+                    generic,
+                },
+            );
+            self.charge_successor(&id);
+        } else if self.forget_successor(&id) {
+            self.charge(&id, usage, &generic);
+        }
+        self.charge_successor_of(&id);
+    }
+
+    /// Returns false if the task was not tracked as a successor.
+    fn forget_successor(&mut self, task_id: &str) -> bool {
+        let Some(Successor { succession, .. }) = self.successors.remove(task_id) else {
+            return false;
+        };
+        let newest = self.successor_ids.get(&succession.predecessor_id);
+        if newest.is_some_and(|id| **id == *task_id) {
+            self.successor_ids.remove(&succession.predecessor_id);
+        }
+        true
+    }
+
+    fn charge_successor_of(&mut self, predecessor_id: &str) {
+        if let Some(id) = self.successor_ids.get(predecessor_id).cloned() {
+            self.charge_successor(&id);
+        }
+    }
+
+    fn charge_successor(&mut self, id: &Arc<str>) {
+        let (Some(successor), Some((index, _))) = (self.successors.get(id), self.placed(id)) else {
+            return;
+        };
+        let (mut usage, mut assigned) = (successor.usage.clone(), successor.generic.clone());
+        let old_id = &successor.succession.predecessor_id;
+        if successor.succession.order != Order::StartFirst
+            && let Some((_, old)) = self.placed(old_id).filter(|(at, _)| *at == index)
+            && let Some(info) = self.nodes.info(index)
+        {
+            usage = usage.beyond(old);
+            generic::consume(&mut assigned, info.generic_of(old_id));
+        }
+        self.charge(id, usage, &assigned);
+    }
+
+    /// Replaces what a placed task is charged on its node.
+    fn charge(&mut self, id: &Arc<str>, new: TaskUsage, generic: &[GenericResource]) {
+        if let Some(tracked) = self.tasks.get_mut(id)
+            && let Stage::Placed { index, usage, .. } = &mut tracked.stage
+            && let Some(node_id) = self.nodes.info(*index).map(|info| Arc::clone(&info.id))
+        {
+            self.nodes.remove_task(*index, id, usage);
+            *index = self.nodes.find_or_allocate(&node_id);
+            *usage = new;
+            self.nodes.add_task(*index, id, usage, generic);
+        }
+    }
+
+    /// Returns the node of a task and what the task is charged there.
+    pub(super) fn placed(&self, task_id: &str) -> Option<(NodeIndex, &TaskUsage)> {
+        match &self.tasks.get(task_id)?.stage {
+            Stage::Placed { index, usage, .. } => Some((*index, usage)),
+            _ => None,
+        }
+    }
+
+    /// Iterates over the IDs of the successors that have not been told to start.
+    pub(super) fn successors(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.successors.keys()
+    }
+
+    /// Returns a successor's link to its predecessor and that task's node, unless it is stopping.
+    pub(super) fn predecessor_of(&self, task_id: &str) -> Option<(&Succession, NodeIndex)> {
+        let succession = &self.successors.get(task_id)?.succession;
+        let (index, usage) = self.placed(&succession.predecessor_id)?;
+        usage.active.then_some((succession, index))
+    }
+
+    /// Iterates over the IDs of the tasks that were told to stop and still hold resources on a node.
+    pub(super) fn stopping_on(&self, index: NodeIndex) -> impl Iterator<Item = &str> {
+        self.stopping
+            .get(&index)
+            .into_iter()
+            .flatten()
+            .map(|id| &**id)
+    }
+
+    pub(super) fn group_of(&self, task_id: &str) -> Option<&Group> {
+        match self.tasks.get(task_id)?.stage {
+            Stage::Queued(group, _) => self.queue.get(group),
+            _ => None,
+        }
+    }
+
+    /// Takes a task that is about to be placed out of its group.
+    pub(super) fn dequeue(&mut self, task_id: &str) {
+        if let Some(&Stage::Queued(group, arrival)) = self.tasks.get(task_id).map(|it| &it.stage) {
+            self.queue.remove(group, arrival);
+        }
+    }
+
+    fn update_stage(&mut self, task: &Task, now: Instant) -> bool {
         let state = task::observed_state(task);
         if state < PENDING {
             return false;
         }
         self.volumes.observe_task(task);
         if state > RUNNING {
-            if task::has_failed(task) {
+            // A successor avoids the nodes that rejected it by itself. Counting those rejections
+            // would let a mistyped image drive a task from its preferred home.
+            let is_rejected_successor = state == REJECTED && Succession::of(task).is_some();
+            if task::has_failed(task) && !is_rejected_successor {
                 self.record_failure(task, now);
             }
             return self.forget(&task.id);
@@ -255,6 +412,7 @@ impl State {
         let Some(tracked) = self.tasks.remove(task_id) else {
             return false;
         };
+        self.forget_successor(task_id);
         match tracked.stage {
             Stage::Queued(group, arrival) => self.queue.remove(group, arrival),
             Stage::Unconfirmed => self.unconfirmed.remove(task_id),
@@ -270,6 +428,10 @@ impl State {
                 let node = self.nodes.info(index).map(|info| Arc::clone(&info.id));
                 self.nodes.remove_task(index, task_id, &usage);
                 self.nodes.reservations.forget(task_id);
+                if let Some(stopping) = self.stopping.get_mut(&index) {
+                    stopping.remove(task_id);
+                }
+                self.charge_successor_of(task_id);
                 let has_unconfirmed = node.is_some_and(|node| self.unconfirmed.recheck_node(&node));
                 return has_unconfirmed || !self.queue.is_empty();
             }
@@ -316,6 +478,13 @@ impl State {
         let preassigned = self.tasks.get(task_id).is_some_and(|task| task.preassigned);
         self.unconfirmed.remove(task_id);
         self.insert(task_id, stage, preassigned);
+        if let Some(successor) = self.successors.get_mut(task_id) {
+            successor.generic.clone_from(&placement.generic);
+            if placement.in_place_of.is_some() {
+                successor.succession.order = Order::StopFirst;
+            }
+            self.charge_successor(task_id);
+        }
     }
 
     /// Rolls back a rejected decision. `task` is the task as stored, or `None` if it is gone.

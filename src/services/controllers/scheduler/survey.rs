@@ -81,7 +81,7 @@ impl DryRunModel {
                 DecisionKind::Assign(placement) | DecisionKind::Confirm(placement) => {
                     Some((decision.task_id, placement.node_id))
                 }
-                DecisionKind::KeepPending { .. } | DecisionKind::ShutDown => None,
+                _ => None,
             });
         placed.collect()
     }

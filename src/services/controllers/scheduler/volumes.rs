@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::placement::SortKeyInputs;
 use super::state::State;
 use crate::api::task;
-use crate::api::types::Node;
+use crate::api::types::{Node, node_status};
 use crate::services::model::csi::claims::{Cause, Obstacle};
 use crate::services::model::filters::nodes::{NodeIndex, Nodes};
 use crate::services::model::filters::{Filter, Requirements};
@@ -86,8 +86,14 @@ fn is_available(
                 !matches!(it.cause, Cause::Limit | Cause::Topology | Cause::NoDriver)
             })
         }
-        Some((info, Some(Filter::Resource | Filter::HostPort | Filter::MaxReplicas))) => {
-            info.has_stopping_task() || state.volumes.has_predecessor_on(task_id, &home.node_id)
+        Some((_, Some(Filter::Resource | Filter::HostPort | Filter::MaxReplicas))) => {
+            let old_id = state
+                .predecessor_of(task_id)
+                .map(|(it, _)| it.predecessor_id.as_str());
+            state.stopping_on(index).next().is_some()
+                || state
+                    .room_without(index, &inputs.service, requirements, old_id)
+                    .is_some()
         }
         _ => false,
     }
@@ -159,6 +165,11 @@ pub(super) fn is_tied(
 fn find<'a>(state: &'a State, node_id: &str) -> Option<(NodeIndex, &'a Arc<Node>)> {
     let index = state.nodes.find(node_id)?;
     Some((index, state.nodes.node_and_info(index)?.0))
+}
+
+/// Returns true if an active node is neither ready nor down, as after a leader change.
+pub(super) fn is_reconnecting(node: &Node) -> bool {
+    node.status().state() != node_status::State::Ready && closure(node).is_none()
 }
 
 /// Returns the lasting reason for which a node takes no tasks.

@@ -305,11 +305,13 @@ fn is_accessible(volume: &Volume, node: &Node, info: &NodeCsiInfo) -> bool {
 }
 
 /// Returns true if the volumes that were chosen for `claims` can still serve them on the node.
+/// `in_place_of` is the ID of a task on that node that will stop first.
 pub(crate) fn can_reserve(
     source: &impl Source,
     claims: &[Claim],
     chosen: &[VolumeAttachment],
     node: &Node,
+    in_place_of: Option<&str>,
 ) -> Result<bool, StoreError> {
     for (claim, attachment) in claims.iter().zip(chosen) {
         let Some(volume) = source.get::<Volume>(&attachment.id)? else {
@@ -319,7 +321,10 @@ pub(crate) fn can_reserve(
         // A shared volume can have thousands of tasks, and its publish statuses say enough.
         if is_exclusive(&volume, claim.is_writer) {
             let tasks = source.find::<Task>(By::VolumeAttachment(volume.id.clone()))?;
-            let live = tasks.iter().filter(|task| !task::has_stopped(task));
+            let others = tasks
+                .iter()
+                .filter(|task| Some(task.id.as_str()) != in_place_of);
+            let live = others.filter(|task| !task::has_stopped(task));
             users.extend(live.map(|task| User::of(task, &volume.id)));
         }
         if check(&volume, users.iter(), claim.is_writer, node).is_err() {

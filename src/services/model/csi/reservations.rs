@@ -10,6 +10,7 @@ use super::claims::{Cause, Claim, Obstacle, Refusal, User, check};
 use super::owners::{self, Member};
 use super::state;
 use crate::api::admin::ClusterVolumeState;
+use crate::api::types::volume_access_mode::Sharing;
 use crate::api::types::{Node, NodeCsiInfo, Resource, Task, Volume, VolumeAttachment};
 use crate::services::model::csi::full_name;
 use crate::services::model::records;
@@ -220,15 +221,47 @@ impl Reservations {
         claims: &[Claim],
         node: &Node,
     ) -> Result<Vec<VolumeAttachment>, Obstacle> {
+        self.choose_in_place_of(None, claims, node)
+    }
+
+    /// Returns the IDs of the tasks that must stop before a claim can be served on the node, or
+    /// `None` if that would not help.
+    pub(crate) fn rivals(&self, claim: &Claim, node: &Node) -> Option<Vec<&str>> {
+        let Err(obstacle) = self.choose(std::slice::from_ref(claim), node) else {
+            return Some(Vec::new());
+        };
+        let entry = self
+            .volumes
+            .get(self.by_name.get(&obstacle.volume.to_lowercase())?)?;
+        let has_one_writer = entry.volume.spec().access_mode().sharing() == Sharing::OneWriter;
+        let spares_readers = match obstacle.cause {
+            Cause::InUse => has_one_writer,
+            Cause::Attached => false,
+            _ => return None,
+        };
+        let users = entry.users.iter();
+        let rivals =
+            users.filter(|(_, user)| user.is_runnable && (user.is_writer || !spares_readers));
+        Some(rivals.map(|(id, _)| &**id).collect())
+    }
+
+    /// Like [`Reservations::choose`], for a task that starts only after the task `old_id` on the same
+    /// node has stopped.
+    pub(crate) fn choose_in_place_of(
+        &self,
+        old_id: Option<&str>,
+        claims: &[Claim],
+        node: &Node,
+    ) -> Result<Vec<VolumeAttachment>, Obstacle> {
         let mut picks: Vec<Pick<'_>> = Vec::new();
         for claim in claims {
             let entry = match self.own_member(claim, claims) {
                 Some(own) => {
-                    let checked = self.check(own, claim, node, &picks);
+                    let checked = self.check(own, claim, node, &picks, old_id);
                     checked.map_err(|refusal| own.obstacle(refusal))?;
                     own
                 }
-                None => self.choose_one(claim, node, &picks)?,
+                None => self.choose_one(claim, node, &picks, old_id)?,
             };
             let user = User {
                 node_id: node.id.as_str().into(),
@@ -271,6 +304,7 @@ impl Reservations {
         claim: &Claim,
         node: &Node,
         picks: &[Pick<'_>],
+        old_id: Option<&str>,
     ) -> Result<&Entry, Obstacle> {
         let mut best: Option<(&Entry, (usize, bool, bool))> = None;
         let mut closest: Option<(&Entry, Refusal<'_>)> = None;
@@ -280,7 +314,7 @@ impl Reservations {
                 without_candidate = Cause::Taken;
                 continue;
             }
-            match self.check(entry, claim, node, picks) {
+            match self.check(entry, claim, node, picks, old_id) {
                 Ok(users) => {
                     let rank = (users, !entry.owner.is_empty(), !self.is_on(entry, node));
                     if best.is_none_or(|(_, best)| rank < best) {
@@ -319,10 +353,14 @@ impl Reservations {
         claim: &Claim,
         node: &Node,
         picks: &'a [Pick<'_>],
+        old_id: Option<&str>,
     ) -> Result<usize, Refusal<'a>> {
         let own = picks.iter().filter(|(it, _)| std::ptr::eq(*it, entry));
         let own_count = own.clone().count();
-        let users = entry.users.values().chain(own.map(|(_, user)| user));
+        let others = entry.users.iter().filter(|(id, _)| Some(&***id) != old_id);
+        let users = others
+            .map(|(_, user)| user)
+            .chain(own.map(|(_, user)| user));
         let info = check(&entry.volume, users, claim.is_writer, node)?;
         if let Some(node_id) = entry.shunned.get(node.id.as_str())
             && !entry.has_user_on(node_id)

@@ -5,7 +5,6 @@
 //! depends only on the node object, not on the tasks that the node runs. The others also
 //! read the usage in [`nodes`]. The scheduler and the orchestrators share all of them.
 
-pub(crate) mod fit;
 pub(crate) mod nodes;
 mod order;
 pub mod rejection;

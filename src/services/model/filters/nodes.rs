@@ -76,6 +76,19 @@ impl TaskUsage {
             active: task.desired_state <= COMPLETE,
         }
     }
+
+    /// Returns what a task adds to the usage of a predecessor on its node that stops before it starts.
+    pub(crate) fn beyond(&self, predecessor: &TaskUsage) -> TaskUsage {
+        TaskUsage {
+            nano_cpus: self.nano_cpus.saturating_sub(predecessor.nano_cpus).max(0),
+            memory_bytes: self
+                .memory_bytes
+                .saturating_sub(predecessor.memory_bytes)
+                .max(0),
+            active: self.active && !predecessor.active,
+            ..self.clone()
+        }
+    }
 }
 
 /// A node and the resources in use on it.
@@ -121,9 +134,42 @@ impl NodeInfo {
         self.active
     }
 
-    /// Returns whether a task that was told to stop still holds its resources.
-    pub(crate) fn has_stopping_task(&self) -> bool {
-        self.tasks > self.active
+    /// Gives back the resources and ports of a task.
+    pub(crate) fn release(&mut self, task_id: &str, usage: &TaskUsage) {
+        self.nano_cpus_reserved -= i128::from(usage.nano_cpus);
+        self.memory_bytes_reserved -= i128::from(usage.memory_bytes);
+        for port in &usage.host_ports {
+            if let Some(users) = self.host_ports.get_mut(port) {
+                *users -= 1;
+                if *users == 0 {
+                    self.host_ports.remove(port);
+                }
+            }
+        }
+        if self.generic_assigned.remove(task_id).is_some() {
+            // Recompute instead of adding the resources back: the node may no longer have them.
+            self.recount_generic();
+        }
+        self.tasks = self.tasks.saturating_sub(1);
+    }
+
+    /// Returns the generic resources that a task holds.
+    pub(crate) fn generic_of(&self, task_id: &str) -> &[GenericResource] {
+        self.generic_assigned
+            .get(task_id)
+            .map_or(&[], Vec::as_slice)
+    }
+
+    /// Selects generic resources without assigning them. Returns `None` if the node lacks them.
+    pub(crate) fn select_generic(
+        &self,
+        reservations: &[GenericResource],
+    ) -> Option<Vec<GenericResource>> {
+        let mut assigned = Vec::new();
+        if !reservations.is_empty() {
+            generic::claim(&mut self.generic_left.clone(), &mut assigned, reservations).ok()?;
+        }
+        Some(assigned)
     }
 
     /// Returns whether the node's reserved CPU, memory and task counts are the sums over `usages`.
@@ -336,21 +382,7 @@ impl Nodes {
     pub fn remove_task(&mut self, index: NodeIndex, task_id: &str, usage: &TaskUsage) {
         self.remove_from_ranking(index);
         if let Some(info) = self.info_mut(index) {
-            info.nano_cpus_reserved -= i128::from(usage.nano_cpus);
-            info.memory_bytes_reserved -= i128::from(usage.memory_bytes);
-            for port in &usage.host_ports {
-                if let Some(users) = info.host_ports.get_mut(port) {
-                    *users -= 1;
-                    if *users == 0 {
-                        info.host_ports.remove(port);
-                    }
-                }
-            }
-            if info.generic_assigned.remove(task_id).is_some() {
-                // Recompute instead of adding the resources back: the node may no longer have them.
-                info.recount_generic();
-            }
-            info.tasks = info.tasks.saturating_sub(1);
+            info.release(task_id, usage);
         }
         if usage.active {
             self.decrement_active(index, &usage.service);
@@ -379,21 +411,6 @@ impl Nodes {
         }
         self.add_to_ranking(index);
         !active
-    }
-
-    /// Selects generic resources without assigning them. Returns `None` if the node lacks them.
-    pub(crate) fn select_generic(
-        &self,
-        index: NodeIndex,
-        reservations: &[GenericResource],
-    ) -> Option<Vec<GenericResource>> {
-        if reservations.is_empty() {
-            return Some(Vec::new());
-        }
-        let mut left = self.info(index)?.generic_left.clone();
-        let mut assigned = Vec::new();
-        generic::claim(&mut left, &mut assigned, reservations).ok()?;
-        Some(assigned)
     }
 
     /// Returns a node's usage for modification, and marks the node as changed.

@@ -13,9 +13,8 @@ use crate::api::types::{Service, UpdateStatus};
 use crate::services::model::registries::adopt_credential;
 use crate::storage::{By, StoreError, Tx};
 
-/// The end of the message of a start-first update in which a slot had to stop first.
-const STOP_FIRST_NOTE: &str =
-    "; old tasks stopped first where new ones needed their host ports, resources or replica limit";
+/// The end of the message of an update in which an old task had to stop earlier than usual.
+const STOP_FIRST_NOTE: &str = "; old tasks stopped first where new ones needed their ports, addresses, volumes or room on a node";
 
 const COMPLETED: &str = "update completed";
 

@@ -9,6 +9,7 @@ use std::collections::{HashMap, VecDeque};
 use prost_types::Timestamp;
 
 use super::lifecycle::SlotKey;
+use super::succession::has_retry_left;
 use crate::api::failures::has_succeeded;
 use crate::api::task::{self, was_evicted, was_interrupted};
 use crate::api::time::{duration_nanos, timestamp_nanos};
@@ -65,10 +66,11 @@ pub(crate) fn has_exited(task: &Task) -> bool {
     (task::observed_state(task) == task::COMPLETE || task::has_failed(task)) && !was_evicted(task)
 }
 
-/// Returns true if the task [`has_exited`], neither with success nor because its Engine restarted.
+/// Returns true if the task [`has_exited`], neither with success nor because its Engine restarted,
+/// unless it [`has_retry_left`].
 /// Only such a task consumes a restart attempt, and counts towards a crash loop or a failed update.
 pub(crate) fn is_own_failure(task: &Task) -> bool {
-    has_exited(task) && !was_interrupted(task) && !has_succeeded(task)
+    has_exited(task) && !was_interrupted(task) && !has_succeeded(task) && !has_retry_left(task)
 }
 
 impl RestartHistory {

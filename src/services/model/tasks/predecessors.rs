@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use super::eligibility::NodeRequirements;
 use super::lifecycle::SlotKey;
-use super::slots;
+use super::succession::{Cause, Order, Succession};
 use crate::api::task::{self, ASSIGNED, ORPHANED, RUNNING};
 use crate::api::types::{Node, Service, Task};
 use crate::services::model::rollout;
@@ -55,9 +55,9 @@ pub(crate) fn awaited_given_slot(
             awaited.push(Arc::clone(other));
         }
     }
-    // The new task of a rebalance move is only prepared if the move itself is stop-first.
-    let may_overlap = rollout::is_start_first(service) && !slots::is_move_in_progress(task);
-    if may_overlap && matches!(awaited.as_slice(), [only] if is_overlap_useful(only, task)) {
+    if may_overlap(service, task)
+        && matches!(awaited.as_slice(), [only] if is_overlap_useful(only, task))
+    {
         awaited.clear();
     }
     for other in retired_writers(source, service, task)? {
@@ -66,6 +66,17 @@ pub(crate) fn awaited_given_slot(
         }
     }
     Ok(awaited)
+}
+
+/// Returns true if a task may start beside one other task of its slot. For the successor of a
+/// running task that is open until it has a node, since it may need that task's place.
+pub(super) fn may_overlap(service: &Service, task: &Task) -> bool {
+    let Some(succession) = Succession::of(task) else {
+        return rollout::is_start_first(service);
+    };
+    succession.order == Order::StartFirst
+        && task::is_placed(task)
+        && (succession.cause != Cause::Update || rollout::is_start_first(service))
 }
 
 /// Returns false if a start-first task would share its files with a predecessor that no longer

@@ -3,11 +3,12 @@
 //! The replacement takes the old task's slot (see [`SlotKey`]) and waits in the desired state READY
 //! until the restart delay has passed.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::api::failures::{Failures, has_succeeded};
-use crate::api::labels::{self, DELAY_LABEL, DELAY_MAX_LABEL};
-use crate::api::task::{self, COMPLETE, READY, RUNNING, SHUTDOWN};
+use crate::api::labels::{self, DELAY_MAX_LABEL};
+use crate::api::task::{self, COMPLETE, READY, REJECTED, RUNNING, SHUTDOWN};
 use crate::api::time;
 use crate::api::types::{Node, Service, Task};
 use crate::services::model::cluster::{GRACE_PERIODS_MIN, heartbeat_period};
@@ -15,8 +16,10 @@ use crate::services::model::rollout;
 use crate::services::model::rollout::is_outdated;
 use crate::services::model::tasks::history::{RestartHistory, has_exited, is_own_failure};
 use crate::services::model::tasks::lifecycle::{self, SlotKey, TaskFactory};
+use crate::services::model::tasks::replace;
 use crate::services::model::tasks::start::DelayedStart;
 use crate::services::model::tasks::stop::StopReason;
+use crate::services::model::tasks::succession::{Cause, Succession, has_retry_left};
 use crate::services::model::volumes::tasks::{Binding, binding};
 use crate::storage::{StoreError, Tx};
 
@@ -59,23 +62,40 @@ pub(crate) fn restart(
     // restart policy, and without delay.
     let is_unaccepted = task::is_unaccepted_on_disconnected_node(task, node.as_deref());
     let key = SlotKey::of(task, service);
-    if task::is_idle(service) || has_successor(tx, service, &key)? {
+    let slot = key.tasks(|by| tx.find::<Task>(by))?;
+    if task::is_idle(service) || has_successor(tx, service, &slot)? {
         return Ok(None);
     }
     let history = &mut context.history;
     let policy_allows = history.should_restart(task, &key);
     let counts_as_exit = is_own_failure(task);
-    if !is_unaccepted && !is_misplaced && !policy_allows {
+    // The restart policy is about the program, which such a successor has not got to run.
+    let is_unused = Succession::of(task).is_some()
+        && (has_retry_left(task)
+            || task::was_lost_unstarted(task)
+            || (task.desired_state == READY && !counts_as_exit));
+    if !is_unaccepted && !is_misplaced && !is_unused && !policy_allows {
         return Ok(None);
     }
     let mut replacement = context.factory.new_task(service, key.slot, &key.node_id);
     replacement.desired_state = READY;
-    let own_delay = next_backoff(task, service)
+    if let Some(old) = slot
+        .iter()
+        .find(|old| replace::is_kept(old) && !task::is_job(service))
+    {
+        let mut succession = replace::plan(tx, service, old, &replacement, Cause::Update)?;
+        succession.rejected_on = Succession::of(task).map_or_else(Vec::new, |it| it.rejected_on);
+        if task::observed_state(task) == REJECTED {
+            succession.rejected_on.insert(0, task.node_id.clone());
+        }
+        succession.record(&mut replacement);
+    }
+    let own_delay = (has_retry_left(task) || task::was_lost_unstarted(task))
+        .then_some(Duration::ZERO)
+        .or_else(|| next_backoff(task, service))
         .or_else(|| delay_after_node_failure(task, node.as_deref()?, context.factory));
     if let Some(delay) = own_delay {
-        let labels = &mut replacement.annotations.get_or_insert_default().labels;
-        let delay = humantime::format_duration(delay).to_string();
-        labels.insert(DELAY_LABEL.to_owned(), delay);
+        task::set_own_delay(&mut replacement, delay);
     }
     // Carry the count of consecutive failures over to the replacement, unless it has a new spec.
     let has_same_spec = !is_outdated(service, task, node.as_deref());
@@ -86,12 +106,8 @@ pub(crate) fn restart(
         }
         failures.record(&mut replacement);
     }
-    if has_same_spec && rollout::is_in_progress(service) {
-        task::record_run(&mut replacement, task::longest_run(task));
-        if task::observed_state(task) == RUNNING {
-            let run = task::time_in_state(task, context.factory.now);
-            task::record_run(&mut replacement, run);
-        }
+    if has_same_spec {
+        replace::inherit_run(&mut replacement, task, service, context.factory.now);
     }
     rollout::begin_if_outdated(tx, service, task, context.factory.now)?;
     let replacement = tx.create(replacement)?;
@@ -151,12 +167,21 @@ fn lifetime(task: &Task) -> Duration {
 }
 
 /// Returns true if the slot needs no replacement, because it has a task that has not been told to
-/// stop and is either starting (with any spec) or running with the current spec.
-fn has_successor(tx: &Tx, service: &Service, key: &SlotKey) -> Result<bool, StoreError> {
-    Ok(key.tasks(|by| tx.find::<Task>(by))?.iter().any(|task| {
-        task::is_runnable(task)
-            && !task::is_terminal(task)
-            && !task::is_stale_iteration(task, service)
-            && (task::observed_state(task) < RUNNING || !is_outdated(service, task, None))
-    }))
+/// stop and is either starting (with any spec) or running with the current spec where it can stay.
+fn has_successor(tx: &Tx, service: &Service, slot: &[Arc<Task>]) -> Result<bool, StoreError> {
+    for task in slot {
+        if !task::is_runnable(task)
+            || task::is_terminal(task)
+            || task::is_stale_iteration(task, service)
+        {
+            continue;
+        }
+        let node = tx.get::<Node>(&task.node_id)?;
+        let node = node.as_deref();
+        let can_stay = !is_outdated(service, task, node) && !node.is_some_and(task::is_drained);
+        if task::observed_state(task) < RUNNING || can_stay {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }

@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use super::lifecycle;
-use crate::api::labels::MOVED_TASK_LABEL;
 use crate::api::task::{self, RUNNING};
 use crate::api::types::Task;
 use crate::services::model::volumes::stored::SlotData;
@@ -111,25 +110,6 @@ pub(crate) fn to_fill(
 /// Returns the unoccupied slot numbers, ascending from 1.
 pub(crate) fn free_slots(occupied: &BTreeMap<u64, Vec<Arc<Task>>>) -> impl Iterator<Item = u64> {
     (1u64..).filter(|slot| !occupied.contains_key(slot))
-}
-
-/// Returns the ID of the task that this one replaces in a rebalance move.
-pub(crate) fn moved_task_id(task: &Task) -> Option<&String> {
-    task.annotations.as_ref()?.labels.get(MOVED_TASK_LABEL)
-}
-
-/// Returns true if `task` is the new task of a rebalance move and is not running yet.
-pub(crate) fn is_move_in_progress(task: &Task) -> bool {
-    task::is_runnable(task) && task::observed_state(task) < RUNNING && moved_task_id(task).is_some()
-}
-
-/// If a slot's tasks are the old and the new task of a rebalance move, returns only the old one.
-/// Otherwise returns them all.
-pub(crate) fn without_move_target(tasks: Vec<Arc<Task>>) -> Vec<Arc<Task>> {
-    match tasks.as_slice() {
-        [new, old] | [old, new] if moved_task_id(new) == Some(&old.id) => vec![Arc::clone(old)],
-        _ => tasks,
-    }
 }
 
 #[cfg(test)]

@@ -34,6 +34,8 @@ pub(crate) struct DelayedStart {
 #[derive(Debug, Clone)]
 pub(crate) enum StartCondition {
     Elapsed(Duration),
+    /// The end of the settling time of a task that runs beside the one that it replaces.
+    Settled,
     /// A change to one of these tasks, their nodes or their service.
     Changed(Vec<Arc<Task>>),
 }
@@ -52,7 +54,7 @@ impl DelayedStart {
 pub(crate) enum StartOutcome {
     /// The task has been started, or is no longer prepared.
     Done,
-    /// The task waits for a predecessor.
+    /// The task must be tried again.
     Blocked(DelayedStart),
     /// The task must not start on its node, and needs to be replaced.
     Refused,
@@ -87,17 +89,6 @@ pub(crate) fn try_start(tx: &mut Tx, id: &str) -> Result<StartOutcome, StoreErro
     }))
 }
 
-/// Tries to start a task in the transaction that assigns it, if it replaces one on a down node and
-/// has no delay left. The orchestrator would do so a moment later, but an Engine pauses for a
-/// second when a task changes while it is being prepared.
-pub(crate) fn try_start_on_assignment(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
-    let task = tx.get::<Task>(id)?;
-    if task.is_some_and(|task| task::own_delay(&task) == Some(Duration::ZERO)) {
-        try_start(tx, id)?;
-    }
-    Ok(())
-}
-
 /// Stores a new task, unless its `slot` is occupied by a runnable task (for a job, one of the
 /// current iteration) or its job's run has ended. If an earlier task that is still stopping blocks
 /// the start, the new task gets desired state READY and starts later.
@@ -126,6 +117,15 @@ pub(crate) struct DueStart {
     pub task_id: String,
     /// The task failed or lost its node during its start delay, and must be replaced.
     pub needs_repair: bool,
+    /// The attempt has waited for [`StartCondition::Settled`].
+    pub has_settled: bool,
+}
+
+/// The task ID, which identifies a failed attempt in the log.
+impl AsRef<str> for DueStart {
+    fn as_ref(&self) -> &str {
+        &self.task_id
+    }
 }
 
 /// The schedule of start attempts.
@@ -148,6 +148,7 @@ struct ScheduledStart {
     /// `None` if the start waits for a change to one of the `blockers` instead.
     due: Option<Instant>,
     blockers: Vec<String>,
+    is_settling: bool,
     needs_repair: bool,
 }
 
@@ -160,10 +161,10 @@ impl DelayedStarts {
             ..ScheduledStart::default()
         };
         match start.until {
-            StartCondition::Elapsed(delay) => {
-                let due = now + delay.min(DELAY_MAX);
-                self.by_time.insert((due, id.clone()));
-                scheduled.due = Some(due);
+            StartCondition::Elapsed(delay) => scheduled.due = Some(now + delay.min(DELAY_MAX)),
+            StartCondition::Settled => {
+                scheduled.due = Some(now + task::SETTLING_TIME);
+                scheduled.is_settling = true;
             }
             StartCondition::Changed(tasks) => {
                 for task in tasks {
@@ -174,6 +175,8 @@ impl DelayedStarts {
                 }
             }
         }
+        self.by_time
+            .extend(scheduled.due.map(|due| (due, id.clone())));
         self.by_task.insert(id, scheduled);
     }
 
@@ -187,7 +190,7 @@ impl DelayedStarts {
     /// nothing if the task is not in a start delay.
     pub(crate) fn defer_repair(&mut self, task_id: &str) -> bool {
         let start = self.by_task.get_mut(task_id);
-        let timed = start.filter(|start| start.due.is_some());
+        let timed = start.filter(|start| start.due.is_some() && !start.is_settling);
         timed.map(|start| start.needs_repair = true).is_some()
     }
 
@@ -223,10 +226,11 @@ impl DelayedStarts {
         let mut due_starts = Vec::new();
         while let Some((_, task_id)) = self.by_time.first().filter(|(due, _)| *due <= now).cloned()
         {
-            let needs_repair = self.remove(&task_id).unwrap_or_default().needs_repair;
+            let start = self.remove(&task_id).unwrap_or_default();
             due_starts.push(DueStart {
                 task_id,
-                needs_repair,
+                needs_repair: start.needs_repair,
+                has_settled: start.is_settling,
             });
         }
         self.changed_during_pass = (!due_starts.is_empty()).then(HashSet::new);

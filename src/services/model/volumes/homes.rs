@@ -15,7 +15,6 @@ use super::stored::{self, SlotData};
 use super::upkeep::{Chore, Key, choose_evictions};
 use super::{pin, tasks};
 use crate::api::admin::{LocalVolume, VolumePin};
-use crate::api::labels::MOVED_TASK_LABEL;
 use crate::api::naming::node_display_name;
 use crate::api::pair;
 use crate::api::task::{self, RUNNING};
@@ -28,7 +27,7 @@ use crate::storage::{By, ReadTx, StoreError, StoreObject as _};
 /// Number of entries that are kept although no service uses them. They may exceed it by a tenth.
 pub(crate) const UNUSED_MAX: usize = if cfg!(test) { 100 } else { 100_000 };
 
-/// Maximum number of tasks in a slot, which it has during a start-first update.
+/// Maximum number of tasks in a slot, which it has while one replaces the other.
 const TASKS_PER_SLOT_MAX: usize = 2;
 
 /// Maximum number of another service's slots that are examined for a volume, lowest first.
@@ -90,8 +89,6 @@ struct User {
     replica: Replica,
     node_id: Option<String>,
     is_started: bool,
-    /// Whether a rebalance created the task, in order to leave the node that has its volume.
-    is_moved: bool,
     /// The reason for waiting that was last written to the task's status.
     reported: Option<String>,
 }
@@ -417,7 +414,6 @@ impl Homes {
             replica,
             node_id: None,
             is_started: false,
-            is_moved: task.annotations().labels.contains_key(MOVED_TASK_LABEL),
             reported: None,
         };
         self.users.insert(task_id, user);
@@ -488,10 +484,7 @@ impl Homes {
             return Some(Decision::ANYWHERE);
         };
         self.owner_of(user)?;
-        Some(match self.decide_for(&user.replica) {
-            Decision::Anywhere { .. } if user.is_moved => Decision::ANYWHERE,
-            decision => decision,
-        })
+        Some(self.decide_for(&user.replica))
     }
 
     pub(crate) fn decide_for(&self, replica: &Replica) -> Decision {
@@ -578,22 +571,6 @@ impl Homes {
     pub(crate) fn excludes(&self, replica: &Replica, node_id: &str) -> bool {
         let node = self.nodes.get(node_id);
         node.is_some_and(|node| !pin::admits(&replica.constraints, node))
-    }
-
-    /// Returns true if another task of this task's slot runs on the node, with one of its volumes.
-    pub(crate) fn has_predecessor_on(&self, task_id: &str, node_id: &str) -> bool {
-        let Some(User { replica, .. }) = self.users.get(task_id) else {
-            return false;
-        };
-        let keys = replica
-            .writable
-            .iter()
-            .map(|volume| Key::new(volume, &replica.service, replica.slot));
-        let task_ids = keys
-            .filter_map(|key| self.entries.get(&key))
-            .flat_map(|entry| &entry.task_ids);
-        let mut users = task_ids.filter_map(|id| self.users.get(id));
-        users.any(|user| user.is_started && user.node_id.as_deref() == Some(node_id))
     }
 
     /// Returns a node that is up and has the name of a home that is down or removed. It may be the

@@ -258,6 +258,24 @@ pub(crate) fn write_to_same_volume(a: &Task, b: &Task) -> bool {
     replicas.is_some_and(|(a, b)| a.writable.iter().any(|name| b.writes(name)))
 }
 
+/// Returns true if a task and its successor mount a named volume that perhaps only one host can
+/// hold. Even a volume without options may have been created on a disk that moves between hosts. It
+/// is known not to be if several replicas mount it, or if its options name NFS or CIFS.
+pub(crate) fn has_exclusive_volume(service: &Service, old: &Task, new: &Task) -> bool {
+    let is_remote = |mount: &Mount| {
+        let kind = mount.volume_options().driver_config().options.get("type");
+        kind.is_some_and(|kind| matches!(kind.as_str(), "nfs" | "nfs4" | "cifs" | "smb3"))
+    };
+    let old_mounts = &old.spec().container().mounts;
+    new.spec().container().mounts.iter().any(|mount| {
+        mount.r#type == MountType::Volume as i32
+            && !mount.source.is_empty()
+            && !is_remote(mount)
+            && (task::replicas(service) == 1 || mount.source.contains(".Slot"))
+            && old_mounts.iter().any(|old| old.source == mount.source)
+    })
+}
+
 /// Returns the name of each mount's volume. A name that depends on the node or on the task's ID is
 /// `None`, because a replacement would not use it.
 fn expand(

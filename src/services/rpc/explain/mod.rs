@@ -30,7 +30,6 @@ use crate::api::types::{Resource, Service, ServiceSpec, Task};
 use crate::services::controllers::scheduler::SchedulerView;
 use crate::services::leader::reconcile::Now;
 use crate::services::model::cluster::default_cluster;
-use crate::services::model::filters::survey::Survey;
 use crate::services::model::progress::{Nodes, Progress, TaskScan};
 use crate::services::model::rollout::records;
 use crate::services::model::tasks::lifecycle::{IdSource, TaskFactory};
@@ -70,15 +69,6 @@ impl ExplainContext<'_> {
         let stable_after = monitor_period(service);
         let scan = TaskScan::read(self.view, service, nodes, progress, stable_after, self.now)?;
         Ok((progress, scan))
-    }
-
-    /// Checks which nodes could take `task`, or only whether `preassigned_node` could.
-    fn survey(&self, task: &Task, preassigned_node: Option<&str>) -> ControlResult<Survey> {
-        let (service_id, requirements) = (&task.service_id, self.scheduler.requirements(task));
-        let survey = self
-            .scheduler
-            .survey(service_id, &requirements, preassigned_node);
-        survey.ok_or_else(not_leader_error)
     }
 }
 

@@ -1,59 +1,40 @@
-//! Planning and starting the moves that spread tasks evenly or empty a node.
+//! Planning and starting the moves that spread tasks evenly.
 //!
 //! A *move* replaces a running task with a new one on another node. Each call plans from the store
 //! and starts as many moves as the parallelism allows. There is no state between calls, so a client
-//! can continue with any leader. Services with an unfinished update are skipped, and only a drain
-//! moves tasks that have an affinity for their volumes.
+//! can continue with any leader. Services with an unfinished update are skipped, and so are
+//! tasks that have an affinity for their volumes.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use super::{ExplainContext, not_leader_error};
 use crate::api::admin::{PlannedMove, RebalanceRequest, RebalanceResponse};
 use crate::api::naming::{node_display_name, short_task_name};
 use crate::api::task::{self, RUNNING};
-use crate::api::types::update_config::UpdateOrder;
+use crate::api::time;
 use crate::api::types::{Node, Service, Task, UpdateConfig};
-use crate::api::{failures, time};
-use crate::services::controllers::orchestrator::rebalance;
 use crate::services::controllers::scheduler::rebalance::MovableTasks;
 use crate::services::leader::reconcile::update_in_batches;
 use crate::services::model::csi::claims::claims;
-use crate::services::model::filters::text;
-use crate::services::model::rollout::has_unfinished_update;
-use crate::services::model::tasks::history::has_exited;
-use crate::services::model::tasks::lifecycle::{SlotKey, TaskFactory};
-use crate::services::model::tasks::slots::is_move_in_progress;
-use crate::services::model::tasks::slots::moved_task_id;
+use crate::services::model::rollout::{has_unfinished_update, is_outdated};
+use crate::services::model::tasks::lifecycle::TaskFactory;
+use crate::services::model::tasks::replace;
+use crate::services::model::tasks::succession::{Cause, Succession};
 use crate::services::model::volumes::decision::Decision;
 use crate::services::model::volumes::spec::is_stateful;
 use crate::services::rpc::control::{ControlError, ControlResult, fetch};
-use crate::storage::{By, Store};
+use crate::storage::{By, Store, StoreError, Tx};
 
 const MOVES_PER_PLAN_MAX: usize = 1_000;
 
 const NOTES_PER_PLAN_MAX: usize = 20;
 
-/// Minimum time between attempts to move a task off a node.
-const RETRY_DELAY_MIN: Duration = Duration::from_secs(5);
-
 /// The planned moves that can start now.
 pub(super) struct ReadyMoves {
-    to_start: Vec<ReadyMove>,
+    /// The IDs of the tasks to move.
+    to_start: Vec<String>,
     factory: TaskFactory,
-}
-
-struct ReadyMove {
-    task_id: String,
-    stop_first: bool,
-}
-
-/// The task ID, which identifies a failed write in the log.
-impl AsRef<str> for ReadyMove {
-    fn as_ref(&self) -> &str {
-        &self.task_id
-    }
 }
 
 /// A service whose tasks may be moved.
@@ -78,11 +59,6 @@ impl CandidateService {
             }
         }
     }
-
-    fn stops_first(&self) -> bool {
-        self.update_config()
-            .is_some_and(|config| config.order() == UpdateOrder::StopFirst)
-    }
 }
 
 /// Plans all moves and selects those that can start now.
@@ -90,11 +66,13 @@ pub(super) fn plan(
     context: &ExplainContext<'_>,
     request: &RebalanceRequest,
 ) -> ControlResult<(RebalanceResponse, ReadyMoves)> {
-    let (mut response, mut to_start) = if request.drain_node_id.is_empty() {
-        plan_spread(context, request)?
-    } else {
-        plan_drain(context, request)?
-    };
+    if !request.drain_node_id.is_empty() {
+        return Err(ControlError::FailedPrecondition(
+            "cannot move tasks off the node: this swarmctl is older than the leader; upgrade it, or \
+             drain without --start-first".to_owned(),
+        ));
+    }
+    let (mut response, mut to_start) = plan_spread(context, request)?;
     response.notes.truncate(NOTES_PER_PLAN_MAX);
     let parallelism = u64::from(request.parallelism_max.max(1));
     to_start.truncate(parallelism.saturating_sub(response.in_progress) as usize);
@@ -110,7 +88,7 @@ pub(super) fn plan(
 fn plan_spread(
     context: &ExplainContext<'_>,
     request: &RebalanceRequest,
-) -> ControlResult<(RebalanceResponse, Vec<ReadyMove>)> {
+) -> ControlResult<(RebalanceResponse, Vec<String>)> {
     let mut response = RebalanceResponse::default();
     let mut candidates: BTreeMap<String, CandidateService> = BTreeMap::new();
     let mut movable = Vec::new();
@@ -161,10 +139,7 @@ fn plan_spread(
             response.notes.insert(0, note);
         } else if *service_moves < candidate.spare_parallelism() {
             *service_moves += 1;
-            to_start.push(ReadyMove {
-                task_id: task.id.clone(),
-                stop_first: candidate.stops_first(),
-            });
+            to_start.push(task.id.clone());
         }
         let node_name = |id: &str| {
             let node = context.view.get::<Node>(id);
@@ -180,93 +155,33 @@ fn plan_spread(
     Ok((response, to_start))
 }
 
-/// Plans moves for all running replicated tasks of a paused or drained node. Each new task starts
-/// before the old one stops. Also returns the moves that nothing blocks.
-fn plan_drain(
-    context: &ExplainContext<'_>,
-    request: &RebalanceRequest,
-) -> ControlResult<(RebalanceResponse, Vec<ReadyMove>)> {
-    let node = fetch::<Node>(context.view, &request.drain_node_id)?;
-    if !task::is_paused(&node) && !task::is_drained(&node) {
-        return Err(ControlError::FailedPrecondition(format!(
-            "cannot move tasks off node {}: it is active; pause it first",
-            node_display_name(&node)
-        )));
-    }
-    let mut response = RebalanceResponse::default();
-    let mut to_start = Vec::new();
-    let tasks = context.view.find::<Task>(By::NodeId(node.id.clone()))?;
-    let is_running =
-        |task: &&Arc<Task>| task.desired_state == RUNNING && task::observed_state(task) == RUNNING;
-    for task in tasks.iter().filter(is_running) {
-        let service = context.view.get::<Service>(&task.service_id)?;
-        let Some(service) = service.filter(|service| task::is_replicated(service)) else {
-            continue;
-        };
-        let slot = SlotKey::of(task, &service).tasks(|by| context.view.find::<Task>(by))?;
-        let is_replacement = |other: &Arc<Task>| other.id != task.id && task::is_runnable(other);
-        if !has_unfinished_update(&service) && slot.iter().any(is_replacement) {
-            response.in_progress += 1;
-            continue;
-        }
-        if response.moves.len() >= MOVES_PER_PLAN_MAX {
-            continue;
-        }
-        let name = short_task_name(task);
-        match drain_blocker(context, &service, task, &slot)? {
-            Some(reason) => response.notes.push(format!("{name}: {reason}")),
-            None => to_start.push(ReadyMove {
-                task_id: task.id.clone(),
-                stop_first: false,
-            }),
-        }
-        response.moves.push(PlannedMove {
-            task_id: task.id.clone(),
-            name,
-            from_node: node_display_name(&node),
-            to_node: String::new(),
-        });
-    }
-    Ok((response, to_start))
-}
-
-/// Returns the reason why a task cannot move now, if any. `slot` holds all tasks of the same
-/// replica. After a failed move, the next attempt waits for the restart delay.
-fn drain_blocker(
-    context: &ExplainContext<'_>,
-    service: &Service,
-    task: &Task,
-    slot: &[Arc<Task>],
-) -> ControlResult<Option<String>> {
-    if let Some(reason) = skip_reason(service) {
-        return Ok(Some(reason.to_owned()));
-    }
-    let failed = slot.iter().find(|other| {
-        moved_task_id(other) == Some(&task.id)
-            && has_exited(other)
-            && task::time_in_state(other, context.now)
-                < task::restart_delay(task).max(RETRY_DELAY_MIN)
-    });
-    if let Some(failed) = failed {
-        let cause = failures::cause(failed);
-        return Ok(Some(format!("its replacement failed: {cause}")));
-    }
-    let task = with_current_placement(task, service);
-    let survey = context.survey(&task, None)?;
-    let reasons = text::reasons(&survey.rejections, task.spec());
-    Ok((survey.suitable == 0).then(|| format!("no suitable node: {reasons}")))
-}
-
 /// Starts the moves, skipping tasks that can no longer move. Returns the IDs of the old tasks whose
 /// moves started.
 pub(super) async fn begin(store: &Store, ready: ReadyMoves) -> ControlResult<HashSet<String>> {
     let factory = ready.factory;
-    let mut results = update_in_batches(store, ready.to_start, "move a task", |tx, next| {
-        rebalance::begin(tx, &next.task_id, next.stop_first, &factory)
-    })
-    .await?;
-    results.retain(|(_, started)| *started == Some(true));
-    Ok(results.into_iter().map(|(next, _)| next.task_id).collect())
+    let results = update_in_batches(store, ready.to_start, "move a task", |tx, id: &String| {
+        begin_one(tx, id, &factory)
+    });
+    let results = results.await?.into_iter();
+    Ok(results
+        .filter_map(|(id, successor)| successor.flatten().map(|_| id))
+        .collect())
+}
+
+/// Returns the task's successor, or `None` if the task has ended or is left to an update.
+fn begin_one(
+    tx: &mut Tx,
+    id: &str,
+    factory: &TaskFactory,
+) -> Result<Option<Arc<Task>>, StoreError> {
+    if let Some(old) = tx.get::<Task>(id)?.filter(|old| task::is_serving(old))
+        && let Some(service) = tx.get::<Service>(&old.service_id)?
+        && skip_reason(&service).is_none()
+        && !is_outdated(&service, &old, tx.get::<Node>(&old.node_id)?.as_deref())
+    {
+        return replace::begin_move(tx, &service, &old, Cause::Rebalance, factory);
+    }
+    Ok(None)
 }
 
 /// Returns the services with these IDs, or all replicated services if there are no IDs.
@@ -319,7 +234,7 @@ fn collect_movable(
     let mut moves_in_progress = running.saturating_sub(task::replicas(&service));
     for id in not_running_ids.iter().take(MOVES_PER_PLAN_MAX) {
         let task = context.view.get::<Task>(id)?;
-        moves_in_progress += u64::from(task.is_some_and(|task| is_move_in_progress(&task)));
+        moves_in_progress += u64::from(task.is_some_and(|task| Succession::of(&task).is_some()));
     }
     let example = match tasks_by_node.values().flatten().next() {
         Some(id) => context.view.get::<Task>(id)?,

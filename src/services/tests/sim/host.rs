@@ -10,6 +10,7 @@
 //! | `crashes` | fails soon after it has become healthy |
 //! | `exits` | is reported as running, and at once as complete |
 //! | `hangs` | never becomes healthy; a job never completes |
+//! | `large…` | takes 15 s to pull |
 //! | any other | runs until it is stopped |
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,6 +35,7 @@ pub(super) const BAD_IMAGES: [&str; 5] = ["missing", "unhealthy", "crashes", "ex
 pub(super) const SLOT_TEMPLATE: &str = "{{.Task.Slot}}";
 
 const PULL_TIME: Duration = Duration::from_secs(2);
+const LARGE_PULL_TIME: Duration = Duration::from_secs(15);
 /// The least time that it takes to create, start or stop a container.
 const STEP_TIME: Duration = Duration::from_millis(150);
 /// The run time of a job, and of the image `crashes`.
@@ -100,6 +102,10 @@ pub(super) struct Container {
     is_assigned: bool,
     status: TaskStatus,
     is_reported: bool,
+    /// Whether the host lacks the image and cannot get it.
+    is_pull_failing: bool,
+    /// Whether the container was deleted while it was prepared. The Engine notices at its start.
+    is_lost: bool,
 }
 
 impl Container {
@@ -158,6 +164,7 @@ impl Container {
                 self.until = Some(Instant::now() + STEP_TIME)
             }
             Phase::Prepared if task.desired_state < TaskState::Running as i32 => {}
+            Phase::Prepared if self.is_lost => self.end(TaskState::Failed, "No such container"),
             Phase::Prepared if host_ports(&task).any(|port| used_ports.contains(&port)) => {
                 self.end(
                     TaskState::Failed,
@@ -174,7 +181,7 @@ impl Container {
                 self.report(TaskState::Starting, "");
             }
             _ if !is_due => {}
-            Phase::Preparing if image == "missing" => {
+            Phase::Preparing if self.is_pull_failing => {
                 self.end(TaskState::Rejected, "No such image")
             }
             Phase::Preparing => {
@@ -234,6 +241,7 @@ pub(super) struct Host {
     pub volumes_max: Option<i64>,
     /// The names of the services of which a container has ended by itself.
     pub exited_services: BTreeSet<String>,
+    pub reaches_registry: bool,
     /// The ports of processes that are not tasks.
     pub foreign_ports: BTreeSet<u32>,
     images: BTreeSet<String>,
@@ -260,6 +268,7 @@ impl Host {
             mounts: Mounts::default(),
             volumes_max: Some(0),
             exited_services: BTreeSet::new(),
+            reaches_registry: true,
             foreign_ports: BTreeSet::new(),
             images: BTreeSet::new(),
             containers: Vec::new(),
@@ -301,9 +310,17 @@ impl Host {
             for container in self.containers.iter_mut().filter(|it| it.is_live()) {
                 container.end(TaskState::Failed, "task: non-zero exit (255)");
             }
+            self.prune();
             self.mounts = Mounts::default();
             self.session_id.clear();
             self.break_connection();
+        }
+    }
+
+    /// Deletes the containers that have not been started.
+    pub(super) fn prune(&mut self) {
+        for container in &mut self.containers {
+            container.is_lost |= container.phase == Phase::Prepared;
         }
     }
 
@@ -397,7 +414,14 @@ impl Host {
 
     /// Continues an unknown task from the state that the managers have stored.
     fn accept(&mut self, task: Arc<Task>) {
-        let has_image = self.images.contains(&task.spec().container().image);
+        let image = &task.spec().container().image;
+        let has_image = self.images.contains(image);
+        let is_pull_failing = image == "missing" || !(has_image || self.reaches_registry);
+        let pull_time = if image.starts_with("large") {
+            LARGE_PULL_TIME
+        } else {
+            PULL_TIME
+        };
         let mut container = Container {
             phase: Phase::Ended,
             since: Instant::now(),
@@ -405,6 +429,8 @@ impl Host {
             is_assigned: true,
             status: task.status().clone(),
             is_reported: false,
+            is_pull_failing,
+            is_lost: false,
             task,
         };
         match container.status.state() {
@@ -414,7 +440,7 @@ impl Host {
                 container.end(TaskState::Failed, "No such container")
             }
             _ => {
-                let duration = if has_image { STEP_TIME } else { PULL_TIME };
+                let duration = if has_image { STEP_TIME } else { pull_time };
                 container.enter(Phase::Preparing, Some(duration));
                 container.report(TaskState::Preparing, "");
             }

@@ -20,6 +20,7 @@ use crate::identity::testutil::TestCluster;
 use crate::services::bootstrap::{BootstrapConfig, ensure_initial_objects};
 use crate::services::controllers::allocator::Allocator;
 use crate::services::controllers::csi;
+use crate::services::controllers::orchestrator::drain_timer::DrainTimer;
 use crate::services::controllers::orchestrator::enforcer::Enforcer;
 use crate::services::controllers::orchestrator::enforcer::volumes::VolumeEnforcer;
 use crate::services::controllers::orchestrator::global::GlobalOrchestrator;
@@ -186,6 +187,7 @@ impl Managers {
             control_loop(|_| JobOrchestrator::default()),
             control_loop(|_| GlobalOrchestrator::default()),
             control_loop(|_| JobTimer::default()),
+            control_loop(|_| DrainTimer::default()),
             control_loop(|_| VersionGc::default()),
             csi::service::leader_service(Arc::new(Plugins(self.model.clone()))),
             Arc::new(dispatcher),

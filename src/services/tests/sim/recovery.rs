@@ -95,6 +95,7 @@ fn end_faults(sim: &Simulation) {
         host.plug_in();
         host.resize(Host::CPUS);
         host.foreign_ports.clear();
+        host.reaches_registry = true;
     }
 }
 

@@ -2,8 +2,9 @@
 //!
 //! | Command | Effect |
 //! |---|---|
-//! | `cluster [hosts=3] [history=N] [commit=TIME]` | adds the hosts `n1`, `n2`, … |
+//! | `cluster [hosts=3] [history=N] [commit=TIME] [drain=TIME]` | adds the hosts `n1`, `n2`, … |
 //! | `wait TIME` | lets time pass |
+//! | `watch SERVICE TIME` | lets time pass, and prints for how long no container was healthy |
 //! | `show [SERVICE]` | prints the processes on the hosts, and the tasks that wait |
 //! | `count [SERVICE]` | prints the number of processes on each host |
 //! | `status SERVICE` | prints its progress, update status and findings |
@@ -24,6 +25,7 @@
 //! | `replace-node OLD NEW`, `release VOLUME [node=NODE]` | gives up data |
 //! | `join NODE [hostname=NAME] [arch=MACHINE]` | adds a host |
 //! | `unplug`, `plug-in`, `power-off`, `shut-down`, `boot`, `destroy NODE...` | changes hosts |
+//! | `prune`, `no-registry`, `registry NODE...` | deletes prepared containers; makes pulls fail, or work |
 //! | `take-port NODE PORT`, `resize NODE CPUS` | takes a port or processors from tasks |
 //! | `plugins NODE [LIMIT]`, `no-plugins NODE` | enables its CSI plugins, or disables them |
 //! | `volume ...` | acts on cluster volumes; see [`volumes`] |
@@ -42,12 +44,12 @@ use goldenscript::{Argument, ArgumentConsumer, Command, Runner};
 use tokio::runtime::{Builder, Runtime};
 use tonic::Status;
 
-use super::host::{Host, SLOT_TEMPLATE, service_name, volume_mounts};
+use super::host::{Host, Phase, SLOT_TEMPLATE, service_name, volume_mounts};
 use super::operator::{Operator, container_mut};
 use super::oracle::{AFFINITY, is_wanted};
 use super::{Rule, Simulation, Violation, doctor, live_containers, recovery, rollouts, volumes};
 use crate::api::admin::RestoreHistoryRequest;
-use crate::api::labels::{PREFIX, SCHEDULE_LABEL};
+use crate::api::labels::{DRAIN_DEADLINE_LABEL, PREFIX, SCHEDULE_LABEL};
 use crate::api::naming::STACK_LABEL;
 use crate::api::time;
 use crate::api::types::node_spec::Availability;
@@ -140,6 +142,7 @@ async fn run_command(sim: &mut Simulation, command: &Command) -> ScriptResult<St
     let args = &mut command.consume_args();
     match command.name.as_str() {
         "show" => return Ok(show(sim, word(args).ok())),
+        "watch" => return Ok(watch(sim, word(args)?, parse_duration(word(args)?)?).await),
         "count" => return Ok(count(sim, word(args).ok())),
         "status" => return Ok(rollouts::status(sim, word(args)?).await?),
         "why" => return Ok(doctor::why(sim, word(args)?).await?),
@@ -175,6 +178,9 @@ async fn run_command(sim: &mut Simulation, command: &Command) -> ScriptResult<St
         "plug-in" => change_hosts(sim, args, Host::plug_in),
         "power-off" => change_hosts(sim, args, Host::power_off),
         "shut-down" => change_hosts(sim, args, Host::shut_down),
+        "prune" => change_hosts(sim, args, Host::prune),
+        "no-registry" => change_hosts(sim, args, |host| host.reaches_registry = false),
+        "registry" => change_hosts(sim, args, |host| host.reaches_registry = true),
         "boot" => change_hosts(sim, args, Host::boot),
         "destroy" => change_hosts(sim, args, Host::destroy),
         "take-port" => {
@@ -215,6 +221,13 @@ async fn set_up(sim: &mut Simulation, args: &mut ArgumentConsumer<'_>) -> Script
                 .task_history_retention_limit = limit
         };
         Operator(sim).configure_cluster(set_limit).await;
+    }
+    if let Some(deadline) = option(args, "drain") {
+        let set_deadline = |spec: &mut ClusterSpec| {
+            let labels = &mut spec.annotations.get_or_insert_default().labels;
+            labels.insert(DRAIN_DEADLINE_LABEL.to_owned(), deadline.to_owned());
+        };
+        Operator(sim).configure_cluster(set_deadline).await;
     }
     for number in 1..=args.lookup_parse::<u32>("hosts")?.unwrap_or(3) {
         let id = format!("n{number}");
@@ -480,6 +493,26 @@ fn show(sim: &Simulation, service: Option<&str>) -> String {
     }
     lines.sort();
     lines.join("\n")
+}
+
+async fn watch(sim: &Simulation, service: &str, duration: Duration) -> String {
+    const INTERVAL: Duration = Duration::from_millis(20);
+    let mut outage = Duration::ZERO;
+    for _ in 0..duration.as_millis() / INTERVAL.as_millis() {
+        sim.wait(INTERVAL).await;
+        let is_up = live_containers(&sim.model.lock().hosts)
+            .any(|it| service_name(&it.task) == service && it.phase == Phase::Running);
+        if !is_up {
+            outage += INTERVAL;
+        }
+    }
+    if outage.is_zero() {
+        return format!("{service} stayed up");
+    }
+    format!(
+        "{service} was down for less than {} s",
+        outage.as_secs() + 1
+    )
 }
 
 fn count(sim: &Simulation, service: Option<&str>) -> String {

@@ -5,9 +5,11 @@ use std::sync::Arc;
 
 use crate::api::constraint::{self, Constraint};
 use crate::api::generic;
-use crate::api::task::{self, ASSIGNED, COMPLETE, reservations};
+use crate::api::task::{self, ASSIGNED, COMPLETE, READY};
 use crate::api::types::{Node, Resources, Service, Task};
+use crate::services::model::filters::nodes::TaskUsage;
 use crate::services::model::rollout::has_unfinished_update;
+use crate::services::model::tasks::succession::{Order, Succession};
 use crate::storage::{By, ReadTx, StoreError};
 
 /// A selector of tasks to evict. It caches the parsed constraints of each service.
@@ -63,7 +65,7 @@ impl NodeSearch {
     pub(super) fn add(&mut self, task: &Task) {
         if is_evictable(task)
             && let Some((node, available)) = self.nodes.get_mut(&task.node_id)
-            && !(self.evictor.may_stay(task, node) && try_reserve(available, task))
+            && !(self.evictor.may_stay(task, node) && try_reserve(available, task, None))
         {
             self.found.insert(task.node_id.clone());
         }
@@ -92,9 +94,16 @@ impl Evictor {
 
         let mut available = node.description().resources.clone().unwrap_or_default();
         let mut tasks_to_evict = Vec::new();
-        for task in tasks {
+        let mut kept: HashMap<&str, &Task> = HashMap::new();
+        for task in &tasks {
             self.read_service(view, &task.service_id)?;
-            if !self.may_stay(&task, node) || !try_reserve(&mut available, &task) {
+            let shares = |it: &Succession| it.order != Order::StartFirst || !task::is_placed(task);
+            let succession =
+                Succession::of(task).filter(|it| task.desired_state == READY && shares(it));
+            let old = succession.and_then(|it| kept.get(it.predecessor_id.as_str()).copied());
+            if self.may_stay(task, node) && try_reserve(&mut available, task, old) {
+                kept.insert(&task.id, task);
+            } else {
                 tasks_to_evict.push(task.id.clone());
             }
         }
@@ -132,14 +141,20 @@ pub(super) fn is_evictable(task: &Task) -> bool {
 }
 
 /// Subtracts the task's reservation from `available`. Returns `false` and changes nothing if it
-/// does not fit, or if an assigned generic resource no longer exists.
-fn try_reserve(available: &mut Resources, task: &Task) -> bool {
-    let reserved = reservations(task);
+/// does not fit, or if an assigned generic resource no longer exists. A task that takes the place
+/// of an `old` one needs only what that one does not hold.
+fn try_reserve(available: &mut Resources, task: &Task, old: Option<&Task>) -> bool {
+    let mut reserved = TaskUsage::of(Arc::default(), task);
+    let mut assigned = task.assigned_generic_resources.clone();
+    if let Some(old) = old {
+        reserved = reserved.beyond(&TaskUsage::of(Arc::default(), old));
+        generic::consume(&mut assigned, &old.assigned_generic_resources);
+    }
     if reserved.nano_cpus > available.nano_cpus || reserved.memory_bytes > available.memory_bytes {
         return false;
     }
     let mut generic = available.generic.clone();
-    for assigned in &task.assigned_generic_resources {
+    for assigned in &assigned {
         if !generic::has_resource(&generic, assigned) {
             return false;
         }

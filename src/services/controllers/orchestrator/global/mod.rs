@@ -23,6 +23,7 @@ use super::reconciler::Orchestrator;
 use crate::api::task::{self, REMOVE, SHUTDOWN};
 use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::{read, update_in_batches, update_item};
+use crate::services::model::drain;
 use crate::services::model::rollout::{is_in_progress, is_outdated};
 use crate::services::model::tasks::eligibility::{Eligibility, NodeRequirements, is_eligible};
 use crate::services::model::tasks::lifecycle::{self, TaskFactory};
@@ -162,9 +163,7 @@ impl ServiceMode for GlobalMode {
         let plan = plan(&service, tasks, nodes, pass);
         // Let the updater look for outdated tasks. Jobs are run again instead of being updated.
         if !task::is_job(&service) {
-            pass.update_results
-                .survey(store, &service, plan.occupied_slots)
-                .await?;
+            pass.survey(store, &service, plan.occupied_slots).await?;
         }
         let scope = By::ServiceId(service.id.clone());
         let vacant_nodes = plan.vacant_nodes.into_iter();
@@ -174,6 +173,9 @@ impl ServiceMode for GlobalMode {
             let Some(task) = tx.get::<Task>(id)? else {
                 return Ok(());
             };
+            if drain::spares(&*tx, &task)? {
+                return Ok(());
+            }
             let reason = lifecycle::stop_reason(tx, &task)?;
             lifecycle::raise_desired(tx, id, SHUTDOWN, &reason).map(|_| ())
         })

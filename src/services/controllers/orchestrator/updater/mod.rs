@@ -23,7 +23,6 @@
 //! - Each step rereads its slot, so an update can be interrupted anywhere.
 //! - A task event never causes a scan of the service's tasks.
 
-mod make_room;
 pub(crate) mod metrics;
 mod monitor;
 mod run;
@@ -32,7 +31,6 @@ mod survey;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::time::Instant;
 
@@ -41,8 +39,7 @@ use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::{Now, read, update_in_batches};
 use crate::services::model::rollout::{
-    is_in_progress, is_outdated, is_start_first, policy, records, task_of_previous_spec,
-    write_status,
+    is_in_progress, is_outdated, policy, records, task_of_previous_spec, write_status,
 };
 use crate::services::model::tasks::lifecycle::TaskFactory;
 use crate::storage::{Action, By, ReadTx, Store, StoreError, Tx};
@@ -202,9 +199,6 @@ impl Updates {
                 match (step, outcome) {
                     (_, Some(Outcome::Superseded)) => run.supersede(),
                     (Step::Status(change), _) => run.status_written(&change),
-                    (Step::MakeRoom { task_id }, Some(Outcome::NextRoomCheck(Some(delay)))) => {
-                        run.schedule_room_check(task_id, now.instant + delay)
-                    }
                     (step, Some(Outcome::Slot(progress))) => {
                         run.step_done(step, Some(&progress), now.instant)
                     }
@@ -302,8 +296,6 @@ pub(crate) struct UpdateResults {
 enum Outcome {
     StatusWritten,
     Slot(Progress),
-    /// The time after which to repeat a [`Step::MakeRoom`], if at all.
-    NextRoomCheck(Option<Duration>),
     /// The service has changed or gone since the run began.
     Superseded,
 }
@@ -350,21 +342,15 @@ fn perform(
     else {
         return Ok(Outcome::Superseded);
     };
-    let start_first = is_start_first(&planned.service);
     match &planned.step {
         Step::Slot(slot) | Step::Unplaced(slot) => {
-            slot::advance(tx, &service, slot, start_first, None, factory).map(Outcome::Slot)
+            slot::advance(tx, &service, slot, None, factory).map(Outcome::Slot)
         }
         Step::Settled { slot, task_id } => {
             let settled = Some(task_id.as_str());
-            slot::advance(tx, &service, slot, start_first, settled, factory).map(Outcome::Slot)
+            slot::advance(tx, &service, slot, settled, factory).map(Outcome::Slot)
         }
-        Step::FollowRestart(slot) => {
-            slot::follow_restart(tx, &service, slot, start_first).map(Outcome::Slot)
-        }
-        Step::MakeRoom { task_id } => {
-            make_room::check(tx, &service, task_id, factory.now).map(Outcome::NextRoomCheck)
-        }
+        Step::FollowRestart(slot) => slot::follow_restart(tx, &service, slot).map(Outcome::Slot),
         Step::Status(change) => {
             write_status(tx, &service, change, factory.now).map(|()| Outcome::StatusWritten)
         }

@@ -18,7 +18,6 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use super::make_room::CHECK_INTERVAL_MIN;
 use super::metrics::{self, GaugeGuard};
 use super::monitor::Monitor;
 use super::slot::Progress;
@@ -50,10 +49,6 @@ pub(crate) enum Step {
     Unplaced(SlotKey),
     /// Rechecks a slot whose new task terminated and may have been restarted.
     FollowRestart(SlotKey),
-    /// Stops the old task of a start-first slot if this new task cannot be placed otherwise.
-    MakeRoom {
-        task_id: String,
-    },
     /// Finishes a slot whose new task has been running for the settling time.
     Settled {
         slot: SlotKey,
@@ -99,8 +94,6 @@ pub(crate) struct Run {
     /// The end of the settling time and the ID of each such task, ascending. An entry outlives a
     /// task that exits.
     settling_ends: VecDeque<(Instant, String)>,
-    /// The time and task ID of each [`Step::MakeRoom`] to come.
-    room_checks: BTreeSet<(Instant, String)>,
 
     /// The end of the update delay of each recently finished slot, ascending. A slot counts towards
     /// parallelism until its delay ends.
@@ -159,7 +152,6 @@ impl Run {
             exited_tasks: HashMap::new(),
             settling_tasks: HashMap::new(),
             settling_ends: VecDeque::new(),
-            room_checks: BTreeSet::new(),
             restarts_to_follow: VecDeque::new(),
             delay_ends: VecDeque::new(),
             monitor: Monitor::new(match policy.on_failure {
@@ -258,23 +250,6 @@ impl Run {
         None
     }
 
-    pub(crate) fn schedule_room_check(&mut self, task_id: String, at: Instant) {
-        self.room_checks.insert((at, task_id));
-    }
-
-    /// Returns the next check that is due for a new task that is not running yet.
-    fn take_room_check(&mut self, now: Instant) -> Option<Step> {
-        while self.room_checks.first()?.0 <= now {
-            let (_, task_id) = self.room_checks.pop_first()?;
-            if self.counted_tasks.contains_key(&task_id)
-                || self.uncounted_tasks.contains_key(&task_id)
-            {
-                return Some(Step::MakeRoom { task_id });
-            }
-        }
-        None
-    }
-
     /// Records an exit, and fails the run if the failure ratio is exceeded. With failure action
     /// `continue`, the ratio is checked only at the end of the run.
     fn task_exited(&mut self, task_id: &str) {
@@ -352,14 +327,13 @@ impl Run {
         let monitor_end = self.monitor.finishes_at(now);
         let completion = monitor_end.filter(|_| self.all_slots_done());
         let settling_end = self.settling_ends.front().map(|(end, _)| *end);
-        let room_check = self.room_checks.first().map(|(at, _)| *at);
+
         let times = [
             delay_expiry,
             stall_warning,
             self.deadline(),
             completion,
             settling_end,
-            room_check,
         ];
         times.into_iter().flatten().min()
     }
@@ -387,8 +361,6 @@ impl Run {
                 && let Some(slot) = self.slots_not_started.pop_front()
             {
                 Step::Slot(slot)
-            } else if let Some(step) = self.take_room_check(now) {
-                step
             } else {
                 break;
             };
@@ -417,15 +389,12 @@ impl Run {
                 (slot, true)
             }
             Step::Unplaced(slot) | Step::FollowRestart(slot) => (slot, false),
-            Step::Status(_) | Step::MakeRoom { .. } => return,
+            Step::Status(_) => return,
         };
         match progress {
             Some(Progress::Waiting { task_id, created }) => {
                 if *created {
                     self.monitor.add(task_id, slot.clone());
-                }
-                if self.policy.start_first {
-                    self.schedule_room_check(task_id.clone(), now + CHECK_INTERVAL_MIN);
                 }
                 if counts_towards_parallelism {
                     self.counted_tasks.insert(task_id.clone(), slot);
@@ -460,7 +429,6 @@ impl Run {
                 Step::Settled { slot, task_id } => self.await_settling(&task_id, slot, now),
                 Step::Unplaced(slot) => self.unplaced_slots.push_back(slot),
                 Step::FollowRestart(slot) => self.restarts_to_follow.push_back(slot),
-                Step::MakeRoom { task_id } => self.schedule_room_check(task_id, now),
                 Step::Status(_) => {}
             }
         }

@@ -11,11 +11,13 @@ use crate::api::time::timestamp_nanos;
 use crate::api::types::node_status::State;
 use crate::api::types::{Node, Service, Task};
 use crate::services::model::rollout::outdated::is_outdated;
-use crate::services::model::rollout::policy::{is_in_progress, is_rolling_back};
+use crate::services::model::rollout::policy::{changes_resolution_mode, is_in_progress};
 use crate::services::model::tasks::eligibility::is_eligible;
 use crate::services::model::tasks::history::is_own_failure;
 use crate::services::model::tasks::lifecycle::{self, SlotKey, TaskFactory};
+use crate::services::model::tasks::replace::{self, is_kept, without_move};
 use crate::services::model::tasks::stop::StopReason;
+use crate::services::model::tasks::succession::Cause;
 use crate::storage::{ReadTx, StoreError, Tx};
 
 /// The state of a slot after a step.
@@ -44,13 +46,13 @@ pub(crate) fn advance(
     tx: &mut Tx,
     service: &Service,
     key: &SlotKey,
-    start_first: bool,
     settled_id: Option<&str>,
     factory: &TaskFactory,
 ) -> Result<Progress, StoreError> {
     let tasks = key.tasks(|by| tx.find::<Task>(by))?;
     let mut runnable = tasks.clone();
     runnable.retain(|task| task::is_runnable(task));
+    let mut runnable = without_move(&*tx, service, runnable)?;
     let last = task::last_in_slot(&tasks);
     if let Some(last) = last.filter(|last| has_succeeded(last))
         && !is_outdated_on_its_node(tx, service, last)?
@@ -65,14 +67,14 @@ pub(crate) fn advance(
             Some(last)
                 if is_retried(service, last) || is_outdated_on_its_node(tx, service, last)? =>
             {
-                replace(tx, service, key, &[], start_first, factory)
+                create_task(tx, service, key, &[], factory)
             }
             _ => Ok(Progress::Done),
         };
     }
     match best_up_to_date(tx, service, &runnable)? {
-        Some(task) => keep_and_stop_others(tx, service, task, &runnable, start_first, settled_id),
-        None => replace(tx, service, key, &runnable, start_first, factory),
+        Some(task) => keep_and_stop_others(tx, service, task, &runnable, settled_id),
+        None => create_task(tx, service, key, &runnable, factory),
     }
 }
 
@@ -92,13 +94,13 @@ pub(crate) fn follow_restart(
     tx: &mut Tx,
     service: &Service,
     key: &SlotKey,
-    start_first: bool,
 ) -> Result<Progress, StoreError> {
     let mut runnable = key.tasks(|by| tx.find::<Task>(by))?;
     runnable.retain(|task| task::is_runnable(task));
+    let runnable = without_move(&*tx, service, runnable)?;
     match best_up_to_date(tx, service, &runnable)? {
         Some(task) if runnable.len() > 1 => {
-            keep_and_stop_others(tx, service, task, &runnable, start_first, None)
+            keep_and_stop_others(tx, service, task, &runnable, None)
         }
         _ => Ok(Progress::Done),
     }
@@ -135,21 +137,24 @@ pub(super) fn is_outdated_on_its_node(
     Ok(is_outdated(service, task, node.as_deref()))
 }
 
-/// Keeps `new_task`, which is up to date, and stops the others. With start-first, one old task
-/// keeps running until `new_task` has settled. A terminated `new_task` is left to the restart policy.
+/// Keeps `new_task`, which is up to date, and stops the others. Until `new_task` has settled, one
+/// running task is left to [`replace::advance`]. A terminated `new_task` is left to the restart policy.
 fn keep_and_stop_others(
     tx: &mut Tx,
     service: &Service,
     new_task: &Task,
     runnable: &[Arc<Task>],
-    start_first: bool,
     settled_id: Option<&str>,
 ) -> Result<Progress, StoreError> {
     let task_id = new_task.id.clone();
     if task::is_terminal(new_task) {
         return Ok(match runnable.len() {
             1 => Progress::Done,
-            _ => Progress::Terminated { task_id },
+            _ if is_own_failure(new_task) => Progress::Terminated { task_id },
+            _ => Progress::Waiting {
+                task_id,
+                created: false,
+            },
         });
     }
     let mut others = runnable.to_vec();
@@ -159,7 +164,7 @@ fn keep_and_stop_others(
     let node = tx.get::<Node>(&new_task.node_id)?;
     let is_reporting = node.is_some_and(|node| node.status().state() == State::Ready);
     let has_settled = is_running && is_reporting && settled_id == Some(task_id.as_str());
-    shut_down(tx, service, &others, start_first && !has_settled)?;
+    shut_down(tx, service, &others, !has_settled)?;
     Ok(if has_settled {
         Progress::Done
     } else if is_running {
@@ -170,14 +175,12 @@ fn keep_and_stop_others(
     })
 }
 
-/// Creates a task with desired state READY and stops the old ones. With start-first, one old task
-/// keeps running.
-fn replace(
+/// Creates a task with desired state READY and stops the old ones, except for one that runs.
+fn create_task(
     tx: &mut Tx,
     service: &Service,
     key: &SlotKey,
     runnable: &[Arc<Task>],
-    start_first: bool,
     factory: &TaskFactory,
 ) -> Result<Progress, StoreError> {
     // A global service's slot is skipped if its node cannot take a new task.
@@ -187,37 +190,44 @@ fn replace(
             return Ok(Progress::Done);
         }
     }
-    let mut new = factory.new_task(service, key.slot, &key.node_id);
-    new.desired_state = READY;
-    let new = tx.create(new)?;
-    shut_down(tx, service, runnable, start_first)?;
+    let new = match spared(service, runnable) {
+        Some(old) => replace::begin(tx, service, old, Cause::Update, factory)?,
+        None => tx.create(Task {
+            desired_state: READY,
+            ..factory.new_task(service, key.slot, &key.node_id)
+        })?,
+    };
+    shut_down(tx, service, runnable, /* spare_one */ true)?;
     Ok(Progress::Waiting {
         task_id: new.id.clone(),
         created: true,
     })
 }
 
-/// Stops `tasks`. With `spare_one`, spares the oldest one that is running.
-pub(super) fn shut_down(
+/// Returns the old task that runs on until its successor can take over.
+fn spared<'a>(service: &Service, tasks: &'a [Arc<Task>]) -> Option<&'a Arc<Task>> {
+    let kept = tasks
+        .iter()
+        .filter(|task| is_kept(task) && !changes_resolution_mode(service));
+    kept.min_by_key(|task| task::creation_key(task))
+}
+
+/// Stops `tasks`, with `spare_one` except for the one that is [`spared`].
+fn shut_down(
     tx: &mut Tx,
     service: &Service,
     tasks: &[Arc<Task>],
     spare_one: bool,
 ) -> Result<(), StoreError> {
-    let spared = tasks
-        .iter()
-        .filter(|task| spare_one && task::observed_state(task) == RUNNING)
-        .min_by_key(|task| task::creation_key(task));
+    let spared = spared(service, tasks).filter(|_| spare_one);
     for task in tasks {
         if spared.is_some_and(|spared| spared.id == task.id) {
             continue;
         }
-        let reason = if !is_outdated_on_its_node(tx, service, task)? {
-            StopReason::Surplus
-        } else if is_rolling_back(service) {
-            StopReason::Rollback
+        let reason = if is_outdated_on_its_node(tx, service, task)? {
+            replace::update_reason(service)
         } else {
-            StopReason::Update
+            StopReason::Surplus
         };
         lifecycle::raise_desired(tx, &task.id, SHUTDOWN, &reason)?;
     }

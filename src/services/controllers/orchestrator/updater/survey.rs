@@ -16,7 +16,7 @@ use crate::services::model::rollout::outdated::is_outdated;
 use crate::services::model::rollout::policy::{self, Policy};
 use crate::services::model::tasks::history::is_own_failure;
 use crate::services::model::tasks::lifecycle::SlotKey;
-use crate::services::model::tasks::slots::without_move_target;
+use crate::services::model::tasks::replace::without_move;
 use crate::storage::{ReadTx, StoreError};
 
 /// The state of a service's slots relative to its spec. The pairs are (task ID, slot).
@@ -76,8 +76,7 @@ pub(crate) fn survey(
             continue;
         };
         let key = SlotKey::of(first, &service);
-        // During a rebalance move, only the old task counts.
-        let tasks = without_move_target(tasks);
+        let tasks = without_move(view, &service, tasks)?;
         if policy::is_in_progress(&service) {
             for task in &tasks {
                 survey.record_if_failed(view, task, &key)?;

@@ -111,7 +111,7 @@ fn summarize(decisions: &[Decision]) -> (Vec<(String, String)>, BTreeMap<String,
             DecisionKind::KeepPending { reason, .. } => {
                 reasons.insert(task_id, reason.clone());
             }
-            DecisionKind::ShutDown => {}
+            DecisionKind::ShutDown | DecisionKind::StopPredecessor => {}
         }
     }
     (placed, reasons)

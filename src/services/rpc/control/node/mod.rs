@@ -24,18 +24,19 @@ use super::list::{Emit, Scan};
 use super::lookup::default_cluster;
 use super::validate::labels::check_values;
 use super::{
-    ControlService, METADATA_FORCE, fetch, fetch_for_update, known_enum, present, required,
-    set_version,
+    ControlService, METADATA_FORCE, METADATA_START_FIRST, fetch, fetch_for_update, known_enum,
+    present, required, set_version,
 };
 use crate::api::naming::{is_desired_manager, is_docker_engine, node_name};
 use crate::api::network::trim_attachments;
 use crate::api::types::*;
-use crate::api::{labels, pair};
+use crate::api::{labels, pair, task};
 use crate::identity::Caller;
 use crate::identity::keys::ca_key;
 use crate::raft::MemberView;
 use crate::services::controllers::keys::network;
 use crate::services::members;
+use crate::services::model::drain;
 use crate::services::model::node_limits::truncate_description;
 use crate::storage::{By, ReadTx, Tx};
 use orphans::OrphanOutcome;
@@ -71,6 +72,7 @@ impl ControlService {
         request: Request<UpdateNodeRequest>,
     ) -> ControlResult<Response<UpdateNodeResponse>> {
         let force = request.metadata().contains_key(METADATA_FORCE);
+        let start_first = request.metadata().contains_key(METADATA_START_FIRST);
         let merge_pairs = request.metadata().contains_key(pair::METADATA_MERGE);
         let request = request.into_inner();
         required(&request.node_id)?;
@@ -122,7 +124,11 @@ impl ControlService {
             }
             node.spec = Some(spec);
             trim_attachments(&mut node);
-            Ok(tx.update(node)?)
+            let node = tx.update(node)?;
+            if current.availability != requested.availability && task::is_drained(&node) {
+                drain::begin(tx, &node.id, start_first)?;
+            }
+            Ok(node)
         };
         let result = self.update(update).await;
         if let (Some(id), Err(_)) = (&forced_id, &result) {

@@ -104,7 +104,8 @@ fn judge_creation(task: &Task, facts: &Facts, trace: &mut Trace) {
     let count = slot_of(task, facts)
         .filter(|other| is_wanted(other))
         .count();
-    if count > 1 + usize::from(has_start_first) {
+    let is_prepared = task.desired_state == TaskState::Ready as i32;
+    if count > 1 + usize::from(has_start_first || is_prepared) {
         trace.violate(
             Rule::TasksPerSlot,
             format!("{} is one of {count}", task_name(task)),

@@ -1,0 +1,450 @@
+//! The placement of tasks that [replace](crate::services::model::tasks::replace) a running one.
+//!
+//! A stop-first successor never runs beside its predecessor, so it can be placed *in place*: on the
+//! same node, with the ports, resources and cluster volumes that the predecessor still holds. That
+//! node wins a tie, since it probably has most of the image.
+//!
+//! Keeping old tasks running must not block an update that stopping them would let through. For
+//! example, two services on one node may swap their host ports. So at the end of a pass, the old
+//! tasks of waiting successors, called *holders*, are stopped if that makes room for one of them.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
+
+use tokio::time::Instant;
+
+use super::commit::{DecisionKind, Placement};
+use super::load::Load;
+use super::pass::{PassState, try_node};
+use super::placement::SortKeyInputs;
+use super::queue::{ArrivalNumber, Group};
+use super::state::State;
+use super::volumes::{Target, is_reconnecting, target};
+use crate::api::task;
+use crate::api::types::node_status;
+use crate::services::model::filters::Requirements;
+use crate::services::model::filters::nodes::{NodeIndex, NodeInfo};
+use crate::services::model::tasks::succession::{Cause, Order, Succession};
+
+/// A successor without a node, whose predecessor has not been told to stop.
+struct Waiting {
+    id: Arc<str>,
+    service: Arc<str>,
+    requirements: Arc<Requirements>,
+    succession: Succession,
+    /// The predecessor's node.
+    from: NodeIndex,
+    scope: Scope,
+}
+
+/// The nodes that a task's local volumes, or its global service, leave it.
+#[derive(Clone, PartialEq, Eq, Hash)]
+enum Scope {
+    /// All nodes. These have a volume of the task, and win a tie.
+    Any(Vec<NodeIndex>),
+    Only(Option<NodeIndex>),
+}
+
+impl Scope {
+    fn allows(&self, index: NodeIndex) -> bool {
+        matches!(self, Scope::Any(_)) || *self == Scope::Only(Some(index))
+    }
+}
+
+/// The nodes that can take a task of one group, and the spread of its service.
+struct Ranking<'a> {
+    nodes: Vec<NodeIndex>,
+    /// Counts a replica that is moving only on its new node.
+    load: Load<'a>,
+    /// A lower bound on the service's tasks on any of the `nodes`.
+    fewest_tasks: i64,
+}
+
+/// The waiting successors, by the node of their predecessor.
+type Holders<'a> = BTreeMap<NodeIndex, Vec<&'a Waiting>>;
+
+impl State {
+    /// Places the successors in a group. Takes out and returns those that must wait for the node of
+    /// their predecessor; any others that remain are scheduled like ordinary tasks.
+    pub(super) fn place_successors(
+        &mut self,
+        group: &mut Group,
+        pass: &mut PassState,
+    ) -> BTreeMap<ArrivalNumber, Arc<str>> {
+        let mut held = BTreeMap::new();
+        if self.successors().next().is_none() {
+            return held;
+        }
+        let inputs = self.sort_key_inputs(&group.key.0, group.key.1.unwrap_or(0), pass.now);
+        let requirements = &group.requirements;
+        let mut ranking = None;
+        group.tasks.retain(|arrival, id| {
+            if pass.is_exhausted() {
+                return true;
+            }
+            let Some(task) = self.queued_successor(id, requirements, &inputs) else {
+                return true;
+            };
+            let Succession {
+                cause,
+                order,
+                rejected_on,
+                ..
+            } = &task.succession;
+            if (*cause, *order) == (Cause::Update, Order::StartFirst) && rejected_on.is_empty() {
+                return true;
+            }
+            if *order == Order::Exclusive && self.has_place_soon(&task) {
+                held.insert(*arrival, task.id);
+                return false;
+            }
+            let chosen = self.choose(&task, requirements, &inputs, &mut ranking);
+            let Some((index, placement)) = chosen else {
+                return true;
+            };
+            self.assign(task.id, &task.service, index, placement, pass);
+            false
+        });
+        held
+    }
+
+    fn queued_successor(
+        &self,
+        id: &Arc<str>,
+        requirements: &Arc<Requirements>,
+        inputs: &SortKeyInputs,
+    ) -> Option<Waiting> {
+        let (succession, from) = self.predecessor_of(id)?;
+        let decision = self.volumes.decide_tracked(id)?;
+        let scope = match target(self, id, &decision, requirements, inputs) {
+            Target::Any(ties) => {
+                Scope::Any(ties.iter().filter_map(|id| self.nodes.find(id)).collect())
+            }
+            Target::Home(home) => Scope::Only(self.nodes.find(&home.node_id)),
+            Target::Pin(node_id) => Scope::Only(self.nodes.find(node_id)),
+            Target::None { .. } => Scope::Only(None),
+        };
+        Some(Waiting {
+            id: Arc::clone(id),
+            service: Arc::clone(&inputs.service),
+            requirements: Arc::clone(requirements),
+            succession: succession.clone(),
+            from,
+            scope,
+        })
+    }
+
+    /// Chooses a successor's node. The group's `ranking` is built only if a task needs it.
+    fn choose<'a>(
+        &self,
+        task: &Waiting,
+        requirements: &'a Arc<Requirements>,
+        inputs: &SortKeyInputs,
+        ranking: &mut Option<Ranking<'a>>,
+    ) -> Option<(NodeIndex, Placement)> {
+        let Waiting {
+            succession,
+            service,
+            from,
+            ..
+        } = task;
+        let in_place = self.try_in_place(&task.id, service, requirements);
+        let in_place =
+            in_place.filter(|_| succession.order != Order::StartFirst && task.scope.allows(*from));
+        let Scope::Any(ties) = &task.scope else {
+            return Some((*from, in_place?));
+        };
+        let rejected = succession.rejected_on.iter();
+        let mut avoided = Vec::from_iter(rejected.filter_map(|id| self.nodes.find(id)));
+        avoided.extend((succession.cause == Cause::Rebalance).then_some(*from));
+
+        let others_here = i64::from(self.nodes.service_tasks(service, *from)) - 1;
+        let is_unbeaten = avoided.is_empty()
+            && !inputs.faulty.contains_key(from)
+            && requirements.spread.is_empty()
+            && others_here <= ranking.as_ref().map_or(0, |it| it.fewest_tasks);
+        let is_tied = succession.order == Order::Exclusive && succession.cause != Cause::Rebalance;
+        if in_place.is_some() && (is_unbeaten || is_tied) {
+            return Some((*from, in_place?));
+        }
+
+        let ranking = ranking.get_or_insert_with(|| self.rank(service, requirements));
+        ranking.load.add(&self.nodes, *from, -1);
+        let chosen = loop {
+            let candidates = ranking.nodes.iter().chain(in_place.as_ref().map(|_| from));
+            let best = candidates.copied().min_by_key(|index| {
+                // After a rejection, the node on which the service is known to work comes first.
+                let is_proven = index == from && !succession.rejected_on.is_empty();
+                let risk = (
+                    avoided.contains(index),
+                    !is_proven,
+                    inputs.faulty.get(index).copied(),
+                );
+                let tie = (
+                    index != from,
+                    !ties.contains(index),
+                    self.nodes.rank_of(*index),
+                );
+                (risk, ranking.load.score(&self.nodes, *index), tie)
+            });
+            let Some(best) = best else {
+                break None;
+            };
+            let placement = in_place.clone().filter(|_| best == *from);
+            match placement.or_else(|| try_node(&self.nodes, best, service, requirements).ok()) {
+                Some(placement) => break Some((best, placement)),
+                None => ranking.nodes.retain(|index| *index != best),
+            }
+        };
+        let to = chosen.as_ref().map_or(*from, |(index, _)| *index);
+        ranking.load.add(&self.nodes, to, 1);
+        let counts = ranking
+            .nodes
+            .iter()
+            .map(|index| ranking.load.on_node(*index));
+        ranking.fewest_tasks = counts.min().unwrap_or(i64::MAX);
+        chosen
+    }
+
+    fn rank<'a>(&self, service: &str, requirements: &'a Arc<Requirements>) -> Ranking<'a> {
+        let mut load = Load::of(&self.nodes, service, &requirements.spread);
+        for id in self.successors() {
+            if let Some((_, usage)) = self.placed(id)
+                && usage.active
+                && *usage.service == *service
+                && let Some((_, from)) = self.predecessor_of(id)
+            {
+                load.add(&self.nodes, from, -1);
+            }
+        }
+        let fits = |index: &NodeIndex| try_node(&self.nodes, *index, service, requirements).is_ok();
+        Ranking {
+            nodes: self.nodes.ranking().filter(fits).collect(),
+            load,
+            fewest_tasks: 0,
+        }
+    }
+
+    /// Returns the placement of a successor in its predecessor's place, if it fits there.
+    pub(super) fn try_in_place(
+        &self,
+        id: &str,
+        service: &str,
+        requirements: &Arc<Requirements>,
+    ) -> Option<Placement> {
+        let (succession, index) = self.predecessor_of(id)?;
+        let old_id = succession.predecessor_id.as_str();
+        let info = self.room_without(index, service, requirements, [old_id])?;
+        let (node, _) = self.nodes.node_and_info(index)?;
+        let reservations = &self.nodes.reservations;
+        Some(Placement {
+            node_id: Arc::clone(&info.id),
+            requirements: Arc::clone(requirements),
+            generic: info.select_generic(&requirements.generic)?,
+            volumes: reservations
+                .choose_in_place_of(Some(old_id), &requirements.claims, node)
+                .ok()?,
+            volume_note: None,
+            in_place_of: Some(old_id.to_owned()),
+        })
+    }
+
+    /// Returns a node's usage without the tasks in `task_ids`, if the node then passes all filters
+    /// but that for cluster volumes.
+    pub(super) fn room_without<'a>(
+        &self,
+        index: NodeIndex,
+        service: &str,
+        requirements: &Requirements,
+        task_ids: impl IntoIterator<Item = &'a str>,
+    ) -> Option<NodeInfo> {
+        let (node, info) = self.nodes.node_and_info(index)?;
+        if requirements.static_rejection(node).is_some() {
+            return None;
+        }
+        let mut info = info.clone();
+        let mut replicas = self.nodes.service_tasks(service, index);
+        for id in task_ids {
+            let (_, usage) = self.placed(id).filter(|(at, _)| *at == index)?;
+            info.release(id, usage);
+            replicas = replicas.saturating_sub((usage.active && *usage.service == *service).into());
+        }
+        let fits = requirements.rejected_by(node, &info, replicas).is_none();
+        fits.then_some(info)
+    }
+
+    /// Returns true if a node has room for `task` once the tasks that are stopping there have ended,
+    /// and the predecessors of `others` too.
+    fn fits_after(&self, task: &Waiting, index: NodeIndex, others: &[&Waiting]) -> bool {
+        let holders = others
+            .iter()
+            .map(|it| it.succession.predecessor_id.as_str());
+        let gone = holders.chain(self.stopping_on(index));
+        task.scope.allows(index)
+            && self
+                .room_without(index, &task.service, &task.requirements, gone)
+                .is_some()
+    }
+
+    /// Returns true if only something that is about to end keeps a task from its predecessor's place.
+    fn has_place_soon(&self, task: &Waiting) -> bool {
+        let node = self.nodes.node_and_info(task.from);
+        if node.is_some_and(|(node, _)| is_reconnecting(node)) {
+            return task.scope.allows(task.from);
+        }
+        self.stopping_on(task.from).next().is_some()
+            && self
+                .try_in_place(&task.id, &task.service, &task.requirements)
+                .is_none()
+            && self.fits_after(task, task.from, &[task])
+    }
+
+    /// Returns true if a node may soon take the task although no further task is stopped: one has
+    /// yet to register with a new leader, or has room once its stopping tasks have ended.
+    fn has_room_soon(&self, task: &Waiting) -> bool {
+        self.nodes_in(&task.scope).into_iter().any(|index| {
+            let Some((node, _)) = self.nodes.node_and_info(index) else {
+                return false;
+            };
+            if node.status().state() == node_status::State::Unknown {
+                return is_reconnecting(node) && node.description.is_some();
+            }
+            self.stopping_on(index).next().is_some()
+                && self.fits_after(task, index, &[])
+                && self
+                    .nodes
+                    .reservations
+                    .choose(&task.requirements.claims, node)
+                    .is_ok()
+        })
+    }
+
+    fn nodes_in(&self, scope: &Scope) -> Vec<NodeIndex> {
+        match scope {
+            Scope::Any(_) => self.nodes.ranking().collect(),
+            Scope::Only(index) => Vec::from_iter(*index),
+        }
+    }
+
+    /// Ends the waits that only old tasks cause, after a pass has tried to place every task.
+    pub(super) fn unblock_successors(&mut self, pass: &mut PassState) {
+        if self.successors().next().is_none() {
+            return;
+        }
+        if pass.is_exhausted() {
+            return pass.request_pass_at(pass.now);
+        }
+        let waiting = self
+            .successors()
+            .filter_map(|id| self.waiting(id, pass.now));
+        let mut waiting = Vec::from_iter(waiting);
+        // The tasks of a group share their requirements, so the nodes are searched once for all.
+        let kind = |task: &Waiting| (Arc::as_ptr(&task.requirements), task.scope.clone());
+        let mut has_room_soon = HashMap::new();
+        waiting.retain(|task| {
+            task.succession.cause != Cause::Rebalance
+                && !self.has_place_soon(task)
+                && !*has_room_soon
+                    .entry(kind(task))
+                    .or_insert_with(|| self.has_room_soon(task))
+        });
+        waiting.retain(|task| !self.give_up_start_first(task, pass));
+
+        let mut holders = Holders::new();
+        for task in &waiting {
+            holders.entry(task.from).or_default().push(task);
+        }
+        let mut searched = HashSet::new();
+        let mut yielding = BTreeSet::new();
+        for task in &waiting {
+            let node = self.nodes.node_and_info(task.from);
+            if node.is_some_and(|(node, _)| task::is_drained(node)) {
+                yielding.insert(Arc::clone(&task.id));
+            } else if searched.insert(kind(task)) {
+                let nodes = self.nodes_in(&task.scope).into_iter();
+                let options = nodes.filter_map(|index| self.obstacles_on(index, task, &holders));
+                let fewest = options.min_by_key(Vec::len).unwrap_or_default();
+                yielding.extend(fewest.iter().map(|it| Arc::clone(&it.id)));
+            }
+        }
+        for id in yielding {
+            pass.decide(id, DecisionKind::StopPredecessor);
+        }
+    }
+
+    fn waiting(&self, id: &Arc<str>, now: Instant) -> Option<Waiting> {
+        if let Some(group) = self.group_of(id) {
+            let inputs = self.sort_key_inputs(&group.key.0, group.key.1.unwrap_or(0), now);
+            return self.queued_successor(id, &group.requirements, &inputs);
+        }
+        let preassigned = self.unconfirmed.get(id)?;
+        let (succession, from) = self.predecessor_of(id)?;
+        Some(Waiting {
+            id: Arc::clone(id),
+            service: Arc::clone(&preassigned.service),
+            requirements: Arc::clone(&preassigned.requirements),
+            succession: succession.clone(),
+            from,
+            scope: Scope::Only(Some(from)),
+        })
+    }
+
+    /// Gives a start-first task that fits nowhere else its predecessor's place, where it must stop
+    /// first. Returns false if it does not fit there either.
+    fn give_up_start_first(&mut self, task: &Waiting, pass: &mut PassState) -> bool {
+        let placement = self.try_in_place(&task.id, &task.service, &task.requirements);
+        let Some(placement) = placement.filter(|_| task.scope.allows(task.from)) else {
+            return false;
+        };
+        if pass.is_exhausted() {
+            pass.request_pass_at(pass.now);
+        } else if self.unconfirmed.get(&task.id).is_some() {
+            let usage = task.requirements.usage(&task.service);
+            self.place_tentatively(&task.id, task.from, usage, &placement);
+            pass.decide(Arc::clone(&task.id), DecisionKind::Confirm(placement));
+        } else {
+            self.dequeue(&task.id);
+            self.assign(
+                Arc::clone(&task.id),
+                &task.service,
+                task.from,
+                placement,
+                pass,
+            );
+        }
+        true
+    }
+
+    /// Returns the successors whose predecessors keep `task` from a node, or `None` if something
+    /// else does too. A start-first service gives up no running task for another replica.
+    fn obstacles_on<'a>(
+        &self,
+        index: NodeIndex,
+        task: &Waiting,
+        holders: &Holders<'a>,
+    ) -> Option<Vec<&'a Waiting>> {
+        let may_yield =
+            |it: &&Waiting| it.id == task.id || it.succession.order != Order::StartFirst;
+        let mut needed = holders.get(&index).cloned().unwrap_or_default();
+        needed.retain(may_yield);
+        if !self.fits_after(task, index, &needed) {
+            return None;
+        }
+        for position in (0..needed.len()).rev() {
+            let holder = needed.remove(position);
+            if holder.id == task.id || !self.fits_after(task, index, &needed) {
+                needed.push(holder);
+            }
+        }
+        let (node, _) = self.nodes.node_and_info(index)?;
+        for claim in &task.requirements.claims {
+            for user_id in self.nodes.reservations.rivals(claim, node)? {
+                let (at, _) = self.placed(user_id)?;
+                let mut on_node = holders.get(&at)?.iter().copied().filter(may_yield);
+                needed.push(on_node.find(|it| it.succession.predecessor_id == user_id)?);
+            }
+        }
+        needed.retain(|it| it.id != task.id || index != task.from);
+        Some(needed)
+    }
+}

@@ -1,0 +1,110 @@
+//! The time for which a drained node keeps its running tasks, so that they can be
+//! [replaced](super::tasks::replace) without an outage.
+//!
+//! The request that drains a node stores a record, which is deleted once the node's replicas have
+//! stopped or the cluster's deadline has passed. A drained node without a record loses all tasks at
+//! once, as with Docker. That is how global tasks stop last, and how the deadline takes effect.
+
+use std::time::Duration;
+
+use prost_types::Timestamp;
+
+use super::cluster::DEFAULT_CLUSTER;
+use super::records::{self, Record};
+use super::volumes::tasks::is_released;
+use crate::api::admin::NodeDrain;
+use crate::api::labels::{self, DRAIN_DEADLINE_LABEL};
+use crate::api::task;
+use crate::api::types::restart_policy::RestartCondition;
+use crate::api::types::{Cluster, Node, Resource, Task};
+use crate::storage::{By, Source, StoreError, Tx};
+
+impl Record for NodeDrain {
+    const KIND: &'static str = "swarmmanager.drain";
+    const TYPE_URL: &'static str = "type.googleapis.com/swarmmanager.v1.NodeDrain";
+    const DESCRIPTION: &'static str = "nodes whose tasks are moving away";
+}
+
+fn record_id(node_id: &str) -> String {
+    format!("drain-{node_id}")
+}
+
+/// Begins the drain of a node that this transaction has just made unavailable.
+pub(crate) fn begin(tx: &mut Tx, node_id: &str, start_first: bool) -> Result<(), StoreError> {
+    let now = tx.stamp().now;
+    let drain = NodeDrain {
+        node_id: node_id.to_owned(),
+        started_unix_seconds: now.seconds,
+        start_first,
+    };
+    if is_over(&*tx, &drain, now)? {
+        return Ok(());
+    }
+    records::put(tx, &record_id(node_id), &drain)
+}
+
+/// Returns the node's drain, if the node is drained and may still have running tasks.
+pub(crate) fn in_progress(
+    source: &impl Source,
+    node_id: &str,
+) -> Result<Option<NodeDrain>, StoreError> {
+    match stored(source, node_id)? {
+        Some(drain) if is_drained_and_up(source, node_id)? => Ok(Some(drain)),
+        _ => Ok(None),
+    }
+}
+
+/// Returns true if a task may run on for now although its node is drained. A job's task would have
+/// to start over anyway, and a replica with the restart condition `none` gets no successor.
+pub(crate) fn spares(source: &impl Source, task: &Task) -> Result<bool, StoreError> {
+    Ok(task::is_serving(task)
+        && task.job_iteration.is_none()
+        && (task.slot == 0 || task::restart_condition(task) != RestartCondition::None)
+        && !task::was_evicted(task)
+        && !is_released(task)
+        && in_progress(source, &task.node_id)?.is_some())
+}
+
+/// Returns true if the node has a record that is due for [`end`].
+pub(crate) fn is_due(
+    source: &impl Source,
+    node_id: &str,
+    now: Timestamp,
+) -> Result<bool, StoreError> {
+    stored(source, node_id)?.map_or(Ok(false), |drain| is_over(source, &drain, now))
+}
+
+/// Ends the node's drain, if that is due.
+pub(crate) fn end(tx: &mut Tx, node_id: &str, now: Timestamp) -> Result<(), StoreError> {
+    if is_due(&*tx, node_id, now)? {
+        records::delete::<NodeDrain>(tx, &record_id(node_id))?;
+    }
+    Ok(())
+}
+
+fn is_over(source: &impl Source, drain: &NodeDrain, now: Timestamp) -> Result<bool, StoreError> {
+    let mut clusters = source.find::<Cluster>(By::Name(DEFAULT_CLUSTER.to_owned()))?;
+    let cluster = clusters.pop().unwrap_or_default();
+    let deadline = labels::deadline(cluster.spec().annotations(), DRAIN_DEADLINE_LABEL);
+    // A clock that was set far back must not prolong the drain.
+    let elapsed = Duration::from_secs(now.seconds.abs_diff(drain.started_unix_seconds));
+    if deadline.is_none_or(|deadline| elapsed >= deadline)
+        || !is_drained_and_up(source, &drain.node_id)?
+    {
+        return Ok(true);
+    }
+    let tasks = source.find::<Task>(By::NodeId(drain.node_id.clone()))?;
+    Ok(tasks
+        .iter()
+        .all(|task| task.slot == 0 || task::has_stopped(task)))
+}
+
+fn stored(source: &impl Source, node_id: &str) -> Result<Option<NodeDrain>, StoreError> {
+    let resource = source.get::<Resource>(&record_id(node_id))?;
+    Ok(resource.and_then(|resource| records::read(&resource)))
+}
+
+fn is_drained_and_up(source: &impl Source, node_id: &str) -> Result<bool, StoreError> {
+    let node = source.get::<Node>(node_id)?;
+    Ok(node.is_some_and(|node| task::is_drained(&node) && !task::is_down(&node)))
+}

@@ -1,0 +1,413 @@
+//! The replacement of a running task, for an update, a rollback, a drain or a rebalance.
+//!
+//! A running task is not stopped for a successor that cannot start yet. A slow pull thus costs no
+//! availability, and neither does an image that does not exist. The steps are:
+//!
+//! 1. [`begin`] creates the successor with desired state READY.
+//! 2. The scheduler gives it a node. With stop-first, that may be the old task's place, since the
+//!    two never run together. If the old task holds something that cannot be shared in this way,
+//!    such as the last address of a subnet, the scheduler or the allocator calls [`make_room`].
+//! 3. The agent pulls the image, creates the container and reports READY. If it rejects the task,
+//!    [`restart`](super::restart) creates another successor.
+//! 4. With stop-first, [`advance`] stops the old task, and [starts](start) the successor once the
+//!    old task's end is reported. With start-first, it stops the old task once the successor has
+//!    *settled*: stayed running for [`task::SETTLING_TIME`] on a node that is ready.
+//!
+//! Until the old task is told to stop, the replacement can be called off, as by a rollback or by
+//! activating a drained node. Every step reads only stored objects, so any leader can take the next.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use prost_types::Timestamp;
+
+use super::lifecycle::{self, SlotKey, TaskFactory};
+use super::predecessors;
+use super::start::{self, DelayedStart, DueStart, StartCondition, StartOutcome};
+use super::stop::StopReason;
+use super::succession::{Cause, Order, Succession};
+use crate::api::task::{self, READY, REMOVE, RUNNING, SHUTDOWN};
+use crate::api::types::node_status::State;
+use crate::api::types::{Node, Service, Task};
+use crate::services::model::volumes::spec::has_exclusive_volume;
+use crate::services::model::volumes::tasks::{Binding, binding};
+use crate::services::model::{drain, rollout};
+use crate::storage::{By, Source, StoreError, Tx};
+
+/// Number of running tasks up to which a drain reads all tasks of a service for each that it stops.
+const SEARCHED_TASKS_MAX: u64 = 256;
+
+/// Returns true if a task stays until its successor can take over. Any other is stopped at once.
+pub(crate) fn is_kept(task: &Task) -> bool {
+    task::is_serving(task)
+}
+
+/// Creates the successor of `old`.
+pub(crate) fn begin(
+    tx: &mut Tx,
+    service: &Service,
+    old: &Task,
+    cause: Cause,
+    factory: &TaskFactory,
+) -> Result<Arc<Task>, StoreError> {
+    let key = SlotKey::of(old, service);
+    let mut new = factory.new_task(service, key.slot, &key.node_id);
+    new.desired_state = READY;
+    task::set_own_delay(&mut new, Duration::ZERO);
+    plan(tx, service, old, &new, cause)?.record(&mut new);
+    if !is_outdated(&*tx, service, old)? {
+        inherit_run(&mut new, old, service, factory.now);
+    }
+    rollout::begin_if_outdated(tx, service, old, factory.now)?;
+    tx.create(new)
+}
+
+/// Begins to move a replica to another node. Returns its successor, or `None` if it has one already.
+pub(crate) fn begin_move(
+    tx: &mut Tx,
+    service: &Service,
+    old: &Task,
+    cause: Cause,
+    factory: &TaskFactory,
+) -> Result<Option<Arc<Task>>, StoreError> {
+    let slot = SlotKey::of(old, service).tasks(|by| tx.find::<Task>(by))?;
+    if slot
+        .iter()
+        .any(|it| it.id != old.id && task::is_runnable(it))
+    {
+        return Ok(None);
+    }
+    begin(tx, service, old, cause, factory).map(Some)
+}
+
+/// Decides how `new` replaces `old`. Off a draining node, every replacement is part of the drain.
+pub(super) fn plan(
+    tx: &Tx,
+    service: &Service,
+    old: &Task,
+    new: &Task,
+    cause: Cause,
+) -> Result<Succession, StoreError> {
+    let drain = drain::in_progress(tx, &old.node_id)?;
+    let cause = drain.as_ref().map_or(cause, |_| Cause::Drain);
+    let is_exclusive = has_exclusive_volume(service, old, new);
+    // On two nodes, two tasks that write to files would each miss what the other writes.
+    let writes = task::writes_to_mount(old) || task::writes_to_mount(new);
+    let starts_first = match cause {
+        Cause::Update => rollout::is_start_first(service),
+        Cause::Drain if drain.as_ref().is_some_and(|drain| drain.start_first) => !is_exclusive,
+        Cause::Rebalance if service.spec().update.is_none() => !writes,
+        Cause::Drain | Cause::Rebalance => rollout::is_start_first(service) && !writes,
+    };
+    let order = if starts_first {
+        Order::StartFirst
+    } else if is_exclusive {
+        Order::Exclusive
+    } else {
+        Order::StopFirst
+    };
+    Ok(Succession {
+        predecessor_id: old.id.clone(),
+        cause,
+        order,
+        rejected_on: Vec::new(),
+    })
+}
+
+/// Credits `new` with the time for which `old`, of the same spec, has run during an update. A slot
+/// that has outlasted the monitor period then cannot fail the update.
+pub(super) fn inherit_run(new: &mut Task, old: &Task, service: &Service, now: Timestamp) {
+    if rollout::is_in_progress(service) {
+        task::record_run(new, task::longest_run(old));
+        if task::observed_state(old) == RUNNING {
+            task::record_run(new, task::time_in_state(old, now));
+        }
+    }
+}
+
+/// A replacement whose old task has not been told to stop.
+pub(crate) struct Replacement {
+    service: Arc<Service>,
+    pub old: Arc<Task>,
+    new: Arc<Task>,
+    /// `None` if `new` does not name `old`, because a leader of Docker or release 0.3 created it.
+    succession: Option<Succession>,
+}
+
+impl Replacement {
+    /// Returns the replacement in which the task with this ID is the successor.
+    pub(crate) fn read(source: &impl Source, id: &str) -> Result<Option<Replacement>, StoreError> {
+        let new = source.get::<Task>(id)?;
+        let Some(new) = new.filter(|new| task::is_runnable(new)) else {
+            return Ok(None);
+        };
+        let service = source.get::<Service>(&new.service_id)?;
+        let Some(service) = service.filter(|service| !task::is_job(service)) else {
+            return Ok(None);
+        };
+        let slot = SlotKey::of(&new, &service).tasks(|by| source.find::<Task>(by))?;
+        for old in slot.into_iter().filter(|old| is_kept(old)) {
+            let succession = Succession::of(&new).filter(|it| it.predecessor_id == old.id);
+            let is_older = task::creation_key(&old) < task::creation_key(&new);
+            if succession.is_some() || (is_older && is_outdated(source, &service, &old)?) {
+                return Ok(Some(Replacement {
+                    service,
+                    old,
+                    new,
+                    succession,
+                }));
+            }
+        }
+        Ok(None)
+    }
+
+    fn cause(&self) -> Cause {
+        self.succession
+            .as_ref()
+            .map_or(Cause::Update, |it| it.cause)
+    }
+
+    /// Returns the reason for stopping the old task, or `None` if the replacement is called off.
+    fn reason(&self, tx: &Tx) -> Result<Option<StopReason>, StoreError> {
+        if is_outdated(tx, &self.service, &self.new)? {
+            return Ok(None);
+        }
+        let node = tx.get::<Node>(&self.old.node_id)?;
+        Ok(if node.as_deref().is_some_and(task::is_drained) {
+            Some(StopReason::NodeDrained(self.old.node_id.clone()))
+        } else if is_outdated(tx, &self.service, &self.old)? {
+            Some(update_reason(&self.service))
+        } else {
+            let is_moving = self.cause() == Cause::Rebalance && !is_unplaceable(&self.new);
+            is_moving.then_some(StopReason::Rebalance)
+        })
+    }
+
+    /// Stops the successor. Without a node it has no history worth keeping.
+    fn withdraw(&self, tx: &mut Tx) -> Result<(), StoreError> {
+        let desired = if task::is_placed(&self.new) {
+            SHUTDOWN
+        } else {
+            REMOVE
+        };
+        let reason = if is_outdated(&*tx, &self.service, &self.new)? {
+            update_reason(&self.service)
+        } else {
+            StopReason::Surplus
+        };
+        lifecycle::raise_desired(tx, &self.new.id, desired, &reason).map(drop)
+    }
+
+    /// Returns true if the successor is in `state` and may stay on its node. A node without a
+    /// session, as after a leader change, may be withholding the task's end.
+    fn has_reached(&self, tx: &Tx, state: i32) -> Result<bool, StoreError> {
+        let is_open =
+            |node: Arc<Node>| node.status().state() == State::Ready && !task::is_drained(&node);
+        Ok(task::observed_state(&self.new) == state
+            && !task::was_evicted(&self.new)
+            && tx.get::<Node>(&self.new.node_id)?.is_some_and(is_open))
+    }
+
+    /// Waits for a change to either task or to one of the `others`.
+    fn wait(&self, mut others: Vec<Arc<Task>>) -> StartOutcome {
+        others.extend([Arc::clone(&self.old), Arc::clone(&self.new)]);
+        self.wait_until(StartCondition::Changed(others))
+    }
+
+    fn wait_until(&self, until: StartCondition) -> StartOutcome {
+        let task_id = self.new.id.clone();
+        StartOutcome::Blocked(DelayedStart { task_id, until })
+    }
+
+    fn stop_first(&self, tx: &mut Tx, reason: &StopReason) -> Result<StartOutcome, StoreError> {
+        if !self.has_reached(tx, READY)? {
+            return Ok(self.wait(Vec::new()));
+        }
+        if binding(&*tx, &self.new)? == Binding::Misplaced {
+            return Ok(StartOutcome::Refused);
+        }
+        let mut awaited = predecessors::awaited(&*tx, &self.service, &self.new)?;
+        awaited.retain(|other| !task::is_runnable(other));
+        if matches!(reason, StopReason::NodeDrained(_)) {
+            awaited.extend(self.awaited_replicas(tx)?);
+        }
+        if !awaited.is_empty() {
+            return Ok(self.wait(awaited));
+        }
+        lifecycle::raise_desired(tx, &self.old.id, SHUTDOWN, reason)?;
+        start::try_start(tx, &self.new.id)
+    }
+
+    /// Returns the other replicas that are about to run, if the old task is the only one that does.
+    /// A drain moves all replicas at once, and would otherwise leave the service without any.
+    fn awaited_replicas(&self, tx: &Tx) -> Result<Vec<Arc<Task>>, StoreError> {
+        let counts = tx.applied_task_counts(&self.service.id);
+        let running = counts.sum(|desired, observed| desired == RUNNING && observed == RUNNING);
+        if running > SEARCHED_TASKS_MAX {
+            return Ok(Vec::new());
+        }
+        let mut others = tx.find::<Task>(By::ServiceId(self.service.id.clone()))?;
+        others
+            .retain(|it| it.slot != self.old.slot && task::is_runnable(it) && !is_unplaceable(it));
+        if others.iter().any(|other| task::is_serving(other)) {
+            others.clear();
+        }
+        Ok(others)
+    }
+
+    fn start_first(
+        &self,
+        tx: &mut Tx,
+        reason: &StopReason,
+        has_settled: bool,
+    ) -> Result<StartOutcome, StoreError> {
+        if !self.has_reached(tx, RUNNING)? {
+            return Ok(match start::try_start(tx, &self.new.id)? {
+                StartOutcome::Refused => StartOutcome::Refused,
+                _ => self.wait(predecessors::awaited(&*tx, &self.service, &self.new)?),
+            });
+        }
+        if !has_settled {
+            return Ok(self.wait_until(StartCondition::Settled));
+        }
+        lifecycle::raise_desired(tx, &self.old.id, SHUTDOWN, reason)?;
+        Ok(StartOutcome::Done)
+    }
+}
+
+/// Takes the next step for a task that is prepared, or that runs beside the task that it replaces.
+pub(crate) fn advance(
+    tx: &mut Tx,
+    due: &DueStart,
+    factory: &TaskFactory,
+) -> Result<StartOutcome, StoreError> {
+    let Some(replacement) = Replacement::read(&*tx, &due.task_id)? else {
+        return start::try_start(tx, &due.task_id);
+    };
+    let Replacement {
+        service, old, new, ..
+    } = &replacement;
+    let Some(reason) = replacement.reason(tx)? else {
+        replacement.withdraw(tx)?;
+        return Ok(StartOutcome::Done);
+    };
+    let is_started = new.desired_state > READY;
+    if !task::is_placed(new) && (is_started || replacement.succession.is_none()) {
+        // As an older leader has left this task, it could not be given the old task's place.
+        replacement.withdraw(tx)?;
+        begin(tx, service, old, replacement.cause(), factory)?;
+        return Ok(StartOutcome::Done);
+    }
+    if is_started || predecessors::may_overlap(service, new) {
+        replacement.start_first(tx, &reason, due.has_settled)
+    } else {
+        replacement.stop_first(tx, &reason)
+    }
+}
+
+/// Stops the predecessor of the task with this ID early, because a successor cannot be prepared
+/// while it runs.
+pub(crate) fn make_room(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
+    if let Some(replacement) = Replacement::read(&*tx, id)?
+        && let Some(reason) = replacement.reason(tx)?
+    {
+        lifecycle::raise_desired(tx, &replacement.old.id, SHUTDOWN, &reason)?;
+        if matches!(reason, StopReason::Update | StopReason::Rollback) {
+            note_early_stop(tx, &replacement.service.id)?;
+        }
+    }
+    Ok(())
+}
+
+/// Makes room for a task that finds no address in a network, if its predecessor has one there. A
+/// start-first update waits instead, since the previous slot may be about to free an address.
+pub(crate) fn free_address(tx: &mut Tx, id: &str, network_id: &str) -> Result<(), StoreError> {
+    if let Some(Replacement {
+        old,
+        succession: Some(succession),
+        ..
+    }) = Replacement::read(&*tx, id)?
+        && (succession.order != Order::StartFirst || succession.cause == Cause::Drain)
+        && old.networks.iter().any(|it| it.network().id == network_id)
+    {
+        make_room(tx, id)?;
+    }
+    Ok(())
+}
+
+/// Continues in the transaction that gives a task its node. `is_in_place` means that the task was
+/// given what its predecessor holds, and so cannot run beside it.
+pub(crate) fn after_assignment(tx: &mut Tx, id: &str, is_in_place: bool) -> Result<(), StoreError> {
+    let Some(new) = tx.get::<Task>(id)? else {
+        return Ok(());
+    };
+    if let Some(mut succession) = Succession::of(&new)
+        && let Some(old) = tx.get::<Task>(&succession.predecessor_id)?
+    {
+        match succession.order {
+            Order::Exclusive if old.node_id != new.node_id => make_room(tx, id)?,
+            Order::StartFirst if is_in_place => {
+                succession.order = Order::StopFirst;
+                lifecycle::edit(tx, id, |new| {
+                    succession.record(new);
+                    true
+                })?;
+                note_early_stop(tx, &new.service_id)?;
+            }
+            _ => {}
+        }
+    }
+    // The orchestrator would start the task a moment later, but an Engine pauses for a second when
+    // a task changes while it is being prepared.
+    if task::own_delay(&new) == Some(Duration::ZERO) {
+        start::try_start(tx, id)?;
+    }
+    Ok(())
+}
+
+fn note_early_stop(tx: &mut Tx, service_id: &str) -> Result<(), StoreError> {
+    let service = tx.get::<Service>(service_id)?;
+    if let Some(service) = service.and_then(|it| rollout::status::with_stop_first_note(&it)) {
+        tx.update(service)?;
+    }
+    Ok(())
+}
+
+/// Returns the runnable tasks of a slot, without the successor of an up-to-date task that is moving
+/// to another node. An update has nothing to do there.
+pub(crate) fn without_move(
+    source: &impl Source,
+    service: &Service,
+    mut tasks: Vec<Arc<Task>>,
+) -> Result<Vec<Arc<Task>>, StoreError> {
+    let moves = |new: &Task, old: &Task| {
+        Succession::of(new)
+            .is_some_and(|it| it.cause != Cause::Update && it.predecessor_id == old.id)
+    };
+    match tasks.as_slice() {
+        [new, old] | [old, new] if moves(new, old) && !is_outdated(source, service, old)? => {
+            tasks = vec![Arc::clone(old)];
+        }
+        _ => {}
+    }
+    Ok(tasks)
+}
+
+/// Returns the reason for stopping an outdated task of the service.
+pub(crate) fn update_reason(service: &Service) -> StopReason {
+    if rollout::is_rolling_back(service) {
+        StopReason::Rollback
+    } else {
+        StopReason::Update
+    }
+}
+
+/// Returns true if the allocator or the scheduler has refused the task for now.
+fn is_unplaceable(task: &Task) -> bool {
+    !task::is_placed(task) && !task.status().err.is_empty()
+}
+
+fn is_outdated(source: &impl Source, service: &Service, task: &Task) -> Result<bool, StoreError> {
+    let node = source.get::<Node>(&task.node_id)?;
+    Ok(rollout::is_outdated(service, task, node.as_deref()))
+}

@@ -1,0 +1,266 @@
+//! The time for which a service with one replica has no container during an update or a drain.
+
+use std::time::SystemTime;
+
+use crate::harness::engine::IMAGE;
+use crate::harness::lan::Lan;
+use crate::harness::machine::{Machine, Setup};
+use crate::harness::registry::Registry;
+use crate::harness::{TIMEOUT, assert_contains, engine_available, wait_for};
+
+const VOLUME: &str = "--mount src=data,dst=/data";
+const PINNED_WITH_PORT: &str =
+    "--constraint node.role==manager -p mode=host,target=80,published=8080";
+const CONTAINERS: &str = "docker ps -aq -f name=app | xargs -r docker inspect \
+    -f '{{.Created}} {{.State.StartedAt}} {{.State.FinishedAt}}'";
+const STATUS: &str = "docker service inspect -f {{.UpdateStatus.Message}} app";
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+struct Container {
+    created: SystemTime,
+    started: SystemTime,
+    finished: Option<SystemTime>,
+}
+
+/// A manager and a worker, which run the service `app`.
+struct Site {
+    manager: Machine,
+    worker: Machine,
+    registry: Registry,
+}
+
+impl Site {
+    fn start(setup: Setup, pull_seconds: u64) -> Site {
+        let lan = Lan::new();
+        let registry = Registry::start(&lan, pull_seconds);
+        let manager = registry.start_client(&lan, setup);
+        let worker = registry.start_client(&lan, Setup::Engine);
+        manager.sh("docker swarm init --advertise-addr eth0 --task-history-limit 50");
+        worker.join(&manager, "worker");
+        manager.wait_output("docker node ls | grep -c Ready", "2");
+        Site {
+            manager,
+            worker,
+            registry,
+        }
+    }
+
+    fn publish(&self, tag: &str) -> String {
+        self.registry.publish(&self.manager, IMAGE, tag)
+    }
+
+    /// Returns the containers that have been started, oldest first.
+    fn containers(&self) -> Result<Vec<Container>, String> {
+        let texts = [
+            self.manager.try_sh(CONTAINERS)?,
+            self.worker.try_sh(CONTAINERS)?,
+        ];
+        let lines = texts.iter().flat_map(|text| text.lines());
+        let mut containers = Vec::from_iter(lines.filter_map(|line| {
+            // An event that has not happened has the year 1, which does not parse.
+            let mut times = line.split(' ').map(|it| humantime::parse_rfc3339(it).ok());
+            Some(Container {
+                created: times.next()??,
+                started: times.next()??,
+                finished: times.next()?,
+            })
+        }));
+        containers.sort_by_key(|container| container.started);
+        Ok(containers)
+    }
+
+    /// Creates the service anew, and waits until it runs.
+    fn create(&self, flags: &str, image: &str) {
+        self.manager
+            .sh("docker service ls -q | xargs -r docker service rm
+             docker node ls -q | xargs -n1 docker node update --availability active");
+        for machine in [&self.manager, &self.worker] {
+            machine.wait_output(CONTAINERS, "");
+        }
+        self.manager.sh(&format!(
+            "docker service create -d --no-resolve-image --name app --stop-grace-period 0s \
+             {flags} {image} sleep 100000"
+        ));
+        self.manager
+            .wait_output("docker service ls --format {{.Replicas}}", "1/1");
+    }
+
+    fn update(&self, flags: &str) {
+        self.manager.sh(&format!(
+            "docker service update -d --no-resolve-image {flags} app"
+        ));
+    }
+
+    fn drain(&self) {
+        self.manager.sh("docker node update --availability drain \
+             $(docker service ps -f desired-state=running --format {{.Node}} app)");
+    }
+
+    /// Waits until the service has had `count` containers and only the last one runs. Returns the
+    /// end of the one before it, and the last one.
+    fn wait_replaced(&self, count: usize) -> (SystemTime, Container) {
+        wait_for("the container is replaced", TIMEOUT, || {
+            let containers = self.containers()?;
+            match containers[..] {
+                [
+                    ..,
+                    Container {
+                        finished: Some(end),
+                        ..
+                    },
+                    new,
+                ] if containers.len() == count => Ok((end, new)),
+                _ => Err(self.manager.try_sh("docker service ps --no-trunc app")?),
+            }
+        })
+    }
+
+    /// Checks that the new container existed before the old one ended, and started only after that.
+    #[track_caller]
+    fn assert_prepared_first(&self, count: usize) {
+        let (end, new) = self.wait_replaced(count);
+        assert!(new.created < end && end < new.started, "{end:?} {new:?}");
+        self.manager.wait_output(
+            "docker service ps -f desired-state=running --format {{.CurrentState}} app | cut -d' ' -f1",
+            "Running",
+        );
+    }
+}
+
+#[test]
+fn old_container_runs_until_the_new_one_exists() {
+    if !engine_available() {
+        return;
+    }
+    let site = Site::start(Setup::Pair, /* pull_seconds */ 0);
+    site.create("", IMAGE);
+    site.update(&format!("--image {}", site.publish("1")));
+    site.assert_prepared_first(2);
+    site.drain();
+    site.assert_prepared_first(3);
+
+    site.create(
+        &format!("{VOLUME} {PINNED_WITH_PORT} --restart-delay 1h"),
+        IMAGE,
+    );
+    site.update(&format!("--image {}", site.publish("2")));
+    site.assert_prepared_first(2);
+
+    let before = site.containers();
+    let typo = site.registry.image("typo");
+    let update = format!("docker service update --no-resolve-image --image {typo} app");
+    site.manager.assert_fails(&update, "No such image");
+    assert_contains(&site.manager.sh(STATUS), "No such image");
+    for command in ["docker service ps --no-trunc app", "swarmctl doctor"] {
+        site.manager
+            .wait_output(&format!("{command} | grep -q 'No such image'"), "");
+    }
+    assert_eq!(site.containers(), before);
+
+    pruned_successor_is_replaced_at_once(&site);
+}
+
+fn pruned_successor_is_replaced_at_once(site: &Site) {
+    // As process 1, `sleep` ignores SIGTERM, so the successor stays prepared.
+    let flags = "--constraint node.role==manager --restart-delay 1h --stop-grace-period 1h";
+    site.create(flags, IMAGE);
+    site.update("--stop-grace-period 0s");
+    site.manager.wait_output(
+        "docker service ps -q -f desired-state=shutdown app | wc -l",
+        "1",
+    );
+    site.manager
+        .sh("docker container prune -f; docker kill $(docker ps -q)");
+    site.wait_replaced(2);
+    site.manager.wait_output(STATUS, "update completed");
+}
+
+mod bench {
+    use std::time::Duration;
+
+    use super::*;
+
+    /// The time for which a release that cannot run is watched.
+    const WATCH_TIME: Duration = Duration::from_secs(20);
+
+    fn report(site: &Site, case: &str) {
+        let outage = match site.containers().unwrap()[..] {
+            [Container { finished: None, .. }, ..] => "none".to_owned(),
+            [
+                Container {
+                    finished: Some(end),
+                    ..
+                },
+                new,
+                ..,
+            ] => match new.started.duration_since(end) {
+                Ok(gap) => format!("{gap:.2?}"),
+                Err(_) => "none".to_owned(),
+            },
+            _ => "until an operator acts".to_owned(),
+        };
+        println!("{case:<40} without a container: {outage}");
+    }
+
+    fn measure(setup: Setup) {
+        if !engine_available() {
+            return;
+        }
+        let site = Site::start(setup, /* pull_seconds */ 15);
+        let base = site.publish("base");
+        let image = |tag: &str| format!("--image {}", site.publish(tag));
+        for machine in [&site.manager, &site.worker] {
+            machine.sh(&format!("docker pull {base}"));
+        }
+        for (case, flags, change) in [
+            ("new variable", "", "--env-add A=1".to_owned()),
+            ("new image", "", image("plain")),
+            ("new image, local volume", VOLUME, image("volume")),
+            (
+                "new image, pinned, host-mode port",
+                PINNED_WITH_PORT,
+                image("port"),
+            ),
+        ] {
+            site.create(flags, &base);
+            site.update(&change);
+            site.wait_replaced(2);
+            report(&site, case);
+        }
+        let typo = format!("--image {}", site.registry.image("typo"));
+        for (case, flags, change) in [
+            ("mistyped tag", "", typo.as_str()),
+            (
+                "mistyped tag, automatic rollback",
+                "--update-failure-action rollback",
+                typo.as_str(),
+            ),
+            (
+                "constraint that no node meets",
+                "",
+                "--constraint-add node.hostname==typo",
+            ),
+        ] {
+            site.create(flags, &base);
+            site.update(change);
+            std::thread::sleep(WATCH_TIME);
+            report(&site, case);
+        }
+        for order in ["stop-first", "start-first"] {
+            site.create(&format!("--update-order {order}"), &site.publish(order));
+            site.drain();
+            site.wait_replaced(2);
+            report(&site, &format!("drain, {order}"));
+        }
+    }
+
+    #[test]
+    fn downtime_with_swarmd() {
+        measure(Setup::Pair);
+    }
+
+    #[test]
+    fn downtime_with_engine_manager() {
+        measure(Setup::Engine);
+    }
+}
