@@ -3,6 +3,8 @@
 //! Goals: writes at most 20% slower than in the build that `SWARM_BENCH_BASELINE` names. With a
 //! million records, at most 50 MB more memory, as fast a start, and one object's history in 50 ms.
 
+#![allow(clippy::unwrap_used)]
+
 #[path = "../tests/harness/mod.rs"]
 mod harness;
 

@@ -56,6 +56,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 /// needs the background thread: without it, only further allocations return pages.
 #[cfg(feature = "jemalloc")]
 #[unsafe(export_name = "malloc_conf")]
+// SAFETY: a C string literal has at least one byte, and lives as long as the program.
 static ALLOCATOR_OPTIONS: Option<&'static std::ffi::c_char> = Some(unsafe {
     &*c"narenas:2,background_thread:true,dirty_decay_ms:200,muzzy_decay_ms:0,lg_tcache_max:14"
         .as_ptr()

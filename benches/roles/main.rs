@@ -3,6 +3,8 @@
 //! Goals: the manager grows by at most 150 MB, no write of `admin` takes over a second, and another
 //! stack can still be restored from the history.
 
+#![allow(clippy::unwrap_used)]
+
 #[path = "../../tests/harness/mod.rs"]
 mod harness;
 mod scenario;

@@ -1,6 +1,6 @@
 //! The harness for tests and benchmarks that run real `swarmd`, `swarmctl` and Docker Engine
 //! processes. It synchronizes on log lines, exits and responses, each with a timeout.
-#![allow(dead_code)]
+#![allow(dead_code, clippy::unwrap_used)]
 
 pub mod authority;
 pub mod checker;

@@ -1,6 +1,7 @@
 //! Scenarios that run the leader services together in virtual time.
 
 mod large_update;
+mod layout;
 mod leader_change;
 mod many_tasks;
 mod node_recovery;
