@@ -13,6 +13,7 @@ use swarm_manager::cli::connect::DEFAULT_SOCKET;
 use swarm_manager::cli::unlock::{self, UnlockArgs};
 use swarm_manager::docker_api::ListenerSetting;
 use swarm_manager::identity::UnlockKey;
+use swarm_manager::storage::dir::remedy::PACKAGED_DIR;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -84,7 +85,7 @@ pub enum Command {
         #[command(flatten)]
         config: ConfigFlag,
         /// State directory of the node
-        #[arg(short = 'd', long, default_value = "/var/lib/swarmd")]
+        #[arg(short = 'd', long, default_value = PACKAGED_DIR)]
         state_dir: PathBuf,
         /// Leave even if the cluster would lose its quorum. A manager that cannot be demoted
         /// moves its state to the quarantine directory
@@ -143,7 +144,7 @@ pub struct NodeFlags {
     #[arg(long)]
     pub log_json: bool,
     /// Directory for certificates and raft data
-    #[arg(short = 'd', long, default_value = "/var/lib/swarmd")]
+    #[arg(short = 'd', long, default_value = PACKAGED_DIR)]
     pub state_dir: PathBuf,
     /// Manager to join through, HOST[:PORT]
     #[arg(long)]
@@ -299,13 +300,15 @@ impl NetworkFlags {
 #[derive(Args)]
 #[command(next_help_heading = "Backups")]
 pub struct BackupFlags {
-    /// Backup directory, outside the state directory and preferably on another disk
+    /// Backup directory, outside the state directory and preferably on another disk (default:
+    /// /var/backups/swarmd if the state directory is /var/lib/swarmd)
     #[arg(long)]
     pub backup_dir: Option<PathBuf>,
     /// Interval between backups; 0s disables the schedule
     #[arg(long, default_value = "24h", value_parser = humantime::parse_duration, requires = "backup_dir")]
     pub backup_interval: Duration,
-    /// Number of backups to keep; older ones are deleted after a scheduled backup is verified
+    /// Number of backups to keep, and of intervals whose first backup is kept; the others are
+    /// deleted after a scheduled backup is verified
     #[arg(long, default_value = "7", requires = "backup_dir")]
     pub backup_keep: std::num::NonZeroUsize,
     /// File with the passphrase that encrypts backups; read before each backup

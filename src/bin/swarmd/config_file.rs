@@ -13,6 +13,8 @@ use clap::{Arg, ArgAction, Command, CommandFactory as _};
 use toml::de::{DeTable, DeValue};
 
 use crate::args::Cli;
+use swarm_manager::storage::backup::PACKAGED_BACKUP_DIR;
+use swarm_manager::storage::dir::remedy::PACKAGED_DIR;
 
 const DEFAULT_PATH: &str = "/etc/swarmd/swarmd.toml";
 const COMMAND_LINE_ONLY: [&str; 6] = [
@@ -59,7 +61,22 @@ pub fn extend_args(mut args: Vec<OsString>) -> anyhow::Result<Vec<OsString>> {
             args.extend(setting.args.into_iter().map(OsString::from));
         }
     }
+    if !is_leave && takes_default_backup_dir(&args) {
+        args.push(format!("--backup-dir={PACKAGED_BACKUP_DIR}").into());
+    }
     Ok(args)
+}
+
+/// Returns true for the manager of a packaged host, unless it was given a backup directory. The
+/// default is not in the package's file, because an upgrade keeps the file that a host has.
+fn takes_default_backup_dir(args: &[OsString]) -> bool {
+    let matches = Cli::command()
+        .ignore_errors(true)
+        .try_get_matches_from(args);
+    matches.is_ok_and(|flags| {
+        let path = |id| flags.get_one::<PathBuf>(id).map(PathBuf::as_path);
+        path("backup_dir").is_none() && path("state_dir") == Some(Path::new(PACKAGED_DIR))
+    })
 }
 
 /// Reads and validates a file. Only the default file may be missing.
@@ -197,7 +214,21 @@ mod tests {
         // `--backup-keep` requires `--backup-dir`.
         assert!(parse("--backup-keep 3", "backup-dir = '/b'").is_ok());
         assert!(parse("--backup-dir /b", "backup-keep = 3").is_ok());
-        assert!(parse("", "backup-keep = 3").is_err());
+        assert!(parse("-d /other", "backup-keep = 3").is_err());
+    }
+
+    #[test]
+    fn only_the_packaged_manager_has_a_default_backup_directory() {
+        for (flags, text, expected) in [
+            ("", "", Some("/var/backups/swarmd")),
+            ("", "backup-command = 'true'", Some("/var/backups/swarmd")),
+            ("", "backup-dir = '/b'", Some("/b")),
+            ("-d /other", "", None),
+            ("", "state-dir = '/other'", None),
+        ] {
+            let directory = parse(flags, text).unwrap().backups.backup_dir;
+            assert_eq!(directory, expected.map(PathBuf::from), "{flags} {text}");
+        }
     }
 
     #[test]

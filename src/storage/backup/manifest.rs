@@ -50,7 +50,8 @@ pub struct BackupHeader {
     pub applied: u64,
     /// Total size of all files.
     pub bytes: u64,
-    /// A digest of the root CA and the unlock key, to notice their rotation; empty if unknown.
+    /// A digest of the root CA and the unlock key, to notice their rotation; empty if unknown. Since
+    /// release 0.4, a digest of the nodes and the places of their data follows it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub credentials: String,
 }

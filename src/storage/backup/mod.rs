@@ -48,3 +48,6 @@ pub use retention::prune;
 pub(crate) use retention::{PartialLock, remove_partials};
 pub(crate) use write::read_small_files;
 pub use write::{Plan, SourceInfo, prepare_directory, write};
+
+/// The default backup directory of a packaged host.
+pub const PACKAGED_BACKUP_DIR: &str = "/var/backups/swarmd";

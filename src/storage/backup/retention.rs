@@ -1,12 +1,14 @@
 //! Backup retention. Other nodes' backups and unrelated files are never removed.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use rustix::fs::{FlockOperation, flock};
 
 use super::error::BackupError;
-use super::read::list;
+use super::read::{ListedBackup, list};
 use crate::storage::dir::{files, state_dir};
 
 /// A lock that protects a partial backup from removal while it is being written.
@@ -43,7 +45,10 @@ pub(crate) fn remove_partials(
     remove(directory, to_remove.map(|backup| backup.path).collect())
 }
 
-/// Removes a node's oldest complete backups until `keep` remain. Returns the removed paths.
+/// Removes a node's oldest complete backups beyond the newest `keep`. Returns the removed paths.
+///
+/// The first backup in each of the last `keep` intervals stays too. Otherwise a morning on which
+/// seven nodes join, each followed by a backup, would displace the backups of the past week.
 ///
 /// The backup `newest` must have been verified. It is always kept, even if a clock change makes it
 /// look older. Corrupt backups are neither counted nor removed, so that an operator can examine
@@ -52,23 +57,33 @@ pub fn prune(
     directory: &Path,
     node_id: &str,
     keep: usize,
+    interval: Duration,
     newest: &Path,
 ) -> Result<Vec<PathBuf>, BackupError> {
     let mut others = list(directory)?;
-    others.retain(|backup| {
-        backup.is_complete() && backup.name.node_id == node_id && backup.path != newest
-    });
+    others.retain(|backup| backup.is_complete() && backup.name.node_id == node_id);
+    let interval_of = |backup: &ListedBackup| {
+        backup.name.started_at.unix_timestamp().unsigned_abs() / interval.as_secs().max(1)
+    };
+    let current = others.last().map_or(0, interval_of);
+    others.retain(|backup| backup.path != newest);
     // `newest` counts toward `keep`.
-    let excess = others.len().saturating_sub(keep.saturating_sub(1));
+    others.truncate(others.len().saturating_sub(keep.saturating_sub(1)));
+    let mut intervals = BTreeSet::new();
+    others.retain(|backup| {
+        let is_first = intervals.insert(interval_of(backup));
+        let is_recent = current.saturating_sub(interval_of(backup)) < keep as u64;
+        !(is_first && is_recent)
+    });
     // Rename first, so that a crash cannot leave a half-deleted backup that looks complete.
     let mut renamed = Vec::new();
-    for backup in &others[..excess] {
+    for backup in &others {
         let partial = directory.join(backup.name.partial().to_string());
         fs::rename(&backup.path, &partial).map_err(BackupError::io("remove", &backup.path))?;
         renamed.push(partial);
     }
     remove(directory, renamed)?;
-    Ok(others.drain(..excess).map(|backup| backup.path).collect())
+    Ok(others.into_iter().map(|backup| backup.path).collect())
 }
 
 fn remove(directory: &Path, to_remove: Vec<PathBuf>) -> Result<Vec<PathBuf>, BackupError> {

@@ -446,18 +446,33 @@ async fn crash_at_any_step_leaves_no_complete_backup() {
     scenario.teardown();
 }
 
+const DAY: std::time::Duration = std::time::Duration::from_secs(24 * 3600);
+
+/// Creates a backup for each day and hour, such as `02T13`.
+async fn backups_at(directory: &Path, times: &[&str]) -> Vec<PathBuf> {
+    let store = TestStore::new();
+    create_nodes(&store, 0, 1).await;
+    let create = |time| {
+        let path = directory.join(format!("backup-{NODE}-202001{time}0000-000"));
+        fs::rename(back_up(&store, directory, None).unwrap().path, &path).unwrap();
+        path
+    };
+    times.iter().map(create).collect()
+}
+
+#[tokio::test]
+async fn burst_of_backups_does_not_displace_those_of_earlier_days() {
+    let temp = tempfile::tempdir().unwrap();
+    let times = ["01T03", "02T03", "03T03", "03T09", "03T10", "03T11"];
+    let all = backups_at(temp.path(), &times).await;
+    let pruned = prune(temp.path(), NODE, 2, DAY, &all[5]).unwrap();
+    assert_eq!(pruned, [all[0].clone(), all[3].clone()]);
+}
+
 #[tokio::test]
 async fn prune_removes_oldest_complete_backups_of_the_node() {
     let temp = tempfile::tempdir().unwrap();
-    let store = TestStore::new();
-    create_nodes(&store, 0, 1).await;
-    let completed: Vec<_> = (0..4)
-        .map(|_| {
-            // Names have millisecond resolution.
-            std::thread::sleep(std::time::Duration::from_millis(2));
-            back_up(&store, temp.path(), None).unwrap().path
-        })
-        .collect();
+    let completed = backups_at(temp.path(), &["01T03", "02T03", "03T03", "04T03"]).await;
     let foreign = temp.path().join("notes.txt");
     fs::write(&foreign, "mine").unwrap();
     let other = temp.path().join("backup-node2-20200101T000000-000");
@@ -466,17 +481,17 @@ async fn prune_removes_oldest_complete_backups_of_the_node() {
     // A corrupt backup is neither counted nor removed.
     fs::write(completed[1].join(BACKUP_FILE), "nonsense").unwrap();
     // Keep two of the three intact backups.
-    let pruned = prune(temp.path(), NODE, 2, &completed[3]).unwrap();
+    let pruned = prune(temp.path(), NODE, 2, DAY, &completed[3]).unwrap();
     assert_eq!(pruned, completed[..1]);
     let exists: Vec<bool> = completed.iter().map(|path| path.exists()).collect();
     assert_eq!(exists, [false, true, true, true]);
     assert!(foreign.exists() && other.exists());
     assert_eq!(
-        prune(temp.path(), NODE, 2, &completed[3]).unwrap(),
+        prune(temp.path(), NODE, 2, DAY, &completed[3]).unwrap(),
         Vec::<PathBuf>::new()
     );
     // The backup passed as the newest is kept even if its name is older, as after a clock change.
-    prune(temp.path(), NODE, 0, &completed[2]).unwrap();
+    prune(temp.path(), NODE, 0, DAY, &completed[2]).unwrap();
     assert!(completed[2].exists() && !completed[3].exists());
 }
 

@@ -189,7 +189,7 @@ fn write_contents(
         live_state_dir: plan.live_state_dir,
         files: Vec::new(),
     };
-    require_space(plan, partial, database, total)?;
+    require_space(plan, partial, total)?;
     let mut meter = ProgressMeter::new(observe, Step::Writing, total);
     for file in small_files {
         let content = Content::Bytes(&file.bytes);
@@ -249,16 +249,9 @@ fn drop_deleted_secrets(database: &Path, ring: &DekRing) -> Result<(), BackupErr
     Ok(db.rewrite(ColumnFamily::Obj, &start[..]..&end[..])?)
 }
 
-/// Fails early if the backup cannot fit. An unencrypted backup on the checkpoint's device needs no
-/// space, because it hard-links the database files.
-fn require_space(
-    plan: &Plan<'_>,
-    partial: &Path,
-    database: &Path,
-    total: u64,
-) -> Result<(), BackupError> {
-    let uses_hard_links = plan.passphrase.is_none() && device_of(database)? == device_of(partial)?;
-    let needed = if uses_hard_links { 0 } else { total };
+/// Fails early if the backup cannot fit. Hard links count in full: they take no space now, but keep
+/// the files that the database replaces in its next compactions.
+fn require_space(plan: &Plan<'_>, partial: &Path, needed: u64) -> Result<(), BackupError> {
     if let Some(state_dir) = plan.live_state_dir {
         let same_device = device_of(state_dir)? == device_of(partial)?;
         require_reserve(state_dir, if same_device { needed } else { 0 })?;

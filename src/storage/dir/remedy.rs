@@ -3,7 +3,7 @@
 use std::path::Path;
 
 /// The state directory of a packaged host.
-const PACKAGED_DIR: &str = "/var/lib/swarmd";
+pub const PACKAGED_DIR: &str = "/var/lib/swarmd";
 
 /// A recovery step that needs the path of the state directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

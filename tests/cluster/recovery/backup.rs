@@ -400,26 +400,27 @@ fn rotations_cause_a_backup_and_each_backup_runs_the_command() {
         format!("--backup-command=cp -r $BACKUP {}/", copies.display()),
     ]);
     node.start_and_wait_ready();
+    let count_copies = || std::fs::read_dir(&copies).unwrap().count();
     let wait_for_copies = |count| {
         wait_for("the backup is copied", TIMEOUT, || {
-            let found = std::fs::read_dir(&copies).unwrap().count();
-            (found == count).then_some(()).ok_or(found.to_string())
+            let found = count_copies();
+            (found >= count).then_some(()).ok_or(found.to_string())
         })
     };
     wait_for_copies(1);
-    node.ctl(&["ca", "rotate"]);
-    wait_for_copies(2);
-    node.ctl(&["unlock-key", "--rotate"]);
-    wait_for_copies(3);
+    for rotation in [["ca", "rotate"], ["unlock-key", "--rotate"]] {
+        let before = count_copies();
+        node.ctl(&rotation);
+        wait_for_copies(before + 1);
+    }
 
     std::fs::rename(&copies, copies.with_extension("gone")).unwrap();
     std::fs::write(&copies, "").unwrap();
     let failure = "--backup-command failed";
-    // The last copy may still be in progress, which keeps another backup from starting.
-    wait_for("the command fails", TIMEOUT, || {
-        let output = output_text(&node.ctl_output(&["backup", "create"]));
-        output.contains(failure).then_some(()).ok_or(output)
-    });
+    assert_contains(
+        &output_text(&node.ctl_output(&["backup", "create"])),
+        failure,
+    );
     // A restart repeats the command, so it does not hide the failure.
     let shown = node.ctl(&["unlock-key"]);
     let mut words = shown.split_whitespace();
@@ -439,6 +440,98 @@ fn rotations_cause_a_backup_and_each_backup_runs_the_command() {
 }
 
 #[test]
+fn newest_backup_follows_the_nodes_and_the_homes_of_data() {
+    let mut node = Swarmd::prepare(&[]);
+    let backups = node.dir.path().join("backups");
+    node.flags
+        .push(format!("--backup-dir={}", backups.display()));
+    node.start_and_wait_ready();
+    let wait_for_newest = |table: &str, is_current: &dyn Fn(&str) -> bool| {
+        wait_for("the newest backup is current", TIMEOUT, || {
+            let listing = node.ctl_json(&["backup", "ls"]);
+            let mut all = listing["backups"].as_array().into_iter().flatten();
+            let newest = all
+                .rfind(|info| info["state"] == "complete")
+                .ok_or("no backup")?;
+            let rows =
+                crate::harness::stdout(swarm_db(&["ls", newest["path"].as_str().unwrap(), table]))?;
+            is_current(&rows).then_some(()).ok_or(rows)
+        })
+    };
+    wait_for_newest("node", &|_| true);
+    let (address, token) = (node.remote(), node.token("worker"));
+    let _worker = Swarmd::start(&[
+        "--executor=sim",
+        "--hostname=joiner",
+        "--join-addr",
+        &address,
+        "--join-token",
+        &token,
+    ]);
+    let id = node.ctl(&["node", "ls", "--quiet", "--filter", "role=worker"]);
+    wait_for_newest("node", &|rows| rows.contains(id.trim()));
+    node.ctl(&[
+        "service",
+        "create",
+        "-d",
+        "--name=db",
+        "--mount=source=orders,target=/d",
+        "db:1",
+    ]);
+    wait_for_newest("local-volume", &|rows| rows.contains("orders"));
+}
+
+#[test]
+fn scheduled_backup_without_space_or_access_is_a_finding() {
+    let dir = tempfile::tempdir().unwrap();
+    let full = dir.path().join("full");
+    let Some(disk) = SmallDisk::mount(&full, "1m") else {
+        return;
+    };
+    disk.fill_leaving(0);
+    for (directory, cause) in [
+        (path_text(&full), "space"),
+        ("/sys/backups", "/sys/backups"),
+    ] {
+        let node = Swarmd::start(&["--backup-dir", directory]);
+        wait_for("doctor reports the failure", TIMEOUT, || {
+            let report = output_text(&node.ctl_output(&["doctor"]));
+            let is_finding =
+                |line: &str| line.contains("WARNING backup_failed") && line.contains(cause);
+            let is_reported = report.lines().any(is_finding);
+            is_reported.then_some(()).ok_or(report)
+        });
+        node.ctl(&["network", "create", "afterwards"]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backup_of_hard_links_leaves_the_disk_reserve_alone() {
+    let mut node = Swarmd::prepare(&[]);
+    let Some(disk) = SmallDisk::mount(node.dir.path(), "1g") else {
+        return;
+    };
+    node.start_and_wait_ready();
+    let mut client = node.control().await;
+    for number in 0..16 {
+        let data = (0..250_000).map(|_| rand::random()).collect();
+        let spec = Some(config_spec(&format!("c{number}"), data));
+        client
+            .create_config(CreateConfigRequest { spec })
+            .await
+            .unwrap();
+    }
+    // The first backup flushes the database, so the second needs no space at once.
+    let backups = node.dir.path().join("backups");
+    create_backup(&node, &backups);
+    disk.resize_leaving_free((256 + 2) << 20);
+    let output = node.ctl_output(&["backup", "create", "--dir", path_text(&backups)]);
+    assert_contains(&output_text(&output), "not enough space for a backup");
+    try_create_config(&mut client, "afterwards").await.unwrap();
+    node.kill();
+}
+
+#[test]
 fn invalid_backup_directory_is_rejected() {
     let node = Swarmd::start(&[]);
     let inside = node.state_dir().join("backups");
@@ -447,7 +540,12 @@ fn invalid_backup_directory_is_rejected() {
     let without_dir = node.ctl_output(&["backup", "create"]);
     assert_contains(&output_text(&without_dir), "--backup-dir");
     let interval_only = Command::new(env!("CARGO_BIN_EXE_swarmd"))
-        .args(["--backup-interval", "1h"])
+        .args([
+            "--backup-interval",
+            "1h",
+            "-d",
+            path_text(&node.state_dir()),
+        ])
         .output()
         .expect("swarmd runs");
     assert_contains(&output_text(&interval_only), "--backup-dir");

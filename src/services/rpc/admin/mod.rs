@@ -285,6 +285,7 @@ fn backup_schedule(backups: &Backups) -> BackupSchedule {
         error_unix_seconds,
         next_unix_seconds: state.next_unix_s.unwrap_or_default(),
         unprotected: state.unprotected,
+        stays_on_host: state.stays_on_host,
         outdated: backups.is_outdated(),
     }
 }

@@ -6,13 +6,15 @@
 //! its final name. After a scheduled backup, this node's oldest backups are pruned.
 //!
 //! A rotation of the root CA or the unlock key makes a scheduled backup due at once: nodes would not
-//! trust a manager that is restored from an earlier one, or its key may have been discarded.
+//! trust a manager that is restored from an earlier one, or its key may have been discarded. So
+//! does a change of the nodes or of the places of their data; see the module `layout`.
 //!
 //! A failure does not affect the manager. It is shown in the status, and a failed scheduled backup
 //! is also logged and retried. A `--backup-command` that has not succeeded runs again at the next
 //! start.
 
 mod command;
+mod layout;
 mod schedule;
 mod stopped;
 mod unprotected;
@@ -23,7 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
 
@@ -31,6 +33,7 @@ use crate::identity::pki::cert::sha256;
 use crate::identity::{SecurityConfig, UnlockKey};
 use crate::raft::Handle;
 use crate::runtime::{TaskSet, blocking};
+use crate::services::model::cluster::default_cluster;
 use crate::storage::backup::throttle::{self, IoThrottle};
 use crate::storage::backup::{
     self, Backup, BackupError, BackupStatus, ListedBackup, Passphrase, Plan, Progress, SourceInfo,
@@ -40,7 +43,7 @@ use crate::storage::db::DbError;
 use crate::storage::dir::files;
 use crate::storage::dir::safety::Marker;
 use crate::storage::dir::state_dir::{StateDir, create_dir};
-use crate::storage::{Store, Table};
+use crate::storage::{Store, StoreError, Table};
 
 pub use stopped::{OfflineBackupOptions, back_up_stopped};
 
@@ -48,6 +51,15 @@ pub use stopped::{OfflineBackupOptions, back_up_stopped};
 const STAGING_DIR: &str = "backup";
 /// Interval for noticing the end of a join, a change of the wall clock, or a key rotation.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause after a search for changes, as a multiple of the time that the search took. In a large
+/// cluster it thus takes about 2% of a core.
+const PAUSE_FACTOR: u32 = 50;
+/// The longest such pause, for a search that met a stalled disk.
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// Time between a change and its backup. One act, such as a join, consists of several changes.
+const SETTLE_TIME: Duration = Duration::from_secs(3);
+/// Time for which a backup waits for the one in progress.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval for noticing that unprotected backups were removed.
 const RESCAN_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval for noticing new ones, as in a directory that was mounted late.
@@ -107,6 +119,8 @@ pub(crate) struct BackupState {
     pub next_unix_s: Option<i64>,
     /// The paths of the backups that need neither an unlock key nor a passphrase.
     pub unprotected: Vec<String>,
+    /// Whether the default directory is on a local disk, and no command copies backups from it.
+    pub stays_on_host: bool,
 }
 
 /// The dependencies of [`Backups`].
@@ -167,7 +181,7 @@ impl Backups {
     /// Returns whether the root CA or the unlock key has changed since the latest backup.
     pub(crate) fn is_outdated(&self) -> bool {
         let saved = self.state().newest.map(|newest| newest.credentials);
-        saved.is_some_and(|saved| !saved.is_empty() && saved != self.credentials())
+        saved.is_some_and(|saved| !saved.is_empty() && !saved.starts_with(&self.credentials()))
     }
 
     /// Returns `requested` or the configured directory, which must be absolute.
@@ -194,7 +208,7 @@ impl Backups {
         let is_dir_omitted = requested.is_none();
         let directory = self.directory(requested)?;
         require_outside(&self.parts.state_dir, &directory)?;
-        let backup_lock = self.backup_lock.clone().try_lock_owned();
+        let backup_lock = timeout(BUSY_TIMEOUT, self.backup_lock.clone().lock_owned()).await;
         let backup_lock = backup_lock.map_err(|_| BackupFailure::Busy)?;
         let cancel = CancellationToken::new();
         let _on_drop = cancel.clone().drop_guard();
@@ -281,6 +295,9 @@ impl Backups {
         };
         let guard = unfinished.is_some().then_some(guard);
         self.load_newest(directory.clone()).await;
+        let path = directory.clone();
+        let is_remote = blocking(move || is_on_network(&path)).await;
+        self.state.lock().stays_on_host = !is_remote && parts.options.command.is_none();
         if let Some(path) = unfinished {
             // A failure is recorded in the status.
             let _ = self.run_command(Path::new(&path)).await;
@@ -289,10 +306,10 @@ impl Backups {
         let Some(interval) = parts.options.interval else {
             return;
         };
-        while parts.store.len(Table::Cluster) == 0 {
+        while !self.has_joined() {
             sleep(POLL_INTERVAL).await;
         }
-        let mut failures = 0;
+        let (mut failures, mut budget) = (0, schedule::Budget::default());
         loop {
             let (now, started) = (unix_now(), Instant::now());
             let newest = self.state().newest.map(|newest| newest.created_unix_s);
@@ -300,17 +317,21 @@ impl Backups {
             let next = now.saturating_add_unsigned(delay.as_secs());
             self.state.lock().next_unix_s = Some(next);
             // Either clock ends the wait, so a backward jump of the wall clock does not extend it.
-            while started.elapsed() < delay
-                && unix_now() <= next
-                && (failures > 0 || !self.is_outdated())
-            {
-                sleep(POLL_INTERVAL.min(delay.saturating_sub(started.elapsed()))).await;
+            let due = async {
+                while started.elapsed() < delay && unix_now() <= next {
+                    sleep(POLL_INTERVAL.min(delay.saturating_sub(started.elapsed()))).await;
+                }
+            };
+            tokio::select! {
+                biased;
+                () = due => {}
+                () = self.wait_for_change(&mut budget), if failures == 0 => {}
             }
             match self.create(None, None, |_| {}).await {
                 // If only the command failed, more backups would only fill the disk.
                 Ok(Backup { path, .. }) | Err(BackupFailure::Command { path, .. }) => {
                     failures = 0;
-                    self.prune(directory.clone(), path).await;
+                    self.prune(directory.clone(), interval, path).await;
                     self.changed.notify_one();
                 }
                 // Check again shortly: the backup in progress may make this one unnecessary.
@@ -322,6 +343,44 @@ impl Backups {
                 }
             }
         }
+    }
+
+    /// Returns whether this manager has caught up with the cluster and, with autolock, has encrypted
+    /// its key. An earlier backup would lack objects, or give away the secrets.
+    fn has_joined(&self) -> bool {
+        let BackupParts { store, member, .. } = &self.parts;
+        let Ok(Some(cluster)) = store.view(default_cluster) else {
+            return false;
+        };
+        let has_autolock = cluster.spec().encryption_config().auto_lock_managers;
+        let voters = store.membership().conf_state.voters;
+        voters.contains(&member.raft_id())
+            && (!has_autolock || self.unlock_key_fingerprint().is_some())
+    }
+
+    /// Waits until the latest backup has become wrong to restore, and `budget` allows another.
+    async fn wait_for_change(self: &Arc<Self>, budget: &mut schedule::Budget) {
+        let mut searched_index = 0;
+        while !self.is_outdated() {
+            let (index, mut pause) = (self.parts.store.applied(), POLL_INTERVAL);
+            if index != searched_index {
+                // The lock makes a shutdown wait until the search has released the store.
+                let (backups, guard) = (self.clone(), self.backup_lock.clone().lock_owned().await);
+                let started = Instant::now();
+                let (current, _) = blocking(move || (backups.fingerprint().ok(), guard)).await;
+                if current != self.state().newest.map(|newest| newest.credentials) {
+                    break;
+                }
+                searched_index = index;
+                pause = (PAUSE_FACTOR * started.elapsed()).clamp(POLL_INTERVAL, PAUSE_MAX);
+            }
+            sleep(pause).await;
+        }
+        // Only an operator rotates a key, and doctor warns until that backup is made.
+        while !self.is_outdated() && !budget.try_spend(Instant::now()) {
+            sleep(POLL_INTERVAL).await;
+        }
+        sleep(SETTLE_TIME).await;
     }
 
     /// Keeps the list of unprotected backups current. Never returns. No request waits for this,
@@ -354,10 +413,10 @@ impl Backups {
     }
 
     /// Applies the retention limit after a successful backup.
-    async fn prune(&self, directory: PathBuf, newest: PathBuf) {
+    async fn prune(&self, directory: PathBuf, interval: Duration, newest: PathBuf) {
         let parts = &self.parts;
         let (node_id, keep) = (parts.node_id.clone(), parts.options.keep);
-        match blocking(move || backup::prune(&directory, &node_id, keep, &newest)).await {
+        match blocking(move || backup::prune(&directory, &node_id, keep, interval, &newest)).await {
             Ok(pruned) => {
                 for path in pruned {
                     tracing::info!(path = %path.display(), "removed old backup");
@@ -372,7 +431,12 @@ impl Backups {
         Some(UnlockKey::from_bytes(kek.key()?)?.fingerprint())
     }
 
-    /// Returns the current value of [`backup::BackupHeader::credentials`].
+    /// Returns the current value of [`backup::BackupHeader::credentials`]. Blocks.
+    fn fingerprint(&self) -> Result<String, StoreError> {
+        Ok(self.credentials() + &layout::digest(&self.parts.store)?)
+    }
+
+    /// Returns a digest of the root CA and the unlock key.
     fn credentials(&self) -> String {
         let root = self.parts.security.current().root().digest_text();
         let both = root + &self.unlock_key_fingerprint().unwrap_or_default();
@@ -440,8 +504,8 @@ impl Backups {
             return Err(BackupError::Cancelled);
         }
         let checkpoint = staging.join("tables");
-        // Read first, so that a rotation during the backup makes it count as outdated.
-        let credentials = self.credentials();
+        // Read first, so that a change during the backup makes it count as outdated.
+        let credentials = self.fingerprint()?;
         // Capture the database, keys and certificates under the key file lock. A concurrent key
         // rotation could otherwise leave data that the saved keys cannot decrypt.
         // `locked` is unrelated to that lock: it means that an unlock key encrypts the key file.
@@ -526,6 +590,16 @@ fn require_outside(state_dir: &StateDir, directory: &Path) -> Result<(), BackupF
     } else {
         Ok(())
     }
+}
+
+/// Returns whether `path` is, or would be created, on a network file system. Blocks.
+fn is_on_network(path: &Path) -> bool {
+    /// The magic numbers of NFS, CIFS, SMB2, Ceph and FUSE; see statfs(2).
+    const TYPES: [u32; 5] = [0x6969, 0xff53_4d42, 0xfe53_4d42, 0x00c3_6400, 0x6573_5546];
+    let stats = path
+        .ancestors()
+        .find_map(|dir| rustix::fs::statfs(dir).ok());
+    stats.is_some_and(|stats| TYPES.contains(&(stats.f_type as u32)))
 }
 
 /// Resolves symbolic links in the existing prefix of `path`.

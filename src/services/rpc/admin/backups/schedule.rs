@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 /// Delay after the first failure. It doubles with each further one.
 const RETRY_MIN: Duration = Duration::from_secs(60);
 /// Maximum retry delay, unless the backup interval is shorter.
@@ -29,11 +31,46 @@ pub(crate) fn due_in(
     }
 }
 
+/// Number of backups that changes of the cluster may cause in a row.
+const BURST: u32 = 20;
+/// Time in which one more such backup is earned.
+const REFILL: Duration = Duration::from_secs(15 * 60);
+
+/// A limit on the backups that changes cause. Without it, a job that attaches a cluster volume every
+/// minute would have each manager write, and `--backup-command` upload, a backup every minute.
+#[derive(Default)]
+pub(super) struct Budget {
+    /// The time at which all spent backups have been earned again.
+    full_at: Option<Instant>,
+}
+
+impl Budget {
+    /// Spends one backup, unless none is left.
+    pub(super) fn try_spend(&mut self, now: Instant) -> bool {
+        let full_at = self.full_at.unwrap_or(now).max(now) + REFILL;
+        let is_covered = full_at <= now + BURST * REFILL;
+        if is_covered {
+            self.full_at = Some(full_at);
+        }
+        is_covered
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     const HOUR: Duration = Duration::from_secs(3600);
+
+    #[test]
+    fn constant_change_causes_four_backups_an_hour_after_the_burst() {
+        let (mut budget, start) = (Budget::default(), Instant::now());
+        let mut backups_in_hour = |hour: u32| {
+            let times = (0..60u32).map(|minute| start + hour * HOUR + minute * HOUR / 60);
+            times.filter(|time| budget.try_spend(*time)).count()
+        };
+        assert_eq!([0, 1, 2, 24].map(&mut backups_in_hour), [23, 4, 4, 23]);
+    }
 
     #[test]
     fn next_backup_is_due_one_interval_after_latest() {

@@ -8,8 +8,6 @@ use crate::storage::backup::{self, BackupStatus};
 use crate::storage::dir::safety::Marker;
 use crate::storage::dir::state_dir::StateDir;
 
-/// The directory that the guides name. Release 0.2.0 did not remember where it wrote backups.
-const USUAL_DIRECTORY: &str = "/var/backups/swarmd";
 /// The most directories that are remembered. The least recently used are dropped.
 const DIRECTORIES_MAX: usize = 32;
 /// The most backups that are reported at a time.
@@ -37,10 +35,11 @@ pub(super) fn remember(dir: &StateDir, directory: &Path) {
 /// Returns the paths of the cluster's unprotected backups in all known directories.
 pub(super) fn find(dir: &StateDir, configured: Option<PathBuf>, cluster_id: &str) -> Vec<String> {
     let mut directories = BTreeSet::from_iter(configured);
+    // Release 0.2.0 did not remember where it wrote backups.
     directories.extend(
         remembered(dir)
             .lines()
-            .chain([USUAL_DIRECTORY])
+            .chain([backup::PACKAGED_BACKUP_DIR])
             .map(PathBuf::from),
     );
     let backups = directories

@@ -1,0 +1,50 @@
+//! The *layout* of a cluster: the part of its state that must agree with the hosts.
+//!
+//! Restoring yesterday's backup loses today's deploys, and the operator repeats them. A change of the
+//! layout is worse to lose. If a database has moved since the backup, the restored cluster starts it
+//! on its old copy. A node that has joined since is rejected, and one that was removed, or a join
+//! token that was rotated, is admitted again. So each change of the layout makes a backup due.
+
+use std::fmt::Debug;
+
+use ring::digest::{Context, SHA256};
+
+use crate::api::admin::LocalVolume;
+use crate::api::pair;
+use crate::api::types::{Node, Resource, Volume};
+use crate::services::model::cluster::default_cluster;
+use crate::services::model::records::{self, Record as _};
+use crate::storage::{By, Store, StoreError};
+
+/// Returns a digest of the layout. Blocks.
+pub(super) fn digest(store: &Store) -> Result<String, StoreError> {
+    let mut hash = Context::new(&SHA256);
+    // If another release formats a value differently, that costs one backup.
+    let mut add = |value: &dyn Debug| hash.update(format!("{value:?}").as_bytes());
+    for member in store.membership().members {
+        add(&(member.raft_id, member.addr));
+    }
+    let cluster = store.view(|view| {
+        view.each::<Node>(By::All, |node| {
+            add(&(&node.id, node.role, pair::engine_id(node)));
+        })?;
+        view.each::<Resource>(By::Kind(LocalVolume::KIND.to_owned()), |resource| {
+            let volume = records::read::<LocalVolume>(resource).unwrap_or_default();
+            for copy in volume.copies.iter().filter(|copy| !copy.is_hint) {
+                add(&(&resource.id, &copy.service, &copy.node_id));
+            }
+        })?;
+        view.each::<Volume>(By::All, |volume| {
+            let nodes = volume.publish_status.iter().map(|status| &status.node_id);
+            add(&(&volume.id, Vec::from_iter(nodes)));
+        })?;
+        default_cluster(view)
+    })?;
+    let cluster = cluster.unwrap_or_default();
+    let (root, tokens) = (cluster.root_ca(), cluster.root_ca().join_tokens());
+    // The stored key changes with its passphrase, which the operator may then discard.
+    hash.update(&root.ca_key);
+    hash.update(tokens.worker.as_bytes());
+    hash.update(tokens.manager.as_bytes());
+    Ok(data_encoding::HEXLOWER.encode(hash.finish().as_ref()))
+}
