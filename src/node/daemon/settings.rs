@@ -6,9 +6,11 @@ use std::path::Path;
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 
+use crate::api::pair::ENGINE_PORT;
 use crate::node::NodeConfig;
 use crate::node::addresses::{self, DEFAULT_REMOTE_PORT};
 use crate::storage::dir::files;
+use crate::storage::dir::remedy::Remedy;
 use crate::storage::dir::state_dir::{FILE_MODE, StateDir, write_atomic};
 
 /// The contents of `node.json`.
@@ -97,11 +99,16 @@ impl Settings {
 /// the backed-up manager had it from a flag or this is another manager's host.
 ///
 /// `managers` are the advertised addresses, beginning with that of the backed-up manager. Returns
-/// the first that this host has. Without one, only the port is adopted.
+/// one that this host has. Without one, only the port is adopted.
 pub fn adopt_address(dir: &Path, managers: &[SocketAddr]) -> anyhow::Result<Option<SocketAddr>> {
     let dir = StateDir::open(dir)?;
     let mut settings = Settings::load(&dir)?;
-    let local = managers.iter().find(|addr| addresses::is_local(addr.ip()));
+    let local = managers
+        .iter()
+        .filter(|addr| addresses::is_local(addr.ip()));
+    // During a migration a host has two managers. Workers forget the Engine's port when it ends.
+    let local =
+        local.min_by_key(|addr| (Some(*addr) != managers.first(), addr.port() == ENGINE_PORT));
     if local.is_some() && local != managers.first() {
         (settings.listen_addr, settings.advertise_addr) = (None, None);
         settings.data_path_addr = None;
@@ -110,6 +117,14 @@ pub fn adopt_address(dir: &Path, managers: &[SocketAddr]) -> anyhow::Result<Opti
     settings.cluster_port = local.or(managers.first()).map(SocketAddr::port);
     settings.save(&dir)?;
     Ok(local.copied())
+}
+
+/// Returns the way to start the backup that was restored to `dir`.
+pub fn start_remedy(dir: &Path) -> anyhow::Result<Remedy<'static>> {
+    Ok(match Settings::load(&StateDir::open(dir)?)?.engine_id {
+        Some(_) => Remedy::StartRestoredPair,
+        None => Remedy::StartRestored,
+    })
 }
 
 #[cfg(test)]
@@ -128,6 +143,9 @@ mod tests {
             (adopted, settings.advertise_addr, settings.cluster_port)
         };
         assert_eq!(restore(&[own, local]), (Some(local), None, Some(2378)));
+        let engine = "127.0.0.1:2377".parse().unwrap();
+        assert_eq!(restore(&[own, engine, local]).2, Some(2378));
+        assert_eq!(restore(&[own, engine]).2, Some(2377));
         // The address may be that of a NAT gateway.
         assert_eq!(
             restore(&[own]),

@@ -14,6 +14,8 @@ pub enum Remedy<'a> {
     Salvage,
     /// Start a restored or salvaged state directory as a new cluster.
     StartRestored,
+    /// Do so with the state of a pair, on a host that may not be paired yet.
+    StartRestoredPair,
 }
 
 impl Remedy<'_> {
@@ -46,7 +48,10 @@ impl Remedy<'_> {
             Remedy::StartRestored if is_unit => {
                 "run `systemctl start swarmd && swarmctl cluster recover`".to_owned()
             }
-            Remedy::StartRestored => {
+            Remedy::StartRestoredPair if is_unit => {
+                "run `swarmd-pair enable && swarmctl cluster recover`".to_owned()
+            }
+            Remedy::StartRestored | Remedy::StartRestoredPair => {
                 format!("run `swarmd --state-dir {dir} --force-new-cluster` with its usual flags")
             }
         }

@@ -10,7 +10,7 @@ use swarm_manager::cli::passphrase::{PassphraseArgs, warn_if_ca_passphrase_missi
 use swarm_manager::cli::progress::ByteProgress;
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::identity::NodeKey;
-use swarm_manager::node::daemon::adopt_address;
+use swarm_manager::node::daemon::{adopt_address, start_remedy};
 use swarm_manager::storage::backup::{self, Backup};
 use swarm_manager::storage::dir::remedy::Remedy;
 
@@ -46,6 +46,7 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     let addresses = [&manifest.address].into_iter().chain(members);
     let addresses = Vec::from_iter(addresses.filter_map(|address| address.parse().ok()));
     let adopted = adopt_address(staging.path(), &addresses)?;
+    let next = start_remedy(staging.path())?;
     staging.commit()?;
     if adopted.is_none() {
         eprintln!(
@@ -53,11 +54,11 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
              give that as --advertise-addr"
         );
     }
-    let _ = io::stdout().write_all(report(&backup, adopted, &args.dir).as_bytes());
+    let _ = io::stdout().write_all(report(&backup, adopted, next, &args.dir).as_bytes());
     Ok(Outcome::Success)
 }
 
-fn report(backup: &Backup, adopted: Option<SocketAddr>, dir: &Path) -> String {
+fn report(backup: &Backup, adopted: Option<SocketAddr>, next: Remedy<'_>, dir: &Path) -> String {
     let (header, manifest) = (&backup.header, &backup.manifest);
     let objects: u64 = manifest.objects.values().sum();
     let mut text = format!(
@@ -94,6 +95,6 @@ fn report(backup: &Backup, adopted: Option<SocketAddr>, dir: &Path) -> String {
              backup\n",
         );
     }
-    let _ = writeln!(text, "next, {}", Remedy::StartRestored.advice(dir));
+    let _ = writeln!(text, "next, {}", next.advice(dir));
     text
 }

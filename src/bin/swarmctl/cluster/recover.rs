@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use anyhow::bail;
 
+use super::unlock::{is_locked, send_key};
 use swarm_manager::api::admin::admin_client::AdminClient;
 use swarm_manager::api::admin::node_client::NodeClient;
 use swarm_manager::api::admin::{RecoverRequest, StatusRequest};
 use swarm_manager::cli::connect::control_socket;
 use swarm_manager::cli::output::{print_line, print_text};
+use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::node::leave::socket_beside;
 
 /// A manager needs up to two election timeouts to notice that its peers are gone.
@@ -21,9 +23,17 @@ pub struct Args {
     /// Change nothing; show the data that this manager has, to compare it with other survivors
     #[arg(long)]
     dry_run: bool,
+    #[command(flatten)]
+    unlock: UnlockArgs,
 }
 
 pub async fn run(socket: &Path, args: &Args) -> anyhow::Result<()> {
+    // A manager that was just restored or rebooted is locked, if the cluster has autolock.
+    if let Ok(mut admin) = control_socket(socket).await.map(AdminClient::new)
+        && is_locked(&mut admin).await.unwrap_or(false)
+    {
+        send_key(&mut admin, &args.unlock).await?;
+    }
     let mut node = NodeClient::new(control_socket(&socket_beside(socket)).await?);
     let response = node.recover(RecoverRequest { dry_run: true }).await?;
     print_text(&response.into_inner().preview)?;

@@ -9,12 +9,17 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use console::Term;
+use tonic::Code;
+use tonic::transport::Channel;
 use zeroize::Zeroizing;
 
 use crate::context::Context;
 use crate::resolve;
+use swarm_manager::api::admin::admin_client::AdminClient;
 use swarm_manager::api::admin::root_key_client::RootKeyClient;
-use swarm_manager::api::admin::{ProtectRootKeyRequest, RootKeyState, UnlockRequest};
+use swarm_manager::api::admin::{
+    ProtectRootKeyRequest, RootKeyState, StatusRequest, UnlockRequest,
+};
 use swarm_manager::api::types::ca_client::CaClient;
 use swarm_manager::api::types::*;
 use swarm_manager::cli::output::{Format, print_json, print_text, print_text_or_message};
@@ -37,10 +42,18 @@ pub struct UnlockKeyArgs {
 
 /// Unlocks the manager and waits for it to start.
 pub async fn unlock(context: &mut Context, args: &UnlockArgs) -> anyhow::Result<()> {
-    let status = context.status().await?;
-    if !status.locked {
+    if !is_locked(&mut context.admin).await? {
         bail!("this manager is not locked; it needs no unlock key");
     }
+    send_key(&mut context.admin, args).await
+}
+
+pub async fn is_locked(admin: &mut AdminClient<Channel>) -> tonic::Result<bool> {
+    Ok(admin.status(StatusRequest {}).await?.get_ref().locked)
+}
+
+/// Reads the key or asks for it, sends it to a locked manager, and waits until that has used it.
+pub async fn send_key(admin: &mut AdminClient<Channel>, args: &UnlockArgs) -> anyhow::Result<()> {
     let mut keys = args.read()?;
     if keys.is_empty() && !std::io::stdin().is_terminal() {
         keys = swarm_manager::cli::unlock::read(Path::new("-"))?;
@@ -60,11 +73,16 @@ pub async fn unlock(context: &mut Context, args: &UnlockArgs) -> anyhow::Result<
             .read_secure_line()
             .context("cannot read the unlock key")?;
     }
-    context.admin.unlock(UnlockRequest { unlock_key }).await?;
+    admin.unlock(UnlockRequest { unlock_key }).await?;
     let started = Instant::now();
     while started.elapsed() < START_TIMEOUT {
         tokio::time::sleep(POLL_INTERVAL).await;
-        if context.status().await.is_ok_and(|status| !status.locked) {
+        let is_unlocked = match is_locked(admin).await {
+            Ok(is_locked) => !is_locked,
+            // The manager cannot start, as when it was restored and waits for its recovery.
+            Err(status) => status.code() == Code::FailedPrecondition,
+        };
+        if is_unlocked {
             return print_text("The manager is unlocked.\n");
         }
     }
