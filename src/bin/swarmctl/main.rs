@@ -15,6 +15,7 @@ mod migrate;
 mod network;
 mod node;
 mod progress;
+mod prompt;
 #[cfg(test)]
 #[path = "../../testutil/reference/commands.rs"]
 mod reference;

@@ -248,8 +248,8 @@ fn check_to_swarmd(findings: &mut Findings, state: &State, inventory: &Inventory
         Severity::Note,
         "services have data on one node, and start empty on another if it is down",
         inventory.services_without_affinity(),
-        "With the volume affinity `require` they wait instead. `swarmctl migrate` asks for it; \
-         later, run `swarmctl cluster update --volume-affinity require`.",
+        "With the volume affinity `require` they are down until it returns. `swarmctl migrate` asks \
+         for it; later, run `swarmctl cluster update --volume-affinity require`.",
     );
     let managers = node_names(state, is_manager);
     let has_no_margin = managers.len() < 3;
@@ -357,6 +357,15 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
             .filter(|key| !matches!(key.protection.as_str(), "plain" | "none"))
             .map(|_| inventory.cluster.id.clone()),
         "Engines cannot sign with it. Remove the passphrase.",
+    );
+    findings.add(
+        Severity::Risk,
+        "Engines would not serve the socket in /run/swarmd-view to services",
+        inventory.service_names(|service| {
+            let mut mounts = service.spec().task().container().mounts.iter();
+            mounts.any(|mount| mount.source.contains("/run/swarmd-view"))
+        }),
+        "Have them mount /run/docker.sock instead.",
     );
     findings.add(
         Severity::Risk,

@@ -19,7 +19,7 @@ use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::{
     Cluster, ListClustersRequest, ListNetworksRequest, ListNodesRequest, ListSecretsRequest,
     ListServicesRequest, ListTasksRequest, ListVolumesRequest, Node, NodeRole, RemoveNodeRequest,
-    Service, UpdateClusterRequest, UpdateNodeRequest, UpdateServiceRequest,
+    Service, ServiceSpec, UpdateClusterRequest, UpdateNodeRequest, UpdateServiceRequest,
 };
 use swarm_manager::api::unknown::UnknownFields;
 use swarm_manager::cli::connect::{control_socket, engine_control_socket};
@@ -30,7 +30,7 @@ use tonic::{Code, Request};
 
 use super::checks::{Inventory, mounts_socket};
 use super::drivers::DriverUse;
-use super::plan::SocketUsers;
+use super::plan::{PIN_LABEL, SocketUsers};
 use super::steps::{Direction, State, Step};
 use crate::context::RESPONSE_BYTES_MAX;
 use crate::resolve::service_filter;
@@ -139,11 +139,37 @@ impl Client {
         })
     }
 
-    /// Starts a rolling update that replaces all tasks of a service.
-    pub async fn force_update(&self, service: &Service) -> anyhow::Result<()> {
+    /// Starts a rolling update that replaces all tasks of a service. With `pin`, the service is
+    /// constrained to the node with that ID until [`Client::unpin`].
+    pub async fn force_update(&self, service: &Service, pin: Option<&str>) -> anyhow::Result<()> {
         let mut spec = service.spec().clone();
         let task = spec.task.get_or_insert_default();
         task.force_update = task.force_update.wrapping_add(1);
+        if let Some(node_id) = pin {
+            let constraints = &mut task.placement.get_or_insert_default().constraints;
+            constraints.push(format!("node.id=={node_id}"));
+            let labels = &mut spec.annotations.get_or_insert_default().labels;
+            labels.insert(PIN_LABEL.to_owned(), node_id.to_owned());
+        }
+        self.update_service(service, spec).await
+    }
+
+    pub async fn unpin(&self, service: &Service) -> anyhow::Result<()> {
+        let mut spec = service.spec().clone();
+        let labels = &mut spec.annotations.get_or_insert_default().labels;
+        let pin = format!("node.id=={}", labels.remove(PIN_LABEL).unwrap_or_default());
+        let placement = spec
+            .task
+            .get_or_insert_default()
+            .placement
+            .get_or_insert_default();
+        placement
+            .constraints
+            .retain(|constraint| *constraint != pin);
+        self.update_service(service, spec).await
+    }
+
+    async fn update_service(&self, service: &Service, spec: ServiceSpec) -> anyhow::Result<()> {
         let request = UpdateServiceRequest {
             service_id: service.id.clone(),
             service_version: service.meta().version,

@@ -76,7 +76,7 @@ enum Command {
 
 #[derive(clap::Args)]
 struct RunArgs {
-    /// Directory for the backup that is taken first (default: the manager's --backup-dir)
+    /// Directory for the backups (default: the manager's --backup-dir)
     #[arg(long, value_name = "DIR")]
     backup_dir: Option<PathBuf>,
     #[command(flatten)]
@@ -133,11 +133,15 @@ pub async fn run(socket: &Path, format: Format, args: &Args) -> anyhow::Result<(
             args.backup_dir.is_some() || state.has_backup_dir(),
             "cannot take a backup: pass --backup-dir"
         );
-        print_text("==> take a backup\n")?;
-        let dir = args.backup_dir.clone();
-        backup::create(client.admin(), Format::Table, dir, &args.passphrase).await?;
+        back_up(&client, args).await?;
     }
     migration.run_steps(args).await
+}
+
+async fn back_up(client: &Client, args: &RunArgs) -> anyhow::Result<()> {
+    print_text("==> take a backup\n")?;
+    let dir = args.backup_dir.clone();
+    backup::create(client.admin(), Format::Table, dir, &args.passphrase).await
 }
 
 fn print_plan(
@@ -225,6 +229,10 @@ impl Migration<'_> {
             );
             print_text(&format!("==> {next}\n"))?;
             current = Some(next);
+        }
+        // In the first backup, the Engines are still managers.
+        if self.direction == Direction::ToSwarmd && current.is_some() {
+            back_up(&self.read_state().await?.0, args).await?;
         }
         print_text(&format!("Done: {}.\n", self.direction.goal()))
     }

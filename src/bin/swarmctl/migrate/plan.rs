@@ -7,10 +7,16 @@ use std::fmt;
 
 use swarm_manager::api::naming::{is_docker_engine, node_display_name};
 use swarm_manager::api::pair;
-use swarm_manager::api::task::has_stopped;
+use swarm_manager::api::task::{has_stopped, replicas};
+use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::{Node, Service, Task};
 
 use super::steps::{Direction, State, Step, is_manager, is_swarmd};
+
+/// The label of a service that is constrained to a node only for its restart, because an Engine
+/// leader does not keep a task with its data. The value is the node's ID. It lets a repeated command
+/// tell that constraint from one of the operator's.
+pub const PIN_LABEL: &str = "swarmctl.migrate.pin";
 
 /// Whether a running `swarmd` is in a swarm.
 #[derive(Debug, PartialEq)]
@@ -63,6 +69,8 @@ pub enum Action {
     AllowEngines,
     Cluster(Step),
     RestartServices,
+    /// See [`PIN_LABEL`].
+    UnpinServices,
     Leave,
     Unpair,
     RemoveNode {
@@ -80,6 +88,7 @@ impl fmt::Display for Action {
             Action::RestartServices => {
                 write!(f, "restart the services that mount the Docker socket")
             }
+            Action::UnpinServices => write!(f, "restore the constraints of the restarted services"),
             Action::Leave => write!(f, "erase the state of swarmd on this host"),
             Action::Unpair => write!(f, "stop swarmd, and return the Docker socket to the Engine"),
             Action::RemoveNode { name, .. } => write!(f, "remove the node {name}"),
@@ -172,7 +181,17 @@ impl Observation {
         {
             plan.actions.push(Action::RestartServices);
         }
+        if self.pinned_services().next().is_some() {
+            plan.actions.push(Action::UnpinServices);
+        }
         plan
+    }
+
+    /// Returns the services that a restart has pinned to this host.
+    pub fn pinned_services(&self) -> impl Iterator<Item = &Service> {
+        self.socket_users.services.iter().filter(|service| {
+            service.spec().annotations().labels.get(PIN_LABEL) == Some(&self.host.engine_id)
+        })
     }
 
     /// Returns the node of this host's Engine.
@@ -221,7 +240,7 @@ impl Observation {
             Direction::ToSwarmd => self.predates_swarmd(task),
             Direction::ToEngines => {
                 let mut names = self.host.stale_containers.iter();
-                names.any(|name| is_container_of(name, task)) && !self.could_leave_data(task)
+                names.any(|name| is_container_of(name, task)) && self.can_restart(task)
             }
         };
         let tasks = self.socket_users.tasks.iter();
@@ -230,11 +249,25 @@ impl Observation {
             .collect()
     }
 
-    /// Returns whether an Engine leader could start the successor of a task with an empty volume.
-    pub fn could_leave_data(&self, task: &Task) -> bool {
+    /// Returns whether a task of this host keeps its data in a restart under an Engine leader, if
+    /// necessary by a pin. A pin would take other replicas from their data, and needs an active node.
+    pub fn can_restart(&self, task: &Task) -> bool {
+        let mut services = self.socket_users.services.iter();
+        let is_single = services.any(|it| it.id == task.service_id && replicas(it) == 1);
+        let is_active = |node: &Node| node.spec().availability() == Availability::Active;
+        !self.could_leave_data(&task.service_id)
+            || (is_single && self.engine().is_some_and(is_active))
+    }
+
+    /// Returns whether an Engine leader could start a task of this service with an empty volume.
+    pub fn could_leave_data(&self, service_id: &str) -> bool {
         let nodes = self.cluster.nodes.iter();
         nodes.filter(|node| is_docker_engine(node)).count() > 1
-            && self.socket_users.unpinned_ids.contains(&task.service_id)
+            && self
+                .socket_users
+                .unpinned_ids
+                .iter()
+                .any(|id| id == service_id)
     }
 
     /// Returns whether a task is older than the `swarmd` node of its host, which is created just

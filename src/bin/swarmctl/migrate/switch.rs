@@ -5,13 +5,15 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail, ensure};
+use swarm_manager::api::labels::AFFINITY_LABEL;
 use swarm_manager::api::naming::node_display_name;
 use swarm_manager::api::pair::stale_mount_command;
-use swarm_manager::api::task::has_stopped;
-use swarm_manager::api::types::Service;
+use swarm_manager::api::task::{has_stopped, is_runnable};
 use swarm_manager::api::types::update_status::UpdateState;
+use swarm_manager::api::types::{Service, TaskState};
 use swarm_manager::cli::output::{Format, print_line, sanitize};
 use swarm_manager::cli::passphrase::PassphraseArgs;
+use swarm_manager::storage::backup::PACKAGED_BACKUP_DIR;
 
 use super::checks::{self, Inventory};
 use super::client::Client;
@@ -22,6 +24,7 @@ use super::{Migration, STEP_TIMEOUT, TRANSFERS_MAX, ensure_unblocked, poll, prin
 use crate::cluster::backup;
 use crate::doctor;
 use crate::errors::error_line;
+use crate::prompt::ask;
 use crate::resolve::service_name;
 
 pub const HELP: &str = "\
@@ -34,7 +37,6 @@ Examples:
   swarmctl migrate --revert";
 
 const BACKUP: &str = "take a backup";
-const DEFAULT_BACKUP_DIR: &str = "/var/backups/swarmd";
 /// The time that managers get to become reachable, as they may just have joined or restarted.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -155,10 +157,15 @@ impl Switch<'_> {
             }
             print_plan(Format::Table, self.direction, &describe(&plan), &findings)?;
             ensure_unblocked(&findings, self.risks)?;
-            if !self.args.yes {
-                if self.direction == Direction::ToSwarmd && affinity.is_none() {
-                    affinity = ask_for_affinity(&inventory.services_without_affinity())?;
+            let undecided = inventory.services_without_affinity();
+            if self.direction == Direction::ToSwarmd && !undecided.is_empty() {
+                print_line(explain_affinity(&undecided))?;
+                if !self.args.yes && affinity.is_none() {
+                    let waits = ask("Should services without that label wait for their data?")?;
+                    affinity = Some(if waits { "require" } else { "prefer" }.to_owned());
                 }
+            }
+            if !self.args.yes {
                 ensure!(ask("Continue?")?, "cancelled; nothing was changed");
             }
         }
@@ -201,6 +208,10 @@ impl Switch<'_> {
         loop {
             let (client, observation) = self.observe().await?;
             let Some(action) = observation.plan(self.direction).actions.into_iter().next() else {
+                // In the first backup, the Engines are still managers.
+                if self.direction == Direction::ToSwarmd && performed.iter().any(is_cluster_step) {
+                    self.back_up(&client, &observation).await?;
+                }
                 return Ok((client, observation));
             };
             let repeats = performed.iter().filter(|each| **each == action).count();
@@ -226,6 +237,7 @@ impl Switch<'_> {
                     completion.await?;
                 }
                 Action::RestartServices => self.restart_services(&observation).await?,
+                Action::UnpinServices => self.unpin_services().await?,
                 Action::Leave => self.leave().await?,
                 Action::Unpair => self.host.unpair().await?,
                 Action::RemoveNode { id, .. } => self.remove_node(id).await?,
@@ -236,7 +248,7 @@ impl Switch<'_> {
 
     async fn back_up(&self, client: &Client, observation: &Observation) -> anyhow::Result<()> {
         print_line(format!("==> {BACKUP}"))?;
-        let default = (!observation.cluster.has_backup_dir()).then(|| DEFAULT_BACKUP_DIR.into());
+        let default = (!observation.cluster.has_backup_dir()).then(|| PACKAGED_BACKUP_DIR.into());
         let dir = self.args.backup_dir.clone().or(default);
         backup::create(client.admin(), Format::Table, dir, &self.args.passphrase).await
     }
@@ -360,7 +372,10 @@ impl Switch<'_> {
             let tasks = before.socket_users.tasks.iter();
             let running = tasks.filter(|task| task.service_id == service.id && !has_stopped(task));
             let count = u32::try_from(running.count()).unwrap_or(u32::MAX);
-            self.replace_tasks(service, &ids, self.timeout.saturating_mul(count))
+            let needs_pin =
+                self.direction == Direction::ToEngines && before.could_leave_data(&service.id);
+            let pin = needs_pin.then_some(before.host.engine_id.as_str());
+            self.replace_tasks(service, &ids, pin, self.timeout.saturating_mul(count))
                 .await?;
         }
         Ok(())
@@ -370,6 +385,7 @@ impl Switch<'_> {
         &self,
         service: &Service,
         task_ids: &[&str],
+        pin: Option<&str>,
         timeout: Duration,
     ) -> anyhow::Result<()> {
         let name = service_name(service);
@@ -395,12 +411,33 @@ impl Switch<'_> {
                          `docker service ps --no-trunc {name}` shows, and repeat the command"
                     )));
                 }
-                client.force_update(current).await?;
+                client.force_update(current, pin).await?;
                 is_forced = true;
             }
             bail!("service {name} still has a task with the former socket")
         })
         .await?
+    }
+
+    /// Removes the pins of restarted services once their new tasks have started. An Engine leader
+    /// replaces no task for a change of constraints that its node meets.
+    async fn unpin_services(&self) -> anyhow::Result<()> {
+        poll(self.timeout, async || {
+            let (client, observation) = self.observe_once().await?;
+            for service in observation.pinned_services() {
+                let tasks = observation.socket_users.tasks.iter();
+                let mut own =
+                    tasks.filter(|task| task.service_id == service.id && is_runnable(task));
+                ensure!(
+                    own.all(|task| task.status().state() >= TaskState::Running),
+                    "the new task of service {} has not started",
+                    service_name(service)
+                );
+                client.unpin(service).await?;
+            }
+            Ok(())
+        })
+        .await
     }
 
     async fn leave(&self) -> anyhow::Result<()> {
@@ -443,11 +480,17 @@ impl Switch<'_> {
             )),
             Direction::ToEngines if awaited.is_empty() => {
                 let hosts = Vec::from_iter(observation.paired_hosts().map(node_display_name));
+                let stale = sanitize(&observation.host.stale_containers.join(", "));
+                let exception = if stale.is_empty() {
+                    String::new()
+                } else {
+                    format!(", except for the dead Docker socket in {stale}")
+                };
                 if hosts.is_empty() {
-                    return print_line(format!("Done: {goal}."));
+                    return print_line(format!("Done{exception}: {goal}."));
                 }
                 print_line(format!(
-                    "This host is done. Now run `swarmctl migrate --revert` on {}.",
+                    "This host is done{exception}. Now run `swarmctl migrate --revert` on {}.",
                     hosts.join(", ")
                 ))
             }
@@ -468,13 +511,10 @@ fn warn_of_stale_containers(direction: Direction, observation: &Observation) {
             None => {
                 eprintln!("Warning: a container mounts the former Docker socket; run `{command}`");
             }
-            Some(task)
-                if direction == Direction::ToEngines && observation.could_leave_data(task) =>
-            {
+            Some(task) if direction == Direction::ToEngines && !observation.can_restart(task) => {
                 eprintln!(
                     "Warning: a task mounts the former Docker socket, and Docker could restart it \
-                     on a node without its data; run `{command} --constraint-add node.id=={}`",
-                    sanitize(&task.node_id)
+                     on a node without its data; once that is ruled out, run `{command}`"
                 );
             }
             Some(_) => {}
@@ -505,34 +545,20 @@ async fn addresses(observation: &Observation, port: u16) -> anyhow::Result<Addre
     Addresses::beside_engine(engine.ip(), port).await
 }
 
-/// Asks for the cluster's volume affinity, unless no service would be affected.
-fn ask_for_affinity(services: &[String]) -> anyhow::Result<Option<String>> {
-    if services.is_empty() {
-        return Ok(None);
-    }
-    print_line(format!(
+/// Says what each volume affinity means for these stateful services, and how to choose per service.
+fn explain_affinity(services: &[String]) -> String {
+    let mut text = format!(
         "\nThese services keep data in a local volume and are not tied to a node: {}\n\
-         If the node with the data is down, Docker starts such a task elsewhere, with an empty \
-         volume.",
+         If the node with the data is down or drained, Docker starts such a task elsewhere, with an\n\
+         empty volume. With the volume affinity `require`, the task waits for that node instead.\n\
+         That protects a database, but the service is down until the node returns.\n\
+         A proxy or a cache should rather move. Give each such service this label, now or later,\n\
+         and add it to deploy.labels in its stack file:",
         sanitize(&services.join(", "))
-    ))?;
-    let waits = ask("Should these tasks wait for their data instead, as a database must?")?;
-    Ok(Some(if waits { "require" } else { "prefer" }.to_owned()))
-}
-
-/// Asks until the answer is yes or no.
-fn ask(question: &str) -> anyhow::Result<bool> {
-    const ATTEMPTS_MAX: usize = 3;
-    for _ in 0..ATTEMPTS_MAX {
-        eprint!("{question} [y/n] ");
-        let Some(answer) = std::io::stdin().lines().next() else {
-            break;
-        };
-        match answer?.trim().to_lowercase().as_str() {
-            "y" | "yes" => return Ok(true),
-            "n" | "no" => return Ok(false),
-            _ => {}
-        }
+    );
+    for name in services {
+        let name = sanitize(name);
+        text += &format!("\n  docker service update -d --label-add {AFFINITY_LABEL}=prefer {name}");
     }
-    bail!("no answer, so nothing was changed; to proceed without questions, pass --yes")
+    text
 }

@@ -617,7 +617,17 @@ fn revert_replaces_no_task_that_an_engine_could_start_without_its_data() {
     seen.host.stale_containers = vec!["portainer.1.t1".into()];
     assert_eq!(seen.stale_tasks(ToEngines).len(), 1);
     seen.socket_users.unpinned_ids = vec!["portainer".into()];
-    assert_eq!(seen.stale_tasks(ToEngines).len(), 0);
+    // A pin holds a single replica on its node.
+    for (replicas, restarted) in [(1, 1), (2, 0)] {
+        let mut service = Service {
+            id: "portainer".into(),
+            ..Default::default()
+        };
+        let mode = service_spec::Mode::Replicated(ReplicatedService { replicas });
+        service.spec.get_or_insert_default().mode = Some(mode);
+        seen.socket_users.services = vec![service];
+        assert_eq!(seen.stale_tasks(ToEngines).len(), restarted);
+    }
     seen.cluster.nodes.retain(|node| node.id != "e2");
     assert_eq!(seen.stale_tasks(ToEngines).len(), 1);
 }
