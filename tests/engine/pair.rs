@@ -26,6 +26,7 @@ fn pair_appears_as_one_manager() {
     pair.engine
         .docker(&["swarm", "init", "--advertise-addr", "eth0"]);
     pair.assert_fails("docker swarm init", "manages a swarm");
+    pair.assert_fails("docker node ls", "Run `swarmctl migrate`");
     pair.engine.docker(&["swarm", "leave", "--force"]);
 
     let output = pair.sh("docker swarm init");

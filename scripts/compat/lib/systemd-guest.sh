@@ -336,7 +336,7 @@ migration() {
     step "during a migration, the advice fits an Engine manager"
     token=$(docker swarm join-token -q manager)
     echo 'allow-engine-managers = true' >$config
-    says "The Engine is in a swarm" swarmd-pair enable --force
+    says "swarmctl migrate" swarmd-pair enable --force
     docker swarm join --token "$token" --listen-addr 0.0.0.0:2378 192.0.2.1 >/dev/null
     prints "2 of 2 reachable" swarmctl cluster status
     prints "plugins of its Engine: allow" fails swarmctl doctor

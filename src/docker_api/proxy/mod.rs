@@ -55,7 +55,11 @@ where
 
 async fn route(backends: &Backends, request: Request) -> Result<Response> {
     let uri = request.uri().clone();
-    match Route::of(request.method(), &uri) {
+    let route = Route::of(request.method(), &uri);
+    if matches!(route, Route::Swarm | Route::ServiceWrite) {
+        system::check_migrated(backends, request.method(), &uri).await?;
+    }
+    match route {
         Route::ServiceWrite => {
             let request = networks::resolve_local_targets(backends, request).await?;
             Ok(backends.api.handle(request).await)

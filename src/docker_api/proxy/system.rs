@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use axum::extract::Request;
 use axum::response::Response;
-use http::{HeaderValue, StatusCode};
+use http::{HeaderValue, Method, StatusCode, Uri};
 use serde_json::Value;
 
 use super::backends::{Backends, array_elements};
@@ -84,6 +84,24 @@ pub(crate) async fn info(backends: &Backends, uri: &str) -> Result<Response> {
         info.insert("Swarm".into(), swarm);
     }
     Ok(with_warnings(info, extra_warnings))
+}
+
+/// Rejects a swarm request if the host was paired while its Engine is a manager. Docker's own message
+/// would advise `docker swarm init` on a host that already manages a swarm.
+pub(crate) async fn check_migrated(backends: &Backends, method: &Method, uri: &Uri) -> Result<()> {
+    // The migration itself joins, and the proxy's probe must not wait for the Engine.
+    let is_exempt = uri.path().contains("/swarm/") || method == Method::OPTIONS;
+    if is_exempt || !matches!(backends.api.state(), NodeState::Inactive) {
+        return Ok(());
+    }
+    match tokio::time::timeout(PING_TIMEOUT, backends.engine.get("/info")).await {
+        Ok(Ok(info)) if info["Swarm"]["ControlAvailable"] == true => Err(Error::unavailable(
+            "This node is not a swarm manager. Its Docker Engine is one, but swarmd has the Docker \
+             socket. Run `swarmctl migrate` to move the swarm to swarmd, or `swarmd-pair disable` to \
+             return the socket.",
+        )),
+        _ => Ok(()),
+    }
 }
 
 /// Returns an `/info` response with additional warnings.

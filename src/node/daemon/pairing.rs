@@ -150,8 +150,8 @@ impl Pairing {
         let swarm = self.swarm_info().await?;
         ensure!(
             !swarm.control_available,
-            "the Docker Engine on this host manages a swarm; join that swarm to migrate it (see \
-             docs/migration.md)"
+            "the Docker Engine on this host manages a swarm; to move it to swarmd, run `swarmctl \
+             migrate`"
         );
         ensure!(swarm.is_inactive(), self.other_swarm_message());
         Ok(())
