@@ -51,6 +51,27 @@ fn records_follow_a_replaced_node_and_outlive_a_removed_one() {
         "Ready",
     );
     assert_contains(&fails("node replace old new"), "is not down");
+    ctl(
+        &manager,
+        "service create --name tied --update-monitor 0s --constraint node.hostname==old tied:1",
+    );
+    let at_terminal = "echo n | script -qec 'swarmctl node drain old' /dev/null || true";
+    let socket = [("SWARM_SOCKET", manager.socket().display().to_string())];
+    let question = crate::harness::recipe::run(at_terminal, manager.dir.path(), &socket);
+    for part in [
+        "db.1: its data",
+        "backup.1: it reads",
+        "tied.1: no other",
+        "cancelled",
+    ] {
+        assert_contains(&question.output, part);
+    }
+    wait_output(
+        &manager,
+        "node ls --filter name=old --format {{.Availability}}",
+        "Active",
+    );
+    ctl(&manager, "service rm tied");
     let drain = manager.ctl_output(&["node", "drain", "--wait", "old"]);
     assert!(drain.status.success(), "{}", output_text(&drain));
     ctl(&manager, "service rm backup");

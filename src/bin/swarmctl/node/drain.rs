@@ -3,6 +3,7 @@
 //! The leader moves the tasks, so interrupting the command does not interrupt the drain.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::IsTerminal as _;
 use std::time::Duration;
 
 use anyhow::bail;
@@ -29,6 +30,9 @@ const REASONS_MAX: usize = 10;
 #[derive(clap::Args)]
 pub struct DrainArgs {
     node: String,
+    /// At a terminal, do not ask before stopping tasks that cannot move
+    #[arg(short, long)]
+    yes: bool,
     /// Wait until the node is empty and its tasks run elsewhere
     #[arg(short, long)]
     wait: bool,
@@ -46,6 +50,9 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
     let mut initial_tasks = tasks_on_node(context, &node.id).await?;
     let homes = crate::volume::homes_on(context, &node.id).await?;
     let staying = report_volumes(context, &node, &homes, &initial_tasks).await?;
+    if !args.yes && std::io::stdin().is_terminal() && std::io::stderr().is_terminal() {
+        super::outage::confirm(context, &node, &initial_tasks, &homes, &staying).await?;
+    }
     initial_tasks.retain(|task| !staying.contains(&replica_of(task)));
     let flag = args.start_first.then_some(METADATA_START_FIRST);
     let drain = |spec: &mut NodeSpec| spec.set_availability(Availability::Drain);

@@ -2,6 +2,7 @@
 
 mod capacity;
 mod drain;
+mod outage;
 mod prune;
 mod removed;
 mod role;
