@@ -92,11 +92,14 @@ mod slow {
         manager.sh(&format!(
             "swarmctl node drain --wait {name}; swarmctl node activate {name}"
         ));
-        let finding = "swarmctl doctor | grep -A1 'CRITICAL volume_left_behind'";
+        let finding = "swarmctl doctor | grep -A1 'NOTE volume_left_behind'";
         manager.wait_output(&format!("{finding} | grep -c constraint-add"), "1");
         manager.sh(&manager.sh(&format!("{finding} | cut -sd'`' -f2")));
         home.wait_output(STARTS, "3");
-        manager.wait_output("swarmctl doctor", "");
+        manager.wait_output(
+            "swarmctl doctor | sed -n '/volume_left\\|^WARNING\\|^CRITICAL/p'",
+            "",
+        );
     }
 
     /// The task ignores SIGTERM, and appends its ID to a file until it is killed.

@@ -29,6 +29,9 @@ pub struct Args {
     /// Check nothing, but send a test notification from this manager
     #[arg(long)]
     notify_test: bool,
+    /// Print no notes, and so nothing on a healthy cluster, as suits cron
+    #[arg(short, long)]
+    quiet: bool,
 }
 
 /// Prints the findings. If there are any, exits with the code of the most severe one.
@@ -39,27 +42,41 @@ pub async fn run(context: &Context, args: &Args) -> anyhow::Result<()> {
         eprintln!("Sent a test notification.");
         return Ok(());
     }
-    let findings = report(context.channel.clone(), context.format).await?;
+    let least = if args.quiet {
+        Severity::Warning
+    } else {
+        Severity::Note
+    };
+    let findings = report(context.channel.clone(), context.format, least).await?;
     match findings.iter().map(Finding::severity).max() {
         Some(Severity::Critical) => std::process::exit(EXIT_CRITICAL),
         Some(Severity::Warning) => std::process::exit(EXIT_WARNING),
-        _ if std::io::stdout().is_terminal() => eprintln!("No problems found."),
+        _ if !args.quiet && std::io::stdout().is_terminal() => eprintln!("No problems found."),
         _ => {}
     }
     Ok(())
 }
 
-/// Prints the findings and returns them.
-pub async fn report(channel: Channel, format: Format) -> anyhow::Result<Vec<Finding>> {
+/// Prints the findings of the severity `least` or above, and returns them.
+pub async fn report(
+    channel: Channel,
+    format: Format,
+    least: Severity,
+) -> anyhow::Result<Vec<Finding>> {
     let mut client = MonitoringClient::new(channel);
     let response = client.diagnose(DiagnoseRequest {}).await?.into_inner();
-    let findings = response.findings;
+    let mut findings = response.findings;
+    findings.retain(|finding| finding.severity() >= least);
     if format == Format::Json {
         print_json(&Value::from_iter(findings.iter().map(to_json)))?;
     } else {
         print_text(&findings.iter().map(to_text).collect::<Vec<_>>().join("\n"))?;
     }
-    for name in &response.unchecked_managers {
+    for name in response
+        .unchecked_managers
+        .iter()
+        .filter(|_| least == Severity::Note)
+    {
         eprintln!(
             "Manager {} did not respond and was not checked.",
             sanitize(name)

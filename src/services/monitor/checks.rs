@@ -94,6 +94,7 @@ fn run_all(facts: &Facts) -> Checks<'_> {
     checks.cluster_volumes();
     checks.defaults();
     checks.socket_mounts();
+    checks.backup_settings();
     for service in facts.workload.services.values() {
         checks.waits(service);
         checks.data(service);
@@ -675,6 +676,37 @@ impl Checks<'_> {
         }
     }
 
+    /// Notes that the cluster would not outlive the hosts of its managers. One manager's backups
+    /// are enough for that.
+    fn backup_settings(&mut self) {
+        let facts = self.facts;
+        // A locked manager does not report its settings.
+        if facts.local.status.backups.is_none() {
+            return;
+        }
+        let all = facts.managers().flat_map(|manager| &manager.status.backups);
+        let scheduled = Vec::from_iter(all.filter(|backups| backups.interval_seconds > 0));
+        if scheduled.is_empty() {
+            let message = "scheduled backups are off";
+            self.add(
+                Kind::BackupOff,
+                Note,
+                CLUSTER,
+                message,
+                [ManagerRemedy::ScheduleBackups],
+            );
+        } else if scheduled.iter().all(|backups| backups.stays_on_host) {
+            let message = "backups stay on the managers' hosts, and would be lost with them";
+            self.add(
+                Kind::BackupLocal,
+                Note,
+                CLUSTER,
+                message,
+                [ManagerRemedy::CopyBackups],
+            );
+        }
+    }
+
     fn notifications(&mut self, manager: &Manager) {
         let name = self.facts.node_name(&manager.status.node_id);
         let (cause, action) = match &manager.notify {
@@ -876,7 +908,12 @@ impl Checks<'_> {
         for (slot, diagnosis) in &service.data.left {
             let message = format!("task {name}.{slot} {}", diagnosis.text);
             let fix = diagnosis.remedies.clone();
-            self.add(Kind::VolumeLeftBehind, Critical, name, message, fix);
+            let severity = if service.is_meant_to_move() {
+                Note
+            } else {
+                Critical
+            };
+            self.add(Kind::VolumeLeftBehind, severity, name, message, fix);
         }
         if let Some(Diagnosis { text, remedies, .. }) = &service.data.missed {
             let message = format!("service {name} {text}");

@@ -63,6 +63,10 @@ pub(super) enum Kind {
     /// Warning. No scheduled backup succeeded for two intervals (at least 10 minutes), or the last
     /// backup predates the root CA or unlock key.
     BackupStale,
+    /// Note. No manager has scheduled backups.
+    BackupOff,
+    /// Note. No manager has a `backup-command`, or a `backup-dir` on a network file system.
+    BackupLocal,
     /// Warning. Autolock is on, but an earlier backup on a manager needs no key or passphrase.
     /// Covers the directories that the manager has written to, and `/var/backups/swarmd`.
     BackupUnprotected,
@@ -121,7 +125,8 @@ pub(super) enum Kind {
     VolumeFailed,
     /// Warning. A cluster volume from Docker's manager has scope `multi` with sharing `none`.
     VolumeInvalid,
-    /// Critical. A task has moved away from its data, and no constraint asked for that.
+    /// Critical, or a note if the service has the label `prefer`. A task has moved away from its
+    /// data, and no constraint asked for that.
     VolumeLeftBehind,
     /// Warning. A scheduled job is constrained to another node than the data that it mounts, or a
     /// service reads a volume that is written on another node. If that is intended, give it or the
@@ -204,6 +209,7 @@ mod tests {
             Kind::BackupUnprotected => {
                 Run(MONITORING, "doctor_names_a_backup_from_before_autolock")
             }
+            Kind::BackupOff | Kind::BackupLocal => NoCommand("the operator chooses a destination"),
             Kind::RootExpiring => Run(REMEDIES, "expiring_root_is_replaced"),
             Kind::NotifyFailed => NoCommand("the receiver or its settings must be repaired"),
             Kind::PairingFailed => NoCommand("it depends on the Engine's error"),

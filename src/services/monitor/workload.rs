@@ -30,6 +30,7 @@ use crate::services::model::progress::{Nodes, Progress, TaskScan};
 use crate::services::model::remedy::NodeNames;
 use crate::services::model::volumes::homes::Homes;
 use crate::services::model::wait::{PendingReason, Wait, Waits};
+use crate::services::model::volumes::spec::Affinity;
 use crate::services::rpc::dispatcher::Duplicate;
 use crate::storage::tables::counts::TaskCounts;
 use crate::storage::{By, ReadTx, StoreError};
@@ -67,6 +68,8 @@ pub(super) struct NodeFacts {
     /// Whether the host has the manager role, as a raft member or not.
     pub is_manager: bool,
     pub duplicate: Option<Duplicate>,
+    /// The services that have a home on the node, by name.
+    pub homes: BTreeMap<String, Affinity>,
 }
 
 #[derive(Default)]
@@ -126,6 +129,12 @@ impl ServiceFacts {
         Ok(())
     }
 
+    /// Returns whether the service's own label allows its tasks to leave their data, as a cache's
+    /// does. The cluster's default does not count, because it may also cover a database.
+    pub(super) fn is_meant_to_move(&self) -> bool {
+        Affinity::labelled(self.service.spec()) == Some(Affinity::Prefer)
+    }
+
     /// Returns the number of desired tasks, without those that run only once and have succeeded.
     pub(super) fn expected_running(&self) -> u64 {
         self.progress.desired.saturating_sub(self.scan.succeeded)
@@ -183,6 +192,11 @@ impl Workload {
         for facts in self.services.values_mut() {
             facts.data = DataFacts::of(homes, &cluster, &facts.service);
         }
+        for (home, affinity) in homes.current() {
+            if let Some(node) = self.nodes.get_mut(&home.node_id) {
+                node.homes.insert(home.service.clone(), affinity);
+            }
+        }
         for left in homes.left_behind() {
             if let Some(facts) = self.services.get_mut(&left.service_id) {
                 facts.data.add_left(homes, &facts.service, &left);
@@ -230,6 +244,7 @@ fn node_facts(node: &Node) -> NodeFacts {
         is_manager: pair::effective_role(node) == NodeRole::Manager as i32,
 
         duplicate: Duplicate::of(node),
+        homes: BTreeMap::new(),
     }
 }
 

@@ -105,7 +105,7 @@ pub fn wait_findings(node: &Swarmd, code: i32, checks: &[&str]) -> Vec<Value> {
 
 pub fn wait_no_findings(node: &Swarmd) {
     wait_for("doctor is silent", TIMEOUT, || {
-        let output = node.ctl_output(&["doctor"]);
+        let output = node.ctl_output(&["doctor", "--quiet"]);
         let is_silent =
             output.status.success() && output.stdout.is_empty() && output.stderr.is_empty();
         is_silent.then_some(()).ok_or(format!("{output:?}"))
@@ -219,6 +219,7 @@ fn doctor_names_a_backup_from_before_autolock() {
     node.kill();
     node.start_and_wait_ready();
     wait_no_findings(&node);
+    assert_contains(&ctl(&node, "doctor"), "NOTE backup_off");
     let output = node.ctl_output(&["cluster", "update", "--autolock=true"]);
     let warning = String::from_utf8_lossy(&output.stderr);
     assert!(warning.contains(old.to_str().unwrap()), "{warning}");
@@ -234,14 +235,9 @@ fn doctor_reports_stale_backup() {
     let dir = tempfile::tempdir().unwrap();
     let (backups, moved) = (dir.path().join("backups"), dir.path().join("moved"));
     let node = start(&["--backup-dir", backups.to_str().unwrap()]);
-    // Retry, because `backup create` is rejected while a scheduled backup runs.
-    let back_up = || {
-        wait_for("a backup succeeds", TIMEOUT, || {
-            crate::harness::stdout(node.ctl_output(&["backup", "create"]))
-        })
-    };
-    back_up();
+    ctl(&node, "backup create");
     wait_no_findings(&node);
+    assert_contains(&ctl(&node, "doctor"), "NOTE backup_local");
 
     // Make further backups fail.
     wait_for("a file replaces the directory", TIMEOUT, || {
@@ -259,7 +255,7 @@ fn doctor_reports_stale_backup() {
     std::fs::remove_file(&backups).unwrap();
     let command = commands(&findings, "backup_failed").remove(0);
     assert_eq!(commands(&findings, "backup_stale"), [&*command]);
-    run(&node, &format!("until {command}; do sleep 0.1; done"));
+    run(&node, &command);
     wait_no_findings(&node);
 }
 
@@ -470,6 +466,11 @@ fn page_names_the_data_for_which_a_task_waits() {
         "service create -d --name db --mount source=data,target=/d db:1",
     );
     wait_metric(&node, "swarm_manager_tasks_total{state=\"running\"} 1\n");
+    wait_for("the page shows the home", TIMEOUT, || {
+        let page = request(&node, "ui", "GET /status.json", "localhost");
+        let homes = r#""homes":[{"service":"db","waits":true}]"#;
+        page.contains(homes).then_some(()).ok_or(page)
+    });
     ctl(&node, "node drain home");
     wait_for("the page shows the wait", TIMEOUT, || {
         let page = request(&node, "ui", "GET /status.json", "localhost");

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail, ensure};
+use swarm_manager::api::findings::Severity;
 use swarm_manager::api::labels::AFFINITY_LABEL;
 use swarm_manager::api::naming::node_display_name;
 use swarm_manager::api::pair::stale_mount_command;
@@ -472,7 +473,7 @@ impl Switch<'_> {
         match self.direction {
             Direction::ToSwarmd if awaited.is_empty() => {
                 print_line("==> run doctor")?;
-                doctor::report(client.channel(), Format::Table).await?;
+                doctor::report(client.channel(), Format::Table, Severity::Note).await?;
                 print_line(format!("Done: {goal}."))
             }
             Direction::ToSwarmd => print_line(format!(

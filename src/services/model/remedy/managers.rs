@@ -116,6 +116,16 @@ pub enum ManagerRemedy {
     #[strum(to_string = "check its backup directory, then run `swarmctl backup create` there")]
     BackUp,
     #[strum(
+        to_string = "set backup-dir and backup-interval in /etc/swarmd/swarmd.toml, then run \
+                     `systemctl reload swarmd`"
+    )]
+    ScheduleBackups,
+    #[strum(
+        to_string = "in /etc/swarmd/swarmd.toml, set a backup-command that copies $BACKUP to \
+                     another host, then run `systemctl reload swarmd`"
+    )]
+    CopyBackups,
+    #[strum(
         to_string = "run `swarmctl backup create --dir {directory}` there; then move the old \
                      backup to a safe place, or give it up with `rm -r {path}`"
     )]

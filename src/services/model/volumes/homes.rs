@@ -589,6 +589,15 @@ impl Homes {
         self.nodes.get(id)
     }
 
+    /// Returns the homes of the existing services, each with its service's affinity.
+    pub(crate) fn current(&self) -> impl Iterator<Item = (&DataCopy, Affinity)> {
+        self.entries.values().filter_map(|entry| {
+            let home = entry.copies.first().filter(|copy| !copy.is_hint())?;
+            let policy = &self.services.get(&home.service)?.policy;
+            policy.is_recorded().then(|| (home, policy.affinity()))
+        })
+    }
+
     /// Returns the data that running tasks have left behind, each task's newest first.
     pub(crate) fn left_behind(&self) -> Vec<LeftData> {
         let mut left = Vec::new();

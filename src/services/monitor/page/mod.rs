@@ -18,6 +18,7 @@ use crate::api::task::{ASSIGNED, COMPLETE, RUNNING};
 use crate::api::types::{Node, Task};
 use crate::raft::QuorumStatus;
 use crate::services::model::wait::Wait;
+use crate::services::model::volumes::spec::Affinity;
 use crate::storage::{By, ReadTx, StoreError};
 
 /// The path, content type and content of each asset.
@@ -154,7 +155,11 @@ fn service_json(service: &ServiceFacts) -> Value {
     let waits = service.waits.iter().filter(|(_, wait)| wait.is_overdue() || wait.pending_reason().is_some()).map(|(count, wait)| {
 json!({ "count": count, "text": wait.to_string(), "style": wait_style(wait) })
 });
-    let left = service.data.left.iter();
+    let left = service
+        .data
+        .left
+        .iter()
+        .filter(|_| !service.is_meant_to_move());
     let left = left.map(|(_, left)| json!({ "label": "without its data", "text": left.text }));
     let rollout = service.rollout().map(|state| {
         json!({ "state": state.as_str_name().to_lowercase(), "updated": service.scan.updated })
@@ -203,6 +208,9 @@ fn nodes_json(facts: &Facts, tasks_by_node: &TasksByNode) -> Value {
                 .map_or("", ServiceFacts::name);
             json!([phase, name, count])
         });
+        let homes = node.homes.iter().take(GROUPS_PER_NODE_MAX).map(|(service, affinity)| {
+            json!({ "service": service, "waits": *affinity == Affinity::Require })
+        });
         json!({
             "id": id,
             "name": node.name,
@@ -210,6 +218,8 @@ fn nodes_json(facts: &Facts, tasks_by_node: &TasksByNode) -> Value {
             "availability": node.availability.as_str_name().to_lowercase(),
             "total": tasks_by_node.get(id).map_or(0, |tasks| tasks.total),
             "tasks": Value::from_iter(tasks),
+            "homes": Value::from_iter(homes),
+            "homesTotal": node.homes.len(),
         })
     }))
 }

@@ -186,7 +186,7 @@ function showDetail(detail) {
   if (opens) section.scrollIntoView({ block: 'nearest' });
 }
 
-function renderNode({ id, name, state, availability, tasks, total }) {
+function renderNode({ id, name, state, availability, tasks, total, homes, homesTotal }) {
   const cells = [];
   for (const [phase, service, count] of tasks) {
     for (let n = 0; n < count && cells.length < CELLS_PER_NODE_MAX; n++) {
@@ -198,7 +198,11 @@ function renderNode({ id, name, state, availability, tasks, total }) {
   if (availability !== 'active') label = el('span', 'busy', availability);
   if (state !== 'ready') label = el('span', state === 'down' ? 'critical' : 'warning', state);
   const title = Object.assign(el('b', '', name), { title: `${name} (${id})` });
-  return el('div', `node ${state}`, el('div', '', title, label), el('div', 'cells', ...cells));
+  const rows = [el('div', '', title, label), el('div', 'cells', ...cells)];
+  const owners = homes.map(({ service, waits }) => (waits ? service : `${service} (can move)`));
+  if (homesTotal > owners.length) owners.push(`+${homesTotal - owners.length}`);
+  if (owners.length) rows.push(el('div', 'cells muted', `Data of ${owners.join(', ')}`));
+  return el('div', `node ${state}`, ...rows);
 }
 
 function showNodes() {
