@@ -21,6 +21,7 @@ use zeroize::Zeroizing;
 use super::config::NodeConfig;
 use super::error::{LeaveError, NodeError, WrongKey};
 use super::interim::{refuse_calls, refuse_peers, serve_control_socket};
+use crate::agent::remotes;
 use crate::api::admin::admin_server::{Admin, AdminServer};
 use crate::api::admin::*;
 use crate::identity::enroll::start::{certificates_dir, has_certificate, read_subject};
@@ -133,7 +134,10 @@ impl LockedServer {
         dir: &StateDir,
     ) -> Result<LockedServer, NodeError> {
         let (sender, keys) = mpsc::channel(1);
-        let collector = Collector::locked(static_status(dir.path()), config.notifier.clone());
+        let peers = remotes::load(&dir.state_json()).unwrap_or_default();
+        let peers = peers.into_iter().map(|peer| peer.addr).collect();
+        let collector =
+            Collector::locked(static_status(dir.path()), peers, config.notifier.clone());
         let routes = routes(LockedAdmin {
             dir: dir.path().to_owned(),
             started: Instant::now(),

@@ -281,7 +281,7 @@ mod tests {
             .unwrap();
         let address = listeners.metrics.as_ref().unwrap().local_addr().unwrap();
         let cancel = CancellationToken::new();
-        let collector = Collector::locked(Default::default(), /* notifier */ None);
+        let collector = Collector::locked(Default::default(), Vec::new(), /* notifier */ None);
         let serving = tokio::spawn(listeners.serve(collector.clone(), cancel.clone()));
         let mut stalled = TcpStream::connect(address).await.unwrap();
         stalled.write_all(b"GET /metrics HTT").await.unwrap();

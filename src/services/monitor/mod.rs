@@ -46,7 +46,7 @@ use crate::api::admin::{
 use crate::api::types::Network;
 use crate::api::{network, time};
 use crate::identity::SecurityConfig;
-use crate::identity::tls::connect::connect_manager;
+use crate::identity::tls::connect::{claimed_subject, connect_manager};
 use crate::services::controllers::allocator::Allocator;
 use crate::services::rpc::admin::AdminService;
 use crate::services::rpc::dispatcher::Dispatcher;
@@ -94,7 +94,11 @@ pub(crate) struct Collector {
 enum State {
     Running(Arc<FactSources>),
     /// The manager waits for its unlock key, so only its status is known.
-    Locked(Box<StatusResponse>),
+    Locked {
+        status: Box<StatusResponse>,
+        /// The addresses of the managers, as this node last knew them.
+        peers: Vec<String>,
+    },
 }
 
 impl Collector {
@@ -105,9 +109,11 @@ impl Collector {
     /// Creates the collector of a manager that waits for its unlock key.
     pub(crate) fn locked(
         status: StatusResponse,
+        peers: Vec<String>,
         notifier: Option<Arc<Notifier>>,
     ) -> Arc<Collector> {
-        Collector::new(State::Locked(Box::new(status)), notifier)
+        let status = Box::new(status);
+        Collector::new(State::Locked { status, peers }, notifier)
     }
 
     fn new(state: State, notifier: Option<Arc<Notifier>>) -> Arc<Collector> {
@@ -137,8 +143,23 @@ impl Collector {
     fn sources(&self) -> Option<Arc<FactSources>> {
         match &self.state {
             State::Running(sources) => Some(sources.clone()),
-            State::Locked(_) => None,
+            State::Locked { .. } => None,
         }
+    }
+
+    /// Returns true if this manager is locked, and another one of its cluster completes a handshake.
+    async fn has_unlocked_peer(&self) -> bool {
+        let State::Locked { status, peers } = &self.state else {
+            return false;
+        };
+        for addr in peers {
+            if let Ok(Ok(peer)) = tokio::time::timeout(PEER_TIMEOUT, claimed_subject(addr)).await
+                && peer.organization == status.cluster_id
+            {
+                return true;
+            }
+        }
+        false
     }
 
     async fn manager_facts(&self) -> ManagerFacts {
@@ -152,7 +173,7 @@ impl Collector {
                 facts.host = Some(self.host.lock().clone());
                 facts
             }
-            State::Locked(status) => ManagerFacts {
+            State::Locked { status, .. } => ManagerFacts {
                 status: Some(StatusResponse::clone(status)),
                 unix_seconds: time::now().seconds,
                 ..Default::default()

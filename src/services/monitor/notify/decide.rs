@@ -1,8 +1,8 @@
 //! The decision of what to send: a pure state machine from observations to events.
 //!
-//! A finding is identified by its check and subject. It is *open* from its announcement until the
-//! same manager has sent its end, or has left it to another leader. Managers share no state, so a
-//! new leader repeats once what is still wrong, and the rollbacks of the last [`HANDOVER`].
+//! A finding is identified by its check and subject. It is *open* from its announcement until its
+//! end has been sent. The leader records the open findings, and a new leader takes them over. It
+//! repeats the rollbacks of the last [`HANDOVER`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,6 +16,8 @@ use crate::services::monitor::checks::FINDINGS_PER_CHECK_MAX;
 
 /// Time for which a finding must last. An election or the restart of a manager takes less.
 const ANNOUNCE_AFTER: Duration = Duration::from_secs(15);
+/// Time for which a host in maintenance may be away, for example to install updates and reboot.
+const MAINTENANCE_MAX: Duration = Duration::from_secs(15 * 60);
 /// Time for which an open finding must be absent. It grows by [`CLEAR_FACTOR`] each time that the
 /// finding returns, up to [`CLEAR_AFTER_MAX`].
 const CLEAR_AFTER: Duration = Duration::from_secs(60);
@@ -23,7 +25,7 @@ const CLEAR_FACTOR: u32 = 5;
 const CLEAR_AFTER_MAX: Duration = Duration::from_secs(25 * 60);
 /// Time of absence after which a finding no longer counts as returning.
 const FORGET_AFTER: Duration = Duration::from_secs(3600);
-/// Time in which a leader is taken to have sent a finding or a rollback.
+/// Time in which a leader is taken to have sent a rollback.
 const HANDOVER: Duration = Duration::from_secs(60);
 /// Maximum findings that are tracked. At that number, those that are not listed any more are
 /// forgotten without an end: a stack that keeps renaming its services must not silence the others.
@@ -45,6 +47,10 @@ pub(crate) struct Observation {
     pub role: Role,
     /// Critical ones first.
     pub findings: Vec<Finding>,
+    /// Further findings, which the maintenance of a host explains.
+    pub in_maintenance: Vec<Finding>,
+    /// The open findings, as a leader has last recorded them.
+    pub recorded: Vec<Finding>,
     /// The names of the managers that did not respond, and whose findings are thus missing.
     pub unchecked: Vec<String>,
     /// Whether any finding may be missing, for lack of a leader or a readable store.
@@ -59,6 +65,8 @@ impl Observation {
         Observation {
             role,
             findings: Vec::new(),
+            in_maintenance: Vec::new(),
+            recorded: Vec::new(),
             unchecked: Vec::new(),
             is_partial: false,
             rollbacks: Vec::new(),
@@ -122,7 +130,9 @@ impl Tracked {
 pub(crate) struct Decider {
     /// By check and subject.
     tracked: BTreeMap<(String, String), Tracked>,
-    following_since: Option<Instant>,
+    /// The time since which each finding has been explained by maintenance.
+    in_maintenance_since: BTreeMap<(String, String), Instant>,
+    last_role: Role,
     /// In Unix seconds. Earlier rollbacks have been sent, by this manager or another.
     rollbacks_since: i64,
     /// The later ones that this manager has sent.
@@ -133,7 +143,8 @@ impl Decider {
     pub(crate) fn new(now: Now) -> Decider {
         Decider {
             tracked: BTreeMap::new(),
-            following_since: None,
+            in_maintenance_since: BTreeMap::new(),
+            last_role: Role::Follower,
             rollbacks_since: handover_start(now),
             sent_rollbacks: BTreeSet::new(),
         }
@@ -144,13 +155,26 @@ impl Decider {
         self.tracked.values().any(|tracked| tracked.open.is_some())
     }
 
+    pub(crate) fn open_findings(&self) -> Vec<Finding> {
+        self.tracked
+            .values()
+            .filter_map(|tracked| tracked.open.clone())
+            .collect()
+    }
+
     /// Returns the time of the earliest rollback that may have to be sent, in Unix seconds.
     pub(crate) fn rollbacks_since(&self) -> i64 {
         self.rollbacks_since
     }
 
     /// Returns the events to send.
-    pub(crate) fn step(&mut self, observation: Observation, now: Now) -> Vec<Event> {
+    pub(crate) fn step(&mut self, mut observation: Observation, now: Now) -> Vec<Event> {
+        if observation.role == Role::Leader && self.last_role != Role::Leader {
+            self.take_over(&observation.recorded, now.instant);
+        }
+        self.last_role = observation.role;
+        let unexcused = self.unexcused(&observation.in_maintenance, now.instant);
+        observation.findings.extend(unexcused);
         let mut events = Vec::new();
         if observation.role == Role::Follower {
             self.follow(&observation, now.instant);
@@ -164,8 +188,35 @@ impl Decider {
         events
     }
 
+    fn take_over(&mut self, recorded: &[Finding], now: Instant) {
+        for finding in recorded {
+            let tracked = self
+                .tracked
+                .entry(key(finding))
+                .or_insert_with(|| Tracked::new(now));
+            tracked.open.get_or_insert_with(|| finding.clone());
+            tracked.last_seen = now;
+        }
+    }
+
+    /// Returns the findings that count despite maintenance: those that have lasted too long, and
+    /// those that are open. Draining a host that is down must not send the end of its finding.
+    fn unexcused(&mut self, findings: &[Finding], now: Instant) -> Vec<Finding> {
+        let before = std::mem::take(&mut self.in_maintenance_since);
+        let mut unexcused = Vec::new();
+        for finding in findings {
+            let key = key(finding);
+            let since = before.get(&key).copied().unwrap_or(now);
+            let is_open = self.tracked.get(&key).is_some_and(|it| it.open.is_some());
+            if is_open || now - since >= MAINTENANCE_MAX {
+                unexcused.push(finding.clone());
+            }
+            self.in_maintenance_since.insert(key, since);
+        }
+        unexcused
+    }
+
     fn announce(&mut self, observation: &Observation, now: Instant) -> Vec<Event> {
-        self.following_since = None;
         if self.tracked.len() >= TRACKED_MAX {
             let listed = BTreeSet::from_iter(observation.findings.iter().map(key));
             self.tracked.retain(|key, _| listed.contains(key));
@@ -181,14 +232,14 @@ impl Decider {
         events
     }
 
-    /// Keeps the findings that are present open, until the leader has announced them too. Their
+    /// Keeps the findings that are present open, until the leader has recorded them. Their
     /// end is then the leader's to send.
     fn follow(&mut self, observation: &Observation, now: Instant) {
-        let is_handed_over = now - *self.following_since.get_or_insert(now) >= HANDOVER;
+        for finding in &observation.recorded {
+            self.tracked.remove(&key(finding));
+        }
         for key in observation.findings.iter().map(key) {
-            if is_handed_over {
-                self.tracked.remove(&key);
-            } else if let Some(tracked) = self.tracked.get_mut(&key) {
+            if let Some(tracked) = self.tracked.get_mut(&key) {
                 tracked.last_seen = now;
             }
         }

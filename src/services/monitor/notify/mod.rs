@@ -1,14 +1,15 @@
 //! Notifications of findings and automatic rollbacks; see `docs/monitoring.md`.
 //!
 //! A manager with a receiver observes the cluster every [`POLL_INTERVAL`]. The pure [`Decider`]
-//! turns the observations into events, and an [`Outbox`] per receiver delivers them. Nothing is
-//! written to the store and nothing waits for a delivery, so notifications work without a quorum
+//! turns the observations into events, and an [`Outbox`] per receiver delivers them. No message
+//! depends on a write and nothing waits for a delivery, so notifications work without a quorum
 //! and a receiver delays nothing.
 
 pub(crate) mod decide;
 pub(crate) mod event;
 mod outbox;
 mod receiver;
+pub(crate) mod stored;
 #[cfg(test)]
 mod tests;
 
@@ -20,9 +21,11 @@ use parking_lot::Mutex;
 use tonic::Status;
 
 use super::facts::Facts;
+use super::kinds::Kind;
 use super::{Collector, checks};
-use crate::api::admin::NotifyStatus;
+use crate::api::admin::{Finding, NotifyStatus};
 use crate::api::time;
+use crate::api::types::node_spec::Availability;
 use crate::runtime::blocking;
 use crate::services::leader::reconcile::Now;
 use decide::{Decider, Observation, Role};
@@ -87,7 +90,7 @@ impl Notifier {
     async fn poll(&self, collector: &Collector) {
         loop {
             let observation = self.observe(collector).await;
-            let now = Now::system();
+            let (now, role) = (Now::system(), observation.role);
             let events = self.decider.lock().step(observation, now);
             for events in events.chunks(EVENTS_PER_MESSAGE_MAX) {
                 let message: Arc<str> = event::message(&self.host, now.wall.seconds, events).into();
@@ -96,6 +99,14 @@ impl Notifier {
                 }
             }
             tokio::time::sleep(POLL_INTERVAL).await;
+            // A message that is still queued dies with this process, so the next leader must send it.
+            if role == Role::Leader
+                && self.outboxes.iter().all(Outbox::is_empty)
+                && let Some(sources) = collector.sources()
+            {
+                let open = self.decider.lock().open_findings();
+                stored::write(&sources.admin.store, open).await;
+            }
         }
     }
 
@@ -106,9 +117,16 @@ impl Notifier {
             return Observation::new(Role::Follower);
         }
         let mut observation = observe_findings(collector.cluster_facts().await);
-        if observation.role == Role::Leader
-            && let Some(sources) = collector.sources()
-        {
+        let Some(sources) = collector.sources() else {
+            // A locked manager cannot read whether its host is drained. Any manager that runs can,
+            // and reports this one if it is not.
+            if collector.has_unlocked_peer().await {
+                observation.in_maintenance.append(&mut observation.findings);
+            }
+            return observation;
+        };
+        observation.recorded = sources.admin.store.view(stored::read);
+        if observation.role == Role::Leader {
             let since = self.decider.lock().rollbacks_since();
             let read = move || sources.admin.store.view(|view| Rollback::read(view, since));
             // A read error is ignored here, because the workload scan reports it.
@@ -138,12 +156,31 @@ fn observe_findings(mut facts: Facts) -> Observation {
     let members = facts.raft_status().members.iter();
     let unchecked =
         members.filter(|member| !member.engine && facts.manager(&member.node_id).is_none());
+    let findings = checks::evaluate(&facts).into_iter();
+    let (in_maintenance, findings) = findings.partition(|it| is_maintenance(&facts, it));
     Observation {
-        findings: checks::evaluate(&facts),
+        findings,
+        in_maintenance,
         unchecked: unchecked.map(|member| member.name.clone()).collect(),
         is_partial: role == Role::WithoutQuorum
             || facts.leader().is_none()
             || facts.store_error.is_some(),
         ..Observation::new(role)
     }
+}
+
+/// Returns true if a finding only says that a drained manager, or its Engine, is away. A lost quorum
+/// and a service that is down have findings of their own.
+fn is_maintenance(facts: &Facts, finding: &Finding) -> bool {
+    let kinds = [
+        Kind::ManagerUnreachable,
+        Kind::FollowerLag,
+        Kind::PairingFailed,
+        Kind::PluginMissing,
+    ];
+    let members = facts.raft_status().members.iter();
+    let named = members.filter(|member| member.name == finding.subject);
+    let mut hosts = named.filter_map(|member| facts.workload.nodes.get(&member.host_id));
+    kinds.iter().any(|kind| kind.check() == finding.check)
+        && hosts.any(|host| host.availability == Availability::Drain)
 }

@@ -43,6 +43,10 @@ impl Outbox {
         self.error.lock().clone()
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.queue.lock().is_empty()
+    }
+
     pub(super) fn push(&self, message: Arc<str>) {
         let mut queue = self.queue.lock();
         if queue.len() == MESSAGES_MAX {

@@ -15,9 +15,8 @@ use super::decide::TRACKED_MAX;
 use super::outbox::{MESSAGES_MAX, RETRY_DELAY_MAX, SEND_TIMEOUT};
 use super::receiver::{Receiver, Rejection};
 use super::*;
-use crate::api::admin::Finding;
 use crate::services::monitor::tests::{healthy, without_quorum};
-use crate::services::monitor::workload::{ServiceFacts, Workload};
+use crate::services::monitor::workload::{NodeFacts, ServiceFacts, Workload};
 
 const MINUTE: u64 = 60;
 const HOUR: u64 = 60 * MINUTE;
@@ -123,10 +122,47 @@ fn follower_sends_only_the_end_of_what_the_leader_has_not_taken_over() {
         manager.watch(&outage, HOUR),
         ["15s warning cluster", "15s warning host3"]
     );
-    let lines = manager.watch(&following(&["host3"]), 2 * MINUTE);
+    let mut taken_over = following(&["host3"]);
+    taken_over.recorded = taken_over.findings.clone();
+    let lines = manager.watch(&taken_over, 2 * MINUTE);
     assert_eq!(lines, ["55s cleared cluster"]);
     assert!(!manager.decider.has_open_findings());
     assert_eq!(manager.watch(&following(&[]), HOUR), NOTHING);
+}
+
+/// Returns the leader's observation while the manager `host3` is unreachable.
+fn host_away(availability: Availability) -> Observation {
+    let mut facts = healthy();
+    let member = &mut facts.local.status.members[2];
+    (member.reachable, member.host_id) = (false, "n3".into());
+    let node = NodeFacts {
+        availability,
+        ..Default::default()
+    };
+    facts.workload = Arc::new(Workload {
+        nodes: [("n3".to_owned(), node)].into(),
+        ..Default::default()
+    });
+    observe_findings(facts)
+}
+
+#[test]
+fn drained_manager_may_be_away_for_fifteen_minutes() {
+    let [drained, active] = [Availability::Drain, Availability::Active].map(host_away);
+    let healthy = seeing(Role::Leader, &[]);
+    let mut manager = Manager::new();
+    for _ in 0..3 {
+        assert_eq!(manager.watch(&drained, 15 * MINUTE), NOTHING);
+        // The host is activated just before it is back.
+        assert_eq!(manager.watch(&active, 10), NOTHING);
+        assert_eq!(manager.watch(&healthy, 5), NOTHING);
+    }
+    assert_eq!(manager.watch(&drained, HOUR), ["915s warning host3"]);
+
+    let mut manager = Manager::new();
+    assert_eq!(manager.watch(&active, MINUTE), ["15s warning host3"]);
+    assert_eq!(manager.watch(&drained, HOUR), NOTHING);
+    assert_eq!(manager.watch(&healthy, MINUTE), ["55s cleared host3"]);
 }
 
 #[test]

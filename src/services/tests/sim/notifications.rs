@@ -6,11 +6,12 @@ use prost_types::Timestamp;
 use tokio::time::Instant;
 
 use super::script::ScriptRunner;
+use crate::api::findings::Severity;
 use crate::services::leader::reconcile::Now;
 use crate::services::monitor::diagnose_store;
-use crate::services::monitor::notify::POLL_INTERVAL;
 use crate::services::monitor::notify::decide::{Decider, Observation, Role};
 use crate::services::monitor::notify::event::{Event, Rollback};
+use crate::services::monitor::notify::{POLL_INTERVAL, stored};
 use crate::services::testutil::START_UNIX_SECS;
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -62,6 +63,10 @@ impl Cluster {
             let mut observation = Observation::new(Role::Follower);
             let problems = store.view(|view| diagnose_store(view, now.wall.seconds));
             observation.findings = problems.into_iter().map(|it| it.finding).collect();
+            observation
+                .findings
+                .retain(|it| it.severity() > Severity::Note);
+            observation.recorded = store.view(stored::read);
             for (index, decider) in self.deciders.iter_mut().enumerate() {
                 let mut observation = observation.clone();
                 if index == self.leader {
@@ -70,6 +75,8 @@ impl Cluster {
                 }
                 events.extend(decider.step(observation, now));
             }
+            let open = self.deciders[self.leader].open_findings();
+            self.runner.runtime.block_on(stored::write(store, open));
         }
         let describe = |event| match event {
             Event::Appeared(finding) => format!("{} {}", finding.check, finding.subject),
@@ -82,13 +89,13 @@ impl Cluster {
 }
 
 #[test]
-fn crash_loop_is_sent_once_per_leader_and_cleared_once() {
+fn crash_loop_is_sent_once_across_leaders_and_cleared_once() {
     let mut cluster = Cluster::new();
     cluster.run("deploy web image=crashes");
     assert_eq!(cluster.listen(60 * MINUTE), ["crash_loop web"]);
     for _ in 0..4 {
         cluster.fail_over();
-        assert_eq!(cluster.listen(3 * MINUTE), ["crash_loop web"]);
+        assert!(cluster.listen(3 * MINUTE).is_empty());
     }
     cluster.run("update web image=fixed");
     assert_eq!(cluster.listen(10 * MINUTE), ["cleared crash_loop web"]);
@@ -112,4 +119,20 @@ fn each_automatic_rollback_is_sent_and_no_other() {
     assert_eq!(cluster.listen(3 * MINUTE), ["rollback of missing"]);
     cluster.fail_over();
     assert!(cluster.listen(MINUTE).is_empty());
+}
+
+#[test]
+fn drain_reports_only_the_database_and_its_end_outlasts_a_reboot_of_the_leader() {
+    let mut cluster = Cluster::new();
+    cluster.run("pause n2\npause n3\ndeploy db volume=data");
+    cluster.run("deploy proxy volume=certificates affinity=prefer\nwait 30s");
+    cluster.run("activate n2\nactivate n3\ndrain n1");
+    assert_eq!(cluster.listen(3 * MINUTE), ["volume_unavailable db"]);
+    cluster.deciders[cluster.leader] = Decider::new(cluster.now());
+    cluster.fail_over();
+    cluster.run("activate n1");
+    assert_eq!(
+        cluster.listen(3 * MINUTE),
+        ["cleared volume_unavailable db"]
+    );
 }

@@ -66,7 +66,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(3 * 3600);
 /// A simulation with its runtime.
 pub(super) struct ScriptRunner {
     pub sim: Simulation,
-    runtime: Runtime,
+    pub runtime: Runtime,
     _determinism: Determinism,
 }
 

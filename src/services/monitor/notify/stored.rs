@@ -1,0 +1,50 @@
+//! The record of the open findings, with which a leader continues where the last one has stopped.
+//!
+//! On a patch day, the manager that reported a waiting database may reboot before that ends. Without
+//! the record, the next leader would either repeat the alarm or never send its end.
+
+use std::time::Duration;
+
+use crate::api::admin::{Finding, OpenFindings};
+use crate::api::types::Resource;
+use crate::services::model::records::{self, Record};
+use crate::storage::{ReadTx, Store};
+
+const ID: &str = "open-findings";
+/// Limits that keep the record within one transaction. A new leader repeats further findings.
+const FINDINGS_MAX: usize = 200;
+const MESSAGE_CHARS_MAX: usize = 400;
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Record for OpenFindings {
+    const KIND: &'static str = "swarmmanager.open-findings";
+    const TYPE_URL: &'static str = "type.googleapis.com/swarmmanager.v1.OpenFindings";
+    const DESCRIPTION: &'static str = "findings that were sent as notifications and have not ended";
+}
+
+/// Returns the recorded findings. A read error is ignored, because the workload scan reports it.
+pub(crate) fn read(view: &ReadTx) -> Vec<Finding> {
+    let resource = view.get::<Resource>(ID).unwrap_or_default();
+    let record = resource.and_then(|it| records::read::<OpenFindings>(&it));
+    record.unwrap_or_default().findings
+}
+
+/// Records `open`, unless the record has it already. A failure costs at most a repeated message.
+pub(crate) async fn write(store: &Store, open: Vec<Finding>) {
+    let shortened = open.into_iter().take(FINDINGS_MAX).map(|finding| Finding {
+        message: finding.message.chars().take(MESSAGE_CHARS_MAX).collect(),
+        fix: String::new(),
+        task_error: String::new(),
+        ..finding
+    });
+    let record = OpenFindings {
+        findings: shortened.collect(),
+    };
+    if record.findings == store.view(read) {
+        return;
+    }
+    let write = store.update(|tx| records::put(tx, ID, &record));
+    if let Ok(Err(error)) = tokio::time::timeout(WRITE_TIMEOUT, write).await {
+        tracing::debug!(%error, "cannot record the open findings");
+    }
+}
