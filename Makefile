@@ -83,17 +83,17 @@ test-slow: deps-test
 		"SWARM_COMPAT_SUITE=sid scripts/compat/newer-engine worker::"
 
 # The scripts in scripts/compat that have a rule below, or that `make test-slow test-dist` run.
-COMPAT_ELSEWHERE = lib routing-mesh docker-py migration switch newer-engine systemd upgrade rpm arm64
+COMPAT_ELSEWHERE = lib routing-mesh docker-py migration switch newer-engine systemd month rpm arm64
 COMPAT = $(filter-out $(COMPAT_ELSEWHERE:%=scripts/compat/%),$(sort $(wildcard scripts/compat/*)))
 COMPAT_GROUPS = compat-others compat-migration compat-switch compat-docker-py
 .PHONY: $(COMPAT_GROUPS)
 
-# QEMU needs an idle core, and downloads the newer Engine for the others. Those mostly wait, so two
-# groups run at a time.
+# QEMU needs an idle core, and downloads the newer Engine for the others. The month counts alarms,
+# which an overloaded machine would cause. The others mostly wait, so two groups run at a time.
 test-compat:
 	@scripts/deps compat
 	$(CARGO) nextest run $(DEV) --test engine --no-run
-	@$(PARTS) scripts/compat/routing-mesh; status=$$?; \
+	@$(PARTS) scripts/compat/routing-mesh scripts/compat/month; status=$$?; \
 	make --no-print-directory --jobs 2 --keep-going --output-sync $(COMPAT_GROUPS) && exit $$status
 
 compat-others:

@@ -114,6 +114,19 @@ boot() {
 power_off() {
     nsenter --net --target "$switch" ip link del "host$1"
     kill -KILL "${init[$1]}"
+    wait_until_off "$1"
+}
+
+# reboot N: shuts a host down in order, and boots it.
+reboot() {
+    kill -RTMIN+4 "${init[$1]}"
+    wait_until_off "$1"
+    # The kernel removes the link of a dead namespace only after a while.
+    nsenter --net --target "$switch" ip link del "host$1" 2>/dev/null || true
+    boot "$1"
+}
+
+wait_until_off() {
     wait "${nspawn[$1]}" || true
     unset "init[$1]"
     find "$(cgroup_of "$1")" -depth -type d -delete
@@ -130,10 +143,30 @@ add_host() {
 # add_pair N [ADDRESS]: boots a new host, installs the package and pairs it.
 add_pair() {
     add_host "$@"
-    on "$1" sh -ec 'dpkg -i /dist/*.deb; swarmd-pair enable' >/dev/null
+    on "$1" sh -c 'dpkg -i /dist/*.deb' >"$work/out"
+    follow_advice "$1" "To pair" >/dev/null
 }
 
 step() { echo "== $*"; }
+
+# advised TEXT: prints the first command in backticks on the first input line that has the text.
+advised() { awk -F'`' -v text="$1" 'index($0, text) && NF > 2 && !found++ { print $2 } END { exit !found }'; }
+
+# follow_advice N TEXT: runs the command that $work/out advises on a host.
+follow_advice() {
+    local command
+    command=$(advised "$2" <"$work/out") || { cat "$work/out" >&2; return 1; }
+    echo "host$1: $command"
+    on "$1" sh -c "$command" >"$work/out" 2>&1 || { cat "$work/out" >&2; return 1; }
+}
+
+# restore_on_new_host N ADDRESS BACKUP [UNLOCK-KEY]: restores a backup, and does what that prints.
+restore_on_new_host() {
+    add_host "$1" "$2"
+    tar -C "$3" -c . | on "$1" sh -ec 'mkdir /backup; tar -C /backup -x; dpkg -i /dist/*.deb' >/dev/null
+    on "$1" env SWARM_UNLOCK_KEY="${4:-}" swarm-db restore /backup /var/lib/swarmd >"$work/out"
+    follow_advice "$1" next, <<<"${4:-}"
+}
 
 # join N MANAGER ROLE: joins a host to the cluster of another.
 join() {

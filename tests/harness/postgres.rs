@@ -14,18 +14,7 @@ use super::{TIMEOUT, image, stdout, wait_for};
 const WRITE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Adds the server, its libraries and its user to the busybox image `$TAR`. `$BIN` has the programs.
-const EXTEND_IMAGE: &str = r#"
-mkdir -p root/etc root/data
-tar -C root -xf "$TAR"
-programs="$BIN/postgres $BIN/initdb $BIN/pg_dump /usr/bin/flock"
-version=$(basename "${BIN%/bin}")
-cp -rL --parents $programs $(ldd $programs | grep -o '\s/[^ ]*' | sort -u) \
-    "${BIN%/bin}"/lib/plpgsql.so "${BIN%/bin}"/lib/dict_snowball.so /usr/share/zoneinfo/UTC root
-cp -r --parents /usr/share/postgresql/$version root
-ln -s $BIN/postgres $BIN/initdb $BIN/pg_dump root/bin
-echo postgres:x:999:999::/data:/bin/sh >root/etc/passwd
-chown 999:999 root/data
-tar --numeric-owner -C root -cf "$TAR" ."#;
+const EXTEND_IMAGE: &str = include_str!("../../scripts/lib/postgres-image.sh");
 
 /// Returns the directory of the programs of Debian's PostgreSQL.
 fn bin_dir() -> PathBuf {

@@ -13,6 +13,7 @@ step() { echo "== $*" && systemctl reset-failed; }
 property() { systemctl show --value -p "$2" "$1"; }
 fails() { ! "$@"; }
 install() { dpkg -i --force-confold /dist/*.deb >/dev/null; }
+upgrade() { dpkg -i --force-confold /dist/*.deb; }
 start_plain() {
     docker run -d --name plain --network none --stop-timeout 0 busybox sleep 9999 >/dev/null
 }
@@ -23,6 +24,13 @@ says() {
     output=$("${@:2}" 2>&1) && [[ $output == *"$1"* ]] && return
     echo "${*:2}: expected '$1', got '$output'" >&2
     return 1
+}
+
+# follows TEXT COMMAND...: runs a command, and then the one that its line with the text advises.
+follows() {
+    local command
+    command=$("${@:2}" 2>&1 </dev/null | advised "$1")
+    sh -c "$command" >/dev/null
 }
 
 # create NAME FLAG...: creates a service and waits for its task.
@@ -76,14 +84,13 @@ installation() {
     says plain docker ps
 
     step "pairing"
-    printf '%s\n' 'listen-metrics = "127.0.0.1:9325"' 'backup-dir = "/var/backups/swarmd"' >$config
-    says "docker swarm init" swarmd-pair enable
+    echo 'listen-metrics = "127.0.0.1:9325"' >$config
+    follows "To create" swarmd-pair enable
     says "Already paired" swarmd-pair enable
     systemd-analyze verify --man=no swarmd.service swarmd.socket docker.socket
-    docker swarm init >/dev/null
     prints manager property swarmd StatusText
     prints "swarm_manager_leader 1" curl -fsS 127.0.0.1:9325/metrics
-    prints "" swarmctl backup create
+    prints backup- ls /var/backups/swarmd
     create web "${mount_socket[@]}"
 
     step "the view socket survives a restart, beside a listener from the file"
@@ -119,7 +126,7 @@ installation() {
     step "removal restores Docker and keeps the state"
     says "no quorum without it" fails dpkg --remove swarmd
     says web docker service ls
-    systemctl stop swarmd
+    follows "To go on" fails dpkg --remove swarmd
     dpkg --purge swarmd >/dev/null
     systemctl restart docker
     says plain docker ps -a
@@ -219,9 +226,12 @@ outages() {
     echo "$typo" >$config
     keeps fails systemctl reload swarmd 2>/dev/null
     prints 'did you mean "backup-dir"' systemctl status --full swarmd
-    keeps says "was not upgraded" dpkg -i --force-confold /dist/*.deb
+    keeps upgrade >/tmp/upgrade 2>&1
+    : >$config
+    restarts follows "was not upgraded" cat /tmp/upgrade
 
     step "a restart with bad settings, and an upgrade"
+    echo "$typo" >$config
     fails systemctl restart swarmd 2>/dev/null
     [ "$(property swarmd ActiveState)" = failed ]
     says "systemctl status swarmd" fails docker service ls
@@ -231,7 +241,7 @@ outages() {
 
     step "a restart of the proxy"
     proxy=$(pgrep --parent "$(property swarmd-proxy MainPID)")
-    systemctl restart swarmd-proxy
+    follows "The proxy" cat /tmp/upgrade
     says 1/1 docker -H "$mounted" service ls
 
     step "exec, logs -f, build and ps were not affected"
@@ -273,11 +283,13 @@ autolock() {
     systemctl stop swarmd
     systemctl start swarmd
     says Locked property swarmd StatusText
-    says "swarmd is locked" install
     says "swarmctl unlock" fails swarmd-pair disable
+    follows "swarmd is locked" upgrade <<<"$key"
+    prints 1/1 docker service ls
 
     step "an unlock does not wait for an Engine that waits for the manager"
-    systemctl --quiet stop docker
+    systemctl --quiet stop docker swarmd
+    systemctl start swarmd
     systemctl start --no-block docker
     timeout 10 docker swarm unlock <<<"$key"
     prints 1/1 docker service ls

@@ -226,7 +226,7 @@ mod tests {
             Kind::AddressesLow | Kind::SubnetExhausted => {
                 NoCommand("the operator chooses what to scale down, move or remove")
             }
-            Kind::VolumeUnavailable => Run(HOSTS, "drained_database"),
+            Kind::VolumeUnavailable => Run("scripts/compat/month", "patch_host"),
             Kind::ClusterVolumeUnavailable => {
                 NoCommand("a host must be started, a driver repaired or a user's choice undone")
             }
