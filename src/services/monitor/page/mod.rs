@@ -17,8 +17,8 @@ use crate::api::naming::STACK_LABEL;
 use crate::api::task::{ASSIGNED, COMPLETE, RUNNING};
 use crate::api::types::{Node, Task};
 use crate::raft::QuorumStatus;
-use crate::services::model::wait::Wait;
 use crate::services::model::volumes::spec::Affinity;
+use crate::services::model::wait::Wait;
 use crate::storage::{By, ReadTx, StoreError};
 
 /// The path, content type and content of each asset.
