@@ -614,8 +614,8 @@ impl Checks<'_> {
     fn cluster_volumes(&mut self) {
         for VolumeFacts { name, fault } in &self.facts.workload.faulty_volumes {
             match fault {
-                VolumeFault::Failing { error, remedy } => {
-                    self.add(Kind::VolumeFailed, Warning, name, error, [remedy.clone()]);
+                VolumeFault::Failing { error, remedies } => {
+                    self.add(Kind::VolumeFailed, Warning, name, error, remedies.clone());
                 }
                 VolumeFault::InvalidMode => {
                     let message = format!(

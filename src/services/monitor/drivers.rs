@@ -25,7 +25,10 @@ pub(super) struct VolumeFacts {
 
 pub(super) enum VolumeFault {
     /// A call to the driver is being retried.
-    Failing { error: String, remedy: Remedy },
+    Failing {
+        error: String,
+        remedies: Vec<Remedy>,
+    },
     /// CSI has no access mode for the spec, which only Docker's manager accepts.
     InvalidMode,
 }
@@ -46,7 +49,7 @@ pub(super) fn faulty_volumes(view: &ReadTx) -> Result<Vec<VolumeFacts>, StoreErr
         if let Some(error) = stored::errors(&volume, &record).next() {
             add(VolumeFault::Failing {
                 error: error.to_owned(),
-                remedy: cluster_volumes::repair_driver(&volume),
+                remedies: cluster_volumes::repair_driver(&volume),
             });
         }
         Ok::<_, StoreError>(())

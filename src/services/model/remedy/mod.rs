@@ -14,7 +14,6 @@ use crate::api::labels::AFFINITY_LABEL;
 use crate::api::naming::{is_unprintable, node_display_name};
 use crate::api::pair::stale_mount_command;
 use crate::api::types::Node;
-use crate::api::types::volume_publish_status::State as PublishState;
 use crate::storage::dir::remedy::shell_word;
 pub use managers::{ManagerRemedy, Quoted, Rejoin};
 pub use names::NodeNames;
@@ -130,8 +129,20 @@ pub enum Remedy {
     /// Remove the cause for which calls to a CSI plugin fail or hang.
     RepairDriver {
         driver: String,
-        /// The state of the publish status whose call has failed, if any.
-        failed_in: Option<PublishState>,
+    },
+    /// Tell the scheduler the zone of a node, which Engines do not report.
+    LabelTopology {
+        id: String,
+        keys: Vec<String>,
+    },
+    /// Run a task where its disk is attached without the cluster's knowledge.
+    FollowDisk,
+    /// Unmount a disk by hand, so that its driver agrees to detach it.
+    UnmountDisk,
+    /// Free a cluster volume without the detach that its driver refuses.
+    SkipDetach {
+        volume: String,
+        id: String,
     },
     /// Find out why a node does not start or stop a task, or let go of a cluster volume.
     ReadEngineLog {
@@ -216,21 +227,6 @@ pub enum Remedy {
         services: Vec<String>,
         node: NodeRef,
     },
-}
-
-/// Returns the advice for a driver that works, but refuses to attach or detach a disk.
-fn refusal_advice(failed_in: Option<PublishState>) -> &'static str {
-    match failed_in {
-        Some(PublishState::PendingPublish) => {
-            "; if the disk is attached to another node, as after the restore of a backup, \
-             constrain the service to that node until its task runs"
-        }
-        Some(PublishState::PendingUnpublish) => {
-            "; if the old host still has the disk mounted, stop its containers and unmount the \
-             disk there, or reboot that host"
-        }
-        _ => "",
-    }
 }
 
 impl Remedy {
@@ -330,10 +326,34 @@ impl Remedy {
             Remedy::MountReadOnly { volume } => {
                 format!("add `readonly` to the mount of volume {volume}")
             }
-            Remedy::RepairDriver { driver, failed_in } => format!(
+            Remedy::RepairDriver { driver } => format!(
                 "check plugin {driver} on the leader with `docker plugin ls` and `journalctl -u \
-                 docker`{}; the call is retried",
-                refusal_advice(*failed_in)
+                 docker`; the call is retried"
+            ),
+            Remedy::LabelTopology { id, keys } => {
+                let flags = keys
+                    .iter()
+                    .map(|key| format!("--label-add {}=VALUE ", shell_word(key)));
+                format!(
+                    "if the node cannot reach the disk, give it its topology with `docker node \
+                     update {}{}`, and update the service with --force",
+                    String::from_iter(flags),
+                    names.word(id)
+                )
+            }
+            Remedy::FollowDisk => String::from(
+                "if the disk is attached to another node, as after the restore of a backup, \
+                 constrain the service to that node until its task runs",
+            ),
+            Remedy::UnmountDisk => String::from(
+                "if the old host still has the disk mounted, stop its containers and unmount the \
+                 disk there, or reboot that host",
+            ),
+            Remedy::SkipDetach { volume, id } => format!(
+                "if the storage service shows that the disk is not attached there, run `swarmctl \
+                 volume release --node {} {}`",
+                names.word(id),
+                shell_word(volume)
             ),
             Remedy::ReadEngineLog { node } => format!(
                 "if that lasts, find the cause in `journalctl -u docker` on node {}",

@@ -1,5 +1,6 @@
 //! The reasons why a task waits for a cluster volume, and their remedies.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::finder::Found;
@@ -7,7 +8,7 @@ use crate::api::constraint::Constraint;
 use crate::api::naming::{node_display_name, short_task_name};
 use crate::api::task;
 use crate::api::types::volume_publish_status::State;
-use crate::api::types::{Node, Service, Task, Volume, VolumePublishStatus};
+use crate::api::types::{Node, Service, Task, Volume};
 use crate::services::model::csi::claims::{self, Cause, Claim, Obstacle, User};
 use crate::services::model::csi::{owners, state, stored};
 use crate::services::model::remedy::{NodeRef, Remedy};
@@ -55,7 +56,7 @@ pub(super) fn of_assigned(view: &ReadTx, task: &Task) -> Result<Option<Found>, S
     Ok(Some(waits_for(
         name_of(&volume),
         why,
-        vec![repair_driver(&volume)],
+        repair_driver(&volume),
     )))
 }
 
@@ -187,7 +188,7 @@ impl Candidate<'_> {
                 remedies.extend(take_over(view, self.claim)?);
                 remedies
             }
-            (Cause::NotCreated, _) => vec![repair_driver(&self.volume)],
+            (Cause::NotCreated, _) => repair_driver(&self.volume),
             (Cause::Drained | Cause::Paused, _) => vec![Remedy::ActivateVolume { volume: name }],
             (Cause::ReadOnly, _) => vec![Remedy::MountReadOnly { volume: name }],
             (Cause::Attached | Cause::InUse, Some(node)) => {
@@ -196,7 +197,7 @@ impl Candidate<'_> {
             // The node was removed, so only the detach remains.
             (Cause::Attached | Cause::InUse, None) => {
                 obstacle.node_id = "a removed node".to_owned();
-                vec![repair_driver(&self.volume)]
+                repair_driver(&self.volume)
             }
             (Cause::Limit | Cause::Topology | Cause::NoDriver, _) => return Ok(None),
         };
@@ -219,7 +220,7 @@ impl Candidate<'_> {
             node: node.clone(),
         };
         if state == Some(State::PendingUnpublish) {
-            return Ok(vec![repair_driver(&self.volume)]);
+            return Ok(repair_driver(&self.volume));
         }
         if task::is_down(holder) {
             let start = Remedy::StartNode { node: node.clone() };
@@ -290,14 +291,28 @@ fn closest_candidate<'a>(
     Ok(waits.into_iter().min_by_key(Candidate::rank))
 }
 
-/// Returns the remedy for a call to the volume's driver that fails or hangs.
-pub(crate) fn repair_driver(volume: &Volume) -> Remedy {
+/// Returns the remedies for a call to the volume's driver that fails or hangs.
+pub(crate) fn repair_driver(volume: &Volume) -> Vec<Remedy> {
+    let driver = volume.spec().driver().name.clone();
+    let mut remedies = vec![Remedy::RepairDriver { driver }];
     let mut statuses = volume.publish_status.iter();
-    let failed = statuses.find(|status| !status.message.is_empty());
-    Remedy::RepairDriver {
-        driver: volume.spec().driver().name.clone(),
-        failed_in: failed.map(VolumePublishStatus::state),
+    let Some(failed) = statuses.find(|status| !status.message.is_empty()) else {
+        return remedies;
+    };
+    let id = failed.node_id.clone();
+    let topologies = volume.volume_info().accessible_topology.iter();
+    let keys = BTreeSet::from_iter(topologies.flat_map(|it| it.segments.keys().cloned()));
+    if !keys.is_empty() {
+        let (id, keys) = (id.clone(), Vec::from_iter(keys));
+        remedies.push(Remedy::LabelTopology { id, keys });
     }
+    if state::has_detach_failed(failed) {
+        let volume = name_of(volume).to_owned();
+        remedies.extend([Remedy::UnmountDisk, Remedy::SkipDetach { volume, id }]);
+    } else {
+        remedies.push(Remedy::FollowDisk);
+    }
+    remedies
 }
 
 fn name_of(volume: &Volume) -> &str {
