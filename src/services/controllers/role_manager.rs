@@ -356,7 +356,7 @@ mod tests {
             };
             let (ready, loaded) = tokio::sync::oneshot::channel();
             let manager = role_manager(group.clone());
-            tokio::spawn(manager.run(term, Ready(ready)));
+            tokio::spawn(manager.run(term, Ready(ready), &mut Default::default()));
             loaded.await.unwrap();
             Fixture {
                 store,

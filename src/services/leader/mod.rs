@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -72,19 +72,14 @@ pub trait LeaderService: Send + Sync {
     }
 
     /// Runs until `term.cancel` is cancelled, calling `ready.loaded()` once the state is loaded. An
-    /// error ends the term.
-    fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>>;
-
-    /// Like [`LeaderService::run`], for a service that starts together with others. It may add its
-    /// load to `scan`, which begins once all of them have been called.
-    fn run_with_scan(
+    /// error ends the term. The service may add its load to `scan`, which begins once all services
+    /// that start together have been called.
+    fn run(
         &self,
         term: Term,
         ready: Ready,
-        _scan: &mut SharedScan,
-    ) -> BoxFuture<'static, anyhow::Result<()>> {
-        self.run(term, ready)
-    }
+        scan: &mut SharedScan,
+    ) -> BoxFuture<'static, anyhow::Result<()>>;
 }
 
 /// Returns a service that has no state to load. Its `work` is dropped when the term ends, and may
@@ -107,7 +102,12 @@ impl LeaderService for Background {
         self.name
     }
 
-    fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
+    fn run(
+        &self,
+        term: Term,
+        ready: Ready,
+        _: &mut SharedScan,
+    ) -> BoxFuture<'static, anyhow::Result<()>> {
         let (cancel, work) = (term.cancel.clone(), (self.work)(term));
         Box::pin(async move {
             ready.loaded();
@@ -139,7 +139,8 @@ struct RunningService {
 /// Runs `services` until the term ends, and returns once all have stopped.
 pub(crate) async fn run_term(term: &Term, services: &[Arc<dyn LeaderService>]) -> TermEnd {
     let mut running = Vec::with_capacity(services.len());
-    let end = match start_all(term, services, &mut running).await {
+    let mut scans = Vec::new();
+    let end = match start_all(term, services, &mut running, &mut scans).await {
         Ok(()) => {
             tracing::debug!(
                 term = term.raft_term,
@@ -155,6 +156,11 @@ pub(crate) async fn run_term(term: &Term, services: &[Arc<dyn LeaderService>]) -
         Err(end) => end,
     };
     stop_all(running).await;
+    // A scan ends once the services that wait for it have stopped.
+    let scans_ended = tokio::time::timeout(STOP_TIMEOUT, join_all(scans)).await;
+    if scans_ended.is_err() {
+        tracing::error!("scan of the tasks did not stop in time");
+    }
     end
 }
 
@@ -163,6 +169,7 @@ async fn start_all(
     term: &Term,
     services: &[Arc<dyn LeaderService>],
     running: &mut Vec<RunningService>,
+    scans: &mut Vec<JoinHandle<()>>,
 ) -> Result<(), TermEnd> {
     let tasks = u32::try_from(term.store.len(Table::Task)).unwrap_or(u32::MAX);
     let timeout = LOAD_TIMEOUT + LOAD_TIMEOUT_PER_TASK * tasks;
@@ -178,12 +185,11 @@ async fn start_all(
                 ..term.clone()
             };
             let (loaded_tx, loaded) = tokio::sync::oneshot::channel();
-            let task =
-                tokio::spawn(service.run_with_scan(service_term, Ready(loaded_tx), &mut scan));
+            let task = tokio::spawn(service.run(service_term, Ready(loaded_tx), &mut scan));
             running.push(RunningService { name, cancel, task });
             loading.push((name, loaded));
         }
-        scan.start(term.store.clone());
+        scans.extend(scan.start(term.store.clone()));
         for (name, loaded) in loading {
             tokio::select! {
                 biased;

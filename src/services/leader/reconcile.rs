@@ -24,6 +24,7 @@ use prost_types::Timestamp;
 use tokio::time::Instant;
 use tracing::{error, info, warn};
 
+use super::scan::SharedScan;
 use super::waits::Wait;
 use super::{LeaderService, Ready, Term};
 use crate::api::time;
@@ -106,7 +107,12 @@ impl<R: Reconciler, F: Fn(&Term) -> R + Send + Sync> LeaderService for ControlLo
         R::NAME
     }
 
-    fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
+    fn run(
+        &self,
+        term: Term,
+        ready: Ready,
+        _: &mut SharedScan,
+    ) -> BoxFuture<'static, anyhow::Result<()>> {
         let reconciler = self.0(&term);
         drive(term, ready, reconciler).boxed()
     }

@@ -3,6 +3,7 @@
 //! Decrypting and decoding the tasks is the larger part of loading such a loop. At the start of a
 //! leadership term they therefore load together, from one view. A later reload is done alone.
 
+use std::ops::ControlFlow;
 use std::sync::{Arc, mpsc};
 use std::thread;
 
@@ -10,8 +11,9 @@ use anyhow::Context as _;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
 
-use super::reconcile::{Now, Reconciler, drive, drive_from, subscribe};
+use super::reconcile::{Now, Reconciler, drive_from, subscribe};
 use super::{LeaderService, Ready, Term};
 use crate::api::task::observed_state;
 use crate::api::types::Task;
@@ -75,12 +77,7 @@ impl<R: TaskLoader, F: Fn(&Term) -> R + Send + Sync> LeaderService for ScanningL
         R::NAME
     }
 
-    fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
-        let reconciler = self.0(&term);
-        drive(term, ready, reconciler).boxed()
-    }
-
-    fn run_with_scan(
+    fn run(
         &self,
         term: Term,
         ready: Ready,
@@ -126,18 +123,26 @@ impl SharedScan {
         async { Ok(result.await.context("the scan was interrupted")??) }.boxed()
     }
 
-    /// Starts the loads on the blocking pool.
-    pub(super) fn start(self, store: Store) {
-        if !self.0.is_empty() {
-            spawn_blocking(move || store.view(|view| self.run(view, Now::system())));
+    /// Starts the loads, if there are any, on the blocking pool. The scan ends early once none is
+    /// awaited any more, so that it does not compete with the scan of the next term.
+    pub(super) fn start(self, store: Store) -> Option<JoinHandle<()>> {
+        if self.0.is_empty() {
+            return None;
         }
+        let scan = move || store.view(|view| self.run(view, Now::system()));
+        Some(spawn_blocking(scan))
     }
 
     fn run(self, view: &ReadTx, now: Now) {
         let begun = self.0.into_iter().filter_map(|begin| begin(view, now));
         let mut loads: Vec<_> = begun.collect();
         let scanned = each_chunk(view, |tasks| {
+            loads.retain(|load| load.is_awaited());
+            if loads.is_empty() {
+                return ControlFlow::Break(());
+            }
             loads.iter_mut().for_each(|load| load.add(tasks, now));
+            ControlFlow::Continue(())
         });
         for load in loads {
             load.finish(scanned.clone(), view, now);
@@ -147,6 +152,7 @@ impl SharedScan {
 
 /// The remaining steps of the load of any reconciler.
 trait Load {
+    fn is_awaited(&self) -> bool;
     fn add(&mut self, tasks: &[Arc<Task>], now: Now);
     fn finish(self: Box<Self>, scanned: Result<(), StoreError>, view: &ReadTx, now: Now);
 }
@@ -158,6 +164,10 @@ struct Loading<R: TaskLoader> {
 }
 
 impl<R: TaskLoader> Load for Loading<R> {
+    fn is_awaited(&self) -> bool {
+        !self.done.is_closed()
+    }
+
     fn add(&mut self, tasks: &[Arc<Task>], now: Now) {
         for task in tasks {
             if R::loads_tasks_in(task.desired_state, observed_state(task)) {
@@ -178,17 +188,21 @@ impl<R: TaskLoader> Load for Loading<R> {
     }
 }
 
-/// Calls `visit` with all tasks in ID order, while another thread reads the next ones.
-fn each_chunk(view: &ReadTx, mut visit: impl FnMut(&[Arc<Task>])) -> Result<(), StoreError> {
+/// Calls `visit` with the tasks in ID order until it breaks, while another thread reads ahead.
+fn each_chunk(
+    view: &ReadTx,
+    mut visit: impl FnMut(&[Arc<Task>]) -> ControlFlow<()>,
+) -> Result<(), StoreError> {
     let (sender, chunks) = mpsc::sync_channel(CHUNKS_AHEAD_MAX);
-    // Sending fails only if `visit` has panicked.
+    // Sending fails only if `visit` has ended the scan or panicked.
     let read = move || {
         let mut chunk = Vec::new();
-        view.each::<Task>(By::All, |task| {
-            chunk.push(Arc::clone(task));
-            if chunk.len() == TASKS_PER_CHUNK {
-                let _ = sender.send(std::mem::take(&mut chunk));
+        view.each_until::<Task>(By::All, |task| {
+            chunk.push(task);
+            if chunk.len() == TASKS_PER_CHUNK && sender.send(std::mem::take(&mut chunk)).is_err() {
+                return ControlFlow::Break(());
             }
+            ControlFlow::Continue(())
         })?;
         let _ = sender.send(chunk);
         Ok(())
@@ -198,7 +212,7 @@ fn each_chunk(view: &ReadTx, mut visit: impl FnMut(&[Arc<Task>])) -> Result<(), 
         let reader = reader.spawn_scoped(scope, read).map_err(|error| {
             StoreError::inaccessible(format!("cannot start a thread to read tasks: {error}"))
         })?;
-        chunks.into_iter().for_each(|chunk| visit(&chunk));
+        let _ = chunks.into_iter().try_for_each(|chunk| visit(&chunk));
         let result = reader.join();
         result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
@@ -206,6 +220,8 @@ fn each_chunk(view: &ReadTx, mut visit: impl FnMut(&[Arc<Task>])) -> Result<(), 
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
     use tokio::time::Instant;
 
     use super::*;
@@ -262,6 +278,44 @@ mod tests {
             self.ids = ids;
             Ok(())
         }
+    }
+
+    /// A load that counts its chunks, and whose term ends after the first.
+    struct Abandoned(Arc<AtomicUsize>);
+
+    impl Load for Abandoned {
+        fn is_awaited(&self) -> bool {
+            self.0.load(Ordering::Relaxed) == 0
+        }
+        fn add(&mut self, _: &[Arc<Task>], _: Now) {
+            self.0.fetch_add(1, Ordering::Relaxed);
+        }
+        fn finish(self: Box<Self>, _: Result<(), StoreError>, _: &ReadTx, _: Now) {
+            panic!("finished a load that lacks tasks");
+        }
+    }
+
+    #[tokio::test]
+    async fn scan_ends_when_no_load_is_awaited() {
+        let store = TestStore::new();
+        // The reader must not stay blocked on its full channel.
+        for number in 0..(CHUNKS_AHEAD_MAX + 3) * TASKS_PER_CHUNK {
+            let task = Task {
+                id: format!("t{number}"),
+                ..Default::default()
+            };
+            let created: Result<_, StoreError> = store.update(|tx| tx.create(task)).await;
+            created.unwrap();
+        }
+        let chunks = Arc::new(AtomicUsize::new(0));
+        let load = Abandoned(chunks.clone());
+        let begin: BeginLoad = Box::new(move |_, _| Some(Box::new(load)));
+        SharedScan(vec![begin])
+            .start(store.store())
+            .unwrap()
+            .await
+            .unwrap();
+        assert_eq!(chunks.load(Ordering::Relaxed), 1);
     }
 
     #[tokio::test]

@@ -16,6 +16,7 @@ use crate::api::admin::ClusterVolumeState;
 use crate::api::task::{has_stopped, is_runnable};
 use crate::api::types::{Node, Resource, Task, Volume};
 use crate::services::leader::reconcile::{Now, Reconciler, drive, update_in_batches};
+use crate::services::leader::scan::SharedScan;
 use crate::services::leader::{LeaderService, Ready, Term};
 use crate::services::model::csi::full_name;
 use crate::services::model::records::{self, Record as _};
@@ -37,7 +38,12 @@ impl LeaderService for VolumeService {
         Workers::NAME
     }
 
-    fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
+    fn run(
+        &self,
+        term: Term,
+        ready: Ready,
+        _: &mut SharedScan,
+    ) -> BoxFuture<'static, anyhow::Result<()>> {
         let workers = Workers {
             term: term.clone(),
             connector: self.0.clone(),

@@ -48,6 +48,7 @@ use crate::identity::{Caller, SecurityConfig};
 use crate::runtime::sleep_until;
 use crate::services::controllers::keys::kek_rotation;
 use crate::services::leader::reconcile::drive;
+use crate::services::leader::scan::SharedScan;
 use crate::services::leader::{LeaderService, Ready, Term};
 use crate::services::server::quota::RateLimiter;
 use crate::services::server::{MESSAGE_BYTES_MAX, store_status};
@@ -241,7 +242,12 @@ impl LeaderService for CaService {
         signing::NAME
     }
 
-    fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
+    fn run(
+        &self,
+        term: Term,
+        ready: Ready,
+        _: &mut SharedScan,
+    ) -> BoxFuture<'static, anyhow::Result<()>> {
         let service = self.clone();
         Box::pin(async move {
             let guard = SigningGuard::start(service)?;

@@ -54,6 +54,7 @@ use tonic::service::Routes;
 
 use crate::api::types::WeightedPeer;
 use crate::api::types::dispatcher_server::{Dispatcher as _, DispatcherServer};
+use crate::services::leader::scan::SharedScan;
 use crate::services::leader::{LeaderService, Ready, Term};
 use crate::services::server::{MESSAGE_BYTES_MAX, streaming};
 use active::ActiveTerm;
@@ -229,7 +230,12 @@ impl LeaderService for Dispatcher {
         true
     }
 
-    fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
+    fn run(
+        &self,
+        term: Term,
+        ready: Ready,
+        _: &mut SharedScan,
+    ) -> BoxFuture<'static, anyhow::Result<()>> {
         self.clone().run_term(term, ready).boxed()
     }
 }

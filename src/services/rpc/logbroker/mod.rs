@@ -36,6 +36,7 @@ use crate::api::types::{
     SubscribeLogsRequest, SubscriptionMessage,
 };
 use crate::identity::Caller;
+use crate::services::leader::scan::SharedScan;
 use crate::services::leader::{LeaderService, Ready, Term};
 use crate::services::server::{MESSAGE_BYTES_MAX, streaming};
 
@@ -72,7 +73,12 @@ impl LeaderService for LogServices {
         "log-broker"
     }
 
-    fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
+    fn run(
+        &self,
+        term: Term,
+        ready: Ready,
+        _: &mut SharedScan,
+    ) -> BoxFuture<'static, anyhow::Result<()>> {
         let broker = self.broker.clone();
         Box::pin(async move {
             broker.store(Some(Broker::new(term.store, term.cancel.clone())));

@@ -31,6 +31,7 @@ use crate::identity::tls::connect::connect_manager;
 use crate::raft::Handle;
 use crate::runtime::blocking;
 use crate::services::controllers::retention;
+use crate::services::leader::scan::SharedScan;
 use crate::services::leader::{LeaderService, Ready, Term};
 use crate::services::members::find_engine_manager;
 use crate::services::model::engine_key::{self, Replacement};
@@ -294,7 +295,12 @@ impl LeaderService for MigrationService {
         "migration"
     }
 
-    fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
+    fn run(
+        &self,
+        term: Term,
+        ready: Ready,
+        _: &mut SharedScan,
+    ) -> BoxFuture<'static, anyhow::Result<()>> {
         let service = self.clone();
         Box::pin(async move {
             let managers = term.store.view(|tx| tx.find(By::Role(NodeRole::Manager)))?;

@@ -81,7 +81,10 @@ impl CaFixture {
             node_id: "manager".into(),
             cancel: cancel.clone(),
         };
-        let task = tokio::spawn(self.service.run(term, Ready(loaded)));
+        let task = tokio::spawn(
+            self.service
+                .run(term, Ready(loaded), &mut Default::default()),
+        );
         ready.await.unwrap();
         self.signing_task = Some(SigningTaskHandle { cancel, task });
     }

@@ -196,7 +196,10 @@ impl Harness {
             cancel: cancel.clone(),
         };
         let (ready, loaded) = oneshot::channel();
-        let task = tokio::spawn(self.dispatcher.run(term, Ready(ready)));
+        let task = tokio::spawn(
+            self.dispatcher
+                .run(term, Ready(ready), &mut Default::default()),
+        );
         (RunningTerm { cancel, task }, loaded)
     }
 
