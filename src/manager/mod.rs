@@ -13,7 +13,7 @@ pub mod recovery;
 mod startup;
 mod terms;
 mod verify;
-mod wiring;
+pub(crate) mod wiring;
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};

@@ -39,7 +39,7 @@ use crate::services::gossip::Rendezvous;
 use crate::services::leader::reconcile::control_loop;
 use crate::services::leader::scan::scanning_loop;
 use crate::services::leader::{LeaderService, background};
-use crate::services::members::local_subnets;
+use crate::services::members::{Group, local_subnets};
 use crate::services::monitor::{Collector, FactSources, explain_no_leader};
 use crate::services::plugins::Plugins;
 use crate::services::rpc::admin::AdminService;
@@ -162,42 +162,22 @@ impl Services {
         }
     }
 
-    /// Returns the leader services in start order. They stop in reverse. The dispatcher and the
-    /// volume enforcer wait until the others have loaded, which leaves the processors to those.
     pub(super) fn leader_services(&self) -> Vec<Arc<dyn LeaderService>> {
-        let scheduler = self.scheduler.clone();
         let consistency = self.admin.consistency.clone();
-        let group = Arc::new(self.member.clone());
-        vec![
-            Arc::new(self.migration.clone()),
-            background("key-manager", network::rotate_periodically),
-            Arc::new(self.ca.clone()),
-            self.root_rotation.clone(),
-            self.allocator.leader_service(),
-            control_loop(|_| NetworkRemover::default()),
-            scanning_loop(move |_| SchedulerLoop::with_view(scheduler.clone())),
-            csi::service::leader_service(Arc::new(self.plugins.clone())),
-            background("orphan-sweep", |term| sweep_orphans(term.store)),
-            background("history", |term| retention::sweep_periodically(term.store)),
-            background("node-gc", move |term| {
-                remove_stale_nodes(term.store, group.clone())
-            }),
-            scanning_loop(|_| Enforcer::default()),
-            scanning_loop(|_| Reaper::default()),
-            scanning_loop(|_| ReplicatedOrchestrator::default()),
-            control_loop(|_| JobOrchestrator::default()),
-            control_loop(|_| GlobalOrchestrator::default()),
-            control_loop(|_| JobTimer::default()),
-            control_loop(|_| DrainTimer::default()),
-            control_loop(|_| VersionGc::default()),
-            role_manager(Arc::new(self.member.clone())),
-            background("consistency", move |term| {
+        leader_services(LeaderParts {
+            allocator: self.allocator.clone(),
+            ca: self.ca.clone(),
+            consistency: background("consistency", move |term| {
                 consistency.clone().run_periodically(term.store)
             }),
-            Arc::new(self.logs.clone()),
-            Arc::new(self.dispatcher.clone()),
-            control_loop(|_| VolumeEnforcer::default()),
-        ]
+            dispatcher: self.dispatcher.clone(),
+            group: Arc::new(self.member.clone()),
+            logs: self.logs.clone(),
+            migration: Arc::new(self.migration.clone()),
+            plugins: Arc::new(self.plugins.clone()),
+            root_rotation: self.root_rotation.clone(),
+            scheduler: self.scheduler.clone(),
+        })
     }
 
     /// Returns the routes of the remote port. `stop` closes the raft peer and Watch streams.
@@ -261,6 +241,55 @@ impl Services {
             );
         self.dispatcher.add_routes(self.logs.add_routes(routes))
     }
+}
+
+/// The parts of a manager from which its leader services are made. The cluster simulation provides
+/// its own, and so runs the same services.
+pub(crate) struct LeaderParts {
+    pub allocator: Allocator,
+    pub ca: CaService,
+    pub consistency: Arc<dyn LeaderService>,
+    pub dispatcher: Dispatcher,
+    pub group: Arc<dyn Group>,
+    pub logs: LogServices,
+    pub migration: Arc<dyn LeaderService>,
+    pub plugins: Arc<dyn csi::controller::Connector>,
+    pub root_rotation: Arc<dyn LeaderService>,
+    pub scheduler: SchedulerView,
+}
+
+/// Returns the leader services in start order. They stop in reverse. The dispatcher and the
+/// volume enforcer wait until the others have loaded, which leaves the processors to those.
+pub(crate) fn leader_services(parts: LeaderParts) -> Vec<Arc<dyn LeaderService>> {
+    let (scheduler, group) = (parts.scheduler, parts.group.clone());
+    vec![
+        parts.migration,
+        background("key-manager", network::rotate_periodically),
+        Arc::new(parts.ca),
+        parts.root_rotation,
+        parts.allocator.leader_service(),
+        control_loop(|_| NetworkRemover::default()),
+        scanning_loop(move |_| SchedulerLoop::with_view(scheduler.clone())),
+        csi::service::leader_service(parts.plugins),
+        background("orphan-sweep", |term| sweep_orphans(term.store)),
+        background("history", |term| retention::sweep_periodically(term.store)),
+        background("node-gc", move |term| {
+            remove_stale_nodes(term.store, group.clone())
+        }),
+        scanning_loop(|_| Enforcer::default()),
+        scanning_loop(|_| Reaper::default()),
+        scanning_loop(|_| ReplicatedOrchestrator::default()),
+        control_loop(|_| JobOrchestrator::default()),
+        control_loop(|_| GlobalOrchestrator::default()),
+        control_loop(|_| JobTimer::default()),
+        control_loop(|_| DrainTimer::default()),
+        control_loop(|_| VersionGc::default()),
+        role_manager(parts.group),
+        parts.consistency,
+        Arc::new(parts.logs),
+        Arc::new(parts.dispatcher),
+        control_loop(|_| VolumeEnforcer::default()),
+    ]
 }
 
 /// Starts the services that the `Admin` service reports on, and returns that service.

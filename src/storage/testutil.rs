@@ -245,7 +245,8 @@ impl TestProposer {
         self.commit(entries);
     }
 
-    fn commit(&self, entries: Vec<CommittedEntry>) {
+    /// Applies entries, such as those that [`TestStore::lose_leadership`] has returned.
+    pub(crate) fn commit(&self, entries: Vec<CommittedEntry>) {
         {
             let mut state = self.state.lock();
             for entry in &entries {

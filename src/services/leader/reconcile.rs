@@ -219,6 +219,7 @@ async fn wait_for_load<R: Reconciler>(
     let mut buffered_changes = 0;
     let loaded = loop {
         tokio::select! {
+            biased;
             loaded = &mut loading => break loaded,
             // An error is ignored here: `recv` returns it again in the event loop.
             Ok(batch) = events.recv(), if buffered_changes < BUFFERED_CHANGES_MAX => {
@@ -315,13 +316,9 @@ async fn event_loop<R: Reconciler>(
         }
         let due = reconciler.next_due().filter(|_| in_flight.is_none());
         let due = due.map(|due| due.max(cooldown_end));
-        // Unbiased, so that neither events nor work can starve the other.
+        // The work comes first. It cannot starve the events, which every iteration delivers.
         tokio::select! {
-            event = events.recv() => match event {
-                Ok(batch) => reconciler.observe(&batch, Now::system()),
-                Err(RecvError::Lagged(_)) => break,
-                Err(RecvError::Closed) => return Ok(LoopExit::StoreFailed(StoreError::Closed)),
-            },
+            biased;
             Some(outcome) = OptionFuture::from(in_flight.as_mut()) => {
                 in_flight = None;
                 finished = Instant::now();
@@ -336,6 +333,11 @@ async fn event_loop<R: Reconciler>(
                     Err(failure) => return Ok(LoopExit::StoreFailed(failure)),
                 }
             }
+            event = events.recv() => match event {
+                Ok(batch) => reconciler.observe(&batch, Now::system()),
+                Err(RecvError::Lagged(_)) => break,
+                Err(RecvError::Closed) => return Ok(LoopExit::StoreFailed(StoreError::Closed)),
+            },
             () = stalled(store), if in_flight.is_some() && !R::WAITS_ON_NETWORK => {
                 bail!("{}: work is stalled and no entries are being applied", R::NAME);
             }

@@ -7,9 +7,10 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::pipeline::{Origin, Outcome, TxStart};
 use super::proposal::{MAX_REQUEST_BYTES, REQUEST_ID_BYTES};

@@ -180,6 +180,7 @@ impl ActiveTerm {
             tokio::try_join!(self.run_timers(), self.watch_manager_hosts()).map(drop)
         };
         let result = tokio::select! {
+            biased;
             () = self.cancel.cancelled() => Ok(()),
             Some(ended) = tasks.join_next() => ended.context("dispatcher task failed").flatten(),
             result = serve => result,
@@ -328,8 +329,9 @@ impl ActiveTerm {
             let tick = Instant::now() + period / 4;
             let wake = next.map_or(tick, |next| next.min(tick));
             tokio::select! {
-                () = self.reset_timer.notified() => continue,
+                biased;
                 () = tokio::time::sleep_until(wake) => {}
+                () = self.reset_timer.notified() => continue,
             }
             let overslept = wake.elapsed();
             if overslept > period {

@@ -159,6 +159,7 @@ impl SessionStream {
         let mut changed = false;
         while !changed {
             changed = tokio::select! {
+                biased;
                 // A dropped sender only disables its branch.
                 Ok(()) = self.cluster_changes.changed() => self.update_cluster(),
                 Ok(()) = self.manager_changes.changed() => self.update_managers(),

@@ -7,7 +7,7 @@
 //! Writes that fail transiently stay queued. The queue is dropped when the leadership term ends,
 //! since agents report everything again to the next leader.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -41,9 +41,9 @@ const REPORTS_PER_CHUNK: usize = 800;
 
 #[derive(Default)]
 struct WriteQueue {
-    tasks: HashMap<String, TaskReport>,
+    tasks: BTreeMap<String, TaskReport>,
     task_bytes: usize,
-    nodes: HashMap<Arc<str>, NodeUpdate>,
+    nodes: BTreeMap<Arc<str>, NodeUpdate>,
     nodes_to_orphan: BTreeSet<Arc<str>>,
     /// Node ID and volume ID, at most once for each stored publish status.
     unpublished: BTreeSet<(Arc<str>, String)>,
@@ -249,6 +249,7 @@ impl Writer {
                 }
             }
             tokio::select! {
+                biased;
                 () = self.flush_needed.notified() => {}
                 () = tokio::time::sleep_until(next_flush), if !empty => {}
             }
@@ -264,7 +265,9 @@ impl Writer {
         let mut reports = queued.tasks.into_values().map(Write::Task);
         let mut result = Ok(());
         loop {
-            let updates = nodes.drain().map(|(id, update)| Write::Node(id, update));
+            let updates = nodes
+                .into_iter()
+                .map(|(id, update)| Write::Node(id, update));
             let updates = updates.collect();
             result = result.and(self.write_or_requeue(updates).await);
             let chunk = reports.by_ref().take(REPORTS_PER_CHUNK).collect();

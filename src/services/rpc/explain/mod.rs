@@ -110,7 +110,7 @@ impl Explainer {
                 })
             })
         };
-        let work = tokio::task::spawn_blocking(work);
+        let work = crate::runtime::spawn_blocking(work);
         work.await.map_err(|_| interrupted())?
     }
 }

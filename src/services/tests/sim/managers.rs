@@ -1,7 +1,8 @@
 //! The managers: the real services, over one store that stands for the raft group.
 //!
 //! Commits take time, so that requests, reports and the passes of the leader loops interleave. A
-//! leader that fails loses its memory and its uncommitted proposals.
+//! leader that fails loses its memory, and its pending proposals fail. The next leader may still
+//! commit some of them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,27 +13,21 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::disks::Plugins;
-use super::{Model, Rule, SharedModel, Trace};
+use super::{Rule, SharedModel, Trace};
 use crate::api::roles::Role;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::{Node, Peer, WeightedPeer};
+use crate::identity::SecurityConfig;
 use crate::identity::testutil::TestCluster;
+use crate::manager::wiring::{LeaderParts, leader_services};
 use crate::services::bootstrap::{BootstrapConfig, ensure_initial_objects};
 use crate::services::controllers::allocator::Allocator;
-use crate::services::controllers::csi;
-use crate::services::controllers::orchestrator::drain_timer::DrainTimer;
-use crate::services::controllers::orchestrator::enforcer::Enforcer;
-use crate::services::controllers::orchestrator::enforcer::volumes::VolumeEnforcer;
-use crate::services::controllers::orchestrator::global::GlobalOrchestrator;
-use crate::services::controllers::orchestrator::jobs::JobOrchestrator;
-use crate::services::controllers::orchestrator::jobs::schedule::JobTimer;
-use crate::services::controllers::orchestrator::reaper::Reaper;
-use crate::services::controllers::orchestrator::replicated::ReplicatedOrchestrator;
 use crate::services::controllers::scheduler::{SchedulerLoop, SchedulerView};
-use crate::services::leader::reconcile::{Now, Reconciler as _, control_loop};
-use crate::services::leader::scan::scanning_loop;
+use crate::services::leader::reconcile::{Now, Reconciler as _};
 use crate::services::leader::{LeaderService, Term, TermEnd, background, run_term};
-use crate::services::rpc::control::{ControlOptions, ControlService, VersionGc, sweep_orphans};
+use crate::services::rpc::ca::CaService;
+use crate::services::rpc::ca::rotation::root_rotation;
+use crate::services::rpc::control::{ControlOptions, ControlService};
 use crate::services::rpc::dispatcher::{ColdStart, Dispatcher, MANAGER_WEIGHT, Settings};
 use crate::services::rpc::explain::Explainer;
 use crate::services::testutil::group::FakeGroup;
@@ -43,6 +38,9 @@ pub(super) const MANAGER_ID: &str = "manager";
 /// Replaces the default of a day, which would take too many heartbeats to reach.
 const ORPHAN_TASKS_AFTER: Duration = Duration::from_secs(120);
 
+/// Time after which [`Managers::depose`] stops waiting for a proposal.
+const PROPOSAL_WAIT_MAX: Duration = Duration::from_secs(3);
+
 pub(super) struct Managers {
     pub store: Arc<TestStore>,
     pub control: ControlService,
@@ -51,6 +49,9 @@ pub(super) struct Managers {
     pub commit_time: watch::Sender<Duration>,
     pub elected_at: Instant,
     model: SharedModel,
+    security: Arc<SecurityConfig>,
+    group: Arc<FakeGroup>,
+    allocator: Allocator,
     scheduler: SchedulerView,
     peers: watch::Sender<Vec<WeightedPeer>>,
     dispatcher: watch::Sender<Dispatcher>,
@@ -86,13 +87,14 @@ impl Managers {
             }),
             weight: MANAGER_WEIGHT,
         }]);
+        let (group, allocator) = (FakeGroup::new(1), Allocator::default());
+        let options = ControlOptions::default();
+        let control = ControlService::new(store.store(), security.clone(), group.clone(), options);
         let mut managers = Managers {
-            control: ControlService::new(
-                store.store(),
-                security,
-                FakeGroup::new(1),
-                ControlOptions::default(),
-            ),
+            control: control.with_allocator(allocator.clone()),
+            security,
+            group,
+            allocator,
             store: Arc::new(store),
             cluster_id: issuer.id.clone(),
             commit_time: watch::Sender::new(Duration::from_millis(2)),
@@ -134,6 +136,22 @@ impl Managers {
         self.elect();
     }
 
+    /// Ends the leadership as soon as a proposal is pending. All pending proposals fail, but the
+    /// first `survivors` have reached the next leader, and commit.
+    pub(super) async fn depose(&self, survivors: usize) {
+        let deadline = Instant::now() + PROPOSAL_WAIT_MAX;
+        while self.store.proposer().held_count() == 0 && Instant::now() < deadline {
+            sleep(Duration::from_millis(1)).await;
+        }
+        let mut entries = self.store.lose_leadership();
+        entries.truncate(survivors);
+        if let Some((cancel, _)) = &self.leader {
+            cancel.cancel();
+        }
+        self.store.proposer().commit(entries);
+        self.model.lock().judge_commits();
+    }
+
     async fn kill_leader(&mut self) {
         self.store.lose_leadership();
         if let Some((cancel, task)) = self.leader.take() {
@@ -173,26 +191,20 @@ impl Managers {
         self.leader = Some((cancel, task));
     }
 
-    /// Returns those of a manager's leader services that concern tasks, in the same order.
     fn leader_services(&self) -> Vec<Arc<dyn LeaderService>> {
-        let scheduler = self.scheduler.clone();
-        let dispatcher = self.dispatcher.borrow().clone();
-        vec![
-            Allocator::default().leader_service(),
-            scanning_loop(move |_| SchedulerLoop::with_view(scheduler.clone())),
-            background("orphan-sweep", |term| sweep_orphans(term.store)),
-            scanning_loop(|_| Enforcer::default()),
-            scanning_loop(|_| Reaper::default()),
-            scanning_loop(|_| ReplicatedOrchestrator::default()),
-            control_loop(|_| JobOrchestrator::default()),
-            control_loop(|_| GlobalOrchestrator::default()),
-            control_loop(|_| JobTimer::default()),
-            control_loop(|_| DrainTimer::default()),
-            control_loop(|_| VersionGc::default()),
-            csi::service::leader_service(Arc::new(Plugins(self.model.clone()))),
-            Arc::new(dispatcher),
-            control_loop(|_| VolumeEnforcer::default()),
-        ]
+        leader_services(LeaderParts {
+            allocator: self.allocator.clone(),
+            ca: CaService::new(self.store.store(), self.security.clone()),
+            dispatcher: self.dispatcher.borrow().clone(),
+            group: self.group.clone(),
+            logs: Default::default(),
+            plugins: Arc::new(Plugins(self.model.clone())),
+            root_rotation: root_rotation(self.security.clock().clone()),
+            scheduler: self.scheduler.clone(),
+            // These two need other members of a raft group.
+            consistency: background("consistency", |_| async {}),
+            migration: background("migration", |_| async {}),
+        })
     }
 
     /// Compares the scheduler's counts with those of a freshly loaded one. The leader must be idle.
@@ -240,7 +252,6 @@ async fn commit_proposals(
         sleep(delay).await;
         store.release();
         store.hold();
-        let Model { oracle, trace, .. } = &mut *model.lock();
-        oracle.judge_commits(trace);
+        model.lock().judge_commits();
     }
 }

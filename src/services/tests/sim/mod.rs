@@ -163,6 +163,10 @@ impl Model {
         self.hosts.get_mut(id).expect("the host exists")
     }
 
+    fn judge_commits(&mut self) {
+        self.oracle.judge_commits(&mut self.trace);
+    }
+
     /// Advances the containers of a host, and returns when to do so again.
     fn step_host(&mut self, id: &str) -> Option<Instant> {
         if self.hosts[id].power != Power::On {

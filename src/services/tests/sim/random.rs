@@ -15,7 +15,7 @@ use super::script::ScriptRunner;
 use super::{Rule, Violation};
 
 /// The services, as templates: `{a|b}` is a random choice, and `$node` a random node.
-const SERVICES: [(&str, &str); 10] = [
+const SERVICES: &[(&str, &str)] = &[
     (
         "db",
         "volume=data {||affinity=require} {|||host-port=5432} {|||||on=$node|zone=a}",
@@ -55,7 +55,7 @@ const LIMITS: &str = "{|||update-deadline=15s} {||||attempts=1}";
 
 /// The kinds of event. Within one, `$service` and `$node` keep their values. Commands after `then`
 /// run up to a few events later.
-const EVENTS: [&str; 40] = [
+const EVENTS: &[&str] = &[
     "update $service image={v1|v2|v3}",
     "update $service image={missing|unhealthy|crashes|exits} then {rollback $service|update $service image=v4}",
     "force $service",
@@ -87,6 +87,8 @@ const EVENTS: [&str; 40] = [
     "fail-over {0s|2s|2s|40s}",
     "force $service; wait {5ms|30ms|200ms|1s}; fail-over 1s",
     "power-cut 20s; boot $others; wait {1s|17s|60s} then boot $node",
+    "{force $service|crash $service|drain $node}; wait {1ms|5ms|200ms|1s|5s}; interrupt {1|1|2|9} then activate $node",
+    "interrupt {0|1|9} {force $service|rollback $service|update $service replicas=2|remove $service} then {|$deploy}",
     "$deploy",
     "update $service image={missing|unhealthy|crashes|hangs}; wait {5ms|2s|12s}; {force $service|renew $service|update $service|update $service replicas=2} then update $service image={crashes|v5}",
     "auto-update $service {||image=v6|image=unhealthy}",
@@ -106,7 +108,7 @@ const DISKS: &str = "volume create one {||driver=share} {|||zone=a}; \
     volume create p1 group=pool; volume create p2 group=pool; volume create p3 group=pool";
 
 /// The services that mount cluster volumes. Together, they fit into those.
-const DISK_SERVICES: [(&str, &str); 7] = [
+const DISK_SERVICES: &[(&str, &str)] = &[
     ("db", "disk=one {|||disk=media|volume=data} {|||zone=a}"),
     ("db", "disk=one {|disk=local}"),
     ("shards", "disk=pool@ replicas={2|3}"),
@@ -120,7 +122,7 @@ const DISK_SERVICES: [(&str, &str); 7] = [
 ];
 
 /// The kinds of event for [`DISK_SERVICES`].
-const DISK_EVENTS: [&str; 28] = [
+const DISK_EVENTS: &[&str] = &[
     "volume fault {create|attach|detach|delete} {fail|hang|lose|slow|late}",
     "volume fault attach {fail|hang|lose|slow|late}; {drain $node|force $service} then volume fault attach none",
     "volume fault detach {fail|hang|lose|slow|late}; {drain $node|remove $service} then volume fault detach none",
@@ -147,6 +149,7 @@ const DISK_EVENTS: [&str; 28] = [
     "destroy $node; wait {1s|25s}; {|remove-node $node}; join $new",
     "unplug $node; wait 25s; release {one|log|local|p1} node=$node then plug-in $node",
     "force $service; wait {5ms|200ms|1s|3s}; fail-over {0s|2s|40s}",
+    "{force $service|drain $node}; wait {1ms|200ms|300ms|400ms|1s}; interrupt {1|2|9} then activate $node",
     "drain $node; wait {200ms|300ms|400ms|1s}; {fail-over 0s|unplug $node|power-off $node} then plug-in $node; boot $node; activate $node",
     "power-cut 20s; boot $others; wait {1s|17s|60s} then boot $node",
 ];
@@ -161,15 +164,15 @@ struct Theme {
 
 const GENERAL: Theme = Theme {
     prelude: "",
-    services: &SERVICES,
-    events: &EVENTS,
+    services: SERVICES,
+    events: EVENTS,
     ending: "check",
 };
 
 const CLUSTER_VOLUMES: Theme = Theme {
     prelude: DISKS,
-    services: &DISK_SERVICES,
-    events: &DISK_EVENTS,
+    services: DISK_SERVICES,
+    events: DISK_EVENTS,
     ending: "check; volume clean-up",
 };
 
@@ -384,6 +387,23 @@ mod counted {
     fn rules_hold_for_cluster_volumes() {
         let seeds = selected_seeds().unwrap_or(0..short_or_full(50, 10_000));
         run_seeds(&CLUSTER_VOLUMES, seeds);
+    }
+
+    #[test]
+    fn seed_gives_the_same_trace_twice() {
+        for seed in selected_seeds().unwrap_or(0..short_or_full(8, 300)) {
+            for theme in [&GENERAL, &CLUSTER_VOLUMES] {
+                let script = Generator::generate(theme, seed).join("\n");
+                let [first, second] = [(); 2].map(|()| {
+                    let mut runner = ScriptRunner::new();
+                    let verdict = runner.execute(&script);
+                    format!("{}{verdict:?}", runner.trace())
+                });
+                let mut lines = first.lines().zip(second.lines());
+                let difference = lines.find(|(first, second)| first != second);
+                assert_eq!(difference, None, "seed {seed}:\n{script}");
+            }
+        }
     }
 
     /// Tasks that have outlasted the monitor period, and their replacements, fail at random while

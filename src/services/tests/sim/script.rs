@@ -30,6 +30,7 @@
 //! | `plugins NODE [LIMIT]`, `no-plugins NODE` | enables its CSI plugins, or disables them |
 //! | `volume ...` | acts on cluster volumes; see [`volumes`] |
 //! | `fail-over TIME` | kills the leader; the election takes this long |
+//! | `interrupt N [REQUEST]` | kills the leader during its next proposals, of which N still commit |
 //! | `power-cut TIME` | turns everything off; only the managers return, after this time |
 //!
 //! A refused request is output, not an error, so that any part of a script is a script too.
@@ -166,6 +167,18 @@ async fn run_command(sim: &mut Simulation, command: &Command) -> ScriptResult<St
             }
         }
         "fail-over" => sim.managers.fail_over(parse_duration(word(args)?)?).await,
+        "interrupt" => {
+            let survivors = word(args)?.parse()?;
+            let request = async {
+                match word(args) {
+                    Ok(verb) => send_request(Operator(sim), verb, args).await,
+                    Err(_) => Ok(()),
+                }
+            };
+            let (answer, ()) = tokio::join!(request, sim.managers.depose(survivors));
+            sim.managers.fail_over(Duration::from_secs(1)).await;
+            answer?;
+        }
         "power-cut" => {
             sim.model
                 .lock()

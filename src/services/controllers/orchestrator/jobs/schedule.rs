@@ -103,7 +103,8 @@ impl Reconciler for JobTimer {
         let due = self
             .wake_times
             .extract_if(|_, time| was_set_back || *time <= now.wall.seconds);
-        let ids: Vec<String> = due.map(|(id, _)| id).collect();
+        let mut ids: Vec<String> = due.map(|(id, _)| id).collect();
+        ids.sort_unstable();
         (!ids.is_empty()).then_some((ids, now.wall))
     }
 

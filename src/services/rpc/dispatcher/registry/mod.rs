@@ -12,7 +12,7 @@
 pub(crate) mod duplicate_node;
 pub(crate) mod session;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -525,7 +525,8 @@ impl Registry {
 
     /// Ends all sessions and clears the registry.
     pub(crate) fn end_all(&mut self) {
-        for (_, mut entry) in self.entries.drain() {
+        // In a fixed order, so that a simulation can be replayed.
+        for mut entry in BTreeMap::from_iter(self.entries.drain()).into_values() {
             entry.end_session(EndReason::Stopped);
         }
         self.deadlines.queue.clear();
