@@ -12,19 +12,23 @@ use tonic::Request;
 use super::SharedModel;
 use super::disks::{CSI_NODE_PREFIX, DRIVERS};
 use super::host::Host;
-use crate::api::time;
+use super::oracle::addresses;
 use crate::api::types::dispatcher_server::Dispatcher as _;
 use crate::api::types::update_volume_status_request::VolumeStatusUpdate;
 use crate::api::types::{
     AssignmentsRequest, EngineDescription, HeartbeatRequest, NodeCsiInfo, NodeDescription,
-    Platform, Resources, SessionRequest, UpdateTaskStatusRequest, UpdateVolumeStatusRequest,
+    Platform, Resources, SessionMessage, SessionRequest, UpdateTaskStatusRequest,
+    UpdateVolumeStatusRequest,
 };
+use crate::api::{generic, time};
 use crate::identity::Caller;
 use crate::runtime::Backoff;
 use crate::services::rpc::dispatcher::Dispatcher;
 
 /// Time after which a manager closes the streams of a silent host.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(30);
+
+const GPUS_MAX: i64 = 2;
 
 pub(super) struct Agent {
     node_id: String,
@@ -67,9 +71,9 @@ impl Agent {
             description: Some(describe(host)),
             session_id: host.session_id.clone(),
         }));
+        self.with_host(|host| host.registered_at = Some(Instant::now()));
         let mut messages = dispatcher.session(request).await.ok()?.into_inner();
-        let session_id = messages.next().await?.ok()?.session_id;
-        self.with_host(|host| host.session_id.clone_from(&session_id));
+        let session_id = self.receive(messages.next().await?.ok()?);
         self.backoff.reset();
 
         let request = self.request(AssignmentsRequest {
@@ -104,7 +108,7 @@ impl Agent {
             tokio::select! {
                 biased;
                 () = self.wake.notified() => {}
-                message = messages.next() => drop(message?.ok()?),
+                message = messages.next() => drop(self.receive(message?.ok()?)),
                 message = assignments.next() => {
                     let message = message?.ok()?;
                     self.with_host(|host| host.assign(message));
@@ -112,6 +116,7 @@ impl Agent {
                 () = sleep_until(heartbeat_at) => {
                     let request = self.request(HeartbeatRequest { session_id });
                     let response = dispatcher.heartbeat(request).await.ok()?.into_inner();
+                    self.with_host(|host| host.heartbeats.push(Instant::now()));
                     heartbeat_at = Instant::now() + time::to_std_or_zero(response.period.as_ref());
                 }
             }
@@ -119,6 +124,17 @@ impl Agent {
         // The host has vanished without closing its streams.
         let _ = timeout(KEEPALIVE_TIMEOUT, self.wait_until_online()).await;
         None
+    }
+
+    /// Applies a message of the session, and returns the session's ID.
+    fn receive(&self, message: SessionMessage) -> String {
+        self.with_host(|host| {
+            host.session_id.clone_from(&message.session_id);
+            if let Some(node) = &message.node {
+                host.addresses = addresses(&node.attachments);
+            }
+        });
+        message.session_id
     }
 
     async fn wait_until_online(&self) {
@@ -154,6 +170,7 @@ fn describe(host: &Host) -> NodeDescription {
             accessible_topology: None,
         })
     });
+    let gpus = 0..host.cpus.min(GPUS_MAX);
     NodeDescription {
         hostname: host.hostname.clone(),
         platform: Some(Platform {
@@ -162,7 +179,10 @@ fn describe(host: &Host) -> NodeDescription {
         }),
         resources: Some(Resources {
             nano_cpus: host.cpus * 1_000_000_000,
-            ..Default::default()
+            memory_bytes: host.cpus * 1_000_000_000,
+            generic: gpus
+                .flat_map(|number| generic::parse(&format!("gpu=g{number}")))
+                .collect(),
         }),
         csi_info: csi_info.collect(),
         engine: Some(EngineDescription::default()),

@@ -34,6 +34,7 @@ use crate::api::types::{
 pub(super) const BAD_IMAGES: [&str; 5] = ["missing", "unhealthy", "crashes", "exits", "hangs"];
 pub(super) const SLOT_TEMPLATE: &str = "{{.Task.Slot}}";
 
+const HEARTBEAT_PERIOD: Duration = Duration::from_secs(5);
 const PULL_TIME: Duration = Duration::from_secs(2);
 const LARGE_PULL_TIME: Duration = Duration::from_secs(15);
 /// The least time that it takes to create, start or stop a container.
@@ -72,7 +73,7 @@ pub(super) fn task_name(task: &Task) -> String {
     format!("{}.{}.{}", service_name(task), task.slot, &task.id[..3])
 }
 
-fn host_ports(task: &Task) -> impl Iterator<Item = u32> {
+pub(super) fn host_ports(task: &Task) -> impl Iterator<Item = u32> {
     let ports = task.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
     ports
         .filter(|port| port.publish_mode() == PublishMode::Host)
@@ -91,6 +92,14 @@ pub(super) enum Phase {
     Ended,
 }
 
+/// The times of a task's process, which outlive its container.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Process {
+    pub healthy_at: Option<Instant>,
+    /// `None` unless the process has ended by itself.
+    pub exited_at: Option<Instant>,
+}
+
 pub(super) struct Container {
     /// The task as it was last assigned.
     pub task: Arc<Task>,
@@ -99,8 +108,8 @@ pub(super) struct Container {
     pub since: Instant,
     /// The time at which the phase ends by itself.
     until: Option<Instant>,
-    is_assigned: bool,
-    status: TaskStatus,
+    pub is_assigned: bool,
+    pub status: TaskStatus,
     is_reported: bool,
     /// Whether the host lacks the image and cannot get it.
     is_pull_failing: bool,
@@ -116,7 +125,7 @@ impl Container {
         )
     }
 
-    fn must_stop(&self) -> bool {
+    pub(super) fn must_stop(&self) -> bool {
         !self.is_assigned || self.task.desired_state >= TaskState::Shutdown as i32
     }
 
@@ -233,6 +242,17 @@ pub(super) struct Host {
     pub outages: u64,
     /// The agent's last session, which it tries to resume.
     pub session_id: String,
+    /// When the agent last asked a leader for a session.
+    pub registered_at: Option<Instant>,
+    /// The times of the heartbeats that a leader has answered.
+    pub heartbeats: Vec<Instant>,
+    /// The node's own addresses, by network ID.
+    pub addresses: BTreeMap<String, String>,
+    /// The data of its secrets and configs, by ID.
+    pub files: BTreeMap<String, Vec<u8>>,
+    /// By task ID.
+    pub processes: BTreeMap<String, Process>,
+    /// The size of the host. Each processor comes with a gigabyte, and the first few with a GPU.
     pub cpus: i64,
     pub volumes: BTreeMap<String, BTreeSet<Row>>,
     pub mounts: Mounts,
@@ -246,7 +266,7 @@ pub(super) struct Host {
     pub foreign_ports: BTreeSet<u32>,
     images: BTreeSet<String>,
     /// In the order of their assignment.
-    containers: Vec<Container>,
+    pub containers: Vec<Container>,
     pub wake_engine: Arc<Notify>,
     pub wake_agent: Arc<Notify>,
 }
@@ -263,6 +283,11 @@ impl Host {
             is_plugged_in: true,
             outages: 0,
             session_id: String::new(),
+            registered_at: None,
+            heartbeats: Vec::new(),
+            addresses: BTreeMap::new(),
+            files: BTreeMap::new(),
+            processes: BTreeMap::new(),
             cpus: Host::CPUS,
             volumes: BTreeMap::new(),
             mounts: Mounts::default(),
@@ -279,6 +304,11 @@ impl Host {
 
     pub(super) fn is_online(&self) -> bool {
         self.power == Power::On && self.is_plugged_in
+    }
+
+    pub(super) fn has_session(&self) -> bool {
+        let is_recent = |at: &Instant| at.elapsed() <= HEARTBEAT_PERIOD;
+        self.is_online() && self.heartbeats.last().is_some_and(is_recent)
     }
 
     pub(super) fn live_containers(&self) -> impl Iterator<Item = &Container> {
@@ -371,6 +401,8 @@ impl Host {
         for container in &mut self.containers {
             if container.is_live() && selects(&container.task) {
                 container.end(state, "");
+                let process = self.processes.entry(container.task.id.clone()).or_default();
+                process.exited_at = Some(container.since);
                 self.exited_services
                     .insert(service_name(&container.task).to_owned());
                 self.wake_agent.notify_one();
@@ -382,6 +414,7 @@ impl Host {
     /// background, and delays no other.
     pub(super) fn assign(&mut self, message: AssignmentsMessage) {
         if message.r#type == assignments_message::Type::Complete as i32 {
+            self.files.clear();
             for container in &mut self.containers {
                 container.is_assigned = false;
                 container.is_reported = false;
@@ -396,7 +429,15 @@ impl Host {
                     self.mounts.assign(action, volume);
                     continue;
                 }
-                _ => continue,
+                Some(Item::Secret(secret)) => {
+                    self.assign_file(action, &secret.id, &secret.spec().data);
+                    continue;
+                }
+                Some(Item::Config(config)) => {
+                    self.assign_file(action, &config.id, &config.spec().data);
+                    continue;
+                }
+                None => continue,
             };
             let task: Arc<Task> = Arc::from(task);
             match self.containers.iter_mut().find(|it| it.task.id == task.id) {
@@ -410,6 +451,13 @@ impl Host {
             }
         }
         self.wake_engine.notify_one();
+    }
+
+    fn assign_file(&mut self, action: AssignmentAction, id: &str, data: &[u8]) {
+        match action {
+            AssignmentAction::Update => self.files.insert(id.to_owned(), data.to_vec()),
+            AssignmentAction::Remove => self.files.remove(id),
+        };
     }
 
     /// Continues an unknown task from the state that the managers have stored.
@@ -465,6 +513,14 @@ impl Host {
                 if container.phase == Phase::Ended && !container.must_stop() {
                     self.exited_services
                         .insert(service_name(&container.task).to_owned());
+                }
+                let process = self.processes.entry(container.task.id.clone()).or_default();
+                match (before, container.phase) {
+                    (_, Phase::Running) => process.healthy_at = Some(container.since),
+                    (Phase::Starting | Phase::Running, Phase::Ended) => {
+                        process.exited_at = Some(container.since)
+                    }
+                    _ => {}
                 }
                 let name = task_name(&container.task);
                 trace.log(format_args!("{}: {name} {:?}", self.id, container.phase));

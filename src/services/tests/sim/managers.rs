@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::disks::Plugins;
-use super::{Rule, SharedModel, Trace};
+use super::{Model, Rule, SharedModel, Trace};
 use crate::api::roles::Role;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::{Node, Peer, WeightedPeer};
@@ -36,10 +36,12 @@ use crate::storage::testutil::TestStore;
 pub(super) const MANAGER_ID: &str = "manager";
 
 /// Replaces the default of a day, which would take too many heartbeats to reach.
-const ORPHAN_TASKS_AFTER: Duration = Duration::from_secs(120);
+pub(super) const ORPHAN_TASKS_AFTER: Duration = Duration::from_secs(120);
 
 /// Time after which [`Managers::depose`] stops waiting for a proposal.
 const PROPOSAL_WAIT_MAX: Duration = Duration::from_secs(3);
+
+pub(super) const SURVEY_INTERVAL: Duration = Duration::from_secs(3);
 
 pub(super) struct Managers {
     pub store: Arc<TestStore>,
@@ -114,6 +116,12 @@ impl Managers {
         self.dispatcher.subscribe()
     }
 
+    pub(super) fn has_leader(&self) -> bool {
+        self.leader
+            .as_ref()
+            .is_some_and(|(cancel, _)| !cancel.is_cancelled())
+    }
+
     pub(super) fn explainer(&self) -> Explainer {
         Explainer::new(self.store.store(), self.scheduler.clone())
     }
@@ -129,6 +137,7 @@ impl Managers {
     pub(super) async fn restart(&mut self, outage: Duration) {
         self.kill_leader().await;
         sleep(outage).await;
+        self.model.lock().oracle.facts.cold_start_at = Some(Instant::now());
         let cold_start = ColdStart::default();
         cold_start.begin(Instant::now(), self.store.applied());
         self.dispatcher
@@ -178,7 +187,10 @@ impl Managers {
             self.commit_time.subscribe(),
             self.model.clone(),
         );
-        tokio::spawn(cancel.clone().run_until_cancelled_owned(commits));
+        self.spawn(&cancel, commits);
+        self.model.lock().oracle.observe_election();
+        let surveys = survey_periodically(self.model.clone(), self.allocator.clone());
+        self.spawn(&cancel, surveys);
         let (services, model) = (self.leader_services(), self.model.clone());
         let task = tokio::spawn(async move {
             if let TermEnd::Failed { service, reason } = run_term(&term, &services).await {
@@ -189,6 +201,17 @@ impl Managers {
             }
         });
         self.leader = Some((cancel, task));
+    }
+
+    /// Runs a part of the oracle until the term ends. A panic must not end its checks unnoticed.
+    fn spawn(&self, cancel: &CancellationToken, work: impl Future<Output = ()> + Send + 'static) {
+        let task = tokio::spawn(cancel.clone().run_until_cancelled_owned(work));
+        let model = self.model.clone();
+        tokio::spawn(async move {
+            if let Err(error) = task.await {
+                model.lock().trace.violate(Rule::NoCrash, error);
+            }
+        });
     }
 
     fn leader_services(&self) -> Vec<Arc<dyn LeaderService>> {
@@ -253,5 +276,18 @@ async fn commit_proposals(
         store.release();
         store.hold();
         model.lock().judge_commits();
+    }
+}
+
+async fn survey_periodically(model: SharedModel, allocator: Allocator) {
+    loop {
+        sleep(SURVEY_INTERVAL).await;
+        let Model {
+            hosts,
+            oracle,
+            trace,
+            ..
+        } = &mut *model.lock();
+        oracle.survey(hosts, &allocator, trace);
     }
 }

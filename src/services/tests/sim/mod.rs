@@ -12,6 +12,7 @@
 //! |---|---|---|
 //! | `SWARM_TEST_SEED=7` or `0..500` | `rules_hold` | runs these seeds |
 //! | `SWARM_TEST_PRINT=1` | `rules_hold` | prints their scripts instead |
+//! | `SWARM_TEST_NO_SHRINK=1` | `rules_hold` | only lists the seeds that fail |
 //! | `SWARM_TEST_SCRIPT=FILE` | `services::tests::sim::script` | runs a file, and prints the trace |
 //!
 //! A new event is a command in [`script`] and an entry in the table of [`random`]. A new invariant
@@ -30,6 +31,7 @@ mod random;
 mod recovery;
 mod rollouts;
 mod script;
+mod stack;
 mod volumes;
 
 use std::collections::BTreeMap;
@@ -42,11 +44,11 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::api::types::node_spec::Membership;
-use crate::api::types::{Node, NodeSpec};
+use crate::api::types::{Node, NodeSpec, Task};
 use crate::runtime::sleep_until;
 use crate::storage::testutil::TestStore;
 use disks::Disks;
-use host::{Container, Host, Power};
+use host::{Container, Host, Power, Process};
 use managers::Managers;
 use oracle::Oracle;
 
@@ -80,7 +82,7 @@ enum Rule {
     RestoresWhatRan,
     /// A request that changes no setting restarts no task and leaves the rollback target alone.
     ChangesNothing,
-    /// A job runs only on its schedule or on request.
+    /// A job runs once for each scheduled time, and otherwise only on request.
     RunsWhenAsked,
     /// Only the program's own failures use up restart attempts.
     KeepsAttempts,
@@ -94,8 +96,44 @@ enum Rule {
     KeepsMember,
     /// A disk is mounted only while it is attached, and is taken from no task that runs.
     CallsInOrder,
-    /// No disk or attachment outlasts its volume, unless that was removed by force.
+    /// No address, disk or attachment outlasts its use, unless a volume was removed by force.
     NoLeak,
+    /// An update keeps to its parallelism, delay and order.
+    KeepsPace,
+    /// The failure action applies exactly when the failure ratio is exceeded.
+    FailsAsAsked,
+    /// A service has as many slots as its mode asks for.
+    KeepsScale,
+    /// Restarts keep to their condition, delay and attempts.
+    RestartsAsAsked,
+    /// A serving task is stopped only for a request or a change of its node.
+    StopsForAReason,
+    /// A run completes each slot once, within the job's concurrency.
+    CompletesOnce,
+    /// A task gets a node if, and only if, that node meets its spec.
+    PlacedAsAsked,
+    /// New replicas spread evenly.
+    Spreads,
+    /// A container has its reservations and host ports to itself.
+    FitsItsHost,
+    /// A task leaves a node that can no longer run it.
+    LeavesWhenDue,
+    /// A node is down if, and only if, it has been silent for its grace period.
+    DownWhenSilent,
+    /// A connected host and the store agree about its tasks.
+    MatchesHosts,
+    /// A host has exactly the secrets, configs and credentials of its tasks.
+    HoldsItsFiles,
+    /// No address, subnet or ingress port is given twice.
+    AllocatedOnce,
+    /// Tasks, services and nodes get the addresses and ports that they need, and keep them.
+    HasItsAddresses,
+    /// No secret, config or network is removed while it is used.
+    KeepsWhatIsUsed,
+    /// Old tasks, old versions and removed networks are deleted.
+    CleansUp,
+    /// An accepted update is stored, and overwrites none that its client has not seen.
+    KeepsRequests,
     /// Once faults end, every service reaches full scale, if need be through doctor's remedies.
     Recovers,
     /// A service that is below its scale for ten minutes has a finding.
@@ -148,6 +186,13 @@ fn live_containers(hosts: &Hosts) -> impl Iterator<Item = &Container> {
     hosts.values().flat_map(Host::live_containers)
 }
 
+fn process_of(hosts: &Hosts, task: &Task) -> Process {
+    let process = hosts
+        .get(&task.node_id)
+        .and_then(|host| host.processes.get(&task.id));
+    process.copied().unwrap_or_default()
+}
+
 /// Everything outside the managers.
 struct Model {
     hosts: Hosts,
@@ -164,7 +209,7 @@ impl Model {
     }
 
     fn judge_commits(&mut self) {
-        self.oracle.judge_commits(&mut self.trace);
+        self.oracle.judge_commits(&self.hosts, &mut self.trace);
     }
 
     /// Advances the containers of a host, and returns when to do so again.
@@ -180,6 +225,7 @@ impl Model {
             trace,
         } = self;
         oracle.observe_hosts(hosts);
+        oracle.judge_assignments(&hosts[id], trace);
         while let Some(started) = hosts.get_mut(id)?.step(trace) {
             oracle.judge_start(&started, hosts, trace);
             disks::judge_start(&started, disks, hosts, trace);

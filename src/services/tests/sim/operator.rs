@@ -7,27 +7,25 @@ use tokio::time::Instant;
 use tonic::{Request, Result, Status};
 
 use super::managers::MANAGER_ID;
-use super::oracle::Consent;
-use super::{Model, Simulation};
+use super::oracle::{Consent, Restore};
+use super::{Model, Rule, Simulation};
 use crate::api::admin::history_server::History;
 use crate::api::admin::nodes_server::Nodes;
 use crate::api::admin::{
     Actor, HistoryPoint, ReleaseVolumeRequest, RestoreHistoryRequest, RestoreNodeRequest,
     TransferVolumesRequest,
 };
-use crate::api::naming::STACK_LABEL;
 use crate::api::time;
 use crate::api::types::container_spec::PullOptions;
 use crate::api::types::control_server::Control;
 use crate::api::types::task_spec::Runtime;
 use crate::api::types::update_service_request::Rollback;
 use crate::api::types::{
-    Annotations, Cluster, ClusterSpec, Config, ConfigReference, ConfigSpec, ContainerSpec,
-    CreateConfigRequest, CreateServiceRequest, FileTarget, Node, NodeSpec, RemoveNodeRequest,
-    RemoveServiceRequest, RemoveTaskRequest, Service, ServiceSpec, UpdateConfigRequest,
-    UpdateNodeRequest, UpdateServiceRequest, config_reference,
+    Cluster, ClusterSpec, ContainerSpec, CreateServiceRequest, Node, NodeSpec, RemoveNodeRequest,
+    RemoveServiceRequest, RemoveTaskRequest, Service, ServiceSpec, UpdateNodeRequest,
+    UpdateServiceRequest,
 };
-use crate::storage::{By, Tx};
+use crate::storage::Tx;
 
 /// Number of attempts at an update, which fails if the leader changes the object at the same time.
 const ATTEMPTS: usize = 5;
@@ -126,61 +124,44 @@ impl Operator<'_> {
         if let Some(image) = image {
             container_mut(&mut spec).image = image.to_owned();
         }
-        let request = request(UpdateServiceRequest {
-            service_id: service.id.clone(),
-            service_version: service.meta.unwrap_or_default().version,
-            spec: Some(spec),
-            rollback: Rollback::None as i32,
-        });
-        Control::update_service(&self.0.managers.control, request)
-            .await
-            .map(drop)
+        self.send_update(&service, spec, Rollback::None).await
     }
 
-    /// Gives a service's config new data, and the service that version, as a stack deploy does.
-    pub(super) async fn deploy_config(self, name: &str, data: &str) -> Result<()> {
-        self.service(name)?;
-        let config_name = format!("{name}_config");
-        let spec = Some(ConfigSpec {
-            annotations: Some(Annotations {
-                name: config_name.clone(),
-                labels: [(STACK_LABEL.to_owned(), "app".to_owned())].into(),
-                ..Default::default()
-            }),
-            data: data.into(),
-            templating: None,
+    /// Sends a spec that was read before another client's update, which must be refused.
+    pub(super) async fn overwrite(self, name: &str) -> Result<()> {
+        let service = self.service(name)?;
+        self.force_update(name).await?;
+        self.send_update(&service, service.spec().clone(), Rollback::None)
+            .await?;
+        self.0.violate(
+            Rule::KeepsRequests,
+            format!("an update of {name} was overwritten"),
+        );
+        Ok(())
+    }
+
+    /// Sends a spec with the version of `read`.
+    async fn send_update(
+        self,
+        read: &Service,
+        spec: ServiceSpec,
+        rollback: Rollback,
+    ) -> Result<()> {
+        let request = request(UpdateServiceRequest {
+            service_id: read.id.clone(),
+            service_version: read.meta().version,
+            spec: Some(spec.clone()),
+            rollback: rollback as i32,
         });
-        let (store, control) = (&self.0.managers.store, &self.0.managers.control);
-        let found = store.view(|view| view.find::<Config>(By::Name(config_name.clone())));
-        let config = if let Some(old) = found.expect("find the config").pop() {
-            let request = request(UpdateConfigRequest {
-                config_id: old.id.clone(),
-                config_version: old.meta.unwrap_or_default().version,
-                spec,
-            });
-            Control::update_config(control, request)
-                .await?
-                .into_inner()
-                .config
-        } else {
-            let request = request(CreateConfigRequest { spec });
-            Control::create_config(control, request)
-                .await?
-                .into_inner()
-                .config
-        };
-        let reference = ConfigReference {
-            config_id: config.unwrap_or_default().id,
-            config_name,
-            target: Some(config_reference::Target::File(FileTarget {
-                name: "config".to_owned(),
-                ..Default::default()
-            })),
-        };
-        self.update(name, |spec| {
-            container_mut(spec).configs = vec![reference.clone()]
-        })
-        .await
+        let response = Control::update_service(&self.0.managers.control, request).await?;
+        let stored = response.into_inner().service.unwrap_or_default();
+        if rollback == Rollback::None && *stored.spec() != spec {
+            self.0.violate(
+                Rule::KeepsRequests,
+                format!("{spec:?} became {:?}", stored.spec()),
+            );
+        }
+        Ok(())
     }
 
     pub(super) async fn roll_back(self, name: &str) -> Result<()> {
@@ -197,15 +178,7 @@ impl Operator<'_> {
             let service = self.service(name)?;
             let mut spec = service.spec().clone();
             change(&mut spec);
-            let request = request(UpdateServiceRequest {
-                service_id: service.id.clone(),
-                service_version: service.meta.unwrap_or_default().version,
-                spec: Some(spec),
-                rollback: rollback as i32,
-            });
-            Control::update_service(&self.0.managers.control, request)
-                .await
-                .map(drop)
+            self.send_update(&service, spec, rollback).await
         };
         self.retry(attempt).await
     }
@@ -246,12 +219,24 @@ impl Operator<'_> {
             self.0.managers.store.applied(),
             ago.map(|ago| Instant::now() - ago),
         );
-        let response = History::restore_history(&self.0.managers.control, request(what)).await?;
+        let answer =
+            History::restore_history(&self.0.managers.control, request(what.clone())).await;
+        let answer = answer.map(|response| response.into_inner().obstacles.pop());
         let Model { oracle, trace, .. } = &mut *self.0.model.lock();
-        oracle
-            .releases
-            .judge_restore(before, at, &oracle.facts, trace);
-        match response.into_inner().obstacles.pop() {
+        let restore = Restore {
+            request: what,
+            before,
+            at,
+            was_refused: !matches!(answer, Ok(None)),
+        };
+        // A restore that loses its leader may be done in part.
+        if self.0.managers.has_leader() {
+            restore.judge(&oracle.facts, trace);
+        }
+        if restore.request.prune {
+            oracle.facts.last_pruning = oracle.facts.now;
+        }
+        match answer? {
             Some(obstacle) => Err(Status::failed_precondition(obstacle)),
             None => Ok(()),
         }

@@ -11,10 +11,12 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 
+use super::host::BAD_IMAGES;
 use super::script::ScriptRunner;
 use super::{Rule, Violation};
 
-/// The services, as templates: `{a|b}` is a random choice, and `$node` a random node.
+/// The services, as templates: `{a|b}` is a random choice, `$node` a random node, and `$bad` an
+/// image that cannot run.
 const SERVICES: &[(&str, &str)] = &[
     (
         "db",
@@ -57,14 +59,14 @@ const LIMITS: &str = "{|||update-deadline=15s} {||||attempts=1}";
 /// run up to a few events later.
 const EVENTS: &[&str] = &[
     "update $service image={v1|v2|v3}",
-    "update $service image={missing|unhealthy|crashes|exits} then {rollback $service|update $service image=v4}",
+    "update $service image=$bad then {rollback $service|update $service image=v4}",
     "force $service",
     "rollback $service",
     "update $service replicas={0|1|1|2|3}",
     "update $service replicas={1|2}; wait 25s; update $service replicas=0 then update $service replicas={1|2}",
     "update $service {volume=assets|volume=assets|read=assets|volume=logs|unmount=assets|unmount=data}",
     "update $service {on=$node|not-on=$node|zone=a} then {|update $service on=any}",
-    "update $service on=$node image={v2|unhealthy|crashes}; wait {3s|12s|25s} then {|rollback $service}",
+    "update $service on=$node image={v2|$bad|$bad}; wait {3s|12s|25s} then {|rollback $service}",
     "update $service {affinity=require|affinity=prefer|affinity=none|order=start-first|order=stop-first}",
     "remove $service then {restore $service|$deploy}",
     "remove-stack app then restore-stack app",
@@ -90,11 +92,11 @@ const EVENTS: &[&str] = &[
     "{force $service|crash $service|drain $node}; wait {1ms|5ms|200ms|1s|5s}; interrupt {1|1|2|9} then activate $node",
     "interrupt {0|1|9} {force $service|rollback $service|update $service replicas=2|remove $service} then {|$deploy}",
     "$deploy",
-    "update $service image={missing|unhealthy|crashes|hangs}; wait {5ms|2s|12s}; {force $service|renew $service|update $service|update $service replicas=2} then update $service image={crashes|v5}",
-    "auto-update $service {||image=v6|image=unhealthy}",
+    "update $service image=$bad; wait {5ms|2s|12s}; {force $service|renew $service|update $service|update $service replicas=2} then update $service image={$bad|v5}",
+    "auto-update $service {||image=v6|image=$bad}",
     "renew $service",
-    "config $service {a|b|c} then {|rollback $service}",
-    "config $service {a|b}; wait 25s; config $service c; wait {1s|12s}; rollback $service; remove $service then restore {$service|$service ago=30s}",
+    "update $service config={a|b|c} then {|rollback $service}",
+    "update $service config={a|b}; wait 25s; update $service config=c; wait {1s|12s}; rollback $service; remove $service then restore {$service|$service ago=30s}",
     "update {dump|report} every={never|none} then update {dump|report} every=30",
     "{|join $new arch=armv7l}; update agent arch={amd64|arm|any} {|image=v7}",
     "{power-off|shut-down} $node; wait 2s; boot $node; wait 12s; {power-off|shut-down} $node; wait 2s; boot $node",
@@ -136,7 +138,7 @@ const DISK_EVENTS: &[&str] = &[
     "no-plugins $node then plugins $node",
     "plugins $node {1|2}",
     "update $service image={v1|v2|v3}",
-    "update $service image={missing|unhealthy|crashes|exits} then {rollback $service|update $service image=v4}",
+    "update $service image=$bad then {rollback $service|update $service image=v4}",
     "update $service replicas=0 then update $service replicas=1",
     "update $service {on=$node|not-on=$node|zone=a} then update $service on=any",
     "remove $service then {restore $service|$deploy}",
@@ -152,6 +154,76 @@ const DISK_EVENTS: &[&str] = &[
     "{force $service|drain $node}; wait {1ms|200ms|300ms|400ms|1s}; interrupt {1|2|9} then activate $node",
     "drain $node; wait {200ms|300ms|400ms|1s}; {fail-over 0s|unplug $node|power-off $node} then plug-in $node; boot $node; activate $node",
     "power-cut 20s; boot $others; wait {1s|17s|60s} then boot $node",
+];
+
+/// Small hosts and a small network, so that the services of [`SPEC_SERVICES`] compete for them.
+const SMALL_CLUSTER: &str = "network front; network back; network small subnet=1; \
+    {|resize n1 2|resize n1 3}; {|resize n2 1|resize n2 4}; wait 2s";
+
+/// Services without data, which between them use the other settings of a spec.
+const SPEC_SERVICES: &[(&str, &str)] = &[
+    (
+        "web",
+        "stack=app replicas={2|3|4} network=front {|publish=80|publish=0} {|secret=a} {|update.delay=3s} {||update.ratio=0.5}",
+    ),
+    (
+        "api",
+        "stack=app replicas={2|3} network=small {|network=back} {|publish=0} secret=a {|config=a} {|rollback.parallelism=1} {|rollback.order=stop-first}",
+    ),
+    (
+        "proxy",
+        "replicas=2 {host-port=443|max-replicas=1} {|network=front}",
+    ),
+    (
+        "worker",
+        "replicas={2|3|4} {cpus=1|gigabytes=1|gigabytes=2|gpus=1} {||zone=a}",
+    ),
+    (
+        "cache",
+        "replicas={3|4} {|spread=node.labels.zone} {|arch=amd64} {|update.delay=3s}",
+    ),
+    (
+        "cron",
+        "replicas={1|2} {condition=none|condition=on-failure|attempts=2|delay=9s}",
+    ),
+    (
+        "agent",
+        "mode=global {|host-port=9100} {|gigabytes=1} {|network=back} {|secret=a} {||zone=a}",
+    ),
+    (
+        "batch",
+        "stack=app mode={1/3|2/5} {|every=20} {|secret=a} {|network=back} {|attempts=1}",
+    ),
+    ("sweep", "mode=global-job {|every=30} {|zone=a}"),
+];
+
+/// The kinds of event for [`SPEC_SERVICES`].
+const SPEC_EVENTS: &[&str] = &[
+    "wait 12s; update $service {image=v1|image=v2|env=a|env=b|gigabytes=1}; wait {3s|25s} then {|rollback $service}",
+    "wait 12s; update $service image=$bad; wait {12s|40s} then {rollback $service|update $service image=v3}",
+    "wait 12s; update $service image={v4|v5|$bad}; wait {1s|3s|5s|7s}; {fail-over 1s|interrupt 1|crash $service slot=1}; wait 25s",
+    "update $service replicas={0|1|2|4}",
+    "update $service {secret|config}={a|b|c|none} then {|rollback $service}",
+    "update $service {network=front|network=back|network=none} then {|rollback $service}",
+    "update $service {publish=80|publish=80|publish=0|port=none} then {|rollback $service}",
+    "update $service {secret=none|config=none|network=none} {|image=$bad}; discard {password|$service_config|front|back} then {|rollback $service}",
+    "discard {password|$service_config|front|back} then network front; network back",
+    "remove $service then {restore $service|$deploy}",
+    "remove-stack app; {|discard password}; {|discard front}; {|discard small} then {||interrupt 1 restore-stack app}; restore-stack app",
+    "{restore $service|restore-stack app|restore-stack app prune} ago={5s|15s|30s} {||||dry-run}",
+    "update $service {replicas=1|env=c|secret=d}; wait 12s; {update $service replicas=3|update $service secret=e|remove $service}; wait 3s; {restore $service|restore-stack app} ago=7s",
+    "{crash|exit} $service {|slot=1}",
+    "crash $service slot=1; wait 12s; {|fail-over 1s}; crash $service slot=1; wait {1s|12s}; {|fail-over 1s}; crash $service slot=1",
+    "{force|overwrite|renew|remove-task} $service",
+    "crash $service; wait 1s; renew $service",
+    "{drain|pause} $node then activate $node",
+    "zone $node {a|b}",
+    "resize $node {0|1|2|4}",
+    "join $new {|arch=armv7l}",
+    "{unplug|power-off|shut-down} $node; wait {3s|8s|25s|45s} then plug-in $node; boot $node",
+    "{|unplug $node}; remove-node $node then restore-node $node",
+    "fail-over {0s|2s|40s}",
+    "{force $service|$deploy}; wait {1ms|5ms|200ms}; interrupt {0|1|2|9}",
 ];
 
 /// The templates from which a seed draws.
@@ -174,6 +246,13 @@ const CLUSTER_VOLUMES: Theme = Theme {
     services: DISK_SERVICES,
     events: DISK_EVENTS,
     ending: "check; volume clean-up",
+};
+
+const SPECS: Theme = Theme {
+    prelude: SMALL_CLUSTER,
+    services: SPEC_SERVICES,
+    events: SPEC_EVENTS,
+    ending: "check",
 };
 
 /// The time between two events. The values fall within a pass, and on both sides of the restart
@@ -202,6 +281,7 @@ impl Generator {
         generator.set_up(theme);
         generator.add_events(theme);
         generator.add("{||neglect}");
+        generator.spoil_specs();
         generator.add(theme.ending);
         generator.script
     }
@@ -213,13 +293,13 @@ impl Generator {
         self.add(theme.prelude);
         let count = self.rng.random_range(1..=3);
         for &(name, template) in theme.services.choose_multiple(&mut self.rng, count) {
-            let is_job = template.contains('/');
+            let is_job = template.contains('/') || template.contains("global-job");
             let rollout = if is_job {
                 String::new()
             } else {
                 format!("{ROLLOUT_SETTINGS} {LIMITS}")
             };
-            let deploy = self.expand(&format!("deploy {name} {template} {SETTINGS} {rollout}"));
+            let deploy = self.expand(&format!("deploy {name} {SETTINGS} {rollout} {template}"));
             self.add(&deploy);
             self.add(PAUSE);
             self.services.push((name, deploy));
@@ -250,6 +330,21 @@ impl Generator {
         self.add(&postponed.join(";"));
     }
 
+    /// Gives a bad image to a few of the commands that send a spec, whatever else they change.
+    fn spoil_specs(&mut self) {
+        for command in &mut self.script {
+            let sends_spec = command.contains("deploy ") || command.contains("update ");
+            if sends_spec && !command.contains("image=") && self.rng.random_bool(0.08) {
+                write!(
+                    command,
+                    " image={}",
+                    BAD_IMAGES.choose(&mut self.rng).unwrap()
+                )
+                .unwrap();
+            }
+        }
+    }
+
     fn add(&mut self, template: &str) {
         for command in self.expand(template).split(';') {
             let words: Vec<&str> = command.split_whitespace().collect();
@@ -260,7 +355,8 @@ impl Generator {
     }
 
     fn expand(&mut self, template: &str) -> String {
-        let mut text = template.to_owned();
+        let bad_image = BAD_IMAGES.choose(&mut self.rng).unwrap();
+        let mut text = template.replace("$bad", bad_image);
         while let Some((before, rest)) = text.split_once('{') {
             let (choices, after) = rest.split_once('}').expect("a closing brace");
             let choices: Vec<&str> = choices.split('|').collect();
@@ -347,7 +443,8 @@ fn run_seeds(theme: &Theme, seeds: impl Iterator<Item = u64>) {
     if failures.is_empty() {
         return;
     }
-    println!("{} seeds failed; shrinking", failures.len());
+    println!("{} seeds failed", failures.len());
+    assert!(std::env::var_os("SWARM_TEST_NO_SHRINK").is_none());
     let mut rules = BTreeSet::new();
     let mut report = String::new();
     for (seed, rule) in failures {
@@ -390,9 +487,17 @@ mod counted {
     }
 
     #[test]
+    fn rules_hold_for_specs() {
+        run_seeds(
+            &SPECS,
+            selected_seeds().unwrap_or(0..short_or_full(100, 10_000)),
+        );
+    }
+
+    #[test]
     fn seed_gives_the_same_trace_twice() {
         for seed in selected_seeds().unwrap_or(0..short_or_full(8, 300)) {
-            for theme in [&GENERAL, &CLUSTER_VOLUMES] {
+            for theme in [&GENERAL, &CLUSTER_VOLUMES, &SPECS] {
                 let script = Generator::generate(theme, seed).join("\n");
                 let [first, second] = [(); 2].map(|()| {
                     let mut runner = ScriptRunner::new();

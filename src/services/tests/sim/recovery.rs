@@ -4,14 +4,18 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use super::doctor::{self, constraints_mut};
 use super::host::{BAD_IMAGES, Host, Phase, Power, task_name};
+use super::managers::SURVEY_INTERVAL;
 use super::operator::{Operator, container_mut};
-use super::oracle::{has_platform, is_current, is_wanted, meets_constraints, replicas};
+use super::oracle::{fits, has_platform, is_current, is_wanted, meets_constraints, replicas};
 use super::{Model, REACTION_TIME, Rule, Simulation, live_containers};
 use crate::api::labels::{self, UPDATE_DEADLINE_LABEL};
 use crate::api::time;
 use crate::api::types::node_spec::Availability;
+use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Node, Service, Task, TaskState};
 
@@ -30,6 +34,7 @@ pub(super) async fn check(sim: &mut Simulation) -> String {
     end_faults(sim);
     let mut remedies = converge(sim).await;
     if sim.verdict().is_ok() {
+        await_backlog(sim).await;
         check_new_leader(sim).await;
         for service in Operator(sim).services() {
             if service.job_status.is_none() {
@@ -41,6 +46,7 @@ pub(super) async fn check(sim: &mut Simulation) -> String {
             }
         }
         remedies += &converge(sim).await;
+        await_backlog(sim).await;
     }
     let report = sim.managers.store.check().expect("check the store");
     if !report.is_clean() {
@@ -85,6 +91,14 @@ fn is_below_scale(service: &Service, model: &Model) -> bool {
     service.job_status.is_none() && (running.count() as u64) < desired
 }
 
+/// Waits until the leader has done the work that is now undone, or is overdue with it.
+async fn await_backlog(sim: &mut Simulation) {
+    let now = Instant::now();
+    while sim.verdict().is_ok() && sim.model.lock().oracle.backlog.has_item_from(now) {
+        sim.wait(SURVEY_INTERVAL).await;
+    }
+}
+
 /// Repairs the hosts that still exist. Writes nothing to the store: that would wake the leader
 /// loops, and could hide that they have missed an event.
 fn end_faults(sim: &Simulation) {
@@ -99,14 +113,26 @@ fn end_faults(sim: &Simulation) {
     }
 }
 
-/// Replaces the images that cannot run. A rollback can bring one back at any time.
-async fn fix_images(operator: Operator<'_>) {
+/// Replaces the images that cannot run, and the restart conditions under which a service may stay
+/// below its scale. A rollback can bring either back at any time.
+async fn fix_specs(operator: Operator<'_>) {
     for service in operator.services() {
         if BAD_IMAGES.contains(&service.spec().task().container().image.as_str()) {
             let name = &service.spec().annotations().name;
             operator.0.log(format!("update {name} image=fixed"));
             let fixed =
                 operator.update(name, |spec| container_mut(spec).image = "fixed".to_owned());
+            fixed.await.expect("update the service");
+        }
+        let policy = service.spec().task().restart;
+        if policy.is_some_and(|policy| policy.condition() != RestartCondition::Any) {
+            let name = &service.spec().annotations().name;
+            operator
+                .0
+                .log(format!("remove the restart policy of {name}"));
+            let fixed = operator.update(name, |spec| {
+                spec.task.get_or_insert_default().restart = None
+            });
             fixed.await.expect("update the service");
         }
     }
@@ -117,7 +143,7 @@ async fn converge(sim: &mut Simulation) -> String {
     let mut remedies = String::new();
     let mut stuck_rounds: BTreeMap<(String, String), usize> = BTreeMap::new();
     for _ in 0..ROUNDS_MAX {
-        fix_images(Operator(sim)).await;
+        fix_specs(Operator(sim)).await;
         sim.wait(REACTION_TIME).await;
         let shortfalls = find_shortfalls(&sim.model.lock());
         if shortfalls.is_empty() || sim.verdict().is_err() {
@@ -264,9 +290,8 @@ fn has_room(service: &Service, model: &Model) -> bool {
         return false;
     }
     eligible_nodes(service, model).any(|node| {
-        let mut containers = model.hosts[&node.id].live_containers();
-        let has_host_port = service.spec().endpoint.is_some();
-        !(has_host_port && containers.any(|it| it.task.service_id == service.id))
+        let mut pending = pending_tasks(service, model).filter(|task| is_wanted(task));
+        pending.all(|task| fits(node, task, &model.oracle.facts))
     })
 }
 

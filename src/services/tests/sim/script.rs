@@ -16,9 +16,12 @@
 //! | `update SERVICE [KEY=VALUE...]` | updates a service |
 //! | `force`, `rollback`, `remove SERVICE` | as in `docker service` |
 //! | `auto-update SERVICE [image=IMAGE]` | updates it with a version that is some seconds old |
-//! | `renew SERVICE`, `config SERVICE DATA` | gives it a new registry credential, or config |
+//! | `overwrite SERVICE` | forces an update, and then sends the spec and version from before it |
+//! | `renew SERVICE` | gives it a new registry credential |
+//! | `network NAME [subnet=N]` | creates a network, with the 13 addresses of 172.30.N.0/28 |
+//! | `discard NAME` | removes a network, the secret `password` or a config `SERVICE_config` |
 //! | `remove-stack STACK` | removes the services of a stack |
-//! | `restore SERVICE`, `restore-stack STACK` `[ago=TIME]` | undoes a removal, or recent changes |
+//! | `restore SERVICE`, `restore-stack STACK` `[ago=TIME] [prune] [dry-run]` | undoes a removal, or recent changes |
 //! | `crash`, `exit`, `remove-task SERVICE [slot=N]` | ends processes, or deletes their tasks |
 //! | `drain`, `pause`, `activate`, `remove-node`, `restore-node NODE` | as in `swarmctl node` |
 //! | `zone NODE ZONE` | sets the node's label `zone` |
@@ -54,7 +57,9 @@ use crate::api::labels::{DRAIN_DEADLINE_LABEL, PREFIX, SCHEDULE_LABEL};
 use crate::api::naming::STACK_LABEL;
 use crate::api::time;
 use crate::api::types::node_spec::Availability;
-use crate::api::types::{ClusterSpec, Mount, NodeSpec, Platform, Service, Task, TaskState, mount};
+use crate::api::types::{
+    ClusterSpec, Mount, Network, NodeSpec, Platform, PortConfig, Service, Task, TaskState, mount,
+};
 use crate::determinism::Determinism;
 use crate::services::testutil::START_UNIX_SECS;
 use crate::services::testutil::objects::{self, parse_duration, set_service_key};
@@ -284,14 +289,14 @@ async fn send_request(
         "deploy" if operator.service(name).is_err() => {
             let mut service = objects::service(name);
             for argument in args.rest_key() {
-                configure(&mut service, argument)?;
+                configure(operator, &mut service, argument).await?;
             }
             operator.create(service.spec.unwrap_or_default()).await?;
         }
         "deploy" | "update" => {
             let mut service = Service::clone(&*operator.service(name)?);
             for argument in args.rest_key() {
-                configure(&mut service, argument)?;
+                configure(operator, &mut service, argument).await?;
             }
             operator
                 .update(name, |spec| spec.clone_from(service.spec()))
@@ -300,7 +305,12 @@ async fn send_request(
         "force" => operator.force_update(name).await?,
         "auto-update" => operator.auto_update(name, option(args, "image")).await?,
         "renew" => operator.renew_credential(name).await?,
-        "config" => operator.deploy_config(name, word(args)?).await?,
+        "overwrite" => operator.overwrite(name).await?,
+        "network" => {
+            let subnet = option(args, "subnet").map(|number| format!("172.30.{number}.0/28"));
+            operator.create_network(name, subnet.as_deref()).await?;
+        }
+        "discard" => operator.discard(name).await?,
         "rollback" => operator.roll_back(name).await?,
         "remove" => operator.remove(name).await?,
         "remove-stack" => {
@@ -322,6 +332,9 @@ async fn send_request(
             } else {
                 request.stack = name.to_owned();
             }
+            let flags = args.rest_pos();
+            request.prune = flags.iter().any(|flag| flag.value == "prune");
+            request.dry_run = flags.iter().any(|flag| flag.value == "dry-run");
             let ago = option(args, "ago").map(parse_duration).transpose()?;
             operator.restore(request, ago).await?;
         }
@@ -369,8 +382,16 @@ async fn send_request(
 /// | `every` | a job's schedule, in seconds, or `never`; `every=none` removes it |
 /// | `arch` | the only architecture of the image, or `any` |
 /// | `run-deadline`, `update-deadline` | that label |
-/// | `image`, `host-port`, `stack`, `container-affinity` | what their names say |
-fn configure(service: &mut Service, argument: &Argument) -> ScriptResult<()> {
+/// | `config`, `secret` | its config, or the common secret, with this data; or `none` |
+/// | `network` | a further network, or `none` |
+/// | `publish` | a further ingress port; with 0, the managers choose one |
+/// | `gigabytes`, `gpus` | that reservation |
+/// | `image`, `env`, `host-port`, `stack`, `container-affinity` | what their names say |
+async fn configure(
+    operator: Operator<'_>,
+    service: &mut Service,
+    argument: &Argument,
+) -> ScriptResult<()> {
     let set = |service: &mut Service, key: &str, value: &str| {
         let mut argument = argument.clone();
         argument.key = Some(key.to_owned());
@@ -381,6 +402,32 @@ fn configure(service: &mut Service, argument: &Argument) -> ScriptResult<()> {
     let spec = service.spec.get_or_insert_default();
     match key {
         "image" => container_mut(spec).image = value.to_owned(),
+        "env" => container_mut(spec).env = vec![format!("SETTING={value}")],
+        "config" if value == "none" => container_mut(spec).configs.clear(),
+        "config" => operator.deploy_config(spec, value).await?,
+        "secret" if value == "none" => container_mut(spec).secrets.clear(),
+        "secret" => operator.deploy_secret(spec, value).await?,
+        "network" if value == "none" => spec.task.get_or_insert_default().networks.clear(),
+        "network" => {
+            let id = &operator.find::<Network>(value)?.id;
+            if spec.task().networks.iter().all(|it| it.target != *id) {
+                set(service, key, id)?;
+            }
+        }
+        "publish" => {
+            let published_port: u32 = value.parse()?;
+            let port = PortConfig {
+                published_port,
+                target_port: 8000 + published_port,
+                ..Default::default()
+            };
+            let ports = &mut spec.endpoint.get_or_insert_default().ports;
+            if !ports.contains(&port) {
+                ports.push(port);
+            }
+        }
+        "gigabytes" => set(service, "memory", &format!("{value}000000000"))?,
+        "gpus" => set(service, "generic", &format!("gpu={value}"))?,
         "volume" | "read" | "bind" | "disk" | "read-disk" | "unmount" => {
             let target = format!("/{value}");
             let mounts = &mut container_mut(spec).mounts;

@@ -1,21 +1,28 @@
-//! The committed nodes, services and tasks, and every spec that a service name has had.
+//! The committed objects, every spec that a service name has had, and every task of each slot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::time::Instant;
 
 use super::super::Trace;
 use super::super::host::{VolumeMount, service_name, task_name};
+use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::update_config::UpdateOrder;
 use crate::api::types::update_status::UpdateState;
-use crate::api::types::{ContainerSpec, Node, Service, Task, TaskSpec, TaskState};
+use crate::api::types::{
+    Annotations, ContainerSpec, Network, Node, Service, Task, TaskSpec, TaskState, Volume,
+};
 use crate::services::testutil::format_states;
 use crate::storage::{Action, AnyObject, EventBatch};
 
 pub(crate) const AFFINITY: &str = "swarmmanager.volume-affinity";
+
+/// The longest time from a decision or request to its commit.
+pub(super) const COMMIT_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// A log index, which serves as the oracle's clock.
 pub(crate) type Index = u64;
@@ -29,6 +36,8 @@ pub(super) struct Revision {
     pub pin: Option<String>,
     /// Whether this drops a pin whose update had not completed.
     pub undoes_pin: bool,
+    /// When the service was removed, if this was its last spec.
+    pub removed: Option<(Index, Instant)>,
 }
 
 impl Revision {
@@ -69,6 +78,25 @@ impl Revision {
     }
 }
 
+/// A replica of a service, or a completion of a job.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Slot {
+    service_id: String,
+    number: u64,
+    /// Empty unless the service is global.
+    pub node_id: String,
+}
+
+/// The commits that have shaped a task.
+pub(super) struct Life {
+    pub slot: Slot,
+    created: Index,
+    pub created_at: Instant,
+    /// Zero until the task has a node.
+    pub assigned: Index,
+    pub ended_at: Option<Instant>,
+}
+
 #[derive(Default)]
 pub(crate) struct Facts {
     pub now: Index,
@@ -86,9 +114,38 @@ pub(crate) struct Facts {
     /// gone to another node.
     pub(super) superseded: BTreeSet<String>,
     /// By service name, oldest first.
-    revisions: BTreeMap<String, Vec<Revision>>,
+    pub(super) revisions: BTreeMap<String, Vec<Revision>>,
     /// By task ID, also for tasks that are gone.
-    created: BTreeMap<String, Index>,
+    lives: BTreeMap<String, Life>,
+    /// The last version of every task that a slot has had, oldest first.
+    pub(super) slots: BTreeMap<Slot, Vec<Arc<Task>>>,
+    /// When a task last ended or was deleted.
+    pub(super) last_end_at: Option<Instant>,
+    /// By ID.
+    pub(super) networks: BTreeMap<String, Arc<Network>>,
+    /// By ID.
+    pub(super) volumes: BTreeMap<String, Arc<Volume>>,
+    /// The names and labels of the *files*, which are the secrets and configs, by ID.
+    pub(super) files: BTreeMap<String, Annotations>,
+    /// By ID, also for files that are gone.
+    pub(super) file_data: BTreeMap<String, Vec<u8>>,
+    /// By ID, also for networks that are gone.
+    pub(super) network_names: BTreeMap<String, String>,
+    /// The commits that have created a file, a network or a revision.
+    pub(super) edits: BTreeSet<Index>,
+    /// The end of the last restore that was allowed to remove services.
+    pub last_pruning: Index,
+    /// The number of tasks that a slot keeps.
+    pub(super) history_limit: u64,
+    pub(super) elected_at: Option<Instant>,
+    /// The first election after the last power cut.
+    pub cold_start_at: Option<Instant>,
+    /// When each node last changed in a way that can cost it tasks, or recovered from that.
+    pub(super) disturbed: BTreeMap<String, Index>,
+    /// When a paused node was last written.
+    pub(super) last_pause: Index,
+    /// Since when each node has been down without having been ready.
+    pub(super) down_since: BTreeMap<String, Instant>,
     /// When each node last stopped being down or removed.
     returned: BTreeMap<String, Index>,
     /// When each node was last removed.
@@ -98,7 +155,56 @@ pub(crate) struct Facts {
 
 impl Facts {
     pub(super) fn created(&self, task: &Task) -> Index {
-        self.created[&task.id]
+        self.life(task).created
+    }
+
+    pub(super) fn life(&self, task: &Task) -> &Life {
+        &self.lives[&task.id]
+    }
+
+    pub(super) fn term_length(&self) -> Duration {
+        self.elected_at.map_or(Duration::ZERO, |at| at.elapsed())
+    }
+
+    pub(super) fn service_of(&self, task: &Task) -> Option<&Service> {
+        let service = self.services.get(service_name(task))?;
+        (service.id == task.service_id).then_some(&**service)
+    }
+
+    pub(super) fn tasks_of<'a>(&'a self, service: &'a Service) -> impl Iterator<Item = &'a Task> {
+        let tasks = self.tasks.values().map(|task| &**task);
+        tasks.filter(|task| task.service_id == service.id)
+    }
+
+    pub(super) fn active_on<'a>(&'a self, node_id: &'a str) -> impl Iterator<Item = &'a Task> {
+        let tasks = self.tasks.values().map(|task| &**task);
+        tasks.filter(move |task| task.node_id == node_id && is_active(task))
+    }
+
+    /// Returns true if the managers have never given up a task that a host has.
+    pub(super) fn is_still_active(&self, task: &Task) -> bool {
+        self.tasks
+            .get(&task.id)
+            .is_some_and(|stored| is_active(stored))
+            && !self.orphaned.contains(&task.id)
+    }
+
+    pub(super) fn slot_of(&self, task: &Task) -> &[Arc<Task>] {
+        &self.slots[&self.life(task).slot]
+    }
+
+    pub(super) fn slots_of<'a>(
+        &'a self,
+        service_id: &'a str,
+    ) -> impl Iterator<Item = (&'a Slot, &'a Vec<Arc<Task>>)> {
+        self.slots
+            .iter()
+            .filter(move |(slot, _)| slot.service_id == service_id)
+    }
+
+    /// Returns true if a node may have had to give up tasks at `since` or later.
+    pub(super) fn was_disturbed(&self, node_id: &str, since: Index) -> bool {
+        self.is_lost(node_id) || self.disturbed.get(node_id) >= Some(&since)
     }
 
     /// Returns the specs that have applied to a service name at `since` or later.
@@ -119,15 +225,13 @@ impl Facts {
     }
 
     fn has_waiting_successor(&self, task: &Task) -> bool {
-        self.services
-            .get(service_name(task))
-            .is_some_and(|service| service.id == task.service_id)
+        self.service_of(task).is_some()
             && self.tasks.values().any(|other| {
                 share_slot(task, other) && is_wanted(other) && other.node_id.is_empty()
             })
     }
 
-    fn is_lost(&self, node_id: &str) -> bool {
+    pub(super) fn is_lost(&self, node_id: &str) -> bool {
         self.nodes
             .get(node_id)
             .is_none_or(|node| node.status().state() == State::Down)
@@ -139,16 +243,21 @@ impl Facts {
             match (&change.object, change.action) {
                 (AnyObject::Node(node), Action::Remove) => {
                     self.nodes.remove(&node.id);
+                    self.disturbed.insert(node.id.clone(), self.now);
                     self.removed.insert(node.id.clone(), self.now);
                 }
                 (AnyObject::Node(node), _) => self.observe_node(node, trace),
                 (AnyObject::Service(service), Action::Remove) => {
-                    self.services.remove(&service.spec().annotations().name);
+                    let name = &service.spec().annotations().name;
+                    self.services.remove(name);
+                    let last = self.revisions.get_mut(name).and_then(|all| all.last_mut());
+                    last.expect("a revision").removed = Some((self.now, Instant::now()));
                 }
                 (AnyObject::Service(service), _) => self.observe_service(service, trace),
                 (AnyObject::Task(task), Action::Remove) => {
                     trace.log(format_args!("  task {} deleted", task_name(task)));
                     self.tasks.remove(&task.id);
+                    self.last_end_at = Some(Instant::now());
                     if task.desired_state == TaskState::Remove as i32
                         || !self.has_waiting_successor(task)
                     {
@@ -162,14 +271,78 @@ impl Facts {
                         task.node_id,
                         task.status().err
                     ));
-                    self.created.entry(task.id.clone()).or_insert(self.now);
+                    self.observe_life(task);
                     self.tasks.insert(task.id.clone(), task.clone());
                     if task.status().state() == TaskState::Orphaned {
                         self.orphaned.insert(task.id.clone());
                     }
                 }
+                (object, Action::Remove) => {
+                    self.networks.remove(object.id());
+                    self.volumes.remove(object.id());
+                    self.files.remove(object.id());
+                }
+                (AnyObject::Network(network), action) => {
+                    let name = network.spec().annotations().name.clone();
+                    self.network_names.insert(network.id.clone(), name);
+                    self.networks.insert(network.id.clone(), network.clone());
+                    self.edits
+                        .extend((action == Action::Create).then_some(self.now));
+                }
+                (AnyObject::Volume(volume), _) => {
+                    self.volumes.insert(volume.id.clone(), volume.clone());
+                }
+                (AnyObject::Secret(it), _) => {
+                    self.observe_file(&it.id, it.spec().annotations(), &it.spec().data)
+                }
+                (AnyObject::Config(it), _) => {
+                    self.observe_file(&it.id, it.spec().annotations(), &it.spec().data)
+                }
+                (AnyObject::Cluster(cluster), _) => {
+                    self.history_limit =
+                        cluster.spec().orchestration().task_history_retention_limit as u64;
+                }
                 _ => {}
             }
+        }
+    }
+
+    fn observe_file(&mut self, id: &str, annotations: &Annotations, data: &[u8]) {
+        self.files.insert(id.to_owned(), annotations.clone());
+        // Engines cache files by ID, so the first data is the only valid one.
+        self.file_data
+            .entry(id.to_owned())
+            .or_insert_with(|| data.to_vec());
+        self.edits.insert(self.now);
+    }
+
+    fn observe_life(&mut self, task: &Arc<Task>) {
+        let life = self.lives.entry(task.id.clone()).or_insert_with(|| Life {
+            slot: Slot {
+                service_id: task.service_id.clone(),
+                number: task.slot,
+                node_id: if task.slot == 0 {
+                    task.node_id.clone()
+                } else {
+                    String::new()
+                },
+            },
+            created: self.now,
+            created_at: Instant::now(),
+            assigned: 0,
+            ended_at: None,
+        });
+        if is_active(task) && life.assigned == 0 {
+            life.assigned = self.now;
+        }
+        if has_ended(task) && life.ended_at.is_none() {
+            life.ended_at = Some(Instant::now());
+            self.last_end_at = life.ended_at;
+        }
+        let tasks = self.slots.entry(life.slot.clone()).or_default();
+        match tasks.iter_mut().rfind(|it| it.id == task.id) {
+            Some(known) => *known = task.clone(),
+            None => tasks.push(task.clone()),
         }
     }
 
@@ -180,6 +353,28 @@ impl Facts {
         self.node_changed_at.insert(node.id.clone(), Instant::now());
         let state = node.status().state();
         let old = self.nodes.insert(node.id.clone(), node.clone());
+        let is_leaving = |node: &Node| {
+            node.spec().availability() == Availability::Drain
+                || matches!(node.status().state(), State::Down | State::Disconnected)
+        };
+        if old.as_ref().is_none_or(|old| {
+            is_leaving(old)
+                || is_leaving(node)
+                || old.description != node.description
+                || old.spec().annotations != node.spec().annotations
+        }) {
+            self.disturbed.insert(node.id.clone(), self.now);
+        }
+        if node.spec().availability() == Availability::Pause {
+            self.last_pause = self.now;
+        }
+        if state == State::Down {
+            self.down_since
+                .entry(node.id.clone())
+                .or_insert_with(Instant::now);
+        } else if state == State::Ready {
+            self.down_since.remove(&node.id);
+        }
         if old.is_some_and(|old| old.status().state() != state) {
             trace.log(format_args!("  node {} {state:?}", node.id));
         }
@@ -202,6 +397,7 @@ impl Facts {
         if old.as_ref().is_some_and(|old| old.spec == service.spec) {
             return;
         }
+        self.edits.insert(self.now);
         let revisions = self.revisions.entry(name.clone()).or_default();
         let undoes_pin = old.as_ref().is_some_and(|old| {
             let state = old.update_status().state();
@@ -231,6 +427,7 @@ impl Facts {
             service: service.clone(),
             pin,
             undoes_pin,
+            removed: None,
         });
     }
 }
@@ -242,12 +439,16 @@ pub(super) fn is_automatic_rollback(service: &Service) -> bool {
 
 /// Returns true if the service's image exists for the node's architecture.
 pub(crate) fn has_platform(node: &Node, service: &Service) -> bool {
+    runs_on(node, service.spec().task())
+}
+
+pub(super) fn runs_on(node: &Node, spec: &TaskSpec) -> bool {
     let architecture = match node.description().platform().architecture.as_str() {
         "x86_64" => "amd64",
         "armv7l" => "arm",
         other => other,
     };
-    let mut platforms = service.spec().task().placement().platforms.iter();
+    let mut platforms = spec.placement().platforms.iter();
     platforms.len() == 0 || platforms.any(|platform| platform.architecture == architecture)
 }
 
@@ -264,6 +465,42 @@ pub(crate) fn is_wanted(task: &Task) -> bool {
     task.desired_state < TaskState::Shutdown as i32
 }
 
+/// Returns true from a task's assignment to its end.
+pub(super) fn is_active(task: &Task) -> bool {
+    (TaskState::Assigned as i32..=TaskState::Running as i32).contains(&task.status().state)
+}
+
+pub(super) fn has_ended(task: &Task) -> bool {
+    task.status().state > TaskState::Running as i32
+}
+
+pub(super) fn is_serving(task: &Task) -> bool {
+    is_wanted(task) && task.status().state() == TaskState::Running
+}
+
+/// Returns true if the node takes new tasks.
+pub(super) fn is_open(node: &Node) -> bool {
+    node.status().state() == State::Ready && node.spec().availability() == Availability::Active
+}
+
+/// Returns true if an update or rollback is in progress or paused.
+pub(super) fn is_unfinished(service: &Service) -> bool {
+    use UpdateState::{Paused, RollbackPaused, RollbackStarted, Updating};
+    matches!(
+        service.update_status().state(),
+        Updating | Paused | RollbackStarted | RollbackPaused
+    )
+}
+
+pub(super) fn file_ids(spec: &TaskSpec) -> impl Iterator<Item = &String> {
+    let secrets = spec.container().secrets.iter().map(|it| &it.secret_id);
+    secrets.chain(spec.container().configs.iter().map(|it| &it.config_id))
+}
+
+pub(super) fn credential(spec: &TaskSpec) -> &str {
+    &spec.container().pull_options().registry_auth
+}
+
 /// Returns true if the task runs the container that its service specifies, with any credential.
 pub(crate) fn is_current(task: &Task, service: &Service) -> bool {
     let (actual, wanted) = (task.spec(), service.spec().task());
@@ -271,7 +508,12 @@ pub(crate) fn is_current(task: &Task, service: &Service) -> bool {
         pull_options: None,
         ..spec.container().clone()
     };
-    container(actual) == container(wanted) && actual.force_update == wanted.force_update
+    container(actual) == container(wanted)
+        && actual.force_update == wanted.force_update
+        && actual.networks == wanted.networks
+        && actual.resources == wanted.resources
+        && actual.restart == wanted.restart
+        && task.endpoint().spec == service.spec().endpoint
 }
 
 /// Returns true if two tasks stand for the same replica of a service name.
@@ -285,8 +527,12 @@ fn constraints(service: &Service) -> &[String] {
     &service.spec().task().placement().constraints
 }
 
-/// Evaluates the kinds of constraint that scripts use.
 pub(crate) fn meets_constraints(node: &Node, service: &Service) -> bool {
+    satisfies(node, service.spec().task())
+}
+
+/// Evaluates the kinds of constraint that scripts use.
+pub(super) fn satisfies(node: &Node, spec: &TaskSpec) -> bool {
     let value_of = |key: &str| match key {
         "node.id" => Some(node.id.as_str()),
         "node.hostname" => Some(node.description().hostname.as_str()),
@@ -299,7 +545,7 @@ pub(crate) fn meets_constraints(node: &Node, service: &Service) -> bool {
                 .map(String::as_str)
         }
     };
-    constraints(service).iter().all(|constraint| {
+    spec.placement().constraints.iter().all(|constraint| {
         if let Some((key, value)) = constraint.split_once("!=") {
             return value_of(key) != Some(value);
         }

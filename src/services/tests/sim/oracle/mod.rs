@@ -2,30 +2,56 @@
 //!
 //! It knows what operators have asked for and what happens on the hosts. It reads no volume record
 //! and calls none of the managers' decisions, so that it cannot share their mistakes.
+//!
+//! What must never happen is judged at each commit and at each start of a container. What must
+//! happen soon is listed by a periodic survey; see [`backlog`].
 
+mod backlog;
 mod data;
 mod facts;
+mod jobs;
+mod networks;
+mod nodes;
 mod overlap;
+mod placement;
+mod references;
 mod releases;
+mod restores;
 mod rollouts;
+mod slots;
+mod updates;
 
+use tokio::time::Instant;
+
+use super::host::Host;
 use super::{Hosts, Trace};
-use crate::api::types::Task;
-use crate::storage::{Interest, Store, Subscription};
+use crate::api::types::node_status::State;
+use crate::api::types::{Node, Service, Task, TaskState};
+use crate::services::controllers::allocator::Allocator;
+use crate::storage::{Action, AnyObject, Change, Interest, Store, Subscription};
+use backlog::Backlog;
 pub(super) use data::Consent;
 use data::Data;
-use facts::Facts;
 pub(super) use facts::{
     AFFINITY, has_platform, is_current, is_wanted, meets_constraints, replicas,
 };
+use facts::{Facts, is_active, is_serving};
+pub(super) use networks::addresses;
+pub(super) use placement::fits;
 use releases::Releases;
+pub(super) use restores::Restore;
 use rollouts::Rollouts;
+use slots::Restarts;
+use updates::Updates;
 
 pub(super) struct Oracle {
     commits: Subscription,
     pub facts: Facts,
     pub releases: Releases,
+    pub backlog: Backlog,
     data: Data,
+    restarts: Restarts,
+    updates: Updates,
     rollouts: Rollouts,
 }
 
@@ -35,23 +61,124 @@ impl Oracle {
             commits: store.watch(&[Interest::All]),
             facts: Facts::default(),
             releases: Releases::default(),
+            backlog: Backlog::default(),
             data: Data::default(),
+            restarts: Restarts::default(),
+            updates: Updates::default(),
             rollouts: Rollouts::default(),
         }
     }
 
-    pub(super) fn judge_commits(&mut self, trace: &mut Trace) {
+    pub(super) fn judge_commits(&mut self, hosts: &Hosts, trace: &mut Trace) {
         while let Some(batch) = self.commits.try_recv().expect("receive commits") {
             self.facts.observe(&batch, trace);
             self.rollouts.judge(&batch, &self.facts, trace);
-            self.releases.judge(&batch, &self.facts, trace);
+            self.releases.judge(&batch, &self.facts, hosts, trace);
+            for change in &batch.changes {
+                self.judge_change(change, hosts, trace);
+            }
+            references::judge(&self.facts, trace);
+            if batch.changes.iter().any(|change| may_allocate(change)) {
+                networks::judge_allocations(&self.facts, trace);
+            }
         }
+    }
+
+    fn judge_change(&mut self, change: &Change, hosts: &Hosts, trace: &mut Trace) {
+        let facts = &self.facts;
+        match (&change.object, change.action) {
+            (AnyObject::Task(task), Action::Create) => {
+                self.restarts.judge_creation(task, facts, hosts, trace);
+                if task.job_iteration.is_some() {
+                    jobs::judge_creation(task, facts, trace);
+                }
+            }
+            (AnyObject::Task(task), Action::Update) => {
+                let old = change.old::<Task>().expect("the old task");
+                self.judge_task_update(old, task, hosts, trace);
+            }
+            (AnyObject::Task(task), Action::Remove) if is_serving(task) => {
+                slots::judge_stop(task, facts, trace);
+                self.updates.judge_stop(task, facts, hosts, trace);
+            }
+            (AnyObject::Service(new), Action::Update) => {
+                let old = change.old::<Service>().expect("the old service");
+                networks::judge_endpoint(old, new, trace);
+                self.updates.judge_service(old, new, facts, hosts, trace);
+                if old.job_status().job_iteration != new.job_status().job_iteration {
+                    jobs::judge_run(old, new, facts, trace);
+                }
+            }
+            (AnyObject::Node(node), Action::Update) if node.status().state() == State::Down => {
+                let old = change.old::<Node>().expect("the old node");
+                if old.status().state() != State::Down {
+                    nodes::judge_down(&hosts[&node.id], facts, trace);
+                }
+            }
+            (AnyObject::Network(it), Action::Remove) => {
+                networks::judge_deletion(&it.id, facts, trace)
+            }
+            (AnyObject::Secret(it), Action::Remove) => {
+                references::judge_deletion(&it.id, it.spec().annotations(), facts, trace)
+            }
+            (AnyObject::Config(it), Action::Remove) => {
+                references::judge_deletion(&it.id, it.spec().annotations(), facts, trace)
+            }
+            _ => {}
+        }
+    }
+
+    fn judge_task_update(&mut self, old: &Task, task: &Task, hosts: &Hosts, trace: &mut Trace) {
+        let facts = &self.facts;
+        nodes::judge_change(old, task, facts, trace);
+        if old.status().state() < TaskState::Assigned && is_active(task) {
+            placement::judge_assignment(task, facts, trace);
+        }
+        if is_serving(old) && !is_serving(task) {
+            self.updates.judge_stop(task, facts, hosts, trace);
+        }
+        if is_wanted(old) && !is_wanted(task) {
+            if task.job_iteration.is_some() {
+                jobs::judge_stop(task, facts, trace);
+            } else if is_serving(old) {
+                slots::judge_stop(task, facts, trace);
+            }
+        }
+    }
+
+    pub(super) fn observe_election(&mut self) {
+        self.facts.elected_at = Some(Instant::now());
+        self.backlog = Backlog::default();
+    }
+
+    /// Lists the work that the leader has yet to do, and judges its age.
+    pub(super) fn survey(&mut self, hosts: &Hosts, allocator: &Allocator, trace: &mut Trace) {
+        let (facts, backlog) = (&self.facts, &mut self.backlog);
+        jobs::survey(facts, backlog);
+        networks::survey(facts, allocator, backlog);
+        nodes::survey(facts, hosts, backlog);
+        placement::survey(facts, backlog);
+        references::survey(facts, hosts, backlog);
+        slots::survey(facts, backlog);
+        self.updates.survey(facts, hosts, backlog);
+        backlog.end_survey(trace);
+    }
+
+    /// Judges the assignments on which a host is about to act.
+    pub(super) fn judge_assignments(&self, host: &Host, trace: &mut Trace) {
+        placement::judge_ports(host, &self.facts, trace);
     }
 
     /// Judges a task whose process has just started, and then lets it write.
     pub(super) fn judge_start(&mut self, task: &Task, hosts: &mut Hosts, trace: &mut Trace) {
         self.data.judge_start(task, &self.facts, hosts, trace);
         overlap::judge_start(task, &self.facts, hosts, trace);
+        jobs::judge_start(task, &self.facts, hosts, trace);
+        nodes::judge_start(task, &self.facts, hosts, trace);
+        placement::judge_start(task, &self.facts, hosts, trace);
+        self.updates.judge_start(task, &self.facts, hosts, trace);
+        networks::judge_start(task, &self.facts, trace);
+        self.restarts.judge_start(task, &self.facts, trace);
     }
 
     /// Notes that containers may have ended.
@@ -67,5 +194,22 @@ impl Oracle {
     /// Notes that an operator has given up data.
     pub(super) fn consent(&mut self, consent: Consent) {
         self.data.consent(self.facts.now, consent);
+    }
+}
+
+/// Returns false for the many changes that cannot take an address or a port.
+fn may_allocate(change: &Change) -> bool {
+    match &change.object {
+        AnyObject::Task(task) => {
+            !task.networks.is_empty() && task.status().state() == TaskState::Pending
+        }
+        AnyObject::Node(node) => change
+            .old::<Node>()
+            .is_none_or(|old| old.attachments != node.attachments),
+        AnyObject::Service(service) => {
+            service.endpoint.is_some() || service.spec().endpoint.is_some()
+        }
+        AnyObject::Network(_) => true,
+        _ => false,
     }
 }

@@ -1,4 +1,4 @@
-//! The invariants of rollback targets, restores, deadlines and the runs of jobs.
+//! The invariants of rollback targets, deadlines and the runs of jobs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,16 +8,19 @@ use tokio::time::Instant;
 
 use super::super::host::{BAD_IMAGES, task_name};
 use super::super::operator::container_mut;
-use super::super::{Rule, Trace};
-use super::facts::{Facts, Index, Revision, is_automatic_rollback, is_wanted};
+use super::super::{Hosts, Rule, Trace, process_of};
+use super::facts::{
+    Facts, Revision, credential, is_automatic_rollback, is_current, is_open, is_serving,
+    is_unfinished, is_wanted, replicas,
+};
 use crate::api::labels::SCHEDULE_LABEL;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, ServiceSpec, Task, TaskState};
 use crate::services::model::tasks::stop::reason_of;
 use crate::storage::{Action, AnyObject, EventBatch};
 
-/// The longest time from a request to its commit.
-const REQUEST_TIME: Duration = Duration::from_secs(1);
+/// The time after which a container has outlasted the monitor periods that scripts use.
+const PROVEN_AFTER: Duration = Duration::from_secs(10);
 
 /// A service ID and an image.
 type Release = (String, String);
@@ -27,25 +30,26 @@ pub(crate) struct Releases {
     /// The releases for which a task has been created.
     tried: BTreeSet<Release>,
     /// The releases that the managers may take for good: the first of a service, and those that
-    /// completed, were never tried, or were chosen by a manual rollback.
+    /// were never tried, completed with nothing left to run, or were chosen by a manual rollback.
+    /// A bad image gets here in no other way, since none of its containers keeps running.
     accepted: BTreeSet<Release>,
     /// The time of the last change to a service or its tasks, by service ID.
     changed_at: BTreeMap<String, Instant>,
     /// The start of each job's last run, by service ID.
     run_started_at: BTreeMap<String, Instant>,
-    /// The data of every config that has existed, by ID.
-    config_data: BTreeMap<String, Vec<u8>>,
 }
 
 impl Releases {
-    pub(super) fn judge(&mut self, batch: &EventBatch, facts: &Facts, trace: &mut Trace) {
+    pub(super) fn judge(
+        &mut self,
+        batch: &EventBatch,
+        facts: &Facts,
+        hosts: &Hosts,
+        trace: &mut Trace,
+    ) {
         for change in &batch.changes {
             match &change.object {
                 _ if change.action == Action::Remove => {}
-                AnyObject::Config(config) => {
-                    self.config_data
-                        .insert(config.id.clone(), config.spec().data.clone());
-                }
                 AnyObject::Task(task) => {
                     self.changed_at
                         .insert(task.service_id.clone(), Instant::now());
@@ -63,7 +67,8 @@ impl Releases {
                             .insert(service.id.clone(), Instant::now());
                         continue;
                     };
-                    self.judge_rollback(old, service, trace);
+                    self.judge_rollback(old, service, facts, trace);
+                    judge_target(old, service, facts, hosts, trace);
                     judge_same_settings(old, service, trace);
                     if old.job_status().job_iteration != service.job_status().job_iteration {
                         self.run_started_at
@@ -76,7 +81,7 @@ impl Releases {
         }
     }
 
-    fn judge_rollback(&mut self, old: &Service, new: &Service, trace: &mut Trace) {
+    fn judge_rollback(&mut self, old: &Service, new: &Service, facts: &Facts, trace: &mut Trace) {
         let has_new_spec = old.spec != new.spec;
         if has_new_spec && !self.tried.contains(&release(old)) {
             self.accepted.insert(release(old));
@@ -90,46 +95,9 @@ impl Releases {
                 let detail = format!("{} returned to the image {}", name(new), target.1);
                 trace.violate(Rule::RollsBackToWhatWorked, detail);
             }
-        } else if is_rollback || new.update_status().state() == UpdateState::Completed {
+        } else if is_rollback || is_complete_without_tasks(new, facts) {
             self.accepted.insert(target);
         }
-    }
-
-    /// Judges the specs that a restore has written after the index `before`. It was to return to
-    /// the time `at`, or else to the last spec of each service.
-    pub(crate) fn judge_restore(
-        &self,
-        before: Index,
-        at: Option<Instant>,
-        facts: &Facts,
-        trace: &mut Trace,
-    ) {
-        for name in facts.services.keys() {
-            let revisions = facts.revisions(name, 0);
-            let (earlier, later) =
-                revisions.split_at(revisions.partition_point(|it| it.from <= before));
-            let Some(restored) = later.iter().find(|it| !is_automatic_rollback(&it.service)) else {
-                continue;
-            };
-            let at = at.unwrap_or(restored.time + REQUEST_TIME);
-            let position = |time: Instant| earlier.partition_point(|it| it.time <= time);
-            let first = position(at - REQUEST_TIME).saturating_sub(1);
-            let candidates = &earlier[first..position(at + REQUEST_TIME)];
-            let actual = self.contents(restored);
-            if !candidates.iter().any(|it| self.contents(it) == actual) {
-                trace.violate(Rule::RestoresWhatRan, format!("{name} became {actual:?}"));
-            }
-        }
-    }
-
-    /// Returns the settings of a revision, with the data of its configs in place of their IDs.
-    fn contents(&self, revision: &Revision) -> ServiceSpec {
-        let mut spec = settings(revision.service.spec());
-        spec.task.get_or_insert_default().force_update = 0;
-        for config in &mut container_mut(&mut spec).configs {
-            config.config_id = String::from_utf8_lossy(&self.config_data[&config.config_id]).into();
-        }
-        spec
     }
 
     /// Returns the updates in progress, each with the time since its service or tasks changed.
@@ -155,6 +123,51 @@ impl Releases {
         });
         let with_time = |job: &Arc<Service>| (job.clone(), self.run_started_at[&job.id].elapsed());
         running.map(with_time).collect()
+    }
+}
+
+fn is_complete_without_tasks(service: &Service, facts: &Facts) -> bool {
+    // A global service keeps its tasks on the nodes that an update skips.
+    let is_to_run = |task: &Task| {
+        is_wanted(task)
+            && is_current(task, service)
+            && (task.slot != 0 || facts.nodes.get(&task.node_id).is_some_and(|it| is_open(it)))
+    };
+    service.update_status().state() == UpdateState::Completed
+        && !facts.tasks_of(service).any(is_to_run)
+}
+
+/// Checks that a rollback restores its target with the newest credential, and that a spec whose
+/// containers have all kept running becomes the next target.
+fn judge_target(old: &Service, new: &Service, facts: &Facts, hosts: &Hosts, trace: &mut Trace) {
+    if old.spec == new.spec || settings(old.spec()) == settings(new.spec()) {
+        return;
+    }
+    let target = |service: &Service| service.previous_spec.as_ref().map(settings);
+    let has_worked = |task: &&Task| {
+        let healthy_at = process_of(hosts, task).healthy_at;
+        is_serving(task)
+            && is_current(task, old)
+            && healthy_at.is_some_and(|at| at.elapsed() > PROVEN_AFTER)
+    };
+    let is_right = if new.update_status().state() == UpdateState::RollbackStarted {
+        let credentials = ["", credential(new.spec().task())];
+        target(old) == Some(settings(new.spec()))
+            && credentials.contains(&credential(old.spec().task()))
+    } else {
+        let tasks = Vec::from_iter(facts.tasks_of(old).filter(|task| is_wanted(task)));
+        let is_proven = !is_unfinished(old)
+            && tasks.len() as u64 >= replicas(old).unwrap_or(0).max(1)
+            && tasks.iter().all(|task| {
+                has_worked(task) && task.spec().placement == old.spec().task().placement
+            });
+        !is_proven || target(new) == Some(settings(old.spec()))
+    };
+    if !is_right {
+        trace.violate(
+            Rule::RollsBackToWhatWorked,
+            format!("{} has the wrong target", name(new)),
+        );
     }
 }
 
@@ -212,7 +225,7 @@ fn judge_run(old: &Service, new: &Service, trace: &mut Trace) {
 }
 
 /// Returns a spec without its registry credential.
-fn settings(spec: &ServiceSpec) -> ServiceSpec {
+pub(super) fn settings(spec: &ServiceSpec) -> ServiceSpec {
     let mut spec = spec.clone();
     container_mut(&mut spec).pull_options = None;
     spec

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::super::host::{service_name, task_name};
 use super::super::{Rule, Trace};
-use super::facts::{Facts, Revision, has_platform, is_current, is_wanted, share_slot};
+use super::facts::{Facts, Revision, has_platform, is_current, is_serving, is_wanted, share_slot};
 use crate::api::failures::has_succeeded;
 use crate::api::task::SETTLING_TIME;
 use crate::api::time;
@@ -73,6 +73,11 @@ impl Rollouts {
             if task.service_id != service.id || !is_wanted(task) || may_skip(task, service, facts) {
                 continue;
             }
+            // The failure ratio is judged with the pace of the update.
+            let has_failed = |other: &Arc<Task>| is_current(other, service) && !is_serving(other);
+            if config.max_failure_ratio > 0.0 && facts.slot_of(task).iter().any(has_failed) {
+                continue;
+            }
             let has_passed = |(other, run): &(Arc<Task>, Duration)| {
                 share_slot(task, other) && is_current(other, service) && *run >= monitor
             };
@@ -115,12 +120,15 @@ fn judge_creation(task: &Task, facts: &Facts, trace: &mut Trace) {
 
 /// Checks that start-first stops a slot's last serving task only for one that has settled.
 fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
-    // A task with a volume or a host port may have to make room for its successor.
+    // A task with a volume, a port or another scarce thing may have to make room for its successor.
     let starts_first = |revision: &Revision| {
         let spec = revision.service.spec();
         [spec.update().order(), spec.rollback().order()] == [UpdateOrder::StartFirst; 2]
             && spec.task().container().mounts.is_empty()
             && spec.endpoint().ports.is_empty()
+            && spec.task().placement().max_replicas == 0
+            && spec.task().resources().reservations().memory_bytes == 0
+            && spec.task().resources().reservations().generic.is_empty()
     };
     let takes_over = |other: &Task| {
         is_serving(other)
@@ -179,10 +187,6 @@ fn is_complete(service: &Service) -> bool {
         service.update_status().state(),
         UpdateState::Completed | UpdateState::RollbackCompleted
     )
-}
-
-fn is_serving(task: &Task) -> bool {
-    is_wanted(task) && task.status().state() == TaskState::Running
 }
 
 /// Returns the time since a serving task became healthy, or zero for any other.

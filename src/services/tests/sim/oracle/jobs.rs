@@ -1,0 +1,211 @@
+//! The rules of jobs: concurrency, completions, and one run for each scheduled time.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::super::host::task_name;
+use super::super::{Hosts, Rule, Trace, live_containers};
+use super::backlog::{Backlog, PROMPTLY};
+use super::facts::{
+    Facts, Revision, has_ended, has_platform, is_active, is_open, is_wanted, meets_constraints,
+};
+use super::slots::is_served;
+use crate::api::labels::{self, RUN_DEADLINE_LABEL, SCHEDULE_LABEL};
+use crate::api::task::was_interrupted;
+use crate::api::time;
+use crate::api::types::node_status::State;
+use crate::api::types::service_spec::Mode;
+use crate::api::types::{Service, Task, TaskState};
+use crate::services::model::tasks::stop::reason_of;
+
+/// Returns the seconds between two scheduled times. In scripts, they divide a minute.
+fn period(job: &Service) -> Option<i64> {
+    let schedule = job.spec().annotations().labels.get(SCHEDULE_LABEL)?;
+    schedule.strip_prefix("*/")?.split(' ').next()?.parse().ok()
+}
+
+/// Returns the Unix time for which the last run was scheduled or requested.
+fn served(job: &Service) -> i64 {
+    job.job_status().last_execution.unwrap_or_default().seconds
+}
+
+fn is_in_progress(task: &Task) -> bool {
+    is_wanted(task) && !has_ended(task)
+}
+
+fn has_completed(task: &Task) -> bool {
+    task.status().state() == TaskState::Complete && !was_interrupted(task)
+}
+
+/// Checks that a run which no client has asked for serves the latest scheduled time, and is the
+/// first to do so.
+pub(super) fn judge_run(old: &Service, job: &Service, facts: &Facts, trace: &mut Trace) {
+    let Some(period) = period(job).filter(|_| old.spec == job.spec) else {
+        return;
+    };
+    let name = &job.spec().annotations().name;
+    let is_latest = (0..=period).contains(&(time::now().seconds - served(job)));
+    let is_repeated = job.job_status().last_execution == old.job_status().last_execution;
+    if served(job) % period != 0 || !is_latest || is_repeated {
+        trace.violate(
+            Rule::RunsWhenAsked,
+            format!("{name} runs for the time {}", served(job)),
+        );
+    }
+    if facts.tasks_of(job).any(is_in_progress) {
+        trace.violate(
+            Rule::RunsWhenAsked,
+            format!("{name} runs again during a run"),
+        );
+    }
+}
+
+pub(super) fn judge_creation(task: &Task, facts: &Facts, trace: &mut Trace) {
+    let Some(job) = facts.service_of(task) else {
+        return;
+    };
+    let mut violate =
+        |what| trace.violate(Rule::CompletesOnce, format!("{} {what}", task_name(task)));
+    let is_peer = |other: &Task| {
+        other.id != task.id
+            && other.job_iteration == task.job_iteration
+            && !facts.deleted_tasks.contains(&other.id)
+    };
+    let mut earlier = facts.slot_of(task).iter().filter(|it| is_peer(it));
+    if earlier.any(|it| is_wanted(it) && (has_completed(it) || !has_ended(it))) {
+        violate("repeats another task");
+    }
+    if let Some(Mode::ReplicatedJob(mode)) = &job.spec().mode {
+        let peers = facts
+            .tasks_of(job)
+            .filter(|it| is_peer(it) && is_in_progress(it));
+        if peers.count() as u64 >= mode.max_concurrent || task.slot >= mode.total_completions {
+            violate("is one too many");
+        }
+    }
+}
+
+/// Checks that a task is told to stop neither after its success nor before the run's deadline.
+pub(super) fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
+    let Some(job) = facts.service_of(task) else {
+        return;
+    };
+    let deadline = labels::deadline(job.spec().annotations(), RUN_DEADLINE_LABEL);
+    let age = time::now().seconds - served(job);
+    let is_wrong = match reason_of(task) {
+        Some(("deadline", _)) => deadline.is_none_or(|it| age < it.as_secs() as i64),
+        Some(("ended", _)) => has_completed(task),
+        Some(("next-iteration", _)) => true,
+        _ => false,
+    };
+    if is_wrong && task.job_iteration == job.job_status().job_iteration {
+        trace.violate(
+            Rule::CompletesOnce,
+            format!("{}: {:?}", task_name(task), reason_of(task)),
+        );
+    }
+}
+
+/// Checks that the runs of a scheduled job do not overlap.
+pub(super) fn judge_start(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut Trace) {
+    let is_scheduled = |it: &Revision| period(&it.service).is_some();
+    for other in live_containers(hosts).map(|it| &*it.task) {
+        if other.service_id == task.service_id
+            && other.job_iteration != task.job_iteration
+            && facts.created(other) < facts.created(task)
+            && !facts.was_lost(&other.node_id, facts.created(other))
+            && facts.revisions_of(other).iter().all(is_scheduled)
+        {
+            let detail = format!("{} started beside {}", task_name(task), task_name(other));
+            trace.violate(Rule::NoOverlap, detail);
+        }
+    }
+}
+
+pub(super) fn survey(facts: &Facts, backlog: &mut Backlog) {
+    for (name, job) in facts
+        .services
+        .iter()
+        .filter(|(_, it)| it.job_status.is_some())
+    {
+        let run = job.job_status().job_iteration;
+        for task in facts
+            .tasks_of(job)
+            .filter(|it| it.job_iteration != run && is_in_progress(it))
+        {
+            backlog.add(
+                Rule::CompletesOnce,
+                PROMPTLY,
+                format!("{} outlives its run", task_name(task)),
+            );
+        }
+        // A global job waits for the nodes that may be about to return.
+        let is_known = |state| matches!(state, State::Ready | State::Down);
+        if facts
+            .tasks_of(job)
+            .any(|task| is_in_progress(task) || is_active(task))
+            || !facts
+                .nodes
+                .values()
+                .all(|node| is_known(node.status().state()))
+        {
+            continue;
+        }
+        if let Some(period) = period(job) {
+            let now = time::now().seconds;
+            let spec_age = facts.revisions(name, facts.now)[0].time.elapsed();
+            // A leader that fails just after a deploy may not have noted the schedule.
+            let is_covered = spec_age.min(facts.term_length()).as_secs() as i64 > now % period + 2
+                || facts
+                    .tasks_of(job)
+                    .any(|task| task.spec_version == job.spec_version);
+            if is_covered && served(job) < now - now % period {
+                let text = format!("{name} has not run since {}", served(job));
+                backlog.add(Rule::RunsWhenAsked, PROMPTLY, text);
+            }
+        }
+        if lacks_completion(job, facts) {
+            backlog.add(
+                Rule::CompletesOnce,
+                PROMPTLY,
+                format!("{name} is incomplete in {run:?}"),
+            );
+        }
+    }
+}
+
+/// Returns true if a slot of the job's last run has neither succeeded nor failed for good.
+fn lacks_completion(job: &Service, facts: &Facts) -> bool {
+    let mut done = BTreeSet::new();
+    for (slot, tasks) in facts.slots_of(&job.id) {
+        let run = tasks
+            .iter()
+            .filter(|it| it.job_iteration == job.job_status().job_iteration);
+        let run: Vec<Arc<Task>> = run.cloned().collect();
+        if is_served(&run, facts)
+            || run
+                .iter()
+                .any(|it| it.status().state() == TaskState::Complete)
+        {
+            done.insert(slot);
+        }
+    }
+    // A job has a status between its runs, and after a run has been given up.
+    let is_running = job.update_status.is_none();
+    if let Some(Mode::ReplicatedJob(mode)) = &job.spec().mode {
+        let has_deadline = job
+            .spec()
+            .annotations()
+            .labels
+            .contains_key(RUN_DEADLINE_LABEL);
+        let must_finish = is_running || !(has_deadline || done.is_empty());
+        return must_finish && (done.len() as u64) < mode.total_completions;
+    }
+    is_running
+        && facts.nodes.values().any(|node| {
+            !done.iter().any(|slot| slot.node_id == node.id)
+                && is_open(node)
+                && meets_constraints(node, job)
+                && has_platform(node, job)
+        })
+}

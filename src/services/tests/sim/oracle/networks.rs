@@ -1,0 +1,253 @@
+//! The rules of the allocator: everything has its addresses and ports, alone and only while needed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ipnet::IpNet;
+
+use super::super::host::task_name;
+use super::super::{Rule, Trace};
+use super::backlog::{Backlog, PROMPTLY};
+use super::facts::{Facts, has_ended, is_active, is_wanted};
+use crate::api::types::port_config::PublishMode;
+use crate::api::types::{
+    EndpointSpec, NetworkAttachment, PortConfig, Service, Task, TaskSpec, TaskState,
+};
+use crate::services::controllers::allocator::Allocator;
+
+/// The addresses of a subnet that nothing can hold: the first, the last and the gateway.
+const RESERVED_ADDRESSES: u64 = 3;
+
+/// Returns the addresses by network ID.
+pub(crate) fn addresses(attachments: &[NetworkAttachment]) -> BTreeMap<String, String> {
+    each_address(attachments)
+        .map(|(id, address)| (id.clone(), address.clone()))
+        .collect()
+}
+
+fn each_address(attachments: &[NetworkAttachment]) -> impl Iterator<Item = (&String, &String)> {
+    attachments.iter().flat_map(|it| {
+        it.addresses
+            .iter()
+            .map(|address| (&it.network().id, address))
+    })
+}
+
+fn holds_addresses(task: &Task) -> bool {
+    is_active(task) || (is_wanted(task) && !has_ended(task))
+}
+
+/// Yields the network ID and the address of everything that holds one.
+fn held_addresses(facts: &Facts) -> impl Iterator<Item = (&String, &String)> {
+    let tasks = facts.tasks.values().filter(|task| holds_addresses(task));
+    let vips = facts
+        .services
+        .values()
+        .flat_map(|it| &it.endpoint().virtual_ips);
+    vips.map(|vip| (&vip.network_id, &vip.addr))
+        .chain(tasks.flat_map(|task| each_address(&task.networks)))
+        .chain(
+            facts
+                .nodes
+                .values()
+                .flat_map(|node| each_address(&node.attachments)),
+        )
+}
+
+fn ingress_ports(ports: &[PortConfig]) -> impl Iterator<Item = u32> {
+    let ports = ports
+        .iter()
+        .filter(|it| it.publish_mode() == PublishMode::Ingress);
+    ports.map(|port| port.published_port)
+}
+
+fn ingress_id(facts: &Facts) -> Option<&String> {
+    facts
+        .networks
+        .values()
+        .find(|it| it.spec().ingress)
+        .map(|it| &it.id)
+}
+
+/// Returns the IDs of the networks in which a task or service needs an address.
+fn needed_networks<'a>(
+    task: &'a TaskSpec,
+    endpoint: &EndpointSpec,
+    facts: &'a Facts,
+) -> BTreeSet<&'a String> {
+    let ingress = ingress_ports(&endpoint.ports)
+        .next()
+        .and_then(|_| ingress_id(facts));
+    task.networks
+        .iter()
+        .map(|it| &it.target)
+        .chain(ingress)
+        .collect()
+}
+
+/// Checks that no subnet, VXLAN ID, address or ingress port has two holders.
+pub(super) fn judge_allocations(facts: &Facts, trace: &mut Trace) {
+    let mut taken = BTreeSet::new();
+    let mut take = |what: String| {
+        if let Some(what) = taken.replace(what) {
+            trace.violate(Rule::AllocatedOnce, what);
+        }
+    };
+    for network in facts.networks.values() {
+        for id in network.driver_state().options.values() {
+            take(format!("VXLAN ID {id}"));
+        }
+        for config in &network.ipam().configs {
+            take(format!("subnet {}", config.subnet));
+            take(format!("{} in {}", config.gateway, network.id));
+        }
+    }
+    for (network_id, address) in held_addresses(facts) {
+        let address = address.split('/').next().unwrap_or_default();
+        take(format!("{address} in {network_id}"));
+    }
+    for service in facts.services.values() {
+        ingress_ports(&service.endpoint().ports).for_each(|port| take(format!("port {port}")));
+        for port in ingress_ports(&service.spec().endpoint().ports).filter(|port| *port != 0) {
+            take(format!("requested port {port}"));
+        }
+    }
+}
+
+/// Checks that a service keeps the virtual IPs and ports that it still needs: clients know them.
+pub(super) fn judge_endpoint(old: &Service, new: &Service, trace: &mut Trace) {
+    let (before, after) = (old.endpoint(), new.endpoint());
+    let has_new_vip = before.virtual_ips.iter().any(|old| {
+        after
+            .virtual_ips
+            .iter()
+            .any(|new| new.network_id == old.network_id && new != old)
+    });
+    let has_new_port = after.spec().ports.iter().any(|asked| {
+        let given = |ports: &[PortConfig]| {
+            ports
+                .iter()
+                .find(|it| it.target_port == asked.target_port)
+                .cloned()
+        };
+        before.spec().ports.contains(asked) && given(&before.ports) != given(&after.ports)
+    });
+    if has_new_vip || has_new_port || (old.endpoint.is_some() && new.endpoint.is_none()) {
+        trace.violate(
+            Rule::HasItsAddresses,
+            format!("{before:?} became {after:?}"),
+        );
+    }
+}
+
+pub(super) fn judge_start(task: &Task, facts: &Facts, trace: &mut Trace) {
+    let addresses = addresses(&task.networks);
+    let is_usable = |(id, address): (&String, &String)| {
+        let address: IpNet = address.parse().expect("an address with its prefix");
+        let subnet = address.trunc().to_string();
+        ![address.network(), address.broadcast()].contains(&address.addr())
+            && facts
+                .networks
+                .get(id)
+                .is_none_or(|it| it.ipam().configs[0].subnet == subnet)
+    };
+    if !addresses
+        .keys()
+        .eq(needed_networks(task.spec(), task.endpoint().spec(), facts))
+        || !addresses.iter().all(is_usable)
+        || task.endpoint().ports.len() != task.endpoint().spec().ports.len()
+    {
+        trace.violate(
+            Rule::HasItsAddresses,
+            format!("{} has {addresses:?}", task_name(task)),
+        );
+    }
+}
+
+/// Checks that a network which has just been deleted has no task on a node that is up.
+pub(super) fn judge_deletion(id: &String, facts: &Facts, trace: &mut Trace) {
+    if let Some(task) = user_of(id, facts) {
+        trace.violate(
+            Rule::KeepsWhatIsUsed,
+            format!("{} has lost a network", task_name(task)),
+        );
+    }
+}
+
+fn user_of<'a>(network_id: &String, facts: &'a Facts) -> Option<&'a Task> {
+    let nodes = facts.nodes.keys().filter(|id| !facts.is_lost(id));
+    let mut tasks = nodes.flat_map(|id| facts.active_on(id));
+    tasks.find(|task| each_address(&task.networks).any(|(id, _)| id == network_id))
+}
+
+pub(super) fn survey(facts: &Facts, allocator: &Allocator, backlog: &mut Backlog) {
+    let mut is_nearly_full = false;
+    for (id, network) in facts
+        .networks
+        .iter()
+        .filter(|(_, it)| !it.ipam().configs.is_empty())
+    {
+        let name = &network.spec().annotations().name;
+        let held = held_addresses(facts)
+            .filter(|(network, _)| *network == id)
+            .count() as u64;
+        for subnet in allocator.network_status(id).unwrap_or_default().subnets {
+            is_nearly_full |= subnet.available <= facts.nodes.len() as u64;
+            let leaked = subnet.in_use.abs_diff(held + RESERVED_ADDRESSES);
+            if leaked > 0 {
+                backlog.add(
+                    Rule::NoLeak,
+                    PROMPTLY,
+                    format!("{name} miscounts {leaked} addresses"),
+                );
+            }
+        }
+        if network.pending_delete && user_of(id, facts).is_none() {
+            backlog.add(
+                Rule::CleansUp,
+                PROMPTLY,
+                format!("network {name} is not deleted"),
+            );
+        }
+    }
+    if is_nearly_full {
+        return;
+    }
+    let mut add = |text| backlog.add(Rule::HasItsAddresses, PROMPTLY, text);
+    for (id, node) in &facts.nodes {
+        let tasks = facts
+            .tasks
+            .values()
+            .filter(|task| task.node_id == *id && holds_addresses(task));
+        let used = tasks
+            .flat_map(|task| each_address(&task.networks))
+            .map(|(id, _)| id);
+        let used = used.filter(|id| facts.networks.contains_key(*id));
+        let needed = BTreeSet::from_iter(used.chain(ingress_id(facts)));
+        if needed != each_address(&node.attachments).map(|(id, _)| id).collect() {
+            add(format!("{id} is not on exactly {needed:?}"));
+        }
+    }
+    for (name, service) in &facts.services {
+        let (spec, endpoint) = (service.spec(), service.endpoint());
+        let networks = BTreeSet::from_iter(endpoint.virtual_ips.iter().map(|it| &it.network_id));
+        let is_given = |asked: &PortConfig| {
+            endpoint.ports.iter().any(|given| {
+                given.target_port == asked.target_port
+                    && given.published_port != 0
+                    && [0, given.published_port].contains(&asked.published_port)
+            })
+        };
+        if networks != needed_networks(spec.task(), spec.endpoint(), facts)
+            || endpoint.ports.len() != spec.endpoint().ports.len()
+            || !spec.endpoint().ports.iter().all(is_given)
+        {
+            add(format!("{name} has {endpoint:?}"));
+        }
+        for task in facts.tasks_of(service) {
+            if is_wanted(task) && task.status().state() == TaskState::New && task.spec == spec.task
+            {
+                add(format!("{} is not allocated", task_name(task)));
+            }
+        }
+    }
+}

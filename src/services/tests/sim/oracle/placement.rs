@@ -1,0 +1,237 @@
+//! The rules of the scheduler and the enforcers: a task runs where its spec allows, and waits only
+//! if there is no such place.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::super::host::{Host, Phase, host_ports, service_name, task_name};
+use super::super::{Hosts, Rule, Trace};
+use super::backlog::{Backlog, PROMPTLY};
+use super::facts::{
+    COMMIT_TIME_MAX, Facts, is_active, is_open, is_wanted, meets_constraints, runs_on, satisfies,
+};
+use crate::api::types::node_spec::Availability;
+use crate::api::types::volume_spec::VolumeAvailability;
+use crate::api::types::{Node, Resources, Task, TaskSpec, TaskState};
+
+/// The time after which a drain stops whatever still runs.
+const DRAIN_DEADLINE: Duration = Duration::from_secs(120);
+
+/// Returns processors, memory and GPUs. Scripts reserve at most one GPU for a task.
+fn amounts(resources: &Resources) -> [i64; 3] {
+    [
+        resources.nano_cpus,
+        resources.memory_bytes,
+        resources.generic.len() as i64,
+    ]
+}
+
+/// Returns true if `others` leave enough of everything that `spec` reserves.
+fn has_capacity(node: &Node, spec: &TaskSpec, others: &[&Task]) -> bool {
+    let reserved = |spec: &TaskSpec| amounts(spec.resources().reservations());
+    let capacity = amounts(node.description().resources());
+    reserved(spec).into_iter().enumerate().all(|(kind, own)| {
+        let used = others.iter().map(|other| reserved(other.spec())[kind]);
+        own == 0 || own + used.sum::<i64>() <= capacity[kind]
+    })
+}
+
+fn share_port(a: &Task, b: &Task) -> bool {
+    host_ports(a).any(|port| host_ports(b).any(|other| other == port))
+}
+
+fn accepts(node: &Node, task: &Task) -> bool {
+    is_open(node) && satisfies(node, task.spec()) && runs_on(node, task.spec())
+}
+
+/// Returns true if the node has room for a task beside all that it has now.
+pub(crate) fn fits(node: &Node, task: &Task, facts: &Facts) -> bool {
+    let others = Vec::from_iter(facts.active_on(&node.id));
+    let replicas = others.iter().filter(|it| it.service_id == task.service_id);
+    let replicas_max = task.spec().placement().max_replicas;
+    has_capacity(node, task.spec(), &others)
+        && !others.iter().any(|other| share_port(task, other))
+        && (replicas_max == 0 || (replicas.count() as u64) < replicas_max)
+}
+
+pub(super) fn judge_assignment(task: &Task, facts: &Facts, trace: &mut Trace) {
+    let mut violate = |rule, what: &str| {
+        trace.violate(
+            rule,
+            format!("{} on {} {what}", task_name(task), task.node_id),
+        );
+    };
+    let Some(node) = facts
+        .nodes
+        .get(&task.node_id)
+        .filter(|node| accepts(node, task))
+    else {
+        return violate(Rule::PlacedAsAsked, "is on an unsuitable node");
+    };
+    let replicas = facts
+        .active_on(&node.id)
+        .filter(|it| it.service_id == task.service_id && is_wanted(it));
+    let slots = BTreeSet::from_iter(replicas.map(|it| it.slot));
+    if (1..slots.len() as u64).contains(&task.spec().placement().max_replicas) {
+        violate(Rule::PlacedAsAsked, "exceeds the replicas per node");
+    }
+    for volume in task
+        .volumes
+        .iter()
+        .filter_map(|it| facts.volumes.get(&it.id))
+    {
+        if volume.spec().availability() != VolumeAvailability::Active || volume.pending_delete {
+            violate(Rule::PlacedAsAsked, "has a volume that is not active");
+        }
+        let mut topologies = volume.volume_info().accessible_topology.iter();
+        if topologies.any(|it| zone(node).is_some_and(|zone| *zone != it.segments["zone"])) {
+            violate(Rule::PlacedAsAsked, "is outside the zone of its volume");
+        }
+    }
+    if is_unevenly_spread(task, node, facts) {
+        violate(Rule::Spreads, "had an emptier place");
+    }
+}
+
+fn zone(node: &Node) -> Option<&String> {
+    node.spec().annotations().labels.get("zone")
+}
+
+/// Returns true if a new replica has gone to a node, or with a preference to a zone, that had more
+/// replicas than another. Replacements, data and failures can all justify that, and are left out.
+fn is_unevenly_spread(task: &Task, chosen: &Node, facts: &Facts) -> bool {
+    let is_plain =
+        |tasks: &[Arc<Task>]| matches!(tasks, [only] if is_wanted(only) && only.spec == task.spec);
+    let is_recent = |at: &Instant| at.elapsed() < COMMIT_TIME_MAX;
+    if task.slot == 0
+        || task.job_iteration.is_some()
+        || !task.spec().container().mounts.is_empty()
+        || !facts
+            .slots_of(&task.service_id)
+            .all(|(_, tasks)| is_plain(tasks))
+        || facts.node_changed_at.values().any(is_recent)
+        || facts.last_end_at.as_ref().is_some_and(is_recent)
+    {
+        return false;
+    }
+    let has_preference = !task.spec().placement().preferences.is_empty();
+    let place = |node: &Node| {
+        if has_preference {
+            zone(node).cloned()
+        } else {
+            Some(node.id.clone())
+        }
+    };
+    let mut counts = BTreeMap::<_, usize>::new();
+    for node in facts.nodes.values() {
+        let replicas = facts
+            .active_on(&node.id)
+            .filter(|it| it.service_id == task.service_id);
+        *counts.entry(place(node)).or_default() += replicas.count();
+    }
+    facts.nodes.values().any(|node| {
+        counts[&place(node)] + 1 < counts[&place(chosen)]
+            && accepts(node, task)
+            && fits(node, task, facts)
+    })
+}
+
+/// Checks that no container is told to start while another task has its host port.
+pub(super) fn judge_ports(host: &Host, facts: &Facts, trace: &mut Trace) {
+    for new in &host.containers {
+        if matches!(new.phase, Phase::Preparing | Phase::Prepared)
+            && new.task.desired_state >= TaskState::Running as i32
+            && !new.must_stop()
+            && let Some(holder) = host
+                .live_containers()
+                .find(|it| share_port(&it.task, &new.task))
+            && facts.is_still_active(&holder.task)
+        {
+            let (new, holder) = (task_name(&new.task), task_name(&holder.task));
+            trace.violate(Rule::FitsItsHost, format!("{new} needs a port of {holder}"));
+        }
+    }
+}
+
+/// Checks that the processes on a host leave a new one what it has reserved.
+pub(super) fn judge_start(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut Trace) {
+    if facts.was_disturbed(&task.node_id, facts.created(task)) {
+        return;
+    }
+    let others = hosts[&task.node_id].live_containers().map(|it| &*it.task);
+    let others = Vec::from_iter(others.filter(|it| it.id != task.id && facts.is_still_active(it)));
+    let gpus = &task.assigned_generic_resources;
+    let mut taken_gpus = others.iter().flat_map(|it| &it.assigned_generic_resources);
+    if !has_capacity(&facts.nodes[&task.node_id], task.spec(), &others)
+        || gpus.len() != task.spec().resources().reservations().generic.len()
+        || taken_gpus.any(|gpu| gpus.contains(gpu))
+    {
+        let detail = format!(
+            "{} lacks its reservations on {}",
+            task_name(task),
+            task.node_id
+        );
+        trace.violate(Rule::FitsItsHost, detail);
+    }
+}
+
+pub(super) fn survey(facts: &Facts, backlog: &mut Backlog) {
+    for task in facts.tasks.values().filter(|task| is_wanted(task)) {
+        if is_active(task) {
+            if let Some((delay, reason)) = reason_to_leave(task, facts) {
+                let text = format!("{} stays although {reason}", task_name(task));
+                backlog.add(Rule::LeavesWhenDue, delay + PROMPTLY, text);
+            }
+        } else if task.status().state() == TaskState::Pending
+            && task.spec().container().mounts.is_empty()
+        {
+            let nodes = facts.nodes.values();
+            let mut nodes = nodes.filter(|node| task.node_id.is_empty() || task.node_id == node.id);
+            let service = facts.services.get(service_name(task));
+            if service.is_some_and(|service| service.spec().task == task.spec)
+                && let Some(node) =
+                    nodes.find(|node| accepts(node, task) && fits(node, task, facts))
+            {
+                let text = format!("{} is pending but fits on {}", task_name(task), node.id);
+                backlog.add(Rule::PlacedAsAsked, PROMPTLY, text);
+            }
+        }
+    }
+}
+
+/// Returns the time within which a task must be told to stop, and the reason.
+fn reason_to_leave(task: &Task, facts: &Facts) -> Option<(Duration, &'static str)> {
+    // A replacement is replaced in turn only after its restart delay.
+    let delay = super::slots::restart_delay(task);
+    let (Some(service), Some(node)) = (facts.service_of(task), facts.nodes.get(&task.node_id))
+    else {
+        return Some((delay, "its service or node is removed"));
+    };
+    if facts.is_lost(&node.id) {
+        let is_stateless = task.spec().container().mounts.is_empty();
+        return is_stateless.then_some((delay, "its node is down"));
+    }
+    let is_running = |task: &&Task| is_wanted(task) && task.status().state() == TaskState::Running;
+    let others = facts
+        .active_on(&node.id)
+        .filter(is_running)
+        .filter(|it| it.id != task.id);
+    let mut volumes = task
+        .volumes
+        .iter()
+        .filter_map(|it| facts.volumes.get(&it.id));
+    if !satisfies(node, task.spec()) && !meets_constraints(node, service) {
+        Some((delay, "its node breaks its constraints"))
+    } else if is_running(&task) && !has_capacity(node, task.spec(), &Vec::from_iter(others)) {
+        Some((delay, "its node is too small"))
+    } else if volumes.any(|it| it.spec().availability() == VolumeAvailability::Drain) {
+        Some((delay, "its volume is drained"))
+    } else if node.spec().availability() == Availability::Drain {
+        Some((DRAIN_DEADLINE, "its node is drained"))
+    } else {
+        None
+    }
+}

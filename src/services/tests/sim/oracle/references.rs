@@ -1,0 +1,100 @@
+//! The lifetime of what services refer to: it exists while it is used, and old versions and
+//! attachments do not stay longer.
+
+use std::time::Duration;
+
+use super::super::{Hosts, Rule, Trace};
+use super::backlog::{Backlog, PROMPTLY};
+use super::facts::{Facts, file_ids, has_ended};
+use crate::api::labels::VERSION_OF_LABEL;
+use crate::api::types::Annotations;
+
+/// The time within which a call to a disk service that works again has been repeated.
+const RETRY_TIME: Duration = Duration::from_secs(400);
+
+/// Checks that every service can start tasks, and has the secrets and configs for a rollback.
+pub(super) fn judge(facts: &Facts, trace: &mut Trace) {
+    for (name, service) in &facts.services {
+        let spec = service.spec().task();
+        let mut files = file_ids(spec).chain(file_ids(service.previous_spec().task()));
+        if files.any(|id| !facts.files.contains_key(id)) {
+            trace.violate(
+                Rule::KeepsWhatIsUsed,
+                format!("{name} has lost a secret or config"),
+            );
+        }
+        let mut networks = spec
+            .networks
+            .iter()
+            .map(|it| facts.networks.get(&it.target));
+        if networks.any(|network| network.is_none_or(|it| it.pending_delete)) {
+            trace.violate(Rule::KeepsWhatIsUsed, format!("{name} has lost a network"));
+        }
+    }
+}
+
+/// Checks that no task needs an old version that the leader has just deleted.
+pub(super) fn judge_deletion(id: &String, file: &Annotations, facts: &Facts, trace: &mut Trace) {
+    let mut tasks = facts
+        .tasks
+        .values()
+        .filter(|task| super::is_wanted(task) && !has_ended(task));
+    if file.labels.contains_key(VERSION_OF_LABEL)
+        && tasks.any(|task| {
+            facts.service_of(task).is_some() && file_ids(task.spec()).any(|used| used == id)
+        })
+    {
+        trace.violate(
+            Rule::KeepsWhatIsUsed,
+            format!("a task has lost {}", file.name),
+        );
+    }
+}
+
+pub(super) fn survey(facts: &Facts, hosts: &Hosts, backlog: &mut Backlog) {
+    let tasks = facts.tasks.values().filter(|task| !has_ended(task));
+    for (id, file) in facts
+        .files
+        .iter()
+        .filter(|(_, it)| it.labels.contains_key(VERSION_OF_LABEL))
+    {
+        let specs = facts
+            .services
+            .values()
+            .flat_map(|it| [it.spec(), it.previous_spec()]);
+        let specs = specs
+            .map(|spec| spec.task())
+            .chain(tasks.clone().map(|task| task.spec()));
+        // A current version can name the one to fall back to.
+        let labels = facts.files.values().flat_map(|it| it.labels.values());
+        if !specs
+            .flat_map(file_ids)
+            .chain(labels)
+            .any(|used| used == id)
+        {
+            backlog.add(
+                Rule::CleansUp,
+                PROMPTLY,
+                format!("{} is not deleted", file.name),
+            );
+        }
+    }
+    for (id, volume) in &facts.volumes {
+        for node_id in volume.publish_status.iter().map(|it| &it.node_id) {
+            let mut users = tasks
+                .clone()
+                .filter(|it| it.node_id == *node_id || it.node_id.is_empty());
+            if hosts[node_id].has_session()
+                && !users
+                    .any(|it| it.node_id.is_empty() || it.volumes.iter().any(|used| used.id == *id))
+            {
+                let name = &volume.spec().annotations().name;
+                backlog.add(
+                    Rule::NoLeak,
+                    RETRY_TIME,
+                    format!("{name} stays on {node_id}"),
+                );
+            }
+        }
+    }
+}

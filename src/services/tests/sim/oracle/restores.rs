@@ -1,0 +1,144 @@
+//! The rules of a restore: it brings back all that ran, and changes nothing else.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::super::operator::container_mut;
+use super::super::{Rule, Trace};
+use super::facts::{COMMIT_TIME_MAX, Facts, Index, Revision, is_automatic_rollback};
+use super::releases::settings;
+use crate::api::admin::RestoreHistoryRequest;
+use crate::api::naming::STACK_LABEL;
+use crate::api::types::ServiceSpec;
+
+/// The longest time between two removals that are undone together.
+const REMOVAL_GAP_MAX: Duration = Duration::from_secs(300);
+
+/// A restore that has been answered.
+pub(crate) struct Restore {
+    pub request: RestoreHistoryRequest,
+    /// The last commit before the request.
+    pub before: Index,
+    /// The time to return to, or `None` to undo a removal.
+    pub at: Option<Instant>,
+    pub was_refused: bool,
+}
+
+impl Restore {
+    pub(crate) fn judge(&self, facts: &Facts, trace: &mut Trace) {
+        for (name, revisions) in &facts.revisions {
+            if let Some(mistake) = self.find_mistake(revisions, facts) {
+                trace.violate(Rule::RestoresWhatRan, format!("{name} {mistake}"));
+            }
+        }
+    }
+
+    /// Judges the effect on one service name.
+    fn find_mistake(&self, revisions: &[Revision], facts: &Facts) -> Option<&'static str> {
+        let (earlier, later) =
+            revisions.split_at(revisions.partition_point(|it| it.from <= self.before));
+        let last = earlier.last()?;
+        let written = later.iter().find(|it| !is_automatic_rollback(&it.service));
+        let was_pruned = last.removed.is_some_and(|(index, _)| index > self.before);
+        let candidates = self.candidates(earlier);
+        let is_due = self.is_due(candidates, facts);
+        if self.was_refused || self.request.dry_run || !earlier.iter().any(|it| self.selects(it)) {
+            let is_refused_wrongly =
+                self.was_refused && is_due && self.has_no_obstacle(candidates, last);
+            let mistake = is_refused_wrongly.then_some("was refused");
+            return (written.is_some() || was_pruned)
+                .then_some("was changed")
+                .or(mistake);
+        }
+        if was_pruned {
+            return (is_due || !self.request.prune).then_some("was removed");
+        }
+        if self.request.prune && candidates.is_empty() && revisions.last()?.removed.is_none() {
+            return Some("was not pruned");
+        }
+        let ran = |actual: &Revision| {
+            candidates
+                .iter()
+                .any(|it| contents(it, facts) == contents(actual, facts))
+        };
+        match written {
+            Some(written) => (!ran(written)).then_some("has a spec that did not run"),
+            None => (is_due && later.is_empty() && (last.removed.is_some() || !ran(last)))
+                .then_some("was left out"),
+        }
+    }
+
+    fn selects(&self, revision: &Revision) -> bool {
+        let annotations = revision.service.spec().annotations();
+        annotations.name == self.request.object
+            || annotations.labels.get(STACK_LABEL) == Some(&self.request.stack)
+    }
+
+    /// Returns the revisions to which the restore may return. A change is recorded with the time of
+    /// its request, which is a little before its commit.
+    fn candidates<'a>(&self, earlier: &'a [Revision]) -> &'a [Revision] {
+        let Some(at) = self.at else {
+            return &earlier[earlier.len() - 1..];
+        };
+        let position = |time: Instant| earlier.partition_point(|it| it.time <= time);
+        &earlier[position(at - COMMIT_TIME_MAX).saturating_sub(1)..position(at + COMMIT_TIME_MAX)]
+    }
+
+    /// Returns true if the restore certainly covers a service.
+    fn is_due(&self, candidates: &[Revision], facts: &Facts) -> bool {
+        let Some(first) = candidates
+            .first()
+            .filter(|_| candidates.iter().all(|it| self.selects(it)))
+        else {
+            return false;
+        };
+        if let Some(at) = self.at {
+            let mut removals = candidates.iter().filter_map(|it| it.removed);
+            return first.time < at && removals.all(|(_, time)| time > at + COMMIT_TIME_MAX);
+        }
+        // Only the last of a stack's removals are undone, and none that a restore has made.
+        first.removed.is_some_and(|(index, time)| {
+            let is_last = facts
+                .edits
+                .range(index..)
+                .next()
+                .is_none_or(|at| *at > self.before)
+                && time.elapsed() < REMOVAL_GAP_MAX;
+            facts.last_pruning < index
+                && index <= self.before
+                && (self.request.stack.is_empty() || is_last)
+        })
+    }
+
+    /// Returns true for a single service that needs no port or network, and has kept its mode.
+    fn has_no_obstacle(&self, candidates: &[Revision], last: &Revision) -> bool {
+        self.request.stack.is_empty()
+            && candidates.iter().all(|it| {
+                let (spec, task) = (it.service.spec(), it.service.spec().task());
+                it.service.id == last.service.id
+                    && spec.annotations().labels.get(STACK_LABEL)
+                        == last.service.spec().annotations().labels.get(STACK_LABEL)
+                    && spec.endpoint.is_none()
+                    && task.networks.is_empty()
+                    && task.container().mounts.is_empty()
+                    && super::facts::file_ids(task).next().is_none()
+            })
+    }
+}
+
+/// Returns the settings of a revision, with data and names in place of the IDs that it refers to.
+fn contents(revision: &Revision, facts: &Facts) -> ServiceSpec {
+    let mut spec = settings(revision.service.spec());
+    let task = spec.task.get_or_insert_default();
+    task.force_update = 0;
+    for network in &mut task.networks {
+        network.target = facts.network_names[&network.target].clone();
+    }
+    let container = container_mut(&mut spec);
+    let secrets = container.secrets.iter_mut().map(|it| &mut it.secret_id);
+    for id in secrets.chain(container.configs.iter_mut().map(|it| &mut it.config_id)) {
+        *id = String::from_utf8_lossy(&facts.file_data[id]).into();
+    }
+    spec
+}

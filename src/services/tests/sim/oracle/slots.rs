@@ -1,0 +1,203 @@
+//! The rules of the orchestrators and the reaper: scale, restart policies and task history.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::super::host::{service_name, task_name};
+use super::super::{Hosts, Rule, Trace, process_of};
+use super::backlog::{Backlog, PROMPTLY};
+use super::facts::{
+    Facts, Revision, has_ended, has_platform, is_current, is_open, is_serving, is_unfinished,
+    is_wanted, meets_constraints, replicas,
+};
+use crate::api::task::was_interrupted;
+use crate::api::time;
+use crate::api::types::restart_policy::RestartCondition;
+use crate::api::types::{Service, Task, TaskState};
+use crate::services::model::tasks::stop::reason_of;
+
+#[derive(Default)]
+pub(super) struct Restarts {
+    /// The end of each replacement's restart delay, by task ID.
+    delay_ends: BTreeMap<String, Instant>,
+}
+
+impl Restarts {
+    /// Checks that the restart policy allows a task, if nothing but an exit can have caused it.
+    pub(super) fn judge_creation(
+        &mut self,
+        task: &Task,
+        facts: &Facts,
+        hosts: &Hosts,
+        trace: &mut Trace,
+    ) {
+        let tasks = facts.slot_of(task);
+        let ([.., last, _], Some(service)) = (tasks, facts.service_of(task)) else {
+            return;
+        };
+        let exited_at = |old: &Task| {
+            let counts = old.spec_version == service.spec_version
+                && old.job_iteration == task.job_iteration
+                && matches!(reason_of(old), Some(("ended", _)))
+                && !was_interrupted(old)
+                && !facts.was_disturbed(&old.node_id, facts.created(old));
+            process_of(hosts, old).exited_at.filter(|_| counts)
+        };
+        let Some(last_exit) = exited_at(last).filter(|_| !is_unfinished(service)) else {
+            return;
+        };
+        let exits = tasks.iter().filter_map(|old| exited_at(old)).count();
+        if forbids_restart(last, exits) {
+            let detail = format!("{} follows {exits} exits", task_name(task));
+            trace.violate(Rule::RestartsAsAsked, detail);
+        }
+        self.delay_ends
+            .insert(task.id.clone(), last_exit + restart_delay(last));
+    }
+
+    pub(super) fn judge_start(&self, task: &Task, facts: &Facts, trace: &mut Trace) {
+        if self.delay_ends.get(&task.id) > Some(&Instant::now())
+            && facts.revisions_of(task).len() == 1
+        {
+            let detail = format!("{} started within its restart delay", task_name(task));
+            trace.violate(Rule::RestartsAsAsked, detail);
+        }
+    }
+}
+
+pub(super) fn restart_delay(task: &Task) -> Duration {
+    let delay = task.spec().restart().delay.as_ref().and_then(time::to_std);
+    delay.unwrap_or(Duration::from_secs(5))
+}
+
+/// Returns true if the restart policy leaves a slot empty after so many exits, of which `last` was
+/// the last.
+fn forbids_restart(last: &Task, exits: usize) -> bool {
+    last.spec()
+        .restart
+        .is_some_and(|policy| match policy.condition() {
+            RestartCondition::None => true,
+            RestartCondition::OnFailure if last.status().state() == TaskState::Complete => true,
+            _ => (1..exits as u64).contains(&policy.max_attempts),
+        })
+}
+
+/// Returns true if a slot has a task, or its restart policy may have left it empty.
+pub(super) fn is_served(tasks: &[Arc<Task>], facts: &Facts) -> bool {
+    let exits = tasks
+        .iter()
+        .filter(|it| has_ended(it) && it.status().state() != TaskState::Shutdown);
+    let mut stored = tasks
+        .iter()
+        .rev()
+        .filter(|it| facts.tasks.contains_key(&it.id));
+    stored.any(|task| is_wanted(task) || forbids_restart(task, exits.clone().count()))
+}
+
+/// Checks that there was a reason to stop or delete a task that was serving.
+pub(super) fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
+    let Some(service) = facts.service_of(task) else {
+        return;
+    };
+    let revisions = facts.revisions_of(task);
+    let is_outdated = |it: &Revision| {
+        !is_current(task, &it.service)
+            || it.service.spec().task().placement != task.spec().placement
+    };
+    let served = facts
+        .slots_of(&service.id)
+        .filter(|(_, tasks)| is_served(tasks, facts));
+    let served = served.count() as u64;
+    let is_surplus = |it: &Revision| replicas(&it.service).is_some_and(|scale| scale <= served);
+    let has_reason = match reason_of(task) {
+        Some(("scale", _)) => revisions.len() > 1 && revisions.iter().any(is_surplus),
+        Some(("volume" | "cluster-volume", _)) => !task.spec().container().mounts.is_empty(),
+        Some(("rebalance", _)) => true,
+        _ => {
+            facts.deleted_tasks.contains(&task.id)
+                || facts.was_disturbed(&task.node_id, facts.created(task))
+                || revisions.iter().any(is_outdated)
+                || facts
+                    .slot_of(task)
+                    .iter()
+                    .any(|it| it.id != task.id && is_serving(it))
+        }
+    };
+    if !has_reason {
+        let detail = format!("{}: {:?}", task_name(task), reason_of(task));
+        trace.violate(Rule::StopsForAReason, detail);
+    }
+}
+
+pub(super) fn survey(facts: &Facts, backlog: &mut Backlog) {
+    for service in facts.services.values().filter(|it| it.job_status.is_none()) {
+        survey_scale(service, facts, backlog);
+        survey_history(service, facts, backlog);
+    }
+    for task in facts.tasks.values().filter(|task| has_ended(task)) {
+        let is_result =
+            task.job_iteration.is_some() && task.status().state() == TaskState::Complete;
+        if facts.service_of(task).is_none() {
+            let text = format!("{} outlives its service", task_name(task));
+            backlog.add(Rule::CleansUp, PROMPTLY, text);
+        } else if is_wanted(task) && !is_result {
+            let text = format!("the end of {} is ignored", task_name(task));
+            backlog.add(Rule::RestartsAsAsked, restart_delay(task) + PROMPTLY, text);
+        }
+    }
+}
+
+fn survey_scale(service: &Service, facts: &Facts, backlog: &mut Backlog) {
+    let name = &service.spec().annotations().name;
+    let served = facts
+        .slots_of(&service.id)
+        .filter(|(_, tasks)| is_served(tasks, facts));
+    let served = Vec::from_iter(served.map(|(slot, _)| slot));
+    let Some(scale) = replicas(service) else {
+        for node in facts.nodes.values() {
+            if !served.iter().any(|slot| slot.node_id == node.id)
+                && is_open(node)
+                && meets_constraints(node, service)
+                && has_platform(node, service)
+            {
+                backlog.add(
+                    Rule::KeepsScale,
+                    PROMPTLY,
+                    format!("{name} has no task on {}", node.id),
+                );
+            }
+        }
+        return;
+    };
+    let wanted = facts.tasks_of(service).filter(|task| is_wanted(task));
+    let slots = BTreeSet::from_iter(wanted.map(|task| task.slot));
+    if !(slots.len()..=served.len()).contains(&(scale as usize)) {
+        backlog.add(
+            Rule::KeepsScale,
+            PROMPTLY,
+            format!("{name} has {slots:?} of {scale} slots"),
+        );
+    }
+}
+
+fn survey_history(service: &Service, facts: &Facts, backlog: &mut Backlog) {
+    let mut counts = BTreeMap::<_, u64>::new();
+    for task in facts.tasks_of(service) {
+        if has_ended(task)
+            && task.desired_state == TaskState::Shutdown as i32
+            && !facts.orphaned.contains(&task.id)
+        {
+            let count = counts.entry(&facts.life(task).slot).or_default();
+            *count += 1;
+            // A slot is trimmed when it gets a task, and the two before it may end later.
+            let attempts = task.spec().restart().max_attempts;
+            if *count > facts.history_limit.max(attempts + 1) + 2 {
+                let text = format!("{} keeps too many tasks", service_name(task));
+                backlog.add(Rule::CleansUp, PROMPTLY, text);
+            }
+        }
+    }
+}
