@@ -44,6 +44,9 @@ mod scale;
 pub mod services;
 pub mod spawn;
 pub mod storage;
+#[cfg(test)]
+#[path = "testutil/syncs.rs"]
+mod syncs;
 
 /// The memory allocator. Writers, the raft thread and the apply thread free each other's memory,
 /// which causes lock contention in the system allocator. RocksDB allocates through jemalloc too.

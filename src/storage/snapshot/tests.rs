@@ -14,6 +14,7 @@ use crate::storage::recovery::{RaftStoreOptions, RaftStores};
 use crate::storage::testutil::{TestStore, ring};
 use crate::storage::watch::QUEUE_CHANGES_MAX;
 use crate::storage::{By, Interest, RecvError, Tx};
+use crate::syncs::assert_syncs;
 
 fn config(id: &str, bytes: usize) -> Config {
     Config {
@@ -96,7 +97,7 @@ fn receive(state_dir: &Arc<StateDir>, outgoing: &OutgoingSnapshot) -> Incoming {
             true
         })
         .unwrap();
-    spool.finish().unwrap();
+    assert_syncs(&[PARTIAL, "incoming"], || spool.finish()).unwrap();
     incoming
 }
 
@@ -121,6 +122,15 @@ async fn member_with_accepted_snapshot() -> (TempDir, Arc<StateDir>) {
     let incoming = receive(&state_dir, &outgoing);
     assert!(incoming.accept(1000, 3).unwrap());
     (dir, state_dir)
+}
+
+/// After a power loss, the active database must be complete, and the log must not have dropped
+/// entries for a snapshot that is gone.
+#[tokio::test]
+async fn install_syncs_the_database_then_its_name_then_the_log() {
+    let (_dir, state_dir) = member_with_accepted_snapshot().await;
+    let order = ["db/2", ".tmp-ACTIVE", "raft/db", ".raftlog"];
+    assert_syncs(&order, || open_stores(&state_dir));
 }
 
 /// Returns the concatenated chunks and their count.

@@ -187,3 +187,16 @@ fn raw_update_entry(
     committed_entry.payload = Payload::Request(request.into());
     committed_entry
 }
+
+/// The raft log is compacted on the strength of this call.
+#[tokio::test]
+async fn sync_makes_applied_entries_durable() {
+    let store = TestStore::new();
+    let task = Task {
+        id: "task".to_owned(),
+        ..Default::default()
+    };
+    let created: Result<_, StoreError> = store.update(|tx| tx.create(task)).await;
+    created.unwrap();
+    crate::syncs::assert_syncs(&[".log"], || store.sync()).unwrap();
+}

@@ -98,6 +98,8 @@ pub(crate) fn name(host: usize) -> String {
 
 #[derive(Clone, Default)]
 struct SimOutbox {
+    /// The sender's disk.
+    disk: Disk,
     messages: Arc<Mutex<Vec<raftpb::Message>>>,
     /// The capabilities that each connected peer reported when the connection opened, by raft ID.
     peers: Arc<Mutex<BTreeMap<u64, Arc<Capabilities>>>>,
@@ -105,6 +107,9 @@ struct SimOutbox {
 
 impl Outbox for SimOutbox {
     fn send(&mut self, messages: Vec<raftpb::Message>) {
+        for message in &messages {
+            self.disk.lock().data.assert_backs(message);
+        }
         self.messages.lock().extend(messages);
     }
 
@@ -749,7 +754,10 @@ impl Cluster {
             retention: RETENTION,
         };
         let log = LogView::new(disk.clone(), applied.index, &applied.membership);
-        let outbox = SimOutbox::default();
+        let outbox = SimOutbox {
+            disk: disk.clone(),
+            ..SimOutbox::default()
+        };
         let (node, applier) = Node::new(
             &config,
             log,

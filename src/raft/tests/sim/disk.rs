@@ -1,4 +1,7 @@
 //! A simulated disk that holds a raft log and a state machine, with their durability rules.
+//!
+//! A write that is missing or late loses data only if the power fails at just that moment, which few
+//! seeds achieve. Each step that relies on an earlier write therefore asserts that it is durable.
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -8,9 +11,10 @@ use parking_lot::{Mutex, MutexGuard};
 use raft::eraftpb::{Entry, EntryType, HardState};
 
 use crate::api::admin::Epoch;
+use crate::api::raftpb::{Message, MessageType};
 use crate::raft::apply::{InstallOutcome, StateMachine};
 use crate::raft::config::Retention;
-use crate::raft::convert;
+use crate::raft::convert::{self, ChangeKind};
 use crate::raft::membership::Members;
 use crate::raft::storage::{DiskError, LogStore};
 use crate::storage::log::LogPosition;
@@ -108,6 +112,43 @@ impl Data {
         self.synced_commit = hard_state.commit;
     }
 
+    /// Asserts that a power loss could not take back what a message tells its receiver.
+    pub(crate) fn assert_backs(&self, message: &Message) {
+        let HardState { term, vote, .. } = self.hard_state;
+        // A later term supersedes the votes and entries of an earlier one.
+        let is_stored =
+            |is_in_log: bool| term > message.term() || (term == message.term() && is_in_log);
+        let is_backed = match message.r#type() {
+            MessageType::MsgVote => is_stored(vote == self.raft_id),
+            MessageType::MsgVoteResp => is_stored(message.reject() || vote == message.to()),
+            MessageType::MsgAppResp => {
+                is_stored(message.reject() || message.index() <= self.last().index)
+            }
+            MessageType::MsgHeartbeatResp => is_stored(true),
+            MessageType::MsgApp | MessageType::MsgHeartbeat => {
+                !self.may_forget_removal(message.commit())
+            }
+            _ => true,
+        };
+        assert!(is_backed, "sent before it was durable: {message:?}");
+    }
+
+    /// Returns true if a power loss would undo the commit of a removal at or before `commit`. A sole
+    /// voter would commit it again.
+    fn may_forget_removal(&self, commit: u64) -> bool {
+        let unsynced = self
+            .entries
+            .iter()
+            .rev()
+            .take_while(|entry| entry.index > self.synced_commit);
+        let mut changes = unsynced
+            .filter(|entry| entry.index <= commit && entry.entry_type != EntryType::EntryNormal);
+        self.state.membership.conf_state.voters.len() > 1
+            && changes.any(|entry| {
+                convert::decode_conf_change(0, &entry.data).unwrap().0 == ChangeKind::Remove
+            })
+    }
+
     pub(crate) fn sync_state(&mut self) {
         self.synced_state = self.state.clone();
     }
@@ -128,6 +169,10 @@ impl Data {
 
     /// Empties the log, so that it continues after `at`.
     fn reset(&mut self, at: LogPosition) {
+        assert!(
+            self.synced_state.applied == at,
+            "log reset before the snapshot was durable"
+        );
         self.entries.clear();
         self.truncated = at;
         (self.hard_state.commit, self.synced_commit) = (at.index, at.index);
@@ -286,6 +331,11 @@ impl LogStore for Disk {
 impl StateMachine for Disk {
     fn apply(&mut self, entries: Vec<CommittedEntry>) -> Result<(), DiskError> {
         self.write_store(|disk| {
+            if let Some(last) = entries.last() {
+                let mut logged = disk.data.entries.iter().rev();
+                let is_logged = logged.any(|it| (it.index, it.term) == (last.index, last.term));
+                assert!(is_logged, "entry applied before it was durable");
+            }
             let state = &mut disk.data.state;
             for CommittedEntry {
                 index,
@@ -341,6 +391,10 @@ impl StateMachine for Disk {
         _: &dyn Fn() -> bool,
     ) -> Result<InstallOutcome, DiskError> {
         self.write_store(|disk| {
+            assert!(
+                disk.data.hard_state.term >= term,
+                "snapshot installed before its term was durable"
+            );
             let position = LogPosition { index, term };
             let Some(state) = disk
                 .received_snapshot
@@ -360,6 +414,10 @@ impl StateMachine for Disk {
 
     fn finish_install(&mut self) -> Result<(), DiskError> {
         self.write_store(|disk| {
+            assert!(
+                disk.data.truncated == disk.data.state.applied,
+                "installation finished before the log was reset"
+            );
             disk.data.state.installing = false;
             disk.data.sync_state();
         })

@@ -1,8 +1,15 @@
 //! Simulated power loss: the unsynced part of RocksDB's WAL may be lost, and the last write to the
-//! raft log may be torn.
+//! raft log may be torn. That is all that can happen only if every sync is made, and in the right
+//! order, so these tests assert that too.
 
 use super::*;
 use crate::scale::scaled;
+use crate::syncs::assert_syncs;
+
+/// The endings of the paths of the raft log, the watermark and RocksDB's WAL.
+const LOG: &str = ".raftlog";
+const MARK: &str = "raft/MARK";
+const WAL: &str = ".log";
 
 fn set_len(path: &Path, bytes: u64) {
     let file = fs::OpenOptions::new().write(true).open(path).unwrap();
@@ -55,6 +62,45 @@ fn truncated_tail_is_dropped_or_reported() {
     }
 }
 
+#[test]
+fn log_writes_are_synced_before_they_return() {
+    let temp = TempDir::new().unwrap();
+    let mut stores = create_member(temp.path(), 9);
+    assert_syncs(&[LOG], || append(&mut stores, 10));
+    let log = &mut stores.log;
+    let mut state = log.hard_state();
+    state.term += 1;
+    assert_syncs(&[LOG], || log.append(&[], Some(&state))).unwrap();
+    state.vote += 1;
+    assert_syncs(&[LOG], || log.append(&[], Some(&state))).unwrap();
+    assert_syncs(&[LOG], || log.set_marker("name", Some("text"))).unwrap();
+    assert_syncs(&[LOG], || log.compact(5)).unwrap();
+    state.commit += 1;
+    log.append(&[], Some(&state)).unwrap();
+    assert_syncs(&[LOG, MARK], || log.close()).unwrap();
+}
+
+/// A watermark beyond the end of the log would make the next start report lost entries.
+#[test]
+fn watermark_is_lowered_before_the_log_is_shortened() {
+    let temp = TempDir::new().unwrap();
+    let mut stores = create_member(temp.path(), 9);
+    let log = &mut stores.log;
+    log.append(&[10, 11, 12].map(entry), None).unwrap();
+    assert_syncs(&[MARK], || log.update_watermark()).unwrap();
+    assert_syncs(&[MARK, LOG], || log.append(&[entry(11)], None)).unwrap();
+    log.update_watermark().unwrap();
+    let snapshot = LogPosition { index: 10, term: 2 };
+    assert_syncs(&[MARK, LOG], || log.reset(snapshot)).unwrap();
+}
+
+#[test]
+fn replaced_file_is_synced_before_its_new_name() {
+    let temp = TempDir::with_suffix("-parent").unwrap();
+    let replace = || state_dir::write_atomic(&temp.path().join("file"), b"new", 0o600);
+    assert_syncs(&[".tmp-file", "-parent"], replace).unwrap();
+}
+
 mod counted {
     use super::*;
 
@@ -77,7 +123,7 @@ mod counted {
             match random.random_range(0..4) {
                 0 => stores.db.flush().unwrap(),
                 1 => {
-                    stores.db.sync_wal().unwrap();
+                    assert_syncs(&[WAL], || stores.db.sync_wal()).unwrap();
                     synced_wal = newest_wal(temp.path());
                     stores.log.compact(last - 10).unwrap();
                     stores.log.purge().unwrap();
