@@ -13,6 +13,7 @@
 //! | `SWARM_TEST_SEED=7` or `0..500` | `rules_hold` | runs these seeds |
 //! | `SWARM_TEST_PRINT=1` | `rules_hold` | prints their scripts instead |
 //! | `SWARM_TEST_NO_SHRINK=1` | `rules_hold` | only lists the seeds that fail |
+//! | `SWARM_TEST_IGNORE=RULE,RULE` | all | runs on after a violation of these rules |
 //! | `SWARM_TEST_SCRIPT=FILE` | `services::tests::sim::script` | runs a file, and prints the trace |
 //!
 //! A new event is a command in [`script`] and an entry in the table of [`random`]. A new invariant
@@ -173,6 +174,10 @@ impl Trace {
     }
 
     fn violate(&mut self, rule: Rule, detail: impl Display) {
+        let ignored = std::env::var("SWARM_TEST_IGNORE").unwrap_or_default();
+        if ignored.split(',').any(|name| name == format!("{rule:?}")) {
+            return;
+        }
         let detail = detail.to_string();
         self.violation.get_or_insert(Violation { rule, detail });
     }
