@@ -36,6 +36,7 @@ pub mod network;
 pub mod pair;
 pub(crate) mod presence;
 pub mod roles;
+pub mod rollout;
 pub mod task;
 pub mod template;
 pub mod time;

@@ -16,10 +16,10 @@ use prost_types::Timestamp;
 use crate::api::labels::{
     self, DELAY_LABEL, INTERRUPTED_LABEL, LONGEST_RUN_LABEL, NOTE_LABEL, SCHEDULE_LABEL,
 };
+use crate::api::rollout::Phase;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::service_spec::Mode;
-use crate::api::types::update_status::UpdateState;
 use crate::api::types::{
     Node, Resources, Service, Task, TaskSpec, TaskState, TaskStatus, Version, mount, node_status,
 };
@@ -293,12 +293,9 @@ pub fn schedule(service: &Service) -> Option<&str> {
     is_job(service).then_some(text.as_str())
 }
 
-/// Returns true for a job that gets no tasks until its next run. Its update status, which jobs do
-/// not use otherwise, is then COMPLETED, or PAUSED if the run has failed. That also ends the
-/// `docker` CLI's wait for the job, with the run's result.
+/// Returns true for a job that gets no tasks until its next run.
 pub fn is_idle(service: &Service) -> bool {
-    let state = service.update_status().state();
-    matches!(state, UpdateState::Completed | UpdateState::Paused) && is_job(service)
+    matches!(Phase::of(service), Phase::Idle | Phase::Failed)
 }
 
 /// Returns the replica count of a replicated service, or 0 for other modes.
@@ -311,8 +308,8 @@ pub fn replicas(service: &Service) -> u64 {
 
 /// Returns the time for which a new task of the service must run to count as stable.
 pub fn monitor_period(service: &Service) -> Duration {
-    let config = match service.update_status().state() {
-        UpdateState::RollbackCompleted => service.spec().rollback(),
+    let config = match Phase::of(service) {
+        Phase::RolledBack => service.spec().rollback(),
         _ => service.spec().update(),
     };
     time::to_std_or_zero(Some(&config.monitor.unwrap_or(defaults::UPDATE_MONITOR)))

@@ -15,12 +15,12 @@ use crate::api::admin::{
 use crate::api::failures::{self, CRASH_LOOP_FAILURES};
 use crate::api::findings::Severity::{self, Critical, Note, Warning};
 use crate::api::naming::{node_display_name, short_task_name};
+use crate::api::rollout::Phase;
 use crate::api::task::has_failed;
 use crate::api::time::rfc3339_secs;
 use crate::api::types::TaskState;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State;
-use crate::api::types::update_status::UpdateState;
 use crate::raft::{QuorumStatus, Voter, check_removal};
 use crate::services::model::diagnosis::Diagnosis;
 use crate::services::model::remedy::{
@@ -1025,7 +1025,7 @@ impl Checks<'_> {
         };
         let name = service.name();
         let (kind, remedy) = match state {
-            UpdateState::RollbackStarted | UpdateState::RollbackPaused => (
+            Phase::RollingBack | Phase::RollbackPaused => (
                 "rollback",
                 Remedy::Update {
                     service: name.into(),
@@ -1043,9 +1043,7 @@ impl Checks<'_> {
             .map(|(_, wait)| (&wait.task, wait.age.as_secs() as i64))
             .find(|(_, age)| *age > PENDING_SECS_MAX);
         let cause = match (state, overdue) {
-            (UpdateState::Paused | UpdateState::RollbackPaused, _) => {
-                "is paused after a failure".to_owned()
-            }
+            (Phase::Paused | Phase::RollbackPaused, _) => "is paused after a failure".to_owned(),
             (_, Some((task, age))) => {
                 let age = format_duration(age);
                 format!(

@@ -16,10 +16,10 @@ use super::data::DataFacts;
 use super::drivers::{self, VolumeFacts};
 use crate::api::admin::ScheduleState;
 use crate::api::network::DEFAULT_ADDRESS_POOL;
+use crate::api::rollout::Phase;
 use crate::api::task::{self, COMPLETE, FAILED, REJECTED, REMOVE, RUNNING};
 use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State;
-use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Network, Node, NodeRole, Service};
 use crate::api::{naming, pair};
 use crate::services::controllers::orchestrator::jobs::schedule;
@@ -28,6 +28,7 @@ use crate::services::model::cron;
 use crate::services::model::diagnosis::Diagnosis;
 use crate::services::model::progress::{Nodes, Progress, TaskScan};
 use crate::services::model::remedy::NodeNames;
+use crate::services::model::rollout::has_unfinished_update;
 use crate::services::model::volumes::homes::Homes;
 use crate::services::model::volumes::spec::Affinity;
 use crate::services::model::wait::{PendingReason, Wait, Waits};
@@ -146,13 +147,9 @@ impl ServiceFacts {
         !task::is_job(&self.service) && self.expected_running() > 0 && self.progress.running == 0
     }
 
-    /// Returns the state of an unfinished update or rollback.
-    pub(crate) fn rollout(&self) -> Option<UpdateState> {
-        match self.service.update_status().state() {
-            _ if task::is_job(&self.service) => None,
-            UpdateState::Unknown | UpdateState::Completed | UpdateState::RollbackCompleted => None,
-            state => Some(state),
-        }
+    /// Returns the phase of an unfinished update or rollback.
+    pub(crate) fn rollout(&self) -> Option<Phase> {
+        has_unfinished_update(&self.service).then(|| Phase::of(&self.service))
     }
 }
 

@@ -9,8 +9,8 @@ use swarm_manager::api::findings::Severity;
 use swarm_manager::api::labels::AFFINITY_LABEL;
 use swarm_manager::api::naming::node_display_name;
 use swarm_manager::api::pair::stale_mount_command;
+use swarm_manager::api::rollout::Phase;
 use swarm_manager::api::task::{has_stopped, is_runnable};
-use swarm_manager::api::types::update_status::UpdateState;
 use swarm_manager::api::types::{Service, TaskState};
 use swarm_manager::cli::output::{Format, print_line, sanitize};
 use swarm_manager::cli::passphrase::PassphraseArgs;
@@ -404,7 +404,7 @@ impl Switch<'_> {
             };
             // An interrupted command may have begun the update already.
             let is_updating = stale.spec().force_update != current.spec().task().force_update
-                && current.update_status().state() != UpdateState::Paused;
+                && !matches!(Phase::of(current), Phase::Paused | Phase::Failed);
             if !is_updating {
                 if is_forced {
                     return Ok(Err(anyhow!(

@@ -20,9 +20,9 @@ use crate::task;
 use crate::view::{InspectArgs, ListArgs};
 use flags::{CreateFlags, UpdateFlags};
 use swarm_manager::api::defaults;
+use swarm_manager::api::rollout::Phase;
 use swarm_manager::api::task::is_job;
 use swarm_manager::api::types::update_service_request::Rollback;
-use swarm_manager::api::types::update_status::UpdateState;
 use swarm_manager::api::types::*;
 use swarm_manager::cli::output::print_line;
 use wait::{EngineLeads, WaitOptions};
@@ -249,11 +249,8 @@ pub async fn update_spec(
         let mut service = resolve::service(context, reference).await?;
         let before = service.spec.clone();
         edit(context, service.spec.get_or_insert_default()).await?;
-        let is_paused = matches!(
-            service.update_status().state(),
-            UpdateState::Paused | UpdateState::RollbackPaused
-        );
-        if service.spec == before && !is_paused {
+        let phase = Phase::of(&service);
+        if service.spec == before && !phase.is_paused() && phase != Phase::Failed {
             return Ok(service);
         }
         match send_update(context, service, Rollback::None).await {

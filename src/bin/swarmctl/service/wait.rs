@@ -14,8 +14,8 @@ use crate::resolve;
 use swarm_manager::api::admin::service_progress::Phase;
 use swarm_manager::api::admin::{GetProgressRequest, ServiceProgress};
 use swarm_manager::api::failures::CRASH_LOOP_FAILURES;
+use swarm_manager::api::rollout;
 use swarm_manager::api::task::{is_idle, is_job, monitor_period};
-use swarm_manager::api::types::update_status::UpdateState;
 use swarm_manager::api::types::*;
 
 /// Interval for polling the manager.
@@ -89,9 +89,9 @@ impl WaitOptions {
             // Failures from before the wait do not end it, since their cause may be gone.
             fewest_failures = fewest_failures.min(failures);
             let is_crash_loop = failures > fewest_failures && failures >= CRASH_LOOP_FAILURES;
-            let detail = match (phase, service.update_status().state()) {
+            let detail = match (phase, rollout::Phase::of(&service)) {
                 (Phase::Monitoring, _) if !is_crash_loop => format!("monitoring for {period:?}"),
-                (_, UpdateState::RollbackStarted) if progress.obstacle.is_empty() => {
+                (_, rollout::Phase::RollingBack) if progress.obstacle.is_empty() => {
                     "rolling back".into()
                 }
                 _ => progress.obstacle,
@@ -152,14 +152,14 @@ async fn ensure_update_not_failed(
     requested: &Service,
     current: &Service,
 ) -> anyhow::Result<()> {
-    use UpdateState::*;
-    let states = [requested, current].map(|service| service.update_status().state());
+    use rollout::Phase::*;
+    let phases = [requested, current].map(rollout::Phase::of);
     // A completed rollback has its own history record, newer than that of the failed update.
-    let (outcome, newer_records) = match states {
-        [_, Paused] if is_job(current) => bail!(current.update_status().message.clone()),
+    let (outcome, newer_records) = match phases {
+        [_, Failed] => bail!(current.update_status().message.clone()),
         [_, Paused] => ("update paused", 0),
         [_, RollbackPaused] => ("rollback paused", 0),
-        [Unknown | Updating, RollbackCompleted] => ("the update was rolled back", 1),
+        [Pending | Updating, RolledBack] => ("the update was rolled back", 1),
         _ => return Ok(()),
     };
     let cause = updates::failure_text(context, &current.id, newer_records).await;

@@ -12,8 +12,8 @@ use crate::api::admin::{HistoryRecord, LocalVolume, StoredJoinToken};
 use crate::api::change::{ChangeKind, has_same_mounts, release};
 use crate::api::labels::VERSION_OF_LABEL;
 use crate::api::naming::node_display_name;
+use crate::api::rollout::Phase;
 use crate::api::task::replicas;
-use crate::api::types::update_status::UpdateState;
 use crate::api::types::*;
 use crate::api::{ids, pair};
 use crate::identity::pki::cert::sha256;
@@ -240,7 +240,7 @@ fn record_existing(
 fn service_verb(old: &Service, new: &Service) -> Verb {
     match ChangeKind::of(old.spec(), new.spec()) {
         ChangeKind::None | ChangeKind::Credentials => Verb::Renew,
-        _ if new.update_status().state() == UpdateState::RollbackStarted => Verb::Rollback,
+        _ if Phase::of(new) == Phase::RollingBack => Verb::Rollback,
         ChangeKind::Restart => Verb::Force,
         ChangeKind::Scale => Verb::Scale,
         ChangeKind::Release => Verb::Update,

@@ -12,6 +12,7 @@ use tracing::warn;
 
 use super::volumes::tasks::before_new_spec;
 use crate::api::naming::node_name;
+use crate::api::rollout::Phase;
 use crate::api::task;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{Endpoint, Node, Service, Task};
@@ -50,8 +51,8 @@ pub(crate) fn begin_if_outdated(
     task: &Task,
     now: Timestamp,
 ) -> Result<(), StoreError> {
-    let has_new_spec = service.update_status.is_none() && service.previous_spec.is_some();
-    if has_new_spec && !task::is_job(service) && outdated::is_always_outdated(service, task) {
+    let has_new_spec = Phase::of(service) == Phase::Pending && service.previous_spec.is_some();
+    if has_new_spec && outdated::is_always_outdated(service, task) {
         write_status(tx, service, &StatusChange::Begin, now)?;
     }
     Ok(())
@@ -68,7 +69,7 @@ pub(crate) fn begin_if_tasks_were_pending(
     let previous = service.previous_spec();
     let had_no_replicas =
         matches!(previous.mode, Some(Mode::Replicated(mode)) if mode.replicas == 0);
-    if service.update_status.is_some() || had_no_replicas {
+    if Phase::of(service) != Phase::Pending || had_no_replicas {
         return Ok(());
     }
     begin_if_outdated(tx, service, &task_of_previous_spec(service), now)

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use crate::api::change::ChangeKind;
 use crate::api::labels::{self, UPDATE_DEADLINE_LABEL};
-use crate::api::task::{self, SETTLING_TIME};
+use crate::api::rollout::Phase;
+use crate::api::task::SETTLING_TIME;
 use crate::api::types::update_config::{FailureAction, UpdateOrder};
-use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, UpdateConfig};
 use crate::api::{defaults, time};
 use crate::services::model::volumes::spec::Affinity;
@@ -61,9 +61,10 @@ impl Policy {
 
 /// Returns the rollback configuration during a rollback, and otherwise the update configuration.
 fn config(service: &Service) -> UpdateConfig {
-    let config = match state(service) {
-        Some(UpdateState::RollbackStarted | UpdateState::RollbackPaused) => service.spec().rollback,
-        _ => service.spec().update,
+    let config = if Phase::of(service).is_unfinished_rollback() {
+        service.spec().rollback
+    } else {
+        service.spec().update
     };
     let mut config = config.unwrap_or_else(defaults::update_config);
     if changes_resolution_mode(service) {
@@ -84,7 +85,7 @@ pub(crate) fn changes_resolution_mode(service: &Service) -> bool {
     let previous = service.previous_spec();
     previous.endpoint().mode != service.spec().endpoint().mode
         && !(previous.task().networks.is_empty() && previous.networks.is_empty())
-        && (state(service).is_none() || is_in_progress(service))
+        && (Phase::of(service) == Phase::Pending || is_in_progress(service))
 }
 
 /// Returns true if a new task may start before the old one is stopped.
@@ -97,25 +98,13 @@ pub(crate) fn deadline(service: &Service) -> Option<Duration> {
     labels::deadline(service.spec().annotations(), UPDATE_DEADLINE_LABEL)
 }
 
-/// Returns the state of the current or last update. A job has none: its status is that of its run.
-pub(crate) fn state(service: &Service) -> Option<UpdateState> {
-    let status = service
-        .update_status
-        .as_ref()
-        .filter(|_| !task::is_job(service))?;
-    Some(UpdateState::try_from(status.state).unwrap_or(UpdateState::Unknown))
-}
-
 pub(crate) fn is_rolling_back(service: &Service) -> bool {
-    state(service) == Some(UpdateState::RollbackStarted)
+    Phase::of(service) == Phase::RollingBack
 }
 
 /// Returns true if an update or rollback is paused.
 pub(crate) fn is_paused(service: &Service) -> bool {
-    matches!(
-        state(service),
-        Some(UpdateState::Paused | UpdateState::RollbackPaused)
-    )
+    Phase::of(service).is_paused()
 }
 
 /// Returns true if no further task may be replaced. With the failure action `continue`, the paused
@@ -132,10 +121,7 @@ pub(crate) fn same_target(a: &Service, b: &Service) -> bool {
 
 /// Returns true if an update or rollback is in progress.
 pub(crate) fn is_in_progress(service: &Service) -> bool {
-    matches!(
-        state(service),
-        Some(UpdateState::Updating | UpdateState::RollbackStarted)
-    )
+    matches!(Phase::of(service), Phase::Updating | Phase::RollingBack)
 }
 
 /// Returns true if an update or rollback is in progress or paused.
@@ -146,6 +132,7 @@ pub(crate) fn has_unfinished_update(service: &Service) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::types::update_status::UpdateState;
     use crate::api::types::{ServiceSpec, UpdateStatus};
 
     const SECOND: Duration = Duration::from_secs(1);

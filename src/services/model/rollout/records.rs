@@ -5,13 +5,12 @@
 
 use prost_types::Timestamp;
 
-use super::policy;
 use super::status::StatusChange;
 use crate::api::admin::{StoredUpdates, UpdateRecord};
 use crate::api::failures::{self, Failures};
 use crate::api::naming::{node_name, short_task_name};
+use crate::api::rollout::Phase;
 use crate::api::task;
-use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Node, Resource, Service, Task};
 use crate::services::model::records::{self, Record};
 use crate::services::model::tasks::history::has_exited;
@@ -124,15 +123,15 @@ fn new_record(
         to_image: before.spec().task().container().image.clone(),
         started_unix_seconds: status.started_at.map_or(0, |at| at.seconds),
         ended_unix_seconds: now.seconds,
-        outcome: match policy::state(after) {
-            Some(UpdateState::Completed) if has_failed => FAILED,
-            Some(UpdateState::Completed) => "completed",
-            Some(UpdateState::Paused) => "paused",
+        outcome: match Phase::of(after) {
+            Phase::Completed if has_failed => FAILED,
+            Phase::Completed => "completed",
+            Phase::Paused => "paused",
             // The update ends when its rollback starts. The rollback gets a record of its own.
-            Some(UpdateState::RollbackStarted) => ROLLED_BACK,
-            Some(UpdateState::RollbackPaused) => "rollback paused",
-            Some(UpdateState::RollbackCompleted) => "rollback completed",
-            Some(UpdateState::Unknown | UpdateState::Updating) | None => "",
+            Phase::RollingBack => ROLLED_BACK,
+            Phase::RollbackPaused => "rollback paused",
+            Phase::RolledBack => "rollback completed",
+            _ => "",
         }
         .to_owned(),
         message: status.message,

@@ -8,6 +8,7 @@ use prost_types::Timestamp;
 
 use super::policy;
 use crate::api::network::find_port_conflict;
+use crate::api::rollout::Phase;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, UpdateStatus};
 use crate::services::model::registries::adopt_credential;
@@ -64,9 +65,10 @@ impl StatusChange {
         before: &Service,
         now: Timestamp,
     ) -> Result<Option<Service>, StoreError> {
+        let phase = Phase::of(before);
         let applies = match self {
-            StatusChange::Begin => before.update_status.is_none(),
-            _ => before.update_status.is_some() && !policy::is_paused(before),
+            StatusChange::Begin => phase == Phase::Pending,
+            _ => phase != Phase::Pending && !phase.is_paused(),
         };
         if !applies {
             return Ok(None);
@@ -144,19 +146,19 @@ pub(crate) fn begun(now: Timestamp) -> UpdateStatus {
 /// again. The status is never cleared, because the previous spec would then look as if it had just
 /// been replaced, and a failing task could bring it back.
 pub(crate) fn resume(service: &mut Service, now: Timestamp) {
-    let state = policy::state(service);
+    let phase = Phase::of(service);
     let Some(status) = &mut service.update_status else {
         return;
     };
-    match state {
-        Some(UpdateState::Paused) => *status = begun(now),
-        Some(UpdateState::RollbackPaused) => {
+    match phase {
+        Phase::Paused => *status = begun(now),
+        Phase::RollbackPaused => {
             *status = begun(now);
             status.set_state(UpdateState::RollbackStarted);
             status.message = "rollback in progress".to_owned();
         }
         // The client would take the earlier rollback for the outcome of its own update.
-        Some(UpdateState::RollbackCompleted) => {
+        Phase::RolledBack => {
             status.set_state(UpdateState::Completed);
             status.message = COMPLETED.to_owned();
         }

@@ -16,9 +16,9 @@ use super::stored;
 use crate::api::admin::{LocalVolume, VolumePin};
 use crate::api::labels::RELEASED_LABEL;
 use crate::api::naming::node_display_name;
+use crate::api::rollout::Phase;
 use crate::api::task::{self, FAILED, ORPHANED, REJECTED, RUNNING, SHUTDOWN};
 use crate::api::time;
-use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Node, Service, ServiceSpec, Task, TaskState, TaskStatus};
 use crate::storage::{By, Source, StoreError, Tx};
 
@@ -262,8 +262,7 @@ pub(super) fn mark_released(tx: &mut Tx, task: &Task) -> Result<(), StoreError> 
 
 /// Returns true if the service's update is unfinished, so that [`before_new_spec`] may act.
 pub(crate) fn may_undo_move(service: &Service) -> bool {
-    let state = service.update_status().state();
-    matches!(state, UpdateState::Updating | UpdateState::Paused)
+    Phase::of(service).is_unfinished_update()
 }
 
 /// Takes back the move of an unfinished update if the service's `next` spec drops its pin, whether

@@ -161,7 +161,8 @@ json!({ "count": count, "text": wait.to_string(), "style": wait_style(wait) })
         .iter()
         .filter(|_| !service.is_meant_to_move());
     let left = left.map(|(_, left)| json!({ "label": "without its data", "text": left.text }));
-    let rollout = service.rollout().map(|state| {
+    let rollout = service.rollout().map(|_| {
+        let state = service.service.update_status().state();
         json!({ "state": state.as_str_name().to_lowercase(), "updated": service.scan.updated })
     });
     let job = service.service.job_status.as_ref().map(|job| {

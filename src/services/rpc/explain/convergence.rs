@@ -7,9 +7,9 @@ use crate::api::failures::Failures;
 use crate::api::naming::{node_display_name, short_task_name};
 use crate::api::task;
 use crate::api::types::node_status::State;
-use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Node, Service};
 use crate::services::model::progress::{Nodes, TaskScan};
+use crate::services::model::rollout::is_in_progress;
 use crate::services::model::tasks::eligibility::{Eligibility, NodeRequirements};
 use crate::services::rpc::control::ControlResult;
 
@@ -32,10 +32,7 @@ pub(super) fn assess(
     } else {
         scan.updated + scan.succeeded
     };
-    let is_updating = matches!(
-        service.update_status().state(),
-        UpdateState::Updating | UpdateState::RollbackStarted
-    );
+    let is_updating = is_in_progress(service);
     let has_no_node = total == 0 && task::is_global(service);
     let phase = if scan.is_advancing || scan.stopping.is_some() {
         Phase::Progressing

@@ -34,8 +34,8 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
+use crate::api::rollout::Phase;
 use crate::api::task::{self, RUNNING};
-use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::{Now, read, update_in_batches};
 use crate::services::model::rollout::{
@@ -53,15 +53,10 @@ const STEPS_MAX: usize = 2_000;
 /// Returns true if the service has an update that is about to start, in progress, paused or failed
 /// in every slot, and may therefore return to its previous spec.
 pub(crate) fn may_roll_back(tx: &Tx, service: &Service) -> Result<bool, StoreError> {
-    if task::is_job(service) {
-        return Ok(false);
-    }
-    if let Some(state) = policy::state(service) {
-        return match state {
-            UpdateState::Updating | UpdateState::Paused => Ok(true),
-            UpdateState::Completed => records::has_last_failed(tx, &service.id),
-            _ => Ok(false),
-        };
+    match Phase::of(service) {
+        Phase::Pending => {}
+        Phase::Completed => return records::has_last_failed(tx, &service.id),
+        phase => return Ok(phase.is_unfinished_update()),
     }
     // Spares most services the scan of their tasks.
     if service.previous_spec.is_none()
@@ -232,7 +227,7 @@ impl Updates {
             // this run writes no status, nothing would ever end that state.
             let would_stay_in_progress =
                 policy::is_in_progress(&survey.service) && !run.writes_status;
-            if survey.service.update_status.is_none() || would_stay_in_progress {
+            if Phase::of(&survey.service) == Phase::Pending || would_stay_in_progress {
                 run.requeue_begin_status();
             }
             run.monitor_existing(&survey.up_to_date, now);

@@ -22,6 +22,7 @@ use super::metrics::{self, GaugeGuard};
 use super::monitor::Monitor;
 use super::slot::Progress;
 use super::survey::Survey;
+use crate::api::rollout::Phase;
 use crate::api::task::{self, RUNNING, SETTLING_TIME};
 use crate::api::types::update_config::FailureAction;
 use crate::api::types::{Service, Task};
@@ -141,8 +142,8 @@ impl Run {
             } else {
                 slots_to_update
             },
-            begin_status_pending: service.update_status.is_none(),
-            writes_status: service.update_status.is_none() || in_progress,
+            begin_status_pending: Phase::of(&service) == Phase::Pending,
+            writes_status: Phase::of(&service) == Phase::Pending || in_progress,
             slots_not_started: survey.outdated.into(),
             unplaced_slots: survey.unplaced.into(),
             slots_to_recheck: VecDeque::new(),

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use crate::api::failures::has_succeeded;
+use crate::api::rollout::started_at;
 use crate::api::task::{self, ORPHANED, READY, RUNNING, SHUTDOWN};
 use crate::api::time::timestamp_nanos;
 use crate::api::types::node_status::State;
@@ -81,7 +82,7 @@ pub(crate) fn advance(
 /// Returns true if `last` failed for good before the update in progress began, or was resumed. The
 /// update replaces it even if it matches the spec, and thus cannot complete with its slot empty.
 pub(super) fn is_retried(service: &Service, last: &Task) -> bool {
-    let update_start = service.update_status().started_at.as_ref();
+    let update_start = started_at(service);
     is_in_progress(service)
         && !task::is_runnable(last)
         && is_own_failure(last)

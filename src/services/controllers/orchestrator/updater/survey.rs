@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use super::slot::{Vacancy, is_retried, vacancy_reason};
 use crate::api::failures::Failures;
+use crate::api::rollout::started_at;
 use crate::api::task::{self, RUNNING};
 use crate::api::time::timestamp_nanos;
 use crate::api::types::{Node, Service, Task};
@@ -164,8 +165,7 @@ impl Survey {
                 failed = last;
             }
         }
-        let update_start = self.service.update_status().started_at.as_ref();
-        let update_start = update_start.map(timestamp_nanos);
+        let update_start = started_at(&self.service).map(timestamp_nanos);
         let is_from_this_update =
             update_start.is_some() && task::creation_key(&failed) >= update_start;
         if is_from_this_update && !is_outdated(&self.service, &failed, None) {
