@@ -6,7 +6,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::labels::{FAILURES_LABEL, LAST_ERROR_LABEL, NOTE_LABEL};
+use super::labels::{FAILURES_LABEL, LAST_ERROR_LABEL, NOTE_LABEL, ONE_SHOT_LABEL};
 use super::task;
 use super::types::restart_policy::RestartCondition;
 use super::types::task_status::RuntimeStatus;
@@ -129,18 +129,42 @@ pub(crate) fn redact_error(task: &mut Task, placeholder: &str) {
     }
 }
 
-/// Returns true if a task that runs only once has exited with code 0. With a health check, that may
-/// be its response to being stopped as unhealthy, which an Engine reports in the same way.
+/// Returns true if the task has done its work: it [`seems_finished`], and is known to be no server.
+///
+/// A server that is stopped as unhealthy may exit with code 0 too, which an Engine reports in the
+/// same way, and we cannot see a health check that is part of the image. Since servers also use the
+/// restart condition `on-failure`, such a task succeeds only if its predecessor ended likewise.
 pub(crate) fn has_succeeded(task: &Task) -> bool {
-    has_exited_cleanly(task) && task::restart_condition(task) == RestartCondition::None
+    seems_finished(task)
+        && (task.job_iteration.is_some()
+            || task::restart_condition(task) == RestartCondition::None
+            || is_one_shot(task))
 }
 
-/// Returns true if the task seems to have done its work: it [`has_succeeded`], or is restarted only
-/// on failure and was too short-lived for a server. The image of a server may have a health check.
+/// Returns true if the task has exited with code 0, and nothing suggests that it was meant to run
+/// on. That is enough to raise no alarm, but not to complete an update.
 pub(crate) fn seems_finished(task: &Task) -> bool {
-    let is_retried_command = task::restart_condition(task) == RestartCondition::OnFailure
-        && task::longest_run(task) < SERVER_RUN_MIN;
-    has_succeeded(task) || (has_exited_cleanly(task) && is_retried_command)
+    let may_exit = || match task::restart_condition(task) {
+        RestartCondition::None => true,
+        RestartCondition::OnFailure => task::longest_run(task) < SERVER_RUN_MIN,
+        RestartCondition::Any => false,
+    };
+    task::is_completed_job_task(task) || (has_exited_cleanly(task) && may_exit())
+}
+
+/// Records on a new task that its slot runs a command, if the `previous` task shows that. A failure
+/// in between changes nothing, so a migration that needs a second attempt still succeeds.
+pub(crate) fn inherit_one_shot(task: &mut Task, previous: &Task) {
+    let is_command = has_exited_cleanly(previous)
+        || (is_one_shot(previous) && task::observed_state(previous) != task::RUNNING);
+    if is_command && task::restart_condition(task) == RestartCondition::OnFailure {
+        let labels = &mut task.annotations.get_or_insert_default().labels;
+        labels.insert(ONE_SHOT_LABEL.to_owned(), String::new());
+    }
+}
+
+fn is_one_shot(task: &Task) -> bool {
+    task.annotations().labels.contains_key(ONE_SHOT_LABEL)
 }
 
 fn has_exited_cleanly(task: &Task) -> bool {

@@ -140,6 +140,9 @@ table! {
     /// The longest time for which the task, or one that it replaced during an update, was running.
     LONGEST_RUN_LABEL = "swarmmanager.longest-run", [Task], Type::Internal, None;
 
+    /// On a task with the restart condition `on-failure` whose predecessor exited with code 0.
+    ONE_SHOT_LABEL = "swarmmanager.one-shot", [Task], Type::Internal, None;
+
     /// On a task whose container was lost, as in a restart of its Engine. The value is
     /// `unstarted` if the task had not been running.
     INTERRUPTED_LABEL = "swarmmanager.interrupted", [Task], Type::Internal, None;

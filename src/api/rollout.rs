@@ -21,7 +21,8 @@ pub enum Phase {
     RollingBack,
     RollbackPaused,
     RolledBack,
-    /// The last rollout has ended, and its outcome is not shown.
+    /// An update that changed nothing has followed the end of the last rollout. Unlike in
+    /// `Pending`, no update can begin, so a failing task cannot bring back the previous spec.
     Unchanged,
     /// A job gets the tasks that its run still needs, if any.
     Running,

@@ -14,7 +14,8 @@ use std::time::Duration;
 use prost_types::Timestamp;
 
 use crate::api::labels::{
-    self, DELAY_LABEL, INTERRUPTED_LABEL, LONGEST_RUN_LABEL, NOTE_LABEL, SCHEDULE_LABEL,
+    self, DELAY_LABEL, INTERRUPTED_LABEL, LONGEST_RUN_LABEL, NOTE_LABEL, RUN_DEADLINE_LABEL,
+    SCHEDULE_LABEL,
 };
 use crate::api::rollout::Phase;
 use crate::api::types::node_spec::Availability;
@@ -293,9 +294,21 @@ pub fn schedule(service: &Service) -> Option<&str> {
     is_job(service).then_some(text.as_str())
 }
 
-/// Returns true for a job that gets no tasks until its next run.
+/// Returns the time after which a job's run is stopped, or `None` for any other service.
+pub(crate) fn run_deadline(service: &Service) -> Option<Duration> {
+    labels::deadline(service.spec().annotations(), RUN_DEADLINE_LABEL).filter(|_| is_job(service))
+}
+
+/// Returns true for a job with a schedule or a deadline.
+pub(crate) fn is_timed(service: &Service) -> bool {
+    schedule(service).is_some() || run_deadline(service).is_some()
+}
+
+/// Returns true for a job that gets no tasks until its next run. A failure ends only the run of a
+/// timed job: an ordinary global job still runs on the nodes that join later, as in Docker.
 pub fn is_idle(service: &Service) -> bool {
-    matches!(Phase::of(service), Phase::Idle | Phase::Failed)
+    let phase = Phase::of(service);
+    phase == Phase::Idle || (phase == Phase::Failed && is_timed(service))
 }
 
 /// Returns the replica count of a replicated service, or 0 for other modes.

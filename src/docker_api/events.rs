@@ -18,6 +18,7 @@ use super::models::{self, Fields, Writer};
 use super::state::LocalNode;
 use crate::api::labels::{REMOVED_LABEL, VERSION_OF_LABEL};
 use crate::api::pair;
+use crate::api::rollout::Phase;
 use crate::api::types::control_client::ControlClient;
 use crate::api::types::object::Object;
 use crate::api::types::watch_client::WatchClient;
@@ -367,6 +368,7 @@ fn tracked_values(object: &Object) -> TrackedValues {
             if let Some(service_spec::Mode::Replicated(mode)) = spec.and_then(|spec| spec.mode) {
                 set("replicas", Some(&mode.replicas.to_string()));
             }
+            let update = update.filter(|_| Phase::of(service) != Phase::Unchanged);
             set(
                 "updatestate",
                 update.map(|update| models::UPDATE_STATE.name(update.state)),

@@ -90,6 +90,53 @@ fn rollback_returns_to_what_worked() {
     secret_and_config_are_replaced_before_they_are_removed(&host);
     container_of_a_database_is_replaced_instead_of_restarted(&host);
     pulls_use_the_newest_password(&host);
+    identical_update_answers_for_itself(&host);
+    failed_job_ends_the_wait_with_its_reason(&host);
+}
+
+fn identical_update_answers_for_itself(host: &Host) {
+    let release = "run_in site sh -c 'echo $RELEASE'";
+    host.sh("mkdir -p flags
+         docker service create -d --no-resolve-image --name site $quick --update-monitor 1s \
+             -e RELEASE=1 --mount type=bind,src=$PWD/flags,dst=/flags \
+             $IMAGE sh -c 'until test -e /flags/crash; do sleep 0.2; done; exit 1'");
+    host.wait(release, "1");
+    host.sh("docker service update -d --env-add RELEASE=2 site");
+    host.wait("state site", "completed");
+
+    // An image updater compares the two specs to learn whether it has changed anything.
+    let update = "docker service update -q --no-resolve-image --image $IMAGE site";
+    host.sh(&format!("{update} -d"));
+    let container = |spec: &str| {
+        host.sh(&format!(
+            "inspect site '{{{{with .{spec}.TaskTemplate.ContainerSpec}}}}{{{{.Image}}}} {{{{.Env}}}}{{{{end}}}}'"
+        ))
+    };
+    assert_eq!(container("PreviousSpec"), container("Spec"));
+    host.sh("docker service rollback -d site");
+    host.wait(&format!("state site; {release}"), "rollback_completed\n1");
+
+    // In a crash loop, the CLI is still waiting after two more tasks have failed.
+    host.sh("docker service update -d --env-add RELEASE=3 --update-monitor 3s site");
+    host.wait("state site", "completed");
+    host.sh("touch flags/crash");
+    let failed = "docker service ps --format '{{.CurrentState}}' site | grep -c Failed";
+    host.wait(&format!("test $({failed}) -ge 1 && echo failed"), "failed");
+    host.sh(&format!(
+        "{update} & cli=$!
+         until test $({failed}) -ge 3; do sleep 0.2; done
+         kill -0 $cli && rm flags/crash && wait $cli"
+    ));
+    assert_eq!(host.sh(release), "3");
+    host.sh("docker service rm site");
+}
+
+fn failed_job_ends_the_wait_with_its_reason(host: &Host) {
+    host.0.assert_fails(
+        "docker service create --detach=false --no-resolve-image --name import --mode replicated-job \
+             --restart-max-attempts 1 --restart-delay 1ms $IMAGE sh -c 'exit 7'",
+        "non-zero exit (7)",
+    );
 }
 
 fn container_of_a_database_is_replaced_instead_of_restarted(host: &Host) {
@@ -204,7 +251,7 @@ fn pulls_use_the_newest_password(host: &Host) {
     host.sh(
         "echo third | swarmctl registry login 127.0.0.1:5000 -u ada --password-stdin
          docker login -u ada -p third 127.0.0.1:5000
-         docker service update -q --with-registry-auth app",
+         docker service update -d --with-registry-auth app",
     );
     assert_eq!(host.sh("live app"), container);
     assert_contains(&host.sh("swarmctl history app --limit 1"), "renew");

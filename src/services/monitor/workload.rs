@@ -255,7 +255,7 @@ fn service_facts(
         service: service.clone(),
         ..Default::default()
     };
-    if schedule::is_timed(service) {
+    if task::is_timed(service) {
         facts.schedule = schedule::read_state(view, &service.id)?.unwrap_or_default();
         facts.next_run = cron::next_run(service, now);
     }

@@ -22,6 +22,7 @@
 //! | `remove-node ID`, `remove-service ID`, `remove-task TASK` | deletes the object |
 //! | `report TASK STATE [ERROR]` | reports a task's status as its agent would |
 //! | `status ID` | prints the update status and the explanation of a service |
+//! | `target ID` | prints the image to which a rollback would return |
 //! | `progress ID` | prints the progress that a waiting client sees |
 //! | `default-affinity VALUE` | sets the cluster's volume affinity |
 //! | `volumes` | lists the records of local volumes; `*` marks data left behind, `?` a hint |
@@ -54,9 +55,10 @@ use crate::api::types::{
 };
 use crate::api::{generic, pair, time};
 use crate::services::model::cluster::DEFAULT_CLUSTER;
+use crate::services::model::rollout::replace_spec;
 use crate::services::model::tasks::lifecycle::{IdSource, TaskFactory};
 use crate::services::model::volumes::stored;
-use crate::services::rpc::control::service::update::{replace_spec, roll_back};
+use crate::services::rpc::control::service::update::roll_back;
 use crate::services::rpc::explain::Explainer;
 use crate::services::testutil::objects::{
     configure_node, configure_service, node, parse_duration, parse_state, service,
@@ -159,6 +161,10 @@ impl Runner for World {
             }
             "advance" => self.advance(parse_duration(&next_arg()?)?),
             "status" => return self.status(next_arg()?),
+            "target" => {
+                let service = self.get::<Service>(&next_arg()?).ok_or("no such service")?;
+                return Ok(service.previous_spec().task().container().image.clone());
+            }
             "progress" => return self.progress(next_arg()?),
             "show" => {
                 self.settle();

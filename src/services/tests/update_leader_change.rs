@@ -4,7 +4,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use crate::api::admin::StoredUpdates;
+use crate::api::admin::stored_rollout::Proof;
 use crate::api::defaults::update_config;
+use crate::api::rollout::Phase;
 use crate::api::task::{self, RUNNING};
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::service_spec::Mode;
@@ -12,8 +15,10 @@ use crate::api::types::task_spec::Runtime;
 use crate::api::types::update_config::{FailureAction, UpdateOrder};
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{
-    ContainerSpec, ReplicatedService, RestartPolicy, Service, TaskSpec, UpdateConfig, Version,
+    ContainerSpec, ReplicatedService, Resource, RestartPolicy, Service, TaskSpec, UpdateConfig,
+    Version,
 };
+use crate::services::model::records;
 use crate::services::testutil::objects::service;
 use crate::services::testutil::{World, image};
 
@@ -183,6 +188,80 @@ fn start_first_rollback_stays_within_limits() {
         final_image: "v1",
     }
     .run_with_leader_change_at_every_step();
+}
+
+/// Changes the leader, and leaves the record of the rollout as another release or a fault might.
+fn change_leader_with_record(world: &mut World, fault: &str) {
+    world.stop();
+    let mut row = world.get::<Resource>("web").expect("the record exists");
+    let mut stored: StoredUpdates = records::read(&row).expect("the record is readable");
+    if fault == "stale" {
+        let rollout = stored.rollout.get_or_insert_default();
+        rollout.spec_version -= 1;
+        rollout.set_proof(Proof::Good);
+    } else {
+        // Release 0.3 drops the field when it appends to the update history.
+        stored.rollout = None;
+    }
+    row.payload = records::payload(&stored);
+    if fault == "unreadable" {
+        row.payload.get_or_insert_default().value = vec![0xff; 3];
+    }
+    world.put(row);
+    if fault == "missing" {
+        world.remove::<Resource>("web");
+    }
+    world.change_leader();
+}
+
+#[test]
+fn rollout_is_rebuilt_without_restarting_a_task() {
+    let deploy = |world: &World, image: &str| {
+        world.update_service_spec("web", |spec| {
+            let task = spec.task.get_or_insert_default();
+            task.runtime = Some(Runtime::Container(ContainerSpec {
+                image: image.to_owned(),
+                ..ContainerSpec::default()
+            }));
+            task.restart = Some(RestartPolicy::default());
+        });
+        world.get::<Service>("web").expect("the service exists")
+    };
+    // The release, the phase in which it ends, the tasks that it creates, and the last good image.
+    let releases = [
+        ("v2", Phase::Completed, REPLICAS, "v2"),
+        ("fails", Phase::Paused, 1, "image"),
+    ];
+    for (release, phase, created, last_good) in releases {
+        for fault in ["dropped", "missing", "stale", "unreadable"] {
+            for delay_ms in [0, 700, 60_000] {
+                let mut world = World::with_nodes(&["n1"], /* history_limit */ 5);
+                let mut web = service("web");
+                let replicas = REPLICAS as u64;
+                web.spec.get_or_insert_default().mode =
+                    Some(Mode::Replicated(ReplicatedService { replicas }));
+                world.put(web);
+                world.advance(Duration::from_secs(10));
+                deploy(&world, release);
+                if delay_ms > 0 {
+                    world.advance(Duration::from_millis(delay_ms));
+                }
+                change_leader_with_record(&mut world, fault);
+                world.advance(Duration::from_secs(60));
+
+                let case = format!("{release}, {fault} after {delay_ms} ms\n{}", world.trace);
+                let web = world.get::<Service>("web").expect("the service exists");
+                assert_eq!(Phase::of(&web), phase, "{case}");
+                assert_eq!(world.names.len(), REPLICAS + created, "{case}");
+                let web = deploy(&world, "v3");
+                assert_eq!(
+                    web.previous_spec().task().container().image,
+                    last_good,
+                    "{case}"
+                );
+            }
+        }
+    }
 }
 
 /// The task history limit is zero, but the reaper must keep the completed task. Otherwise a new

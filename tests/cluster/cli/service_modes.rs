@@ -62,7 +62,7 @@ fn global_services_and_jobs_from_the_command_line() {
     let check = create("check", &[&args[..], &["host", "false"]].concat());
     let report = String::from_utf8_lossy(&check.stderr);
     assert!(!check.status.success());
-    assert!(report.contains("no more will start"), "{report}");
+    assert!(report.contains("the last run failed"), "{report}");
     let table = node.ctl(&["service", "ls"]);
     assert!(table.contains("0/0 (4/4 completed)"), "{table}");
 

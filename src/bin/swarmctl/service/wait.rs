@@ -159,7 +159,7 @@ async fn ensure_update_not_failed(
         [_, Failed] => bail!(current.update_status().message.clone()),
         [_, Paused] => ("update paused", 0),
         [_, RollbackPaused] => ("rollback paused", 0),
-        [Pending | Updating, RolledBack] => ("the update was rolled back", 1),
+        [Pending | Unchanged | Updating, RolledBack] => ("the update was rolled back", 1),
         _ => return Ok(()),
     };
     let cause = updates::failure_text(context, &current.id, newer_records).await;

@@ -27,5 +27,6 @@ pub mod reaper;
 mod reconciler;
 pub(crate) mod replicated;
 mod resume;
+mod review;
 mod steady;
 pub(crate) mod updater;

@@ -8,6 +8,7 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::review::Review;
 use super::updater::{PlannedStep, UpdateResults};
 use crate::api::task;
 use crate::api::types::{Node, Service, Task};
@@ -117,6 +118,8 @@ pub(crate) struct Pass<M> {
     pub update_steps: Vec<PlannedStep>,
     /// Result: the outcomes of `update_steps`, and the outdated slots that the pass found.
     pub update_results: UpdateResults,
+    /// The reviews that are due. The pass fills in their results.
+    pub reviews: Vec<Review>,
     pub factory: TaskFactory,
 }
 

@@ -9,7 +9,7 @@
 use tracing::debug;
 
 use super::mode::{Pass, ServiceMode};
-use super::updater;
+use super::{review, updater};
 use crate::api::task::{self, REMOVE};
 use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::{read, skip_object_error, update_items};
@@ -48,6 +48,8 @@ pub(crate) async fn run<M: ServiceMode>(
     let replacements = repair_tasks(&store, &mut pass).await?;
     pass.delayed_starts.extend(replacements);
     reconcile_services(&store, &mut pass).await?;
+    let reviews = std::mem::take(&mut pass.reviews);
+    pass.reviews = review::perform(&store, reviews, pass.factory.now).await?;
     Ok(pass)
 }
 

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use super::mode::{Pass, Pending, ServiceMode};
 use super::pass;
 use super::resume::Search;
+use super::review::Reviews;
 use super::updater::{UpdateResults, Updates};
 use crate::api::admin::NodeDrain;
 use crate::api::task::{self, ASSIGNED, READY};
@@ -47,6 +48,7 @@ pub(crate) struct Orchestrator<M> {
     history: RestartHistory,
     mode: M,
     updates: Updates,
+    reviews: Reviews,
     pending: Pending,
     /// The service with which the next pass begins, or empty for the one with the lowest ID.
     first_service_id: String,
@@ -106,6 +108,11 @@ impl<M: ServiceMode> TaskLoader for Orchestrator<M> {
             }
         }
         self.updates.reload(view, now)?;
+        self.reviews = Reviews::default();
+        for service_id in &self.services {
+            self.reviews
+                .schedule(service_id, Duration::ZERO, now.instant);
+        }
         self.pending = unfinished.pending;
         let updating = self.updates.service_ids().cloned();
         self.pending.services.extend(updating);
@@ -152,6 +159,9 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
                     self.delayed_starts
                         .retry_blocked_on(&service.id, now.instant);
                     self.observe_service(service, change.action);
+                    if M::owns(service) {
+                        self.reviews.observe_service(service, now.instant);
+                    }
                     if let Some(old) = change.old::<Service>()
                         && M::owns(service)
                         && !old.spec().task().container().mounts.is_empty()
@@ -163,6 +173,7 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
                 AnyObject::Task(task) => {
                     if self.services.contains(&task.service_id) {
                         self.updates.observe_task(task, change.action, now);
+                        self.reviews.observe_task(task, now.instant);
                         self.observe_task(task, change.action, now);
                     } else if change.action == Action::Remove || !task::is_runnable(task) {
                         // A task of a removed service may be the predecessor of one of this mode.
@@ -192,6 +203,7 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
     fn next_due(&self) -> Option<Instant> {
         let due_times = self.delayed_starts.next_due().into_iter();
         let due_times = due_times.chain(self.updates.next_due());
+        let due_times = due_times.chain(self.reviews.next_due());
         due_times.chain(self.pending_since).min()
     }
 
@@ -213,7 +225,8 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
         }
         let next_update = self.updates.next_due();
         let updates_due = next_update.is_some_and(|due| due <= now.instant);
-        if due_starts.is_empty() && pending.is_empty() && !updates_due {
+        let reviews = self.reviews.take_due(now.instant);
+        if due_starts.is_empty() && reviews.is_empty() && pending.is_empty() && !updates_due {
             return None;
         }
         Some(Pass {
@@ -225,6 +238,7 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
             mode: std::mem::take(&mut self.mode),
             update_steps: self.updates.plan(now),
             update_results: UpdateResults::default(),
+            reviews,
             factory: TaskFactory {
                 cluster: self.cluster.clone(),
                 ids: self.ids,
@@ -242,6 +256,7 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
         self.mode = pass.mode;
         self.delayed_starts.settle(pass.delayed_starts, now.instant);
         self.updates.settle(pass.update_results, now);
+        self.reviews.settle(pass.reviews, now.instant);
         // Requeue the services that the pass did not finish, with their job slots.
         for service_id in pass.pending.services {
             if let Some((id, slots)) = pass.pending.slots.remove_entry(&service_id) {

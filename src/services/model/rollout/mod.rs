@@ -1,9 +1,16 @@
-//! The state of a service's rollout, and the test of which tasks it replaces.
+//! The rollout of a service: the spec that it should run, and the one that last worked.
+//!
+//! A rollout has a [`Phase`], which `status` advances, and a *last good* spec, which is the target
+//! of a rollback. The phase does not tell whether a spec is good: a paused release may recover, and
+//! a completed one may never have had a task. Only its tasks can prove that (`evidence`), and
+//! `stored` keeps the result, since old tasks are deleted.
 
+pub(crate) mod evidence;
 pub(crate) mod outdated;
 pub(crate) mod policy;
 pub(crate) mod records;
 pub(crate) mod status;
+pub(crate) mod stored;
 
 use std::sync::Arc;
 
@@ -11,6 +18,7 @@ use prost_types::Timestamp;
 use tracing::warn;
 
 use super::volumes::tasks::before_new_spec;
+use crate::api::admin::stored_rollout::Proof;
 use crate::api::naming::node_name;
 use crate::api::rollout::Phase;
 use crate::api::task;
@@ -24,13 +32,14 @@ pub(crate) use policy::{
     changes_resolution_mode, has_unfinished_update, is_in_progress, is_paused, is_rolling_back,
     is_start_first,
 };
-pub(crate) use status::{begun, resume, swap_specs};
+pub(crate) use status::swap_specs;
+pub(crate) use stored::{may_roll_back, replace_spec};
 
 /// Maximum number of nodes that an update's status message lists as skipped for being paused.
 const SKIPPED_NODES_MAX: usize = 10;
 
 /// Returns a task with the fields of the previous spec that decide whether it is outdated.
-pub(crate) fn task_of_previous_spec(service: &Service) -> Task {
+fn task_of_previous_spec(service: &Service) -> Task {
     let previous = service.previous_spec();
     Task {
         spec: previous.task.clone(),
@@ -113,6 +122,12 @@ pub(crate) fn write_status(
         status.message = format!("{}; {detail}", status.message);
     }
     records::append(tx, before, &service, change, failed_task.as_deref(), now)?;
+    if let StatusChange::Complete {
+        is_proven: true, ..
+    } = change
+    {
+        stored::set_proof(tx, &service, Proof::Good)?;
+    }
     let service = tx.update(service)?;
     crate::services::model::history::record_rollback(tx, before, service)
 }

@@ -14,7 +14,7 @@ use crate::api::task;
 use crate::api::types::{Node, Resource, Service, Task};
 use crate::services::model::records::{self, Record};
 use crate::services::model::tasks::history::has_exited;
-use crate::storage::{StoreError, Tx};
+use crate::storage::{Source, StoreError, Tx};
 
 impl Record for StoredUpdates {
     const KIND: &'static str = "swarmmanager.updates";
@@ -29,7 +29,7 @@ const UPDATES_MAX: usize = 10;
 pub(crate) const ROLLED_BACK: &str = "rolled back";
 
 /// The outcome of an update that has completed although every slot has failed.
-const FAILED: &str = "failed";
+pub(super) const FAILED: &str = "failed";
 
 /// Appends the outcome of an update. `before` and `after` are the service before and after the
 /// status change that ends the update.
@@ -41,8 +41,8 @@ pub(crate) fn append(
     failed_task: Option<&Task>,
     now: Timestamp,
 ) -> Result<(), StoreError> {
-    let stored = tx.get::<Resource>(&after.id)?;
-    let mut updates = stored.as_deref().map(read).unwrap_or_default();
+    let mut stored = get(&*tx, &after.id)?;
+    let updates = &mut stored.updates;
     let last = updates.last().cloned().unwrap_or_default();
     let mut record = new_record(before, after, change, now);
     if record.from_version == 0 && record.from_image.is_empty() {
@@ -61,7 +61,7 @@ pub(crate) fn append(
     let surplus = updates.len().saturating_sub(UPDATES_MAX);
     updates.drain(..surplus);
 
-    records::put(tx, &after.id, &StoredUpdates { updates })
+    records::put(tx, &after.id, &stored)
 }
 
 /// Returns why a task failed an update. If it has not exited, its predecessor did, or else it is
@@ -95,11 +95,13 @@ pub(crate) fn read(resource: &Resource) -> Vec<UpdateRecord> {
     stored.unwrap_or_default().updates
 }
 
-/// Returns true if every slot has failed in the update that ended last, although it completed.
-pub(crate) fn has_last_failed(tx: &Tx, service_id: &str) -> Result<bool, StoreError> {
-    let stored = tx.get::<Resource>(service_id)?;
-    let updates = stored.as_deref().map(read).unwrap_or_default();
-    Ok(updates.last().is_some_and(|last| last.outcome == FAILED))
+/// Returns a service's record, which is empty if it is missing or unreadable.
+pub(super) fn get(source: &impl Source, service_id: &str) -> Result<StoredUpdates, StoreError> {
+    let stored = source.get::<Resource>(service_id)?;
+    Ok(stored
+        .as_deref()
+        .and_then(records::read)
+        .unwrap_or_default())
 }
 
 fn new_record(

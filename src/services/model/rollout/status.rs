@@ -7,17 +7,15 @@
 use prost_types::Timestamp;
 
 use super::policy;
-use crate::api::network::find_port_conflict;
+use crate::api::network::{attachments, find_port_conflict};
 use crate::api::rollout::Phase;
 use crate::api::types::update_status::UpdateState;
-use crate::api::types::{Service, UpdateStatus};
+use crate::api::types::{Network, Service, UpdateStatus};
 use crate::services::model::registries::adopt_credential;
 use crate::storage::{By, StoreError, Tx};
 
 /// The end of the message of an update in which an old task had to stop earlier than usual.
 const STOP_FIRST_NOTE: &str = "; old tasks stopped first where new ones needed their ports, addresses, volumes or room on a node";
-
-const COMPLETED: &str = "update completed";
 
 /// A transition of the update status.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,6 +26,8 @@ pub(crate) enum StatusChange {
         failures: usize,
         /// Whether every slot has failed, which a failure ratio of 1 tolerates.
         has_failed: bool,
+        /// Whether a task was seen to outlast the monitor period.
+        is_proven: bool,
     },
     /// Stop and wait for the user, because this task failed.
     Pause {
@@ -68,12 +68,13 @@ impl StatusChange {
         let phase = Phase::of(before);
         let applies = match self {
             StatusChange::Begin => phase == Phase::Pending,
+            StatusChange::Complete { .. } => phase != Phase::Pending,
             _ => phase != Phase::Pending && !phase.is_paused(),
         };
         if !applies {
             return Ok(None);
         }
-        let rolling_back = policy::is_rolling_back(before);
+        let rolling_back = phase.is_unfinished_rollback();
         let mut service = before.clone();
         let status = service.update_status.get_or_insert_default();
         let mut pause = |message: String| {
@@ -90,7 +91,7 @@ impl StatusChange {
                 let (state, message) = if rolling_back {
                     (UpdateState::RollbackCompleted, "rollback completed")
                 } else {
-                    (UpdateState::Completed, COMPLETED)
+                    (UpdateState::Completed, "update completed")
                 };
                 status.state = state as i32;
                 status.message = match failures {
@@ -133,7 +134,7 @@ impl StatusChange {
 }
 
 /// Returns the status of an update that begins.
-pub(crate) fn begun(now: Timestamp) -> UpdateStatus {
+pub(super) fn begun(now: Timestamp) -> UpdateStatus {
     UpdateStatus {
         state: UpdateState::Updating as i32,
         message: "update in progress".to_owned(),
@@ -142,28 +143,34 @@ pub(crate) fn begun(now: Timestamp) -> UpdateStatus {
     }
 }
 
-/// Sets the status after an update that keeps the settings: a paused update or rollback is tried
-/// again. The status is never cleared, because the previous spec would then look as if it had just
-/// been replaced, and a failing task could bring it back.
-pub(crate) fn resume(service: &mut Service, now: Timestamp) {
-    let phase = Phase::of(service);
-    let Some(status) = &mut service.update_status else {
-        return;
-    };
-    match phase {
-        Phase::Paused => *status = begun(now),
-        Phase::RollbackPaused => {
-            *status = begun(now);
-            status.set_state(UpdateState::RollbackStarted);
-            status.message = "rollback in progress".to_owned();
-        }
-        // The client would take the earlier rollback for the outcome of its own update.
-        Phase::RolledBack => {
-            status.set_state(UpdateState::Completed);
-            status.message = COMPLETED.to_owned();
-        }
-        _ => {}
+/// Returns the status of a service whose tasks have all succeeded. The `docker` CLI would otherwise
+/// wait for them to run.
+pub(crate) fn succeeded(now: Timestamp) -> UpdateStatus {
+    UpdateStatus {
+        state: UpdateState::Completed as i32,
+        message: "all tasks have succeeded".to_owned(),
+        started_at: Some(now),
+        completed_at: Some(now),
     }
+}
+
+/// Sets the status after an update that keeps the settings. A paused update or rollback is tried
+/// again. The outcome of a finished one is cleared: the `docker` CLI would take `completed` for the
+/// outcome of its own update, and report success for a service that is in a crash loop.
+pub(super) fn resume(service: &mut Service, now: Timestamp) {
+    service.update_status = Some(match Phase::of(service) {
+        Phase::Paused => begun(now),
+        Phase::RollbackPaused => UpdateStatus {
+            state: UpdateState::RollbackStarted as i32,
+            message: "rollback in progress".to_owned(),
+            ..begun(now)
+        },
+        Phase::Completed | Phase::RolledBack => UpdateStatus {
+            message: "update changed nothing".to_owned(),
+            ..UpdateStatus::default()
+        },
+        _ => return,
+    });
 }
 
 /// Exchanges the spec and the previous spec. Credentials are not rolled back.
@@ -197,6 +204,11 @@ fn rollback_blocker(tx: &Tx, service: &Service) -> Result<Option<String>, StoreE
     let Some(previous) = &service.previous_spec else {
         return Ok(Some("no previous spec is available".to_owned()));
     };
+    for network in attachments(previous) {
+        if !tx.exists::<Network>(&network.target)? {
+            return Ok(Some(format!("network {} no longer exists", network.target)));
+        }
+    }
     if previous.endpoint == service.spec().endpoint {
         return Ok(None);
     }

@@ -7,10 +7,11 @@ use prost_types::Timestamp;
 use tracing::warn;
 
 use super::stop::StopReason;
+use crate::api::failures::inherit_one_shot;
 use crate::api::ids::new_id;
 use crate::api::task::{
-    COMPLETE, NEW, ORPHANED, RUNNING, is_disconnected, is_down, is_drained, is_global, is_job,
-    is_terminal, iteration, observed_state, was_evicted,
+    COMPLETE, NEW, ORPHANED, READY, RUNNING, is_disconnected, is_down, is_drained, is_global,
+    is_job, is_terminal, iteration, observed_state, was_evicted,
 };
 use crate::api::time;
 use crate::api::types::{Cluster, Endpoint, Meta, Node, Service, Task, TaskStatus};
@@ -127,6 +128,15 @@ impl TaskFactory {
             ..Task::default()
         }
     }
+
+    /// Builds the task that follows `old` in its slot, with the desired state READY.
+    pub(crate) fn successor(&self, service: &Service, old: &Task) -> Task {
+        let key = SlotKey::of(old, service);
+        let mut task = self.new_task(service, key.slot, &key.node_id);
+        task.desired_state = READY;
+        inherit_one_shot(&mut task, old);
+        task
+    }
 }
 
 /// The outcome of [`edit`].
@@ -242,7 +252,7 @@ fn describe_outage(node: &Node) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::task::{READY, REMOVE, SHUTDOWN, status_time};
+    use crate::api::task::{REMOVE, SHUTDOWN, status_time};
     use crate::api::types::{
         Annotations, ClusterSpec, Driver, EndpointSpec, TaskDefaults, Version,
     };

@@ -50,9 +50,7 @@ pub(crate) fn begin(
     cause: Cause,
     factory: &TaskFactory,
 ) -> Result<Arc<Task>, StoreError> {
-    let key = SlotKey::of(old, service);
-    let mut new = factory.new_task(service, key.slot, &key.node_id);
-    new.desired_state = READY;
+    let mut new = factory.successor(service, old);
     task::set_own_delay(&mut new, Duration::ZERO);
     plan(tx, service, old, &new, cause)?.record(&mut new);
     if !is_outdated(&*tx, service, old)? {

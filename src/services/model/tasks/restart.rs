@@ -77,8 +77,7 @@ pub(crate) fn restart(
     if !is_unaccepted && !is_misplaced && !is_unused && !policy_allows {
         return Ok(None);
     }
-    let mut replacement = context.factory.new_task(service, key.slot, &key.node_id);
-    replacement.desired_state = READY;
+    let mut replacement = context.factory.successor(service, task);
     if let Some(old) = slot
         .iter()
         .find(|old| replace::is_kept(old) && !task::is_job(service))

@@ -15,6 +15,7 @@ use prost_types::Timestamp;
 use tokio::time::Instant;
 
 use super::{lifecycle, predecessors};
+use crate::api::failures::inherit_one_shot;
 use crate::api::task::{self, READY};
 use crate::api::types::{Service, Task};
 use crate::services::model::rollout;
@@ -106,6 +107,9 @@ pub(crate) fn create(
     }
     if !predecessors::awaited_given_slot(&*tx, service, &task, slot)?.is_empty() {
         task.desired_state = READY;
+    }
+    if let Some(last) = task::last_in_slot(slot) {
+        inherit_one_shot(&mut task, last);
     }
     rollout::begin_if_tasks_were_pending(tx, service, now)?;
     tx.create(task).map(|_| ())

@@ -21,8 +21,8 @@ use crate::api::{ids, validate};
 use crate::services::controllers::allocator::{
     AddressSpace, Allocator, remove_network, tasks_on_network, validate_ipam_config,
 };
-use crate::services::controllers::orchestrator::updater;
 use crate::services::leader::reconcile::read;
+use crate::services::model::rollout;
 use crate::storage::{By, ReadTx, StoreError, Tx};
 
 /// Maximum encoded size of a spec. Every attached task and node stores a copy of it.
@@ -227,7 +227,7 @@ fn check_removable(tx: &Tx, network: &Network, rollback_candidates: By) -> Contr
     // Unlike a secret, a network cannot be hidden: Engines know it by its name and subnets.
     for service in tx.find::<Service>(rollback_candidates)? {
         let was_attached = network::attachments(service.previous_spec()).any(|a| a.target == *id);
-        if was_attached && updater::may_roll_back(tx, &service)? {
+        if was_attached && rollout::may_roll_back(tx, &service)? {
             return Err(in_use("service", &service.id));
         }
     }

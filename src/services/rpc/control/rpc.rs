@@ -46,7 +46,6 @@ macro_rules! control_service {
 control_service! {
     get_task(GetTaskRequest) -> GetTaskResponse;
     remove_task(RemoveTaskRequest) -> RemoveTaskResponse;
-    get_service(GetServiceRequest) -> GetServiceResponse;
     create_service(CreateServiceRequest) -> CreateServiceResponse;
     update_service(UpdateServiceRequest) -> UpdateServiceResponse;
     remove_service(RemoveServiceRequest) -> RemoveServiceResponse;
@@ -72,6 +71,7 @@ control_service! {
     update_volume(UpdateVolumeRequest) -> UpdateVolumeResponse;
     remove_volume(RemoveVolumeRequest) -> RemoveVolumeResponse;
     @with_metadata
+    get_service(GetServiceRequest) -> GetServiceResponse;
     list_service_statuses(ListServiceStatusesRequest) -> ListServiceStatusesResponse;
     get_node(GetNodeRequest) -> GetNodeResponse;
     update_node(UpdateNodeRequest) -> UpdateNodeResponse;

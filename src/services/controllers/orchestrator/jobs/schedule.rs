@@ -21,9 +21,8 @@ use tracing::info;
 
 use crate::api::admin::ScheduleState;
 use crate::api::failures;
-use crate::api::labels::{self, RUN_DEADLINE_LABEL};
 use crate::api::naming::short_task_name;
-use crate::api::task::{self, ASSIGNED, COMPLETE, FAILED, RUNNING};
+use crate::api::task::{self, ASSIGNED, COMPLETE, FAILED, RUNNING, is_timed};
 use crate::api::types::service_spec::Mode;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Node, Resource, Service, Task, UpdateStatus, Version};
@@ -32,7 +31,7 @@ use crate::services::model::cron::{NEVER, Schedule};
 use crate::services::model::records::{self, Record};
 use crate::services::model::tasks::eligibility::{Eligibility, NodeRequirements};
 use crate::services::model::tasks::lifecycle::SlotKey;
-use crate::storage::{By, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx};
+use crate::storage::{By, EventBatch, Interest, ReadTx, Source, Store, StoreError, Table, Tx};
 
 const LATE_SECS_MAX: i64 = 3600;
 
@@ -134,16 +133,6 @@ impl JobTimer {
     }
 }
 
-/// Returns true for a job with a schedule or a deadline.
-pub(crate) fn is_timed(service: &Service) -> bool {
-    task::schedule(service).is_some() || deadline(service).is_some()
-}
-
-fn deadline(service: &Service) -> Option<Duration> {
-    let deadline = labels::deadline(service.spec().annotations(), RUN_DEADLINE_LABEL);
-    deadline.filter(|_| task::is_job(service))
-}
-
 /// Ends and starts the runs of a job. Returns when to examine it again, or `None` if only after it
 /// has changed. Deletes the record of a service that is removed or no longer timed.
 fn examine(tx: &mut Tx, id: &str, now: Timestamp) -> Result<Option<i64>, StoreError> {
@@ -163,7 +152,7 @@ fn examine(tx: &mut Tx, id: &str, now: Timestamp) -> Result<Option<i64>, StoreEr
         state.schedule = text.to_owned();
         state.served = state.served.max(now.seconds);
     }
-    let is_busy = match run_status(tx, &service)? {
+    let is_busy = match run_status(&*tx, &service)? {
         RunStatus::Idle => false,
         RunStatus::Ended { failure } => {
             end_run(&mut service, &mut state, failure, now);
@@ -205,7 +194,7 @@ fn exceeded_deadline(job: &Service, state: &ScheduleState, now: i64) -> Option<D
     let requested = job.job_status().last_execution.unwrap_or_default().seconds;
     let elapsed = now.saturating_sub(requested.max(state.started));
     let elapsed = Duration::from_secs(u64::try_from(elapsed).ok()?);
-    deadline(job).filter(|deadline| !task::is_idle(job) && elapsed > *deadline)
+    task::run_deadline(job).filter(|deadline| !task::is_idle(job) && elapsed > *deadline)
 }
 
 /// Makes the job idle. `failure` is empty if the run has succeeded.
@@ -213,13 +202,20 @@ fn end_run(job: &mut Service, state: &mut ScheduleState, failure: String, now: T
     if state.missed <= job.job_status().last_execution.unwrap_or_default().seconds {
         state.missed = 0;
     }
-    set_idle(job, now);
-    if !failure.is_empty() {
-        let status = job.update_status.get_or_insert_default();
-        status.set_state(UpdateState::Paused);
-        status.message = format!("the last run failed; {failure}");
+    if failure.is_empty() {
+        set_idle(job, now);
+    } else {
+        set_failed(job, &failure, now);
     }
     state.failure = failure;
+}
+
+/// Gives a job the status that ends a client's wait for its run with an error.
+pub(crate) fn set_failed(job: &mut Service, failure: &str, now: Timestamp) {
+    set_idle(job, now);
+    let status = job.update_status.get_or_insert_default();
+    status.set_state(UpdateState::Paused);
+    status.message = format!("the last run failed; {failure}");
 }
 
 /// Serves or misses the times up to `now`. Returns the first time that remains. `is_busy` means
@@ -260,11 +256,11 @@ pub(crate) enum RunStatus {
 }
 
 /// Determines the status of a job's current run from its tasks.
-pub(crate) fn run_status(tx: &Tx, job: &Service) -> Result<RunStatus, StoreError> {
+pub(crate) fn run_status(source: &impl Source, job: &Service) -> Result<RunStatus, StoreError> {
     // The counts spare reading the tasks of a long run on every tick.
     let is_active = |desired: i32, state: i32| desired <= COMPLETE && state != COMPLETE;
     let is_on_node = |state: i32| (ASSIGNED..=RUNNING).contains(&state);
-    let counts = tx.applied_task_counts(&job.id);
+    let counts = source.task_counts(&job.id);
     if counts.sum(|desired, state| is_active(desired, state) && state >= ASSIGNED) > 0 {
         return Ok(RunStatus::Running);
     }
@@ -276,11 +272,11 @@ pub(crate) fn run_status(tx: &Tx, job: &Service) -> Result<RunStatus, StoreError
     }
     // The task that decides each slot: the one that completed, or else the last.
     let mut slots = HashMap::new();
-    let mut tasks = tx.find::<Task>(By::ServiceId(job.id.clone()))?;
+    let mut tasks = source.find::<Task>(By::ServiceId(job.id.clone()))?;
     tasks.sort_by_key(|task| (task::is_completed_job_task(task), task::creation_key(task)));
     for task in &tasks {
         if is_active(task.desired_state, task::observed_state(task))
-            || task::may_be_running(task, tx.get::<Node>(&task.node_id)?.as_deref())
+            || task::may_be_running(task, source.get::<Node>(&task.node_id)?.as_deref())
         {
             return Ok(RunStatus::Running);
         }
@@ -302,7 +298,7 @@ pub(crate) fn run_status(tx: &Tx, job: &Service) -> Result<RunStatus, StoreError
     } else {
         // This also waits for the nodes that have yet to register with a new leader.
         let requirements = NodeRequirements::of(job);
-        tx.find::<Node>(By::All)?.iter().all(|node| {
+        source.find::<Node>(By::All)?.iter().all(|node| {
             requirements.eligibility(node) != Eligibility::Eligible || has_result(0, &node.id)
         })
     };

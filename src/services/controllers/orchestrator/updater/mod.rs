@@ -38,9 +38,7 @@ use crate::api::rollout::Phase;
 use crate::api::task::{self, RUNNING};
 use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::{Now, read, update_in_batches};
-use crate::services::model::rollout::{
-    is_in_progress, is_outdated, policy, records, task_of_previous_spec, write_status,
-};
+use crate::services::model::rollout::{is_in_progress, policy, write_status};
 use crate::services::model::tasks::lifecycle::TaskFactory;
 use crate::storage::{Action, By, ReadTx, Store, StoreError, Tx};
 use run::{Run, Step};
@@ -49,28 +47,6 @@ use survey::Survey;
 
 /// Maximum number of steps per pass, so that a large update does not delay restarts.
 const STEPS_MAX: usize = 2_000;
-
-/// Returns true if the service has an update that is about to start, in progress, paused or failed
-/// in every slot, and may therefore return to its previous spec.
-pub(crate) fn may_roll_back(tx: &Tx, service: &Service) -> Result<bool, StoreError> {
-    match Phase::of(service) {
-        Phase::Pending => {}
-        Phase::Completed => return records::has_last_failed(tx, &service.id),
-        phase => return Ok(phase.is_unfinished_update()),
-    }
-    // Spares most services the scan of their tasks.
-    if service.previous_spec.is_none()
-        || !is_outdated(service, &task_of_previous_spec(service), None)
-    {
-        return Ok(false);
-    }
-    for task in tx.find::<Task>(By::ServiceId(service.id.clone()))? {
-        if task::is_runnable(&task) && slot::is_outdated_on_its_node(tx, service, &task)? {
-            return Ok(true);
-        }
-    }
-    Ok(false)
-}
 
 /// All updates in progress.
 #[derive(Debug, Default)]

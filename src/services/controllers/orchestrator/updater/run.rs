@@ -674,6 +674,7 @@ impl Run {
             self.outcome = Some(StatusChange::Complete {
                 failures,
                 has_failed,
+                is_proven: self.monitor.slot_count() > failures,
             });
         }
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use crate::api::failures::has_succeeded;
 use crate::api::rollout::started_at;
-use crate::api::task::{self, ORPHANED, READY, RUNNING, SHUTDOWN};
+use crate::api::task::{self, ORPHANED, RUNNING, SHUTDOWN};
 use crate::api::time::timestamp_nanos;
 use crate::api::types::node_status::State;
 use crate::api::types::{Node, Service, Task};
@@ -54,28 +54,24 @@ pub(crate) fn advance(
     let mut runnable = tasks.clone();
     runnable.retain(|task| task::is_runnable(task));
     let mut runnable = without_move(&*tx, service, runnable)?;
-    let last = task::last_in_slot(&tasks);
-    if let Some(last) = last.filter(|last| has_succeeded(last))
-        && !is_outdated_on_its_node(tx, service, last)?
-    {
+    let Some(last) = task::last_in_slot(&tasks) else {
+        return Ok(Progress::Done);
+    };
+    if has_succeeded(last) && !is_outdated_on_its_node(tx, service, last)? {
         runnable.retain(|task| task.id != last.id);
         shut_down(tx, service, &runnable, /* spare_one */ false)?;
         return Ok(Progress::Done);
     }
-    if runnable.is_empty() {
-        // The slot's last task has stopped and was not restarted. Only a later update replaces it.
-        return match last {
-            Some(last)
-                if is_retried(service, last) || is_outdated_on_its_node(tx, service, last)? =>
-            {
-                create_task(tx, service, key, &[], factory)
-            }
-            _ => Ok(Progress::Done),
-        };
+    // The slot's last task has stopped and was not restarted. Only a later update replaces it.
+    if runnable.is_empty()
+        && !is_retried(service, last)
+        && !is_outdated_on_its_node(tx, service, last)?
+    {
+        return Ok(Progress::Done);
     }
     match best_up_to_date(tx, service, &runnable)? {
         Some(task) => keep_and_stop_others(tx, service, task, &runnable, settled_id),
-        None => create_task(tx, service, key, &runnable, factory),
+        None => create_task(tx, service, last, &runnable, factory),
     }
 }
 
@@ -180,23 +176,20 @@ fn keep_and_stop_others(
 fn create_task(
     tx: &mut Tx,
     service: &Service,
-    key: &SlotKey,
+    last: &Task,
     runnable: &[Arc<Task>],
     factory: &TaskFactory,
 ) -> Result<Progress, StoreError> {
     // A global service's slot is skipped if its node cannot take a new task.
-    if !key.node_id.is_empty() {
-        let node = tx.get::<Node>(&key.node_id)?;
+    if task::is_global(service) {
+        let node = tx.get::<Node>(&last.node_id)?;
         if !node.is_some_and(|node| is_eligible(service, &node)) {
             return Ok(Progress::Done);
         }
     }
     let new = match spared(service, runnable) {
         Some(old) => replace::begin(tx, service, old, Cause::Update, factory)?,
-        None => tx.create(Task {
-            desired_state: READY,
-            ..factory.new_task(service, key.slot, &key.node_id)
-        })?,
+        None => tx.create(factory.successor(service, last))?,
     };
     shut_down(tx, service, runnable, /* spare_one */ true)?;
     Ok(Progress::Waiting {

@@ -19,11 +19,12 @@ use super::{ControlService, fetch, required};
 use crate::api::naming::runtime_name;
 use crate::api::network::{attachments, is_ingress, needs_ingress};
 use crate::api::types::*;
-use crate::api::{defaults, ids, task, time};
+use crate::api::{defaults, ids, pair, task, time};
 use crate::runtime::blocking;
 use crate::services::controllers::orchestrator::jobs::schedule::set_idle;
 use crate::services::model::registries;
 use crate::services::model::rollout::records::delete_history;
+use crate::services::model::rollout::stored::show_as_docker;
 use crate::services::model::volumes::pin;
 use crate::storage::{By, ReadTx, StoreError, Tx};
 use ports::{PortClaim, PortIndex};
@@ -55,11 +56,16 @@ impl ControlService {
 
     pub(super) async fn get_service(
         &self,
-        request: GetServiceRequest,
+        request: Request<GetServiceRequest>,
     ) -> ControlResult<Response<GetServiceResponse>> {
+        let as_docker = request.metadata().contains_key(pair::METADATA_MERGE);
+        let request = request.into_inner();
         let id = required(&request.service_id)?;
         self.read(|tx| {
             let mut service = fetch::<Service>(tx, id)?;
+            if as_docker {
+                show_as_docker(tx, &mut service)?;
+            }
             if request.insert_defaults {
                 defaults::fill_service_spec(service.spec.get_or_insert_default());
             }
@@ -95,6 +101,7 @@ impl Scan for ListServicesRequest {
         request: Request<Self>,
         emit: Emit<Service>,
     ) -> ControlResult<()> {
+        let as_docker = request.metadata().contains_key(pair::METADATA_MERGE);
         let filters = request.into_inner().filters.unwrap_or_default();
         let names = NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
         let runtimes = Values::new(&filters.runtimes)?;
@@ -107,7 +114,11 @@ impl Scan for ListServicesRequest {
                 && labels_match(&filters.labels, labels)
                 && (runtimes.is_empty() || runtime().is_some_and(|name| runtimes.matches(&name)))
             {
-                emit(Arc::unwrap_or_clone(service))?;
+                let mut service = Arc::unwrap_or_clone(service);
+                if as_docker {
+                    show_as_docker(tx, &mut service)?;
+                }
+                emit(service)?;
             }
             Ok(())
         })

@@ -9,7 +9,6 @@
 use std::mem;
 use std::sync::Arc;
 
-use prost_types::Timestamp;
 use tonic::Response;
 
 use super::ports::PortClaim;
@@ -17,6 +16,7 @@ use super::{
     check_ingress_available, check_networks, check_secrets_and_configs, claim_ports, warnings,
 };
 use crate::api::change::ChangeKind;
+use crate::api::rollout::Phase;
 use crate::api::types::update_service_request::Rollback;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::*;
@@ -24,7 +24,6 @@ use crate::api::{task, time};
 use crate::services::controllers::orchestrator::jobs::schedule::{
     RunStatus, run_status, set_idle, start_run,
 };
-use crate::services::controllers::orchestrator::updater;
 use crate::services::model::registries::{adopt_credential, record_credential};
 use crate::services::model::rollout;
 use crate::services::model::volumes::pin;
@@ -34,7 +33,7 @@ use crate::services::rpc::control::validate::{affinity, limits, service};
 use crate::services::rpc::control::{
     ControlService, fetch_for_update, known_enum, present, required, set_version,
 };
-use crate::storage::{StoreError, Tx};
+use crate::storage::Tx;
 
 /// A validated update request.
 pub(crate) struct ServiceUpdate {
@@ -126,7 +125,7 @@ pub(crate) fn update(
             }
         }
     } else {
-        replace_spec(tx, &mut service, change.spec, time::now())?;
+        rollout::replace_spec(tx, &mut service, change.spec, time::now())?;
     }
     if task::schedule(&service).is_none() && !was_scheduled {
         // Every other update reruns an ordinary job.
@@ -137,7 +136,7 @@ pub(crate) fn update(
         service.update_status = old_status;
         if !change.rollback && service.spec().task().force_update > old.task().force_update {
             force_run(tx, &mut service)?;
-        } else if task::is_idle(&service) {
+        } else if Phase::of(&service) != Phase::Running {
             // A client that waits for this update must not see the failure of an earlier run.
             set_idle(&mut service, time::now());
         }
@@ -205,38 +204,6 @@ fn force_run(tx: &Tx, job: &mut Service) -> ControlResult<()> {
             )));
         }
     }
-    Ok(())
-}
-
-/// Sets the spec. The old one becomes the target of a rollback, unless it has the same settings or
-/// its own rollout has not succeeded.
-pub(in crate::services) fn replace_spec(
-    tx: &Tx,
-    service: &mut Service,
-    spec: ServiceSpec,
-    now: Timestamp,
-) -> Result<(), StoreError> {
-    let keeps_settings = ChangeKind::of(service.spec(), &spec).keeps_settings();
-    let is_unproven = !keeps_settings && updater::may_roll_back(tx, service)?;
-    if keeps_settings {
-        rollout::resume(service, now);
-    } else if is_unproven {
-        // The new spec may outdate no task, and those of the unfinished rollout must be monitored.
-        service.update_status = Some(rollout::begun(now));
-    } else {
-        service.update_status = None;
-    }
-    let old = service.spec.take();
-    let keeps_target = keeps_settings || (is_unproven && service.previous_spec.is_some());
-    if !keeps_target {
-        service.previous_spec = old;
-        service.previous_spec_version = service.spec_version;
-    }
-    if let Some(previous) = &mut service.previous_spec {
-        adopt_credential(previous, &spec);
-    }
-    service.spec = Some(spec);
-    service.spec_version = service.meta().version;
     Ok(())
 }
 

@@ -120,10 +120,10 @@ async fn only_a_change_of_settings_after_a_success_moves_the_rollback_target() {
     let table = [
         (Updating, ("v1", Updating), ("v1", Updating)),
         (Paused, ("v1", Updating), ("v1", Updating)),
-        (Completed, ("v1", Completed), ("v2", Unknown)),
+        (Completed, ("v1", Unknown), ("v2", Unknown)),
         (RollbackStarted, ("v1", RollbackStarted), ("v2", Unknown)),
         (RollbackPaused, ("v1", RollbackStarted), ("v2", Unknown)),
-        (RollbackCompleted, ("v1", Completed), ("v2", Unknown)),
+        (RollbackCompleted, ("v1", Unknown), ("v2", Unknown)),
     ];
     let f = Fixture::new();
     for (state, same_settings, other_settings) in table {
@@ -142,6 +142,37 @@ async fn only_a_change_of_settings_after_a_success_moves_the_rollback_target() {
             assert_eq!(actual, expected, "{state:?}, change {number}");
         }
     }
+}
+
+#[tokio::test]
+async fn docker_clients_see_an_identical_update_as_docker_shows_it() {
+    let f = Fixture::new();
+    let shown = async || {
+        let request = crate::api::pair::merged(Request::new(ListServicesRequest::default()));
+        let listed = ok(Control::list_services(&f.control, request).await)
+            .services
+            .remove(0);
+        let request = crate::api::pair::merged(Request::new(GetServiceRequest {
+            service_id: listed.id.clone(),
+            insert_defaults: false,
+        }));
+        let read = ok(Control::get_service(&f.control, request).await).service;
+        assert_eq!(read.as_ref(), Some(&listed));
+        (listed.previous_spec, listed.update_status.is_some())
+    };
+    let first = f.create(replicated_spec("web")).await;
+    assert_eq!(shown().await, (None, false));
+    assert_eq!(f.all::<Resource>(), []);
+    let web = f.edit(&first, |_| {}).await;
+    assert_eq!(shown().await, (first.spec.clone(), false));
+
+    let second = f.edit(&web, image("v2")).await;
+    f.report(&second, UpdateState::Completed).await;
+    assert_eq!(shown().await, (first.spec.clone(), true));
+    let web = f.edit(&second, |_| {}).await;
+    assert_eq!(shown().await, (second.spec.clone(), false));
+    assert_eq!(f.roll_back(&web).await.spec, first.spec);
+    assert_eq!(shown().await, (second.spec, true));
 }
 
 #[tokio::test]

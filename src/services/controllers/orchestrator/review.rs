@@ -1,0 +1,253 @@
+//! Reviews, which record the outcomes that no update in progress is waiting for.
+//!
+//! A review reads a service's tasks. It completes a paused update whose tasks have recovered,
+//! stores the proof of a spec, and gives a status to a service whose tasks have all succeeded and to
+//! a job that has failed for good. A service is *watched* while such an outcome is open: events of
+//! its tasks then cause another review. Other services cost nothing while their tasks run.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use prost_types::Timestamp;
+use tokio::time::Instant;
+
+use super::jobs::schedule::{RunStatus, run_status, set_failed};
+use crate::api::admin::stored_rollout::Proof;
+use crate::api::failures::has_succeeded;
+use crate::api::rollout::Phase;
+use crate::api::task::{self, COMPLETE, FAILED, READY, REMOVE};
+use crate::api::types::{Service, Task};
+use crate::services::leader::reconcile::{read, update_in_batches};
+use crate::services::model::rollout::evidence::{Evidence, awaits_success_status};
+use crate::services::model::rollout::status::{self, StatusChange};
+use crate::services::model::rollout::{is_in_progress, is_paused, stored, write_status};
+use crate::storage::{ReadTx, Store, StoreError, StoreObject as _, Tx};
+
+/// Time from an event to the review that it causes, so that many events share one. It grows with
+/// the number of tasks, which keeps a crash loop in a large service from occupying the leader.
+const DELAY_MIN: Duration = Duration::from_secs(1);
+const DELAY_PER_TASK: Duration = Duration::from_millis(1);
+
+/// Maximum number of reviews per pass, so that those of a new leader do not delay restarts.
+const REVIEWS_MAX: usize = 256;
+
+/// The schedule of the reviews.
+#[derive(Debug, Default)]
+pub(super) struct Reviews {
+    /// The watched services, by ID.
+    watched: HashMap<String, Watch>,
+    /// The time and service ID of each review to come.
+    by_time: BTreeSet<(Instant, String)>,
+}
+
+#[derive(Debug, Default)]
+struct Watch {
+    due: Option<Instant>,
+    delay: Duration,
+}
+
+impl Reviews {
+    pub(super) fn observe_service(&mut self, service: &Service, now: Instant) {
+        if service.previous_spec.is_some()
+            || is_paused(service)
+            || self.watched.contains_key(&service.id)
+        {
+            self.schedule(&service.id, Duration::ZERO, now);
+        }
+    }
+
+    pub(super) fn observe_task(&mut self, task: &Task, now: Instant) {
+        let may_end_service =
+            task::is_terminal(task) && (task.job_iteration.is_some() || has_succeeded(task));
+        let is_evidence = task::observed_state(task) >= READY || !task::is_runnable(task);
+        if may_end_service || (is_evidence && self.watched.contains_key(&task.service_id)) {
+            self.schedule(&task.service_id, Duration::ZERO, now);
+        }
+    }
+
+    /// Schedules a review after `wait` or the service's delay, unless an earlier one is due.
+    pub(super) fn schedule(&mut self, service_id: &str, wait: Duration, now: Instant) {
+        let watch = self.watched.entry(service_id.to_owned()).or_default();
+        if let Some(time) = now.checked_add(wait.max(watch.delay).max(DELAY_MIN))
+            && watch.due.is_none_or(|due| time < due)
+        {
+            if let Some(due) = watch.due.replace(time) {
+                self.by_time.remove(&(due, service_id.to_owned()));
+            }
+            self.by_time.insert((time, service_id.to_owned()));
+        }
+    }
+
+    pub(super) fn next_due(&self) -> Option<Instant> {
+        self.by_time.first().map(|(due, _)| *due)
+    }
+
+    pub(super) fn take_due(&mut self, now: Instant) -> Vec<Review> {
+        let mut reviews = Vec::new();
+        while reviews.len() < REVIEWS_MAX
+            && self.next_due().is_some_and(|due| due <= now)
+            && let Some((_, service_id)) = self.by_time.pop_first()
+        {
+            self.watched.entry(service_id.clone()).or_default().due = None;
+            reviews.push(Review {
+                service_id,
+                ..Review::default()
+            });
+        }
+        reviews
+    }
+
+    pub(super) fn settle(&mut self, reviews: Vec<Review>, now: Instant) {
+        for review in reviews {
+            let watch = self.watched.entry(review.service_id.clone()).or_default();
+            watch.delay = DELAY_PER_TASK * u32::try_from(review.task_count).unwrap_or(u32::MAX);
+            match review.next {
+                Next::After(wait) => self.schedule(&review.service_id, wait, now),
+                Next::Never if watch.due.is_none() => {
+                    self.watched.remove(&review.service_id);
+                }
+                Next::Never | Next::OnEvent => {}
+            }
+        }
+    }
+}
+
+/// One review of a service, with its results once it has been performed.
+#[derive(Default)]
+pub(crate) struct Review {
+    service_id: String,
+    task_count: u64,
+    next: Next,
+}
+
+/// The occasion for a service's next review.
+#[derive(Default)]
+enum Next {
+    /// No outcome is open.
+    #[default]
+    Never,
+    OnEvent,
+    /// After this time, or on an earlier event.
+    After(Duration),
+}
+
+/// An outcome, with the service as the review has read it.
+struct Verdict(Arc<Service>, Outcome);
+
+enum Outcome {
+    Proof(Proof),
+    Recovered,
+    Succeeded,
+    JobFailed(String),
+}
+
+/// The service ID, which identifies a failed write in the log.
+impl AsRef<str> for Verdict {
+    fn as_ref(&self) -> &str {
+        &self.0.id
+    }
+}
+
+/// Performs the reviews. The tasks are read in a view, so that a large service delays no writer.
+pub(super) async fn perform(
+    store: &Store,
+    mut reviews: Vec<Review>,
+    now: Timestamp,
+) -> Result<Vec<Review>, StoreError> {
+    if reviews.is_empty() {
+        return Ok(reviews);
+    }
+    let judged = read(store, move |view| {
+        let mut verdicts = Vec::new();
+        for review in &mut reviews {
+            if let Some(service) = view.get::<Service>(&review.service_id)? {
+                let (outcome, next) = judge(view, &service, now)?;
+                review.next = next;
+                review.task_count = view.task_counts_of_service(&service.id).total();
+                verdicts.extend(outcome.map(|outcome| Verdict(service, outcome)));
+            }
+        }
+        Ok((reviews, verdicts))
+    });
+    let (reviews, verdicts) = judged.await?;
+    update_in_batches(store, verdicts, "record an outcome", move |tx, verdict| {
+        record(tx, verdict, now)
+    })
+    .await?;
+    Ok(reviews)
+}
+
+fn judge(
+    view: &ReadTx,
+    service: &Service,
+    now: Timestamp,
+) -> Result<(Option<Outcome>, Next), StoreError> {
+    // A write is skipped if the service has changed meanwhile, so another review follows each.
+    let soon = Next::After(Duration::ZERO);
+    if may_have_failed(view, service) {
+        return Ok(match run_status(view, service)? {
+            RunStatus::Ended { failure } if failure.is_empty() => (None, Next::Never),
+            RunStatus::Ended { failure } => (Some(Outcome::JobFailed(failure)), soon),
+            _ => (None, soon),
+        });
+    }
+    let proof = stored::proof(view, service)?;
+    // An update in progress proves its spec when it completes.
+    let goal = if is_in_progress(service) {
+        Proof::Tried
+    } else {
+        Proof::Good
+    };
+    let awaits_proof = proof.is_lacking() && proof < goal;
+    let awaits_success = awaits_success_status(view, service);
+    if !awaits_proof && !awaits_success && !is_paused(service) {
+        return Ok((None, Next::Never));
+    }
+    let evidence = Evidence::read(view, service, now)?;
+    let outcome = if is_paused(service) && evidence.is_complete {
+        Outcome::Recovered
+    } else if awaits_success && evidence.has_succeeded {
+        Outcome::Succeeded
+    } else if awaits_proof && evidence.proof > proof {
+        Outcome::Proof(evidence.proof.min(goal))
+    } else {
+        return Ok((None, evidence.changes_in.map_or(Next::OnEvent, Next::After)));
+    };
+    Ok((Some(outcome), soon))
+}
+
+/// Returns true for a job with a failed task and no active one, unless the job timer ends its runs.
+fn may_have_failed(view: &ReadTx, service: &Service) -> bool {
+    let counts = view.task_counts_of_service(&service.id);
+    Phase::of(service) == Phase::Running
+        && !task::is_timed(service)
+        && counts.sum(|desired, state| desired < REMOVE && state >= FAILED) > 0
+        && counts.sum(|desired, state| desired <= COMPLETE && state != COMPLETE) == 0
+}
+
+fn record(
+    tx: &mut Tx,
+    Verdict(judged, outcome): &Verdict,
+    now: Timestamp,
+) -> Result<(), StoreError> {
+    let stored = tx.get::<Service>(&judged.id)?;
+    if stored.is_none_or(|stored| stored.version() != judged.version()) {
+        return Ok(());
+    }
+    let mut service = Service::clone(judged);
+    match outcome {
+        Outcome::Proof(proof) => return stored::set_proof(tx, judged, *proof),
+        Outcome::Recovered => {
+            let change = StatusChange::Complete {
+                failures: 0,
+                has_failed: false,
+                is_proven: true,
+            };
+            return write_status(tx, judged, &change, now);
+        }
+        Outcome::Succeeded => service.update_status = Some(status::succeeded(now)),
+        Outcome::JobFailed(failure) => set_failed(&mut service, failure, now),
+    }
+    tx.update(service).map(drop)
+}

@@ -1,0 +1,141 @@
+//! The judgement of a spec by its stored tasks.
+//!
+//! A task has *passed* once it has outlasted the monitor period or succeeded. A spec is good if one
+//! of its tasks has passed, no outdated task is left on an active node, and the slots that have
+//! only failed are within the failure ratio.
+
+use std::time::Duration;
+
+use prost_types::Timestamp;
+
+use super::is_outdated;
+use super::policy::Policy;
+use crate::api::admin::stored_rollout::Proof;
+use crate::api::failures::{Failures, has_succeeded};
+use crate::api::rollout::Phase;
+use crate::api::task::{self, COMPLETE, FAILED, READY, RUNNING};
+use crate::api::types::node_status::State;
+use crate::api::types::{Node, Service, Task, TaskState};
+use crate::services::model::tasks::eligibility::is_eligible;
+use crate::services::model::tasks::history::is_own_failure;
+use crate::services::model::tasks::lifecycle::{SlotKey, group_by};
+use crate::storage::{By, Source, StoreError};
+
+/// The facts about a spec that the service's tasks show at one time.
+pub(crate) struct Evidence {
+    pub proof: Proof,
+    /// Whether every slot runs a task of the spec that has passed and no other, or has succeeded.
+    pub is_complete: bool,
+    /// Whether the last task of every slot has succeeded with the spec.
+    pub has_succeeded: bool,
+    /// The time after which a task that is running now may have passed.
+    pub changes_in: Option<Duration>,
+}
+
+/// The facts about the spec in one slot.
+#[derive(Default)]
+struct Slot {
+    has_passed: bool,
+    has_failed: bool,
+    has_succeeded: bool,
+    /// Whether a task that has passed is still running.
+    is_serving: bool,
+    has_outdated_task: bool,
+}
+
+impl Evidence {
+    /// Reads all tasks of a service that is not a job.
+    pub(crate) fn read(
+        source: &impl Source,
+        service: &Service,
+        now: Timestamp,
+    ) -> Result<Evidence, StoreError> {
+        let policy = Policy::of(service, 0);
+        let tasks = source.find::<Task>(By::ServiceId(service.id.clone()))?;
+        let was_tried = tasks.iter().any(|task| has_tried_later_spec(service, task));
+        let (mut slots, mut waits) = (Vec::new(), Vec::new());
+        let mut runs_outdated_task = false;
+        for tasks in group_by(tasks, |task| SlotKey::of(task, service)).into_values() {
+            let Some(last) = task::last_in_slot(&tasks) else {
+                continue;
+            };
+            if task::is_global(service)
+                && !source
+                    .get::<Node>(&last.node_id)?
+                    .is_some_and(|node| is_eligible(service, &node))
+            {
+                continue;
+            }
+            let mut slot = Slot::default();
+            for task in &tasks {
+                let node = source.get::<Node>(&task.node_id)?;
+                let node = node.as_deref();
+                if is_outdated(service, task, node) {
+                    slot.has_outdated_task |= task::is_runnable(task);
+                    runs_outdated_task |= task::is_runnable(task) && is_active(node);
+                    continue;
+                }
+                if task::is_runnable(task) && task::observed_state(task) == RUNNING {
+                    let wait = policy.monitor.saturating_sub(known_run(task, node, now));
+                    slot.is_serving |= wait.is_zero();
+                    waits.push(wait);
+                }
+                slot.has_succeeded |= task.id == last.id && has_succeeded(task);
+                slot.has_passed |= slot.is_serving
+                    || has_succeeded(task)
+                    || task::longest_run(task) >= policy.monitor;
+                slot.has_failed |= is_own_failure(task) || Failures::before(task).is_some();
+            }
+            slots.push(slot);
+        }
+        let failed = slots
+            .iter()
+            .filter(|slot| slot.has_failed && !slot.has_passed);
+        let is_good = !runs_outdated_task
+            && slots.iter().any(|slot| slot.has_passed)
+            && failed.count() as f32 / slots.len() as f32 <= policy.max_failure_ratio;
+        let is_done =
+            |slot: &Slot| (slot.is_serving || slot.has_succeeded) && !slot.has_outdated_task;
+        let is_complete =
+            slots.len() as u64 >= task::replicas(service).max(1) && slots.iter().all(is_done);
+        Ok(Evidence {
+            proof: if is_good {
+                Proof::Good
+            } else if was_tried {
+                Proof::Tried
+            } else {
+                Proof::Untried
+            },
+            is_complete,
+            has_succeeded: is_complete && slots.iter().all(|slot| slot.has_succeeded),
+            changes_in: waits.into_iter().filter(|wait| !wait.is_zero()).min(),
+        })
+    }
+}
+
+/// Returns true if the service shows no status, and its task counts suggest that all its tasks have
+/// succeeded. This spares other services the reading of their tasks.
+pub(crate) fn awaits_success_status(source: &impl Source, service: &Service) -> bool {
+    let counts = source.task_counts(&service.id);
+    matches!(Phase::of(service), Phase::Pending | Phase::Unchanged)
+        && counts.observed(TaskState::Complete) > 0
+        && counts.sum(|desired, _| desired <= RUNNING) == 0
+}
+
+/// Returns true if the task has a later spec than the previous one, and is known to have been ready.
+/// An agent rejects a task that it cannot prepare, and reports only later errors as failures.
+pub(super) fn has_tried_later_spec(service: &Service, task: &Task) -> bool {
+    let previous_version = service.previous_spec_version.unwrap_or_default();
+    task.spec_version.unwrap_or_default().index > previous_version.index
+        && matches!(task::observed_state(task), READY..=COMPLETE | FAILED)
+}
+
+/// Returns how long a running task has run. A node that is not ready may be withholding its exit.
+fn known_run(task: &Task, node: Option<&Node>, now: Timestamp) -> Duration {
+    let ready_node = node.filter(|node| node.status().state() == State::Ready);
+    ready_node.map_or(Duration::ZERO, |_| task::time_in_state(task, now))
+}
+
+fn is_active(node: Option<&Node>) -> bool {
+    !task::is_down_drained_or_removed(node) && !node.is_some_and(task::is_paused)
+}
