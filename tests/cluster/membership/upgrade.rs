@@ -130,3 +130,97 @@ mod counted {
         assert!(!written.is_empty() && written.iter().all(|name| stored_names.contains(name)));
     }
 }
+
+mod slow {
+    use crate::harness::members::{PROCESS_EXECUTOR, leader_of, start_joiner, wait_converged};
+    use crate::harness::swarmd::Swarmd;
+    use crate::harness::{TIMEOUT, stdout, wait_for};
+
+    /// Runs `swarmctl` until it succeeds with an output that contains `expected`.
+    fn wait_ctl(node: &Swarmd, command: &str, expected: &str) -> String {
+        let args = Vec::from_iter(command.split(' '));
+        wait_for(command, TIMEOUT, || {
+            let output = stdout(node.ctl_output(&args))?;
+            if output.contains(expected) {
+                Ok(output)
+            } else {
+                Err(output)
+            }
+        })
+    }
+
+    fn make_leader(nodes: &mut [Swarmd], index: usize) {
+        wait_for("the leader changes", TIMEOUT, || {
+            let leader = leader_of(nodes);
+            if leader == index {
+                return Ok(());
+            }
+            nodes[leader].stop();
+            nodes[leader].start_and_wait_for_socket();
+            Err(format!("manager {leader} leads"))
+        });
+    }
+
+    /// One manager runs the program in `SWARM_TEST_PREVIOUS_SWARMD`, or else this build too.
+    #[test]
+    fn rollouts_pass_between_leaders_of_two_releases() {
+        let mut old = Swarmd::prepare(&[]);
+        if let Some(program) = std::env::var_os("SWARM_TEST_PREVIOUS_SWARMD") {
+            old.program = program.into();
+        }
+        old.start_and_wait_ready();
+        let mut new = start_joiner(&old, "manager", &[]);
+        new.remove_join_flags();
+        let _worker = start_joiner(&old, "worker", PROCESS_EXECUTOR);
+        let mut nodes = [old, new];
+        wait_converged(&nodes);
+        for first in [0, 1] {
+            make_leader(&mut nodes, first);
+            // The first update stays in its monitor period, and the second fails.
+            let updates = [
+                (format!("slow{first}"), "--env-add RELEASE=2", "UPDATING"),
+                (
+                    format!("bad{first}"),
+                    "--env-add RELEASE=2 --args never",
+                    "PAUSED",
+                ),
+            ];
+            for (name, flags, _) in &updates {
+                let create = format!(
+                    "service create --name {name} --constraint node.role==worker -e RELEASE=1 \
+                     --restart-condition none --update-monitor 1ms host sleep 100000"
+                );
+                wait_ctl(&nodes[first], &create, "");
+                let update = format!("service update -d --update-monitor 1h {flags} {name}");
+                wait_ctl(&nodes[first], &update, "");
+            }
+            for leader in [first, 1 - first, first] {
+                make_leader(&mut nodes, leader);
+                for (name, _, state) in &updates {
+                    wait_ctl(
+                        &nodes[leader],
+                        &format!("service explain --format json {name}"),
+                        state,
+                    );
+                }
+            }
+            make_leader(&mut nodes, 1 - first);
+            for (name, ..) in &updates {
+                let ctl = |command: &str, expected: &str| {
+                    wait_ctl(
+                        &nodes[1 - first],
+                        &format!("service {command} {name}"),
+                        expected,
+                    )
+                };
+                assert_eq!(ctl("ps -q", "").lines().count(), 2, "{name}");
+                ctl("update -d --env-add RELEASE=3", "");
+                ctl("rollback", "");
+                ctl(
+                    "inspect --format {{.Spec.TaskTemplate.ContainerSpec.Env}}",
+                    "RELEASE=1",
+                );
+            }
+        }
+    }
+}
