@@ -105,10 +105,11 @@ fn run_all(facts: &Facts) -> Checks<'_> {
     checks
 }
 
-/// A finding, with its remedies as values.
+/// A finding, with its remedies as values for the tests that run them.
 #[derive(Debug, Clone)]
 pub(crate) struct Problem {
     pub finding: Finding,
+    #[cfg(test)]
     pub remedies: Vec<Remedy>,
 }
 
@@ -203,7 +204,11 @@ impl Checks<'_> {
             task_error: String::new(),
         };
         let position = self.problems.len();
-        self.problems.push(Problem { finding, remedies });
+        self.problems.push(Problem {
+            finding,
+            #[cfg(test)]
+            remedies,
+        });
         &mut self.problems[position].finding
     }
 
@@ -1009,7 +1014,10 @@ impl Checks<'_> {
             };
             let mut message = wait.describe(*count);
             if !wait.is_for_data() {
-                message += &format!(" (for {})", format_duration(wait.age.as_secs() as i64));
+                message += &format!(
+                    "; it has waited {}",
+                    format_duration(wait.age.as_secs() as i64)
+                );
             }
             let severity = critical_if(wait.is_critical());
             let finding = self.add(kind, severity, &subject, message, wait.remedies.clone());

@@ -396,8 +396,8 @@ impl Remedy {
                 format!("run `swarmctl node renew {}`", names.word(id))
             }
             Remedy::RestartEngine { id } => format!(
-                "correct any endless template in the services of `docker node ps {id}`, then run \
-                 `systemctl restart docker` there, which stops its containers"
+                "if that lasts, correct any endless template in the services of `docker node ps \
+                 {id}`, then run `systemctl restart docker` there, which stops its containers"
             ),
             Remedy::RemountSocket { container } => {
                 format!("run `{}` there", stale_mount_command(container))

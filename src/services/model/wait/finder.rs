@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use prost_types::Timestamp;
 
-use super::{Cause, HomeFault, Lack, Stage, Wait, cluster_volumes, placement};
+use super::{Cause, HomeFault, Lack, Stage, Wait, cluster_volumes, is_ready, placement};
 use crate::api::failures::{self, Failures};
 use crate::api::labels::LACK_LABEL;
 use crate::api::task::{self, ASSIGNED, READY};
@@ -21,6 +21,7 @@ use crate::services::model::progress::{self, is_active, is_refused, is_slow};
 use crate::services::model::remedy::{NodeRef, Remedy, Report, Retry, TaskRemedy};
 use crate::services::model::tasks::lifecycle::SlotKey;
 use crate::services::model::tasks::predecessors;
+use crate::services::model::tasks::replace::Replacement;
 use crate::services::model::volumes::decision::Decision;
 use crate::services::model::volumes::homes::Homes;
 use crate::services::model::volumes::spec::Replica;
@@ -119,11 +120,14 @@ impl<'a> Waits<'a> {
             .view
             .get::<Service>(&task.service_id)?
             .unwrap_or_default();
+        let old = self.serving_predecessor(task)?;
         let mut survey = None;
         let (cause, mut remedies) = match (Stage::of(task, node.as_deref()), node) {
             (Stage::Running | Stage::Stopping | Stage::Ended, _) => return Ok(None),
             (Stage::Allocation, _) => self.for_allocator(task)?,
-            (Stage::Scheduling, _) => self.for_scheduler(&service, task, &mut survey)?,
+            (Stage::Scheduling, _) => {
+                self.for_scheduler(&service, task, old.as_deref(), &mut survey)?
+            }
             (_, None) => (Cause::LostNode(None), Vec::new()),
             (Stage::UnreachableNode, Some(node)) => self.on_lost_node(&service, task, node)?,
             (Stage::StartDelay | Stage::Starting, Some(node)) => {
@@ -134,7 +138,9 @@ impl<'a> Waits<'a> {
             let service = task.service_annotations().name.clone();
             remedies.push(Remedy::Explain { service });
         }
-        if let Cause::Home(home, _) = &cause {
+        if let Cause::Home(home, _) = &cause
+            && old.is_none()
+        {
             remedies.extend(diagnosis::leave(&service, home));
         }
         let since = match &cause {
@@ -150,8 +156,18 @@ impl<'a> Waits<'a> {
             cause,
             remedies,
             age: self.elapsed(since.or(task.meta().created_at)),
+            is_covered: old.is_some(),
             survey,
         }))
+    }
+
+    fn serving_predecessor(&self, task: &Task) -> Result<Option<Arc<Task>>, StoreError> {
+        let Some(Replacement { old, .. }) = Replacement::read(self.view, &task.id)? else {
+            return Ok(None);
+        };
+        let node = self.view.get::<Node>(&old.node_id)?;
+        let is_serving = task::is_serving(&old) && node.as_deref().is_some_and(is_ready);
+        Ok(is_serving.then_some(old))
     }
 
     fn elapsed(&self, since: Option<Timestamp>) -> Duration {
@@ -193,10 +209,12 @@ impl<'a> Waits<'a> {
     }
 
     /// Examines a pending task, and stores the results of the filters in `results` if it runs them.
+    /// `old` is the task that it replaces.
     fn for_scheduler(
         &self,
         service: &Service,
         task: &Task,
+        old: Option<&Task>,
         results: &mut Option<Survey>,
     ) -> Result<Found, StoreError> {
         let decision = self.decide(task)?;
@@ -214,12 +232,17 @@ impl<'a> Waits<'a> {
             if let Decision::Require(home) = &decision {
                 needs.volume = Some((home.volumes.join(" "), Some(home.node_id.clone())));
             }
-            *results = self.survey(task, &needs)?;
+            let vacated = match old.filter(|_| needs.depends_on_usage() && is_refused(task)) {
+                Some(old) => Some(placement::without(self.used_nodes()?, old)),
+                None => None,
+            };
+            *results = self.survey(task, &needs, vacated.as_ref())?;
             if let Some(survey) = results.as_ref().filter(|survey| survey.suitable == 0) {
-                let only = placement::only_node(self.nodes(/* with_tasks */ false)?, task, &needs);
+                let only = placement::only_node(self.empty_nodes()?, task, &needs);
                 if let Some(node) = only.filter(|_| needs.depends_on_usage()) {
-                    let nodes = self.nodes(/* with_tasks */ true)?;
+                    let nodes = vacated.as_ref().unwrap_or(self.used_nodes()?);
                     holders = placement::holders(self.view, nodes, task, node)?;
+                    holders.retain(|it| old.is_none_or(|old| old.id != it.id));
                     remedies.extend(placement::make_room(nodes, task, node, &holders));
                 }
                 remedies.extend(placement::remedies(survey, task.spec(), only));
@@ -234,26 +257,38 @@ impl<'a> Waits<'a> {
         Ok((cause, remedies))
     }
 
-    /// Runs the filters. The store is not read for a task that the scheduler has yet to try.
-    fn survey(&self, task: &Task, needs: &Requirements) -> Result<Option<Survey>, StoreError> {
-        let known = self.scheduler.and_then(|survey| survey(task));
-        if known.is_some() || !is_refused(task) {
-            return Ok(known);
-        }
-        let nodes = self.nodes(needs.depends_on_usage())?;
+    /// Runs the filters, on the `vacated` nodes if there are any. The store is not read for a task
+    /// that the scheduler has yet to try.
+    fn survey(
+        &self,
+        task: &Task,
+        needs: &Requirements,
+        vacated: Option<&Nodes>,
+    ) -> Result<Option<Survey>, StoreError> {
+        let nodes = match (vacated, self.scheduler.and_then(|survey| survey(task))) {
+            (Some(nodes), _) => nodes,
+            (None, known) if known.is_some() || !is_refused(task) => return Ok(known),
+            _ if needs.depends_on_usage() => self.used_nodes()?,
+            _ => self.empty_nodes()?,
+        };
         let skip = |id: &str| !task.node_id.is_empty() && task.node_id != id;
         Ok(Some(survey(nodes, &task.service_id, needs, skip)))
     }
 
-    fn nodes(&self, with_tasks: bool) -> Result<&Nodes, StoreError> {
-        let nodes = if with_tasks {
-            self.used_nodes
-                .get_or_init(|| placement::read_usage(self.view))
-        } else {
-            self.empty_nodes
-                .get_or_init(|| placement::read_nodes(self.view))
-        };
-        nodes.as_ref().map_err(Clone::clone)
+    fn empty_nodes(&self) -> Result<&Nodes, StoreError> {
+        let read = || placement::read_nodes(self.view);
+        self.empty_nodes
+            .get_or_init(read)
+            .as_ref()
+            .map_err(Clone::clone)
+    }
+
+    fn used_nodes(&self) -> Result<&Nodes, StoreError> {
+        let read = || placement::read_usage(self.view);
+        self.used_nodes
+            .get_or_init(read)
+            .as_ref()
+            .map_err(Clone::clone)
     }
 
     fn decide(&self, task: &Task) -> Result<Decision, StoreError> {

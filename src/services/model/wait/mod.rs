@@ -189,6 +189,8 @@ pub(crate) struct Wait {
     pub remedies: Vec<Remedy>,
     /// The time since this wait began.
     pub age: Duration,
+    /// Whether the task that it is to replace still serves, so that the wait is no outage.
+    is_covered: bool,
     /// The results of the filters, if the task is pending and the nodes were examined.
     pub survey: Option<Survey>,
 }
@@ -239,6 +241,7 @@ impl Wait {
     /// Returns true if the finding is critical.
     pub(crate) fn is_critical(&self) -> bool {
         match self.cause {
+            _ if self.is_covered => false,
             // A slow stop, a detach and an attach can take minutes together.
             Cause::ClusterVolume {
                 is_on_down_node, ..

@@ -44,6 +44,16 @@ pub(super) fn read_usage(view: &ReadTx) -> Result<Nodes, StoreError> {
     Ok(nodes)
 }
 
+/// Returns the nodes as a successor finds them, which can take the place of its predecessor `old`.
+pub(super) fn without(nodes: &Nodes, old: &Task) -> Nodes {
+    let mut nodes = nodes.copy(|_| true);
+    if let Some(index) = nodes.find(&old.node_id) {
+        nodes.remove_task(index, &old.id, &usage(old));
+        nodes.reservations.forget(&old.id);
+    }
+    nodes
+}
+
 fn add(nodes: &mut Nodes, index: NodeIndex, task: &Task) {
     let id: Arc<str> = task.id.as_str().into();
     nodes.add_task(index, &id, &usage(task), &task.assigned_generic_resources);
