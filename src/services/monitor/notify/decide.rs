@@ -14,7 +14,8 @@ use crate::api::admin::Finding;
 use crate::services::leader::reconcile::Now;
 use crate::services::monitor::checks::FINDINGS_PER_CHECK_MAX;
 
-/// Time for which a finding must last. An election or the restart of a manager takes less.
+/// Time for which a finding must last without a break. A stall, an election or the restart of a
+/// manager takes less, and three stalls in a minute do not add up.
 const ANNOUNCE_AFTER: Duration = Duration::from_secs(15);
 /// Time for which a host in maintenance may be away, for example to install updates and reboot.
 const MAINTENANCE_MAX: Duration = Duration::from_secs(15 * 60);
@@ -84,8 +85,8 @@ impl Observation {
 
 /// The recent past of one finding.
 struct Tracked {
-    /// The start of its current occurrence, which gaps of less than [`CLEAR_AFTER`] do not end.
-    first_seen: Instant,
+    /// The first of the observations that have listed it without a break; `None` while it is absent.
+    present_since: Option<Instant>,
     last_seen: Instant,
     /// The finding as it was announced, while it is open.
     open: Option<Finding>,
@@ -95,7 +96,7 @@ struct Tracked {
 impl Tracked {
     fn new(now: Instant) -> Tracked {
         Tracked {
-            first_seen: now,
+            present_since: None,
             last_seen: now,
             open: None,
             clear_after: CLEAR_AFTER,
@@ -104,12 +105,10 @@ impl Tracked {
 
     /// Notes that the finding is present. Returns it if it has lasted and is new, or now critical.
     fn see(&mut self, finding: &Finding, now: Instant) -> Option<Event> {
-        if self.open.is_none() && now - self.last_seen >= CLEAR_AFTER {
-            self.first_seen = now;
-        }
+        let present_since = *self.present_since.get_or_insert(now);
         self.last_seen = now;
         let is_news = match &self.open {
-            None => now - self.first_seen >= ANNOUNCE_AFTER,
+            None => now - present_since >= ANNOUNCE_AFTER,
             Some(open) => finding.severity() > open.severity(),
         };
         is_news.then(|| Event::Appeared(self.open.insert(finding.clone()).clone()))
@@ -248,6 +247,9 @@ impl Decider {
     fn clear(&mut self, observation: &Observation, now: Instant) -> Vec<Event> {
         let mut events = Vec::new();
         for tracked in self.tracked.values_mut() {
+            if tracked.last_seen < now {
+                tracked.present_since = None;
+            }
             let open = tracked.open.as_ref();
             if open.is_some_and(|finding| observation.may_hide(finding)) {
                 tracked.last_seen = now;

@@ -94,10 +94,22 @@ fn finding_is_sent_when_it_has_lasted_turns_critical_and_has_ended() {
 }
 
 #[test]
+fn repeated_stalls_do_not_add_up() {
+    let cut_off = seeing(Role::WithoutQuorum, &["cluster"]);
+    for role in [Role::Leader, Role::Follower] {
+        let mut manager = Manager::new();
+        for _ in 0..100 {
+            assert_eq!(manager.watch(&cut_off, 15), NOTHING);
+            assert_eq!(manager.watch(&Observation::new(role), 5), NOTHING);
+        }
+    }
+}
+
+#[test]
 fn flapping_finding_stays_open_until_it_has_settled() {
     let (healthy, warning) = (seeing(Role::Leader, &[]), seeing(Role::Leader, &["web"]));
     // The seconds for which the finding is present and absent, and the number of messages.
-    for (present, absent, expected) in [(5, 5, 1), (5, 50, 1), (30, 240, 3), (30, 1200, 5)] {
+    for (present, absent, expected) in [(20, 5, 1), (20, 50, 1), (30, 240, 3), (30, 1200, 5)] {
         let mut manager = Manager::new();
         let mut lines = Vec::new();
         for _ in 0..100 {
