@@ -176,7 +176,7 @@ async fn add_records(dir: &Path) {
         ui: None,
         availability: node_spec::Availability::Active,
         network: Default::default(),
-        raft_tick: Duration::from_millis(100),
+        raft_tick: Duration::from_secs(1),
         raft_runtime: None,
         heartbeat_ticks: 1,
         election_ticks: 10,

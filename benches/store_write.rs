@@ -287,7 +287,7 @@ fn start_manager(
         ui: None,
         availability: Availability::Active,
         network: Default::default(),
-        raft_tick: Duration::from_millis(100),
+        raft_tick: Duration::from_secs(1),
         raft_runtime: None,
         heartbeat_ticks: 1,
         election_ticks: 10,

@@ -10,6 +10,10 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+/// The shortest timeout for a step whose failure a client would see. Disks, links and virtual
+/// machines of cheap hosts stall for up to 8 s, and that must fail no request.
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Runs `work` on the blocking pool. Once started, it completes even if the caller is cancelled. A
 /// panic propagates to the caller, as if `work` had run inline.
 pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {

@@ -2,6 +2,7 @@
 
 use crate::identity::Clock;
 use crate::identity::tls::connect::{Address, TransportSecurity, connect};
+use crate::runtime::STALL_TIMEOUT;
 use hyper_util::rt::TokioIo;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -12,13 +13,9 @@ use tonic::transport::{Channel, Endpoint, Uri};
 /// Default control socket path. A flag or `SWARM_SOCKET` overrides it.
 pub const DEFAULT_SOCKET: &str = "/var/run/swarmd.sock";
 
-/// Short, because a local socket accepts immediately or not at all.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// A call or stream fails if the manager is silent for this long and then ignores an HTTP/2 ping
-/// for [`PING_TIMEOUT`].
+/// for [`STALL_TIMEOUT`].
 const PING_INTERVAL: Duration = Duration::from_secs(2);
-const PING_TIMEOUT: Duration = Duration::from_secs(8);
 /// Time that a manager which answers pings may take to begin its response. The slowest calls read or
 /// rewrite the whole store.
 const CALL_TIMEOUT: Duration = Duration::from_secs(600);
@@ -40,10 +37,10 @@ pub async fn control_socket(path: &Path) -> anyhow::Result<Channel> {
     }
     let target: PathBuf = path.to_path_buf();
     let channel = Endpoint::from_static("http://localhost")
-        .connect_timeout(CONNECT_TIMEOUT)
+        .connect_timeout(STALL_TIMEOUT)
         .timeout(CALL_TIMEOUT)
         .http2_keep_alive_interval(PING_INTERVAL)
-        .keep_alive_timeout(PING_TIMEOUT)
+        .keep_alive_timeout(STALL_TIMEOUT)
         .connect_with_connector(tower::service_fn(move |_: Uri| {
             let target = target.clone();
             async move { UnixStream::connect(target).await.map(TokioIo::new) }

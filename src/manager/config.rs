@@ -67,3 +67,9 @@ pub struct ManagerConfig {
     /// Cancels a pending join when the node stops.
     pub stop: CancellationToken,
 }
+
+impl ManagerConfig {
+    pub(super) fn election_timeout(&self) -> Duration {
+        self.raft_tick * self.election_ticks
+    }
+}

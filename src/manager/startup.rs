@@ -29,6 +29,7 @@ use crate::raft::membership::start_mode::{
 use crate::raft::transport::handshake::{self, Capabilities, Hello, PeerDirectory};
 use crate::raft::{self, Handle, Transport};
 use crate::runtime::blocking;
+use crate::services::rpc::dispatcher::ColdStart;
 use crate::services::server::InterimServer;
 use crate::storage::dir::safety::Marker;
 use crate::storage::dir::{ballast, quarantine};
@@ -56,8 +57,9 @@ pub(crate) struct StartedMember {
     pub fence: StoredFence,
     /// Whether the member has yet to catch up after a join.
     pub joined: bool,
-    /// Whether the member has resumed in a group that had no leader, as after a power cut.
-    pub found_no_leader: bool,
+    /// Set if the nodes may need time to return: the member has resumed in a group that had no
+    /// leader, as after a power cut, or has forced a new cluster.
+    pub cold_start: Option<ColdStart>,
 }
 
 /// The open raft data.
@@ -185,9 +187,14 @@ async fn choose_and_start(
     ballast::reserve(dir);
     let mut started = launch(config, data, &peers).await?;
     if let (StartMode::Resume, RaftData::Intact(log)) = (&mode, condition) {
-        started.found_no_leader = !peers.iter().any(|peer| peer.has_leader(&log));
+        let found_no_leader = !peers.iter().any(|peer| peer.has_leader(&log));
+        started.cold_start = found_no_leader.then(ColdStart::default);
     }
     if is_forced {
+        let credentials = config.security.current();
+        let node_ids = members.into_iter().map(|member| member.node_id);
+        let lost = node_ids.filter(|id| id != credentials.node_id());
+        started.cold_start = Some(ColdStart::after_recovery(lost.collect()));
         await_leadership(&started.member).await?;
     }
     Ok(started)
@@ -294,10 +301,9 @@ async fn choose_mode(
         RECOVERY_PROBE_TIMEOUT
     };
     let is_member = |addr: &str| members.iter().any(|member| member.addr == addr);
-    let election_timeout = config.raft_tick * config.election_ticks;
     let start = Instant::now();
     loop {
-        let timeouts_waited = start.elapsed().div_duration_f32(election_timeout) as u32;
+        let waited = start.elapsed();
         let mut responses = probe_all(&config.security, &Hello::default(), &addrs, timeout).await;
         // Keep an Engine only under its member address, so that it counts once towards the quorum.
         let opaque = &mut responses.opaque;
@@ -308,7 +314,8 @@ async fn choose_mode(
             can_bootstrap: config.can_bootstrap && pending_join.is_none(),
             rejoin_addr,
             responses: &responses,
-            timeouts_waited,
+            waited,
+            election_timeout: config.election_timeout(),
         };
         match start_mode::choose(&facts) {
             Ok(StartMode::Wait) => tokio::time::sleep(PROBE_INTERVAL).await,
@@ -526,7 +533,7 @@ async fn launch(
         directory,
         fence: stored,
         joined,
-        found_no_leader: false,
+        cold_start: None,
     })
 }
 

@@ -108,9 +108,11 @@ impl Services {
         let allocator = Allocator::default();
         let settings = Settings {
             plugins: config.plugins.clone(),
+            cold_start: started.cold_start.clone().unwrap_or_default(),
+            group: Some(Arc::new(member.clone())),
             ..Settings::default()
         };
-        if started.found_no_leader {
+        if started.cold_start.is_some() {
             let election = record_first_election(member.clone(), settings.cold_start.clone());
             tasks.spawn_abortable("cold start", election);
         }
@@ -341,7 +343,7 @@ fn start_admin(
         consistency: ConsistencyCheck::new(group.clone(), security.clone(), state_hashes),
         liveness: Liveness::start(member.clone(), store.clone(), tasks),
         diagnostics: diagnostics.clone(),
-        leader_lookup: LeaderLookup::new(group, config.raft_tick, move || {
+        leader_lookup: LeaderLookup::new(group, config.election_timeout(), move || {
             explain_no_leader(diagnostics.status())
         }),
     }

@@ -15,6 +15,8 @@ pub(super) const INFLIGHT_MAX: usize = 256;
 const UNCOMMITTED_BYTES_LIMIT: u64 = 256 * 1024 * 1024;
 /// Maximum size of the committed entries in one raft-rs `Ready`.
 const COMMITTED_BYTES_PER_READY: u64 = 4 * 1024 * 1024;
+/// The longest interval between polls; see [`Config::poll_interval`].
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
 
 /// A callback that receives the cause of a fatal error; see [`Config::on_fatal`].
 pub(crate) type OnFatal = Arc<dyn Fn(&str) + Send + Sync>;
@@ -38,15 +40,15 @@ pub enum VerifyScope {
 pub struct Config {
     /// This member's raft ID, as stored in its log.
     pub raft_id: u64,
-    /// The tick interval. All members must use the same one.
+    /// The tick interval. Members may differ in it, as during an upgrade.
     pub tick: Duration,
     /// Ticks between heartbeats.
     pub heartbeat_ticks: usize,
-    /// Minimum ticks without a heartbeat before a follower campaigns.
+    /// Ticks for which a heartbeat may be overdue before a follower gives up its leader.
     pub election_ticks: usize,
     /// Whether the member starts fenced, so that it cannot win an election before its first probe.
     pub is_fenced: bool,
-    /// The seed for election timeouts, the raft loop's only source of randomness.
+    /// The seed for the delays of campaigns, the raft loop's only source of randomness.
     pub seed: u64,
     /// The directory whose file system is checked for free space.
     pub state_dir: PathBuf,
@@ -63,7 +65,7 @@ pub struct Config {
     pub incoming: Option<Arc<Incoming>>,
     /// Called after the raft or apply thread failed and the cause was logged. It should not return.
     pub on_fatal: OnFatal,
-    /// Polled at each tick. A corrupt member reports the fault and, if it leads, transfers
+    /// Called at each poll. A corrupt member reports the fault and, if it leads, transfers
     /// leadership.
     pub corruption: CorruptionCheck,
     /// Called before another copy of the state is given up for this member's: before the leader
@@ -76,7 +78,7 @@ impl Config {
     pub fn new(raft_id: u64, state_dir: PathBuf) -> Config {
         Config {
             raft_id,
-            tick: Duration::from_millis(100),
+            tick: Duration::from_secs(1),
             heartbeat_ticks: 1,
             election_ticks: 10,
             is_fenced: false,
@@ -97,10 +99,18 @@ impl Config {
         self.tick * u32::try_from(self.election_ticks).unwrap_or(1)
     }
 
+    /// Returns the interval of the raft loop's periodic work, which divides a tick evenly.
+    pub(super) fn poll_interval(&self) -> Duration {
+        let polls = self.tick.as_nanos().div_ceil(POLL_INTERVAL_MAX.as_nanos());
+        self.tick / u32::try_from(polls).unwrap_or(u32::MAX).max(1)
+    }
+
     pub(super) fn to_raft_rs(&self, applied: u64) -> raft::Config {
         raft::Config {
             id: self.raft_id,
-            election_tick: self.election_ticks,
+            // raft-rs counts from the last heartbeat, and its first tick may follow at once. Without
+            // these extra ticks, a stall of 8 s could exhaust a timeout of 10 s.
+            election_tick: self.election_ticks + self.heartbeat_ticks + 1,
             heartbeat_tick: self.heartbeat_ticks,
             applied,
             max_size_per_msg: APPEND_BYTES_MAX,

@@ -4,20 +4,20 @@ use super::config::{Config, Verify, VerifyScope};
 use super::convert::ChangeKind;
 use super::error::RaftError;
 use super::inbox::{ApplyProgress, Inbox, Request};
-use super::membership::Members;
 use super::membership::conf_change::{Change, ChangeError};
 use super::membership::learners::CatchUp;
+use super::membership::{Members, QuorumStatus};
 use super::storage::HistoryPart;
-use super::watchdog::StallDetector;
+use super::watchdog::{POLLS_PER_ELECTION_TIMEOUT, StallDetector};
 use crate::api::admin::CapabilitiesResponse;
 use crate::api::types::RaftMember;
-use crate::runtime::blocking;
+use crate::runtime::{STALL_TIMEOUT, blocking};
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::dek_rotation::{LogKeys, RotationError};
 use crate::storage::store::proposal::HistoryError;
 use crate::storage::{Position, Proposal, ProposeError, Proposer};
 use parking_lot::Mutex;
-use raft::eraftpb::Message;
+use raft::eraftpb::{Message, MessageType};
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -31,10 +31,8 @@ const HISTORY_BYTES_MAX: usize = 64 * 1024 * 1024;
 const CHANGE_BACKOFF: Duration = Duration::from_millis(50);
 /// The timeout for a configuration change. A live quorum needs less than a second.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
-/// The wait for a new leader before a transfer is retried; about one election timeout.
+/// The wait for a new leader before a transfer is retried.
 const TRANSFER_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
-/// The timeout for all attempts of a leadership transfer.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// This member's role as announced to the services.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,6 +66,9 @@ pub struct MemberView {
     /// A learner's progress. Only the leader knows it.
     pub catch_up: Option<CatchUp>,
     pub reachable: bool,
+    /// The member is known not to run: its host refuses connections, or it is waiting to start. A
+    /// member that is neither reachable nor stopped may only be cut off from this one.
+    pub stopped: bool,
     /// The member reports a storage fault; see [`Status::storage_error`].
     pub faulty: bool,
     /// The highest index that the member is known to store; 0 unless this node leads.
@@ -81,7 +82,15 @@ pub struct MemberView {
     pub capabilities: Option<Arc<CapabilitiesResponse>>,
 }
 
-/// A member's state, at most one tick old. The indexes are not read atomically.
+impl MemberView {
+    /// Returns whether the voters among `members` that meet `condition` form a quorum.
+    pub(crate) fn is_quorum(members: &[MemberView], condition: fn(&MemberView) -> bool) -> bool {
+        let voters = members.iter().filter(|member| !member.learner);
+        QuorumStatus::of(voters.map(condition)).has_quorum()
+    }
+}
+
+/// A member's state, at most 100 ms old. The indexes are not read atomically.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Status {
     pub raft_id: u64,
@@ -112,6 +121,10 @@ pub struct Status {
     pub is_rolled_back: bool,
     /// Whether this member's log or database is corrupt.
     pub is_corrupt: bool,
+    /// The number of new leaders that this member has seen in the last minutes.
+    pub recent_elections: u32,
+    /// The slowest write and fsync of the log in that time.
+    pub slowest_recent_write: Duration,
 }
 
 /// A member's exit status.
@@ -121,6 +134,7 @@ pub(crate) type ExitStatus = Result<(), RaftError>;
 pub(super) struct Shared {
     raft_id: u64,
     tick: Duration,
+    pub poll_interval: Duration,
     pub election_timeout: Duration,
     pub inbox: Arc<Inbox>,
     /// Weak because the callback holds the store, which holds a handle. The applier owns it.
@@ -149,6 +163,7 @@ impl Shared {
         Shared {
             raft_id: config.raft_id,
             tick: config.tick,
+            poll_interval: config.poll_interval(),
             election_timeout: config.election_timeout(),
             inbox: Arc::new(Inbox::new(progress)),
             verify: Arc::downgrade(&config.verify),
@@ -259,7 +274,7 @@ impl Handle {
         self.shared.members.subscribe()
     }
 
-    /// Returns whether a peer was reachable at the last tick.
+    /// Returns whether a peer was reachable at the last poll.
     pub(crate) fn is_reachable(&self, raft_id: u64) -> bool {
         let status = self.shared.status.lock();
         status
@@ -270,6 +285,9 @@ impl Handle {
 
     /// Queues a peer's message, or drops it if the inbox is full.
     pub fn step(&self, message: Message) {
+        if message.get_msg_type() == MessageType::MsgHeartbeat {
+            self.follow_if_stalled(message.from, message.term);
+        }
         if !self.shared.inbox.push_message(message) {
             tracing::debug!("raft message dropped: inbox full or closed");
         }
@@ -291,7 +309,15 @@ impl Handle {
         if !self.shared.inbox.push_request(Request::ReadIndex { reply }) {
             return Err(ProposeError::Busy);
         }
-        response.await.unwrap_or(Err(ProposeError::Stopped))
+        let mut leadership = self.leadership();
+        tokio::select! {
+            biased;
+            result = response => result.unwrap_or(Err(ProposeError::Stopped)),
+            // A stalled raft thread does not respond.
+            _ = leadership.wait_for(|state| state.term().is_none()) => {
+                Err(ProposeError::LostLeadership)
+            }
+        }
     }
 
     /// Returns whether no other member could become leader.
@@ -380,7 +406,7 @@ impl Handle {
     /// Transfers leadership to a reachable voter (see `Node::transferee`), and waits for the new
     /// leader.
     pub(crate) async fn transfer_leadership(&self) -> Result<(), RaftError> {
-        let deadline = Instant::now() + TRANSFER_TIMEOUT;
+        let deadline = Instant::now() + STALL_TIMEOUT;
         let mut leadership = self.leadership();
         loop {
             let (reply, response) = oneshot::channel();
@@ -411,17 +437,45 @@ impl Handle {
     /// Announces the end of leadership whenever the raft thread stalls. Never returns.
     pub(crate) async fn detect_stalls(&self) {
         loop {
-            tokio::time::sleep(self.shared.election_timeout).await;
+            tokio::time::sleep(self.shared.election_timeout / POLLS_PER_ELECTION_TIMEOUT).await;
             // Holding the lock keeps the raft thread from starting an iteration in between.
             let mut detector = self.shared.stall_detector.lock();
-            if detector.poll() && self.shared.leader_term().is_some() && !self.is_sole_voter() {
-                tracing::error!("raft thread stalled, probably in a disk write; stepping down");
-                detector.mark_resigned();
-                let mut status = self.shared.status.lock();
-                (status.is_leader, status.leader, status.wedged) = (false, None, true);
-                drop(status);
-                self.shared.announce(Leadership::Follower { leader: None });
+            if detector.poll() && !self.is_sole_voter() {
+                self.resign(&mut detector);
             }
+        }
+    }
+
+    /// Announces the end of this member's leadership, if any, on behalf of the stalled raft thread.
+    fn resign(&self, detector: &mut StallDetector) {
+        if self.shared.leader_term().is_none() {
+            return;
+        }
+        tracing::error!("raft thread stalled, probably in a disk write; stepping down");
+        detector.mark_resigned();
+        let mut status = self.shared.status.lock();
+        (status.is_leader, status.leader, status.wedged) = (false, None, true);
+        drop(status);
+        self.shared.announce(Leadership::Follower { leader: None });
+    }
+
+    /// Announces a new leader that a stalled raft thread cannot learn of. Forwarding needs no disk,
+    /// so a manager whose disk hangs goes on serving its clients and its Engine.
+    fn follow_if_stalled(&self, leader: u64, term: u64) {
+        let mut detector = self.shared.stall_detector.lock();
+        if !detector.is_stalled() || self.is_sole_voter() {
+            return;
+        }
+        if term > self.shared.status.lock().term {
+            self.resign(&mut detector);
+            let mut status = self.shared.status.lock();
+            (status.term, status.leader) = (term, Some(leader));
+            for member in &mut status.members {
+                member.leader = member.raft_id == leader;
+                member.reachable |= member.leader;
+            }
+            drop(status);
+            self.shared.set_known_leader(Some(leader));
         }
     }
 

@@ -72,7 +72,9 @@ pub(crate) enum Request {
     DropApplied,
     /// A message could not be delivered to a peer.
     Unreachable { raft_id: u64 },
-    /// A peer's process has exited: it closed its connections and refuses new ones.
+    /// A peer has become reachable. Its next heartbeat may be overdue.
+    Reconnected,
+    /// A peer's process has exited: its host refuses connections.
     PeerExited { raft_id: u64 },
     /// A snapshot transfer ended. Until then raft-rs sends the peer no entries.
     SnapshotSent {

@@ -54,6 +54,7 @@ pub use membership::recovery::{ForcePlan, is_incomplete};
 pub use membership::start_mode::RecoveryRequest;
 pub(crate) use membership::{QuorumShortage, Voter, check_removal};
 pub use membership::{QuorumStatus, quorum};
+pub(crate) use node::recent::RECENT_MINUTES;
 pub use node::start::start;
 pub use transport::NoPeers;
 #[cfg(test)]

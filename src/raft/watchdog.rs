@@ -7,9 +7,11 @@ use std::time::{Duration, Instant};
 /// same fault and transfer leadership back.
 pub(crate) const TRANSFER_BACKOFF: Duration = Duration::from_secs(60);
 
-/// Consecutive polls that may find the raft thread in the same iteration. Polls are counted rather
-/// than timed, so that a pause of the whole process is not mistaken for a stall.
-const POLLS_PER_ITERATION_MAX: u32 = 3;
+/// The rate at which a [`StallDetector`] is polled. Polls are counted rather than timed, so that a
+/// pause of the whole process is not mistaken for a stall.
+pub(super) const POLLS_PER_ELECTION_TIMEOUT: u32 = 5;
+/// Consecutive polls in one iteration after which a leader resigns even without a successor.
+const POLLS_PER_ITERATION_MAX: u32 = 3 * POLLS_PER_ELECTION_TIMEOUT;
 
 /// A detector for a raft thread that hangs in a write.
 ///
@@ -27,7 +29,12 @@ impl StallDetector {
         self.polls_since_iteration = 0;
     }
 
-    /// Returns whether the thread has stalled. Call it once per election timeout.
+    /// Returns whether the current iteration has lasted from one poll to the next.
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.polls_since_iteration > 1
+    }
+
+    /// Counts a poll, and returns whether the thread has stalled for too long to remain leader.
     pub(crate) fn poll(&mut self) -> bool {
         self.polls_since_iteration = self.polls_since_iteration.saturating_add(1);
         self.polls_since_iteration > POLLS_PER_ITERATION_MAX

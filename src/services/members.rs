@@ -90,7 +90,7 @@ impl Group for Handle {
 
     fn members(&self) -> Option<Vec<MemberView>> {
         let status = self.status();
-        // The configuration may be newer than the status, which is published once per tick.
+        // The configuration may be newer than the status, which is published periodically.
         let configuration = self.configuration();
         let members = configuration.members().map(|member| {
             let mut views = status.members.iter();

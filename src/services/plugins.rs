@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -16,8 +15,7 @@ use serde_json::Value;
 use tokio::net::UnixStream;
 
 use super::model::csi::{DEFAULT_TAG, full_name};
-
-const ENGINE_TIMEOUT: Duration = Duration::from_secs(5);
+use crate::runtime::STALL_TIMEOUT;
 
 /// An interface of a plugin that managers call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -127,8 +125,8 @@ impl Plugins {
             let dir = self.dir.clone();
             return Err(ResolveError::NoSocket { name, dir });
         };
-        let listed = tokio::time::timeout(ENGINE_TIMEOUT, engine.list_plugins()).await;
-        let timed_out = |_| format!("the Docker Engine did not respond within {ENGINE_TIMEOUT:?}");
+        let listed = tokio::time::timeout(STALL_TIMEOUT, engine.list_plugins()).await;
+        let timed_out = |_| format!("the Docker Engine did not respond within {STALL_TIMEOUT:?}");
         let listed = match listed.map_err(timed_out).flatten() {
             Ok(listed) => listed,
             Err(cause) => return Err(ResolveError::Engine { name, cause }),

@@ -182,13 +182,16 @@ fn join_that_the_leader_refuses_leaves_no_node_behind() {
     if !engine_available() {
         return;
     }
-    let (manager, node) = (Swarmd::start(&["--raft-tick=50ms"]), inactive_node());
+    let (manager, mut node) = (Swarmd::start(&[]), inactive_node());
+    node.kill();
+    node.flags.push("--raft-tick=50ms".to_owned());
+    crate::harness::pair::spawn(&mut node);
     let join = format!(
         "docker swarm join --token {} {}",
         manager.token("manager"),
         manager.remote()
     );
-    assert_fails(&node, &join, "--raft-tick 50ms");
+    assert_fails(&node, &join, "--raft-tick 1000ms");
     assert_eq!(sh(&node, PRINT_STATE), "inactive");
     assert_eq!(manager.ctl(&["node", "ls", "--quiet"]).lines().count(), 1);
 }

@@ -51,7 +51,7 @@ mod slow {
         let manager_count = || engine.docker(&["info", "--format", "{{.Swarm.Managers}}"]);
         let mut node = Swarmd::prepare_on(
             &lan.add_host(),
-            &["--join-addr", &ip, "--join-token", &token, "--raft-tick=1s"],
+            &["--join-addr", &ip, "--join-token", &token],
         );
         node.spawn();
         node.wait_line("--allow-engine-managers");

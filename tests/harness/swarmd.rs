@@ -1,6 +1,6 @@
 //! One `swarmd` process and the clients that connect to it.
 
-use super::lan::{Host, command_on};
+use super::lan::{Host, command_on, is_isolated};
 use super::process::Process;
 use super::{TIMEOUT, bounded_command, cleanup, eventually, free_port};
 use std::io::{BufRead, BufReader};
@@ -44,6 +44,9 @@ pub struct Swarmd {
     pub host: Option<Host>,
     /// Whether the node gets no `--listen-addr`, as on a packaged host.
     pub has_default_address: bool,
+    /// Whether the node ticks ten times as fast as by default, unless `flags` set a tick. That
+    /// shortens tests that freeze or cut off a leader. Engine tests and benchmarks use the default.
+    pub has_short_tick: bool,
     /// The log lines that have not been read yet. `None` before the first start.
     log: Option<mpsc::Receiver<String>>,
     /// The log lines that have been read since the last start.
@@ -62,6 +65,7 @@ impl Swarmd {
             child: None,
             host: None,
             has_default_address: false,
+            has_short_tick: !is_isolated(),
             log: None,
             log_lines: Vec::new(),
         }
@@ -71,6 +75,7 @@ impl Swarmd {
     pub fn prepare_for_bench() -> Swarmd {
         let mut node = Swarmd::prepare(&[]);
         node.dir = cleanup::bench_directory();
+        node.has_short_tick = false;
         node
     }
 
@@ -125,6 +130,10 @@ impl Swarmd {
         let mut command = command_on(self.host.as_ref(), &self.program);
         if !self.has_default_address {
             command.arg("--listen-remote-api").arg(self.remote());
+        }
+        let sets_tick = |flag: &String| flag.starts_with("--raft-tick");
+        if self.has_short_tick && !self.flags.iter().any(sets_tick) {
+            command.arg("--raft-tick=100ms");
         }
         command
             .arg("--state-dir")

@@ -67,7 +67,6 @@ def start_manager(n, flags=""):
         f"manager-{n}",
         f"swarmd -d {n} --hostname manager-{n} --executor sim --listen-control-api {n}.sock"
         f" --listen-remote-api 192.0.2.{n}:2377 --listen-metrics 127.0.0.{n}:9323"
-        " --election-tick 100"  # Debug builds stall for seconds on a loaded machine.
         f" --listen-ui 127.0.0.{n}:9324 --backup-dir backups-{n} --backup-interval 6h {flags}",
     )
 

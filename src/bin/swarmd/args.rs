@@ -226,8 +226,9 @@ pub struct NodeFlags {
     pub availability: Availability,
     #[command(flatten)]
     pub network: NetworkFlags,
-    /// Duration of a raft tick
-    #[arg(long, default_value = "100ms", value_parser = humantime::parse_duration)]
+    /// Duration of a raft tick. A shorter one replaces a silent leader sooner, but lets a slow disk
+    /// or link fail requests
+    #[arg(long, default_value = "1s", value_parser = humantime::parse_duration)]
     pub raft_tick: Duration,
     /// Raft heartbeat interval, in ticks
     #[arg(long, default_value_t = 1)]

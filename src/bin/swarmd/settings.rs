@@ -83,7 +83,11 @@ pub fn validate_flags(flags: &NodeFlags, backups: &BackupFlags) -> anyhow::Resul
         bail!("--raft-tick must be longer than zero");
     }
     if flags.heartbeat_tick == 0 || flags.election_tick <= flags.heartbeat_tick {
-        bail!("--election-tick must be larger than --heartbeat-tick, which must be at least 1");
+        bail!(
+            "--election-tick ({}) must be larger than --heartbeat-tick ({}), which must be at least 1",
+            flags.election_tick,
+            flags.heartbeat_tick
+        );
     }
     let interval = backups.backup_interval;
     if !interval.is_zero() && interval < BACKUP_INTERVAL_MIN {

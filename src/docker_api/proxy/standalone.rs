@@ -22,9 +22,10 @@ use super::{containers, into_router, system};
 use crate::docker_api::request::decode_path;
 use crate::docker_api::{Error, Result, USER_HEADER};
 use crate::identity::origin::Origin;
+use crate::runtime::STALL_TIMEOUT;
 
 /// Time after which a manager that has not answered a probe counts as hung.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+const PROBE_TIMEOUT: Duration = STALL_TIMEOUT;
 /// Shorter, because every CLI command starts with a ping, and the CLI waits only two seconds.
 const PING_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);

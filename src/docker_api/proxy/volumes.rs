@@ -16,9 +16,10 @@ use crate::docker_api::models::{Input, is_cluster_volume};
 use crate::docker_api::request::Call;
 use crate::docker_api::routes::response::{json, no_content};
 use crate::docker_api::{Error, Result};
+use crate::runtime::STALL_TIMEOUT;
 
 /// Time after which a request that the Engine can answer goes on without the cluster.
-const CLUSTER_TIMEOUT: Duration = Duration::from_secs(5);
+const CLUSTER_TIMEOUT: Duration = STALL_TIMEOUT;
 
 /// The kind of volume that a create request asks for.
 pub(super) enum Wanted {

@@ -23,6 +23,7 @@ use crate::docker_api::error::{Error, Result};
 use crate::docker_api::filters::{Filters, Patterns};
 use crate::docker_api::models::{Input, NetworkResource, decode_body, network_driver, read_body};
 use crate::docker_api::request::{Call, parse_unix_time};
+use crate::runtime::STALL_TIMEOUT;
 use crate::runtime::blocking;
 
 /// Docker's built-in drivers whose networks do not span nodes.
@@ -31,7 +32,7 @@ const LOCAL_DRIVERS: [&str; 5] = ["bridge", "host", "null", "macvlan", "ipvlan"]
 /// Maximum wait for the tasks of a removed network. The proxy gives up on a request after a minute.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(50);
 /// Maximum time for one check, so that a lost quorum does not make every request wait.
-const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+const REMOVAL_CHECK_TIMEOUT: Duration = STALL_TIMEOUT;
 const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Delays a request that creates a network, or lists those of a stack, while one that it concerns is

@@ -17,7 +17,7 @@ use crate::manager::probe::probe_all;
 use crate::raft::membership::fence::Side;
 use crate::raft::membership::start_mode::{PeerReport, Removal, Responses, find_node_removal};
 use crate::raft::transport::handshake::PeerDirectory;
-use crate::raft::{Handle, Status};
+use crate::raft::{Handle, MemberView, Status};
 use crate::runtime::blocking;
 use crate::storage::dir::remedy::Remedy;
 use crate::storage::dir::state_dir::StateDir;
@@ -196,8 +196,11 @@ impl PeerMonitor {
     }
 }
 
-/// Returns whether the member is in contact with a leader.
+/// Returns whether the member is in contact with a leader or, if it leads, with a quorum.
 pub(crate) fn has_leader(status: &Status) -> bool {
+    if status.is_leader {
+        return MemberView::is_quorum(&status.members, |member| member.reachable);
+    }
     status.leader.is_some()
         && !status
             .members

@@ -4,15 +4,16 @@
 //! No start gives up raft data: only `swarm-db rejoin` and a removal from the group do.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use super::epoch::Epoch;
 use super::quorum;
 use crate::storage::dir::remedy::Remedy;
 use crate::storage::log::LogPosition;
 
-/// The election timeouts within which a peer notices that its leader is gone, or that managers
-/// which were started together begin to respond.
-const SETTLE_TIMEOUTS: u32 = 2;
+/// The time within which a peer notices that it cannot reach its leader, or managers that were
+/// started together begin to respond. A very short tick reduces it to two election timeouts.
+const SETTLE_TIME: Duration = Duration::from_secs(2);
 /// The election timeouts within which a majority elects a leader, with one split vote.
 const ELECTION_TIMEOUTS: u32 = 4;
 /// The election timeouts within which a rival with an earlier log yields, unless it has proceeded.
@@ -135,8 +136,9 @@ pub(crate) struct StartFacts<'a> {
     /// The manager that `swarm-db rejoin --join-addr` named.
     pub rejoin_addr: Option<&'a str>,
     pub responses: &'a Responses,
-    /// The election timeouts that had passed in this start when the probes were sent.
-    pub timeouts_waited: u32,
+    /// The time that had passed in this start when the probes were sent.
+    pub waited: Duration,
+    pub election_timeout: Duration,
 }
 
 /// The way a manager starts.
@@ -332,7 +334,7 @@ fn force(
     facts: &StartFacts<'_>,
 ) -> Result<StartMode, StartError> {
     let Responses { peers, rivals, .. } = facts.responses;
-    let is_early = |timeouts| facts.timeouts_waited < timeouts;
+    let is_early = |timeouts: u32| facts.waited < facts.election_timeout * timeouts;
 
     if rivals.iter().any(|rival| rival.raft_id == 0) {
         return Ok(StartMode::Wait);
@@ -352,7 +354,7 @@ fn force(
     let running_members = own_epoch.clone().count();
     let has_majority = running_members >= quorum(log.other_members + 1);
     let is_alone = log.other_members == 0 && peers.is_empty();
-    if !is_alone && is_early(SETTLE_TIMEOUTS) {
+    if !is_alone && facts.waited < SETTLE_TIME.min(facts.election_timeout * 2) {
         return Ok(StartMode::Wait);
     }
     let other_side = || peers.iter().find(|peer| peer.has_leader(log));
@@ -487,16 +489,17 @@ mod tests {
             (drill,    flag,    peers(&[&live]),                    2, force(true)),
             (drill,    flag,    opaque(OpaquePeer::Locked, &[]),    2, force(true)),
         ];
+        let election_timeout = Duration::from_secs(1);
         for (data, request, responses, wait, expected) in table {
             for timeouts_waited in 0..=wait {
-                let facts = StartFacts { request, data, responses: &responses, timeouts_waited, can_bootstrap: false, rejoin_addr: None };
+                let facts = StartFacts { request, data, responses: &responses, waited: election_timeout * timeouts_waited, election_timeout, can_bootstrap: false, rejoin_addr: None };
                 let expected = if timeouts_waited < wait { &Ok(StartMode::Wait) } else { &expected };
                 assert_eq!(&choose(&facts), expected, "{facts:?}");
             }
         }
 
         let responses = &peers(&[&successor, &live]);
-        let facts = StartFacts { request: plain, data: Empty, responses, timeouts_waited: 0, can_bootstrap: true, rejoin_addr: None };
+        let facts = StartFacts { request: plain, data: Empty, responses, waited: Duration::ZERO, election_timeout, can_bootstrap: true, rejoin_addr: None };
         assert_eq!(choose(&facts), Ok(StartMode::Bootstrap));
         assert_eq!(choose(&StartFacts { rejoin_addr: Some(&addr()), ..facts }), Ok(StartMode::Join(Some(addr()))));
     }

@@ -1,164 +1,273 @@
-//! Election timing.
+//! Election timing, which makes two separate decisions: when to give up a leader, and when to
+//! campaign.
+//!
+//! Silence is judged slowly. A leader whose fsync takes 8 s sends nothing meanwhile, and replacing
+//! it would fail every write in flight. A follower therefore keeps its leader for the whole election
+//! timeout, unless it has evidence, such as a refused connection.
+//!
+//! A member without a leader has nothing to lose, so it campaigns at once and keeps trying. That is
+//! harmless because each campaign begins with a pre-vote, which the members that still have a leader
+//! ignore. These delays are counted in *polls* of at most 100 ms, so they do not grow with the tick.
+//!
+//! raft-rs would make both decisions with one timer, so only a leader ticks it.
 
 use crate::raft::config::Config;
-use crate::raft::membership::Members;
+use crate::raft::membership::{Members, QuorumStatus};
+use crate::raft::transport::Outbox;
+use raft::eraftpb::{Message, MessageType};
 use raft::{Raft, RawNode, StateRole, Storage};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::time::{Duration, Instant};
 
-/// The tick interval of Docker Engine managers.
+/// The tick interval of Docker Engine managers, and so the shortest in a group that has one.
 const ENGINE_TICK: Duration = Duration::from_secs(1);
+/// The polls between pre-votes, before jitter.
+const RETRY_POLLS: u32 = 3;
+/// The most times that the wait for the result of an election doubles.
+const DOUBLINGS_MAX: u32 = 3;
+/// How long a leader stays in office while too many voters are stopped. In a group of two, this
+/// lets the follower restart without an election.
+const RESTART_TIME: Duration = Duration::from_secs(3);
 
-/// The tick clock, and the two cases in which a member campaigns before its election timeout: it
-/// is the sole voter, or its leader's process has exited.
+/// The clock of polls, ticks and campaigns.
 pub(super) struct ElectionTimer {
     tick: Duration,
+    poll: Duration,
+    /// The time allowed for the first election, before jitter.
+    election_time: Duration,
+    next_poll: Instant,
     next_tick: Instant,
-    /// The next tick of raft-rs while the group has Docker Engines.
-    next_engine_tick: Instant,
     rng: SmallRng,
-    /// The current randomized election timeout.
-    timeout_ticks: usize,
     /// True until the entries that were committed at startup are applied.
     starting: bool,
-    /// The time of the early campaign that follows the leader's exit.
+    /// The raft term at the last call of `should_campaign`.
+    term: u64,
+    last_leader: u64,
+    /// The elections that have begun since this member had a leader, up to [`DOUBLINGS_MAX`].
+    elections: u32,
+    /// The time of the next campaign; `None` while there is a leader.
     campaign_at: Option<Instant>,
+    /// Since when so many voters have been stopped that the others are no quorum.
+    quorum_stopped_at: Option<Instant>,
 }
 
 impl ElectionTimer {
-    pub(crate) fn new(config: &Config, now: Instant) -> ElectionTimer {
-        ElectionTimer {
+    pub(crate) fn new(config: &Config, term: u64, now: Instant) -> ElectionTimer {
+        let poll = config.poll_interval();
+        let mut timer = ElectionTimer {
             tick: config.tick,
+            poll,
+            election_time: poll * u32::try_from(config.election_ticks).unwrap_or(1),
+            next_poll: now + poll,
             next_tick: now + config.tick,
-            next_engine_tick: now,
             rng: SmallRng::seed_from_u64(config.seed),
-            timeout_ticks: config.election_ticks,
             starting: true,
+            term,
+            last_leader: raft::INVALID_ID,
+            elections: 0,
             campaign_at: None,
-        }
+            quorum_stopped_at: None,
+        };
+        // Give a leader time to connect, and managers that were started together time to appear.
+        timer.campaign_after(timer.election_time, now);
+        timer
     }
 
     pub(crate) fn deadline(&self) -> Instant {
         self.campaign_at
-            .map_or(self.next_tick, |at| at.min(self.next_tick))
+            .map_or(self.next_poll, |at| at.min(self.next_poll))
     }
 
     pub(crate) fn is_starting(&self) -> bool {
         self.starting
     }
 
-    /// Returns whether a tick is due, and if so ticks raft-rs.
-    ///
-    /// While the group has Docker Engines, raft-rs is ticked only once per [`ENGINE_TICK`]. On the
-    /// ticks in between, a leader still sends heartbeats to the `swarmd` members, which may not
-    /// know of the Engines yet and would time out.
-    pub(crate) fn tick_if_due<S: Storage>(
+    /// Returns whether a poll is due, and if so advances the timers.
+    pub(crate) fn poll_if_due<S: Storage>(
         &mut self,
         raw: &mut RawNode<S>,
-        is_engine: impl Fn(u64) -> bool,
+        members: &Members,
+        outbox: &dyn Outbox,
         now: Instant,
     ) -> bool {
-        if now < self.next_tick {
+        if now < self.next_poll {
             return false;
         }
-        self.next_tick = now + self.tick;
-        if now < self.next_engine_tick && raw.raft.prs().iter().any(|(id, _)| is_engine(*id)) {
-            let queued = raw.raft.msgs.len();
-            raw.ping();
-            let mut heartbeats = raw.raft.msgs.split_off(queued);
-            heartbeats.retain(|heartbeat| !is_engine(heartbeat.to));
-            raw.raft.msgs.extend(heartbeats);
-            return true;
+        // The time that this member spent in its own fsync says nothing about the other members.
+        if let Some(at) = &mut self.campaign_at {
+            *at += now - self.next_poll;
         }
-        self.next_engine_tick = now + ENGINE_TICK;
-        // raft-rs draws its timeout from the thread's RNG. Override it to make runs reproducible.
-        if raw.raft.election_elapsed == 0 {
-            let min = raw.raft.election_timeout();
-            self.timeout_ticks = self.rng.random_range(min..2 * min);
+        self.next_poll = now + self.poll;
+        let mut tick = self.tick;
+        if members.voters().any(|id| outbox.is_engine(id)) {
+            tick = tick.max(ENGINE_TICK);
         }
-        raw.raft.set_randomized_election_timeout(self.timeout_ticks);
-        raw.tick();
-        // A learner never campaigns, so raft-rs would report a dead leader forever.
-        if !raw.raft.promotable() && raw.raft.pass_election_timeout() {
-            raw.raft.leader_id = raft::INVALID_ID;
+        if now >= self.next_tick {
+            self.next_tick = now + tick;
+            advance_one_tick(raw);
+        } else {
+            send_extra_heartbeats(raw, members, outbox, tick);
         }
+        self.step_down_if_quorum_stopped(&mut raw.raft, members, outbox, now);
         true
     }
 
-    /// Schedules an election if the peer that exited was the leader. Forgetting the leader lets
-    /// this member grant votes at once. Pre-vote keeps a false alarm from disrupting a live leader.
-    pub(crate) fn peer_exited<S: Storage>(
+    /// Ends a leadership that is known to lack a quorum, so that requests fail with that reason
+    /// instead of hanging until raft-rs notices.
+    fn step_down_if_quorum_stopped<S: Storage>(
         &mut self,
         raft: &mut Raft<S>,
         members: &Members,
-        peer: u64,
+        outbox: &dyn Outbox,
         now: Instant,
     ) {
-        if raft.state != StateRole::Follower || raft.leader_id != peer {
-            return;
-        }
-        raft.leader_id = raft::INVALID_ID;
-        let mut candidates = members.voters().filter(|id| *id != peer).zip(0u32..);
-        if let Some((_, rank)) = candidates.find(|(id, _)| *id == raft.id) {
-            tracing::info!(
-                leader = format!("{peer:x}"),
-                rank,
-                "leader exited; electing another"
-            );
-            // The first candidate waits half a tick for the others to notice. The rest follow 1.5
-            // ticks apart, in case the first cannot win.
-            self.campaign_at = Some(now + self.tick / 2 * (1 + 3 * rank));
+        let may_run = members.voters().map(|id| !outbox.is_stopped(id));
+        if raft.state != StateRole::Leader || QuorumStatus::of(may_run).has_quorum() {
+            self.quorum_stopped_at = None;
+        } else if now >= *self.quorum_stopped_at.get_or_insert(now) + RESTART_TIME {
+            let term = raft.term;
+            raft.become_follower(term, raft::INVALID_ID);
         }
     }
 
-    /// Returns whether to campaign now, ahead of the election timeout. Each cause fires once.
+    /// Returns whether to campaign now.
     pub(crate) fn should_campaign<S: Storage>(
         &mut self,
         raft: &Raft<S>,
         members: &Members,
         now: Instant,
     ) -> bool {
-        let mut is_due = self.campaign_at.take_if(|at| *at <= now).is_some();
         // Committed entries may change the configuration, so apply them first.
         let log = &raft.raft_log;
         if self.starting && !members.is_empty() && log.applied >= log.committed {
             self.starting = false;
-            is_due |= members.is_sole_voter(raft.id);
+            if members.is_sole_voter(raft.id) {
+                self.campaign_at = Some(now);
+            }
         }
-        let leaderless = raft.state == StateRole::Follower && raft.leader_id == raft::INVALID_ID;
-        is_due && leaderless && raft.promotable()
+        let previous_term = std::mem::replace(&mut self.term, raft.term);
+        if raft.leader_id != raft::INVALID_ID {
+            self.last_leader = raft.leader_id;
+            self.elections = 0;
+            self.campaign_at = None;
+            return false;
+        }
+        if raft.term != previous_term {
+            // An election has begun, and another campaign would void it. Votes are synced to disk,
+            // so if it fails, the reason may be a slow disk: allow more time for the next.
+            self.campaign_after(self.election_time * 2u32.pow(self.elections), now);
+            self.elections = DOUBLINGS_MAX.min(self.elections + 1);
+        }
+        let first_campaign = now + self.first_delay(raft.id, members);
+        if now < *self.campaign_at.get_or_insert(first_campaign) {
+            return false;
+        }
+        self.campaign_after(self.poll * RETRY_POLLS, now);
+        raft.promotable()
+    }
+
+    /// Returns the delay between losing a leader and campaigning. The first voter waits half a poll
+    /// for the others to notice. The rest follow 1.5 polls apart, in case the first cannot win.
+    fn first_delay(&self, raft_id: u64, members: &Members) -> Duration {
+        let candidates = members.voters().filter(|id| *id != self.last_leader);
+        let rank = candidates.take_while(|id| *id != raft_id).count() as u32;
+        self.poll / 2 * (1 + 3 * rank)
+    }
+
+    /// Schedules a campaign after `delay` and up to half as much again, which avoids split votes.
+    fn campaign_after(&mut self, delay: Duration, now: Instant) {
+        self.campaign_at = Some(now + self.rng.random_range(delay..=delay * 3 / 2));
+    }
+}
+
+fn advance_one_tick<S: Storage>(raw: &mut RawNode<S>) {
+    if raw.raft.state == StateRole::Leader {
+        raw.tick();
+        return;
+    }
+    raw.raft.election_elapsed += 1;
+    if raw.raft.election_elapsed >= raw.raft.election_timeout() {
+        let leader = raw.raft.leader_id;
+        give_up_leader(&mut raw.raft, leader, "it is silent");
+    }
+}
+
+/// Makes a leader send a heartbeat between two ticks to the members that cannot wait for the next.
+/// A member with a shorter tick, such as one of release 0.3, would time out. A learner reports its
+/// progress in the response, and is promoted sooner.
+fn send_extra_heartbeats<S: Storage>(
+    raw: &mut RawNode<S>,
+    members: &Members,
+    outbox: &dyn Outbox,
+    tick: Duration,
+) {
+    let has_shorter_tick = |raft_id| {
+        let peer = outbox.capabilities(raft_id);
+        peer.is_some_and(|peer| u128::from(peer.raft_tick_ms) < tick.as_millis())
+    };
+    let queued = raw.raft.msgs.len();
+    raw.ping();
+    let mut heartbeats = raw.raft.msgs.split_off(queued);
+    heartbeats.retain(|message| members.is_learner(message.to) || has_shorter_tick(message.to));
+    raw.raft.msgs.extend(heartbeats);
+}
+
+/// Makes a follower of `peer` leaderless, so that it campaigns and grants votes. If that was a
+/// mistake, the next heartbeat undoes it.
+pub(super) fn give_up_leader<S: Storage>(raft: &mut Raft<S>, peer: u64, reason: &str) {
+    if raft.state == StateRole::Follower && raft.leader_id == peer && peer != raft::INVALID_ID {
+        tracing::info!(leader = format!("{peer:x}"), reason, "raft leader lost");
+        raft.leader_id = raft::INVALID_ID;
+    }
+}
+
+/// Gives up a leader that asks for votes: it has stepped down, or its host has rebooted.
+pub(super) fn observe_campaign<S: Storage>(raft: &mut Raft<S>, message: &Message) {
+    if message.get_msg_type() == MessageType::MsgRequestPreVote && message.term > raft.term {
+        give_up_leader(raft, message.from, "it is campaigning");
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::raftpb;
+    use crate::api::types::RaftMember;
+
+    struct Peers {
+        are_engines: bool,
+    }
+
+    impl Outbox for Peers {
+        fn send(&mut self, _messages: Vec<raftpb::Message>) {}
+
+        fn is_engine(&self, _raft_id: u64) -> bool {
+            self.are_engines
+        }
+    }
 
     #[test]
-    fn election_timeout_follows_the_presence_of_engines() {
-        let config = Config::new(1, Default::default());
-        let second = Duration::from_secs(1);
-        // How long an Engine is a member, and the bounds of the election timeout, in seconds.
-        // The timeout is 10 to 19 ticks, which take 1 s each with an Engine and 100 ms without.
-        for (engine_member_secs, min, max) in [(0, 1, 2), (5, 5, 7), (60, 9, 20)] {
+    fn short_tick_is_not_used_beside_engines() {
+        let mut config = Config::new(1, Default::default());
+        config.tick = Duration::from_millis(100);
+        let members = [1, 2].map(|raft_id| RaftMember {
+            raft_id,
+            ..RaftMember::default()
+        });
+        let members = Members::new(members.into(), Vec::new());
+        for (are_engines, seconds) in [(false, 1), (true, 11)] {
             let storage = raft::storage::MemStorage::new_with_conf_state((vec![1, 2], vec![]));
             let logger = crate::raft::logging::logger();
             let mut raw = RawNode::new(&config.to_raft_rs(0), storage, &logger).unwrap();
+            raw.raft.become_follower(1, 2);
             let start = Instant::now();
-            let (mut timer, mut now) = (ElectionTimer::new(&config, start), start);
-            while raw.raft.state == StateRole::Follower {
+            let (mut timer, mut now) = (ElectionTimer::new(&config, 1, start), start);
+            while !timer.should_campaign(&raw.raft, &members, now) {
                 now = timer.deadline();
-                timer.tick_if_due(
-                    &mut raw,
-                    |id| id == 2 && now - start < second * engine_member_secs,
-                    now,
-                );
+                timer.poll_if_due(&mut raw, &members, &Peers { are_engines }, now);
             }
-            assert!(
-                (second * min..=second * max).contains(&(now - start)),
-                "{engine_member_secs}"
-            );
+            assert_eq!((now - start).as_secs(), seconds);
         }
     }
 }

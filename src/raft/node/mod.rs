@@ -18,6 +18,7 @@ mod election;
 mod first_election;
 mod leadership;
 mod read_index;
+pub(super) mod recent;
 mod rollback;
 pub(super) mod start;
 
@@ -48,6 +49,7 @@ use leadership::{Effect, LeaderState, LeaderTransfer, TransferReply};
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raft::{ProgressState, RawNode, Ready, SnapshotStatus, StateRole};
 use read_index::ReadIndex;
+use recent::Recent;
 use rollback::RollbackGuard;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -117,6 +119,7 @@ pub(super) struct Node<L: LogStore> {
     last_fault_transfer: Option<(u64, Instant)>,
     watchdog: ApplyWatchdog,
     slow_disk_log: LogRateLimiter,
+    recent: Recent,
     pending: Option<PendingReady>,
     /// The commit index that the log is known to hold durably.
     synced_commit: u64,
@@ -151,7 +154,7 @@ impl<L: LogStore> Node<L> {
             outbox,
             shared,
             apply,
-            timer: ElectionTimer::new(config, now),
+            timer: ElectionTimer::new(config, log.log().hard_state().term, now),
             rollback: RollbackGuard::load(log.log())?,
             first_election: Some(FirstElection::new(config.election_timeout())),
             leader_state: LeaderState::new(log.log().hard_state().term),
@@ -163,6 +166,7 @@ impl<L: LogStore> Node<L> {
             disk_space: DiskSpace::new(config.state_dir.clone(), config.reserve_bytes, now),
             watchdog: ApplyWatchdog::new(config.wedge_timeout, applied.index, now),
             slow_disk_log: LogRateLimiter::default(),
+            recent: Recent::new(now),
             corruption_check: config.corruption.clone(),
             last_fault_transfer: None,
             pending: None,
@@ -243,25 +247,22 @@ impl<L: LogStore> Node<L> {
     fn iterate(&mut self, batch: InboxBatch, now: Instant) -> Result<(), Fatal> {
         let resigned = self.shared.stall_detector.lock().take_resigned();
         if resigned && self.is_leader() {
-            // This thread stalled, so `Handle::detect_stalls` told the services that leadership has
-            // ended. Step down to match.
-            let term = self.raw.raft.term;
-            self.raw.raft.become_follower(term, raft::INVALID_ID);
+            // This thread stalled, so its handle told the services that leadership has ended.
+            // Step down to match.
+            self.step_down();
         }
         self.observe_applier(&batch.progress, now)?;
         for message in batch.messages {
             self.step_message(message, now);
         }
-        if self.rollback.has_diverged() || (self.is_fenced() && self.is_election_due()) {
-            // A member whose log contradicts the group's must not lead, and a fenced one must not
-            // campaign. Stepping down also resets the election timer.
-            let term = self.raw.raft.term;
-            self.raw.raft.become_follower(term, raft::INVALID_ID);
+        if self.rollback.has_diverged() {
+            // A member whose log contradicts the group's must not lead.
+            self.step_down();
         }
-        let ticked = self
+        let polled = self
             .timer
-            .tick_if_due(&mut self.raw, |id| self.outbox.is_engine(id), now);
-        if (ticked || !batch.proposals.is_empty()) && self.disk_space.poll(now) {
+            .poll_if_due(&mut self.raw, &self.members, &*self.outbox, now);
+        if (polled || !batch.proposals.is_empty()) && self.disk_space.poll(now) {
             self.publish_disk_space();
         }
         self.propose(batch.proposals)?;
@@ -283,19 +284,23 @@ impl<L: LogStore> Node<L> {
         if self
             .timer
             .should_campaign(&self.raw.raft, &self.members, now)
-            && !self.rollback.has_diverged()
-            && !self.is_fenced()
         {
-            self.raw.campaign()?;
+            if self.rollback.has_diverged() || self.is_fenced() {
+                // This also abandons a campaign from before the fence.
+                self.step_down();
+            } else {
+                self.raw.campaign()?;
+            }
         }
         self.poll_transfer(now);
-        if ticked {
-            self.on_tick(now)?;
+        if polled {
+            self.on_poll(now)?;
         }
         Ok(())
     }
 
-    fn on_tick(&mut self, now: Instant) -> Result<(), Fatal> {
+    fn on_poll(&mut self, now: Instant) -> Result<(), Fatal> {
+        self.recent.advance(now);
         self.compactor.tick(self.raw.mut_store(), now)?;
         self.poll_learners(now);
         let can_transfer = self.is_leader() && !self.is_sole_voter();
@@ -341,10 +346,9 @@ impl<L: LogStore> Node<L> {
         self.shared.is_fenced.load(Ordering::Acquire)
     }
 
-    /// Returns whether the next tick may start an election.
-    fn is_election_due(&self) -> bool {
-        let raft = &self.raw.raft;
-        !self.is_leader() && raft.election_elapsed + 1 >= raft.election_timeout()
+    fn step_down(&mut self) {
+        let term = self.raw.raft.term;
+        self.raw.raft.become_follower(term, raft::INVALID_ID);
     }
 
     fn is_sole_voter(&self) -> bool {
@@ -412,6 +416,7 @@ impl<L: LogStore> Node<L> {
         if is_unknown_peer || (self.is_fenced() && is_election_message(&message)) {
             return tracing::debug!(from = format!("{from:x}"), ?kind, "raft message dropped");
         }
+        election::observe_campaign(&mut self.raw.raft, &message);
         let last_index = self.raw.raft.raft_log.last_index();
         self.rollback.check_leader_log(&message, &self.raw.raft);
         if !self.rollback.allows(&message, last_index, now) {
@@ -487,9 +492,9 @@ impl<L: LogStore> Node<L> {
                 Request::TakeLeadership => {}
                 Request::DropApplied => self.compactor.request_drop_applied(),
                 Request::Unreachable { raft_id } => self.raw.report_unreachable(raft_id),
+                Request::Reconnected => self.raw.ping(),
                 Request::PeerExited { raft_id } => {
-                    self.timer
-                        .peer_exited(&mut self.raw.raft, &self.members, raft_id, now);
+                    election::give_up_leader(&mut self.raw.raft, raft_id, "it has exited");
                 }
                 Request::SnapshotProgress { raft_id, bytes } => {
                     self.learners.record_snapshot_progress(raft_id, bytes, now);
@@ -635,7 +640,7 @@ impl<L: LogStore> Node<L> {
             return Ok(());
         }
         let hard_state = self.raw.raft.hard_state();
-        // The real clock only feeds the metric and the warning.
+        // The real clock only feeds the metric, the status and the warning.
         let started = Instant::now();
         self.raw.mut_store().append(ready.entries(), &hard_state)?;
         if ready.entries().is_empty() {
@@ -644,6 +649,7 @@ impl<L: LogStore> Node<L> {
         self.synced_commit = hard_state.commit;
         let took = started.elapsed();
         observe(&LOG_WRITE_LATENCY, took);
+        self.recent.record_write(took);
         if took >= self.shared.election_timeout / 2 && self.slow_disk_log.allow(now) {
             tracing::warn!(?took, "slow raft log write may cause elections");
         }
@@ -795,6 +801,9 @@ impl<L: LogStore> Node<L> {
             .members
             .send_replace(self.members.clone().into());
         self.outbox.set_members(&self.members);
+        if let Some(leader) = self.leader().filter(|id| self.members.is_removed(*id)) {
+            election::give_up_leader(&mut self.raw.raft, leader, "it was removed");
+        }
         self.removed |= self.members.is_removed(self.raw.raft.id);
         self.limit_inflight();
         self.publish_status();
@@ -828,7 +837,7 @@ impl<L: LogStore> Node<L> {
         }
     }
 
-    /// Promotes or removes a learner. If another change is in flight, a later tick tries again.
+    /// Promotes or removes a learner. If another change is in flight, a later poll tries again.
     fn change_learner(&mut self, kind: ChangeKind, raft_id: u64, now: Instant) {
         if self.members.is_learner(raft_id)
             && let Some(member) = self.members.member(raft_id)
@@ -859,6 +868,7 @@ impl<L: LogStore> Node<L> {
             && self.leader_state.record_term_has_leader(term)
         {
             tracing::info!(term, leader = format!("{leader:x}"), "raft leader elected");
+            self.recent.record_election();
             if let Some(counter) = &*LEADER_CHANGES {
                 counter.inc();
             }
@@ -934,6 +944,8 @@ impl<L: LogStore> Node<L> {
         }
         let result = self.transferee().map(|target| {
             tracing::info!(to = format!("{target:x}"), "transferring leadership");
+            // raft-rs would ignore a second attempt for a whole election timeout.
+            self.raw.raft.abort_leader_transfer();
             self.raw.transfer_leader(target);
         });
         self.transfer.finish(&result, drained);
@@ -1079,6 +1091,8 @@ impl<L: LogStore> Node<L> {
             storage_error: self.storage_error(),
             is_corrupt: self.corruption().is_some(),
             is_rolled_back: self.rollback.error().is_some(),
+            recent_elections: self.recent.elections(),
+            slowest_recent_write: self.recent.slowest_write(),
             log_repair: self.compactor.last_repair().map(str::to_owned),
         };
         *self.shared.status.lock() = status;
@@ -1102,6 +1116,7 @@ impl<L: LogStore> Node<L> {
             learner,
             catch_up: self.learners.progress(raft_id).filter(|_| learner),
             reachable: self.is_reachable(raft_id),
+            stopped: self.outbox.is_stopped(raft_id),
             faulty: self.is_faulty(raft_id),
             match_index: matched.unwrap_or(0),
             max_acked_index: match matched {

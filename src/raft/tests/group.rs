@@ -259,7 +259,7 @@ fn leader_with_a_full_disk_is_replaced() {
     group.stop();
 }
 
-/// The loss of leadership is announced while the raft thread still hangs in its write.
+/// The next leader is announced while the raft thread still hangs in its write.
 #[test]
 fn stalled_leader_steps_down() {
     let group = Group::of_three();
@@ -270,7 +270,8 @@ fn stalled_leader_steps_down() {
     leader.propose(term, b"unlucky").unwrap();
     let mut leadership = leader.member.leadership();
     block_on(async {
-        let stepped_down = leadership.wait_for(|role| role.term().is_none());
+        let stepped_down =
+            leadership.wait_for(|role| matches!(role, Leadership::Follower { leader: Some(_) }));
         tokio::select! {
             () = leader.member.detect_stalls() => {}
             role = stepped_down => drop(role.unwrap()),

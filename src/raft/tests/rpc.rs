@@ -41,9 +41,9 @@ impl DialBack for FakeDialBack {
             "1" => Err(tonic::Status::unavailable("connection refused")),
             // A Docker Engine.
             "2" => Ok(None),
-            // A manager with another tick interval.
+            // A manager with a shorter tick.
             "3" => {
-                capabilities.raft_tick_ms = 1000;
+                capabilities.raft_tick_ms = 5;
                 Ok(Some(capabilities))
             }
             // Another node.
@@ -588,7 +588,7 @@ async fn invalid_membership_requests_are_rejected() {
             "10.0.0.2:3",
             true,
             Code::FailedPrecondition,
-            "the managers of this cluster have raft ticks of 10 ms, this node of 1000 ms: start it with \
+            "the managers of this cluster have raft ticks of 10 ms, this node of 5 ms: start it with \
              --raft-tick 10ms",
         ),
         (

@@ -266,7 +266,10 @@ impl MembershipService {
         };
         let tick_ms = self.member.tick().as_millis();
         let existing = self.members_of(node_id);
-        if existing.is_empty() && u128::from(capabilities.raft_tick_ms) != tick_ms {
+        // A leader sends at most one heartbeat per poll, which is too few for a shorter tick.
+        let is_too_short =
+            u128::from(capabilities.raft_tick_ms) < self.member.shared.poll_interval.as_millis();
+        if existing.is_empty() && is_too_short {
             return Err(permanent_rejection(format!(
                 "the managers of this cluster have raft ticks of {tick_ms} ms, this node of {} ms: \
                  start it with --raft-tick {tick_ms}ms",
@@ -308,7 +311,7 @@ impl MembershipService {
         let deadline = tokio::time::Instant::now() + DIAL_BACK_TIMEOUT;
         let check = || check_all_reachable(&self.member.status().members, node_id);
         while check().is_err() && tokio::time::Instant::now() < deadline {
-            tokio::time::sleep(self.member.tick()).await;
+            tokio::time::sleep(self.member.shared.poll_interval).await;
         }
         check()?;
         let raft_id = new_raft_id();

@@ -5,8 +5,8 @@
 //! connections carry keepalives, so followers also know which peers are reachable. Snapshots bypass
 //! the queue and do not delay heartbeats.
 //!
-//! A peer that closes its connection and refuses a new one has exited. If it was the leader,
-//! reporting the exit lets this member campaign before the election timeout.
+//! A peer whose host refuses connections has exited. If it was the leader, reporting the exit
+//! lets this member campaign before the election timeout.
 //!
 //! Addresses come from the committed configuration and from the [`handshake`].
 
@@ -52,6 +52,16 @@ pub(crate) struct Transport {
     next_reroute: Instant,
 }
 
+/// The result of the latest attempt to reach a peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Contact {
+    Reachable,
+    /// The peer does not run; see [`Outbox::is_stopped`].
+    Stopped,
+    /// Any other failure, which may be that of the link.
+    Failed,
+}
+
 /// The state shared by the tokio tasks that send to the peers.
 struct Shared {
     security: Arc<SecurityConfig>,
@@ -63,25 +73,29 @@ struct Shared {
     snapshot_permits: Semaphore,
     /// Set right after the member has started.
     member: OnceLock<Handle>,
-    reachable: Mutex<BTreeMap<u64, bool>>,
+    contacts: Mutex<BTreeMap<u64, Contact>>,
     /// The capabilities of each peer that was reached; `None` for a Docker Engine.
     capabilities: Mutex<BTreeMap<u64, Option<Arc<Capabilities>>>>,
     directory: Arc<PeerDirectory>,
 }
 
 impl Shared {
-    /// Records a peer's reachability, and reports an unreachable peer to raft-rs.
-    fn set_reachable(&self, raft_id: u64, reachable: bool) {
-        let previous = self.reachable.lock().insert(raft_id, reachable);
-        if previous != Some(reachable) {
+    /// Records the result of an attempt to reach a peer, and tells the raft member.
+    fn set_contact(&self, raft_id: u64, contact: Contact) {
+        let previous = self.contacts.lock().insert(raft_id, contact);
+        if previous != Some(contact) {
             let id = format!("{raft_id:x}");
-            if reachable {
-                tracing::info!(raft_id = id, "peer became reachable")
-            } else {
-                tracing::warn!(raft_id = id, "peer became unreachable")
+            if contact == Contact::Reachable {
+                tracing::info!(raft_id = id, "peer became reachable");
+                self.report(Request::Reconnected);
+            } else if matches!(previous, None | Some(Contact::Reachable)) {
+                tracing::warn!(raft_id = id, "peer became unreachable");
+            }
+            if contact == Contact::Stopped {
+                self.report(Request::PeerExited { raft_id });
             }
         }
-        if !reachable {
+        if contact != Contact::Reachable {
             self.report(Request::Unreachable { raft_id });
         }
     }
@@ -135,7 +149,7 @@ impl Transport {
             store,
             snapshot_permits: Semaphore::new(SNAPSHOTS_MAX),
             member: OnceLock::new(),
-            reachable: Mutex::default(),
+            contacts: Mutex::default(),
             capabilities: Mutex::default(),
             directory,
         });
@@ -196,7 +210,7 @@ impl Outbox for Transport {
             if let Some(peer) = self.peers.get(&to)
                 && !peer.send(message)
             {
-                self.shared.set_reachable(to, false);
+                self.shared.set_contact(to, Contact::Failed);
             }
         }
     }
@@ -228,17 +242,21 @@ impl Outbox for Transport {
             if let Some(peer) = self.peers.remove(&id) {
                 peer.stop_after_grace_period();
             }
-            self.shared.reachable.lock().remove(&id);
+            self.shared.contacts.lock().remove(&id);
             self.shared.capabilities.lock().remove(&id);
         }
     }
 
     fn is_reachable(&self, raft_id: u64) -> Option<bool> {
-        Some(self.shared.reachable.lock().get(&raft_id) == Some(&true))
+        Some(self.shared.contacts.lock().get(&raft_id) == Some(&Contact::Reachable))
+    }
+
+    fn is_stopped(&self, raft_id: u64) -> bool {
+        self.shared.contacts.lock().get(&raft_id) == Some(&Contact::Stopped)
     }
 
     fn is_connecting(&self, raft_id: u64) -> bool {
-        !self.shared.reachable.lock().contains_key(&raft_id)
+        !self.shared.contacts.lock().contains_key(&raft_id)
     }
 
     fn capabilities(&self, raft_id: u64) -> Option<Arc<Capabilities>> {
@@ -262,6 +280,12 @@ pub trait Outbox: Send + 'static {
     /// Returns whether a peer is reachable, if known.
     fn is_reachable(&self, _raft_id: u64) -> Option<bool> {
         None
+    }
+
+    /// Returns whether a peer is known not to run: its host refuses connections, or it responds
+    /// that it is waiting for its unlock key or for disk space.
+    fn is_stopped(&self, _raft_id: u64) -> bool {
+        false
     }
 
     /// Returns whether the first attempt to reach a peer has neither succeeded nor failed yet.

@@ -5,10 +5,12 @@
 //! A peer without the streaming RPC gets one call per message.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
+use parking_lot::Mutex;
+use prost::Message as _;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -16,7 +18,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::send_queue::Queue;
-use super::{Shared, handshake, snapshot};
+use super::{Contact, Shared, handshake, snapshot};
 use crate::api::admin::PeerMessage;
 use crate::api::admin::peer_client::PeerClient;
 use crate::api::raftpb;
@@ -27,10 +29,17 @@ use crate::raft::error::RaftError;
 use crate::raft::inbox::Request;
 use crate::runtime::Backoff;
 
-/// The timeout for sending a message, including connecting.
+/// The timeout for sending a message, including connecting. It is shorter than a stall on purpose:
+/// after a link was down for 8 s, TCP would not retransmit for another 5 s, but a new connection
+/// works at once. Raft repeats what was lost.
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
+/// The additional time for each unacknowledged byte, so that a large entry can cross a link of
+/// 500 kbit/s instead of being sent again and again.
+const SEND_TIME_PER_BYTE: Duration = Duration::from_micros(16);
+/// The limit on both together, which leaves time to reconnect within the default election timeout.
+const SEND_TIMEOUT_MAX: Duration = Duration::from_secs(8);
 /// The interval between checks for overdue acknowledgements.
-const ACK_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+const ACK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The idle time after which an empty message is sent as a keepalive.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Dial attempts after a connection closes. A dying process closes its sockets one by one, so it
@@ -134,6 +143,8 @@ enum Disconnect {
     Closed,
     /// The peer rejected this member as removed.
     Removed,
+    /// The peer does not run, so the connection never opened.
+    Stopped(Status),
     Failed(Status),
 }
 
@@ -142,26 +153,23 @@ impl PeerTask {
     async fn run(mut self) {
         let mut closed_by_peer = false;
         loop {
-            let connection = if closed_by_peer {
-                self.redial().await
-            } else {
-                with_send_timeout(async { self.connect().await.map_err(unavailable) }).await
-            };
-            let disconnect = match connection {
+            let attempts = if closed_by_peer { REDIAL_ATTEMPTS } else { 1 };
+            let disconnect = match self.dial(attempts).await {
                 Ok(connection) => self.serve(&connection).await,
-                Err(status) => Disconnect::Failed(status),
+                Err(disconnect) => disconnect,
             };
             closed_by_peer = matches!(disconnect, Disconnect::Closed);
             match disconnect {
                 Disconnect::Closed => {}
                 Disconnect::Removed => return self.link.shared.report(Request::Removed),
-                Disconnect::Failed(status) => self.back_off(&status).await,
+                Disconnect::Stopped(status) => self.back_off(Contact::Stopped, &status).await,
+                Disconnect::Failed(status) => self.back_off(Contact::Failed, &status).await,
             }
         }
     }
 
     /// Marks the peer unreachable and backs off.
-    async fn back_off(&mut self, status: &Status) {
+    async fn back_off(&mut self, contact: Contact, status: &Status) {
         let link = &self.link;
         tracing::debug!(
             addr = link.addr,
@@ -169,7 +177,7 @@ impl PeerTask {
             "peer connection failed"
         );
         link.failing.store(true, Ordering::Relaxed);
-        link.shared.set_reachable(link.raft_id, false);
+        link.shared.set_contact(link.raft_id, contact);
         tokio::time::sleep(self.backoff.next_delay()).await;
         // The queued messages are stale, and raft-rs retransmits.
         link.queue.clear();
@@ -180,25 +188,26 @@ impl PeerTask {
         self.responded = true;
         self.link.failing.store(false, Ordering::Relaxed);
         self.backoff.reset();
-        self.link.shared.set_reachable(self.link.raft_id, true);
+        self.link
+            .shared
+            .set_contact(self.link.raft_id, Contact::Reachable);
     }
 
-    /// Dials again after a close. A refused connection proves that the process has exited, whereas
-    /// a timeout may be load or a partition.
-    async fn redial(&mut self) -> Result<Connection, Status> {
-        for _ in 0..REDIAL_ATTEMPTS {
+    /// Opens a connection. A refusal proves that the process has exited, whereas a timeout may be
+    /// load or a partition.
+    async fn dial(&mut self, mut attempts: u32) -> Result<Connection, Disconnect> {
+        loop {
+            attempts -= 1;
             match tokio::time::timeout(SEND_TIMEOUT, self.connect()).await {
                 Ok(Ok(connection)) => return Ok(connection),
-                Ok(Err(error)) if error.is_refused() => {
-                    let raft_id = self.link.raft_id;
-                    self.link.shared.report(Request::PeerExited { raft_id });
-                    return Err(unavailable(error));
+                Ok(Err(error)) if error.is_refused() || error.not_serving().is_some() => {
+                    return Err(Disconnect::Stopped(unavailable(error)));
                 }
-                Ok(Err(_)) => tokio::time::sleep(REDIAL_DELAY).await,
-                Err(_) => break,
+                Ok(Err(_)) if attempts > 0 => tokio::time::sleep(REDIAL_DELAY).await,
+                Ok(Err(error)) => return Err(Disconnect::Failed(unavailable(error))),
+                Err(_) => return Err(Disconnect::Failed(timed_out())),
             }
         }
-        Err(Status::unavailable("connection closed"))
     }
 
     async fn connect(&self) -> Result<Connection, ConnectError> {
@@ -257,7 +266,7 @@ impl PeerTask {
         let stop = CancellationToken::new();
         // Ends the stream on return, or it would keep taking messages from the queue.
         let _stop = stop.clone().drop_guard();
-        let sent = Arc::new(AtomicU64::new(0));
+        let sent = Arc::new(Mutex::new(Sent::default()));
         let outgoing = Outgoing {
             link: self.link.clone(),
             sent: sent.clone(),
@@ -280,7 +289,7 @@ impl PeerTask {
                 biased;
                 ack = acks.message() => match ack? {
                     Some(ack) => {
-                        unacked.received = ack.received;
+                        unacked.acknowledge(ack.received, Instant::now());
                         self.link.shared.set_fault(self.link.raft_id, ack.fault);
                         self.on_response();
                     }
@@ -288,7 +297,7 @@ impl PeerTask {
                 },
                 () = connection.closed.cancelled() => return Ok(()),
                 _ = checks.tick() => {
-                    if unacked.is_overdue(sent.load(Ordering::Relaxed), Instant::now()) {
+                    if unacked.is_overdue(*sent.lock(), Instant::now()) {
                         return Err(timed_out());
                     }
                 }
@@ -324,11 +333,17 @@ impl PeerTask {
     }
 }
 
+/// The totals of one stream.
+#[derive(Clone, Copy, Default)]
+struct Sent {
+    messages: u64,
+    bytes: u64,
+}
+
 /// The source of a message stream.
 struct Outgoing {
     link: Arc<PeerLink>,
-    /// The number of messages sent.
-    sent: Arc<AtomicU64>,
+    sent: Arc<Mutex<Sent>>,
     /// The idle time before the next keepalive. Initially zero, to get an early acknowledgement.
     idle: Duration,
 }
@@ -336,10 +351,14 @@ struct Outgoing {
 impl Outgoing {
     async fn next(&mut self) -> PeerMessage {
         let message = tokio::time::timeout(self.idle, self.link.queue.next()).await;
-        let message = message.ok();
+        let message = PeerMessage {
+            message: message.ok(),
+        };
         self.idle = KEEPALIVE_INTERVAL;
-        self.sent.fetch_add(1, Ordering::Relaxed);
-        PeerMessage { message }
+        let mut sent = self.sent.lock();
+        sent.messages += 1;
+        sent.bytes += message.encoded_len() as u64;
+        message
     }
 }
 
@@ -347,9 +366,10 @@ impl Outgoing {
 struct Unacked {
     /// The number of messages that the peer has acknowledged.
     received: u64,
-    /// The number of messages that had been sent at `since`. If fewer are acknowledged one send
-    /// timeout later, the peer is overdue.
-    expected: u64,
+    /// The messages that are being waited for. Until all are acknowledged, each acknowledgement
+    /// must come within `timeout` of the last progress, which was at `since`.
+    expected: Sent,
+    timeout: Duration,
     since: Instant,
 }
 
@@ -357,17 +377,24 @@ impl Unacked {
     fn new(now: Instant) -> Unacked {
         Unacked {
             received: 0,
-            expected: 0,
+            expected: Sent::default(),
+            timeout: SEND_TIMEOUT,
             since: now,
         }
     }
 
-    /// Returns whether a message has been unacknowledged for longer than the send timeout.
-    fn is_overdue(&mut self, sent: u64, now: Instant) -> bool {
-        if self.received >= self.expected {
+    fn acknowledge(&mut self, received: u64, now: Instant) {
+        (self.received, self.since) = (received, now);
+    }
+
+    /// Returns whether the peer has owed an acknowledgement for too long.
+    fn is_overdue(&mut self, sent: Sent, now: Instant) -> bool {
+        if self.received >= self.expected.messages {
+            let bytes = u32::try_from(sent.bytes - self.expected.bytes).unwrap_or(u32::MAX);
+            self.timeout = SEND_TIMEOUT_MAX.min(SEND_TIMEOUT + SEND_TIME_PER_BYTE * bytes);
             (self.expected, self.since) = (sent, now);
         }
-        self.received < self.expected && now.duration_since(self.since) >= SEND_TIMEOUT
+        self.received < self.expected.messages && now.duration_since(self.since) >= self.timeout
     }
 }
 
@@ -452,22 +479,21 @@ mod tests {
     #[test]
     fn silent_peer_times_out_but_slow_peer_does_not() {
         let begin = Instant::now();
-        // The first argument of `is_overdue` is the total sent so far. The timeout is 2,000 ms.
         let at = |ms| begin + Duration::from_millis(ms);
+        let sent = |messages, bytes| Sent { messages, bytes };
         let mut unacked = Unacked::new(begin);
-        assert!(!unacked.is_overdue(0, at(60_000)), "nothing was sent");
-        assert!(!unacked.is_overdue(5, at(60_200)));
-        assert!(!unacked.is_overdue(9, at(62_100)));
+        assert!(!unacked.is_overdue(sent(0, 0), at(60_000)));
+        assert!(!unacked.is_overdue(sent(5, 0), at(60_200)));
+        assert!(!unacked.is_overdue(sent(9, 0), at(62_100)));
         // The peer lags but makes progress.
-        unacked.received = 6;
-        assert!(!unacked.is_overdue(12, at(62_150)));
-        assert!(!unacked.is_overdue(15, at(64_100)));
-        unacked.received = 13;
-        assert!(!unacked.is_overdue(20, at(64_200)));
-        assert!(!unacked.is_overdue(20, at(66_100)));
-        assert!(unacked.is_overdue(20, at(66_200)));
-        // All messages are acknowledged.
-        unacked.received = 20;
-        assert!(!unacked.is_overdue(20, at(90_000)));
+        unacked.acknowledge(2, at(62_150));
+        assert!(!unacked.is_overdue(sent(9, 0), at(64_100)));
+        assert!(unacked.is_overdue(sent(9, 0), at(64_200)));
+        unacked.acknowledge(9, at(65_000));
+        assert!(!unacked.is_overdue(sent(9, 0), at(90_000)));
+        // A large message gets 4 s more.
+        assert!(!unacked.is_overdue(sent(10, 250_000), at(90_000)));
+        assert!(!unacked.is_overdue(sent(10, 250_000), at(95_900)));
+        assert!(unacked.is_overdue(sent(10, 250_000), at(96_000)));
     }
 }

@@ -496,10 +496,11 @@ impl Checks<'_> {
             let fix = [ManagerRemedy::CheckFollower];
             self.add(Kind::FollowerLag, Warning, name, message, fix);
         }
-        // A member's tick is 0 until it has been contacted.
+        // A member's tick is 0 until it has been contacted. Releases differ in their default.
         let tick = member.raft_tick_ms;
         if let Some(own) = raft.members.iter().find(|own| own.raft_id == raft.raft_id)
             && ![0, own.raft_tick_ms].contains(&tick)
+            && member.version == own.version
         {
             let message = format!(
                 "raft ticks differ: {tick} ms on {name}, {} ms on {}",

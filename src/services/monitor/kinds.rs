@@ -42,7 +42,7 @@ pub(super) enum Kind {
     /// Warning. A demotion waits, because the remaining managers would have no quorum.
     #[strum(serialize = "manager_unhealthy")]
     DemotionDeferred,
-    /// Warning. The managers have different values of `raft-tick`.
+    /// Warning. Managers of one release have different values of `raft-tick`.
     #[strum(serialize = "manager_unhealthy")]
     TicksDiffer,
     /// Critical. A component of a manager is stalled.

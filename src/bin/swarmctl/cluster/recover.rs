@@ -14,8 +14,8 @@ use swarm_manager::cli::output::{print_line, print_text};
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::node::leave::socket_beside;
 
-/// A manager needs up to two election timeouts to notice that its peers are gone.
-const QUORUM_POLLS: u32 = 30;
+/// A manager needs up to 3.5 s to notice that its peers are gone.
+const QUORUM_POLLS: u32 = 40;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(clap::Args)]

@@ -41,7 +41,7 @@ pub(crate) const HOSTS: usize = 5;
 /// Simulation steps per virtual second.
 pub(crate) const SECOND: u64 = 20;
 const STEP: Duration = Duration::from_millis(1000 / SECOND);
-/// The length of a raft tick. The election timeout is five ticks.
+/// The length of a raft tick, and the election timeout in ticks, unless a host sets its own.
 const STEPS_PER_TICK: u64 = 4;
 const ELECTION_TICKS: usize = 5;
 /// The seconds for which a leaderless member may reach a successor before it must be fenced.
@@ -176,6 +176,10 @@ pub(crate) struct Host {
     pub partition: u8,
     /// Whether the host receives heartbeats but no entries or snapshots, as during a long transfer.
     pub is_lagging: bool,
+    /// The tick of the next start, which then has the default election timeout in ticks.
+    pub tick: Option<Duration>,
+    /// The step until which the member's threads hang, as in an fsync. Messages queue up meanwhile.
+    stalled_until: u64,
     /// The host named by `--join-addr`.
     pub join_via: Option<usize>,
     addr: String,
@@ -277,6 +281,19 @@ impl Cluster {
 
     fn now(&self) -> Instant {
         self.origin + STEP * self.step as u32
+    }
+
+    /// Returns the default settings with the timing of a host.
+    fn timing(&self, host: usize) -> Config {
+        let defaults = Config::new(0, Default::default());
+        match self.hosts[host].tick {
+            Some(tick) => Config { tick, ..defaults },
+            None => Config {
+                tick: STEP * STEPS_PER_TICK as u32,
+                election_ticks: ELECTION_TICKS,
+                ..defaults
+            },
+        }
     }
 
     fn next_id(&mut self) -> u64 {
@@ -398,8 +415,7 @@ impl Cluster {
 
     /// Probes the peers once, and starts the manager or refuses to unless the choice is to wait.
     fn try_start(&mut self, host: usize, request: Option<RecoveryRequest>, steps: u64) -> Result {
-        let timeouts_waited = (steps / STEPS_PER_TICK / ELECTION_TICKS as u64) as u32;
-        match self.choose_start_mode(host, request, timeouts_waited) {
+        match self.choose_start_mode(host, request, STEP * steps as u32) {
             Ok(StartMode::Wait) => Ok(()),
             Ok(mode) => {
                 self.log(host, format!("starting in mode {mode:?}"));
@@ -420,8 +436,14 @@ impl Cluster {
         }
     }
 
+    /// Makes a host's member hang for a number of steps, or until it is killed.
+    pub(crate) fn stall(&mut self, host: usize, steps: u64) {
+        self.hosts[host].stalled_until = self.step + steps;
+    }
+
     /// Kills a host's manager.
     pub(crate) fn crash(&mut self, host: usize, kind: Crash) {
+        self.stall(host, 0);
         self.hosts[host].process = Process::Down;
         let mut disk = self.hosts[host].disk.lock();
         let mut data = std::mem::take(&mut disk.data);
@@ -575,7 +597,7 @@ impl Cluster {
         &self,
         host: usize,
         request: Option<RecoveryRequest>,
-        timeouts_waited: u32,
+        waited: Duration,
     ) -> std::result::Result<StartMode, StartError> {
         let responses = &self.probe_all(host);
         let rejoin_via = self.hosts[host].rejoin_via;
@@ -601,7 +623,8 @@ impl Cluster {
             can_bootstrap: self.last_epoch == 0,
             rejoin_addr: rejoin_via.map(|peer| self.hosts[peer].addr.as_str()),
             responses,
-            timeouts_waited,
+            waited,
+            election_timeout: self.timing(host).election_timeout(),
         })
     }
 
@@ -740,13 +763,12 @@ impl Cluster {
         } = disk.lock().data.clone();
         let record = FenceRecord::decode(raft_id, self.hosts[host].fence.as_deref());
         let config = Config {
-            tick: STEP * STEPS_PER_TICK as u32,
-            election_ticks: ELECTION_TICKS,
+            raft_id,
             is_fenced: record.is_raised(),
             seed: self.rng.random(),
             reserve_bytes: 0,
             learner_timeout: Duration::from_secs(10),
-            ..Config::new(raft_id, Default::default())
+            ..self.timing(host)
         };
         let applied = Applied {
             index: state.applied.index,
@@ -906,13 +928,15 @@ impl Cluster {
         at_listed_addr.or_else(|| host_at(&sender.directory.announced_addr(raft_id)?))
     }
 
-    /// Opens and closes a leaderless member's connections to the voters, as its transport would.
+    /// Opens and closes a member's connections to the voters, as its transport would. Those of a
+    /// follower make no difference.
     fn update_connections(&self, host: usize) {
         let Some(member) = self.member(host) else {
             return;
         };
-        let has_leader = member.handle.shared.status.lock().leader.is_some();
-        if has_leader || self.disabled == Some(Mechanism::FirstElectionRule) {
+        let leader = member.handle.shared.status.lock().leader;
+        let is_follower = leader.is_some_and(|id| id != member.handle.raft_id());
+        if is_follower || self.disabled == Some(Mechanism::FirstElectionRule) {
             return;
         }
         let mut peers = member.outbox.peers.lock();
@@ -924,7 +948,9 @@ impl Cluster {
             };
             peers.entry(raft_id).or_insert_with(|| {
                 let last = self.hosts[peer].disk.lock().data.last();
+                member.handle.report(Request::Reconnected);
                 Arc::new(Capabilities {
+                    raft_tick_ms: self.timing(peer).tick.as_millis() as u64,
                     last_index: last.index,
                     last_term: last.term,
                     ..Capabilities::default()
@@ -1023,6 +1049,9 @@ impl Cluster {
 
     /// Does the work of a member's two threads for one step.
     fn step_member(&mut self, host: usize) -> Result {
+        if self.step < self.hosts[host].stalled_until {
+            return Ok(());
+        }
         let now = self.now();
         let Process::Running(member) = &mut self.hosts[host].process else {
             return Ok(());

@@ -9,3 +9,4 @@ mod cluster;
 mod disk;
 mod random;
 mod script;
+mod stalls;

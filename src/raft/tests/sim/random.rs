@@ -19,6 +19,7 @@ enum Action {
     Kill,
     CutPower,
     Disk(Fault),
+    Stall,
     Corrupt,
     Partition,
     Heal,
@@ -46,12 +47,13 @@ const BASE_ACTIONS: [(Action, u32); 3] = [
     (Action::CheckLiveness, 5),
 ];
 /// Each seed uses a random subset of these, so that frequent faults do not mask rare ones.
-const FAULT_ACTIONS: [(Action, u32); 18] = [
+const FAULT_ACTIONS: [(Action, u32); 19] = [
     (Action::Kill, 4),
     (Action::CutPower, 4),
     (Action::Disk(Fault::PowerLoss), 2),
     (Action::Disk(Fault::LogFull), 2),
     (Action::Disk(Fault::StoreFull), 2),
+    (Action::Stall, 4),
     (Action::Corrupt, 2),
     (Action::Partition, 5),
     (Action::DegradeNetwork, 4),
@@ -75,6 +77,10 @@ fn perform(cluster: &mut Cluster, action: Action, host: usize) -> Result {
         Action::Kill => cluster.crash(host, Crash::ProcessExit),
         Action::CutPower => cluster.crash(host, Crash::PowerLoss),
         Action::Disk(fault) => cluster.hosts[host].disk.lock().fault = Some(fault),
+        Action::Stall => {
+            let steps = cluster.rng.random_range(0..3 * SECOND);
+            cluster.stall(host, steps);
+        }
         Action::Corrupt => cluster.corrupt(host),
         Action::Partition => cluster.hosts[host].partition = cluster.rng.random_range(1..3),
         Action::Heal => cluster.hosts.iter_mut().for_each(|host| host.partition = 0),

@@ -52,6 +52,8 @@ impl Diagnostics {
             last_index: raft.last,
             commit_index: raft.commit,
             log_repair: raft.log_repair.clone().unwrap_or_default(),
+            recent_elections: raft.recent_elections,
+            slowest_recent_fsync_ms: raft.slowest_recent_write.as_micros().div_ceil(1000) as u64,
             epoch: self.peers.epoch().id,
             split_brain: self.peers.split_brain(),
             untrusted_addrs: opaque_peers.into_keys().collect(),
@@ -109,6 +111,7 @@ impl Diagnostics {
             addr: member.addr.clone(),
             leader: member.leader,
             reachable: member.reachable,
+            stopped: member.stopped,
             match_index: member.match_index,
             learner: member.learner,
             catch_up: member.catch_up.map(|progress| CatchUp {

@@ -347,6 +347,12 @@ impl ActiveTerm {
                 };
                 self.registry.lock().extend_deadlines(deadline);
             }
+            // A leader outlasts a failure of its own link for longer than a node's deadline. If it
+            // marked the nodes down meanwhile, those writes could commit when the link returns.
+            if self.settings.is_cut_off() {
+                let deadline = self.reconnect_deadline();
+                self.registry.lock().extend_deadlines(deadline);
+            }
             // The rush may have been prolonged since the deadlines were set.
             if Instant::now() < self.rush.lock().end() {
                 let deadline = self.heartbeat_deadline(period);
@@ -389,7 +395,9 @@ impl ActiveTerm {
         let period = self.cluster_info.borrow().heartbeat_period;
         let node = self.store.view(|tx| tx.get::<Node>(node_id)).ok().flatten();
         let labelled_grace = node.as_deref().map(grace_from_label).unwrap_or_default();
-        let may_be_booting = registry.is_absent(node_id) && !self.booted_nodes.contains(node_id);
+        let is_lost = node.is_some_and(|node| self.settings.cold_start.is_lost(&node));
+        let may_be_booting =
+            !is_lost && registry.is_absent(node_id) && !self.booted_nodes.contains(node_id);
         NodeFacts {
             since,
             period,
@@ -444,7 +452,10 @@ impl ActiveTerm {
             registry.is_missing(&manager.node_id) && deadline(&if_dead).0 <= now
         };
         let should_probe = is_suspect(&self.registry.lock());
-        if should_probe && (self.settings.is_host_dead)(manager.addr.clone()).await {
+        if should_probe
+            && (self.settings.is_host_dead)(manager.addr.clone()).await
+            && !self.settings.is_cut_off()
+        {
             self.with_registry(|registry| {
                 if is_suspect(registry) {
                     info!(addr = manager.addr, "manager and its Engine do not answer");

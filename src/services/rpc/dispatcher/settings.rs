@@ -7,9 +7,12 @@ use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use crate::api::labels::{self, HEARTBEAT_GRACE_LABEL};
+use crate::api::pair;
 use crate::api::types::{Node, node_status};
 use crate::identity::tls::connect::{is_host_silent, is_refused};
+use crate::raft::MemberView;
 use crate::services::gossip;
+use crate::services::members::Group;
 use crate::services::plugins::Plugins;
 use crate::storage::{Store, StoreObject as _, Table};
 
@@ -60,7 +63,7 @@ pub(crate) const RATE_LIMIT_COUNT: u32 = 3;
 pub(crate) const ASSIGNMENT_EVENTS_MAX: usize = 100;
 
 /// Dispatcher settings. Defaults follow SwarmKit where it has an equivalent.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub(crate) struct Settings {
     /// A node's count towards [`RATE_LIMIT_COUNT`] resets after this long without a registration.
     /// Zero disables the limit.
@@ -74,6 +77,16 @@ pub(crate) struct Settings {
     /// Probes the host of a manager's address; see [`is_host_dead`].
     pub is_host_dead: fn(String) -> BoxFuture<'static, bool>,
     pub cold_start: ColdStart,
+    /// The raft group, if its links can fail.
+    pub group: Option<Arc<dyn Group>>,
+}
+
+impl Settings {
+    /// Returns whether this manager reaches no quorum of managers.
+    pub(super) fn is_cut_off(&self) -> bool {
+        let members = self.group.as_ref().and_then(|group| group.members());
+        members.is_some_and(|members| !MemberView::is_quorum(&members, |member| member.reachable))
+    }
 }
 
 impl Default for Settings {
@@ -85,6 +98,7 @@ impl Default for Settings {
             plugins: Plugins::default(),
             is_host_dead: |addr| Box::pin(is_host_dead(addr, gossip::PORT)),
             cold_start: ColdStart::default(),
+            group: None,
         }
     }
 }
@@ -101,9 +115,14 @@ async fn is_host_dead(addr: String, gossip_port: u16) -> bool {
             && is_refused(&gossip_addr, HOST_PROBE_TIME).await)
 }
 
-/// The first election seen by a manager that found no leader when it started. Clones share it.
+/// The first election seen by a manager that found no leader when it started, or that has forced a
+/// new cluster. Clones share it.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct ColdStart(Arc<OnceLock<Election>>);
+pub(crate) struct ColdStart {
+    election: Arc<OnceLock<Election>>,
+    /// The node IDs of the managers that a forced recovery has given up.
+    lost_managers: Vec<String>,
+}
 
 #[derive(Debug)]
 struct Election {
@@ -112,20 +131,36 @@ struct Election {
 }
 
 impl ColdStart {
+    /// Returns the cold start of a forced recovery. Engines keep trying the lost managers, and may
+    /// need more than half a minute to find the survivor.
+    pub(crate) fn after_recovery(lost_managers: Vec<String>) -> ColdStart {
+        ColdStart {
+            election: Arc::default(),
+            lost_managers,
+        }
+    }
+
+    /// Returns true if the node is on the host of a lost manager, and so is not worth waiting for.
+    pub(super) fn is_lost(&self, node: &Node) -> bool {
+        let manager_id = pair::swarmd_id(node).unwrap_or(&node.id);
+        self.lost_managers.iter().any(|id| id == manager_id)
+    }
+
     /// Records the time of an election and the last log index then. Only the first call counts.
     pub(crate) fn begin(&self, at: Instant, last_index: u64) {
-        self.0.get_or_init(|| Election { at, last_index });
+        self.election.get_or_init(|| Election { at, last_index });
     }
 
     pub(super) fn elected_at(&self) -> Option<Instant> {
-        self.0.get().map(|election| election.at)
+        self.election.get().map(|election| election.at)
     }
 
     /// Returns true if the stored node shows that it has registered with a leader since the
     /// election. Every leader first marks all nodes as unknown.
     pub(super) fn has_registered(&self, node: &Node) -> bool {
         let is_newer = |election: &Election| node.version() > election.last_index;
-        node.status().state() != node_status::State::Unknown && self.0.get().is_some_and(is_newer)
+        node.status().state() != node_status::State::Unknown
+            && self.election.get().is_some_and(is_newer)
     }
 }
 

@@ -31,6 +31,7 @@ use crate::api::types::watch_server::{Watch, WatchServer};
 use crate::api::types::{
     Object, Secret, Version, WatchMessage, WatchRequest, object, watch_message,
 };
+use crate::runtime::STALL_TIMEOUT;
 use crate::services::rpc::control::{METADATA_APPLIED_INDEX, without_data};
 use crate::storage::metrics::registered;
 use crate::storage::store::proposal::HistoryError;
@@ -39,7 +40,7 @@ use crate::storage::{Action, AnyObject, Change, RecvError, ResumeError, ResumedW
 /// Maximum filters (`WatchEntry`) per request. Every change is compared with each of them.
 const ENTRIES_MAX: usize = 1024;
 /// Time for a follower to reach a version that the client saw on another manager.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+const CATCH_UP_TIMEOUT: Duration = STALL_TIMEOUT;
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 static OPEN_STREAMS: LazyLock<Option<IntGauge>> = LazyLock::new(|| {

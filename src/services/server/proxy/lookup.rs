@@ -16,10 +16,11 @@ use crate::services::members::Group;
 
 /// Interval for rechecking member addresses and quorum loss while waiting.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The quorum counts as lost once there has been no leader for this long, and for at least
-/// [`LOST_QUORUM_TICKS`] raft ticks.
+/// The shortest time without a leader after which calls fail. A manager restarts in less.
 const LOST_QUORUM_MIN: Duration = Duration::from_secs(3);
-const LOST_QUORUM_TICKS: u32 = 10;
+/// Time that a call may wait for a leader beyond the election timeout. Quorum loss fails sooner;
+/// this limit covers a new leader that is slow to become ready.
+const LEADER_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// The destination of a call.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,16 +53,15 @@ struct Shared {
     group: Arc<dyn Group>,
     leadership: watch::Receiver<Leadership>,
     leaderless_since: Mutex<Option<Instant>>,
-    quorum_loss_delay: Duration,
+    election_timeout: Duration,
     explain: Box<dyn Fn() -> String + Send + Sync>,
 }
 
 impl LeaderLookup {
-    /// Creates a lookup for `group`. `tick` is the raft tick interval. `explain` says why there is
-    /// no leader, with the remedy.
+    /// Creates a lookup for `group`. `explain` says why there is no leader, with the remedy.
     pub fn new(
         group: Arc<dyn Group>,
-        tick: Duration,
+        election_timeout: Duration,
         explain: impl Fn() -> String + Send + Sync + 'static,
     ) -> LeaderLookup {
         let leadership = group.leadership();
@@ -69,11 +69,16 @@ impl LeaderLookup {
             group,
             leadership: leadership.clone(),
             leaderless_since: Mutex::new(None),
-            quorum_loss_delay: LOST_QUORUM_MIN.max(tick * LOST_QUORUM_TICKS),
+            election_timeout,
             explain: Box::new(explain),
         });
         tokio::spawn(track_leadership(Arc::downgrade(&shared), leadership));
         LeaderLookup { shared }
+    }
+
+    /// Returns the time until which a call that arrives now may wait for a leader.
+    pub(super) fn deadline(&self) -> Instant {
+        Instant::now() + self.shared.election_timeout + LEADER_WAIT_MAX
     }
 
     /// Returns how long there has been no leader.
@@ -142,16 +147,22 @@ impl Shared {
             // This manager has been elected, but is not ready to serve yet.
             Some(id) if id == self.group.raft_id() => Ok(None),
             // If the leader's address is unknown, wait for it to arrive through the raft log.
+            // Also wait while the leader is unreachable: if it has died, a write that was sent to it
+            // would end with an unknown outcome, whereas one that waits goes to its successor.
             Some(raft_id) => {
                 let leader = members.into_iter().find(|member| member.raft_id == raft_id);
+                let leader = leader.filter(|leader| leader.reachable);
                 Ok(leader.map(|MemberView { addr, .. }| Route::Leader(Peer { raft_id, addr })))
             }
             // Serve the join without a leader. The caller may be the only other member: a Docker
             // Engine that cannot vote until the response tells it its raft ID.
-            None if self.is_quorum_lost() && members.len() == 2 && path.ends_with("/Join") => {
+            None if self.is_quorum_lost(&members)
+                && members.len() == 2
+                && path.ends_with("/Join") =>
+            {
                 Ok(Some(Route::Local))
             }
-            None if self.is_quorum_lost() => {
+            None if self.is_quorum_lost(&members) => {
                 Err(Status::unknown(format!("{NO_LEADER} {}", (self.explain)())))
             }
             None => Ok(None),
@@ -164,9 +175,15 @@ impl Shared {
         *since = is_leaderless.then(|| since.unwrap_or_else(Instant::now));
     }
 
-    fn is_quorum_lost(&self) -> bool {
+    /// Returns whether to stop waiting for a leader. Silent managers may only be stalled, and get
+    /// an election timeout. Those that are known to be stopped do not.
+    fn is_quorum_lost(&self, members: &[MemberView]) -> bool {
+        let mut delay = LOST_QUORUM_MIN;
+        if MemberView::is_quorum(members, |member| !member.stopped) {
+            delay = delay.max(self.election_timeout);
+        }
         let since = *self.leaderless_since.lock();
-        since.is_some_and(|since| since.elapsed() > self.quorum_loss_delay)
+        since.is_some_and(|since| since.elapsed() > delay)
     }
 }
 

@@ -46,9 +46,6 @@ use lookup::Peer;
 pub use lookup::NO_LEADER;
 pub(crate) use lookup::{LeaderLookup, Route};
 
-/// Total time a call may wait for a leader. Quorum loss fails sooner; this limit covers a new
-/// leader that is slow to become ready.
-const LEADER_WAIT_MAX: Duration = Duration::from_secs(30);
 /// Delay before a retry, cut short by a leadership change.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Maximum attempts for a read that is interrupted by leadership loss.
@@ -223,7 +220,7 @@ impl Proxy {
         request: Request<Body>,
     ) -> Result<Outcome, Status> {
         let path = method.path;
-        let deadline = Instant::now() + LEADER_WAIT_MAX;
+        let deadline = self.leader.deadline();
         let Route::Leader(mut peer) = self.leader.route(path, deadline).await? else {
             return Ok(Outcome::Local(request));
         };

@@ -2,9 +2,10 @@
 
 use std::ops::Range;
 
-use super::local_path::{Host, connect, paired};
+use super::local_path::{Host, connect, paired, paired_with};
 use super::*;
 use crate::api::labels::HEARTBEAT_GRACE_LABEL;
+use crate::services::testutil::group::FakeGroup;
 
 /// Asserts that `e2` is marked down within `expected` seconds from now.
 async fn assert_down_after(harness: &Harness, expected: Range<u64>) {
@@ -140,4 +141,37 @@ async fn node_that_has_registered_since_a_cold_start_has_the_ordinary_deadlines(
         assert_down_after(&harness, expected).await;
         assert_eq!(harness.node_status("m2").0, NodeState::Unknown);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn forced_recovery_waits_for_workers_but_not_for_the_hosts_of_lost_managers() {
+    let mut settings = without_rate_limit();
+    settings.cold_start = ColdStart::after_recovery(vec!["m2".to_owned()]);
+    let harness = paired_with(settings, Host::Silent, false).await;
+    harness
+        .managers
+        .send_modify(|managers| managers.truncate(1));
+    begin_cold_start(&harness);
+    assert_down_after(&harness, 26..34).await;
+    assert_eq!(harness.node_status("m2").0, NodeState::Down);
+    tokio::time::sleep(seconds(85)).await;
+    assert_eq!(harness.node_status("worker").0, NodeState::Unknown);
+    tokio::time::sleep(seconds(2)).await;
+    assert_eq!(harness.node_status("worker").0, NodeState::Down);
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_that_is_cut_off_marks_no_node_down() {
+    let group = FakeGroup::of(&[true, false, false]);
+    let mut settings = without_rate_limit();
+    settings.group = Some(group.clone());
+    let harness = paired_with(settings, Host::Silent, false).await;
+    let _worker = harness.register("worker").await;
+    tokio::time::sleep(seconds(24)).await;
+    assert_eq!(harness.node_status("e2").0, NodeState::Unknown);
+    group.put_member(3, "10.0.0.3:2377", true);
+    tokio::time::sleep(seconds(15)).await;
+    assert_eq!(harness.node_status("worker").0, NodeState::Ready);
+    tokio::time::sleep(seconds(20)).await;
+    assert_eq!(harness.node_status("worker").0, NodeState::Down);
 }

@@ -17,7 +17,10 @@ pub(super) enum Host {
 
 /// Starts a leader, with the Engine `e2` paired with the follower `m2`.
 pub(super) async fn paired(host: Host, autolock: bool) -> Harness {
-    let mut settings = without_rate_limit();
+    paired_with(without_rate_limit(), host, autolock).await
+}
+
+pub(super) async fn paired_with(mut settings: Settings, host: Host, autolock: bool) -> Harness {
     match host {
         Host::Answers => settings.is_host_dead = |_| Box::pin(async { false }),
         Host::Refuses => settings.is_host_dead = |_| Box::pin(async { true }),

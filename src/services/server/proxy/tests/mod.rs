@@ -188,8 +188,7 @@ impl Manager {
         let stop = CancellationToken::new();
         let removed = |node_id: &str| Ok(node_id == "removed");
         let authorizer = Arc::new(Authorizer::new(node.security.clone(), removed));
-        let tick = Duration::from_millis(100);
-        let lookup = LeaderLookup::new(group.clone(), tick, String::new);
+        let lookup = LeaderLookup::new(group.clone(), Duration::from_secs(1), String::new);
         let proxy = Proxy::new(lookup, node.security.clone());
         let remote = bind_remote("127.0.0.1:0".parse().unwrap()).await.unwrap();
         let address = remote.local_addr().unwrap().to_string();
@@ -649,13 +648,42 @@ async fn oversized_message_is_rejected_early() {
 
 fn lookup(group: &Arc<FakeGroup>) -> LeaderLookup {
     let explain = || "Two are missing".to_owned();
-    LeaderLookup::new(group.clone(), Duration::from_millis(100), explain)
+    LeaderLookup::new(group.clone(), Duration::from_secs(1), explain)
 }
 
 const HEARTBEAT: &str = "/docker.swarmkit.v1.Dispatcher/Heartbeat";
 
 async fn route_within(lookup: &LeaderLookup, limit: Duration) -> Result<Route, Status> {
     lookup.route(HEARTBEAT, Instant::now() + limit).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn call_fails_before_the_election_timeout_only_if_the_others_are_stopped() {
+    for (stopped, seconds) in [(true, 3), (false, 10)] {
+        let group = FakeGroup::of(&[true, false, false]);
+        for member in group.members.lock().iter_mut().flatten().skip(1) {
+            member.stopped = stopped;
+        }
+        let lookup = LeaderLookup::new(group, Duration::from_secs(10), String::new);
+        let start = Instant::now();
+        lookup
+            .route(HEARTBEAT, lookup.deadline())
+            .await
+            .unwrap_err();
+        assert_eq!(start.elapsed().as_secs(), seconds);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn call_waits_for_the_successor_of_an_unreachable_leader() {
+    let group = FakeGroup::of(&[true, false, true]);
+    group.set_leader(Some(2));
+    let lookup = lookup(&group);
+    let (route, ()) = tokio::join!(lookup.route(HEARTBEAT, lookup.deadline()), async {
+        tokio::time::sleep(Duration::from_secs(12)).await;
+        group.become_leader();
+    });
+    assert_eq!(route.unwrap(), Route::Local);
 }
 
 #[tokio::test(start_paused = true)]
@@ -683,6 +711,7 @@ async fn quorum_loss_fails_fast_with_the_reason() {
         .unwrap_err();
     assert!(start.elapsed().is_zero());
     // Finding a leader resets the time without one, so the next lookup waits the full delay again.
+    group.put_member(1, "10.0.0.1:2377", true);
     group.set_leader(Some(1));
     let leader = Route::Leader(lookup::Peer {
         raft_id: 1,
