@@ -4,18 +4,23 @@
 //! holds the root CA key, however, so it can issue its own certificate. This is allowed only for
 //! the node that owns the directory, and only if the store lists it as a manager. The node ID, data
 //! keys and unlock key do not change.
+//!
+//! The Docker Engine of the same host has expired too, and joining again would give the host a new
+//! node ID. It therefore gets a new certificate for the key that it has.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, ensure};
 
+use crate::api::pair;
 use crate::api::roles::Role;
 use crate::api::time::to_std_or_zero;
 use crate::api::types::{Cluster, Node, NodeRole};
+use crate::identity::files;
 use crate::identity::keys::key_file::KeyFileError;
 use crate::identity::pki::cert::Certificate;
 use crate::identity::pki::issue::NodeNames;
-use crate::identity::pki::root_ca::RootCaError;
+use crate::identity::pki::root_ca::{RootCa, RootCaError};
 use crate::identity::{CaPassphrases, Clock, KeyFile, NodeKey, PrivateKey, UnlockKey, tls};
 use crate::services::rpc::ca::signer::load_local_signer;
 use crate::storage::Store;
@@ -30,12 +35,54 @@ pub struct Renewal {
     /// The validity of the old certificate, if it was readable.
     pub before: Option<(i64, i64)>,
     pub after: (i64, i64),
+    /// Whether the paired Engine has a new certificate too.
+    pub includes_engine: bool,
+}
+
+/// The certificate file of a Docker Engine, which has expired or is not valid yet.
+pub struct InvalidEngineCertificate {
+    path: PathBuf,
+    certificate: Certificate,
+}
+
+impl InvalidEngineCertificate {
+    /// Looks into an Engine's data root. Returns `None` if the certificate is valid or unreadable.
+    pub fn find(data_root: &Path, clock: &Clock) -> Option<InvalidEngineCertificate> {
+        let path = data_root.join("swarm/certificates/swarm-node.crt");
+        let chain = Certificate::parse_bundle(&files::read(&path).ok()?).ok()?;
+        let certificate = chain.into_iter().next()?;
+        let is_invalid = certificate.check_validity(0, clock.now()).is_err();
+        is_invalid.then_some(InvalidEngineCertificate { path, certificate })
+    }
+
+    fn renew(&self, signer: &RootCa, cluster_id: &str, clock: &Clock) -> anyhow::Result<()> {
+        let names = NodeNames {
+            node_id: &self.certificate.common_name,
+            role: Role::Worker,
+            organization: cluster_id,
+        };
+        let issued = signer.issue_for_key(&self.certificate.public_key_info, names, clock.now())?;
+        Ok(files::write_atomic(
+            &self.path,
+            &issued,
+            files::PUBLIC_FILE_MODE,
+        )?)
+    }
+
+    /// Returns whether this is a worker's certificate for the Engine that is paired with `manager`.
+    fn is_paired_with(&self, manager: &Node) -> bool {
+        self.certificate.node_subject().is_ok_and(|subject| {
+            subject.role == Some(Role::Worker)
+                && pair::engine_id(manager) == Some(subject.node_id.as_str())
+        })
+    }
 }
 
 /// Issues a new key and certificate to a stopped manager. If it is locked, `unlock_keys` must
-/// include its unlock key. Performs blocking I/O.
+/// include its unlock key. Also renews `engine`, if that is its paired Engine. Performs blocking I/O.
 pub fn renew_certificate(
     dir: &Path,
+    engine: Option<InvalidEngineCertificate>,
     unlock_keys: &[UnlockKey],
     passphrases: &CaPassphrases,
     clock: &Clock,
@@ -67,6 +114,10 @@ pub fn renew_certificate(
     let cluster =
         cluster.with_context(|| format!("cluster {cluster_id} not found in the store"))?;
     let node = store.view(|view| view.get::<Node>(&node_id))?;
+    let engine = engine.filter(|engine| {
+        node.as_ref()
+            .is_some_and(|node| engine.is_paired_with(node))
+    });
     ensure!(
         node.is_some_and(|node| node.role == NodeRole::Manager as i32),
         "node {node_id} was demoted or removed; join with an empty state directory and a join token"
@@ -96,7 +147,13 @@ pub fn renew_certificate(
     // Save the root certificate first, in case the node's file predates a root CA rotation.
     tls::save_root(&dir.certificates(), &root.ca_cert)?;
     key_file.write(&issued, &key, None)?;
+    if let Some(engine) = &engine {
+        engine
+            .renew(&signer, &cluster.id, clock)
+            .context("renewed the manager's certificate, but not that of its Docker Engine")?;
+    }
     Ok(Renewal {
+        includes_engine: engine.is_some(),
         before: old.map(|old| (old.not_before, old.not_after)),
         after: (leaf.not_before, leaf.not_after),
         node_id,

@@ -233,7 +233,7 @@ fn rebuild(
     })?;
     drop(target);
     if own.role != Some(Role::Manager) {
-        renew_certificate(staging, keys, passphrases, &Clock::system())?;
+        renew_certificate(staging, None, keys, passphrases, &Clock::system())?;
     }
     Ok(report)
 }

@@ -57,7 +57,7 @@ use launch::Launch;
 pub use mounts::stale_containers;
 use pairing::Pairing;
 use settings::Settings;
-pub use settings::{adopt_address, start_remedy};
+pub use settings::{adopt_address, engine_data_root, start_remedy};
 use status::StatusTask;
 
 /// The process exits if a graceful stop takes longer.

@@ -34,16 +34,29 @@ use crate::docker_api::engine_config::EngineConfig;
 use crate::docker_api::proxy::Upstream;
 use crate::identity::enroll::join::request_kek;
 use crate::identity::tls::connect::connect_manager;
-use crate::identity::{SecurityConfig, UnlockKey};
+use crate::identity::{Clock, SecurityConfig, UnlockKey};
+use crate::manager::offline_renewal::InvalidEngineCertificate;
 use crate::node::control::{RPC_TIMEOUT, get_node, update_node};
 use crate::node::{NodeConfig, addresses};
 use crate::services::plugins;
 use crate::services::server::bind_remote;
+use crate::storage::dir::remedy::shell_word;
 use crate::storage::dir::state_dir::StateDir;
 
 /// An event stream that is held open only to notice the Engine's exit. The filter selects the rare
 /// `daemon` events.
 const QUIET_EVENTS_URI: &str = "/events?filters=%7B%22type%22:%5B%22daemon%22%5D%7D";
+
+/// A failure to pair that is not reported like the others.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum PairError {
+    /// The leader did not confirm a pair that exists. The Engine is not at fault, and keeps working.
+    #[error("{0}")]
+    Unconfirmed(String),
+    /// The Engine could not start its swarm node, and does not try again until `command` is run.
+    #[error("the Engine reports: {error}")]
+    EngineFailed { error: String, command: String },
+}
 
 /// The `Swarm` object of the Engine's `/info`.
 #[derive(Deserialize)]
@@ -52,6 +65,11 @@ struct SwarmInfo {
     #[serde(rename = "NodeID")]
     node_id: String,
     local_node_state: String,
+    #[serde(default)]
+    error: String,
+    /// From the enclosing object.
+    #[serde(skip)]
+    data_root: PathBuf,
     control_available: bool,
     remote_managers: Option<Vec<Value>>,
 }
@@ -209,16 +227,21 @@ impl Pairing {
             swarm = self.unlock(manager.clone()).await?;
         }
 
+        let mut settings = Settings::load(&self.state_dir)?;
+        settings.engine_data_root = Some(swarm.data_root.clone());
+        settings.save(&self.state_dir)?;
+        if swarm.node_id.is_empty() && swarm.local_node_state == "error" {
+            return Err(self.engine_failure(swarm).into());
+        }
         ensure!(
             !swarm.node_id.is_empty(),
             "its state is {}",
             swarm.local_node_state
         );
-        let join_addr = self.join_addr().await.unwrap_or_else(|error| {
+        let join_addr = self.join_addr(&swarm).await.unwrap_or_else(|error| {
             tracing::debug!(%error, "cannot read the join address of the Docker Engine");
             Some(JOIN_ADDR_UNKNOWN.to_owned())
         });
-        let mut settings = Settings::load(&self.state_dir)?;
         if settings.initial_availability.is_none() {
             let swarmd = tokio::time::timeout(RPC_TIMEOUT, get_node(&manager, node_id)).await??;
             settings.initial_availability = Some(swarmd.spec().availability);
@@ -249,7 +272,27 @@ impl Pairing {
                 self.save_engine_id(swarm.node_id)
             }
             Err(status) if status.code() == Code::NotFound => bail!(self.other_swarm_message()),
+            Err(status)
+                if lacks_leader(&status) && settings.engine_id.as_ref() == Some(&swarm.node_id) =>
+            {
+                Err(PairError::Unconfirmed(status.message().to_owned()).into())
+            }
             Err(status) => bail!("{}", status.message()),
+        }
+    }
+
+    fn engine_failure(&self, swarm: SwarmInfo) -> PairError {
+        let mut command = "systemctl restart docker".to_owned();
+        if InvalidEngineCertificate::find(&swarm.data_root, &Clock::system()).is_some() {
+            let dir = shell_word(&self.state_dir.path().to_string_lossy());
+            command = format!(
+                "systemctl stop swarmd && swarm-db renew-certs {dir} && systemctl start swarmd && \
+                 {command}"
+            );
+        }
+        PairError::EngineFailed {
+            error: swarm.error,
+            command,
         }
     }
 
@@ -388,9 +431,8 @@ impl Pairing {
 
     /// Returns the address that the Engine joined through, unless `dockerd` has restarted since.
     /// The Docker API reports neither fact, so this reads the Engine's swarm directory.
-    async fn join_addr(&self) -> anyhow::Result<Option<String>> {
-        let info = self.engine.get("/info").await?;
-        let swarm_dir = PathBuf::from(text(&info["DockerRootDir"])).join("swarm");
+    async fn join_addr(&self, swarm: &SwarmInfo) -> anyhow::Result<Option<String>> {
+        let swarm_dir = swarm.data_root.join("swarm");
         // The `worker` directory was last modified by the join, which creates its only file. The
         // default bridge dates from the last start, because `dockerd` recreates it.
         let joined_at = tokio::fs::metadata(swarm_dir.join("worker"))
@@ -409,7 +451,11 @@ impl Pairing {
 
     async fn swarm_info(&self) -> anyhow::Result<SwarmInfo> {
         let info = self.engine.get("/info").await?;
-        SwarmInfo::deserialize(&info["Swarm"]).context("cannot decode the Engine's swarm state")
+        let swarm = SwarmInfo::deserialize(&info["Swarm"]);
+        Ok(SwarmInfo {
+            data_root: text(&info["DockerRootDir"]).into(),
+            ..swarm.context("cannot decode the Engine's swarm state")?
+        })
     }
 
     fn other_swarm_message(&self) -> String {
@@ -419,6 +465,14 @@ impl Pairing {
             self.engine.socket().display()
         )
     }
+}
+
+/// Returns whether a call failed because it reached no leader in time.
+fn lacks_leader(status: &Status) -> bool {
+    matches!(
+        status.code(),
+        Code::Unknown | Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled
+    )
 }
 
 /// Directs tasks to this host's Engine while the leader is an Engine, which cannot record a pair.

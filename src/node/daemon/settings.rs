@@ -1,7 +1,7 @@
 //! Node settings that were given through the Docker API, kept in `node.json` until the node leaves.
 
 use std::net::{IpAddr, SocketAddr};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
@@ -31,6 +31,8 @@ pub(crate) struct Settings {
     pub join_addr: Option<String>,
     /// The node ID of the Docker Engine that is paired with this node; see `pairing`.
     pub engine_id: Option<String>,
+    /// The data root of that Engine, for `swarm-db renew-certs`.
+    pub engine_data_root: Option<PathBuf>,
     /// Set from just before the Engine joins until the pair is recorded. The Engine joins with
     /// availability `pause`; after a crash, this tells that apart from a pause by an operator.
     pub engine_joining: bool,
@@ -93,6 +95,14 @@ impl Settings {
             config.join_addr.clone_from(&self.join_addr);
         }
     }
+}
+
+/// Returns the data root of the Engine beside the stopped manager in `dir`, or else Docker's
+/// default. Releases before 0.4 did not record it.
+pub fn engine_data_root(dir: &Path) -> PathBuf {
+    let dir = StateDir::open_existing(dir).ok();
+    let recorded = dir.and_then(|dir| Settings::load(&dir).ok()?.engine_data_root);
+    recorded.unwrap_or_else(|| "/var/lib/docker".into())
 }
 
 /// Makes the backup that was restored to `dir` serve at an address that its workers know, even if

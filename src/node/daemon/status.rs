@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::pairing::Pairing;
+use super::pairing::{PairError, Pairing};
 use crate::api::admin::HostFacts;
 use crate::api::roles::Role;
 use crate::api::types::Peer;
@@ -126,16 +126,9 @@ impl StatusTask<'_> {
                 }
                 bypassed_plugins = plugins;
             }
-            let error = paired.err().map(|error| format!("{error:#}"));
-            self.update_silently(|status| status.pairing_error.clone_from(&error));
-            if let Some(running) = self.node.manager() {
-                *running.host_facts.lock() = HostFacts {
-                    pairing_error: error.clone().unwrap_or_default(),
-                    stale_mounts: self.status.borrow().stale_mounts.clone(),
-                    bypassed_plugins: bypassed_plugins.clone(),
-                };
-            }
-            if let Some(error) = error {
+            self.publish_pairing(paired.as_ref().err(), &bypassed_plugins);
+            if let Err(error) = paired {
+                let error = format!("{error:#}");
                 failures += 1;
                 tracing::warn!(error, "cannot pair with the Docker Engine");
                 if failures == FAILURES_BEFORE_REPLY {
@@ -153,6 +146,26 @@ impl StatusTask<'_> {
                 () = tokio::time::sleep(RECHECK_INTERVAL) => {}
                 () = tokio::time::sleep(MIGRATION_RECHECK_INTERVAL), if pairing.is_migrating() => {}
             }
+        }
+    }
+
+    /// Gives the result of a pairing attempt to `docker info` and `swarmctl doctor`.
+    fn publish_pairing(&self, error: Option<&anyhow::Error>, bypassed_plugins: &[String]) {
+        let (error, command) = match error.and_then(|error| error.downcast_ref::<PairError>()) {
+            Some(PairError::Unconfirmed(_)) => (None, None),
+            Some(PairError::EngineFailed { command, .. }) => (error, Some(command.clone())),
+            None => (error, None),
+        };
+        let advice = command.as_ref().map(|command| format!("; run `{command}`"));
+        let warning = error.map(|error| format!("{error:#}{}", advice.unwrap_or_default()));
+        self.update_silently(|status| status.pairing_error = warning);
+        if let Some(running) = self.node.manager() {
+            *running.host_facts.lock() = HostFacts {
+                pairing_error: error.map(|error| format!("{error:#}")).unwrap_or_default(),
+                pairing_command: command,
+                stale_mounts: self.status.borrow().stale_mounts.clone(),
+                bypassed_plugins: bypassed_plugins.to_vec(),
+            };
         }
     }
 

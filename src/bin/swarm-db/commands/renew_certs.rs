@@ -7,7 +7,8 @@ use super::Outcome;
 use swarm_manager::api::time;
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::identity::{CaPassphrases, Clock};
-use swarm_manager::manager::offline_renewal::renew_certificate;
+use swarm_manager::manager::offline_renewal::{InvalidEngineCertificate, renew_certificate};
+use swarm_manager::node::daemon::engine_data_root;
 
 #[derive(clap::Args)]
 #[command(after_help = "\
@@ -29,7 +30,8 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     crate::directory::reject_docker(&args.dir)?;
     let (keys, clock) = (args.unlock.read()?, Clock::system());
     let passphrases = CaPassphrases::from_env()?;
-    let renewal = renew_certificate(&args.dir, &keys, &passphrases, &clock)?;
+    let engine = InvalidEngineCertificate::find(&engine_data_root(&args.dir), &clock);
+    let renewal = renew_certificate(&args.dir, engine, &keys, &passphrases, &clock)?;
     let format_time = time::rfc3339_secs;
     let before = match renewal.before {
         Some((from, to)) => format!(
@@ -48,5 +50,11 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
         format_time(renewal.after.1),
         format_time(clock.unix_secs()),
     );
+    if renewal.includes_engine {
+        let _ = writeln!(
+            io::stdout(),
+            "Its Docker Engine has a new certificate too, and needs `systemctl restart docker`."
+        );
+    }
     Ok(Outcome::Success)
 }
