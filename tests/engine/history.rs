@@ -91,7 +91,7 @@ fn removed_stack_names_its_user_and_comes_back_after_a_failover() {
     let rollbacks = format!("grep -c 'ROLLBACK: the update of service shop_web' {inbox}");
     second.wait_output(&rollbacks, "1");
     third.power_off();
-    let sender = format!("grep 'CRITICAL quorum_lost' {inbox} | tail -1 | jq -r .manager");
+    let sender = format!("grep 'CRITICAL manager_cut_off' {inbox} | tail -1 | jq -r .manager");
     second.wait_output(&sender, "host2");
     assert_eq!(second.sh(&rollbacks), "1");
 }

@@ -10,15 +10,16 @@ use crate::harness::{TIMEOUT, engine_available, pair, scaled, wait_for};
 const MANAGERS: usize = 3;
 /// The number of faults per test in `make soak`, in which each role meets each of two faults.
 const ROUNDS: usize = 6;
-const REPLICAS: &str = "docker service ls --format {{.Replicas}}";
-const NOT_READY: &str = "docker node ls --format '{{.Hostname}} {{.Status}} {{.ManagerStatus}}' |
+const REPLICAS: &str = "docker service ls -f name=agent --format {{.Replicas}}";
+pub(crate) const NOT_READY: &str =
+    "docker node ls --format '{{.Hostname}} {{.Status}} {{.ManagerStatus}}' |
     awk '$2 != \"Ready\" || $3 == \"Unreachable\"'";
 
-/// The duration of a fault. It exceeds every deadline of a node on a silent host.
+/// The duration of a fault. It outlasts an election, and the ordinary deadline of a node.
 const FAULT_TIME: Duration = Duration::from_secs(21);
 
 /// Starts three managers and `workers` plain Engines. The machine at index 0 is `host1`.
-fn start_swarm(setup: Setup, workers: usize, init_flags: &str) -> Vec<Machine> {
+pub(crate) fn start_swarm(setup: Setup, workers: usize, init_flags: &str) -> Vec<Machine> {
     let lan = Lan::new();
     let mut machines = vec![Machine::start(&lan, setup)];
     machines[0].sh(&format!(
@@ -35,7 +36,7 @@ fn start_swarm(setup: Setup, workers: usize, init_flags: &str) -> Vec<Machine> {
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Role {
+pub(crate) enum Role {
     Leader,
     Follower,
 }
@@ -56,19 +57,22 @@ fn find(machines: &[Machine], role: Role) -> usize {
 
 /// The way in which a host dies.
 #[derive(Debug, Clone, Copy)]
-enum Death {
+pub(crate) enum Death {
     /// A power cut, which closes no connection.
     Silent,
     /// All processes are killed, and the kernel still answers.
     Refusing,
 }
 
-/// Lets a manager's host die. Returns the time until all its tasks run on the other hosts.
-fn time_to_replace_tasks(setup: Setup, role: Role, death: Death) -> Duration {
-    let mut machines = start_swarm(setup, 0, "");
-    machines[0].sh("docker service create -d --no-resolve-image --replicas 6 $IMAGE sleep 100000");
+/// Lets a manager's host die. Returns the times until the next write, and until all its tasks run on
+/// the other hosts.
+pub(crate) fn time_to_recover(machines: &mut [Machine], role: Role, death: Death) -> [Duration; 2] {
+    let create = "docker service create -d --no-resolve-image --name agent --replicas 6";
+    machines[0].sh(&format!("{create} $IMAGE sleep 100000"));
     machines[0].wait_output(REPLICAS, "6/6");
-    let mut victim = machines.remove(find(&machines, role));
+    let index = find(machines, role);
+    machines.swap(0, index);
+    let (victim, machines) = machines.split_first_mut().unwrap();
     assert_eq!(victim.engine.running_containers().len(), 2);
 
     let failed_at = SystemTime::now();
@@ -79,6 +83,9 @@ fn time_to_replace_tasks(setup: Setup, role: Role, death: Death) -> Duration {
         }
         Death::Refusing => Some(victim.host.kill_processes()),
     };
+    // An attempt that was forwarded to the dead leader must not delay the next one for long.
+    machines[0].sh("until date | timeout 1 docker config create $(date +%N) -; do sleep 0.1; done");
+    let written = failed_at.elapsed().unwrap();
     wait_for("the tasks run elsewhere", 2 * TIMEOUT, || {
         let counts = machines
             .iter()
@@ -87,19 +94,14 @@ fn time_to_replace_tasks(setup: Setup, role: Role, death: Death) -> Duration {
         (count == 6).then_some(()).ok_or(count.to_string())
     });
     // The containers' own times do not depend on the interval of polling.
-    let last = |field: &str| {
-        let script = format!("docker inspect -f {field} $(docker ps -q) | sort | tail -1");
-        let times = machines.iter().map(|machine| machine.sh(&script));
-        let time = times
-            .map(|time| humantime::parse_rfc3339(&time).unwrap())
-            .max();
-        time.unwrap().duration_since(failed_at).unwrap()
-    };
-    let (created, running) = (last("{{.Created}}"), last("{{.State.StartedAt}}"));
-    println!(
-        "{role:?} {death:?}: containers created after {created:.1?}, running after {running:.1?}"
-    );
-    running
+    let script = "docker inspect -f {{.State.StartedAt}} $(docker ps -q) | sort | tail -1";
+    let times = machines
+        .iter()
+        .map(|machine| humantime::parse_rfc3339(&machine.sh(script)).unwrap());
+    [
+        written,
+        times.max().unwrap().duration_since(failed_at).unwrap(),
+    ]
 }
 
 /// A fault of one manager. Except with `Partitioned`, the Engine of its host stays healthy.
@@ -201,13 +203,6 @@ fn check_healthy_nodes(faults: &[Fault], init_flags: &str) {
     }
 }
 
-#[test]
-fn tasks_of_a_dead_leader_host_run_elsewhere() {
-    if engine_available() {
-        time_to_replace_tasks(Setup::Pair, Role::Leader, Death::Silent);
-    }
-}
-
 mod bench {
     use super::*;
 
@@ -216,7 +211,8 @@ mod bench {
             return;
         }
         for role in roles.repeat(scaled(3)) {
-            time_to_replace_tasks(setup, role, death);
+            let [written, running] = time_to_recover(&mut start_swarm(setup, 0, ""), role, death);
+            println!("{role:?} {death:?}: a write after {written:.1?}, tasks after {running:.1?}");
         }
     }
 

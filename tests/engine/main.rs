@@ -34,6 +34,7 @@ mod roles;
 mod rollouts;
 mod rotation;
 mod stacks;
+mod stalls;
 mod updates;
 mod volumes;
 mod worker;

@@ -90,6 +90,11 @@ fn children(parent: u32) -> Vec<Pid> {
 /// Kills all processes in the network namespace of `member`, and their descendants. They are
 /// stopped first, so that none can react to the death of another.
 pub fn kill_network_namespace(member: u32) {
+    stop_network_namespace(member).into_iter().for_each(kill);
+}
+
+/// Suspends all processes in the network namespace of `member` and their descendants. Returns them.
+pub fn stop_network_namespace(member: u32) -> Vec<Pid> {
     let namespace = |pid: u32| std::fs::read_link(format!("/proc/{pid}/ns/net")).ok();
     let id = |process: &Pid| process.as_raw_nonzero().get().unsigned_abs();
     let doomed = namespace(member).expect("the namespace exists");
@@ -104,7 +109,7 @@ pub fn kill_network_namespace(member: u32) {
             stopped.push(process);
         }
     }
-    stopped.into_iter().for_each(kill);
+    stopped
 }
 
 /// Kills the processes whose arguments or environment mention `dir`.

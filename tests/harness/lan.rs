@@ -11,6 +11,9 @@ use std::net::Ipv4Addr;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
+use std::time::Duration;
+
+use rustix::process::{Signal, kill_process};
 
 thread_local! {
     static IS_ISOLATED: Cell<bool> = const { Cell::new(false) };
@@ -139,6 +142,30 @@ impl Host {
     pub fn plug_in(&self) {
         self.switch
             .run(&format!("ip link set {} master lan", self.name));
+    }
+
+    /// Unplugs the host for `time`.
+    pub fn drop_link(&self, time: Duration) {
+        self.unplug();
+        std::thread::sleep(time);
+        self.plug_in();
+    }
+
+    /// Limits the traffic to this host to `rate`, such as `1mbit`.
+    pub fn limit_link(&self, rate: &str) {
+        let queue = format!("tbf rate {rate} burst 16kb latency 200ms");
+        self.switch
+            .run(&format!("tc qdisc replace dev {} root {queue}", self.name));
+    }
+
+    /// Suspends the host for `time`, as a hypervisor would: not even its kernel answers.
+    pub fn pause(&self, time: Duration) {
+        let processes = super::cleanup::stop_network_namespace(self.namespace.0.id());
+        self.drop_link(time);
+        for process in processes {
+            // An error means that the process had already exited.
+            let _ = kill_process(process, Signal::CONT);
+        }
     }
 
     /// Unplugs the host, so that its peers see no connection close, and then kills its processes

@@ -1,9 +1,11 @@
-//! Read-only directories and small disks for single tests. Without mount privileges a test is
-//! skipped, or fails in CI.
+//! Read-only directories, and small or stalling disks for single tests. Without mount privileges a
+//! test is skipped, or fails in CI.
 
 use std::io::Write as _;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
+use std::time::Duration;
 
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
@@ -143,6 +145,44 @@ pub fn fill(disk: &Path, free_bytes: u64) {
 }
 
 impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
+    }
+}
+
+/// A file system on a loop device, whose writes can be made to hang. Needs root.
+pub struct StallingDisk(PathBuf);
+
+impl StallingDisk {
+    /// Mounts an empty file system at `path`. Its image is a sparse file without a name.
+    pub fn mount(path: &Path) -> StallingDisk {
+        let disk = StallingDisk(path.to_owned());
+        disk.run(
+            r#"mkdir -p "$0"; truncate -s 2G "$0.img"
+            mkfs.ext4 -q -O ^has_journal -N 4096 "$0.img"; mount -o loop "$0.img" "$0"
+            rm -r "$0.img" "$0/lost+found"; chmod 700 "$0""#,
+        );
+        disk
+    }
+
+    /// Blocks all writes for `time`.
+    pub fn stall(&self, time: Duration) {
+        let seconds = time.as_secs_f64();
+        self.run(&format!(
+            r#"fsfreeze -f "$0"; sleep {seconds}; fsfreeze -u "$0""#
+        ));
+    }
+
+    /// Runs a script in a process group of its own, so that it thaws the disk even if the test is
+    /// killed. A process that writes to a frozen file system cannot be killed.
+    fn run(&self, script: &str) {
+        let mut shell = Command::new("sh");
+        shell.args(["-ec", script]).arg(&self.0).process_group(0);
+        assert!(shell.status().expect("sh starts").success(), "{script}");
+    }
+}
+
+impl Drop for StallingDisk {
     fn drop(&mut self) {
         let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
     }
