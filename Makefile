@@ -135,6 +135,7 @@ ENGINE_BENCH = SWARM_TEST_REQUIRE_ALL=1 SWARM_TEST_ON_DISK=1 \
 
 # The swarm-bench commands that run against both managers.
 WORKLOADS = "writes --managers 1 --callers 64 --count 20000" "failover --runs 3" \
+	"failover --runs 3 --event stop" "failover --runs 3 --event restart" \
 	"orchestrate --work create --nodes 100 --tasks 5000" \
 	"orchestrate --work create --nodes 1000 --tasks 20000"
 

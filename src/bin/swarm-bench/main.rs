@@ -49,7 +49,7 @@ struct Cli {
 enum Command {
     /// Measure acknowledged writes per second by creating configs in a temporary cluster
     Writes(writes::WritesArgs),
-    /// Measure write unavailability after killing the leader of a temporary cluster
+    /// Measure write unavailability after an event that ends the leader of a temporary cluster
     Failover(failover::FailoverArgs),
     /// Measure write latency while a manager joins over a slow link, is killed or is frozen
     Join(join::JoinArgs),

@@ -7,6 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -151,6 +152,12 @@ impl Manager {
             let _ = process.kill();
             let _ = process.wait();
         }
+    }
+
+    /// Sends SIGTERM. The process stays a child until [`Self::kill`].
+    pub fn terminate(&self) -> anyhow::Result<()> {
+        let process = self.process.as_ref().context("the manager was killed")?;
+        Ok(kill_process(Pid::from_child(process), Signal::TERM)?)
     }
 
     pub fn pid(&self) -> anyhow::Result<u32> {
