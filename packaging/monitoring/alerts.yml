@@ -9,6 +9,16 @@ groups:
         for: 30s
         annotations:
           summary: A manager has no leader
+      - alert: SwarmManagerCutOff
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="manager_cut_off"})
+        for: 30s
+        annotations:
+          summary: A manager has no leader and cannot reach other managers
+      - alert: SwarmFrequentElections
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="frequent_elections"})
+        for: 1m
+        annotations:
+          summary: The leader changes frequently
       - alert: SwarmSplitBrain
         expr: max by (job, severity, subject) (swarm_doctor_finding{check="split_brain"})
         for: 30s
@@ -213,13 +223,6 @@ groups:
           severity: critical
         annotations:
           summary: The managers belong to different clusters
-      - alert: SwarmFrequentElections
-        expr: max by (job) (increase(swarm_raft_leader_changes_total[15m])) > 4
-        for: 1m
-        labels:
-          severity: warning
-        annotations:
-          summary: The leader changes frequently
       - alert: SwarmSlowDisk
         expr: histogram_quantile(0.99, rate(swarm_raft_log_write_seconds_bucket[5m])) > 0.5
         for: 10m

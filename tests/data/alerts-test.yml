@@ -49,8 +49,6 @@ tests:
       - {series: 'swarm_node_info{job="swarmd-ok",swarm_id="a",node_id="2"}', values: 1+0x60}
       - {series: 'swarm_node_info{job="swarmd",swarm_id="b"}', values: 1+0x60}
       - {series: 'swarm_node_info{job="swarmd",swarm_id="c"}', values: 1+0x60}
-      - {series: 'swarm_raft_leader_changes_total{job="swarmd-ok"}', values: 1+0x50 4+0x10}
-      - {series: 'swarm_raft_leader_changes_total{job="swarmd"}', values: 1+1x60}
       - {series: 'swarm_manager_disk_free_bytes{job="swarmd-ok"}', values: 1000-1x60}
       - {series: 'swarm_manager_disk_free_bytes{job="swarmd"}', values: 1000-10x60}
       - {series: 'swarm_raft_log_write_seconds_bucket{job="swarmd-ok",le="0.1"}', values: 0+9x60}
@@ -64,6 +62,5 @@ tests:
           - {labels: '{alertname="SwarmManagerDown",job="swarmd"}', value: 1}
           - {labels: '{alertname="SwarmAllManagersDown",job="swarmd"}', value: 1}
           - {labels: '{alertname="SwarmSeveralClusters",job="swarmd"}', value: 1}
-          - {labels: '{alertname="SwarmFrequentElections",job="swarmd"}', value: 1}
           - {labels: '{alertname="SwarmDiskFillingUp",job="swarmd"}', value: 1}
           - {labels: '{alertname="SwarmSlowDisk",job="swarmd"}', value: 1}

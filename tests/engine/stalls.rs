@@ -97,7 +97,8 @@ impl Site {
             let mut requests = Vec::new();
             for (index, script) in turns.take_while(|_| !fault.is_finished()) {
                 let (command, at) = (self.machines[index].command(script), start.elapsed());
-                let describe = move |error| (at, format!("host{}: {script}: {error}", index + 1));
+                let describe =
+                    move |error: String| (at, format!("host{}: {script}: {error}", index + 1));
                 requests.push(scope.spawn(move || run(command).err().map(describe)));
                 sleep(SECOND / 2);
             }
@@ -126,9 +127,10 @@ fn run(mut command: Command) -> Result<String, String> {
 
 /// Calls `action` on all `items` at once.
 fn together<T: Sync>(items: &[T], action: impl Fn(&T) + Sync) {
+    let action = &action;
     scope(|scope| {
         for item in items {
-            scope.spawn(|| action(item));
+            scope.spawn(move || action(item));
         }
     });
 }
@@ -223,11 +225,11 @@ mod slow {
         assert_eq!(site.failures_during(&[0, 1], || sleep(65 * SECOND)), []);
         for machine in &site.machines {
             let findings = machine.sh("swarmctl doctor || true");
-            assert_contains(&findings, "link_broken");
+            assert_contains(&findings, "cannot reach manager");
             assert!(!findings.contains("CRITICAL"), "{findings}");
         }
         let notifications = site.notifications();
-        assert_contains(&notifications, "link_broken");
+        assert_contains(&notifications, "cannot reach manager");
         assert!(!notifications.contains("CRITICAL"), "{notifications}");
     }
 

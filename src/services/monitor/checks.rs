@@ -21,7 +21,7 @@ use crate::api::time::rfc3339_secs;
 use crate::api::types::TaskState;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State;
-use crate::raft::{QuorumStatus, Voter, check_removal};
+use crate::raft::{QuorumStatus, RECENT_MINUTES, Voter, check_removal};
 use crate::services::model::diagnosis::Diagnosis;
 use crate::services::model::remedy::{
     ManagerRemedy, NodeRef, Quoted, Rejoin, Remedy, Report, Retry,
@@ -34,9 +34,11 @@ const MINUTE: i64 = 60;
 const HOUR: i64 = 60 * MINUTE;
 const DAY: i64 = 24 * HOUR;
 
-/// Time without a leader that is tolerated: longer than an election takes, even with one-second
-/// ticks.
+/// Time without a leader that is tolerated: longer than an election takes, even on slow disks.
 const LEADERLESS_SECS_MAX: u64 = 30;
+/// Number of recent elections that is tolerated beyond one per manager, which a rolling restart can
+/// cause.
+const EXTRA_ELECTIONS_MAX: usize = 1;
 /// Time after which a demotion counts as deferred although enough managers are reachable. It
 /// normally takes less than a second.
 const DEMOTION_SECS_MAX: i64 = 5;
@@ -135,7 +137,7 @@ pub fn evaluate_status(status: StatusResponse) -> Vec<Finding> {
 pub(crate) fn explain_no_leader(status: StatusResponse) -> String {
     let facts = Facts::from(status);
     let checks = Checks::of_members(&facts);
-    let (mut text, fix) = checks.no_leader();
+    let (_, mut text, fix) = checks.no_leader();
     for Problem { finding, .. } in &checks.problems {
         text += &format!("; {}", finding.message);
     }
@@ -173,6 +175,7 @@ impl Checks<'_> {
     fn of_group(facts: &Facts) -> Checks<'_> {
         let mut checks = Checks::of_members(facts);
         checks.quorum();
+        checks.elections();
         checks.consistency();
         for member in &facts.raft_status().members {
             checks.demotion(member);
@@ -180,6 +183,7 @@ impl Checks<'_> {
         }
         for manager in facts.managers() {
             checks.manager(&manager.status);
+            checks.links(&manager.status);
         }
         checks
     }
@@ -285,31 +289,98 @@ impl Checks<'_> {
     }
 
     /// Returns the cause of a missing leader, and the remedies.
-    fn no_leader(&self) -> (String, Vec<ManagerRemedy>) {
-        let quorum = QuorumStatus::from(self.facts.raft_status());
-        let (cause, fix) = if quorum.has_quorum() {
+    fn no_leader(&self) -> (Kind, String, Vec<ManagerRemedy>) {
+        use ManagerRemedy::{CheckLink, CompareStatuses, Recover, StartMissing};
+        let raft = self.facts.raft_status();
+        let quorum = QuorumStatus::from(raft);
+        let mut voters = raft.members.iter().filter(|member| !member.learner);
+        // Managers that are only silent may have a leader of their own, beyond a broken link.
+        let may_have_leader = self.obstacle_fix.is_none()
+            && QuorumStatus::of(voters.clone().map(|voter| !voter.stopped)).has_quorum();
+        let (kind, cause, mut fix) = if may_have_leader && voters.any(is_silent) {
             (
-                "have not elected a leader",
-                vec![ManagerRemedy::CompareStatuses],
+                Kind::ManagerCutOff,
+                "this manager reaches no leader, and may be cut off",
+                vec![CheckLink],
+            )
+        } else if quorum.has_quorum() {
+            (
+                Kind::QuorumLost,
+                "the managers have not elected a leader",
+                vec![CompareStatuses],
             )
         } else {
-            (
-                "have no quorum",
-                vec![ManagerRemedy::StartMissing, ManagerRemedy::Recover],
-            )
+            (Kind::QuorumLost, "the managers have no quorum", Vec::new())
         };
+        if !quorum.has_quorum() {
+            fix.extend([StartMissing, Recover]);
+        }
         let fix = self.obstacle_fix.clone().unwrap_or(fix);
-        (format!("the managers {cause}: {quorum}"), fix)
+        (kind, format!("{cause}: {quorum}"), fix)
     }
 
     fn quorum(&mut self) {
-        let raft = self.facts.raft_status();
+        let facts = self.facts;
+        let raft = facts.raft_status();
         let quorum = QuorumStatus::from(raft);
         let is_electing = quorum.has_quorum() && raft.leaderless_seconds <= LEADERLESS_SECS_MAX;
-        if quorum.voters > 0 && raft.leader_raft_id == 0 && !is_electing {
-            let (message, fix) = self.no_leader();
-            self.add(Kind::QuorumLost, Critical, CLUSTER, message, fix);
+        let has_leader = facts.managers().any(|it| it.status.leader_raft_id != 0);
+        if quorum.voters > 0 && !has_leader && !is_electing {
+            let (kind, message, fix) = self.no_leader();
+            self.add(kind, Critical, CLUSTER, message, fix);
         }
+    }
+
+    /// Returns whether `member`, from the status of one manager, is silent to that manager but is
+    /// known to run.
+    fn is_beyond_broken_link(&self, member: &MemberStatus) -> bool {
+        let mut views = self.facts.managers().flat_map(|it| &it.status.members);
+        is_silent(member) && views.any(|view| view.raft_id == member.raft_id && view.reachable)
+    }
+
+    fn links(&mut self, status: &StatusResponse) {
+        let from = self.facts.node_name(&status.node_id);
+        for member in &status.members {
+            if self.is_beyond_broken_link(member) {
+                let (name, addr) = (&member.name, &member.addr);
+                let message = format!(
+                    "manager {from} cannot reach manager {name} at {addr}, which is running"
+                );
+                self.add(
+                    Kind::LinkBroken,
+                    Warning,
+                    name,
+                    message,
+                    [ManagerRemedy::CheckLink],
+                );
+            }
+        }
+    }
+
+    fn elections(&mut self) {
+        let facts = self.facts;
+        let counts = facts.managers().map(|it| it.status.recent_elections);
+        let count = counts.max().unwrap_or(0) as usize;
+        if count <= facts.raft_status().members.len() + EXTRA_ELECTIONS_MAX {
+            return;
+        }
+        let fsyncs = facts.managers().map(|Manager { status, .. }| {
+            let name = facts.node_name(&status.node_id);
+            match status.slowest_recent_fsync_ms {
+                0 => format!("unknown on {name}"),
+                ms => format!("{ms} ms on {name}"),
+            }
+        });
+        let message = format!(
+            "the managers have elected {count} leaders in {RECENT_MINUTES} minutes; the slowest \
+             fsync was {}",
+            Vec::from_iter(fsyncs).join(", ")
+        );
+        let fix = [
+            ManagerRemedy::FindCauseOfElections,
+            ManagerRemedy::LengthenTick,
+        ];
+        self.add(Kind::FrequentElections, Warning, CLUSTER, message, fix);
     }
 
     fn split_brain(&mut self) {
@@ -407,6 +478,7 @@ impl Checks<'_> {
         let is_other_side = raft.split_brain.iter().any(|peer| peer.addr == *addr);
         match member.fault() {
             Fault::None if member.reachable || member.learner || is_other_side => {}
+            Fault::None if self.is_beyond_broken_link(member) => {}
             Fault::None => {
                 let (unit, cli) = if member.engine {
                     ("docker", "docker swarm")
@@ -586,7 +658,10 @@ impl Checks<'_> {
         let error = &manager.host.pairing_error;
         if !error.is_empty() {
             let message = format!("manager {name} cannot pair with its Docker Engine: {error}");
-            let fix = [ManagerRemedy::RepairPairing];
+            let fix = match manager.host.pairing_command.clone() {
+                Some(command) => [ManagerRemedy::RepairEngine { command }],
+                None => [ManagerRemedy::RepairPairing],
+            };
             self.add(Kind::PairingFailed, Critical, name, message, fix);
         }
         if !manager.host.bypassed_plugins.is_empty() {
@@ -1084,6 +1159,11 @@ fn investigate(service: &str, with: Report, then: Retry) -> [Remedy; 1] {
 
 fn critical_if(condition: bool) -> Severity {
     if condition { Critical } else { Warning }
+}
+
+/// Returns whether a voter is unreachable for no known reason.
+fn is_silent(member: &MemberStatus) -> bool {
+    !member.reachable && !member.stopped && !member.learner && member.fault() == Fault::None
 }
 
 /// Returns the severity and a description if a certificate is overdue for renewal.

@@ -9,8 +9,16 @@ use strum_macros::IntoStaticStr;
 #[cfg_attr(test, derive(strum_macros::EnumIter, strum_macros::EnumMessage))]
 #[strum(serialize_all = "snake_case")]
 pub(super) enum Kind {
-    /// Critical. No leader, and too few managers are reachable or 30 s have passed.
+    /// Critical. No leader, and too many managers are known to be stopped or 30 s have passed.
     QuorumLost,
+    /// Critical. This manager has no leader, and others are silent. Either their hosts are down, or
+    /// they go on without it.
+    ManagerCutOff,
+    /// Warning. A manager cannot reach another one that is running.
+    #[strum(serialize = "manager_unreachable")]
+    LinkBroken,
+    /// Warning. Within 15 minutes there were at least two more elections than there are managers.
+    FrequentElections,
     /// Critical. A manager of this cluster runs in another recovery epoch.
     SplitBrain,
     /// Critical. This manager is fenced, because another one was recovered or its fence file is
@@ -187,6 +195,8 @@ mod tests {
     fn trial(kind: Kind) -> Trial {
         match kind {
             Kind::QuorumLost => NoCommand("the managers' own findings have the commands"),
+            Kind::ManagerCutOff | Kind::LinkBroken => NoCommand("the network must be repaired"),
+            Kind::FrequentElections => NoCommand("the disks and links must be checked"),
             Kind::SplitBrain => Run(HOSTS, "two_sides"),
             Kind::Fenced | Kind::PeerLeftBehind => Run(HOSTS, "fence"),
             Kind::StateDiverged => Run(REMEDIES, "diverged_manager_rejoins"),

@@ -89,15 +89,62 @@ fn election_is_not_a_lost_quorum() {
     };
     assert_eq!(leaderless(2, 1), "warning manager_unreachable");
     assert_eq!(leaderless(31, 0), "critical quorum_lost");
-    assert!(leaderless(0, 2).starts_with("critical quorum_lost"));
+    assert!(leaderless(0, 2).starts_with("critical manager_cut_off"));
 }
 
-/// Returns the status of `m1` after it has lost contact with both other managers.
+/// Returns the facts of the follower `m2`, which reaches both other managers.
+fn healthy_peer() -> super::facts::Manager {
+    let mut peer = healthy().local;
+    (peer.status.is_leader, peer.status.node_id) = (false, "m2".into());
+    peer
+}
+
+#[test]
+fn broken_link_is_neither_a_lost_quorum_nor_a_stopped_manager() {
+    // `m3` does not hear the leader, `m1`.
+    let mut facts = healthy();
+    let status = &mut facts.local.status;
+    (status.is_leader, status.node_id) = (false, "m3".into());
+    (status.leader_raft_id, status.leaderless_seconds) = (0, 45);
+    status.members[0].reachable = false;
+    let error = checks::explain_no_leader(status.clone());
+    assert!(
+        error.contains("cut off") && !error.contains("recover"),
+        "{error}"
+    );
+    facts.peers.push(healthy_peer());
+    let messages = checks::evaluate(&facts).into_iter().map(|it| it.message);
+    assert_eq!(
+        Vec::from_iter(messages),
+        ["manager host3 cannot reach manager host1 at 10.0.0.1:2377, which is running"]
+    );
+}
+
+#[test]
+fn frequent_elections_are_reported_with_the_slowest_fsyncs() {
+    assert_eq!(
+        findings(|facts| facts.local.status.recent_elections = 4),
+        ""
+    );
+    let (mut facts, mut peer) = (healthy(), healthy_peer());
+    facts.local.status.node_id = "m1".into();
+    facts.local.status.slowest_recent_fsync_ms = 3;
+    peer.status.recent_elections = 14;
+    peer.status.slowest_recent_fsync_ms = 13_000;
+    facts.peers.push(peer);
+    assert_eq!(
+        checks::evaluate(&facts)[0].message,
+        "the managers have elected 14 leaders in 15 minutes; the slowest fsync was 3 ms on host1, \
+         13000 ms on host2"
+    );
+}
+
+/// Returns the status of `m1` after both other managers have stopped.
 pub(super) fn without_quorum() -> StatusResponse {
     let mut status = healthy().local.status;
     (status.is_leader, status.leader_raft_id) = (false, 0);
     for member in &mut status.members[1..] {
-        member.reachable = false;
+        (member.reachable, member.stopped) = (false, true);
     }
     status
 }

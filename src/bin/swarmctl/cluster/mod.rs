@@ -593,7 +593,7 @@ mod tests {
         let text = status_text(&status(&[true, false, false], None));
         for part in [
             "1 of 3 reachable, 2 needed",
-            "the managers have no quorum",
+            "this manager reaches no leader",
             "at 10.0.0.2:2377 is unreachable",
             "cluster recover",
         ] {

@@ -12,6 +12,18 @@ pub enum ManagerRemedy {
     CompareStatuses,
     #[strum(to_string = "compare `swarmctl cluster status` here and on the manager at {addr}")]
     CompareStatusWith { addr: String },
+    #[strum(
+        to_string = "check the network and firewalls between the managers; `swarmctl cluster \
+                     status` on each shows which others it reaches"
+    )]
+    CheckLink,
+    #[strum(
+        to_string = "relieve or replace a disk whose fsync takes seconds; otherwise look for \
+                     restarts and lost links in `journalctl -u swarmd`"
+    )]
+    FindCauseOfElections,
+    #[strum(to_string = "to tolerate longer stalls, raise `raft-tick` on all managers")]
+    LengthenTick,
     #[strum(to_string = "start the missing managers")]
     StartMissing,
     #[strum(to_string = "if they are lost for good, run `swarmctl cluster recover`")]
@@ -98,6 +110,8 @@ pub enum ManagerRemedy {
     Verify,
     #[strum(to_string = "remove that cause there; `journalctl -u swarmd` shows each new attempt")]
     RepairPairing,
+    #[strum(to_string = "run `{command}` there")]
+    RepairEngine { command: String },
     #[strum(
         to_string = "keep restricted users from its Docker socket, and give them a \
                      `listen-docker-api` socket with a role; then remove the plugins"
