@@ -13,7 +13,7 @@ use self::testutil::Harness;
 use super::{AUDIT_DELAY, Allocator, PAUSE_MAX};
 use crate::api::types::{Network, Node, Task, TaskState};
 use crate::services::leader::reconcile::Reconciler as _;
-use crate::services::leader::{Ready, Term};
+use crate::services::leader::{Term, run_term};
 use crate::services::testutil::scaled;
 use crate::storage::{Action, AnyObject, Change, EventBatch};
 
@@ -175,8 +175,7 @@ fn standalone_container_starts_after_its_node_is_attached() {
     assert_eq!(task(&harness).desired_state(), TaskState::Running);
 }
 
-/// Runs the real event loop, which must observe a plan's writes before it plans again. The loop
-/// polls its inputs in random order, so the test takes several rounds.
+/// Runs the real event loop, which must observe a plan's writes before it plans again.
 #[test]
 fn leader_service_does_not_overcommit_a_network() {
     let mut harness = Harness::new();
@@ -190,7 +189,7 @@ fn leader_service_does_not_overcommit_a_network() {
         cancel: Default::default(),
     };
     let allocator = Allocator::default().leader_service();
-    runtime.spawn(allocator.run(term, Ready(tokio::sync::oneshot::channel().0)));
+    runtime.spawn(async move { run_term(&term, &[allocator]).await });
     for round in 1..=20 {
         // This requests any /30, which has one address for the two tasks.
         harness.execute(&format!("network n{round} subnet=0.0.0.0/30"));

@@ -219,7 +219,7 @@ impl Fixture {
             cancel: self.cancel.clone(),
         };
         let service = service::leader_service(Arc::new(self.plugin.clone()));
-        tokio::spawn(service.run(term, Ready(oneshot::channel().0)));
+        tokio::spawn(service.run(term, Ready(oneshot::channel().0), &mut Default::default()));
         settle().await;
     }
 
