@@ -143,6 +143,9 @@ table! {
     /// On a task with the restart condition `on-failure` whose predecessor exited with code 0.
     ONE_SHOT_LABEL = "swarmmanager.one-shot", [Task], Type::Internal, None;
 
+    /// On a task that got the last good spec, because no task of a later one had been ready.
+    FALLBACK_LABEL = "swarmmanager.fallback", [Task], Type::Internal, None;
+
     /// On a task whose container was lost, as in a restart of its Engine. The value is
     /// `unstarted` if the task had not been running.
     INTERRUPTED_LABEL = "swarmmanager.interrupted", [Task], Type::Internal, None;

@@ -71,7 +71,7 @@ impl Planner<'_> {
         service: Option<&ServiceInput>,
     ) -> Result<Vec<Attachment>, Blocked> {
         let ingress = self
-            .ingress_for(service)?
+            .ingress_for(service.filter(|_| !task.skips_ingress))?
             .map(|target| NetworkAttachmentConfig {
                 target,
                 ..NetworkAttachmentConfig::default()

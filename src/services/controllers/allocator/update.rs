@@ -5,12 +5,14 @@ use std::sync::Arc;
 use prost_types::Timestamp;
 
 use crate::api::labels::LACK_LABEL;
+use crate::api::network::needs_ingress;
 use crate::api::network::trim_attachments;
 use crate::api::task::{self, COMPLETE, NEW, PENDING, RUNNING};
 use crate::api::types::{
     Endpoint, EndpointSpec, Network, NetworkAttachment, NetworkAttachmentConfig, Node, Service,
     Task, TaskState, TaskStatus,
 };
+use crate::services::model::rollout::fallback;
 use crate::services::model::tasks::{lifecycle, replace};
 use crate::services::model::wait::Lack;
 use crate::storage::tables::Schema as _;
@@ -57,6 +59,8 @@ pub(super) struct TaskInput {
     pub networks: Vec<NetworkAttachmentConfig>,
     /// Attachments that a SwarmKit leader stored without moving the task to `PENDING`.
     pub recorded: Vec<NetworkAttachment>,
+    /// Whether the task gets none of its service's ingress ports; see [`fallback::endpoint_of`].
+    pub skips_ingress: bool,
 }
 
 impl TaskInput {
@@ -66,6 +70,8 @@ impl TaskInput {
             service_id: task.service_id.clone(),
             networks: task.spec().networks.clone(),
             recorded: task.networks.clone(),
+            skips_ingress: fallback::is_fallback(task)
+                && !needs_ingress(task.endpoint().spec.as_ref()),
         })
     }
 }
@@ -230,7 +236,8 @@ impl Update {
                 task.networks = networks.iter().map(Attachment::to_proto).collect();
                 let endpoint = service
                     .as_ref()
-                    .and_then(|service| service.endpoint.clone());
+                    .and_then(|service| service.endpoint.clone())
+                    .map(|endpoint| fallback::endpoint_of(&task, endpoint));
                 task.endpoint = endpoint.or(task.endpoint);
                 if let Some(annotations) = &mut task.annotations {
                     annotations.labels.remove(LACK_LABEL);

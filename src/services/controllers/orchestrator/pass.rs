@@ -254,5 +254,5 @@ fn create_in_slot(
     let service_id = service.id.clone();
     let in_slot = tx.find::<Task>(By::Slot { service_id, slot })?;
     let task = factory.new_task(&service, slot, "");
-    start::create(tx, &service, task, &in_slot, factory.now)
+    start::create(tx, &service, task, &in_slot, factory)
 }

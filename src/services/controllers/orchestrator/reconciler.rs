@@ -22,6 +22,7 @@ use crate::services::leader::reconcile::{Now, Reconciler};
 use crate::services::leader::scan::{TaskLoader, load_alone};
 use crate::services::model::cluster::{DEFAULT_CLUSTER, default_cluster};
 use crate::services::model::records;
+use crate::services::model::rollout::fallback;
 use crate::services::model::tasks::history::{RestartHistory, has_exited};
 use crate::services::model::tasks::lifecycle::{IdSource, TaskFactory};
 use crate::services::model::tasks::start::{DelayedStart, DelayedStarts};
@@ -311,6 +312,10 @@ impl<M: ServiceMode> Orchestrator<M> {
         {
             self.delayed_starts
                 .schedule(DelayedStart::after(&task.id, Duration::ZERO), now.instant);
+        }
+        // This task is outdated from the start, which an update in progress must learn.
+        if action == Action::Create && fallback::is_stand_in(task) {
+            self.pending.services.insert(task.service_id.clone());
         }
         if self.may_need_repair(task) {
             self.pending.tasks.insert(task.id.clone());

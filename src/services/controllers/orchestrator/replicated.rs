@@ -1,7 +1,7 @@
 //! Replicated services, which keep a given number of slots occupied. A slot is a replica number.
 //!
 //! This module only scales services. Tasks that do not match the service's spec are left to the
-//! [`updater`](super::updater). Restarts always use the current spec.
+//! [`updater`](super::updater).
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;

@@ -3,9 +3,11 @@
 //! A rollout has a [`Phase`], which `status` advances, and a *last good* spec, which is the target
 //! of a rollback. The phase does not tell whether a spec is good: a paused release may recover, and
 //! a completed one may never have had a task. Only its tasks can prove that (`evidence`), and
-//! `stored` keeps the result, since old tasks are deleted.
+//! `stored` keeps the result, since old tasks are deleted. A new task gets the service's spec,
+//! unless `fallback` gives it the last good one.
 
 pub(crate) mod evidence;
+pub(crate) mod fallback;
 pub(crate) mod outdated;
 pub(crate) mod policy;
 pub(crate) mod records;

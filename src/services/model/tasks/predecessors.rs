@@ -21,6 +21,7 @@ use super::succession::{Cause, Order, Succession};
 use crate::api::task::{self, ASSIGNED, ORPHANED, RUNNING};
 use crate::api::types::{Node, Service, Task};
 use crate::services::model::rollout;
+use crate::services::model::rollout::fallback;
 use crate::services::model::volumes::spec::write_to_same_volume;
 use crate::storage::{By, Source, StoreError};
 
@@ -96,6 +97,11 @@ fn may_run_beside(
     predecessor: &Task,
     task: &Task,
 ) -> Result<bool, StoreError> {
+    // A successor also waits while its predecessor is being restarted with the last good spec.
+    let is_named = || Succession::of(task).is_some_and(|it| it.predecessor_id == predecessor.id);
+    if fallback::is_stand_in(predecessor) || (task::is_runnable(predecessor) && is_named()) {
+        return Ok(true);
+    }
     let is_orphaned = task::observed_state(predecessor) == ORPHANED;
     if task::has_stopped(predecessor) && !task::is_runnable(predecessor) && !is_orphaned {
         return Ok(false);

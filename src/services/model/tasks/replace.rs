@@ -29,6 +29,7 @@ use super::succession::{Cause, Order, Succession};
 use crate::api::task::{self, READY, REMOVE, RUNNING, SHUTDOWN};
 use crate::api::types::node_status::State;
 use crate::api::types::{Node, Service, Task};
+use crate::services::model::rollout::fallback::{self, is_fallback, is_stand_in};
 use crate::services::model::volumes::spec::has_exclusive_volume;
 use crate::services::model::volumes::tasks::{Binding, binding};
 use crate::services::model::{drain, rollout};
@@ -39,7 +40,7 @@ const SEARCHED_TASKS_MAX: u64 = 256;
 
 /// Returns true if a task stays until its successor can take over. Any other is stopped at once.
 pub(crate) fn is_kept(task: &Task) -> bool {
-    task::is_serving(task)
+    task::is_serving(task) || is_stand_in(task)
 }
 
 /// Creates the successor of `old`.
@@ -50,7 +51,7 @@ pub(crate) fn begin(
     cause: Cause,
     factory: &TaskFactory,
 ) -> Result<Arc<Task>, StoreError> {
-    let mut new = factory.successor(service, old);
+    let mut new = successor(tx, service, old, factory)?;
     task::set_own_delay(&mut new, Duration::ZERO);
     plan(tx, service, old, &new, cause)?.record(&mut new);
     if !is_outdated(&*tx, service, old)? {
@@ -58,6 +59,23 @@ pub(crate) fn begin(
     }
     rollout::begin_if_outdated(tx, service, old, factory.now)?;
     tx.create(new)
+}
+
+/// Builds the task that is to take over from `old`. While an update is paused, a drain moves a
+/// replica with the last good spec instead of waiting for one that no node has been able to prepare.
+pub(super) fn successor(
+    tx: &Tx,
+    service: &Service,
+    old: &Task,
+    factory: &TaskFactory,
+) -> Result<Task, StoreError> {
+    if rollout::policy::blocks_replacement(service) && drain::spares(tx, old)? {
+        let slot = SlotKey::of(old, service).tasks(|by| tx.find::<Task>(by))?;
+        if let Some(task) = fallback::after(tx, service, old, &slot, factory)? {
+            return Ok(task);
+        }
+    }
+    Ok(factory.successor(service, old))
 }
 
 /// Begins to move a replica to another node. Returns its successor, or `None` if it has one already.
@@ -128,7 +146,8 @@ pub(crate) struct Replacement {
     service: Arc<Service>,
     pub old: Arc<Task>,
     new: Arc<Task>,
-    /// `None` if `new` does not name `old`, because a leader of Docker or release 0.3 created it.
+    /// `None` if `new` does not name `old`, because a leader of Docker or release 0.3 created it, or
+    /// because `old` stands in for the task that it names.
     succession: Option<Succession>,
 }
 
@@ -144,9 +163,9 @@ impl Replacement {
             return Ok(None);
         };
         let slot = SlotKey::of(&new, &service).tasks(|by| source.find::<Task>(by))?;
-        for old in slot.into_iter().filter(|old| is_kept(old)) {
+        for old in slot.into_iter().filter(|old| is_kept(old) && old.id != id) {
             let succession = Succession::of(&new).filter(|it| it.predecessor_id == old.id);
-            let is_older = task::creation_key(&old) < task::creation_key(&new);
+            let is_older = is_stand_in(&old) || task::creation_key(&old) < task::creation_key(&new);
             if succession.is_some() || (is_older && is_outdated(source, &service, &old)?) {
                 return Ok(Some(Replacement {
                     service,
@@ -167,13 +186,14 @@ impl Replacement {
 
     /// Returns the reason for stopping the old task, or `None` if the replacement is called off.
     fn reason(&self, tx: &Tx) -> Result<Option<StopReason>, StoreError> {
-        if is_outdated(tx, &self.service, &self.new)? {
+        let is_fallback = is_fallback(&self.new);
+        if !is_fallback && is_outdated(tx, &self.service, &self.new)? {
             return Ok(None);
         }
         let node = tx.get::<Node>(&self.old.node_id)?;
         Ok(if node.as_deref().is_some_and(task::is_drained) {
             Some(StopReason::NodeDrained(self.old.node_id.clone()))
-        } else if is_outdated(tx, &self.service, &self.old)? {
+        } else if !is_fallback && is_outdated(tx, &self.service, &self.old)? {
             Some(update_reason(&self.service))
         } else {
             let is_moving = self.cause() == Cause::Rebalance && !is_unplaceable(&self.new);
@@ -343,7 +363,9 @@ pub(crate) fn after_assignment(tx: &mut Tx, id: &str, is_in_place: bool) -> Resu
         && let Some(old) = tx.get::<Task>(&succession.predecessor_id)?
     {
         match succession.order {
-            Order::Exclusive if old.node_id != new.node_id => make_room(tx, id)?,
+            Order::Exclusive if task::is_placed(&old) && old.node_id != new.node_id => {
+                make_room(tx, id)?
+            }
             Order::StartFirst if is_in_place => {
                 succession.order = Order::StopFirst;
                 lifecycle::edit(tx, id, |new| {

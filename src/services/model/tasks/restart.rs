@@ -13,6 +13,7 @@ use crate::api::time;
 use crate::api::types::{Node, Service, Task};
 use crate::services::model::cluster::{GRACE_PERIODS_MIN, heartbeat_period};
 use crate::services::model::rollout;
+use crate::services::model::rollout::fallback::{self, is_fallback, is_stand_in};
 use crate::services::model::rollout::is_outdated;
 use crate::services::model::tasks::history::{RestartHistory, has_exited, is_own_failure};
 use crate::services::model::tasks::lifecycle::{self, SlotKey, TaskFactory};
@@ -63,7 +64,14 @@ pub(crate) fn restart(
     let is_unaccepted = task::is_unaccepted_on_disconnected_node(task, node.as_deref());
     let key = SlotKey::of(task, service);
     let slot = key.tasks(|by| tx.find::<Task>(by))?;
-    if task::is_idle(service) || has_successor(tx, service, &slot)? {
+    let fallback = fallback::after(&*tx, service, task, &slot, context.factory)?;
+    let keeps_last_good = fallback.is_some();
+    let is_filled = if keeps_last_good {
+        is_moving(task, &slot)
+    } else {
+        has_successor(tx, service, &slot)?
+    };
+    if task::is_idle(service) || is_filled {
         return Ok(None);
     }
     let history = &mut context.history;
@@ -77,11 +85,15 @@ pub(crate) fn restart(
     if !is_unaccepted && !is_misplaced && !is_unused && !policy_allows {
         return Ok(None);
     }
-    let mut replacement = context.factory.successor(service, task);
-    if let Some(old) = slot
+    let kept = slot
         .iter()
-        .find(|old| replace::is_kept(old) && !task::is_job(service))
-    {
+        .find(|old| replace::is_kept(old) && !task::is_job(service));
+    let mut replacement = match (kept, fallback) {
+        (Some(old), _) => replace::successor(tx, service, old, context.factory)?,
+        (None, Some(fallback)) => fallback,
+        (None, None) => context.factory.successor(service, task),
+    };
+    if let Some(old) = kept {
         let mut succession = replace::plan(tx, service, old, &replacement, Cause::Update)?;
         succession.rejected_on = Succession::of(task).map_or_else(Vec::new, |it| it.rejected_on);
         if task::observed_state(task) == REJECTED {
@@ -97,7 +109,11 @@ pub(crate) fn restart(
         task::set_own_delay(&mut replacement, delay);
     }
     // Carry the count of consecutive failures over to the replacement, unless it has a new spec.
-    let has_same_spec = !is_outdated(service, task, node.as_deref());
+    let has_same_spec = if is_fallback(&replacement) {
+        keeps_last_good
+    } else {
+        !is_outdated(service, task, node.as_deref())
+    };
     if counts_as_exit && has_same_spec {
         let mut failures = Failures::up_to_and_including(task);
         if lifetime(task) >= STABLE_LIFETIME {
@@ -166,7 +182,8 @@ fn lifetime(task: &Task) -> Duration {
 }
 
 /// Returns true if the slot needs no replacement, because it has a task that has not been told to
-/// stop and is either starting (with any spec) or running with the current spec where it can stay.
+/// stop and is either starting (with any spec) or running with the current spec where it can stay. A
+/// stand-in for the old task does not end the attempts to start the new spec.
 fn has_successor(tx: &Tx, service: &Service, slot: &[Arc<Task>]) -> Result<bool, StoreError> {
     for task in slot {
         if !task::is_runnable(task)
@@ -178,9 +195,19 @@ fn has_successor(tx: &Tx, service: &Service, slot: &[Arc<Task>]) -> Result<bool,
         let node = tx.get::<Node>(&task.node_id)?;
         let node = node.as_deref();
         let can_stay = !is_outdated(service, task, node) && !node.is_some_and(task::is_drained);
-        if task::observed_state(task) < RUNNING || can_stay {
+        if (task::observed_state(task) < RUNNING && !is_stand_in(task)) || can_stay {
             return Ok(true);
         }
     }
     Ok(false)
+}
+
+/// Returns true if a drain has already given `old` a successor with the last good spec.
+fn is_moving(old: &Task, slot: &[Arc<Task>]) -> bool {
+    let moves = slot
+        .iter()
+        .filter(|it| is_fallback(it) && task::is_runnable(it));
+    moves
+        .filter_map(|it| Succession::of(it))
+        .any(|it| it.predecessor_id == old.id)
 }

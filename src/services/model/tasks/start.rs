@@ -11,10 +11,10 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use prost_types::Timestamp;
 use tokio::time::Instant;
 
-use super::{lifecycle, predecessors};
+use super::lifecycle::{self, TaskFactory};
+use super::predecessors;
 use crate::api::failures::inherit_one_shot;
 use crate::api::task::{self, READY};
 use crate::api::types::{Service, Task};
@@ -98,12 +98,15 @@ pub(crate) fn create(
     service: &Service,
     mut task: Task,
     slot: &[Arc<Task>],
-    now: Timestamp,
+    factory: &TaskFactory,
 ) -> Result<(), StoreError> {
     let is_occupant =
         |old: &Arc<Task>| task::is_runnable(old) && !task::is_stale_iteration(old, service);
     if slot.iter().any(is_occupant) || task::is_idle(service) {
         return Ok(());
+    }
+    if let Some(fallback) = rollout::fallback::refill(&*tx, service, slot, factory)? {
+        task = fallback;
     }
     if !predecessors::awaited_given_slot(&*tx, service, &task, slot)?.is_empty() {
         task.desired_state = READY;
@@ -111,7 +114,7 @@ pub(crate) fn create(
     if let Some(last) = task::last_in_slot(slot) {
         inherit_one_shot(&mut task, last);
     }
-    rollout::begin_if_tasks_were_pending(tx, service, now)?;
+    rollout::begin_if_tasks_were_pending(tx, service, factory.now)?;
     tx.create(task).map(|_| ())
 }
 

@@ -135,6 +135,8 @@ enum Rule {
     CleansUp,
     /// An accepted update is stored, and overwrites none that its client has not seen.
     KeepsRequests,
+    /// An old task is restarted with its spec until a later one may have run, and not afterwards.
+    FallsBack,
     /// Once faults end, every service reaches full scale, if need be through doctor's remedies.
     Recovers,
     /// A service that is below its scale for ten minutes has a finding.

@@ -367,7 +367,7 @@ fn create_chunk(
             .unwrap_or_default();
         if task::is_global(&service) && NodeRequirements::of(&service).can_create_on(&node) {
             let task = factory.new_task(&service, 0, node_id);
-            start::create(tx, &service, task, &slot, factory.now)?;
+            start::create(tx, &service, task, &slot, factory)?;
         }
     }
     Ok(())

@@ -9,6 +9,7 @@
 mod backlog;
 mod data;
 mod facts;
+mod fallbacks;
 mod jobs;
 mod networks;
 mod nodes;
@@ -88,6 +89,7 @@ impl Oracle {
         let facts = &self.facts;
         match (&change.object, change.action) {
             (AnyObject::Task(task), Action::Create) => {
+                fallbacks::judge_creation(task, facts, hosts, trace);
                 self.restarts.judge_creation(task, facts, hosts, trace);
                 if task.job_iteration.is_some() {
                     jobs::judge_creation(task, facts, trace);
@@ -138,6 +140,7 @@ impl Oracle {
             self.updates.judge_stop(task, facts, hosts, trace);
         }
         if is_wanted(old) && !is_wanted(task) {
+            fallbacks::judge_stop(task, facts, trace);
             if task.job_iteration.is_some() {
                 jobs::judge_stop(task, facts, trace);
             } else if is_serving(old) {

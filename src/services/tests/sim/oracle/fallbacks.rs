@@ -1,0 +1,62 @@
+//! The spec with which a task is restarted during an update.
+
+use super::super::host::task_name;
+use super::super::{Hosts, Rule, Trace, process_of};
+use super::facts::{Facts, is_serving, is_wanted};
+use crate::api::types::Task;
+use crate::api::types::update_status::UpdateState;
+use crate::services::model::tasks::stop::reason_of;
+
+/// Checks that no task gets an older spec than one that is known to have run in its slot.
+pub(super) fn judge_creation(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut Trace) {
+    for other in facts.slot_of(task) {
+        let is_reported = is_serving(other) || matches!(reason_of(other), Some(("ended", _)));
+        if version(other) > version(task)
+            && is_reported
+            && process_of(hosts, other).healthy_at.is_some()
+        {
+            let detail = format!("{} is older than {}", task_name(task), task_name(other));
+            trace.violate(Rule::FallsBack, detail);
+        }
+    }
+}
+
+/// Checks that a replica which has ended keeps its image, if every later image was missing.
+pub(super) fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
+    let Some(service) = facts.service_of(task) else {
+        return;
+    };
+    let previous = service.previous_spec();
+    let previous_version = service.previous_spec_version.unwrap_or_default().index;
+    let tasks = facts
+        .slots_of(&service.id)
+        .flat_map(|(_, tasks)| tasks.iter());
+    let mut later = tasks.filter(|it| version(it) > previous_version);
+    let is_due = task.slot > 0
+        && task.job_iteration.is_none()
+        && task.spec().restart.is_none()
+        && matches!(reason_of(task), Some(("ended", _)))
+        && matches!(
+            service.update_status().state(),
+            UpdateState::Updating | UpdateState::Paused
+        )
+        && service.spec().task().container().image == "missing"
+        && service.spec().endpoint().mode == previous.endpoint().mode
+        && task.spec == previous.task
+        && later.all(|it| image(it) == "missing");
+    let mut slot = facts.slot_of(task).iter();
+    if is_due && !slot.any(|it| is_wanted(it) && image(it) == image(task)) {
+        trace.violate(
+            Rule::FallsBack,
+            format!("{} was not restarted", task_name(task)),
+        );
+    }
+}
+
+fn version(task: &Task) -> u64 {
+    task.spec_version.unwrap_or_default().index
+}
+
+fn image(task: &Task) -> &str {
+    &task.spec().container().image
+}
