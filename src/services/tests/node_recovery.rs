@@ -165,15 +165,7 @@ fn rollback_reason_outlives_the_failed_tasks() {
     });
     world.agents = Agents::Silent;
     world.settle();
-    let tasks = world.tasks();
     let is_updated = |task: &&Arc<Task>| crate::services::testutil::image(task) == Some("v2");
-    // Let the first old task stop, and then fail its replacement.
-    let stopping = tasks.iter().find(|task| task.desired_state > RUNNING);
-    world.report(
-        &stopping.expect("an old task is stopping").id,
-        task::SHUTDOWN,
-        "",
-    );
     world.advance(SECOND);
     let tasks = world.tasks();
     let new = tasks.iter().find(is_updated).expect("a new task exists");
@@ -441,8 +433,8 @@ fn update_waits_until_missing_image_is_available() {
     let mut world = start_world(&["n1"], replicated(1));
     update_with_continue(&world, 20 * SECOND);
     world.agents = Agents::Silent;
-    // Reject the new task, then its replacement, which is waiting out the restart delay.
-    for desired in [RUNNING, task::READY] {
+    // Reject the new task, its two retries, and the next one during its restart delay.
+    for desired in [RUNNING, RUNNING, RUNNING, task::READY] {
         world.advance(SECOND);
         let mut tasks = world.tasks();
         tasks.retain(|task| {
@@ -592,6 +584,9 @@ fn replacement_waits_for_slow_stopping_task() {
         };
         let first = runnable_task(&world);
         replace(&mut world, &first, "v2");
+        let prepared = world.tasks().into_iter().find(|task| task.id != first.id);
+        world.report(&prepared.expect("a successor").id, task::READY, "");
+        world.advance(SECOND);
         let second = runnable_task(&world);
         replace(&mut world, &second, "v3");
         if changes_leader {

@@ -1,4 +1,4 @@
-//! Moving running tasks on request, to even out the load.
+//! Moving running tasks on request: onto a new node to even out the load, or off a drained one.
 
 use std::time::Duration;
 
@@ -8,9 +8,11 @@ use crate::api::admin::orchestration_server::Orchestration as _;
 use crate::api::admin::{RebalanceRequest, RebalanceResponse};
 use crate::api::defaults::update_config;
 use crate::api::task::{self, RUNNING};
+use crate::api::types::node_spec::Availability;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::update_config::UpdateOrder;
-use crate::api::types::{ReplicatedService, Service, UpdateConfig};
+use crate::api::types::{Node, ReplicatedService, Service, UpdateConfig};
+use crate::services::model::drain;
 use crate::services::model::tasks::stop::reason_of;
 use crate::services::rpc::explain::Explainer;
 use crate::services::testutil::objects::{node, service};
@@ -199,5 +201,40 @@ fn move_keeps_old_task_if_the_new_one_exits_at_once() {
         world.agents = Agents::Normal;
         world.advance(Duration::from_secs(30));
         assert_eq!(running_per_node(&world), [6, 6, 0], "{}", world.trace);
+    }
+}
+
+/// Drains both nodes that have replicas. With stop-first, one replica runs throughout.
+#[test]
+fn drain_survives_a_leader_change_at_every_step() {
+    for (start_first, allowed) in [(false, 1..=REPLICAS), (true, REPLICAS..=2 * REPLICAS)] {
+        let run = |leader_changes: &[usize]| {
+            let mut world = start_world(Some(update_config()));
+            for id in ["n1", "n2"] {
+                let mut node: Node = world.get(id).unwrap();
+                node.spec
+                    .get_or_insert_default()
+                    .set_availability(Availability::Drain);
+                world.update(|tx| {
+                    tx.update(node)?;
+                    drain::begin(tx, id, start_first)
+                });
+            }
+            let steps = world.run_with_leader_changes(leader_changes, |world, _| {
+                let running: usize = running_per_node(world).iter().sum();
+                assert!(allowed.contains(&running), "{}", world.trace);
+            });
+            assert_eq!(
+                running_per_node(&world),
+                [0, 0, REPLICAS],
+                "{}",
+                world.trace
+            );
+            assert_eq!(world.get::<Service>("web").unwrap().update_status, None);
+            steps
+        };
+        for step in 0..run(&[]) {
+            run(&[step]);
+        }
     }
 }

@@ -198,10 +198,9 @@ fn run(world: &mut World, commands: &str) {
     world.advance(Duration::from_secs(1));
 }
 
-fn dry_run(world: &World, drain_node_id: &str) -> RebalanceResponse {
+fn dry_run(world: &World) -> RebalanceResponse {
     let explainer = Explainer::new(world.store.store(), world.scheduler.clone());
     let request = Request::new(RebalanceRequest {
-        drain_node_id: drain_node_id.to_owned(),
         dry_run: true,
         ..Default::default()
     });
@@ -217,26 +216,14 @@ fn rebalance_leaves_a_database_alone_unless_it_has_no_affinity() {
         "service db volume=data\nservice db2 volume=more",
     );
     run(&mut world, "node n2");
-    let plan = dry_run(&world, "");
+    let plan = dry_run(&world);
     assert!(plan.moves.is_empty(), "{plan:?}");
     assert_eq!(
         plan.notes[0],
         "skipping db: the data in its local volumes would stay behind"
     );
     run(&mut world, "update db affinity=none");
-    assert_eq!(dry_run(&world, "").moves[0].name, "db.1");
-}
-
-#[test]
-fn start_first_drain_is_blocked_only_by_a_required_volume() {
-    let mut world = World::with_nodes(&["n1"], /* history_limit */ 5);
-    let services = "service cache volume=a\nservice db volume=b affinity=require";
-    run(&mut world, services);
-    run(&mut world, "node n2\nnode n1 pause");
-    assert_eq!(
-        dry_run(&world, "n1").notes,
-        ["db.1: no suitable node: 1 without the data of volume b, 1 paused"]
-    );
+    assert_eq!(dry_run(&world).moves[0].name, "db.1");
 }
 
 #[test]
@@ -247,7 +234,7 @@ fn rebalance_spreads_replicas_that_share_a_volume_name() {
         "default-affinity require\nservice web volume=cache replicas=3",
     );
     run(&mut world, "node n2\nnode n3");
-    assert_eq!(dry_run(&world, "").moves.len(), 2);
+    assert_eq!(dry_run(&world).moves.len(), 2);
 }
 
 #[test]

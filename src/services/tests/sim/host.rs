@@ -95,6 +95,7 @@ pub(super) enum Phase {
 /// The times of a task's process, which outlive its container.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Process {
+    pub was_prepared: bool,
     pub healthy_at: Option<Instant>,
     /// `None` unless the process has ended by itself.
     pub exited_at: Option<Instant>,
@@ -516,6 +517,7 @@ impl Host {
                 }
                 let process = self.processes.entry(container.task.id.clone()).or_default();
                 match (before, container.phase) {
+                    (_, Phase::Prepared) => process.was_prepared = true,
                     (_, Phase::Running) => process.healthy_at = Some(container.since),
                     (Phase::Starting | Phase::Running, Phase::Ended) => {
                         process.exited_at = Some(container.since)

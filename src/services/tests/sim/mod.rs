@@ -67,7 +67,7 @@ enum Rule {
     SlotsReturn,
     /// A task starts beside its predecessor only if its spec asks for that.
     NoOverlap,
-    /// A slot has one runnable task, or two with start-first.
+    /// A slot has one runnable task, or two while one replaces the other.
     TasksPerSlot,
     /// An assigned task has no scheduling error.
     NoStaleError,
@@ -75,6 +75,8 @@ enum Rule {
     CompletesWhenDone,
     /// Start-first stops a serving task only for one that has settled.
     SettlesFirst,
+    /// An update or a drain stops a serving task only once the container of its successor exists.
+    PreparesFirst,
     /// An automatic rollback never targets a release that has failed.
     RollsBackToWhatWorked,
     /// An update ends or names what blocks it, and no update or run outlasts its deadline.

@@ -17,6 +17,7 @@ mod overlap;
 mod placement;
 mod references;
 mod releases;
+mod replacements;
 mod restores;
 mod rollouts;
 mod slots;
@@ -40,6 +41,7 @@ use facts::{Facts, is_active, is_serving};
 pub(super) use networks::addresses;
 pub(super) use placement::fits;
 use releases::Releases;
+use replacements::Replacements;
 pub(super) use restores::Restore;
 use rollouts::Rollouts;
 use slots::Restarts;
@@ -51,6 +53,7 @@ pub(super) struct Oracle {
     pub releases: Releases,
     pub backlog: Backlog,
     data: Data,
+    replacements: Replacements,
     restarts: Restarts,
     updates: Updates,
     rollouts: Rollouts,
@@ -64,6 +67,7 @@ impl Oracle {
             releases: Releases::default(),
             backlog: Backlog::default(),
             data: Data::default(),
+            replacements: Replacements::default(),
             restarts: Restarts::default(),
             updates: Updates::default(),
             rollouts: Rollouts::default(),
@@ -77,6 +81,7 @@ impl Oracle {
             self.releases.judge(&batch, &self.facts, hosts, trace);
             for change in &batch.changes {
                 self.judge_change(change, hosts, trace);
+                self.replacements.judge(change, &self.facts, hosts, trace);
             }
             references::judge(&self.facts, trace);
             if batch.changes.iter().any(|change| may_allocate(change)) {
@@ -170,6 +175,7 @@ impl Oracle {
     /// Judges the assignments on which a host is about to act.
     pub(super) fn judge_assignments(&self, host: &Host, trace: &mut Trace) {
         placement::judge_ports(host, &self.facts, trace);
+        replacements::judge_mounts(host, &self.facts, trace);
     }
 
     /// Judges a task whose process has just started, and then lets it write.

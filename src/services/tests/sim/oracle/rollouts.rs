@@ -147,7 +147,7 @@ fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
     }
 }
 
-/// Returns true if `new` is pending, and fits on the node of `old` only once `old` has stopped.
+/// Returns true if `new` is prepared on the node of `old`, and fits there only once `old` has stopped.
 fn needs_cpus_of(new: &Task, old: &Task, facts: &Facts) -> bool {
     let Some(node) = facts.nodes.get(&old.node_id) else {
         return false;
@@ -157,12 +157,13 @@ fn needs_cpus_of(new: &Task, old: &Task, facts: &Facts) -> bool {
     for other in facts.tasks.values() {
         let is_active =
             (TaskState::Assigned..=TaskState::Running).contains(&other.status().state());
-        if other.node_id == node.id && is_wanted(other) && is_active {
+        if other.node_id == node.id && other.id != new.id && is_wanted(other) && is_active {
             free -= cpus(other);
         }
     }
     is_wanted(new)
-        && new.status().state() == TaskState::Pending
+        && new.status().state() == TaskState::Ready
+        && new.node_id == old.node_id
         && cpus(new) <= free
         && cpus(new) + cpus(old) > free
 }
@@ -176,7 +177,7 @@ fn slot_of<'a>(task: &'a Task, facts: &'a Facts) -> impl Iterator<Item = &'a Tas
 fn may_skip(task: &Task, service: &Service, facts: &Facts) -> bool {
     task.slot == 0
         && facts.nodes.get(&task.node_id).is_none_or(|node| {
-            node.spec().availability() == Availability::Pause
+            node.spec().availability() != Availability::Active
                 || !has_platform(node, service)
                 || facts.node_changed_at[&node.id].elapsed() < DECISION_TIME
         })

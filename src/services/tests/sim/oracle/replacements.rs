@@ -1,0 +1,177 @@
+//! The rules of a replacement: a serving container stops only for a successor that exists.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::super::host::{Host, Phase, host_ports, task_name, volume_mounts};
+use super::super::{Hosts, Rule, Trace, process_of};
+use super::facts::{
+    COMMIT_TIME_MAX, Facts, Revision, is_open, is_serving, is_wanted, replicas, runs_on, satisfies,
+};
+use super::placement::fits;
+use crate::api::labels::{self, DRAIN_DEADLINE_LABEL};
+use crate::api::types::node_spec::Availability;
+use crate::api::types::restart_policy::RestartCondition;
+use crate::api::types::{Node, Task, TaskState};
+use crate::services::model::tasks::stop::reason_of;
+use crate::storage::{Action, AnyObject, Change};
+
+#[derive(Default)]
+pub(super) struct Replacements {
+    drain_deadline: Duration,
+    /// When each node was last drained, and the commit that did it.
+    drains: BTreeMap<String, (Instant, u64)>,
+}
+
+impl Replacements {
+    pub(super) fn judge(
+        &mut self,
+        change: &Change,
+        facts: &Facts,
+        hosts: &Hosts,
+        trace: &mut Trace,
+    ) {
+        let is_drained = |node: &Node| node.spec().availability() == Availability::Drain;
+        match &change.object {
+            _ if change.action == Action::Remove => {}
+            AnyObject::Cluster(cluster) => {
+                let deadline = labels::duration(cluster.spec().annotations(), DRAIN_DEADLINE_LABEL);
+                self.drain_deadline = deadline.unwrap_or_default();
+            }
+            AnyObject::Node(node)
+                if is_drained(node) && change.old::<Node>().is_some_and(|old| !is_drained(old)) =>
+            {
+                self.drains
+                    .insert(node.id.clone(), (Instant::now(), facts.now));
+            }
+            AnyObject::Task(task)
+                if change.old::<Task>().is_some_and(|old| is_serving(old))
+                    && !is_wanted(task)
+                    && task.job_iteration.is_none()
+                    && !self.may_stop(task, facts, hosts) =>
+            {
+                let detail = format!("{}: {:?}", task_name(task), reason_of(task));
+                trace.violate(Rule::PreparesFirst, detail);
+            }
+            _ => {}
+        }
+    }
+
+    fn may_stop(&self, old: &Task, facts: &Facts, hosts: &Hosts) -> bool {
+        let is_drain = match reason_of(old) {
+            Some(("update" | "rollback" | "rebalance", _)) => false,
+            Some(("node-drained", _)) => true,
+            _ => return true,
+        };
+        if is_drain && self.is_exempt_from_drain(old, facts) {
+            return true;
+        }
+        let mut others = facts.slot_of(old).iter().filter(|it| {
+            let is_later = facts.created(it) > facts.created(old);
+            is_wanted(it) || (is_later && it.status().state() == TaskState::Complete)
+        });
+        others.any(|new| {
+            if process_of(hosts, new).was_prepared
+                || new.endpoint().spec().mode != old.endpoint().spec().mode
+            {
+                true
+            } else if new.status().state() >= TaskState::Assigned {
+                new.node_id != old.node_id && !volume_mounts(new.spec(), new.slot).is_empty()
+            } else if is_drain {
+                !has_other_node(new, facts)
+            } else {
+                // A spec that suits no node must cost nothing, unless another task needs the room.
+                let mut tasks = facts.tasks.values();
+                let is_waiting =
+                    |it: &Task| is_wanted(it) && it.status().state() < TaskState::Assigned;
+                holds_something(old) && tasks.any(|it| is_waiting(it) && may_use_room(it, facts))
+            }
+        })
+    }
+
+    fn is_exempt_from_drain(&self, task: &Task, facts: &Facts) -> bool {
+        let Some((since, index)) = self.drains.get(&task.node_id) else {
+            return true;
+        };
+        if since.elapsed() + 2 * COMMIT_TIME_MAX >= self.drain_deadline
+            || facts.was_lost(&task.node_id, *index)
+        {
+            return true;
+        }
+        if task.slot == 0 {
+            return !facts
+                .active_on(&task.node_id)
+                .any(|it| it.slot != 0 && is_serving(it));
+        }
+        task.spec()
+            .restart
+            .is_some_and(|it| it.condition() == RestartCondition::None)
+    }
+}
+
+fn holds_something(task: &Task) -> bool {
+    host_ports(task).next().is_some()
+        || task.spec().resources.is_some()
+        || task.spec().placement().max_replicas > 0
+        || !task.networks.is_empty()
+        || !task.volumes.is_empty()
+}
+
+fn may_use_room(task: &Task, facts: &Facts) -> bool {
+    task.status().state() == TaskState::New
+        || facts
+            .nodes
+            .values()
+            .any(|node| satisfies(node, task.spec()))
+}
+
+/// Returns true if the scheduler must have known a node for the task.
+fn has_other_node(task: &Task, facts: &Facts) -> bool {
+    task.status().state() == TaskState::Pending
+        && task.spec().container().mounts.is_empty()
+        && facts.nodes.values().any(|node| {
+            facts.node_changed_at[&node.id].elapsed() > COMMIT_TIME_MAX
+                && is_open(node)
+                && satisfies(node, task.spec())
+                && runs_on(node, task.spec())
+                && fits(node, task, facts)
+        })
+}
+
+/// Checks that a host, which mounts volumes as it prepares a task, takes none from a replica that
+/// still serves on another host. Any of them may be a disk that moves between hosts.
+pub(super) fn judge_mounts(host: &Host, facts: &Facts, trace: &mut Trace) {
+    let preparing = host
+        .containers
+        .iter()
+        .filter(|it| it.phase == Phase::Preparing && !it.must_stop());
+    for new in preparing
+        .filter_map(|it| facts.tasks.get(&it.task.id))
+        .filter(|it| is_wanted(it))
+    {
+        for mount in volume_mounts(new.spec(), new.slot) {
+            let is_exclusive = |it: &Revision| {
+                !it.has_start_first() && (mount.is_per_slot || replicas(&it.service) == Some(1))
+            };
+            let holds = |old: &Task| {
+                let mut mounts = volume_mounts(old.spec(), old.slot).into_iter();
+                is_serving(old)
+                    && old.node_id != new.node_id
+                    && mounts.any(|it| it.name == mount.name)
+            };
+            if new.job_iteration.is_none()
+                && facts
+                    .slot_of(new)
+                    .iter()
+                    .filter_map(|it| facts.tasks.get(&it.id))
+                    .any(|old| holds(old))
+                && facts.revisions_of(new).iter().all(is_exclusive)
+            {
+                let detail = format!("{} mounts {} too early", task_name(new), mount.name);
+                trace.violate(Rule::PreparesFirst, detail);
+            }
+        }
+    }
+}
