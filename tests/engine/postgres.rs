@@ -9,7 +9,8 @@ use tempfile::TempDir;
 use crate::harness::lan::Lan;
 use crate::harness::machine::{Machine, Setup};
 use crate::harness::postgres::{self, Client, Writer};
-use crate::harness::{TIMEOUT, assert_contains, cleanup, engine_available, wait_for};
+use crate::harness::registry::Registry;
+use crate::harness::{TIMEOUT, assert_contains, cleanup, engine_available, pair, wait_for};
 
 const STACK: &str = r#"
 version: "3.8"
@@ -61,6 +62,7 @@ const HOME: usize = 0;
 struct Shop {
     writer: Writer,
     machines: [Machine; 3],
+    registry: Registry,
     /// A directory that all containers mount.
     shared: TempDir,
 }
@@ -75,7 +77,8 @@ impl Shop {
         let tar = postgres::write_tar(shared.path());
 
         let lan = Lan::new();
-        let machines = [(); 3].map(|()| Machine::start(&lan, Setup::Pair));
+        let registry = Registry::start(&lan, /* pull_seconds */ 15);
+        let machines = [(); 3].map(|()| registry.start_client(&lan, Setup::Pair));
         machines[0].sh("docker swarm init --task-history-limit 2");
         for machine in &machines[1..] {
             machine.join(&machines[0], "manager");
@@ -93,6 +96,7 @@ impl Shop {
         let mut shop = Shop {
             writer,
             machines,
+            registry,
             shared,
         };
         shop.sh(
@@ -215,6 +219,48 @@ impl Shop {
         self.verify(script);
     }
 
+    /// Updates to an image that is slow to pull, and kills the leader during the pull, once the new
+    /// container exists, once the old one has stopped, and once the new one runs.
+    fn update_slowly(&mut self) {
+        let image = self
+            .registry
+            .publish(&self.machines[1], "postgres-test:1", "2");
+        let old = self.sh(HOME, CONTAINER);
+        self.sh(
+            1,
+            &format!("docker service update -d --no-resolve-image --image {image} shop_db"),
+        );
+        for step in [
+            "docker service ps shop_db | grep -q Preparing".to_owned(),
+            format!("docker ps -aq -f name=shop_db -f ancestor={image} | grep -q ."),
+            format!("test -z \"$(docker ps -q -f id={old})\""),
+            format!("docker ps -q -f name=shop_db -f ancestor={image} | grep -q ."),
+        ] {
+            self.machines[HOME].wait_output(&step, "");
+            self.kill_leader();
+        }
+        self.verify("a slow update");
+    }
+
+    fn kill_leader(&mut self) {
+        let script = "docker node ls --format '{{.Hostname}} {{.ManagerStatus}}' | grep Leader";
+        let line = wait_for("there is a leader", TIMEOUT, || {
+            self.machines[HOME].try_sh(script)
+        });
+        let mut machines = self.machines.iter_mut();
+        let leader = machines.find(|it| line.starts_with(&it.host.name)).unwrap();
+        leader.swarmd().kill();
+        pair::spawn(leader.swarmd());
+    }
+
+    fn mistype_image(&self) {
+        let (container, image) = (self.sh(HOME, CONTAINER), self.registry.image("typo"));
+        let update = format!("docker service update --no-resolve-image --image {image} shop_db");
+        self.machines[1].assert_fails(&update, "No such image");
+        self.verify("a mistyped image");
+        assert_eq!(self.sh(HOME, CONTAINER), container);
+    }
+
     /// Runs the commands of the guide's recipe, each on the host of its prompt.
     fn move_as_documented(&mut self) {
         let guide = include_str!("../../docs/volumes.md");
@@ -253,6 +299,17 @@ fn rows_survive_a_reboot_a_drain_an_update_and_an_undone_removal() {
 
 mod slow {
     use super::*;
+
+    #[test]
+    fn rows_survive_a_slow_update_and_a_mistyped_image_before_a_reboot() {
+        if !engine_available() {
+            return;
+        }
+        let mut shop = Shop::deploy();
+        shop.update_slowly();
+        shop.mistype_image();
+        shop.reboot(HOME);
+    }
 
     #[test]
     fn rows_survive_a_lost_link_a_power_cut_a_move_and_other_reboots() {
