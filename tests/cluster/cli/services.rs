@@ -281,12 +281,16 @@ fn rotation_switches_services_in_turn_and_stops_at_a_failure() {
 }
 
 #[test]
-fn start_first_drain_moves_the_tasks() {
+fn start_first_drain_needs_a_node_that_can_take_the_tasks() {
     let node = Swarmd::start(PROCESS_EXECUTOR);
     run_ok(
         &node,
         "service create --name web --update-monitor 1ms host sleep 1000",
     );
+    let (_, report) = run(&node, "node drain --start-first self", 1);
+    assert!(report.contains("web.1: no other active node"), "{report}");
+    assert!(run_ok(&node, "service ls").contains("1/1"));
+
     let worker = start_joiner(&node, "worker", PROCESS_EXECUTOR);
     wait_for("the worker is ready", TIMEOUT, || {
         let nodes = run_ok(&node, "node ls");

@@ -30,7 +30,7 @@ const REASONS_MAX: usize = 10;
 #[derive(clap::Args)]
 pub struct DrainArgs {
     node: String,
-    /// At a terminal, do not ask before stopping tasks that cannot move
+    /// Stop tasks that cannot move, without asking at a terminal or failing with --start-first
     #[arg(short, long)]
     yes: bool,
     /// Wait until the node is empty and its tasks run elsewhere
@@ -50,8 +50,9 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
     let mut initial_tasks = tasks_on_node(context, &node.id).await?;
     let homes = crate::volume::homes_on(context, &node.id).await?;
     let staying = report_volumes(context, &node, &homes, &initial_tasks).await?;
-    if !args.yes && std::io::stdin().is_terminal() && std::io::stderr().is_terminal() {
-        super::outage::confirm(context, &node, &initial_tasks, &homes, &staying).await?;
+    let can_ask = std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
+    if !args.yes && (can_ask || args.start_first) {
+        super::outage::confirm(context, &node, &initial_tasks, &homes, &staying, can_ask).await?;
     }
     initial_tasks.retain(|task| !staying.contains(&replica_of(task)));
     let flag = args.start_first.then_some(METADATA_START_FIRST);

@@ -23,6 +23,7 @@ pub async fn confirm(
     tasks: &[Task],
     homes: &BTreeMap<(String, u64), Vec<String>>,
     staying: &BTreeSet<(String, u64)>,
+    can_ask: bool,
 ) -> anyhow::Result<()> {
     let mut others = resolve::nodes(context).await?;
     others.retain(|other| {
@@ -53,6 +54,10 @@ pub async fn confirm(
     if !lines.is_empty() {
         let (name, lines) = (sanitize(&node_display_name(node)), String::from_iter(lines));
         eprint!("These tasks will be down until node {name} is active again:\n{lines}");
+        ensure!(
+            can_ask,
+            "node {name} was not drained; to stop these tasks, add --yes"
+        );
         ensure!(ask("Drain the node?")?, "cancelled; nothing was changed");
     }
     Ok(())
