@@ -144,7 +144,7 @@ pub(super) fn inherit_run(new: &mut Task, old: &Task, service: &Service, now: Ti
 /// A replacement whose old task has not been told to stop.
 pub(crate) struct Replacement {
     service: Arc<Service>,
-    pub old: Arc<Task>,
+    old: Arc<Task>,
     new: Arc<Task>,
     /// `None` if `new` does not name `old`, because a leader of Docker or release 0.3 created it, or
     /// because `old` stands in for the task that it names.
@@ -246,9 +246,7 @@ impl Replacement {
         }
         let mut awaited = predecessors::awaited(&*tx, &self.service, &self.new)?;
         awaited.retain(|other| !task::is_runnable(other));
-        if matches!(reason, StopReason::NodeDrained(_)) {
-            awaited.extend(self.awaited_replicas(tx)?);
-        }
+        awaited.extend(self.awaited_replicas(&*tx)?);
         if !awaited.is_empty() {
             return Ok(self.wait(awaited));
         }
@@ -258,13 +256,16 @@ impl Replacement {
 
     /// Returns the other replicas that are about to run, if the old task is the only one that does.
     /// A drain moves all replicas at once, and would otherwise leave the service without any.
-    fn awaited_replicas(&self, tx: &Tx) -> Result<Vec<Arc<Task>>, StoreError> {
-        let counts = tx.applied_task_counts(&self.service.id);
+    pub(crate) fn awaited_replicas(
+        &self,
+        source: &impl Source,
+    ) -> Result<Vec<Arc<Task>>, StoreError> {
+        let counts = source.task_counts(&self.service.id);
         let running = counts.sum(|desired, observed| desired == RUNNING && observed == RUNNING);
-        if running > SEARCHED_TASKS_MAX {
+        if self.cause() != Cause::Drain || running > SEARCHED_TASKS_MAX {
             return Ok(Vec::new());
         }
-        let mut others = tx.find::<Task>(By::ServiceId(self.service.id.clone()))?;
+        let mut others = source.find::<Task>(By::ServiceId(self.service.id.clone()))?;
         others
             .retain(|it| it.slot != self.old.slot && task::is_runnable(it) && !is_unplaceable(it));
         if others.iter().any(|other| task::is_serving(other)) {
@@ -326,13 +327,15 @@ pub(crate) fn advance(
 /// Stops the predecessor of the task with this ID early, because a successor cannot be prepared
 /// while it runs.
 pub(crate) fn make_room(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
-    if let Some(replacement) = Replacement::read(&*tx, id)?
-        && let Some(reason) = replacement.reason(tx)?
-    {
-        lifecycle::raise_desired(tx, &replacement.old.id, SHUTDOWN, &reason)?;
-        if matches!(reason, StopReason::Update | StopReason::Rollback) {
-            note_early_stop(tx, &replacement.service.id)?;
-        }
+    let Some(replacement) = Replacement::read(&*tx, id)? else {
+        return Ok(());
+    };
+    let Some(reason) = replacement.reason(tx)? else {
+        return replacement.withdraw(tx);
+    };
+    lifecycle::raise_desired(tx, &replacement.old.id, SHUTDOWN, &reason)?;
+    if matches!(reason, StopReason::Update | StopReason::Rollback) {
+        note_early_stop(tx, &replacement.service.id)?;
     }
     Ok(())
 }

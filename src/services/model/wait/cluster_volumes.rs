@@ -12,8 +12,8 @@ use crate::api::types::{Node, Service, Task, Volume};
 use crate::services::model::csi::claims::{self, Cause, Claim, Obstacle, User};
 use crate::services::model::csi::{owners, state, stored};
 use crate::services::model::remedy::{NodeRef, Remedy};
+use crate::services::model::tasks::succession::Succession;
 use crate::services::model::volumes::decision::Decision;
-use crate::services::model::volumes::spec::updates_start_first;
 use crate::storage::{By, ReadTx, StoreError};
 
 /// Returns a volume of an assigned task that is not attached to its node yet. Until there is none,
@@ -64,7 +64,6 @@ pub(super) fn of_assigned(view: &ReadTx, task: &Task) -> Result<Option<Found>, S
 /// explains. `decision` has the nodes that the task's local volumes allow.
 pub(super) fn of_pending(
     view: &ReadTx,
-    service: &Service,
     task: &Task,
     decision: &Decision,
 ) -> Result<Option<Found>, StoreError> {
@@ -85,8 +84,8 @@ pub(super) fn of_pending(
         if candidates.is_empty() {
             return Ok(Some(of_missing(claim)));
         }
-        if let Some(wait) = closest_candidate(view, claim, candidates, &nodes)?
-            && let Some(diagnosis) = wait.diagnose(view, service, task)?
+        if let Some(wait) = closest_candidate(view, task, claim, candidates, &nodes)?
+            && let Some(diagnosis) = wait.diagnose(view)?
         {
             return Ok(Some(diagnosis));
         }
@@ -173,12 +172,7 @@ impl Candidate<'_> {
         (!self.is_stranded(), self.obstacle.cause.rank_in_group())
     }
 
-    fn diagnose(
-        &self,
-        view: &ReadTx,
-        service: &Service,
-        task: &Task,
-    ) -> Result<Option<Found>, StoreError> {
+    fn diagnose(&self, view: &ReadTx) -> Result<Option<Found>, StoreError> {
         let name = name_of(&self.volume).to_owned();
         let mut obstacle = self.obstacle.clone();
         let remedies = match (obstacle.cause, &self.holder) {
@@ -191,9 +185,7 @@ impl Candidate<'_> {
             (Cause::NotCreated, _) => repair_driver(&self.volume),
             (Cause::Drained | Cause::Paused, _) => vec![Remedy::ActivateVolume { volume: name }],
             (Cause::ReadOnly, _) => vec![Remedy::MountReadOnly { volume: name }],
-            (Cause::Attached | Cause::InUse, Some(node)) => {
-                self.free_from(view, service, task, node)?
-            }
+            (Cause::Attached | Cause::InUse, Some(node)) => self.free_from(view, node)?,
             // The node was removed, so only the detach remains.
             (Cause::Attached | Cause::InUse, None) => {
                 obstacle.node_id = "a removed node".to_owned();
@@ -206,13 +198,7 @@ impl Candidate<'_> {
     }
 
     /// Returns the ways to get the volume away from the node or the task that has it.
-    fn free_from(
-        &self,
-        view: &ReadTx,
-        service: &Service,
-        task: &Task,
-        holder: &Node,
-    ) -> Result<Vec<Remedy>, StoreError> {
+    fn free_from(&self, view: &ReadTx, holder: &Node) -> Result<Vec<Remedy>, StoreError> {
         let (volume, node) = (name_of(&self.volume).to_owned(), NodeRef::from(holder));
         let state = state::status(&self.volume, &holder.id).map(|status| status.state());
         let release = Remedy::ReleaseClusterVolume {
@@ -231,14 +217,6 @@ impl Candidate<'_> {
         }
         let mut users = state::holders(view, &self.volume)?;
         users.retain(|user| user.node_id == holder.id && task::is_runnable(user));
-        let is_predecessor = |user: &Arc<Task>| {
-            let is_same_node = task.node_id.is_empty() || task.node_id == user.node_id;
-            user.service_id == task.service_id && user.slot == task.slot && is_same_node
-        };
-        if updates_start_first(service.spec()) && users.iter().any(is_predecessor) {
-            let service = service.spec().annotations().name.clone();
-            return Ok(vec![Remedy::StopFirst { service }]);
-        }
         Ok(vec![match users.first() {
             None => Remedy::ReadEngineLog { node },
             Some(_) if self.claim.group().is_some() => create(self.claim),
@@ -254,6 +232,7 @@ impl Candidate<'_> {
 /// of `nodes`.
 fn closest_candidate<'a>(
     view: &ReadTx,
+    task: &Task,
     claim: &'a Claim,
     candidates: Vec<Arc<Volume>>,
     nodes: &[Arc<Node>],
@@ -271,6 +250,10 @@ fn closest_candidate<'a>(
             continue;
         }
         let holders = state::holders(view, &volume)?;
+        // The task that this one replaces gives the volume up once nothing else is in the way.
+        let old_id = Succession::of(task).map(|it| it.predecessor_id);
+        let is_held_for_task = matches!(holders.as_slice(), [only]
+            if task::is_runnable(only) && Some(&only.id) == old_id.as_ref());
         let users = Vec::from_iter(holders.iter().map(|task| User::of(task, &volume.id)));
         let refusals = nodes
             .iter()
@@ -279,6 +262,9 @@ fn closest_candidate<'a>(
         let Some(refusal @ (_, holder_id)) = refusals.min().flatten() else {
             return Ok(None);
         };
+        if is_held_for_task && matches!(refusal.0, Cause::Attached | Cause::InUse) {
+            return Ok(None);
+        }
         let obstacle = Obstacle::new(&volume, refusal, &record.error);
         let holder = holder_id.map_or(Ok(None), |id| view.get(id))?;
         waits.push(Candidate {

@@ -22,6 +22,7 @@ use crate::services::model::remedy::{NodeRef, Remedy, Report, Retry, TaskRemedy}
 use crate::services::model::tasks::lifecycle::SlotKey;
 use crate::services::model::tasks::predecessors;
 use crate::services::model::tasks::replace::Replacement;
+use crate::services::model::tasks::replace::Replacement;
 use crate::services::model::volumes::decision::Decision;
 use crate::services::model::volumes::homes::Homes;
 use crate::services::model::volumes::spec::Replica;
@@ -225,7 +226,7 @@ impl<'a> Waits<'a> {
         if self.examined_nodes.get() < EXAMINED_NODES_MAX {
             let nodes = self.view.count::<Node>(By::All)?;
             self.examined_nodes.set(self.examined_nodes.get() + nodes);
-            if let Some(found) = cluster_volumes::of_pending(self.view, service, task, &decision)? {
+            if let Some(found) = cluster_volumes::of_pending(self.view, task, &decision)? {
                 return Ok(found);
             }
             let mut needs = Requirements::of(task);
@@ -369,6 +370,13 @@ impl<'a> Waits<'a> {
         if state == ASSIGNED {
             let id = node.id.clone();
             return Ok((Cause::Acceptance(node), vec![Remedy::RestartEngine { id }]));
+        }
+        if state == READY
+            && task.desired_state == READY
+            && let Some(replacement) = Replacement::read(self.view, &task.id)?
+            && let Some(task) = replacement.awaited_replicas(self.view)?.pop()
+        {
+            return Ok((Cause::OtherReplica(task), Vec::new()));
         }
         if state >= task.desired_state {
             return Ok((Cause::Start, Vec::new()));

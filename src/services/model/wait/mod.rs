@@ -124,6 +124,8 @@ pub(crate) enum Cause {
         left: Duration,
         follows_failure: bool,
     },
+    /// The start of another replica, before a drain stops the last one that runs.
+    OtherReplica(Arc<Task>),
     /// The order to start, for which it is prepared.
     Start,
     /// The first report of its node.
@@ -223,7 +225,7 @@ impl Wait {
             Cause::RestartDelay {
                 follows_failure, ..
             } => follows_failure.then_some(STEP_MAX)?,
-            Cause::Start => return None,
+            Cause::OtherReplica(_) | Cause::Start => return None,
             Cause::Acceptance(_) => RESPONSE_MAX,
             Cause::Agent(_) if self.task.status().state() == TaskState::Starting => {
                 let check = self.task.spec().container().healthcheck.as_ref();
@@ -351,6 +353,11 @@ impl fmt::Display for Wait {
                 "waiting for the restart delay of {}: {} s left",
                 humantime::format_duration(task::start_delay(&self.task)),
                 left.as_secs_f64().ceil()
+            ),
+            Cause::OtherReplica(task) => write!(
+                f,
+                "prepared; its predecessor stays until another replica, such as {}, runs",
+                short_task_name(task)
             ),
             Cause::Start => write!(f, "prepared and about to start"),
             Cause::Acceptance(node) => write!(f, "node {} has not accepted it yet", name(node)),

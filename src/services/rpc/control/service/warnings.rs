@@ -129,7 +129,7 @@ fn cluster_mounts(
             let service = name.clone();
             texts.push(format!(
                 "service {name} updates start-first, but cannot share cluster volume {source}, so \
-                 a new task waits for ever; {}",
+                 each old task stops first; {}",
                 Remedy::StopFirst { service }
             ));
         }
