@@ -11,7 +11,6 @@ use crate::api::findings::format_remedies;
 use crate::api::time;
 use crate::api::types::control_server::Control as _;
 use crate::api::types::node_spec::Availability;
-use crate::api::types::update_config::UpdateOrder;
 use crate::api::types::volume_spec::VolumeAvailability;
 use crate::api::types::{ListTasksRequest, ServiceSpec};
 use crate::services::model::remedy::Remedy;
@@ -169,14 +168,6 @@ async fn run(sim: &Simulation, remedy: &Remedy) -> Result<()> {
         Remedy::ActivateVolume { volume } => {
             let active = VolumeAvailability::Active;
             operator.set_availability(volume, active).await?;
-        }
-        Remedy::StopFirst { service } => {
-            let stop_first = |spec: &mut ServiceSpec| {
-                for config in [&mut spec.update, &mut spec.rollback].into_iter().flatten() {
-                    config.set_order(UpdateOrder::StopFirst);
-                }
-            };
-            operator.update(service, stop_first).await?;
         }
         Remedy::StopRival { task, .. } => {
             let service = task.split('.').next().unwrap_or_default();
