@@ -28,12 +28,14 @@ use crate::api::time;
 use crate::api::types::node_spec::Availability;
 use crate::runtime::blocking;
 use crate::services::leader::reconcile::Now;
+use crate::storage::Store;
 use decide::{Decider, Observation, Role};
 use event::{Event, Rollback};
 use outbox::Outbox;
 pub use receiver::Receivers;
 
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(5);
+const DELIVERY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Maximum events in one message, which keeps it below the size that chat services take.
 const EVENTS_PER_MESSAGE_MAX: usize = 20;
@@ -98,16 +100,25 @@ impl Notifier {
                     outbox.push(message.clone());
                 }
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
-            // A message that is still queued dies with this process, so the next leader must send it.
+            let next_poll = now.instant + POLL_INTERVAL;
             if role == Role::Leader
-                && self.outboxes.iter().all(Outbox::is_empty)
                 && let Some(sources) = collector.sources()
             {
-                let open = self.decider.lock().open_findings();
-                stored::write(&sources.admin.store, open).await;
+                // After a timeout, the next poll tries again.
+                let _ = tokio::time::timeout_at(next_poll, self.record(&sources.admin.store)).await;
             }
+            tokio::time::sleep_until(next_poll).await;
         }
+    }
+
+    /// Records the open findings once all messages are delivered. A message that is still queued
+    /// dies with this process, so the next leader must send it.
+    async fn record(&self, store: &Store) {
+        while !self.outboxes.iter().all(Outbox::is_empty) {
+            tokio::time::sleep(DELIVERY_POLL_INTERVAL).await;
+        }
+        let open = self.decider.lock().open_findings();
+        stored::write(store, open).await;
     }
 
     async fn observe(&self, collector: &Collector) -> Observation {

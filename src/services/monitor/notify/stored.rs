@@ -3,8 +3,6 @@
 //! On a patch day, the manager that reported a waiting database may reboot before that ends. Without
 //! the record, the next leader would either repeat the alarm or never send its end.
 
-use std::time::Duration;
-
 use crate::api::admin::{Finding, OpenFindings};
 use crate::api::types::Resource;
 use crate::services::model::records::{self, Record};
@@ -14,7 +12,6 @@ const ID: &str = "open-findings";
 /// Limits that keep the record within one transaction. A new leader repeats further findings.
 const FINDINGS_MAX: usize = 200;
 const MESSAGE_CHARS_MAX: usize = 400;
-const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Record for OpenFindings {
     const KIND: &'static str = "swarmmanager.open-findings";
@@ -43,8 +40,7 @@ pub(crate) async fn write(store: &Store, open: Vec<Finding>) {
     if record.findings == store.view(read) {
         return;
     }
-    let write = store.update(|tx| records::put(tx, ID, &record));
-    if let Ok(Err(error)) = tokio::time::timeout(WRITE_TIMEOUT, write).await {
+    if let Err(error) = store.update(|tx| records::put(tx, ID, &record)).await {
         tracing::debug!(%error, "cannot record the open findings");
     }
 }
