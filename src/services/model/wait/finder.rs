@@ -22,7 +22,6 @@ use crate::services::model::remedy::{NodeRef, Remedy, Report, Retry, TaskRemedy}
 use crate::services::model::tasks::lifecycle::SlotKey;
 use crate::services::model::tasks::predecessors;
 use crate::services::model::tasks::replace::Replacement;
-use crate::services::model::tasks::replace::Replacement;
 use crate::services::model::volumes::decision::Decision;
 use crate::services::model::volumes::homes::Homes;
 use crate::services::model::volumes::spec::Replica;
