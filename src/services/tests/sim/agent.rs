@@ -17,8 +17,8 @@ use crate::api::types::dispatcher_server::Dispatcher as _;
 use crate::api::types::update_volume_status_request::VolumeStatusUpdate;
 use crate::api::types::{
     AssignmentsRequest, EngineDescription, HeartbeatRequest, NodeCsiInfo, NodeDescription,
-    Platform, Resources, SessionMessage, SessionRequest, UpdateTaskStatusRequest,
-    UpdateVolumeStatusRequest,
+    Platform, PluginDescription, Resources, SessionMessage, SessionRequest,
+    UpdateTaskStatusRequest, UpdateVolumeStatusRequest,
 };
 use crate::api::{generic, time};
 use crate::identity::Caller;
@@ -185,7 +185,13 @@ fn describe(host: &Host) -> NodeDescription {
                 .collect(),
         }),
         csi_info: csi_info.collect(),
-        engine: Some(EngineDescription::default()),
+        engine: Some(EngineDescription {
+            plugins: vec![PluginDescription {
+                r#type: "Network".to_owned(),
+                name: "overlay".to_owned(),
+            }],
+            ..Default::default()
+        }),
         ..Default::default()
     }
 }
