@@ -144,7 +144,7 @@ table! {
     ONE_SHOT_LABEL = "swarmmanager.one-shot", [Task], Type::Internal, None;
 
     /// On a task that got the last good spec, because no task of a later one had been ready.
-    FALLBACK_LABEL = "swarmmanager.fallback", [Task], Type::Internal, None;
+    LAST_GOOD_LABEL = "swarmmanager.last-good-spec", [Task], Type::Internal, None;
 
     /// On a task whose container was lost, as in a restart of its Engine. The value is
     /// `unstarted` if the task had not been running.

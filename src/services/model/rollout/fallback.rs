@@ -14,7 +14,7 @@ use super::evidence::has_tried_later_spec;
 use super::outdated::is_always_outdated;
 use super::{has_unfinished_update, stored};
 use crate::api::admin::stored_rollout::Proof;
-use crate::api::labels::FALLBACK_LABEL;
+use crate::api::labels::LAST_GOOD_LABEL;
 use crate::api::network::is_ingress_port;
 use crate::api::task;
 use crate::api::types::{Endpoint, PortConfig, Service, Task};
@@ -57,7 +57,7 @@ pub(crate) fn refill(
 
 /// Returns true if the task was given the last good spec instead of the service's.
 pub(crate) fn is_fallback(task: &Task) -> bool {
-    task.annotations().labels.contains_key(FALLBACK_LABEL)
+    task.annotations().labels.contains_key(LAST_GOOD_LABEL)
 }
 
 /// Returns true for a fallback that stands in for a task that has ended. An update treats it like a
@@ -140,7 +140,7 @@ fn has_template(last_good: &Service, task: &Task) -> bool {
 fn build(last_good: &Service, old: &Task, factory: &TaskFactory) -> Task {
     let mut task = factory.successor(last_good, old);
     let labels = &mut task.annotations.get_or_insert_default().labels;
-    labels.insert(FALLBACK_LABEL.to_owned(), String::new());
+    labels.insert(LAST_GOOD_LABEL.to_owned(), String::new());
     task
 }
 
