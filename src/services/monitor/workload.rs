@@ -110,7 +110,8 @@ impl ServiceFacts {
         nodes: &Nodes,
     ) -> Result<(), StoreError> {
         let counts = view.task_counts_of_service(&self.service.id);
-        let starting = counts.sum(|desired, state| desired <= COMPLETE && state < RUNNING);
+        let starting =
+            counts.sum(|desired, state| desired <= COMPLETE && desired.min(state) < RUNNING);
         // The progress leaves out the tasks on down nodes.
         if starting == 0 && counts.sum(|_, state| state == RUNNING) == self.progress.running {
             return Ok(());

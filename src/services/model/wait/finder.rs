@@ -112,7 +112,7 @@ impl<'a> Waits<'a> {
         Ok(groups)
     }
 
-    /// Returns why a task is not running, or `None` if it runs, has ended or was told to stop.
+    /// Returns why a task is not running, or `None` if it runs, has run or was told to stop.
     pub(crate) fn of(&self, task: &Arc<Task>) -> Result<Option<Wait>, StoreError> {
         let node = self.view.get::<Node>(&task.node_id)?;
         // The attachment of a standalone container has no service.
@@ -123,6 +123,8 @@ impl<'a> Waits<'a> {
         let old = self.serving_predecessor(task)?;
         let mut survey = None;
         let (cause, mut remedies) = match (Stage::of(task, node.as_deref()), node) {
+            // A task that is rejected during its restart delay is replaced only after that delay.
+            (Stage::Ended, _) if task.desired_state == READY => self.for_delay(task, Some(task)),
             (Stage::Running | Stage::Stopping | Stage::Ended, _) => return Ok(None),
             (Stage::Allocation, _) => self.for_allocator(task)?,
             (Stage::Scheduling, _) => {
@@ -401,13 +403,22 @@ impl<'a> Waits<'a> {
             let remedies = vec![read_log, Remedy::RemoveNode { node: host }];
             return Ok(Some((Cause::Predecessor { task: old, node }, remedies)));
         }
-        let left = task::start_delay(task).saturating_sub(self.elapsed(task.meta().created_at));
-        if left.is_zero() {
+        if self.delay_left(task).is_zero() {
             return Ok(None);
         }
         let mut earlier = SlotKey::of(task, service).tasks(|by| self.view.find::<Task>(by))?;
         earlier.retain(|other| other.id != task.id);
-        let follows_failure = task::last_in_slot(&earlier).is_some_and(|it| task::has_failed(it));
+        Ok(Some(self.for_delay(task, task::last_in_slot(&earlier))))
+    }
+
+    fn delay_left(&self, task: &Task) -> Duration {
+        task::start_delay(task).saturating_sub(self.elapsed(task.meta().created_at))
+    }
+
+    /// Returns the wait for the restart delay. `ended` is the last task of the slot that has ended.
+    fn for_delay(&self, task: &Task, ended: Option<&Arc<Task>>) -> Found {
+        let left = self.delay_left(task);
+        let follows_failure = ended.is_some_and(|it| task::has_failed(it));
         let retry = follows_failure.then(|| Remedy::Investigate {
             service: task.service_annotations().name.clone(),
             with: Report::Ps,
@@ -417,6 +428,6 @@ impl<'a> Waits<'a> {
             left,
             follows_failure,
         };
-        Ok(Some((cause, Vec::from_iter(retry))))
+        (cause, Vec::from_iter(retry))
     }
 }

@@ -163,9 +163,9 @@ function formatTime(seconds) {
 function renderTask({ name, node, state, desired, time, error, wait }) {
   const failed = state === 'failed' || state === 'rejected';
   const isCurrent = desired !== 'shutdown' && desired !== 'remove';
-  let style = failed ? 'critical' : 'muted';
-  if (isCurrent && state === 'running') style = 'good';
-  return row(name, node, badge([wait?.style ?? style, state]), formatTime(time), wait?.text ?? error);
+  const settled = isCurrent && state === 'running' ? 'good' : 'muted';
+  const [style, text] = failed ? ['critical', error] : [wait?.style ?? settled, wait?.text ?? error];
+  return row(name, node, badge([style, state]), formatTime(time), text);
 }
 
 function showDetail(detail) {

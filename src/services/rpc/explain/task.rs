@@ -39,9 +39,9 @@ pub(super) fn explain(
     };
     let wait = context.waits.of(task)?;
     match (&wait, stage) {
+        (_, Stage::Ended) => explain_ended(context, task, &mut explanation)?,
         (Some(wait), _) => explain_wait(context, wait, &mut explanation)?,
         (None, Stage::Stopping) => explain_stopping(task, node, &mut explanation),
-        (None, Stage::Ended) => explain_ended(context, task, &mut explanation)?,
         (None, _) => explanation.summary = "running".to_owned(),
     }
     let decision = context.scheduler.decide(task);
