@@ -144,7 +144,7 @@ pub(super) fn inherit_run(new: &mut Task, old: &Task, service: &Service, now: Ti
 /// A replacement whose old task has not been told to stop.
 pub(crate) struct Replacement {
     service: Arc<Service>,
-    old: Arc<Task>,
+    pub old: Arc<Task>,
     new: Arc<Task>,
     /// `None` if `new` does not name `old`, because a leader of Docker or release 0.3 created it, or
     /// because `old` stands in for the task that it names.
