@@ -1144,7 +1144,12 @@ impl Checks<'_> {
             },
             remedy,
         ];
-        self.add(Kind::UpdateBlocked, Warning, name, message, fix);
+        let finding = self.add(Kind::UpdateBlocked, Warning, name, message, fix);
+        if let Some(task) = &service.scan.last_exit
+            && state.is_paused()
+        {
+            finding.task_error = failures::cause(task);
+        }
     }
 }
 
