@@ -222,10 +222,22 @@ pub(super) fn give_up_leader<S: Storage>(raft: &mut Raft<S>, peer: u64, reason: 
     }
 }
 
-/// Gives up a leader that asks for votes: it has stepped down, or its host has rebooted.
+/// Draws the conclusions from a peer's pre-vote that raft-rs does not.
 pub(super) fn observe_campaign<S: Storage>(raft: &mut Raft<S>, message: &Message) {
-    if message.get_msg_type() == MessageType::MsgRequestPreVote && message.term > raft.term {
-        give_up_leader(raft, message.from, "it is campaigning");
+    let term = raft.term;
+    if message.get_msg_type() != MessageType::MsgRequestPreVote || message.term <= term {
+        return;
+    }
+    // A leader that asks for votes has stepped down, or its host has rebooted.
+    give_up_leader(raft, message.from, "it is campaigning");
+    // On a slow link, two pre-votes often cross. Both would be granted and split the vote, so of two
+    // members with the same log, the one with the higher raft ID withdraws.
+    let log = &raft.raft_log;
+    if raft.state == StateRole::PreCandidate
+        && message.from < raft.id
+        && log.is_up_to_date(message.index, message.log_term)
+    {
+        raft.become_follower(term, raft::INVALID_ID);
     }
 }
 

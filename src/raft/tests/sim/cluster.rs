@@ -448,6 +448,9 @@ impl Cluster {
         let mut disk = self.hosts[host].disk.lock();
         let mut data = std::mem::take(&mut disk.data);
         data.crash(kind);
+        for peer in (0..HOSTS).filter_map(|peer| self.member(peer)) {
+            peer.outbox.peers.lock().remove(&data.raft_id);
+        }
         if kind == Crash::ProcessExit {
             for peer in self.reachable(host).filter_map(|peer| self.handle(peer)) {
                 peer.report(Request::PeerExited {

@@ -82,8 +82,7 @@ fn stalls_of_disks_and_links_fail_no_write_and_elect_no_leader() {
 fn silent_leader_is_replaced_after_the_election_timeout() {
     for_each_seed(default_tick(), |cluster| {
         cluster.crash(0, Crash::PowerLoss);
-        // Messages are slow here, so allow for one split vote.
-        assert_writes_within(cluster, 14 * SECOND)
+        assert_writes_within(cluster, 12 * SECOND + SECOND / 2)
     });
 }
 
