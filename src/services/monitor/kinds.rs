@@ -114,7 +114,7 @@ pub(super) enum Kind {
     AddressConflict,
     /// Warning. 90% of a network or of the default address pool is in use.
     AddressesLow,
-    /// Critical. A task cannot get an address.
+    /// Critical, or a warning while its predecessor serves. A task cannot get an address.
     SubnetExhausted,
     /// Warning. A task has been pending for 30 s.
     TasksPending,
@@ -122,7 +122,7 @@ pub(super) enum Kind {
     /// restart delay after a failure; or its predecessor has not stopped for 2 minutes. A start or
     /// grace period adds up to 4 minutes.
     TaskStuck,
-    /// Critical. A task waits for the node that has its
+    /// Critical, or a warning while its predecessor serves. A task waits for the node that has its
     /// [local volume](../volumes.md#local-volumes).
     VolumeUnavailable,
     /// Critical, or a warning for 5 minutes while the volume may be moving. A task waits for a

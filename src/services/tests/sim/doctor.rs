@@ -36,14 +36,10 @@ pub(super) async fn why(sim: &Simulation, service: &str) -> Result<String> {
     }
     let id = Operator(sim).service(service)?.id.clone();
     let request = request(ListTasksRequest::default());
-    for task in sim
-        .managers
-        .control
-        .list_tasks(request)
-        .await?
-        .into_inner()
-        .tasks
-    {
+    let response = sim.managers.control.list_tasks(request).await?;
+    let mut tasks = response.into_inner().tasks;
+    tasks.sort_by_key(|task| task.status().state);
+    for task in tasks {
         if task.service_id == id && super::oracle::is_wanted(&task) {
             lines.push(format!(
                 "ps: {:?} {:?}",
