@@ -32,6 +32,8 @@ use crate::api::types::{
 };
 
 pub(super) const BAD_IMAGES: [&str; 5] = ["missing", "unhealthy", "crashes", "exits", "hangs"];
+/// The error in every report of [`Host::forge_report`].
+pub(super) const FORGED: &str = "forged";
 pub(super) const SLOT_TEMPLATE: &str = "{{.Task.Slot}}";
 
 const HEARTBEAT_PERIOD: Duration = Duration::from_secs(5);
@@ -266,6 +268,7 @@ pub(super) struct Host {
     /// The ports of processes that are not tasks.
     pub foreign_ports: BTreeSet<u32>,
     images: BTreeSet<String>,
+    forged_reports: Vec<TaskStatusUpdate>,
     /// In the order of their assignment.
     pub containers: Vec<Container>,
     pub wake_engine: Arc<Notify>,
@@ -297,6 +300,7 @@ impl Host {
             reaches_registry: true,
             foreign_ports: BTreeSet::new(),
             images: BTreeSet::new(),
+            forged_reports: Vec::new(),
             containers: Vec::new(),
             wake_engine: Arc::default(),
             wake_agent: Arc::default(),
@@ -539,9 +543,29 @@ impl Host {
         of_containers.chain(self.mounts.next_due()).min()
     }
 
+    /// Queues a report about a running task that the managers must ignore: an earlier state if the
+    /// task is on this host, and otherwise a failure.
+    pub(super) fn forge_report(&mut self, task: &Task) {
+        let state = if task.node_id == self.id {
+            TaskState::Preparing
+        } else {
+            TaskState::Failed
+        };
+        self.forged_reports.push(TaskStatusUpdate {
+            task_id: task.id.clone(),
+            status: Some(TaskStatus {
+                state: state as i32,
+                timestamp: Some(time::now()),
+                err: FORGED.to_owned(),
+                ..Default::default()
+            }),
+        });
+        self.wake_agent.notify_one();
+    }
+
     /// Returns the newest status of each task that has changed in this session.
     pub(super) fn take_reports(&mut self) -> Vec<TaskStatusUpdate> {
-        let mut updates = Vec::new();
+        let mut updates = Vec::from_iter(self.forged_reports.pop());
         for container in &mut self.containers {
             if container.is_assigned && !container.is_reported {
                 container.is_reported = true;

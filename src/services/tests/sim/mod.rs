@@ -135,7 +135,7 @@ enum Rule {
     KeepsWhatIsUsed,
     /// Old tasks, old versions and removed networks are deleted.
     CleansUp,
-    /// An accepted update is stored, and overwrites none that its client has not seen.
+    /// An accepted update is stored. A stale or impossible request is refused.
     KeepsRequests,
     /// An old task is restarted with its spec until a later one may have run, and not afterwards.
     FallsBack,

@@ -8,7 +8,7 @@ use tonic::{Request, Result, Status};
 
 use super::managers::MANAGER_ID;
 use super::oracle::{Consent, Restore};
-use super::{Model, Rule, Simulation};
+use super::{Model, REACTION_TIME, Rule, Simulation};
 use crate::api::admin::history_server::History;
 use crate::api::admin::nodes_server::Nodes;
 use crate::api::admin::{
@@ -18,6 +18,8 @@ use crate::api::admin::{
 use crate::api::time;
 use crate::api::types::container_spec::PullOptions;
 use crate::api::types::control_server::Control;
+use crate::api::types::node_status::State;
+use crate::api::types::service_spec::Mode;
 use crate::api::types::task_spec::Runtime;
 use crate::api::types::update_service_request::Rollback;
 use crate::api::types::{
@@ -137,6 +139,47 @@ impl Operator<'_> {
             Rule::KeepsRequests,
             format!("an update of {name} was overwritten"),
         );
+        Ok(())
+    }
+
+    /// Sends requests that would leave a service or a node in a state that nothing can handle.
+    pub(super) async fn misuse(self, name: &str) -> Result<()> {
+        let expect_refusal = |what: &str, answer: Result<()>| {
+            if answer.is_ok() {
+                self.0
+                    .violate(Rule::KeepsRequests, format!("{what} was accepted"));
+            }
+        };
+        let service = self.service(name)?;
+        expect_refusal("a name in use", self.create(service.spec().clone()).await);
+        let change_mode = |spec: &mut ServiceSpec| {
+            spec.mode = Some(match spec.mode {
+                Some(Mode::Global(_)) => Mode::Replicated(Default::default()),
+                _ => Mode::Global(Default::default()),
+            });
+        };
+        expect_refusal("another mode", self.update(name, change_mode).await);
+        if !service.spec().task().container().secrets.is_empty() {
+            let mut spec = service.spec().clone();
+            container_mut(&mut spec).secrets[0].secret_id = "missing".to_owned();
+            expect_refusal(
+                "a missing secret",
+                self.send_update(&service, spec, Rollback::None).await,
+            );
+        }
+        let node = self.node("n1")?;
+        let has_session = self.0.model.lock().host("n1").has_session();
+        if has_session
+            && node.status().state() == State::Ready
+            && self.0.managers.elected_at.elapsed() > REACTION_TIME
+        {
+            let removal = request(RemoveNodeRequest {
+                node_id: node.id.clone(),
+                force: false,
+            });
+            let answer = Control::remove_node(&self.0.managers.control, removal).await;
+            expect_refusal("the removal of a ready node", answer.map(drop));
+        }
         Ok(())
     }
 

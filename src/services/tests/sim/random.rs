@@ -188,7 +188,7 @@ const SPEC_SERVICES: &[(&str, &str)] = &[
     ),
     (
         "cron",
-        "replicas={1|2} {condition=none|condition=on-failure|attempts=2|delay=9s}",
+        "replicas={1|2} {condition=none|condition=on-failure|attempts=2|attempts=1 window=9s|delay=9s}",
     ),
     (
         "agent",
@@ -218,7 +218,8 @@ const SPEC_EVENTS: &[&str] = &[
     "update $service {replicas=1|env=c|secret=d}; wait 12s; {update $service replicas=3|update $service secret=e|remove $service}; wait 3s; {restore $service|restore-stack app} ago=7s",
     "{crash|exit} $service {|slot=1}",
     "crash $service slot=1; wait 12s; {|fail-over 1s}; crash $service slot=1; wait {1s|12s}; {|fail-over 1s}; crash $service slot=1",
-    "{force|overwrite|renew|remove-task} $service",
+    "{force|overwrite|misuse|renew|remove-task} $service",
+    "forge $node $service",
     "crash $service; wait 1s; renew $service",
     "{drain|pause} $node then activate $node",
     "zone $node {a|b}",

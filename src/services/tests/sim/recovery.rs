@@ -88,7 +88,16 @@ fn is_below_scale(service: &Service, model: &Model) -> bool {
     let desired = replicas(service).unwrap_or(nodes.count() as u64);
     let running = live_containers(&model.hosts)
         .filter(|it| it.task.service_id == service.id && it.phase == Phase::Running);
-    service.job_status.is_none() && (running.count() as u64) < desired
+    // Under another restart condition than `any`, a task that exits with 0 has done its work.
+    let finished = model.oracle.facts.tasks.values().filter(|task| {
+        task.service_id == service.id
+            && task.status().state() == TaskState::Complete
+            && task
+                .spec()
+                .restart
+                .is_some_and(|it| it.condition() != RestartCondition::Any)
+    });
+    service.job_status.is_none() && ((running.count() + finished.count()) as u64) < desired
 }
 
 /// Waits until the leader has done the work that is now undone, or is overdue with it.

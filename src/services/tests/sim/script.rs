@@ -17,6 +17,8 @@
 //! | `force`, `rollback`, `remove SERVICE` | as in `docker service` |
 //! | `auto-update SERVICE [image=IMAGE]` | updates it with a version that is some seconds old |
 //! | `overwrite SERVICE` | forces an update, and then sends the spec and version from before it |
+//! | `misuse SERVICE` | sends other requests that must be refused |
+//! | `forge NODE SERVICE` | makes the node send a false report about a running task |
 //! | `renew SERVICE` | gives it a new registry credential |
 //! | `network NAME [subnet=N]` | creates a network, with the 13 addresses of 172.30.N.0/28 |
 //! | `discard NAME` | removes a network, the secret `password` or a config `SERVICE_config` |
@@ -201,6 +203,16 @@ async fn run_command(sim: &mut Simulation, command: &Command) -> ScriptResult<St
         "registry" => change_hosts(sim, args, |host| host.reaches_registry = true),
         "boot" => change_hosts(sim, args, Host::boot),
         "destroy" => change_hosts(sim, args, Host::destroy),
+        "forge" => {
+            let (id, service) = (word(args)?, word(args)?);
+            let tasks = sim.model.lock().oracle.facts.tasks.clone();
+            let mut running = tasks
+                .values()
+                .filter(|it| it.status().state() == TaskState::Running);
+            if let Some(task) = running.find(|it| service_name(it) == service) {
+                change_host(sim, id, |host| host.forge_report(task));
+            }
+        }
         "take-port" => {
             let (id, port) = (word(args)?, word(args)?.parse::<u32>()?);
             change_host(sim, id, |host| host.foreign_ports.extend([port]));
@@ -305,6 +317,7 @@ async fn send_request(
         "force" => operator.force_update(name).await?,
         "auto-update" => operator.auto_update(name, option(args, "image")).await?,
         "renew" => operator.renew_credential(name).await?,
+        "misuse" => operator.misuse(name).await?,
         "overwrite" => operator.overwrite(name).await?,
         "network" => {
             let subnet = option(args, "subnet").map(|number| format!("172.30.{number}.0/28"));

@@ -72,7 +72,10 @@ pub(super) fn judge_creation(task: &Task, facts: &Facts, trace: &mut Trace) {
             && !facts.deleted_tasks.contains(&other.id)
     };
     let mut earlier = facts.slot_of(task).iter().filter(|it| is_peer(it));
-    if earlier.any(|it| is_wanted(it) && (has_completed(it) || !has_ended(it))) {
+    if earlier.any(|it| {
+        (is_wanted(it) && has_completed(it))
+            || (is_in_progress(it) && facts.tasks.contains_key(&it.id))
+    }) {
         violate("repeats another task");
     }
     if let Some(Mode::ReplicatedJob(mode)) = &job.spec().mode {

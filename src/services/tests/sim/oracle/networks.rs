@@ -13,6 +13,7 @@ use crate::api::types::{
     EndpointSpec, NetworkAttachment, PortConfig, Service, Task, TaskSpec, TaskState,
 };
 use crate::services::controllers::allocator::Allocator;
+use crate::services::model::rollout::fallback::is_fallback;
 
 /// The addresses of a subnet that nothing can hold: the first, the last and the gateway.
 const RESERVED_ADDRESSES: u64 = 3;
@@ -140,6 +141,10 @@ pub(super) fn judge_endpoint(old: &Service, new: &Service, trace: &mut Trace) {
 }
 
 pub(super) fn judge_start(task: &Task, facts: &Facts, trace: &mut Trace) {
+    // A further update can take away the ports of a task that has the last good spec.
+    if is_fallback(task) && facts.revisions_of(task).len() > 1 {
+        return;
+    }
     let addresses = addresses(&task.networks);
     let is_usable = |(id, address): (&String, &String)| {
         let address: IpNet = address.parse().expect("an address with its prefix");
@@ -164,7 +169,7 @@ pub(super) fn judge_start(task: &Task, facts: &Facts, trace: &mut Trace) {
 }
 
 /// Checks that a network which has just been deleted has no task on a node that is up.
-pub(super) fn judge_deletion(id: &String, facts: &Facts, trace: &mut Trace) {
+pub(super) fn judge_deletion(id: &str, facts: &Facts, trace: &mut Trace) {
     if let Some(task) = user_of(id, facts) {
         trace.violate(
             Rule::KeepsWhatIsUsed,
@@ -173,7 +178,7 @@ pub(super) fn judge_deletion(id: &String, facts: &Facts, trace: &mut Trace) {
     }
 }
 
-fn user_of<'a>(network_id: &String, facts: &'a Facts) -> Option<&'a Task> {
+fn user_of<'a>(network_id: &str, facts: &'a Facts) -> Option<&'a Task> {
     let nodes = facts.nodes.keys().filter(|id| !facts.is_lost(id));
     let mut tasks = nodes.flat_map(|id| facts.active_on(id));
     tasks.find(|task| each_address(&task.networks).any(|(id, _)| id == network_id))

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::super::host::{Host, service_name, task_name};
+use super::super::host::{FORGED, Host, service_name, task_name};
 use super::super::managers::ORPHAN_TASKS_AFTER;
 use super::super::{Hosts, Rule, Trace};
 use super::backlog::{Backlog, PROMPTLY};
@@ -46,6 +46,12 @@ pub(super) fn judge_change(old: &Task, task: &Task, facts: &Facts, trace: &mut T
     let has_regressed = state < before && before != TaskState::Orphaned;
     if has_moved || has_regressed || task.desired_state < old.desired_state {
         trace.violate(Rule::MatchesHosts, format!("{} went back", task_name(task)));
+    }
+    if task.status().err == FORGED {
+        trace.violate(
+            Rule::MatchesHosts,
+            format!("{} has a forged status", task_name(task)),
+        );
     }
     let is_long_ago = |at: &Instant| at.elapsed() + COMMIT_TIME_MAX >= ORPHAN_TASKS_AFTER;
     if state == TaskState::Orphaned
@@ -99,7 +105,19 @@ pub(super) fn survey(facts: &Facts, hosts: &Hosts, backlog: &mut Backlog) {
                 ELECTION_GRACE,
                 describe("has no session"),
             );
-        } else if state != State::Down && !may_be_booting && !host.heartbeats.is_empty() {
+        } else if state == State::Down {
+            for task in facts
+                .active_on(id)
+                .filter(|it| it.spec().container().mounts.is_empty())
+            {
+                let text = describe(&format!("keeps {}", task_name(task)));
+                backlog.add(
+                    Rule::CleansUp,
+                    ORPHAN_TASKS_AFTER + BOOT_GRACE + PROMPTLY,
+                    text,
+                );
+            }
+        } else if !may_be_booting && !host.heartbeats.is_empty() {
             let grace = if state == State::Unknown {
                 ELECTION_GRACE
             } else {

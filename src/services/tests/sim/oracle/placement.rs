@@ -15,7 +15,7 @@ use super::facts::{
 };
 use crate::api::types::node_spec::Availability;
 use crate::api::types::volume_spec::VolumeAvailability;
-use crate::api::types::{Node, Resources, Task, TaskSpec, TaskState};
+use crate::api::types::{Node, Resources, Task, TaskSpec, TaskState, VolumeAttachment};
 
 /// The time after which a drain stops whatever still runs.
 const DRAIN_DEADLINE: Duration = Duration::from_secs(120);
@@ -91,9 +91,41 @@ pub(super) fn judge_assignment(task: &Task, facts: &Facts, trace: &mut Trace) {
             violate(Rule::PlacedAsAsked, "is outside the zone of its volume");
         }
     }
+    if exceeds_volume_limit(task, node, facts) {
+        violate(Rule::PlacedAsAsked, "exceeds the volumes per node");
+    }
     if is_unevenly_spread(task, node, facts) {
         violate(Rule::Spreads, "had an emptier place");
     }
+}
+
+/// Returns true if a task brings a further volume to a node that has all that its plugin allows.
+fn exceeds_volume_limit(task: &Task, node: &Node, facts: &Facts) -> bool {
+    let driver = |id: &str| {
+        facts
+            .volumes
+            .get(id)
+            .map(|it| it.spec().driver().name.clone())
+    };
+    let plugins = &node.description().csi_info;
+    let limit = plugins.first().map_or(0, |it| it.max_volumes_per_node) as usize;
+    let exceeds = |own: &VolumeAttachment| {
+        let others = facts.active_on(&node.id).filter(|it| it.id != task.id);
+        let ids = others.flat_map(|it| &it.volumes).map(|it| it.id.as_str());
+        let ids = BTreeSet::from_iter(ids.filter(|id| driver(id) == driver(&own.id)));
+        !ids.contains(own.id.as_str()) && (1..=ids.len()).contains(&limit)
+    };
+    // A volume from before the limit may still be attached.
+    let is_new = |own: &&VolumeAttachment| {
+        let mut earlier = facts
+            .slots
+            .values()
+            .flatten()
+            .filter(|it| it.id != task.id && it.node_id == node.id);
+        !earlier.any(|it| it.volumes.iter().any(|used| used.id == own.id))
+    };
+    facts.node_changed_at[&node.id].elapsed() > COMMIT_TIME_MAX
+        && task.volumes.iter().filter(is_new).any(exceeds)
 }
 
 fn zone(node: &Node) -> Option<&String> {

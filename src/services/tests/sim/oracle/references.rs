@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use super::super::{Hosts, Rule, Trace};
 use super::backlog::{Backlog, PROMPTLY};
-use super::facts::{Facts, file_ids, has_ended};
+use super::facts::{Facts, file_ids, has_ended, is_wanted};
 use crate::api::labels::VERSION_OF_LABEL;
-use crate::api::types::Annotations;
+use crate::api::types::{Annotations, Task};
 
 /// The time within which a call to a disk service that works again has been repeated.
 const RETRY_TIME: Duration = Duration::from_secs(400);
@@ -34,11 +34,11 @@ pub(super) fn judge(facts: &Facts, trace: &mut Trace) {
 }
 
 /// Checks that no task needs an old version that the leader has just deleted.
-pub(super) fn judge_deletion(id: &String, file: &Annotations, facts: &Facts, trace: &mut Trace) {
+pub(super) fn judge_deletion(id: &str, file: &Annotations, facts: &Facts, trace: &mut Trace) {
     let mut tasks = facts
         .tasks
         .values()
-        .filter(|task| super::is_wanted(task) && !has_ended(task));
+        .filter(|task| is_wanted(task) && !has_ended(task));
     if file.labels.contains_key(VERSION_OF_LABEL)
         && tasks.any(|task| {
             facts.service_of(task).is_some() && file_ids(task.spec()).any(|used| used == id)
@@ -81,13 +81,12 @@ pub(super) fn survey(facts: &Facts, hosts: &Hosts, backlog: &mut Backlog) {
     }
     for (id, volume) in &facts.volumes {
         for node_id in volume.publish_status.iter().map(|it| &it.node_id) {
-            let mut users = tasks
-                .clone()
-                .filter(|it| it.node_id == *node_id || it.node_id.is_empty());
-            if hosts[node_id].has_session()
-                && !users
-                    .any(|it| it.node_id.is_empty() || it.volumes.iter().any(|used| used.id == *id))
-            {
+            // A task that waits for a node may be about to use the attachment.
+            let may_use = |task: &Task| {
+                task.node_id.is_empty()
+                    || (task.node_id == *node_id && task.volumes.iter().any(|it| it.id == *id))
+            };
+            if hosts[node_id].has_session() && !tasks.clone().any(|task| may_use(task)) {
                 let name = &volume.spec().annotations().name;
                 backlog.add(
                     Rule::NoLeak,

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use super::super::operator::container_mut;
 use super::super::{Rule, Trace};
-use super::facts::{COMMIT_TIME_MAX, Facts, Index, Revision, is_automatic_rollback};
+use super::facts::{COMMIT_TIME_MAX, Facts, Index, Revision, file_ids, is_automatic_rollback};
 use super::releases::settings;
 use crate::api::admin::RestoreHistoryRequest;
 use crate::api::naming::STACK_LABEL;
@@ -45,7 +45,7 @@ impl Restore {
         let is_due = self.is_due(candidates, facts);
         if self.was_refused || self.request.dry_run || !earlier.iter().any(|it| self.selects(it)) {
             let is_refused_wrongly =
-                self.was_refused && is_due && self.has_no_obstacle(candidates, last);
+                self.was_refused && is_due && self.has_no_obstacle(candidates, last, facts);
             let mistake = is_refused_wrongly.then_some("was refused");
             return (written.is_some() || was_pruned)
                 .then_some("was changed")
@@ -111,19 +111,35 @@ impl Restore {
         })
     }
 
-    /// Returns true for a single service that needs no port or network, and has kept its mode.
-    fn has_no_obstacle(&self, candidates: &[Revision], last: &Revision) -> bool {
-        self.request.stack.is_empty()
-            && candidates.iter().all(|it| {
-                let (spec, task) = (it.service.spec(), it.service.spec().task());
-                it.service.id == last.service.id
-                    && spec.annotations().labels.get(STACK_LABEL)
-                        == last.service.spec().annotations().labels.get(STACK_LABEL)
-                    && spec.endpoint.is_none()
-                    && task.networks.is_empty()
-                    && task.container().mounts.is_empty()
-                    && super::facts::file_ids(task).next().is_none()
-            })
+    /// Returns true if nothing can stand in the way: neither data nor a port of a stack that has just
+    /// been removed, nor anything that a single service refers to.
+    fn has_no_obstacle(&self, candidates: &[Revision], last: &Revision, facts: &Facts) -> bool {
+        if !self.request.stack.is_empty() {
+            let is_free = |it: &Revision| {
+                let spec = it.service.spec();
+                spec.task().container().mounts.is_empty()
+                    && spec
+                        .endpoint()
+                        .ports
+                        .iter()
+                        .all(|port| port.published_port == 0)
+            };
+            let is_stable = |all: &Vec<Revision>| {
+                all.iter()
+                    .all(|it| is_free(it) && self.selects(it) == self.selects(&all[0]))
+            };
+            return self.at.is_none() && facts.revisions.values().all(is_stable);
+        }
+        candidates.iter().all(|it| {
+            let (spec, task) = (it.service.spec(), it.service.spec().task());
+            it.service.id == last.service.id
+                && spec.annotations().labels.get(STACK_LABEL)
+                    == last.service.spec().annotations().labels.get(STACK_LABEL)
+                && spec.endpoint.is_none()
+                && task.networks.is_empty()
+                && task.container().mounts.is_empty()
+                && file_ids(task).next().is_none()
+        })
     }
 }
 

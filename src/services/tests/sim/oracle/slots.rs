@@ -49,7 +49,10 @@ impl Restarts {
         let Some(last_exit) = exited_at(last).filter(|_| !is_unfinished(service)) else {
             return;
         };
-        let exits = tasks.iter().filter_map(|old| exited_at(old)).count();
+        let exits = tasks.iter().filter_map(|old| exited_at(old));
+        let exits = exits
+            .filter(|at| at.elapsed() < restart_window(last))
+            .count();
         if forbids_restart(last, exits) {
             let detail = format!("{} follows {exits} exits", task_name(task));
             trace.violate(Rule::RestartsAsAsked, detail);
@@ -73,6 +76,11 @@ pub(super) fn restart_delay(task: &Task) -> Duration {
     delay.unwrap_or(Duration::from_secs(5))
 }
 
+fn restart_window(task: &Task) -> Duration {
+    let window = task.spec().restart().window.as_ref().and_then(time::to_std);
+    window.unwrap_or(Duration::MAX)
+}
+
 /// Returns true if the restart policy leaves a slot empty after so many exits, of which `last` was
 /// the last.
 fn forbids_restart(last: &Task, exits: usize) -> bool {
@@ -90,11 +98,20 @@ pub(super) fn is_served(tasks: &[Arc<Task>], facts: &Facts) -> bool {
     let exits = tasks
         .iter()
         .filter(|it| has_ended(it) && it.status().state() != TaskState::Shutdown);
+    let may_be_last = |last: &Task| {
+        // Each task that was created within the window may count as a restart.
+        let end = last.status().timestamp.unwrap_or_default();
+        let restarts = tasks.iter().filter(|it| {
+            let age = time::between(&it.meta().created_at.unwrap_or_default(), &end);
+            time::to_std_or_zero(Some(&age)) <= restart_window(last)
+        });
+        forbids_restart(last, exits.clone().count().min(restarts.count() + 1))
+    };
     let mut stored = tasks
         .iter()
         .rev()
         .filter(|it| facts.tasks.contains_key(&it.id));
-    stored.any(|task| is_wanted(task) || forbids_restart(task, exits.clone().count()))
+    stored.any(|task| is_wanted(task) || may_be_last(task))
 }
 
 /// Checks that there was a reason to stop or delete a task that was serving.
