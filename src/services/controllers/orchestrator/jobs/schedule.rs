@@ -306,7 +306,9 @@ pub(crate) fn run_status(source: &impl Source, job: &Service) -> Result<RunStatu
         return Ok(RunStatus::Running);
     }
     let has_no_node = slots.is_empty() && task::is_global(job);
-    slots.retain(|_, task| !task::is_completed_job_task(task));
+    // An ordinary global job gets another task when a drained or down node returns.
+    let is_final = |task: &Task| task::has_failed(task) || is_timed(job) || !task::is_global(job);
+    slots.retain(|_, task| !task::is_completed_job_task(task) && is_final(task));
     let failure = match slots.into_values().min_by_key(|task| &task.id) {
         Some(task) if !task::has_failed(task) => format!("{} was stopped", short_task_name(task)),
         Some(task) => format!("{}: {}", short_task_name(task), failures::cause(task)),
