@@ -169,6 +169,9 @@ fn rollback_reason_outlives_the_failed_tasks() {
     world.advance(SECOND);
     let tasks = world.tasks();
     let new = tasks.iter().find(is_updated).expect("a new task exists");
+    // Let the first old task stop, and then fail its replacement.
+    world.report(&new.id, task::READY, "");
+    world.advance(SECOND);
     world.report(&new.id, task::FAILED, "exit code 3: no configuration");
     world.agents = Agents::Normal;
     world.advance(60 * SECOND);
