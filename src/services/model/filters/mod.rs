@@ -23,6 +23,7 @@ use self::nodes::{HostPort, NodeIndex, NodeInfo, Nodes, TaskUsage, host_ports};
 use crate::api::constraint::label_after_prefix;
 use crate::api::constraint::{Constraint, matches_all, parse_all};
 use crate::api::generic;
+use crate::api::labels::REPLACES_LABEL;
 use crate::api::naming::is_host_image;
 use crate::api::types::generic_resource::Resource;
 use crate::api::types::mount::Type as MountType;
@@ -140,6 +141,8 @@ pub struct Requirements {
     is_process: bool,
     /// Whether the task attaches a standalone container, which a drain or pause does not concern.
     is_attachment: bool,
+    /// Whether the task was created to replace a running one.
+    is_successor: bool,
     plugins: Vec<Plugin>,
     constraints: Vec<Constraint>,
     /// The acceptable platforms, with architecture aliases resolved. Empty means any.
@@ -161,6 +164,7 @@ impl Requirements {
         let mut requirements = Requirements::of_spec(task.spec());
         requirements.host_ports = host_ports(task);
         requirements.claims = claims::of_task(task);
+        requirements.is_successor = task.annotations().labels.contains_key(REPLACES_LABEL);
         for attachment in &task.networks {
             let driver = &attachment.network().driver_state().name;
             if !driver.is_empty() {
@@ -185,6 +189,7 @@ impl Requirements {
             claims: claims::claims(spec),
             is_process: is_host_image(&spec.container().image),
             is_attachment: matches!(spec.runtime, Some(Runtime::Attachment(_))),
+            is_successor: false,
             plugins: required_plugins(spec),
             constraints: parse_all(&placement.constraints).unwrap_or_default(),
             platforms: placement.platforms.iter().map(normalized).collect(),
@@ -232,6 +237,13 @@ impl Requirements {
         info: &NodeInfo,
         service_tasks: u32,
     ) -> Option<Filter> {
+        // The resources that a successor lacks may be its predecessor's. Naming them would hide the
+        // real cause, such as a mistyped constraint.
+        if self.is_successor
+            && let Some(filter) = self.static_rejection(node)
+        {
+            return Some(filter);
+        }
         first_failing_filter(|filter| match filter {
             Filter::Resource => self.has_resources(info),
             Filter::HostPort => !self.host_ports.iter().any(|port| info.uses_port(*port)),
