@@ -77,17 +77,17 @@ pub(crate) fn survey(
             continue;
         };
         let key = SlotKey::of(first, &service);
+        let is_up_to_date =
+            |task: &&Arc<Task>| task::is_runnable(task) && !is_outdated(&service, task, None);
+        survey
+            .up_to_date
+            .extend(tasks.iter().filter(is_up_to_date).cloned());
         let tasks = without_move(view, &service, tasks)?;
         if policy::is_in_progress(&service) {
             for task in &tasks {
                 survey.record_if_failed(view, task, &key)?;
             }
         }
-        let is_up_to_date =
-            |task: &&Arc<Task>| task::is_runnable(task) && !is_outdated(&service, task, None);
-        survey
-            .up_to_date
-            .extend(tasks.iter().filter(is_up_to_date).cloned());
         if let [only] = tasks.as_slice() {
             let node = match nodes.entry(only.node_id.clone()) {
                 Entry::Occupied(entry) => entry.into_mut(),
