@@ -145,6 +145,14 @@ fn container_of_a_database_is_replaced_instead_of_restarted(host: &Host) {
     host.wait("live store | wc -l", "1");
     let old = host.sh("live store");
     let refusal = host.0.try_sh(&format!("docker restart {old}")).unwrap_err();
+    for change in [
+        format!("rename {old} mine"),
+        format!("update --restart always {old}"),
+    ] {
+        host.0
+            .assert_fails(&format!("docker {change}"), "belongs to service store");
+    }
+    host.sh(&format!("docker update --restart no {old}"));
     assert_eq!(host.sh("live store"), old);
 
     let remedy = refusal.split('`').nth(1).expect(&refusal);

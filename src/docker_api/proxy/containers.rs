@@ -1,8 +1,11 @@
-//! The start and restart of a container, which are refused if two writers would share a volume.
+//! The changes of a container that are refused if two writers would share a volume.
 //!
 //! A task ends with its container's first exit, and the cluster replaces it. After `docker restart`,
 //! the old container of a database would run beside the new one, on the same files, and no manager
 //! would know. The check needs only the Engine, so it also holds while the manager is down.
+//!
+//! A restart policy has the same effect after the next crash. So has a new name at the next update,
+//! because an Engine stops a task's container by its name.
 
 use axum::extract::Request;
 use axum::response::Response;
@@ -11,23 +14,40 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
 use super::upstream::Upstream;
+use crate::docker_api::request::Call;
 use crate::docker_api::{Error, Result};
 
-/// Forwards a request to start or restart `container`, unless it is a task's and writes to a volume.
-pub(super) async fn start(
+/// Forwards a request for `action`, unless a container that writes to a volume could then outlive
+/// its task.
+pub(super) async fn change(
     engine: &Upstream,
     container: &str,
-    request: Request,
+    action: &str,
+    mut request: Request,
 ) -> Result<Response> {
+    let mut operation = action;
+    if action == "update" {
+        let (head, body) = request.into_parts();
+        let call = Call::read(Request::from_parts(head.clone(), body)).await?;
+        let update = call.json().unwrap_or_default();
+        request = Request::from_parts(head, call.into_body().into());
+        if matches!(
+            update["RestartPolicy"]["Name"].as_str(),
+            None | Some("" | "no")
+        ) {
+            return engine.forward(request).await;
+        }
+        operation = "set a restart policy for";
+    }
     let encoded = utf8_percent_encode(container, NON_ALPHANUMERIC).to_string();
     // If the container or the Engine is missing, the request itself gets the proper error.
     if let Ok(details) = engine.get(&format!("/containers/{encoded}/json")).await
         && let Some(service) = service_of_writer(&details)
     {
         let message = format!(
-            "cannot start or restart container {container}: it belongs to service {service}, and \
-             would write to its volume beside the task that replaces it; run `docker service \
-             update --force {service}`"
+            "cannot {operation} container {container}: it belongs to service {service}, and \
+             would write to its volume beside the task that replaces it; to restart the task, run \
+             `docker service update --force {service}`"
         );
         return Err(Error::new(StatusCode::CONFLICT, message));
     }

@@ -65,7 +65,9 @@ async fn route(backends: &Backends, request: Request) -> Result<Response> {
             Ok(backends.api.handle(request).await)
         }
         Route::Swarm => Ok(backends.api.handle(request).await),
-        Route::ContainerStart(name) => containers::start(&backends.engine, &name, request).await,
+        Route::ContainerChange(name, action) => {
+            containers::change(&backends.engine, &name, &action, request).await
+        }
         Route::Ping => system::ping(backends, request).await,
         Route::Version => system::version(backends, &uri.to_string()).await,
         Route::Info => system::info(backends, &uri.to_string()).await,

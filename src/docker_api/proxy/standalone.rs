@@ -74,8 +74,8 @@ impl Proxy {
         let route = Route::of(request.method(), request.uri());
         let timeout = match route {
             Route::Engine => return self.engine.forward(request).await,
-            Route::ContainerStart(name) => {
-                return containers::start(&self.engine, &name, request).await;
+            Route::ContainerChange(name, action) => {
+                return containers::change(&self.engine, &name, &action, request).await;
             }
             Route::Ping => PING_PROBE_TIMEOUT,
             _ => PROBE_TIMEOUT,
@@ -139,7 +139,7 @@ impl Proxy {
                 _ => self.engine.forward(request).await,
             },
             Route::Engine
-            | Route::ContainerStart(_)
+            | Route::ContainerChange(..)
             | Route::Ping
             | Route::Version
             | Route::Networks(_) => self.engine.forward(request).await,

@@ -21,8 +21,8 @@ const ENGINE_EVENTS: &[&str] = &[
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Route {
     Engine,
-    /// `/containers/{0}/start` or `restart`, which the Engine serves after a check.
-    ContainerStart(String),
+    /// `/containers/{0}/{1}`, which the Engine serves after a check.
+    ContainerChange(String, String),
     Swarm,
     /// A swarm route whose body may name the Engine's networks.
     ServiceWrite,
@@ -54,7 +54,9 @@ impl Route {
                 Route::Networks(rest.to_owned())
             }
             ("POST", "containers", _) => match rest.rsplit_once('/') {
-                Some((name, "start" | "restart")) => Route::ContainerStart(name.to_owned()),
+                Some((name, action @ ("start" | "restart" | "rename" | "update"))) => {
+                    Route::ContainerChange(name.to_owned(), action.to_owned())
+                }
                 _ => Route::Engine,
             },
             ("PUT", "volumes", _) => Route::Swarm,
