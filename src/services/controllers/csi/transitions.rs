@@ -7,11 +7,12 @@ use crate::api::admin::ClusterVolumeState;
 use crate::api::task::is_down_drained_or_removed;
 use crate::api::types::volume_publish_status::State;
 use crate::api::types::volume_spec::VolumeAvailability;
-use crate::api::types::{Node, Task, Volume};
+use crate::api::types::{Node, NodeRole, Task, Volume};
+use crate::services::members::find_engine_manager;
 use crate::services::model::csi::claims::{self, Claim};
 use crate::services::model::csi::{owners, state, stored};
 use crate::services::model::records;
-use crate::storage::{Source, StoreError, Tx};
+use crate::storage::{By, Source, StoreError, Tx};
 
 /// A volume and its record.
 #[derive(Debug, Clone, PartialEq)]
@@ -61,6 +62,8 @@ pub(super) struct Facts {
     nodes: BTreeMap<String, Arc<Node>>,
     /// The claim of a holder that can own the volume. SwarmKit records no owners.
     owning_claim: Option<Claim>,
+    /// Whether an Engine is a manager, as in a migration. It may have led, and moved the volume.
+    has_engine_manager: bool,
 }
 
 impl Facts {
@@ -77,11 +80,13 @@ impl Facts {
                 nodes.insert(node_id.clone(), node);
             }
         }
+        let managers = source.find::<Node>(By::Role(NodeRole::Manager))?;
         Ok(Some(Facts {
             stored,
             held_on,
             nodes,
             owning_claim: holders.iter().find_map(|task| owning_claim(task, id)),
+            has_engine_manager: find_engine_manager(&managers).is_some(),
         }))
     }
 
@@ -104,6 +109,9 @@ impl Facts {
             return Transition::Delete;
         }
         let mut next = self.stored.clone();
+        if self.has_engine_manager {
+            next.record.is_always_unstaged = false;
+        }
         // A removed node can be restored.
         for status in &volume.publish_status {
             if !self.nodes.contains_key(&status.node_id) {

@@ -7,8 +7,8 @@ use crate::api::labels::VERSION_OF_LABEL;
 use crate::api::types::volume_access_mode::{AccessType, MountVolume, Scope, Sharing};
 use crate::api::types::volume_publish_status::State;
 use crate::api::types::{
-    Annotations, CapacityRange, Node, Resource, Secret, SecretSpec, TopologyRequirement, Volume,
-    VolumePublishStatus, VolumeSecret,
+    Annotations, CapacityRange, Node, NodeRole, Resource, Secret, SecretSpec, TopologyRequirement,
+    Volume, VolumePublishStatus, VolumeSecret,
 };
 use crate::services::controllers::csi::controller::Capabilities;
 use crate::services::controllers::csi::worker::{CALL_TIMEOUT, LINGER, RETRY_MAX};
@@ -99,6 +99,26 @@ async fn restart_on_the_same_node_makes_no_call() {
     wait_for_retry().await;
     assert_eq!(f.statuses(), ["n1 Published"]);
     assert_eq!(f.calls(), NONE);
+}
+
+#[tokio::test(start_paused = true)]
+async fn volume_that_an_engine_may_have_moved_is_unmounted_before_its_next_use() {
+    let mut f = Fixture::new().await;
+    f.create(volume("v")).await;
+    // The cluster returns to Docker, and is migrated again.
+    for role in [NodeRole::Manager, NodeRole::Worker] {
+        f.change("n1", |node: &mut Node| {
+            node.set_role(role);
+            let description = node.description.get_or_insert_default();
+            description.engine.get_or_insert_default().engine_version = "26.1.5".into();
+        })
+        .await;
+        f.change_leader().await;
+    }
+    f.assign("t1", "n2").await;
+    assert_eq!(f.statuses(), ["n2 PendingNodeUnpublish"]);
+    f.report_unpublished("n2").await;
+    assert_eq!(f.statuses(), ["n2 Published"]);
 }
 
 #[tokio::test(start_paused = true)]
