@@ -502,6 +502,21 @@ fn scheduled_backup_without_space_or_access_is_a_finding() {
             is_reported.then_some(()).ok_or(report)
         });
         node.ctl(&["network", "create", "afterwards"]);
+        if cause == "space" {
+            disk.resize_leaving_free(512 << 20);
+            node.ctl(&["backup", "create"]);
+            wait_for("the remedy ends the retries", TIMEOUT, || {
+                let listing = output_text(&node.ctl_output(&["backup", "ls"]));
+                listing.contains("next in 23h").then_some(()).ok_or(listing)
+            });
+            assert_eq!(
+                node.ctl_json(&["backup", "ls"])["backups"]
+                    .as_array()
+                    .unwrap()
+                    .len(),
+                1
+            );
+        }
     }
 }
 

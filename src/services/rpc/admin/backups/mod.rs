@@ -322,9 +322,19 @@ impl Backups {
                     sleep(POLL_INTERVAL.min(delay.saturating_sub(started.elapsed()))).await;
                 }
             };
+            // An operator's backup shows that the cause of the failures is gone.
+            let repaired = async {
+                while self.state().newest.map(|newest| newest.created_unix_s) == newest {
+                    sleep(POLL_INTERVAL).await;
+                }
+            };
             tokio::select! {
                 biased;
                 () = due => {}
+                () = repaired, if failures > 0 => {
+                    failures = 0;
+                    continue;
+                }
                 () = self.wait_for_change(&mut budget), if failures == 0 => {}
             }
             match self.create(None, None, |_| {}).await {
