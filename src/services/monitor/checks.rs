@@ -725,17 +725,16 @@ impl Checks<'_> {
             );
             self.add(Kind::BackupFailed, Warning, name, message, fix.clone());
         }
-        for path in backups
-            .unprotected
-            .iter()
-            .filter(|_| manager.status.autolock)
+        if manager.status.autolock
+            && let Some(path) = backups.unprotected.last()
         {
             let message = format!(
-                "backup {path} on {name} predates autolock, and gives away every secret of its time"
+                "backups on {name} predate autolock, and give away every secret of their time"
             );
-            let fix = [ManagerRemedy::ReplaceBackup {
+            let paths = backups.unprotected.iter().cloned().map(Quoted);
+            let fix = [ManagerRemedy::ReplaceBackups {
                 directory: Quoted(parent_of(Path::new(path)).display().to_string()),
-                path: Quoted(path.clone()),
+                paths: Vec::from_iter(paths.map(|path| path.to_string())).join(" "),
             }];
             self.add(Kind::BackupUnprotected, Warning, name, message, fix);
         }

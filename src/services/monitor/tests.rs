@@ -748,7 +748,7 @@ fn bypassed_protection_is_reported() {
         facts.local.host.bypassed_plugins.push("opa".into());
         facts.local.status.autolock = true;
         let backups = facts.local.status.backups.get_or_insert_default();
-        backups.unprotected.push("/backups/old".into());
+        backups.unprotected = vec!["/backups/older".into(), "/backups/old".into()];
     });
     assert_eq!(found, "warning plugin_bypassed, warning backup_unprotected");
 }

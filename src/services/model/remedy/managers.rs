@@ -141,9 +141,9 @@ pub enum ManagerRemedy {
     CopyBackups,
     #[strum(
         to_string = "run `swarmctl backup create --dir {directory}` there; then move the old \
-                     backup to a safe place, or give it up with `rm -r {path}`"
+                     backups to a safe place, or give them up with `rm -r {paths}`"
     )]
-    ReplaceBackup { directory: Quoted, path: Quoted },
+    ReplaceBackups { directory: Quoted, paths: String },
     #[strum(to_string = "repair the receiver, then run `swarmctl doctor --notify-test` there")]
     RepairReceiver,
     #[strum(
