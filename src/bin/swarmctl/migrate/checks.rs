@@ -13,6 +13,7 @@ use swarm_manager::api::pair::{self, ENGINE_PORT};
 use swarm_manager::api::task::{data_references, is_down, schedule};
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::port_config::Protocol;
+use swarm_manager::api::types::volume_access_mode::Scope;
 use swarm_manager::api::types::volume_publish_status::State as PublishState;
 use swarm_manager::api::types::{Cluster, Network, Node, Service, Volume};
 use swarm_manager::services::model::csi::full_name;
@@ -250,6 +251,13 @@ fn check_to_swarmd(findings: &mut Findings, state: &State, inventory: &Inventory
         inventory.services_without_affinity(),
         "With the volume affinity `require` they are down until it returns. `swarmctl migrate` asks \
          for it; later, run `swarmctl cluster update --volume-affinity require`.",
+    );
+    findings.add(
+        Severity::Note,
+        "Docker may have left stale mounts of volumes",
+        inventory.volume_names(|volume| volume.spec().access_mode().scope() == Scope::SingleNode),
+        "If one has ever moved between nodes, follow \"Volumes from Docker\" in docs/volumes.md \
+         before it moves again.",
     );
     let managers = node_names(state, is_manager);
     let has_no_margin = managers.len() < 3;

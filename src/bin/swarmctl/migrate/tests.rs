@@ -418,7 +418,7 @@ fn drivers_that_swarmd_would_not_call_are_blockers() {
 }
 
 #[test]
-fn revert_names_cluster_volumes_that_engines_would_not_serve() {
+fn plans_name_the_cluster_volumes_that_engines_endanger() {
     use volume_publish_status::State::{PendingNodeUnpublish, Published};
     let volume = |name, driver_name, state: volume_publish_status::State| Volume {
         spec: Some(VolumeSpec {
@@ -450,6 +450,8 @@ fn revert_names_cluster_volumes_that_engines_would_not_serve() {
              a, b, c",
         ]
     );
+    let note = "Note: Docker may have left stale mounts of volumes: a, b, c".to_owned();
+    assert!(finding_summaries(ToSwarmd, &mixed_group(), &inventory).contains(&note));
 }
 
 #[test]
