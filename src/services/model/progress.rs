@@ -312,8 +312,8 @@ pub(crate) fn is_refused(task: &Task) -> bool {
     is_held && !task.status().err.is_empty()
 }
 
-/// Returns true if a task's node is down, or has left it in one state for long. The status of such a
-/// task does not show that it waits.
+/// Returns true if a task's node is down, or has left it in one state for long. The status of such
+/// a task does not show that it waits.
 pub(crate) fn is_slow(task: &Task, is_node_down: bool, now: Timestamp) -> bool {
     let state = task::observed_state(task);
     let is_starting = state < task.desired_state.min(RUNNING);

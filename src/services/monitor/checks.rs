@@ -1019,7 +1019,8 @@ impl Checks<'_> {
             .last_exit
             .as_ref()
             .map(|task| task.status().state());
-        let report = if last_state == Some(TaskState::Rejected) {
+        let was_rejected = last_state == Some(TaskState::Rejected);
+        let report = if was_rejected {
             Report::Explain
         } else {
             Report::Logs
@@ -1031,9 +1032,15 @@ impl Checks<'_> {
         if let Some((task, failures)) = &scan.restarting
             && failures.count >= CRASH_LOOP_FAILURES
             && !is_periodic
+// A task that runs may crash again, but can no longer be rejected.
+&& !(was_rejected && task.status().state() == TaskState::Running)
         {
-            let task = short_task_name(task);
-            let message = format!("task {task} has failed {} times in a row", failures.count);
+            let (task, count) = (short_task_name(task), failures.count);
+            let message = if was_rejected {
+                format!("a new task for {task} has failed to start {count} times in a row")
+            } else {
+                format!("task {task} has failed {count} times in a row")
+            };
             let fix = investigate(name, report, Retry::Correct);
             let finding = self.add(Kind::CrashLoop, Warning, name, message, fix);
             finding.task_error = failures.error.clone();

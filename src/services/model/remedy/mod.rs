@@ -464,7 +464,8 @@ impl Remedy {
                 let update = format!("swarmctl service update --constraint-add 'node.id!={id}'");
                 let commands = Vec::from_iter(services.iter().map(|it| format!("{update} {it}")));
                 format!(
-                    "to make room on node {name}, run `{}`; the constraint can be removed afterwards",
+                    "to make room on node {name}, run `{}`; the constraint can be removed \
+                     afterwards",
                     commands.join(" && ")
                 )
             }

@@ -22,8 +22,8 @@ pub(crate) enum Role {
     #[default]
     Hint,
     Home,
-    /// A home that a pin has chosen, and on which no task has yet ended after outlasting the monitor
-    /// period. A rollback takes the move back.
+    /// A home that a pin has chosen, and on which no task has yet ended after outlasting the
+    /// monitor period. A rollback takes the move back.
     TentativeHome,
     /// A former home that the replica has left unasked.
     Left,

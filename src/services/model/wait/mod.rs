@@ -182,8 +182,8 @@ impl From<Filter> for PendingReason {
     }
 }
 
-/// The reason why one task is not running. `Display` describes it, and never quotes a node's report,
-/// which may contain the task's environment.
+/// The reason why one task is not running. `Display` describes it, and never quotes a node's
+/// report, which may contain the task's environment.
 #[derive(Debug)]
 pub(crate) struct Wait {
     pub task: Arc<Task>,

@@ -129,8 +129,8 @@ fn may_hide_wait(tx: &ReadTx, task: &Task, now: Timestamp) -> ControlResult<bool
     Ok(is_slow(task, is_down, now) && (is_down || task.status().err.is_empty()))
 }
 
-/// Returns a task as clients see it. If it waits although its status does not say so, as when it was
-/// last reported running on a node that is now down, the wait is its error.
+/// Returns a task as clients see it. If it waits although its status does not say so, as when it
+/// was last reported running on a node that is now down, the wait is its error.
 fn with_wait(
     tx: &ReadTx,
     waits: &Waits<'_>,

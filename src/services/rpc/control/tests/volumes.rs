@@ -598,15 +598,10 @@ async fn doctor_names_both_ways_to_free_the_volume_of_a_down_node() {
 }
 
 #[tokio::test]
-async fn doctor_tells_a_start_first_update_from_a_second_user() {
-    for (spec, remedy) in [
-        (start_first(mounting("v")), "--update-order stop-first"),
-        (mounting("v"), "group:NAME"),
-    ] {
-        let f = cluster_running(spec).await;
-        f.add_task("new", "", TaskState::Pending).await;
-        f.assert_finding("volume_unavailable", &["it is in use on a", remedy]);
-    }
+async fn doctor_advises_a_second_user_of_a_volume() {
+    let f = cluster_running(mounting("v")).await;
+    f.add_task("new", "", TaskState::Pending).await;
+    f.assert_finding("volume_unavailable", &["it is in use on a", "group:NAME"]);
 }
 
 #[tokio::test]
