@@ -39,6 +39,15 @@ pub(crate) fn after(
     Ok(last_good.map(|it| build(&it, old, factory)))
 }
 
+/// Returns true if a restart would give the running task `old` the last good spec.
+pub(crate) fn covers(
+    source: &impl Source,
+    service: &Service,
+    old: &Task,
+) -> Result<bool, StoreError> {
+    Ok(last_good(source, service, &[])?.is_some_and(|it| has_template(&it, old)))
+}
+
 /// Like [`after`], for a slot whose tasks have all been stopped, as those of a global service are
 /// when their node is down. The old task may have been deleted, but its successors tell of it.
 pub(crate) fn refill(

@@ -333,9 +333,22 @@ pub(crate) fn make_room(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
     let Some(reason) = replacement.reason(tx)? else {
         return replacement.withdraw(tx);
     };
-    lifecycle::raise_desired(tx, &replacement.old.id, SHUTDOWN, &reason)?;
+    let Replacement {
+        service, old, new, ..
+    } = &replacement;
+    // Perhaps only the new spec fits nowhere. The old task then stays until the drain's deadline,
+    // which restarts it with its own spec.
+    if matches!(reason, StopReason::NodeDrained(_))
+        && !task::is_placed(new)
+        && !is_fallback(new)
+        && is_outdated(&*tx, service, old)?
+        && fallback::covers(&*tx, service, old)?
+    {
+        return Ok(());
+    }
+    lifecycle::raise_desired(tx, &old.id, SHUTDOWN, &reason)?;
     if matches!(reason, StopReason::Update | StopReason::Rollback) {
-        note_early_stop(tx, &replacement.service.id)?;
+        note_early_stop(tx, &service.id)?;
     }
     Ok(())
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::lifecycle;
 use crate::api::task::{self, RUNNING};
-use crate::api::types::Task;
+use crate::api::types::{Task, TaskState};
 use crate::services::model::volumes::stored::SlotData;
 
 /// The tasks of a service by slot number.
@@ -53,8 +53,8 @@ pub(crate) fn occupants(
 
 /// Returns the slot numbers with those most worth keeping first, so that scaling down removes from
 /// the end. The order takes one slot from each node in turn, so the nodes with the most slots lose
-/// the most. Within a node, slots with a running task come first. Slots without a node or with
-/// several tasks come last of all.
+/// the most. Within a node, slots with a running task come first. Slots without a started container
+/// come last of all: after a deploy with a mistyped image, theirs may never start.
 pub(crate) fn by_keep_priority(occupied: &BTreeMap<u64, Vec<Arc<Task>>>) -> Vec<u64> {
     let is_running = |task: &Arc<Task>| task::observed_state(task) == RUNNING;
     let (running, not_running): (Vec<_>, Vec<_>) = occupied
@@ -65,13 +65,19 @@ pub(crate) fn by_keep_priority(occupied: &BTreeMap<u64, Vec<Arc<Task>>>) -> Vec<
     let mut slots_per_node: HashMap<&str, u64> = HashMap::new();
     let mut ranked = Vec::new();
     for (slot, tasks) in running.into_iter().chain(not_running) {
-        let rank = match tasks.as_slice() {
-            [only] if !only.node_id.is_empty() => {
-                let count = slots_per_node.entry(&only.node_id).or_default();
+        let started = tasks.iter().filter(|task| {
+            matches!(
+                task.status().state(),
+                TaskState::Starting | TaskState::Running
+            )
+        });
+        let rank = match started.min_by_key(|task| task::creation_key(task)) {
+            Some(oldest) => {
+                let count = slots_per_node.entry(&oldest.node_id).or_default();
                 *count += 1;
                 *count
             }
-            _ => u64::MAX,
+            None => u64::MAX,
         };
         ranked.push((rank, *slot));
     }
@@ -213,8 +219,8 @@ mod tests {
             task("d2", 4, "n3", RUNNING, RUNNING),
         ];
         let slots = group(tasks, |_| false);
-        // The best slot of each node (2, 3), the second of `n1` (1), then the slot with two tasks.
-        assert_eq!(by_keep_priority(&slots.occupied), [2, 3, 1, 4]);
+        // The best slot of each node (2, 4), then those without a started container.
+        assert_eq!(by_keep_priority(&slots.occupied), [2, 4, 1, 3]);
     }
 
     #[test]
