@@ -74,6 +74,8 @@ impl Agent {
         self.with_host(|host| host.registered_at = Some(Instant::now()));
         let mut messages = dispatcher.session(request).await.ok()?.into_inner();
         let session_id = self.receive(messages.next().await?.ok()?);
+        // The request may have waited through an election.
+        self.with_host(|host| host.registered_at = Some(Instant::now()));
         self.backoff.reset();
 
         let request = self.request(AssignmentsRequest {

@@ -245,7 +245,7 @@ pub(super) struct Host {
     pub outages: u64,
     /// The agent's last session, which it tries to resume.
     pub session_id: String,
-    /// When the agent last asked a leader for a session.
+    /// When the agent last asked for a session, or got one.
     pub registered_at: Option<Instant>,
     /// The times of the heartbeats that a leader has answered.
     pub heartbeats: Vec<Instant>,

@@ -203,15 +203,20 @@ fn survey_scale(service: &Service, facts: &Facts, backlog: &mut Backlog) {
 fn survey_history(service: &Service, facts: &Facts, backlog: &mut Backlog) {
     let mut counts = BTreeMap::<_, u64>::new();
     for task in facts.tasks_of(service) {
+        // A slot is trimmed when it gets a task, so those that end later can stay.
+        let trimmed_at = facts
+            .slot_of(task)
+            .last()
+            .map(|it| facts.life(it).created_at);
         if has_ended(task)
+            && facts.life(task).ended_at < trimmed_at
             && task.desired_state == TaskState::Shutdown as i32
             && !facts.orphaned.contains(&task.id)
         {
             let count = counts.entry(&facts.life(task).slot).or_default();
             *count += 1;
-            // A slot is trimmed when it gets a task, and the two before it may end later.
             let attempts = task.spec().restart().max_attempts;
-            if *count > facts.history_limit.max(attempts + 1) + 2 {
+            if *count > facts.history_limit.max(attempts + 1) + 1 {
                 let text = format!("{} keeps too many tasks", service_name(task));
                 backlog.add(Rule::CleansUp, PROMPTLY, text);
             }
