@@ -63,8 +63,9 @@ use notify::Notifier;
 pub(crate) use page::service::detail as page_detail;
 use workload::Workload;
 
-/// The longest that an unresponsive manager delays a diagnosis.
-const PEER_TIMEOUT: Duration = Duration::from_millis(1500);
+/// The longest that an unresponsive manager delays a diagnosis. It allows for a new connection on
+/// a link that loses packets.
+const PEER_TIMEOUT: Duration = Duration::from_secs(4);
 /// The longest that the lookup of plugins delays a manager's facts.
 const PLUGINS_TIMEOUT: Duration = Duration::from_millis(700);
 
