@@ -412,7 +412,7 @@ impl ActiveTerm {
             if self.cancel.is_cancelled() {
                 return Err(DispatcherError::Stopped);
             }
-            registry.set_forwarder(node_id, registration.forwarder.clone());
+            registry.record_connection(node_id, registration.forwarder.clone(), Instant::now());
             if is_resuming {
                 match registry.session(node_id, &registration.session_id) {
                     Ok(session) => return Ok(session),

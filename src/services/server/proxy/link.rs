@@ -2,8 +2,8 @@
 //!
 //! The connection is opened on demand and dropped when it breaks or the leader changes. A leader
 //! change also cancels in-flight calls, so a leader that vanished cannot block its callers. After a
-//! period without a leader, new calls use a new connection, because TCP retransmission backoff can
-//! stall the old one for minutes.
+//! period without a reachable leader, new calls use a new connection. TCP doubles the delay between
+//! retransmissions, so the old one can stall for as long again as the link was down.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -24,6 +24,13 @@ use crate::identity::tls::connect::{connect_manager, root_cause};
 /// Time that a deposed leader is given to finish in-flight calls.
 const DEPOSED_GRACE: Duration = Duration::from_millis(500);
 
+/// Whether a call may be executed twice.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Repeat {
+    Safe,
+    Unsafe,
+}
+
 /// The outcome of one forwarding attempt.
 pub(crate) enum SendOutcome {
     /// Response headers arrived. The token is cancelled when the leader changes.
@@ -40,7 +47,7 @@ struct LeaderConnection {
     channel: Channel,
     /// Cancelled when another member becomes the leader, or the link is dropped.
     deposed: CancellationToken,
-    /// Cancelled when a call cannot be sent or no leader is known. The connection is then not
+    /// Cancelled when a call cannot be sent or no leader is reachable. The connection is then not
     /// reused.
     stale: CancellationToken,
 }
@@ -64,8 +71,14 @@ impl LeaderLink {
         }
     }
 
-    /// Sends one request to `peer`, the presumed leader.
-    pub(crate) async fn send(&self, peer: &Peer, mut request: Request<Body>) -> SendOutcome {
+    /// Sends one request to `peer`, the presumed leader. If that becomes unreachable, a call that
+    /// is safe to repeat is given up, and any other keeps waiting for its outcome.
+    pub(crate) async fn send(
+        &self,
+        peer: &Peer,
+        mut request: Request<Body>,
+        repeat: Repeat,
+    ) -> SendOutcome {
         // After `--force-new-cluster`, the manager at this address may belong to another recovery
         // epoch. Sending ours lets it reject the call.
         if let Some(epoch) = self.security.epoch() {
@@ -78,8 +91,18 @@ impl LeaderLink {
         };
         let mut channel = connection.channel.clone();
         let response = async { channel.ready().await?.call(request).await };
+        let given_up = async {
+            self.leader.unreachable(peer.raft_id).await;
+            connection.stale.cancel();
+            if repeat == Repeat::Unsafe {
+                std::future::pending::<()>().await;
+            }
+        };
         let result = tokio::select! {
             result = response => result,
+            () = given_up => {
+                return SendOutcome::Unknown(format!("the leader {} is unreachable", peer.addr));
+            }
             () = deposed_with_grace(&connection.deposed) => {
                 return SendOutcome::Unknown(peer.deposed_message());
             }

@@ -16,6 +16,8 @@ use crate::services::members::Group;
 
 /// Interval for rechecking member addresses and quorum loss while waiting.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval at which a call that has no response yet checks that the leader is reachable.
+const REACHABILITY_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The shortest time without a leader after which calls fail. A manager restarts in less.
 const LOST_QUORUM_MIN: Duration = Duration::from_secs(3);
 /// Time that a call may wait for a leader beyond the election timeout. Quorum loss fails sooner;
@@ -106,6 +108,20 @@ impl LeaderLookup {
         match *self.shared.leadership.borrow() {
             Leadership::Leader { .. } => Some(self.shared.group.raft_id()),
             Leadership::Follower { leader } => leader,
+        }
+    }
+
+    /// Waits until raft messages do not reach the member `raft_id`.
+    pub(super) async fn unreachable(&self, raft_id: u64) {
+        loop {
+            tokio::time::sleep(REACHABILITY_POLL_INTERVAL).await;
+            let members = self.shared.group.members().unwrap_or_default();
+            if members
+                .iter()
+                .any(|it| it.raft_id == raft_id && !it.reachable)
+            {
+                return;
+            }
         }
     }
 

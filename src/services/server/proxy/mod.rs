@@ -40,7 +40,7 @@ use crate::identity::tls::connect::Connection;
 use crate::identity::{Caller, SecurityConfig};
 use crate::services::members::{METADATA_READ, METADATA_RETRY_SAFE, ReadFrom};
 use body::RelayedBody;
-use link::{LeaderLink, SendOutcome};
+use link::{LeaderLink, Repeat, SendOutcome};
 use lookup::Peer;
 
 pub use lookup::NO_LEADER;
@@ -232,7 +232,8 @@ impl Proxy {
         let link = self.link_for(method, parts.extensions.get());
         // A client stream cannot be retried.
         if method.client_stream {
-            return match link.send(&peer, Request::from_parts(head, incoming)).await {
+            let request = Request::from_parts(head, incoming);
+            return match link.send(&peer, request, Repeat::Unsafe).await {
                 SendOutcome::Response(response, leader_changed) => {
                     Ok(self.relay(method, response, leader_changed))
                 }
@@ -243,10 +244,15 @@ impl Proxy {
         }
 
         let message = incoming.collect().await?.to_bytes();
+        let repeat = if is_idempotent(path) {
+            Repeat::Safe
+        } else {
+            Repeat::Unsafe
+        };
         loop {
             let mut changes = self.leader.changes();
             let request = body::request(head.clone(), message.clone());
-            let reason = match link.send(&peer, request).await {
+            let reason = match link.send(&peer, request, repeat).await {
                 SendOutcome::Response(response, _) if is_from_non_leader(&response) => {
                     peer.deposed_message()
                 }
@@ -255,7 +261,7 @@ impl Proxy {
                     return Ok(self.relay(method, response, leader_changed));
                 }
                 SendOutcome::NotDelivered(reason) => reason,
-                SendOutcome::Unknown(reason) if is_idempotent(path) => reason,
+                SendOutcome::Unknown(reason) if repeat == Repeat::Safe => reason,
                 SendOutcome::Unknown(reason) => {
                     return Err(Status::unavailable(format!(
                         "{reason}; the outcome of {} is not known: check before retrying",

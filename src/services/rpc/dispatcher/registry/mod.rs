@@ -65,6 +65,8 @@ struct Entry {
     latest_request: u64,
     /// The node ID of the follower through which the node last registered, if any.
     forwarder: Option<String>,
+    /// When the node last opened or resumed a session.
+    connected_at: Option<Instant>,
     /// Registrations that count towards the rate limit.
     recent_registrations: u32,
     last_admitted_at: Option<Instant>,
@@ -348,10 +350,16 @@ impl Registry {
             .is_some_and(|entry| entry.was_turned_away)
     }
 
-    /// Records the follower through which a node is connected.
-    pub(crate) fn set_forwarder(&mut self, node_id: &str, forwarder: Option<String>) {
+    /// Records that a node has opened or resumed a session, and through which follower.
+    pub(crate) fn record_connection(
+        &mut self,
+        node_id: &str,
+        forwarder: Option<String>,
+        now: Instant,
+    ) {
         if let Some(entry) = self.entries.get_mut(node_id) {
             entry.forwarder = forwarder;
+            entry.connected_at = Some(now);
         }
     }
 
@@ -361,7 +369,7 @@ impl Registry {
     }
 
     /// Returns whether the follower that forwards a node's calls appears to have failed: the
-    /// follower has missed a heartbeat, has no open stream, or had to register again within the
+    /// follower has missed a heartbeat, has no open stream, or had to connect again within the
     /// last [`GRACE_PERIODS`].
     pub(crate) fn has_lost_forwarder(&self, node_id: &str, now: Instant, period: Duration) -> bool {
         let entry = self.entries.get(node_id);
@@ -369,6 +377,7 @@ impl Registry {
         forwarder.is_some_and(|forwarder| {
             let reconnected = forwarder
                 .last_admitted_at
+                .max(forwarder.connected_at)
                 .is_some_and(|at| now < at + period * GRACE_PERIODS);
             // The follower need not be late yet when the first of its nodes expires. With jitter, at
             // most 1.5 periods then remain until its own deadline, and at least 1.8 if it is alive.

@@ -445,6 +445,34 @@ async fn idempotent_call_is_retried_on_next_leader() {
 }
 
 #[tokio::test]
+async fn only_an_idempotent_call_moves_to_a_new_connection_after_the_link_was_down() {
+    let (cluster, mut leader, follower) = leader_and_follower().await;
+    let worker = cluster.node("worker", Role::Worker);
+    leader.behavior.lock().hang = true;
+    let mut control = ControlClient::new(connect::control_channel(&follower.socket));
+    let write =
+        tokio::spawn(async move { control.update_node(UpdateNodeRequest::default()).await });
+    leader.next_request().await;
+    let mut dispatcher = DispatcherClient::new(follower.dial(&worker).await);
+    tokio::spawn(async move { dispatcher.heartbeat(heartbeat()).await });
+    let first = leader.next_request().await;
+    let address = leader.address.clone();
+    let flap = async {
+        for reachable in [false, true].into_iter().cycle() {
+            follower.group.put_member(1, &address, reachable);
+            tokio::time::sleep(Duration::from_millis(600)).await;
+        }
+    };
+    let second = tokio::select! {
+        request = leader.next_request() => request,
+        () = flap => unreachable!(),
+    };
+    assert_eq!(second.path, first.path);
+    assert_ne!(second.peer, first.peer);
+    assert!(!write.is_finished());
+}
+
+#[tokio::test]
 async fn write_with_unknown_outcome_is_not_retried() {
     let (_cluster, mut leader, mut follower) = leader_and_follower().await;
     leader.behavior.lock().hang = true;
