@@ -1,7 +1,7 @@
 //! The manager: a raft member, its store and the services on top of them.
 //!
 //! [`Manager::start`] opens the state, starts the member and begins serving. [`Manager::ended`]
-//! waits for a failure, and [`Manager::stop`] shuts down within ten seconds. Leader services run
+//! waits for a failure, and [`Manager::stop`] shuts down within 12 seconds. Leader services run
 //! only while this manager leads (see `terms`); all other services run for the life of the manager.
 
 mod config;
@@ -235,7 +235,7 @@ impl Manager {
     }
 
     /// Transfers leadership, drains requests, stops the leader services in reverse order, and
-    /// finally stops the member with its data synced. Takes at most ten seconds.
+    /// finally stops the member with its data synced. Takes at most 12 seconds.
     pub async fn stop(self) -> Result<(), ManagerError> {
         self.warn_if_quorum_lost();
         self.transfer_leadership().await;

@@ -60,8 +60,9 @@ use settings::Settings;
 pub use settings::{adopt_address, engine_data_root, start_remedy};
 use status::StatusTask;
 
-/// The process exits if a graceful stop takes longer.
-const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The process exits if a graceful stop takes longer. A leader whose peers have just fallen silent
+/// needs up to 12 s, and its disk may stall too.
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// The name of the main Docker socket in the history. Other listeners are known by their address.
 const MAIN_LISTENER: &str = "docker";
 const START_RETRY_DELAY: Duration = Duration::from_secs(10);

@@ -31,7 +31,7 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(20);
 /// Additional time per stored task, because the next leader would have to read them all too.
 const LOAD_TIMEOUT_PER_TASK: Duration = Duration::from_micros(100);
 
-/// Time allowed for a cancelled service to return. It must fit within the ten seconds that a
+/// Time allowed for a cancelled service to return. It must fit within the time that a
 /// manager has to shut down.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
