@@ -40,6 +40,10 @@ const STALL_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// Number of failed tasks after which a slot's failure is final, with failure action `continue`.
 const CONTINUE_ATTEMPTS: usize = 3;
 
+/// Minimum duration of a rollback, which may have no task to replace. The `docker` CLI polls the
+/// status, and version 20.10 reports a plain success unless it has seen the rollback in progress.
+const ROLLBACK_TIME_MIN: Duration = Duration::from_secs(1);
+
 /// A step of a run, executed as one transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Step {
@@ -100,6 +104,8 @@ pub(crate) struct Run {
     /// parallelism until its delay ends.
     delay_ends: VecDeque<Instant>,
     monitor: Monitor,
+    /// The time before which the run does not complete.
+    earliest_end: Instant,
     /// The final status. Once it is set, no further slots are updated.
     outcome: Option<StatusChange>,
     finished: bool,
@@ -159,6 +165,11 @@ impl Run {
                 FailureAction::Continue => CONTINUE_ATTEMPTS,
                 FailureAction::Pause | FailureAction::Rollback => 1,
             }),
+            earliest_end: if policy::is_rolling_back(&service) {
+                now.instant + ROLLBACK_TIME_MIN
+            } else {
+                now.instant
+            },
             outcome: None,
             finished: false,
             was_waiting: false,
@@ -325,7 +336,7 @@ impl Run {
         let delay_expiry = self.delay_ends.front().copied();
         let stall_warning =
             Some(self.warned_at + STALL_WARNING_INTERVAL).filter(|_| self.may_stall());
-        let monitor_end = self.monitor.finishes_at(now);
+        let monitor_end = self.monitor_end(now);
         let completion = monitor_end.filter(|_| self.all_slots_done());
         let settling_end = self.settling_ends.front().map(|(end, _)| *end);
 
@@ -633,6 +644,11 @@ impl Run {
         self.policy.parallelism.saturating_sub(busy)
     }
 
+    /// Returns when monitoring ends, or `None` if a task is not running yet.
+    fn monitor_end(&self, now: Instant) -> Option<Instant> {
+        Some(self.monitor.finishes_at(now)?.max(self.earliest_end))
+    }
+
     /// Returns true if no slot is queued, in progress or waiting out the update delay.
     fn all_slots_done(&self) -> bool {
         self.slots_not_started.is_empty()
@@ -659,7 +675,7 @@ impl Run {
         if self.outcome.is_some() || !self.all_slots_done() {
             return;
         }
-        if self.monitor.finishes_at(now).is_none_or(|end| end > now) {
+        if self.monitor_end(now).is_none_or(|end| end > now) {
             return;
         }
         if !self.writes_status {
