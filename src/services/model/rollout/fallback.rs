@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use super::evidence::has_tried_later_spec;
 use super::outdated::is_always_outdated;
+use super::policy::blocks_replacement;
 use super::{has_unfinished_update, stored};
 use crate::api::admin::stored_rollout::Proof;
 use crate::api::labels::LAST_GOOD_LABEL;
@@ -62,6 +63,26 @@ pub(crate) fn refill(
     let last_good = last_good(source, service, slot)?
         .filter(|it| has_template(it, last) || Succession::of(last).is_some());
     Ok(last_good.map(|it| build(&it, last, factory)))
+}
+
+/// Like [`after`], for a `rejected` task of a paused update, in a slot whose old task had to stop
+/// early, as for a move to another node with a volume. The slot then gives up the new spec until the
+/// next deploy, because each further attempt would stop the old spec again.
+pub(crate) fn restore(
+    source: &impl Source,
+    service: &Service,
+    rejected: &Task,
+    slot: &[Arc<Task>],
+    factory: &TaskFactory,
+) -> Result<Option<Task>, StoreError> {
+    if task::observed_state(rejected) != task::REJECTED
+        || !blocks_replacement(service)
+        || slot.iter().any(|task| task::is_runnable(task))
+        || slot.iter().all(|task| Succession::of(task).is_none())
+    {
+        return Ok(None);
+    }
+    Ok(last_good(source, service, slot)?.map(|it| build(&it, rejected, factory)))
 }
 
 /// Returns true if the task was given the last good spec instead of the service's.

@@ -91,7 +91,8 @@ pub(crate) fn restart(
     let mut replacement = match (kept, fallback) {
         (Some(old), _) => replace::successor(tx, service, old, context.factory)?,
         (None, Some(fallback)) => fallback,
-        (None, None) => context.factory.successor(service, task),
+        (None, None) => fallback::restore(&*tx, service, task, &slot, context.factory)?
+            .unwrap_or_else(|| context.factory.successor(service, task)),
     };
     if let Some(old) = kept {
         let mut succession = replace::plan(tx, service, old, &replacement, Cause::Update)?;
