@@ -18,7 +18,8 @@ use crate::api::admin::stored_rollout::Proof;
 use crate::api::labels::LAST_GOOD_LABEL;
 use crate::api::network::is_ingress_port;
 use crate::api::task;
-use crate::api::types::{Endpoint, PortConfig, Service, Task};
+use crate::api::types::{Endpoint, Node, PortConfig, Service, Task};
+use crate::services::model::tasks::eligibility::is_eligible;
 use crate::services::model::tasks::lifecycle::TaskFactory;
 use crate::services::model::tasks::succession::Succession;
 use crate::storage::{Source, StoreError};
@@ -152,6 +153,13 @@ fn last_good(
         endpoint
             .ports
             .retain(|port| !is_ingress_port(port) || current.contains(port));
+    }
+    // A global task cannot move, so it would wait forever on a node that only the new spec allows.
+    if let Some(any) = slot.first().filter(|_| task::is_global(service)) {
+        let node = source.get::<Node>(&any.node_id)?;
+        if !node.is_some_and(|node| is_eligible(&last_good, &node)) {
+            return Ok(None);
+        }
     }
     Ok(Some(last_good))
 }
