@@ -130,7 +130,11 @@ pub(super) fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
     let served = served.count() as u64;
     let is_surplus = |it: &Revision| replicas(&it.service).is_some_and(|scale| scale <= served);
     let has_reason = match reason_of(task) {
-        Some(("scale", _)) => revisions.len() > 1 && revisions.iter().any(is_surplus),
+        Some(("scale", _)) => {
+            revisions.len() > 1
+                && revisions.iter().any(is_surplus)
+                && !spares_idle_slot(task, facts)
+        }
         Some(("volume" | "cluster-volume", _)) => !task.spec().container().mounts.is_empty(),
         Some(("rebalance", _)) => true,
         _ => {
@@ -147,6 +151,36 @@ pub(super) fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
         let detail = format!("{}: {:?}", task_name(task), reason_of(task));
         trace.violate(Rule::StopsForAReason, detail);
     }
+}
+
+/// Returns true if scaling down has stopped `task` and kept a slot in which nothing has started.
+/// Only data can justify that.
+fn spares_idle_slot(task: &Task, facts: &Facts) -> bool {
+    let is_settled = |task: &Arc<Task>| {
+        let written_at = task.meta().updated_at.unwrap_or_default();
+        time::now().seconds - written_at.seconds > 2
+    };
+    let is_idle = |tasks: &[Arc<Task>]| {
+        let states = tasks
+            .iter()
+            .filter(|it| is_wanted(it))
+            .map(|it| it.status().state());
+        tasks.iter().all(is_settled)
+            && states
+                .max()
+                .is_some_and(|state| state < TaskState::Starting)
+    };
+    let has_no_data = |it: &Revision| it.service.spec().task().container().mounts.is_empty();
+    let served = facts
+        .slots_of(&task.service_id)
+        .filter(|(_, tasks)| is_served(tasks, facts));
+    // Until the scale is reached, a later commit may remove the idle slot too.
+    facts.service_of(task).and_then(replicas) == Some(served.count() as u64)
+        && time::now().seconds - task.status().applied_at.unwrap_or_default().seconds > 2
+        && facts.revisions_of(task).iter().all(has_no_data)
+        && facts
+            .slots_of(&task.service_id)
+            .any(|(_, tasks)| is_idle(tasks))
 }
 
 pub(super) fn survey(facts: &Facts, backlog: &mut Backlog) {
