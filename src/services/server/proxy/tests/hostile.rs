@@ -133,7 +133,7 @@ async fn expired_deadline_opens_no_new_link() {
     };
     let request = Request::post(HEARTBEAT).header("grpc-timeout", "1n");
     let request = request.body(Body::empty()).unwrap();
-    let outcome = follower.proxy.link.send(&peer, request).await;
+    let outcome = follower.proxy.link.send(&peer, request, Repeat::Safe).await;
     assert!(matches!(outcome, SendOutcome::Unknown(_)));
     leader.behavior.lock().hang = false;
     dispatcher.heartbeat(heartbeat()).await.unwrap();

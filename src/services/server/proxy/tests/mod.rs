@@ -591,7 +591,7 @@ async fn call_for_old_leader_keeps_current_connection() {
     let late = follower
         .proxy
         .link
-        .send(&old_leader, Request::new(Body::empty()));
+        .send(&old_leader, Request::new(Body::empty()), Repeat::Safe);
     assert!(matches!(late.await, SendOutcome::NotDelivered(_)));
     let next = tokio::time::timeout(Duration::from_millis(100), messages.message());
     assert!(next.await.is_err(), "the session stays open");
