@@ -274,7 +274,8 @@ impl Admin for LockedAdmin {
     }
 }
 
-#[cfg(all(test, feature = "failpoints"))]
+#[cfg(test)]
+#[cfg(feature = "failpoints")]
 mod tests {
     //! Crash consistency of the node key file.
 
