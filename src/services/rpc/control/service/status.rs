@@ -1,18 +1,19 @@
 //! Desired, running and completed task counts per service.
 
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use tonic::{Request, Response};
 
+use crate::api::task::{READY, RUNNING};
 use crate::api::types::list_service_statuses_response::ServiceStatus;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::*;
 use crate::services::model::progress::{Nodes, Progress};
 use crate::services::rpc::control::error::ControlResult;
 use crate::services::rpc::control::{ControlService, METADATA_PROGRESS};
-use crate::storage::ReadTx;
+use crate::storage::{By, ReadTx};
 
 impl ControlService {
     /// Returns one status per requested ID, in order. An unknown service has zero desired tasks.
@@ -54,9 +55,33 @@ fn status_of(tx: &ReadTx, id: &str, nodes: Option<&Nodes>) -> ControlResult<Serv
         running_tasks: progress.running,
         completed_tasks: progress.completed,
         desired_tasks: match (&service.spec().mode, nodes) {
-            (Some(Mode::Global(_) | Mode::GlobalJob(_)), None) => progress.active,
+            (Some(Mode::Global(_)), None) => progress
+                .active
+                .saturating_sub(count_prepared_successors(tx, id)?),
+            (Some(Mode::GlobalJob(_)), None) => progress.active,
             (Some(Mode::ReplicatedJob(job)), None) => job.max_concurrent,
             _ => progress.desired,
         },
     })
+}
+
+/// Counts the prepared tasks of a global service whose node still has the task that they replace.
+/// If they counted as desired, a service that runs on both of two nodes would show 2/3.
+fn count_prepared_successors(tx: &ReadTx, id: &str) -> ControlResult<u64> {
+    if tx
+        .task_counts_of_service(id)
+        .sum(|desired, _| desired == READY)
+        == 0
+    {
+        return Ok(0);
+    }
+    let (mut prepared, mut started) = (HashSet::<String>::new(), HashSet::<String>::new());
+    tx.each::<Task>(By::ServiceId(id.to_owned()), |task| {
+        if task.desired_state == READY {
+            prepared.insert(task.node_id.clone());
+        } else if task.desired_state == RUNNING {
+            started.insert(task.node_id.clone());
+        }
+    })?;
+    Ok(prepared.intersection(&started).count() as u64)
 }

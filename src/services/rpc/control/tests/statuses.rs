@@ -74,7 +74,12 @@ async fn counts_depend_on_service_mode() {
     put_tasks(
         &env,
         "global",
-        &[(2, Running, Running, None), (3, Shutdown, Shutdown, None)],
+        &[
+            (2, Running, Running, None),
+            // The successor of a running task is not a further desired task.
+            (1, TaskState::Ready, New, None),
+            (3, Shutdown, Shutdown, None),
+        ],
     )
     .await;
     put_tasks(
@@ -166,26 +171,19 @@ async fn tasks_restarting_or_on_down_nodes_are_desired_but_not_running() {
     down.status
         .get_or_insert_default()
         .set_state(node_status::State::Down);
-    env.put([down]).await;
+    env.put([down, crate::services::testutil::objects::node("up")])
+        .await;
     for (id, mode, iteration) in [
         ("service", Mode::Global(GlobalService {}), None),
         ("job", Mode::GlobalJob(GlobalJob {}), Some(0)),
     ] {
         env.put([service(id, mode, iteration)]).await;
-        put_tasks(
-            &env,
-            id,
-            &[
-                (1, Running, Running, iteration),
-                (1, TaskState::Ready, New, iteration),
-            ],
-        )
-        .await;
-        env.put([Task {
+        put_tasks(&env, id, &[(1, TaskState::Ready, New, iteration)]).await;
+        env.put(["up", "down"].map(|node| Task {
             desired_state: Running as i32,
             job_iteration: iteration.map(|index| Version { index }),
-            ..task(id, id, "down", Running)
-        }])
+            ..task(&format!("{id}-{node}"), id, node, Running)
+        }))
         .await;
         // Three tasks are desired: one runs, one waits to restart, and one is on the down node.
         let request = Request::new(ListServiceStatusesRequest {
