@@ -551,7 +551,17 @@ fn plan_slot(
 ) -> ReapPlan {
     let mut plan = ReapPlan::default();
     let mut remaining = tasks.len();
-    tasks.sort_by_key(|task| task::status_time_key(task));
+    // Repeated rejections go first. After a mistyped image, they would otherwise displace the tasks
+    // that ran, and with them their logs. Limited restarts are counted from these tasks.
+    let is_rejection = |task: &Task| {
+        task::observed_state(task) == task::REJECTED && task.spec().restart().max_attempts == 0
+    };
+    let rejections = tasks.iter().filter(|task| is_rejection(task));
+    let newest = rejections.map(|task| task::status_time_key(task)).max();
+    tasks.sort_by_key(|task| {
+        let time = task::status_time_key(task);
+        (!is_rejection(task) || Some(time) == newest, time)
+    });
     for task in tasks {
         if remaining <= limit {
             break;

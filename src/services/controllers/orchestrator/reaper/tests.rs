@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{BATCH_ENTRIES_MAX, BATCH_INTERVAL, Reaper};
-use crate::api::task::{RUNNING, SHUTDOWN};
+use super::{BATCH_ENTRIES_MAX, BATCH_INTERVAL, Reaper, plan_slot};
+use crate::api::task::{FAILED, REJECTED, RUNNING, SHUTDOWN};
 use crate::api::types::{Service, Task, TaskState, TaskStatus};
 use crate::services::leader::reconcile::{Now, Reconciler};
 use crate::services::testutil::objects;
@@ -137,4 +137,16 @@ async fn zero_history_limit_deletes_exactly_the_finished_tasks() {
             );
         }
     }
+}
+
+#[test]
+fn repeated_rejections_are_deleted_before_tasks_that_ran() {
+    let tasks = [(1, FAILED), (2, REJECTED), (3, REJECTED)].map(|(number, state)| {
+        let mut task = task(number, state, SHUTDOWN);
+        let status = task.status.get_or_insert_default();
+        status.timestamp.get_or_insert_default().seconds = number as i64;
+        Arc::new(task)
+    });
+    let plan = plan_slot(tasks.to_vec(), /* limit */ 2, |_| false);
+    assert_eq!(plan.to_delete, ["task2"]);
 }
