@@ -65,6 +65,11 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
         .iter()
         .map(|task| task.service_id.clone())
         .collect();
+    // A global task gets no replacement, and other replicas may wait for reasons of their own.
+    let moving = initial_tasks
+        .iter()
+        .filter(|task| task.slot != 0 || task.job_iteration.is_some());
+    let moving = BTreeSet::from_iter(moving.map(replica_of));
     let deadline = Instant::now() + args.timeout;
     let staying_volumes = homes
         .iter()
@@ -79,7 +84,7 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
         }
         let mut replacements = pending_replacements(context, &service_ids, &node.id).await?;
         replacements.retain(|task| {
-            !staying.contains(&replica_of(task)) && !waits_with(task, &staying_volumes)
+            moving.contains(&replica_of(task)) && !waits_with(task, &staying_volumes)
         });
         let blockers = blockers(&remaining, &replacements);
         // A stopping task and its starting replacement are one move, so take the larger count.
