@@ -91,9 +91,10 @@ impl Shared {
             } else if matches!(previous, None | Some(Contact::Reachable)) {
                 tracing::warn!(raft_id = id, "peer became unreachable");
             }
-            if contact == Contact::Stopped {
-                self.report(Request::PeerExited { raft_id });
-            }
+        }
+        // Report every refusal, because a late message of a dead leader undoes the first report.
+        if contact == Contact::Stopped {
+            self.report(Request::PeerExited { raft_id });
         }
         if contact != Contact::Reachable {
             self.report(Request::Unreachable { raft_id });

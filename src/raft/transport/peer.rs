@@ -33,8 +33,8 @@ use crate::runtime::Backoff;
 /// after a link was down for 8 s, TCP would not retransmit for another 5 s, but a new connection
 /// works at once. Raft repeats what was lost.
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
-/// The additional time for each unacknowledged byte, so that a large entry can cross a link of
-/// 500 kbit/s instead of being sent again and again.
+/// The additional time for each unacknowledged byte, so that a large entry can cross a thin link
+/// instead of being sent again and again.
 const SEND_TIME_PER_BYTE: Duration = Duration::from_micros(16);
 /// The limit on both together, which leaves time to reconnect within the default election timeout.
 const SEND_TIMEOUT_MAX: Duration = Duration::from_secs(8);
@@ -178,6 +178,10 @@ impl PeerTask {
         );
         link.failing.store(true, Ordering::Relaxed);
         link.shared.set_contact(link.raft_id, contact);
+        if status.code() == Code::DeadlineExceeded {
+            // The attempt has waited already, and a link that returns must be found soon.
+            self.backoff.reset();
+        }
         tokio::time::sleep(self.backoff.next_delay()).await;
         // The queued messages are stale, and raft-rs retransmits.
         link.queue.clear();
