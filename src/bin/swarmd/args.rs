@@ -308,8 +308,8 @@ pub struct BackupFlags {
     /// Interval between backups; 0s disables the schedule
     #[arg(long, default_value = "24h", value_parser = humantime::parse_duration, requires = "backup_dir")]
     pub backup_interval: Duration,
-    /// Number of backups to keep, and of intervals whose first backup is kept; the others are
-    /// deleted after a scheduled backup is verified
+    /// Number of scheduled backups to keep, and of intervals whose first backup is kept; the others
+    /// are deleted after a scheduled backup is verified
     #[arg(long, default_value = "7", requires = "backup_dir")]
     pub backup_keep: std::num::NonZeroUsize,
     /// File with the passphrase that encrypts backups; read before each backup

@@ -1,4 +1,4 @@
-//! Backup retention. Other nodes' backups and unrelated files are never removed.
+//! Backup retention. Only a node's own scheduled backups are removed.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -10,6 +10,10 @@ use rustix::fs::{FlockOperation, flock};
 use super::error::BackupError;
 use super::read::{ListedBackup, list};
 use crate::storage::dir::{files, state_dir};
+
+/// An empty file in each backup that the schedule has made. It is not a field of the header,
+/// because earlier releases could not decrypt a backup whose header has a field unknown to them.
+pub(super) const SCHEDULED_FILE: &str = "SCHEDULED";
 
 /// A lock that protects a partial backup from removal while it is being written.
 pub(crate) struct PartialLock {
@@ -45,7 +49,9 @@ pub(crate) fn remove_partials(
     remove(directory, to_remove.map(|backup| backup.path).collect())
 }
 
-/// Removes a node's oldest complete backups beyond the newest `keep`. Returns the removed paths.
+/// Marks the backup `newest` as scheduled, and removes the node's oldest scheduled backups beyond
+/// the newest `keep`. Returns the removed paths. A backup that an operator has made in the same
+/// directory, for example before an upgrade, stays until the operator deletes it.
 ///
 /// The first backup in each of the last `keep` intervals stays too. Otherwise a morning on which
 /// seven nodes join, each followed by a backup, would displace the backups of the past week.
@@ -60,8 +66,11 @@ pub fn prune(
     interval: Duration,
     newest: &Path,
 ) -> Result<Vec<PathBuf>, BackupError> {
+    let mark = newest.join(SCHEDULED_FILE);
+    File::create(&mark).map_err(BackupError::io("create", &mark))?;
     let mut others = list(directory)?;
     others.retain(|backup| backup.is_complete() && backup.name.node_id == node_id);
+    others.retain(|backup| backup.path.join(SCHEDULED_FILE).exists());
     let interval_of = |backup: &ListedBackup| {
         backup.name.started_at.unix_timestamp().unsigned_abs() / interval.as_secs().max(1)
     };

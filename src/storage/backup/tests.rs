@@ -448,16 +448,26 @@ async fn crash_at_any_step_leaves_no_complete_backup() {
 
 const DAY: std::time::Duration = std::time::Duration::from_secs(24 * 3600);
 
-/// Creates a backup for each day and hour, such as `02T13`.
+/// Creates a scheduled backup for each day and hour, such as `02T13`.
 async fn backups_at(directory: &Path, times: &[&str]) -> Vec<PathBuf> {
     let store = TestStore::new();
     create_nodes(&store, 0, 1).await;
     let create = |time| {
         let path = directory.join(format!("backup-{NODE}-202001{time}0000-000"));
         fs::rename(back_up(&store, directory, None).unwrap().path, &path).unwrap();
+        fs::write(path.join(super::retention::SCHEDULED_FILE), "").unwrap();
         path
     };
     times.iter().map(create).collect()
+}
+
+#[tokio::test]
+async fn prune_keeps_the_backups_of_an_operator() {
+    let temp = tempfile::tempdir().unwrap();
+    let all = backups_at(temp.path(), &["01T03", "02T03", "03T03"]).await;
+    fs::remove_file(all[0].join(super::retention::SCHEDULED_FILE)).unwrap();
+    let pruned = prune(temp.path(), NODE, 1, DAY, &all[2]).unwrap();
+    assert_eq!(pruned, all[1..2]);
 }
 
 #[tokio::test]
@@ -478,6 +488,7 @@ async fn prune_removes_oldest_complete_backups_of_the_node() {
     let other = temp.path().join("backup-node2-20200101T000000-000");
     fs::create_dir(&other).unwrap();
     fs::copy(completed[0].join(BACKUP_FILE), other.join(BACKUP_FILE)).unwrap();
+    fs::write(other.join(super::retention::SCHEDULED_FILE), "").unwrap();
     // A corrupt backup is neither counted nor removed.
     fs::write(completed[1].join(BACKUP_FILE), "nonsense").unwrap();
     // Keep two of the three intact backups.

@@ -3,7 +3,7 @@
 //! Each manager backs up its own state, one backup at a time, on a low-priority thread while writes
 //! continue. It takes a RocksDB checkpoint (hard links under `raft/backup`) together with the
 //! keys that decrypt it, copies both to the destination, verifies the copy, and only then gives it
-//! its final name. After a scheduled backup, this node's oldest backups are pruned.
+//! its final name. After a scheduled backup, the oldest scheduled ones are pruned.
 //!
 //! A rotation of the root CA or the unlock key makes a scheduled backup due at once: nodes would not
 //! trust a manager that is restored from an earlier one, or its key may have been discarded. So
