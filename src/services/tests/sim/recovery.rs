@@ -377,8 +377,12 @@ fn shortfall(service: &Service, model: &Model) -> Option<String> {
 
 /// Checks that the leader has left no work undone, which its successor would find.
 async fn check_new_leader(sim: &mut Simulation) {
-    // The reaper may leave the trimming of a slot's history to its next pass.
-    let is_history = |task: &Task| task.desired_state == TaskState::Shutdown as i32;
+    // The reaper may leave the trimming of a slot's history to its next pass, and keeps the failed
+    // tasks of a removed slot for a while.
+    let is_history = |task: &Task| {
+        let has_failed = crate::api::task::has_failed(task);
+        task.desired_state == TaskState::Shutdown as i32 || (has_failed && !is_wanted(task))
+    };
     let states = |sim: &Simulation| -> Vec<(String, i32)> {
         let model = sim.model.lock();
         let tasks = model
