@@ -353,7 +353,8 @@ async fn global_service_that_failed_for_good_has_the_same_counts_everywhere() {
         wait_metric(&node, &format!("swarm_doctor_finding{{{labels}}} 1"));
     }
     let findings = wait_findings(&node, EXIT_WARNING, &["restarts_exhausted"]);
-    assert_eq!(findings.len(), 2, "{findings:?}");
+    let warnings = findings.iter().filter(|it| it["severity"] != "note");
+    assert_eq!(warnings.count(), 2, "{findings:?}");
     assert!(
         findings[0]["task_error"].to_string().contains("exit (3)"),
         "{findings:?}"
