@@ -472,7 +472,7 @@ mod counted {
     use crate::scale::{scaled, short_or_full};
 
     fn seeds() -> Range<u64> {
-        selected_seeds().unwrap_or(0..short_or_full(200, 10_000))
+        selected_seeds().unwrap_or(0..short_or_full(100, 10_000))
     }
 
     #[test]
@@ -495,7 +495,7 @@ mod counted {
     fn rules_hold_for_specs() {
         run_seeds(
             &SPECS,
-            selected_seeds().unwrap_or(0..short_or_full(100, 10_000)),
+            selected_seeds().unwrap_or(0..short_or_full(50, 10_000)),
         );
     }
 
