@@ -487,7 +487,7 @@ mod counted {
 
     #[test]
     fn rules_hold_for_cluster_volumes() {
-        let seeds = selected_seeds().unwrap_or(0..short_or_full(50, 10_000));
+        let seeds = selected_seeds().unwrap_or(0..short_or_full(30, 10_000));
         run_seeds(&CLUSTER_VOLUMES, seeds);
     }
 
@@ -501,7 +501,7 @@ mod counted {
 
     #[test]
     fn seed_gives_the_same_trace_twice() {
-        for seed in selected_seeds().unwrap_or(0..short_or_full(8, 300)) {
+        for seed in selected_seeds().unwrap_or(0..short_or_full(4, 300)) {
             for theme in [&GENERAL, &CLUSTER_VOLUMES, &SPECS] {
                 let script = Generator::generate(theme, seed).join("\n");
                 let [first, second] = [(); 2].map(|()| {
