@@ -54,7 +54,8 @@ pub(crate) fn occupants(
 /// Returns the slot numbers with those most worth keeping first, so that scaling down removes from
 /// the end. The order takes one slot from each node in turn, so the nodes with the most slots lose
 /// the most. Within a node, slots with a running task come first. Slots without a started container
-/// come last of all: after a deploy with a mistyped image, theirs may never start.
+/// follow all others, because after a deploy with a mistyped image theirs may never start. Slots
+/// without a node come last of all.
 pub(crate) fn by_keep_priority(occupied: &BTreeMap<u64, Vec<Arc<Task>>>) -> Vec<u64> {
     let is_running = |task: &Arc<Task>| task::observed_state(task) == RUNNING;
     let (running, not_running): (Vec<_>, Vec<_>) = occupied
@@ -77,6 +78,7 @@ pub(crate) fn by_keep_priority(occupied: &BTreeMap<u64, Vec<Arc<Task>>>) -> Vec<
                 *count += 1;
                 *count
             }
+            None if tasks.iter().any(|task| !task.node_id.is_empty()) => u64::MAX - 1,
             None => u64::MAX,
         };
         ranked.push((rank, *slot));
@@ -221,6 +223,15 @@ mod tests {
         let slots = group(tasks, |_| false);
         // The best slot of each node (2, 4), then those without a started container.
         assert_eq!(by_keep_priority(&slots.occupied), [2, 4, 1, 3]);
+    }
+
+    #[test]
+    fn slot_without_a_node_is_removed_before_one_that_is_starting() {
+        let tasks = vec![
+            task("a", 1, "", task::ASSIGNED, task::ASSIGNED),
+            task("b", 2, "n1", task::ASSIGNED, task::ASSIGNED),
+        ];
+        assert_eq!(by_keep_priority(&group(tasks, |_| false).occupied), [2, 1]);
     }
 
     #[test]
