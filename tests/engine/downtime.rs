@@ -183,30 +183,28 @@ mod bench {
     /// The time for which a release that cannot run is watched.
     const WATCH_TIME: Duration = Duration::from_secs(20);
 
-    fn report(site: &Site, case: &str) {
-        let outage = match site.containers().unwrap()[..] {
-            [Container { finished: None, .. }, ..] => "none".to_owned(),
-            [
-                Container {
-                    finished: Some(end),
-                    ..
-                },
-                new,
-                ..,
-            ] => match new.started.duration_since(end) {
-                Ok(gap) => format!("{gap:.2?}"),
-                Err(_) => "none".to_owned(),
-            },
-            _ => "until an operator acts".to_owned(),
-        };
-        println!("{case:<40} without a container: {outage}");
+    /// Returns the seconds between the end of the first container and the start of the second.
+    fn outage(site: &Site) -> f64 {
+        let containers = site.containers().unwrap();
+        match (containers[0].finished, containers.get(1)) {
+            (None, _) => 0.0,
+            (Some(end), Some(new)) => {
+                let gap = new.started.duration_since(end);
+                gap.unwrap_or_default().as_secs_f64()
+            }
+            (Some(_), None) => f64::INFINITY,
+        }
     }
 
-    fn measure(setup: Setup) {
+    /// Prints a line for each case, from which `scripts/chart` draws the chart in the README.
+    fn measure(manager: &str, setup: Setup) {
         if !engine_available() {
             return;
         }
         let site = Site::start(setup, /* pull_seconds */ 15);
+        // The test runner has left its line open.
+        println!();
+        let report = |case: &str| println!("downtime\t{manager}\t{case}\t{:.3}", outage(&site));
         let base = site.publish("base");
         let image = |tag: &str| format!("--image {}", site.publish(tag));
         for machine in [&site.manager, &site.worker] {
@@ -225,7 +223,7 @@ mod bench {
             site.create(flags, &base);
             site.update(&change);
             site.wait_replaced(2);
-            report(&site, case);
+            report(case);
         }
         let typo = format!("--image {}", site.registry.image("typo"));
         for (case, flags, change) in [
@@ -244,23 +242,23 @@ mod bench {
             site.create(flags, &base);
             site.update(change);
             std::thread::sleep(WATCH_TIME);
-            report(&site, case);
+            report(case);
         }
         for order in ["stop-first", "start-first"] {
             site.create(&format!("--update-order {order}"), &site.publish(order));
             site.drain();
             site.wait_replaced(2);
-            report(&site, &format!("drain, {order}"));
+            report(&format!("drain, {order}"));
         }
     }
 
     #[test]
     fn downtime_with_swarmd() {
-        measure(Setup::Pair);
+        measure("swarmd", Setup::Pair);
     }
 
     #[test]
     fn downtime_with_engine_manager() {
-        measure(Setup::Engine);
+        measure("Docker", Setup::Engine);
     }
 }
