@@ -30,6 +30,10 @@ use crate::identity::tls;
 
 /// Timeout for connecting, including the TLS handshake.
 pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time in which a host must accept a connection for raft messages. It allows for one lost
+/// attempt, which TCP repeats after a second. The first election after a start waits this long for
+/// a manager whose host is off.
+const RAFT_ACCEPT_TIMEOUT: Duration = Duration::from_millis(1200);
 /// Default port of a manager's remote API.
 pub(crate) const DEFAULT_PORT: u16 = 2377;
 
@@ -139,12 +143,18 @@ pub struct ConnectError {
     reason: String,
     untrusted: bool,
     refused: bool,
+    timed_out: bool,
     not_serving: Option<NotServing>,
 }
 
 impl ConnectError {
     fn new(address: &Address, error: &(dyn Error + 'static)) -> ConnectError {
         let tls_failure = tls_error(error);
+        let has_kind = |kind: io::ErrorKind| {
+            causes(error)
+                .filter_map(|cause| cause.downcast_ref::<io::Error>())
+                .any(|cause| cause.kind() == kind)
+        };
         ConnectError {
             address: address.clone(),
             reason: match tls_failure {
@@ -153,15 +163,18 @@ impl ConnectError {
             },
             untrusted: matches!(tls_failure, Some(rustls::Error::InvalidCertificate(_))),
             not_serving: tls_failure.and_then(NotServing::from_tls_error),
-            refused: causes(error)
-                .filter_map(|cause| cause.downcast_ref::<io::Error>())
-                .any(|cause| cause.kind() == io::ErrorKind::ConnectionRefused),
+            refused: has_kind(io::ErrorKind::ConnectionRefused),
+            timed_out: has_kind(io::ErrorKind::TimedOut),
         }
     }
 
     /// Returns whether the connection was refused, which means that the process is not running.
     pub(crate) fn is_refused(&self) -> bool {
         self.refused
+    }
+
+    pub(crate) fn is_timeout(&self) -> bool {
+        self.timed_out
     }
 
     /// Returns the reason that the manager gave for not serving. It is not authenticated.
@@ -179,7 +192,7 @@ pub async fn connect(
     address: &Address,
     transport: TransportSecurity,
 ) -> Result<Channel, ConnectError> {
-    open(address, transport, None).await
+    open(address, transport, DIAL_TIMEOUT, None).await
 }
 
 /// Connects to a manager over TCP with this node's certificate.
@@ -200,7 +213,8 @@ pub(crate) async fn connect_raft(
     let mut config = ClientConfig::clone(&security.client_config());
     config.alpn_protocols.insert(0, tls::RAFT_ALPN.to_vec());
     let transport = TransportSecurity::Tls(Arc::new(config), PeerName::Manager);
-    open(&Address::tcp(address), transport, Some(on_close)).await
+    let address = Address::tcp(address);
+    open(&address, transport, RAFT_ACCEPT_TIMEOUT, Some(on_close)).await
 }
 
 /// Returns the identity that the server at `address` claims, without verifying it. Has no timeout.
@@ -266,15 +280,15 @@ impl Drop for NotifyOnClose {
 async fn open(
     address: &Address,
     transport: TransportSecurity,
+    accept_timeout: Duration,
     on_close: Option<OnClose>,
 ) -> Result<Channel, ConnectError> {
     let (endpoint, target) = (endpoint(&transport), address.clone());
     let dialer = tower::service_fn(move |_: http::Uri| {
-        let dialing = tokio::time::timeout(DIAL_TIMEOUT, dial(target.clone(), transport.clone()));
+        let dialing = dial(target.clone(), transport.clone(), accept_timeout);
         let on_close = on_close.clone();
         async move {
-            let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "timed out after 5 s");
-            let mut inner = dialing.await.map_err(timed_out)??;
+            let mut inner = within(DIAL_TIMEOUT, dialing).await?;
             if let Some(on_close) = on_close {
                 // The stream owns the guard, and hyper drops it as soon as the connection closes.
                 let guard = NotifyOnClose(on_close);
@@ -289,14 +303,25 @@ async fn open(
     channel.map_err(|error| ConnectError::new(address, &error))
 }
 
-async fn dial(address: Address, transport: TransportSecurity) -> io::Result<Box<dyn Io>> {
+async fn within<T>(limit: Duration, step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    tokio::time::timeout(limit, step).await.map_err(|_| {
+        let message = format!("timed out after {} s", limit.as_secs_f32());
+        io::Error::new(io::ErrorKind::TimedOut, message)
+    })?
+}
+
+async fn dial(
+    address: Address,
+    transport: TransportSecurity,
+    accept_timeout: Duration,
+) -> io::Result<Box<dyn Io>> {
     let stream = match address {
         Address::Unix(path) => return wrap_tls(UnixStream::connect(path).await?, transport).await,
-        Address::Tcp(address) => TcpStream::connect(address).await?,
+        Address::Tcp(address) => within(accept_timeout, TcpStream::connect(address)).await?,
         Address::TcpFrom(address, source) => {
             let socket = TcpSocket::new_v4()?;
             socket.bind((source, 0).into())?;
-            socket.connect(address.into()).await?
+            within(accept_timeout, socket.connect(address.into())).await?
         }
     };
     stream.set_nodelay(true)?;
@@ -480,6 +505,23 @@ mod tests {
                 tokio::task::yield_now().await;
             }
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn raft_connection_gives_up_early_on_a_silent_host() {
+        // The kernel ignores connection attempts while the backlog is full.
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        let listener = socket.listen(0).unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let _queued = std::net::TcpStream::connect(&address).unwrap();
+
+        let cluster = crate::identity::testutil::TestCluster::new();
+        let node = cluster.node("one", crate::api::roles::Role::Manager);
+        let start = tokio::time::Instant::now();
+        let result = connect_raft(&node.security, &address, Arc::new(|| ())).await;
+        assert!(result.unwrap_err().is_timeout());
+        assert_eq!(start.elapsed().as_secs(), 1);
     }
 
     #[tokio::test]

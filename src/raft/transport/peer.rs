@@ -207,6 +207,9 @@ impl PeerTask {
                 Ok(Err(error)) if error.is_refused() || error.not_serving().is_some() => {
                     return Err(Disconnect::Stopped(unavailable(error)));
                 }
+                Ok(Err(error)) if error.is_timeout() => {
+                    return Err(Disconnect::Failed(timed_out()));
+                }
                 Ok(Err(_)) if attempts > 0 => tokio::time::sleep(REDIAL_DELAY).await,
                 Ok(Err(error)) => return Err(Disconnect::Failed(unavailable(error))),
                 Err(_) => return Err(Disconnect::Failed(timed_out())),
