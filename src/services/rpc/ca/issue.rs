@@ -1,5 +1,8 @@
 //! `IssueNodeCertificate`: renewals by existing nodes, and admission of new nodes by join token.
 
+use std::collections::VecDeque;
+
+use parking_lot::Mutex;
 use tonic::{Response, Status};
 
 use super::history::History;
@@ -16,8 +19,45 @@ use crate::api::types::{
 };
 use crate::identity::Caller;
 use crate::identity::enroll::token::same_token;
+use crate::identity::pki::cert::{Digest, sha256};
 use crate::services::server::quota::Holder;
 use crate::storage::Tx;
+
+/// The number of admissions that are remembered.
+const ADMISSIONS_MAX: usize = 1024;
+
+/// The outcome of a request with a valid join token.
+#[derive(Clone)]
+struct Admission {
+    node_id: String,
+    /// The token's ID, if it is one from `swarmctl token create` ([`tokens`]).
+    scoped_token_id: Option<String>,
+}
+
+/// The digests of a request's token and CSR.
+type RequestKey = (Digest, Digest);
+
+/// The latest admissions by this manager, newest first.
+///
+/// A joining node repeats its request after 5 s, as when the leader's disk stalls. The first request
+/// still commits, so the second must get the same answer. Otherwise it would create another node, or
+/// find its single-use token used up.
+#[derive(Default)]
+pub(super) struct RecentAdmissions(Mutex<VecDeque<(RequestKey, Admission)>>);
+
+impl RecentAdmissions {
+    fn find(&self, key: &RequestKey) -> Option<Admission> {
+        let entries = self.0.lock();
+        let (_, admission) = entries.iter().find(|(other, _)| other == key)?;
+        Some(admission.clone())
+    }
+
+    fn record(&self, key: RequestKey, admission: Admission) {
+        let mut entries = self.0.lock();
+        entries.truncate(ADMISSIONS_MAX - 1);
+        entries.push_front((key, admission));
+    }
+}
 
 impl CaService {
     /// Records a node's renewal request. The role comes from the store, not from the request.
@@ -82,16 +122,27 @@ impl CaService {
         }
         let cluster_id = self.cluster_id();
         let now = self.security.clock().unix_secs();
-        let paired_worker_id = self.pairing_tokens.redeem(&mut request.token);
-        let admission = self
-            .store
-            .update(move |tx| admit_in_tx(tx, &cluster_id, request, paired_worker_id, address, now))
-            .await;
+        let key = (sha256(request.token.as_bytes()), sha256(&request.csr));
+        let admit = move |tx: &mut Tx| -> Result<Admission, AdmissionError> {
+            if let Some(earlier) = self.admissions.find(&key)
+                && tx.get::<Node>(&earlier.node_id)?.is_some()
+            {
+                return Ok(earlier);
+            }
+            let paired_worker_id = self.pairing_tokens.redeem(&mut request.token);
+            let admission = admit_in_tx(tx, &cluster_id, request, paired_worker_id, address, now)?;
+            self.admissions.record(key, admission.clone());
+            Ok(admission)
+        };
+        let admission = self.store.update(admit).await;
         // An expired or replaced token is no guess: the caller knew a real secret.
         if let Err(AdmissionError::InvalidToken) = admission {
             self.guesses.charge(&guesser, 1);
         }
-        let (node_id, scoped_token_id) = admission?;
+        let Admission {
+            node_id,
+            scoped_token_id,
+        } = admission?;
         let token = scoped_token_id.as_deref().unwrap_or("cluster");
         tracing::info!(node_id, token, from = ?caller.remote_addr, "admitted new node");
         Ok(IssueNodeCertificateResponse {
@@ -113,9 +164,8 @@ impl From<AdmissionError> for Status {
     }
 }
 
-/// Creates a node and returns its ID. Also returns the token's ID for a scoped token, that is, one
-/// from `swarmctl token create` ([`tokens`]). `paired_worker_id` is the worker to pair the node
-/// with, if the caller used a pairing token.
+/// Creates a node. `paired_worker_id` is the worker to pair the node with, if the caller used a
+/// pairing token.
 fn admit_in_tx(
     tx: &mut Tx,
     cluster_id: &str,
@@ -123,7 +173,7 @@ fn admit_in_tx(
     paired_worker_id: Option<String>,
     address: Option<std::net::IpAddr>,
     now_unix_s: i64,
-) -> Result<(String, Option<String>), AdmissionError> {
+) -> Result<Admission, AdmissionError> {
     let cluster = tx
         .get::<Cluster>(cluster_id)?
         .ok_or(AdmissionError::NoCluster)?;
@@ -167,7 +217,10 @@ fn admit_in_tx(
         pairing::link(tx, &worker_id, &node.id)?;
     }
     let token = token.map(|token| token.consume(tx, &node.id, now_unix_s));
-    Ok((node.id.clone(), token.transpose()?))
+    Ok(Admission {
+        node_id: node.id.clone(),
+        scoped_token_id: token.transpose()?,
+    })
 }
 
 /// Returns the role that `token` grants if it is the cluster's manager or worker token. Always

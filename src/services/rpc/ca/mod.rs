@@ -72,6 +72,7 @@ pub(crate) struct CaService {
     guesses: Arc<RateLimiter>,
     renewals: Arc<RateLimiter>,
     pairing_tokens: Arc<pairing::PairingTokens>,
+    admissions: Arc<issue::RecentAdmissions>,
 }
 
 /// The state of the signing loop for one leadership term.
@@ -93,6 +94,7 @@ impl CaService {
             guesses: Arc::new(RateLimiter::new(GUESSES_MAX, Duration::from_secs(60))),
             renewals: Arc::new(RateLimiter::new(RENEWALS_MAX, Duration::from_secs(60))),
             pairing_tokens: Arc::default(),
+            admissions: Arc::default(),
         }
     }
 

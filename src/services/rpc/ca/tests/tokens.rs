@@ -169,6 +169,26 @@ async fn concurrent_joins_respect_use_limit() {
 }
 
 #[tokio::test]
+async fn repeated_request_gets_the_same_node_and_uses_the_token_once() {
+    let fixture = Fixture::new().await;
+    let single_use = CreateJoinTokenRequest {
+        uses_max: 1,
+        ..token_request()
+    };
+    let (_, text) = fixture.create(single_use).await;
+    let (ca, csr) = (&fixture.ca, new_csr());
+    let issue = || ca.issue(anonymous(), &csr, &text);
+    let (first, second) = tokio::try_join!(issue(), issue()).unwrap();
+    assert_eq!(first.node_id, second.node_id);
+    ca.wait_for_certificate(&first.node_id, &csr).await;
+
+    // Neither the CSR nor the token is enough by itself.
+    ca.issue(anonymous(), &csr, "guess").await.unwrap_err();
+    let error = fixture.join(&text).await.unwrap_err();
+    assert!(error.contains("is used up"), "{error}");
+}
+
+#[tokio::test]
 async fn revoked_token_is_rejected() {
     let fixture = Fixture::new().await;
     let (id, first) = fixture.create(token_request()).await;
