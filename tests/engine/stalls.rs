@@ -18,6 +18,8 @@ const LONGEST_STALL: Duration = Duration::from_secs(8);
 /// The time between two stalls, in which the managers reconnect and check for findings once.
 const BREAK: Duration = Duration::from_secs(8);
 const WRITE: &str = "date | docker config create $(date +%s%N) -";
+/// `docker info` succeeds even if it cannot read the cluster.
+const INFO: &str = "docker info -f {{.Swarm.Managers}} | grep -x 3";
 const TERM: &str = "swarmctl --format json cluster status | jq -e .term";
 const TASKS: &str = "docker service ps --format '{{.ID}} {{.DesiredState}}' web | sort";
 
@@ -90,7 +92,7 @@ impl Site {
         fault: impl FnOnce() + Send,
     ) -> Vec<(Duration, String)> {
         let start = Instant::now();
-        let turns = [WRITE, "docker service ls"].into_iter().cycle();
+        let turns = [WRITE, "docker service ls", INFO].into_iter().cycle();
         let turns = turns.flat_map(|script| targets.iter().map(move |index| (*index, script)));
         scope(|scope| {
             let fault = scope.spawn(fault);
@@ -191,6 +193,17 @@ mod slow {
             }
         });
         site.assert_harmless(&[1, 2], || hosts[0].pause(LONGEST_STALL));
+
+        // An Engine repeats its request after 5 s, while the first one waits for the disk.
+        let worker = Machine::start(&site.lan, Setup::Engine);
+        let token = site.machines[0].sh("docker swarm join-token -q worker");
+        scope(|scope| {
+            scope.spawn(|| disks[0].stall(LONGEST_STALL));
+            worker.sh(&format!(
+                "sleep 1; docker swarm join --token {token} 192.0.2.1"
+            ));
+        });
+        assert_eq!(site.machines[0].sh("docker node ls -q | wc -l"), "4");
 
         // This entry takes over 3 s to reach a follower.
         hosts.iter().for_each(|host| host.limit_link("1mbit"));
@@ -299,7 +312,6 @@ mod bench {
     use super::*;
     use crate::harness::process::cpu_time;
     use crate::harness::scaled;
-    use crate::host_failure::start_swarm;
 
     const SETUPS: [(&str, Setup); 2] = [("swarmd", Setup::Pair), ("Engine", Setup::Engine)];
 
@@ -327,11 +339,11 @@ mod bench {
     #[test]
     fn idle_traffic_and_cpu() {
         const MINUTE: Duration = Duration::from_secs(60);
-        if !engine_available() {
-            return;
-        }
         for (name, setup) in SETUPS {
-            let machines = start_swarm(setup, 0, "");
+            let Some(site) = Site::start(setup) else {
+                return;
+            };
+            let machines = &site.machines;
             for number in 0..30 {
                 machines[0].create_service(&format!("s{number}"), "");
             }

@@ -18,10 +18,9 @@ use crate::docker_api::filters::Filters;
 use crate::docker_api::models::{Fields, Writer};
 use crate::docker_api::request::{ApiVersion, Call};
 use crate::docker_api::state::{LocalNode, NodeState};
+use crate::runtime::STALL_TIMEOUT;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// Bounds the cluster reads of `/info`, which must also respond without a quorum.
-const INFO_DEADLINE: Duration = Duration::from_secs(5);
 const TWO_MANAGERS_WARNING: &str =
     "WARNING: a swarm with two managers loses its quorum when either fails; add a third manager";
 
@@ -71,7 +70,8 @@ pub(crate) async fn info(cx: &Context) -> Result<Response> {
         let client = cx.client()?;
         tokio::try_join!(client.cluster(), client.managers_and_node_count())
     };
-    let cluster = with_deadline(INFO_DEADLINE, read).await;
+    // `/info` must also respond without a quorum.
+    let cluster = with_deadline(STALL_TIMEOUT, read).await;
     Ok(json(&Info {
         host: host_info(),
         local,
