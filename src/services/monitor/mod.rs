@@ -34,6 +34,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
+use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use super::plugins::Plugins;
@@ -84,6 +85,9 @@ pub(crate) struct Collector {
     notifier: Option<Arc<Notifier>>,
     /// Set by the node, which owns the pairing.
     pub host: Arc<Mutex<HostFacts>>,
+    /// The connections on which the other managers last answered, by address. Notifications ask
+    /// every few seconds, and a TLS handshake each time would cost more traffic than the answer.
+    peer_channels: Mutex<BTreeMap<String, Channel>>,
     manager_facts: Cache<ManagerFacts>,
     missing_plugins: Cache<BTreeMap<String, String>>,
     workload: Cache<Result<Arc<Workload>, StoreError>>,
@@ -122,6 +126,7 @@ impl Collector {
             state,
             notifier,
             host: Arc::default(),
+            peer_channels: Mutex::default(),
             manager_facts: Cache::new(),
             missing_plugins: Cache::new(),
             workload: Cache::new(),
@@ -210,11 +215,19 @@ impl Collector {
                 .members
                 .iter()
                 .filter(|member| member.reachable && member.raft_id != status.raft_id);
-            let requests: Vec<_> = peers
-                .map(|peer| sources.describe_peer(&peer.addr))
+            let addrs: Vec<String> = peers.map(|peer| peer.addr.clone()).collect();
+            let mut channels = std::mem::take(&mut *self.peer_channels.lock());
+            let requests: Vec<_> = addrs
+                .iter()
+                .map(|addr| sources.describe_peer(addr, channels.remove(addr)))
                 .collect();
-            let responses = join_all(requests).await.into_iter().flatten();
-            facts.peers = responses.map(Into::into).collect();
+            let responses = join_all(requests).await;
+            for (addr, response) in addrs.into_iter().zip(responses) {
+                if let Some((peer, channel)) = response {
+                    facts.peers.push(peer.into());
+                    self.peer_channels.lock().insert(addr, channel);
+                }
+            }
         }
         facts
     }
@@ -283,11 +296,26 @@ impl FactSources {
         })
     }
 
-    async fn describe_peer(&self, addr: &str) -> Option<ManagerFacts> {
+    /// Returns a manager's facts, and the connection on which it answered: `known` if that still
+    /// works, or else a new one.
+    async fn describe_peer(
+        &self,
+        addr: &str,
+        known: Option<Channel>,
+    ) -> Option<(ManagerFacts, Channel)> {
+        let describe = |channel: Channel| async move {
+            let mut client = MonitoringClient::new(channel.clone());
+            let response = client.describe(DescribeRequest {}).await.ok()?;
+            Some((response.into_inner(), channel))
+        };
         let request = async {
+            if let Some(channel) = known
+                && let Some(response) = describe(channel).await
+            {
+                return Some(response);
+            }
             let channel = connect_manager(&self.security, addr).await.ok()?;
-            let mut client = MonitoringClient::new(channel);
-            Some(client.describe(DescribeRequest {}).await.ok()?.into_inner())
+            describe(channel).await
         };
         tokio::time::timeout(PEER_TIMEOUT, request).await.ok()?
     }
