@@ -19,7 +19,7 @@ pub(crate) const NOT_READY: &str =
 const FAULT_TIME: Duration = Duration::from_secs(21);
 
 /// Starts three managers and `workers` plain Engines. The machine at index 0 is `host1`.
-pub(crate) fn start_swarm(setup: Setup, workers: usize, init_flags: &str) -> Vec<Machine> {
+fn start_swarm(setup: Setup, workers: usize, init_flags: &str) -> Vec<Machine> {
     let lan = Lan::new();
     let mut machines = vec![Machine::start(&lan, setup)];
     machines[0].sh(&format!(

@@ -455,7 +455,7 @@ async fn renewals_of_a_worker_are_rate_limited() {
     let (ca, csr) = (CaFixture::running().await, new_csr());
     let admit = async || Caller {
         node_id: ca
-            .issue(anonymous(), &csr, WORKER_TOKEN)
+            .issue(anonymous(), &new_csr(), WORKER_TOKEN)
             .await
             .unwrap()
             .node_id,
