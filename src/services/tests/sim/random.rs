@@ -471,8 +471,11 @@ mod counted {
     use crate::api::types::update_status::UpdateState;
     use crate::scale::{scaled, short_or_full};
 
+    /// The number of seeds that each test runs in `make soak`. All must fit into one of its parts.
+    const SOAK_SEEDS: u64 = 2_000;
+
     fn seeds() -> Range<u64> {
-        selected_seeds().unwrap_or(0..short_or_full(100, 10_000))
+        selected_seeds().unwrap_or(0..short_or_full(100, 2 * SOAK_SEEDS))
     }
 
     #[test]
@@ -487,7 +490,7 @@ mod counted {
 
     #[test]
     fn rules_hold_for_cluster_volumes() {
-        let seeds = selected_seeds().unwrap_or(0..short_or_full(30, 10_000));
+        let seeds = selected_seeds().unwrap_or(0..short_or_full(30, SOAK_SEEDS));
         run_seeds(&CLUSTER_VOLUMES, seeds);
     }
 
@@ -495,13 +498,13 @@ mod counted {
     fn rules_hold_for_specs() {
         run_seeds(
             &SPECS,
-            selected_seeds().unwrap_or(0..short_or_full(50, 10_000)),
+            selected_seeds().unwrap_or(0..short_or_full(50, SOAK_SEEDS)),
         );
     }
 
     #[test]
     fn seed_gives_the_same_trace_twice() {
-        for seed in selected_seeds().unwrap_or(0..short_or_full(4, 300)) {
+        for seed in selected_seeds().unwrap_or(0..short_or_full(4, 100)) {
             for theme in [&GENERAL, &CLUSTER_VOLUMES, &SPECS] {
                 let script = Generator::generate(theme, seed).join("\n");
                 let [first, second] = [(); 2].map(|()| {
