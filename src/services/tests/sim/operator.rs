@@ -11,9 +11,10 @@ use super::oracle::{Consent, Restore};
 use super::{Model, REACTION_TIME, Rule, Simulation};
 use crate::api::admin::history_server::History;
 use crate::api::admin::nodes_server::Nodes;
+use crate::api::admin::orchestration_server::Orchestration;
 use crate::api::admin::{
-    Actor, HistoryPoint, ReleaseVolumeRequest, RestoreHistoryRequest, RestoreNodeRequest,
-    TransferVolumesRequest,
+    Actor, HistoryPoint, RebalanceRequest, ReleaseVolumeRequest, RestoreHistoryRequest,
+    RestoreNodeRequest, TransferVolumesRequest,
 };
 use crate::api::time;
 use crate::api::types::container_spec::PullOptions;
@@ -244,6 +245,17 @@ impl Operator<'_> {
             .insert(task_id.clone());
         let request = request(RemoveTaskRequest { task_id });
         Control::remove_task(&self.0.managers.control, request)
+            .await
+            .map(drop)
+    }
+
+    pub(super) async fn rebalance(self) -> Result<()> {
+        let request = request(RebalanceRequest {
+            parallelism_max: 2,
+            ..Default::default()
+        });
+        self.0.model.lock().oracle.facts.last_rebalance = self.0.managers.store.applied();
+        Orchestration::rebalance(&self.0.managers.explainer(), request)
             .await
             .map(drop)
     }

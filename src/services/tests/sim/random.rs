@@ -89,6 +89,7 @@ const EVENTS: &[&str] = &[
     "release {data|assets|shard1|shard2} {|node=$node}",
     "unplug $node; wait 25s; release {data|assets|shard1} then plug-in $node",
     "take-port $node 5432",
+    "drain $others; wait 25s; join $new; wait 3s; {rebalance|drain $node}",
     "resize $node {0|1|2}",
     "fail-over {0s|2s|2s|40s}",
     "force $service; wait {5ms|30ms|200ms|1s}; fail-over 1s",
@@ -220,6 +221,10 @@ const SPEC_EVENTS: &[&str] = &[
     "crash $service slot=1; wait 12s; {|fail-over 1s}; crash $service slot=1; wait {1s|12s}; {|fail-over 1s}; crash $service slot=1",
     "{force|overwrite|misuse|renew|remove-task} $service",
     "forge $node $service",
+    "join $new; wait 12s; rebalance; wait {5ms|1s|3s}; {|fail-over 1s|force $service|drain $new}",
+    "drain $others; wait 25s; join $new; wait 3s; {rebalance|drain $node}",
+    "wait 12s; no-registry $node; update $service image=v8 then registry $node",
+    "wait 12s; update $service image=missing; wait {1s|12s}; {crash $service|drain $node}",
     "crash $service; wait 1s; renew $service",
     "{drain|pause} $node then activate $node",
     "zone $node {a|b}",
@@ -292,7 +297,8 @@ impl Generator {
     }
 
     fn set_up(&mut self, theme: &Theme) {
-        let settings = "{|history=0|history=1|history=2} {||commit=20ms|commit=100ms}";
+        let settings = "{|history=0|history=1|history=2} {||commit=20ms|commit=100ms} \
+            {|||||drain=0s|drain=10s}";
         self.add(&format!("cluster hosts={} {settings}", self.hosts));
         self.add("zone $node a");
         self.add(theme.prelude);

@@ -25,7 +25,8 @@
 //! | `remove-stack STACK` | removes the services of a stack |
 //! | `restore SERVICE`, `restore-stack STACK` `[ago=TIME] [prune] [dry-run]` | undoes a removal, or recent changes |
 //! | `crash`, `exit`, `remove-task SERVICE [slot=N]` | ends processes, or deletes their tasks |
-//! | `drain`, `pause`, `activate`, `remove-node`, `restore-node NODE` | as in `swarmctl node` |
+//! | `drain`, `pause`, `activate NODE...`, `remove-node`, `restore-node NODE` | as in `swarmctl node` |
+//! | `rebalance` | begins the first moves of `swarmctl service rebalance` |
 //! | `zone NODE ZONE` | sets the node's label `zone` |
 //! | `replace-node OLD NEW`, `release VOLUME [node=NODE]` | gives up data |
 //! | `join NODE [hostname=NAME] [arch=MACHINE]` | adds a host |
@@ -173,6 +174,7 @@ async fn run_command(sim: &mut Simulation, command: &Command) -> ScriptResult<St
                 change_host(sim, id, |host| host.architecture = architecture.to_owned());
             }
         }
+        "rebalance" => Operator(sim).rebalance().await?,
         "fail-over" => sim.managers.fail_over(parse_duration(word(args)?)?).await,
         "interrupt" => {
             let survivors = word(args)?.parse()?;
@@ -362,9 +364,12 @@ async fn send_request(
                 "pause" => Availability::Pause,
                 _ => Availability::Active,
             };
-            operator
-                .update_node(name, |spec| spec.set_availability(availability))
-                .await?;
+            let others = args.rest_pos().into_iter().map(|it| it.value.as_str());
+            for id in [name].into_iter().chain(others) {
+                operator
+                    .update_node(id, |spec| spec.set_availability(availability))
+                    .await?;
+            }
         }
         "zone" => {
             let zone = word(args)?;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::super::host::{Phase, Row, VolumeMount, service_name, task_name, volume_mounts};
 use super::super::{Hosts, Rule, Trace, live_containers};
-use super::facts::{Facts, Index, Revision, is_wanted, replicas};
+use super::facts::{Facts, Index, Revision, has_ended, is_wanted, replicas};
 use crate::api::task::is_global;
 use crate::api::types::{Service, Task, TaskState};
 
@@ -79,7 +79,8 @@ impl Data {
             if let Some(claim) = self.claims.get(&owner)
                 && mount.is_writable
                 && claim.writer <= facts.created(task)
-                && !self.may_start_on(&task.node_id, &owner, facts, hosts)
+                && (!self.may_start_on(&task.node_id, &owner, facts, hosts)
+                    || (self.consents.is_empty() && leaves_needlessly(task, claim, facts)))
             {
                 let detail = format!(
                     "{} started on {} without its rows in {}, which it wrote on {}",
@@ -318,6 +319,28 @@ impl Data {
             }
         }
     }
+}
+
+/// Returns true if a task that only prefers its data has left a node with which nothing was wrong.
+fn leaves_needlessly(task: &Task, claim: &Claim, facts: &Facts) -> bool {
+    let fits_anywhere = |it: &Revision| {
+        let spec = it.service.spec();
+        it.affinity() == Some("prefer")
+            && it.service.id == task.service_id
+            && spec.endpoint.is_none()
+            && spec.task().resources.is_none()
+            && spec.task().placement().constraints.is_empty()
+            && spec.task().container().mounts.len() == 1
+            && spec.task().container().mounts == task.spec().container().mounts
+    };
+    let slot = facts.slot_of(task).iter();
+    let failures = slot.filter(|it| has_ended(it) && it.status().state() != TaskState::Shutdown);
+    let mut revisions = facts.revisions(service_name(task), claim.writer).iter();
+    task.node_id != claim.node_id
+        && !facts.was_disturbed(&claim.node_id, claim.writer)
+        && facts.last_pause == 0
+        && failures.count() <= 1
+        && revisions.all(fits_anywhere)
 }
 
 /// Returns true if `task` is to run on, and the newer task that made `claim` is not.

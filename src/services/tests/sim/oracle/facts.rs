@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use super::super::Trace;
 use super::super::host::{VolumeMount, service_name, task_name};
+use crate::api::labels::{self, DRAIN_DEADLINE_LABEL};
 use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State;
 use crate::api::types::service_spec::Mode;
@@ -70,6 +71,14 @@ impl Revision {
         constraints(&self.service)
             .iter()
             .any(|constraint| constraint.starts_with("node.hostname=="))
+    }
+
+    /// Returns true if neither a setting nor a mount can make a replacement stop first.
+    pub(super) fn always_starts_first(&self) -> bool {
+        let spec = self.service.spec();
+        [spec.update().order(), spec.rollback().order()] == [UpdateOrder::StartFirst; 2]
+            && spec.task().container().mounts.is_empty()
+            && self.affinity() != Some("require")
     }
 
     pub(super) fn has_start_first(&self) -> bool {
@@ -135,6 +144,10 @@ pub(crate) struct Facts {
     pub(super) edits: BTreeSet<Index>,
     /// The end of the last restore that was allowed to remove services.
     pub last_pruning: Index,
+    /// The last commit before an operator last asked for a rebalance.
+    pub last_rebalance: Index,
+    /// The time after which a drain stops whatever still runs.
+    pub(super) drain_deadline: Duration,
     /// The number of tasks that a slot keeps.
     pub(super) history_limit: u64,
     pub(super) elected_at: Option<Instant>,
@@ -301,6 +314,9 @@ impl Facts {
                 (AnyObject::Cluster(cluster), _) => {
                     self.history_limit =
                         cluster.spec().orchestration().task_history_retention_limit as u64;
+                    let deadline =
+                        labels::duration(cluster.spec().annotations(), DRAIN_DEADLINE_LABEL);
+                    self.drain_deadline = deadline.unwrap_or_default();
                 }
                 _ => {}
             }

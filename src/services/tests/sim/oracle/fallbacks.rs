@@ -1,15 +1,30 @@
 //! The spec with which a task is restarted during an update.
 
+use std::time::Duration;
+
 use super::super::host::task_name;
 use super::super::{Hosts, Rule, Trace, process_of};
 use super::facts::{Facts, is_serving, is_wanted};
+use crate::api::time;
 use crate::api::types::Task;
 use crate::api::types::update_status::UpdateState;
 use crate::services::model::tasks::stop::reason_of;
 
-/// Checks that no task gets an older spec than one that is known to have run in its slot.
+/// The time within which a leader records that a spec has been tried.
+const NOTED_AFTER: Duration = Duration::from_secs(3);
+
+/// Checks that no task gets an older spec than one that is known to have run in its slot, or to
+/// have been running in any slot for long enough that the leader must have noted it.
 pub(super) fn judge_creation(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut Trace) {
-    for other in facts.slot_of(task) {
+    let is_noted = |other: &Task| {
+        let applied_at = other.status().applied_at.unwrap_or_default();
+        image(other) != image(task)
+            && facts.term_length() > NOTED_AFTER
+            && time::now().seconds - applied_at.seconds > NOTED_AFTER.as_secs() as i64
+    };
+    let stored = facts.tasks.values();
+    let noted = stored.filter(|it| it.service_id == task.service_id && is_noted(it));
+    for other in facts.slot_of(task).iter().chain(noted) {
         let is_reported = is_serving(other) || matches!(reason_of(other), Some(("ended", _)));
         if version(other) > version(task)
             && is_reported

@@ -167,6 +167,7 @@ impl Oracle {
         nodes::survey(facts, hosts, backlog);
         placement::survey(facts, backlog);
         references::survey(facts, hosts, backlog);
+        rollouts::survey(facts, backlog);
         slots::survey(facts, backlog);
         self.updates.survey(facts, hosts, backlog);
         backlog.end_survey(trace);
@@ -182,6 +183,7 @@ impl Oracle {
     pub(super) fn judge_start(&mut self, task: &Task, hosts: &mut Hosts, trace: &mut Trace) {
         self.data.judge_start(task, &self.facts, hosts, trace);
         overlap::judge_start(task, &self.facts, hosts, trace);
+        self.replacements.judge_start(task, &self.facts, trace);
         jobs::judge_start(task, &self.facts, hosts, trace);
         nodes::judge_start(task, &self.facts, hosts, trace);
         placement::judge_start(task, &self.facts, hosts, trace);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::super::host::{Host, Phase, host_ports, service_name, task_name};
+use super::super::host::{Host, Phase, host_ports, service_name, task_name, volume_mounts};
 use super::super::{Hosts, Rule, Trace};
 use super::backlog::{Backlog, PROMPTLY};
 use super::facts::{
@@ -16,9 +16,6 @@ use super::facts::{
 use crate::api::types::node_spec::Availability;
 use crate::api::types::volume_spec::VolumeAvailability;
 use crate::api::types::{Node, Resources, Task, TaskSpec, TaskState, VolumeAttachment};
-
-/// The time after which a drain stops whatever still runs.
-const DRAIN_DEADLINE: Duration = Duration::from_secs(120);
 
 /// Returns processors, memory and GPUs. Scripts reserve at most one GPU for a task.
 fn amounts(resources: &Resources) -> [i64; 3] {
@@ -243,8 +240,10 @@ fn reason_to_leave(task: &Task, facts: &Facts) -> Option<(Duration, &'static str
         return Some((delay, "its service or node is removed"));
     };
     if facts.is_lost(&node.id) {
-        let is_stateless = task.spec().container().mounts.is_empty();
-        return is_stateless.then_some((delay, "its node is down"));
+        let mounts = volume_mounts(task.spec(), task.slot);
+        let has_data = mounts.iter().any(|mount| mount.is_writable)
+            && facts.revisions_of(task).iter().any(|it| it.requires_data());
+        return (!has_data && task.volumes.is_empty()).then_some((delay, "its node is down"));
     }
     let is_running = |task: &&Task| is_wanted(task) && task.status().state() == TaskState::Running;
     let others = facts
@@ -262,7 +261,7 @@ fn reason_to_leave(task: &Task, facts: &Facts) -> Option<(Duration, &'static str
     } else if volumes.any(|it| it.spec().availability() == VolumeAvailability::Drain) {
         Some((delay, "its volume is drained"))
     } else if node.spec().availability() == Availability::Drain {
-        Some((DRAIN_DEADLINE, "its node is drained"))
+        Some((facts.drain_deadline.max(delay), "its node is drained"))
     } else {
         None
     }

@@ -1,17 +1,16 @@
 //! The rules of a replacement: a serving container stops only for a successor that exists.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use tokio::time::Instant;
 
 use super::super::host::{Host, Phase, host_ports, task_name, volume_mounts};
 use super::super::{Hosts, Rule, Trace, process_of};
 use super::facts::{
-    COMMIT_TIME_MAX, Facts, Revision, is_open, is_serving, is_wanted, replicas, runs_on, satisfies,
+    COMMIT_TIME_MAX, Facts, Revision, is_active, is_open, is_serving, is_wanted, replicas, runs_on,
+    satisfies,
 };
 use super::placement::fits;
-use crate::api::labels::{self, DRAIN_DEADLINE_LABEL};
 use crate::api::types::node_spec::Availability;
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::{Node, Task, TaskState};
@@ -20,7 +19,6 @@ use crate::storage::{Action, AnyObject, Change};
 
 #[derive(Default)]
 pub(super) struct Replacements {
-    drain_deadline: Duration,
     /// When each node was last drained, and the commit that did it.
     drains: BTreeMap<String, (Instant, u64)>,
 }
@@ -36,10 +34,6 @@ impl Replacements {
         let is_drained = |node: &Node| node.spec().availability() == Availability::Drain;
         match &change.object {
             _ if change.action == Action::Remove => {}
-            AnyObject::Cluster(cluster) => {
-                let deadline = labels::duration(cluster.spec().annotations(), DRAIN_DEADLINE_LABEL);
-                self.drain_deadline = deadline.unwrap_or_default();
-            }
             AnyObject::Node(node)
                 if is_drained(node) && change.old::<Node>().is_some_and(|old| !is_drained(old)) =>
             {
@@ -73,7 +67,9 @@ impl Replacements {
             is_wanted(it) || (is_later && it.status().state() == TaskState::Complete)
         });
         others.any(|new| {
-            if process_of(hosts, new).was_prepared
+            if is_drain && self.is_drain_move(old, new, facts) && must_outlast(old, new, facts) {
+                false
+            } else if process_of(hosts, new).was_prepared
                 || new.endpoint().spec().mode != old.endpoint().spec().mode
             {
                 true
@@ -91,11 +87,34 @@ impl Replacements {
         })
     }
 
+    /// Checks that a drain never lets a replica write to its mounts on two nodes at once.
+    pub(super) fn judge_start(&self, new: &Task, facts: &Facts, trace: &mut Trace) {
+        for old in facts.slot_of(new) {
+            if is_serving(old)
+                && facts.is_still_active(old)
+                && self.is_drain_move(old, new, facts)
+                && old.spec().container().mounts.iter().any(|it| !it.readonly)
+            {
+                let detail = format!("{} moves beside {}", task_name(new), task_name(old));
+                trace.violate(Rule::NoOverlap, detail);
+            }
+        }
+    }
+
+    /// Returns true if `new` was created to take over from `old` in the drain that is in progress.
+    fn is_drain_move(&self, old: &Task, new: &Task, facts: &Facts) -> bool {
+        let drain = self.drains.get(&old.node_id);
+        old.node_id != new.node_id
+            && drain.is_some_and(|(_, index)| *index < facts.created(new))
+            && !self.is_exempt_from_drain(old, facts)
+            && facts.nodes[&old.node_id].spec().availability() == Availability::Drain
+    }
+
     fn is_exempt_from_drain(&self, task: &Task, facts: &Facts) -> bool {
         let Some((since, index)) = self.drains.get(&task.node_id) else {
             return true;
         };
-        if since.elapsed() + 2 * COMMIT_TIME_MAX >= self.drain_deadline
+        if since.elapsed() + 2 * COMMIT_TIME_MAX >= facts.drain_deadline
             || facts.was_lost(&task.node_id, *index)
         {
             return true;
@@ -109,6 +128,18 @@ impl Replacements {
             .restart
             .is_some_and(|it| it.condition() == RestartCondition::None)
     }
+}
+
+/// Returns true if a drain must keep `old` although its successor is prepared: because the service
+/// starts first, or because `old` is the only replica that serves while another one is about to.
+fn must_outlast(old: &Task, new: &Task, facts: &Facts) -> bool {
+    let tasks = facts.tasks.values();
+    let mut others = tasks.filter(|it| it.service_id == old.service_id && it.slot != old.slot);
+    let is_last =
+        !others.clone().any(|it| is_serving(it)) && others.any(|it| is_wanted(it) && is_active(it));
+    let mut revisions = facts.revisions_of(old).iter();
+    new.status().state() == TaskState::Ready
+        && (is_last || revisions.all(Revision::always_starts_first))
 }
 
 fn holds_something(task: &Task) -> bool {

@@ -5,12 +5,14 @@ use std::time::Duration;
 
 use super::super::host::{service_name, task_name};
 use super::super::{Rule, Trace};
-use super::facts::{Facts, Revision, has_platform, is_current, is_serving, is_wanted, share_slot};
+use super::backlog::{Backlog, PROMPTLY};
+use super::facts::{
+    Facts, Revision, has_platform, is_current, is_open, is_serving, is_wanted, replicas, share_slot,
+};
 use crate::api::failures::has_succeeded;
 use crate::api::task::SETTLING_TIME;
 use crate::api::time;
 use crate::api::types::node_spec::Availability;
-use crate::api::types::update_config::UpdateOrder;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, Task, TaskState};
 use crate::services::model::tasks::stop::reason_of;
@@ -101,6 +103,27 @@ impl Rollouts {
     }
 }
 
+/// Lists the paused updates in which every replica has come to run the new spec after all.
+pub(super) fn survey(facts: &Facts, backlog: &mut Backlog) {
+    for (name, service) in &facts.services {
+        let tasks = Vec::from_iter(facts.tasks_of(service).filter(|task| is_wanted(task)));
+        let has_recovered = |task: &&Task| {
+            is_serving(task)
+                && task.spec_version == service.spec_version
+                && facts.nodes.get(&task.node_id).is_some_and(|it| is_open(it))
+        };
+        if service.update_status().state() == UpdateState::Paused
+            && replicas(service) == Some(tasks.len() as u64)
+            && tasks.iter().all(has_recovered)
+            && let Some(newest) = tasks.iter().max_by_key(|task| facts.created(task))
+        {
+            let monitor = time::to_std_or_zero(service.spec().update().monitor.as_ref());
+            let text = format!("{name} stays paused with {}", task_name(newest));
+            backlog.add(Rule::CompletesWhenDone, monitor + PROMPTLY, text);
+        }
+    }
+}
+
 fn judge_creation(task: &Task, facts: &Facts, trace: &mut Trace) {
     let has_start_first = facts
         .revisions(service_name(task), 0)
@@ -123,8 +146,7 @@ fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
     // A task with a volume, a port or another scarce thing may have to make room for its successor.
     let starts_first = |revision: &Revision| {
         let spec = revision.service.spec();
-        [spec.update().order(), spec.rollback().order()] == [UpdateOrder::StartFirst; 2]
-            && spec.task().container().mounts.is_empty()
+        revision.always_starts_first()
             && spec.endpoint().ports.is_empty()
             && spec.task().placement().max_replicas == 0
             && spec.task().resources().reservations().memory_bytes == 0

@@ -6,17 +6,19 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::super::host::{service_name, task_name};
+use super::super::host::{service_name, task_name, volume_mounts};
 use super::super::{Hosts, Rule, Trace, process_of};
 use super::backlog::{Backlog, PROMPTLY};
 use super::facts::{
-    Facts, Revision, has_ended, has_platform, is_current, is_open, is_serving, is_unfinished,
-    is_wanted, meets_constraints, replicas,
+    COMMIT_TIME_MAX, Facts, Revision, has_ended, has_platform, is_current, is_open, is_serving,
+    is_unfinished, is_wanted, meets_constraints, replicas,
 };
 use crate::api::task::was_interrupted;
 use crate::api::time;
+use crate::api::types::node_spec::Availability;
+use crate::api::types::node_status::State;
 use crate::api::types::restart_policy::RestartCondition;
-use crate::api::types::{Service, Task, TaskState};
+use crate::api::types::{Node, Service, Task, TaskState};
 use crate::services::model::tasks::stop::reason_of;
 
 #[derive(Default)]
@@ -129,6 +131,14 @@ pub(super) fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
         .filter(|(_, tasks)| is_served(tasks, facts));
     let served = served.count() as u64;
     let is_surplus = |it: &Revision| replicas(&it.service).is_some_and(|scale| scale <= served);
+    // Such a task could be replaced only on its own node, so a lost link must not restart it.
+    let is_bound = matches!(revisions, [only] if only.requires_data()
+        && matches!(volume_mounts(task.spec(), task.slot).as_slice(), [it] if only.is_state(it)));
+    let node_may = |is_cause: fn(&Node) -> bool| {
+        facts.nodes.get(&task.node_id).is_none_or(|node| {
+            is_cause(node) || facts.node_changed_at[&node.id].elapsed() < COMMIT_TIME_MAX
+        })
+    };
     let has_reason = match reason_of(task) {
         Some(("scale", _)) => {
             revisions.len() > 1
@@ -136,7 +146,9 @@ pub(super) fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
                 && !spares_idle_slot(task, facts)
         }
         Some(("volume" | "cluster-volume", _)) => !task.spec().container().mounts.is_empty(),
-        Some(("rebalance", _)) => true,
+        Some(("rebalance", _)) => facts.last_rebalance > facts.created(task) && !is_bound,
+        Some(("node-down", _)) => node_may(|it| it.status().state() == State::Down) && !is_bound,
+        Some(("node-drained", _)) => node_may(|it| it.spec().availability() == Availability::Drain),
         _ => {
             facts.deleted_tasks.contains(&task.id)
                 || facts.was_disturbed(&task.node_id, facts.created(task))

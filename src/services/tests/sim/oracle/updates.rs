@@ -205,6 +205,10 @@ impl Update {
             .any(|new| new.status().state() < TaskState::Running)
             && (task.spec().resources.is_some()
                 || task.endpoint.is_some()
+                || facts
+                    .revisions_of(task)
+                    .iter()
+                    .any(|it| it.affinity() == Some("require"))
                 || !task.spec().container().mounts.is_empty()
                 || !self.service.spec().task().container().mounts.is_empty());
         if order != self.config.order() && !(order == UpdateOrder::StopFirst && may_need_room) {
@@ -282,8 +286,10 @@ impl Update {
     ) -> Option<&'static str> {
         use UpdateState::{Completed, Paused, RollbackCompleted, RollbackPaused, RollbackStarted};
         let slots = || self.slots.iter().map(|slot| self.new_tasks(slot, facts));
-        let failed =
-            slots().filter(|tasks| tasks.iter().any(|it| facts.life(it).ended_at.is_some()));
+        let failed = slots().filter(|tasks| {
+            let ended = tasks.iter().filter(|it| facts.life(it).ended_at.is_some());
+            ended.count() > usize::from(tasks.first().is_some_and(|it| deserves_retry(it)))
+        });
         let is_tolerable = failed.count() <= self.tolerated_failures();
         let was_paused = matches!(old.update_status().state(), Paused | RollbackPaused);
         // Another service may have taken a port of the previous spec.
@@ -303,4 +309,11 @@ impl Update {
             _ => None,
         }
     }
+}
+
+/// Returns true for a rejected task that another node might have been able to prepare.
+fn deserves_retry(task: &Task) -> bool {
+    task.status().state() == TaskState::Rejected
+        && task.slot > 0
+        && task.spec().container().mounts.is_empty()
 }
