@@ -21,7 +21,7 @@ help:
 	@echo "                  (likewise: bins, cluster, engine, store, wire)"
 	@echo "make test         the tests that CI runs (without root, lists those that it skips)"
 	@echo "make test-slow    the slow tests, those with Engines on a newer release (root; downloads it)"
-	@echo "make test-compat  third-party clients, QEMU, and the operations and migration guides (root; downloads)"
+	@echo "make test-compat  third-party clients, QEMU, and the commands in the guides (root; downloads)"
 	@echo "make soak         the tests that have a count, in full and optimised (root). Its parts:"
 	@echo "                  $(SOAK_PARTS)"
 	@echo "make churn        constant change; fails unless memory and disk use level off"

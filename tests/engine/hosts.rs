@@ -176,7 +176,7 @@ fn swarmctl_treats_a_host_as_one_node() {
 
     let lost = third.sh(NODE_ID);
     third.power_off();
-    let recipes = recipe::recipes(include_str!("../../docs/operations.md"));
+    let recipes = recipe::recipes(include_str!("../../docs/recovery.md"));
     let (_, commands) = recipes
         .iter()
         .find(|(name, _)| name == "lost-disk")

@@ -1,4 +1,4 @@
-//! The credentials with which nodes pull images; see `docs/registries.md`.
+//! The credentials with which nodes pull images; see `docs/reference/registries.md`.
 //!
 //! A *credential* is JSON in URL-safe base64, as in the header `X-Registry-Auth`. A service keeps
 //! its own in its spec. The cluster's is a *login*: an internal secret, which every release and

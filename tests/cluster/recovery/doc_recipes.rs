@@ -1,5 +1,5 @@
 //! Tests that run the documentation's shell commands. A *recipe* is a block of commands in
-//! `docs/operations.md`, named by the `<!-- recipe: NAME -->` comment before it.
+//! a guide, named by the `<!-- recipe: NAME -->` comment before it.
 
 use crate::harness::members::{
     config_count, create_config, id_of, kill_together, leader_of, raft_ids, start_managers, status,
@@ -12,7 +12,13 @@ use crate::recovery::rejoin::corrupt_log;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-const OPERATIONS_GUIDE: &str = include_str!("../../../docs/operations.md");
+const GUIDES: &str = concat!(
+    include_str!("../../../docs/autolock.md"),
+    include_str!("../../../docs/backups.md"),
+    include_str!("../../../docs/certificates.md"),
+    include_str!("../../../docs/maintenance.md"),
+    include_str!("../../../docs/recovery.md"),
+);
 const README: &str = include_str!("../../../README.md");
 
 /// A stand-in for systemd. The tests stop a node themselves, and a start waits for `$READY`.
@@ -29,7 +35,7 @@ fn ready_to_recover() -> (&'static str, String) {
 }
 
 fn recipe_commands(name: &str) -> String {
-    let recipes: BTreeMap<String, String> = recipe::recipes(OPERATIONS_GUIDE).into_iter().collect();
+    let recipes: BTreeMap<String, String> = recipe::recipes(GUIDES).into_iter().collect();
     recipes
         .get(name)
         .cloned()
@@ -75,11 +81,11 @@ fn restart_in_harness(node: &mut Swarmd, jobs: BackgroundJobs) {
 
 #[test]
 fn every_recipe_is_tested() {
-    let names: Vec<String> = recipe::recipes(OPERATIONS_GUIDE)
+    let names: Vec<String> = recipe::recipes(GUIDES)
         .into_iter()
         .map(|(name, _)| name)
         .collect();
-    let blocks = OPERATIONS_GUIDE.matches("```bash").count();
+    let blocks = GUIDES.matches("```bash").count();
     assert_eq!(names.len(), blocks, "a block of commands without a name");
     let source = [
         include_str!("doc_recipes.rs"),

@@ -1,5 +1,5 @@
 //! Recovery from expired certificates and wrong clocks. `run_recipe` runs a named block of commands
-//! from `docs/operations.md`.
+//! from `docs/certificates.md`.
 
 use crate::harness::group::Group;
 use crate::harness::members::{config_count, create_config, id_of};
@@ -118,7 +118,7 @@ fn start_worker(manager: &Swarmd, token: &str, offset_secs: i64) -> Swarmd {
     node
 }
 
-/// Follows `docs/operations.md`. The managers' node IDs, the root CA and tokens are kept; workers
+/// Follows the guide. The managers' node IDs, the root CA and tokens are kept; workers
 /// must join as new nodes.
 #[tokio::test(flavor = "multi_thread")]
 async fn cluster_restarts_after_a_year() {

@@ -256,8 +256,8 @@ fn check_to_swarmd(findings: &mut Findings, state: &State, inventory: &Inventory
         Severity::Note,
         "Docker may have left stale mounts of volumes",
         inventory.volume_names(|volume| volume.spec().access_mode().scope() == Scope::SingleNode),
-        "If one has ever moved between nodes, follow \"Volumes from Docker\" in docs/volumes.md \
-         before it moves again.",
+        "If one has ever moved between nodes, follow \"Volumes from Docker\" in \
+         docs/reference/volumes.md before it moves again.",
     );
     let managers = node_names(state, is_manager);
     let has_no_margin = managers.len() < 3;
@@ -331,7 +331,7 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
         Severity::Risk,
         "Engines may be cut off, because no manager is known at their join address",
         stranded_engines(state),
-        "Restart dockerd on these hosts, or redirect the address (see docs/migration.md).",
+        "Restart dockerd on these hosts, or redirect the address (see docs/reference/migration.md).",
     );
     findings.add(
         Severity::Blocker,

@@ -51,7 +51,7 @@ impl Host {
         ensure!(
             Path::new("/run/systemd/system").is_dir(),
             "cannot migrate: this host does not run systemd; see \"Without systemd\" in \
-             docs/migration.md"
+             docs/reference/migration.md"
         );
         let lock = File::create(LOCK_FILE).with_context(|| format!("cannot create {LOCK_FILE}"))?;
         poll(timeout, async || {

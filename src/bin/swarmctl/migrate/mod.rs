@@ -124,7 +124,7 @@ pub async fn run(socket: &Path, format: Format, args: &Args) -> anyhow::Result<(
     if let Some(step @ Step::StartSwarmd(_)) = steps.first()
         && !args.force
     {
-        bail!("cannot migrate yet: {step} (see docs/migration.md)");
+        bail!("cannot migrate yet: {step} (see docs/reference/migration.md)");
     }
     // Only a `swarmd` manager can take the backup. One that is being demoted does not count,
     // because it could stop midway.

@@ -1,4 +1,4 @@
-//! The history of the changes that clients make; see `docs/history.md`.
+//! The history of the changes that clients make; see `docs/reference/history.md`.
 //!
 //! A [`HistoryRecord`] is written in the transaction of its change, so the two commit together or
 //! not at all. Records are valid SwarmKit `Resource` objects, but the store neither indexes nor
