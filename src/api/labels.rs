@@ -72,11 +72,16 @@ table! {
     /// The times at which a job runs, such as `CRON_TZ=Europe/Berlin 0 3 * * *`, or `never`.
     SCHEDULE_LABEL = "swarmmanager.schedule", [Service], Type::Schedule, None;
 
-    /// The time after which a job's run is stopped and has failed. `0s` sets no limit.
+    /// The time after which a job's run is stopped and has failed. `0s` sets no limit. It also
+    /// applies to a release command, for which the default is `1h`.
     RUN_DEADLINE_LABEL = "swarmmanager.run-deadline", [Service], Type::Duration, None;
 
     /// The time without progress after which an update has failed. `0s` sets no limit.
     UPDATE_DEADLINE_LABEL = "swarmmanager.update-deadline", [Service], Type::Duration, None;
+
+    /// A command that must succeed once before a new task template is rolled out, such as
+    /// `./manage.py migrate`. It is split into words, which replace the container's arguments.
+    RELEASE_COMMAND_LABEL = "swarmmanager.release-command", [Service], Type::Text, None;
 
     /// The limit up to which the restart delay doubles after each failure.
     DELAY_MAX_LABEL = "swarmmanager.restart-delay-max", [Service], Type::Duration, None;
@@ -125,6 +130,9 @@ table! {
     HISTORY_SECRET_RETENTION_LABEL = "swarmmanager.history-secret-retention",
         [Cluster], Type::Duration, Some("24h");
 
+    /// On the job that runs a release command, the ID of the service that owns it.
+    RELEASE_OF_LABEL = "swarmmanager.release-of", [Service], Type::Internal, None;
+
     /// On an old version, the name that it had. Also the key of the index of old versions.
     VERSION_OF_LABEL = "swarmmanager.version-of", [SecretOrConfig], Type::Internal, None;
 
@@ -143,7 +151,8 @@ table! {
     /// On a task with the restart condition `on-failure` whose predecessor exited with code 0.
     ONE_SHOT_LABEL = "swarmmanager.one-shot", [Task], Type::Internal, None;
 
-    /// On a task that got the last good spec, because no task of a later one had been ready.
+    /// On a task that got the last good spec, because no task of a later one had been ready, or
+    /// its predecessor's spec, because the service's was waiting for its release command.
     LAST_GOOD_LABEL = "swarmmanager.last-good-spec", [Task], Type::Internal, None;
 
     /// On a task whose container was lost, as in a restart of its Engine. The value is

@@ -9,7 +9,7 @@
 //! * [`constraint`], [`generic`], [`image_ref`], [`template`]: placement constraints, generic
 //!   resources, image references and templates.
 //! * [`task`], [`failures`]: task states, and the causes of task exits.
-//! * [`change`]: the kinds of service updates.
+//! * [`change`], [`release`]: the kinds of service updates, and the commands that precede them.
 //! * [`network`], [`pair`]: network objects, and the link between `swarmd` and its host's Engine.
 //! * [`findings`]: the severities of doctor's findings.
 //! * [`labels`]: the table of `swarmmanager.*` labels.
@@ -35,6 +35,7 @@ pub mod naming;
 pub mod network;
 pub mod pair;
 pub(crate) mod presence;
+pub mod release;
 pub mod roles;
 pub mod rollout;
 pub mod task;

@@ -299,9 +299,11 @@ pub(crate) fn run_deadline(service: &Service) -> Option<Duration> {
     labels::deadline(service.spec().annotations(), RUN_DEADLINE_LABEL).filter(|_| is_job(service))
 }
 
-/// Returns true for a job with a schedule or a deadline.
+/// Returns true for a job with a schedule or a deadline, and for that of a release command.
 pub(crate) fn is_timed(service: &Service) -> bool {
-    schedule(service).is_some() || run_deadline(service).is_some()
+    schedule(service).is_some()
+        || run_deadline(service).is_some()
+        || super::release::is_owned(service)
 }
 
 /// Returns true for a job that gets no tasks until its next run. A failure ends only the run of a

@@ -14,7 +14,7 @@ use crate::api::task::{self, REMOVE};
 use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::{read, skip_object_error, update_items};
 use crate::services::model::drain;
-use crate::services::model::tasks::lifecycle::{self, TaskFactory};
+use crate::services::model::tasks::lifecycle::{self, SlotKey, TaskFactory};
 use crate::services::model::tasks::replace::{self, Replacement};
 use crate::services::model::tasks::restart::RestartContext;
 use crate::services::model::tasks::start::{self, DelayedStart, StartOutcome};
@@ -219,7 +219,7 @@ fn must_leave_node<M: ServiceMode>(tx: &Tx, task: &Task) -> Result<bool, StoreEr
 }
 
 /// Creates a task in each of the slots (replica numbers). Returns the slots that are now filled,
-/// omitting those for which the store rejected the task.
+/// omitting those that should stay empty or for which the store rejected the task.
 pub(crate) async fn create_in_slots(
     batch: &mut Batch,
     service: &Service,
@@ -227,11 +227,11 @@ pub(crate) async fn create_in_slots(
     factory: &TaskFactory,
 ) -> Result<Vec<u64>, StoreError> {
     let results = batch.update_each(slots, |tx, &slot| {
-        create_in_slot(tx, service, slot, factory).map(|()| slot)
+        create_in_slot(tx, service, slot, factory).map(|is_filled| is_filled.then_some(slot))
     });
     let mut filled = Vec::new();
     for result in results.await? {
-        filled.extend(skip_object_error(result, "create a task", &service.id)?);
+        filled.extend(skip_object_error(result, "create a task", &service.id)?.flatten());
     }
     Ok(filled)
 }
@@ -244,15 +244,18 @@ fn create_in_slot(
     earlier_copy: &Service,
     slot: u64,
     factory: &TaskFactory,
-) -> Result<(), StoreError> {
+) -> Result<bool, StoreError> {
     let service = tx.get::<Service>(&earlier_copy.id)?;
     let same_iteration =
         |service: &Service| task::iteration(service) == task::iteration(earlier_copy);
     let Some(service) = service.filter(|service| same_iteration(service)) else {
-        return Ok(());
+        return Ok(false);
     };
-    let service_id = service.id.clone();
-    let in_slot = tx.find::<Task>(By::Slot { service_id, slot })?;
-    let task = factory.new_task(&service, slot, "");
-    start::create(tx, &service, task, &in_slot, factory)
+    let key = SlotKey {
+        service_id: service.id.clone(),
+        slot,
+        node_id: String::new(),
+    };
+    let in_slot = key.tasks(|by| tx.find::<Task>(by))?;
+    start::create(tx, &service, &key, &in_slot, factory)
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use prost_types::Timestamp;
 
-use super::is_outdated;
+use super::outdated::differs;
 use super::policy::Policy;
 use crate::api::admin::stored_rollout::Proof;
 use crate::api::failures::{Failures, has_succeeded};
@@ -70,7 +70,7 @@ impl Evidence {
             for task in &tasks {
                 let node = source.get::<Node>(&task.node_id)?;
                 let node = node.as_deref();
-                if is_outdated(service, task, node) {
+                if differs(service, task, node) {
                     slot.has_outdated_task |= task::is_runnable(task);
                     runs_outdated_task |= task::is_runnable(task) && is_active(node);
                     continue;

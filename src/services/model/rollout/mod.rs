@@ -3,8 +3,8 @@
 //! A rollout has a [`Phase`], which `status` advances, and a *last good* spec, which is the target
 //! of a rollback. The phase does not tell whether a spec is good: a paused release may recover, and
 //! a completed one may never have had a task. Only its tasks can prove that (`evidence`), and
-//! `stored` keeps the result, since old tasks are deleted. A new task gets the service's spec,
-//! unless `fallback` gives it the last good one.
+//! `stored` keeps the result, since old tasks are deleted. From these, `target` tells which spec a
+//! slot should run.
 
 pub(crate) mod evidence;
 pub(crate) mod fallback;
@@ -13,6 +13,7 @@ pub(crate) mod policy;
 pub(crate) mod records;
 pub(crate) mod status;
 pub(crate) mod stored;
+pub(crate) mod target;
 
 use std::sync::Arc;
 
@@ -29,13 +30,13 @@ use crate::api::types::{Endpoint, Node, Service, Task};
 use crate::storage::{By, StoreError, Tx};
 use status::StatusChange;
 
-pub(crate) use outdated::is_outdated;
 pub(crate) use policy::{
     changes_resolution_mode, has_unfinished_update, is_in_progress, is_paused, is_rolling_back,
     is_start_first,
 };
 pub(crate) use status::swap_specs;
 pub(crate) use stored::{may_roll_back, replace_spec};
+pub(crate) use target::{Goal, is_outdated};
 
 /// Maximum number of nodes that an update's status message lists as skipped for being paused.
 const SKIPPED_NODES_MAX: usize = 10;
@@ -63,7 +64,7 @@ pub(crate) fn begin_if_outdated(
     now: Timestamp,
 ) -> Result<(), StoreError> {
     let has_new_spec = Phase::of(service) == Phase::Pending && service.previous_spec.is_some();
-    if has_new_spec && outdated::is_always_outdated(service, task) {
+    if has_new_spec && outdated::differs_on_any_node(service, task) {
         write_status(tx, service, &StatusChange::Begin, now)?;
     }
     Ok(())

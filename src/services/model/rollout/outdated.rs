@@ -7,9 +7,9 @@ use crate::api::change::normalize;
 use crate::api::constraint;
 use crate::api::types::{Node, Service, Task, TaskSpec};
 
-/// Returns true if an update must replace the task. `node` is the task's node, if known. If only
+/// Returns true if the task lacks the service's spec. `node` is the task's node, if known. If only
 /// the placement has changed and that node satisfies the new constraints, the task can stay.
-pub(crate) fn is_outdated(service: &Service, task: &Task, node: Option<&Node>) -> bool {
+pub(crate) fn differs(service: &Service, task: &Task, node: Option<&Node>) -> bool {
     if let (Some(desired), Some(actual)) = (&service.spec_version, &task.spec_version)
         && desired.index == actual.index
     {
@@ -34,14 +34,14 @@ pub(crate) fn is_outdated(service: &Service, task: &Task, node: Option<&Node>) -
         && !(only_placement_differs(&desired, &actual) && satisfies_constraints(&desired, node))
 }
 
-/// Returns true if the task is outdated even when differences in placement are ignored. The result
+/// Returns true if the task [`differs`] even when the placement is ignored. The result
 /// thus does not depend on its node.
-pub(crate) fn is_always_outdated(service: &Service, task: &Task) -> bool {
+pub(crate) fn differs_on_any_node(service: &Service, task: &Task) -> bool {
     let mut task = task.clone();
     if let (Some(actual), Some(desired)) = (&mut task.spec, &service.spec().task) {
         actual.placement.clone_from(&desired.placement);
     }
-    is_outdated(service, &task, None)
+    differs(service, &task, None)
 }
 
 fn only_placement_differs(desired: &TaskSpec, actual: &TaskSpec) -> bool {
@@ -150,35 +150,35 @@ mod tests {
     #[test]
     fn only_the_template_and_the_endpoint_count() {
         let (service, task, node) = service_with_running_task();
-        assert!(!is_outdated(&service, &task, Some(&node)));
+        assert!(!differs(&service, &task, Some(&node)));
 
         let mut other_metadata = service.clone();
         let spec_of_service = other_metadata.spec.get_or_insert_default();
         spec_of_service.annotations = Some(Annotations::default());
         spec_of_service.update = Some(Default::default());
-        assert!(!is_outdated(&other_metadata, &task, Some(&node)));
+        assert!(!differs(&other_metadata, &task, Some(&node)));
 
         let mut other_image = service.clone();
         container(&mut other_image).image = "other".to_owned();
-        assert!(is_outdated(&other_image, &task, Some(&node)));
+        assert!(differs(&other_image, &task, Some(&node)));
         // With equal spec versions, the specs are not compared.
         other_image.spec_version = Some(Version { index: 3 });
         let mut same_version = task.clone();
         same_version.spec_version = Some(Version { index: 3 });
-        assert!(!is_outdated(&other_image, &same_version, Some(&node)));
+        assert!(!differs(&other_image, &same_version, Some(&node)));
 
         let mut forced = service.clone();
         spec(&mut forced).force_update += 1;
-        assert!(is_outdated(&forced, &task, Some(&node)));
+        assert!(differs(&forced, &task, Some(&node)));
 
         let mut published = service.clone();
         published.spec.get_or_insert_default().endpoint = Some(EndpointSpec::default());
-        assert!(is_outdated(&published, &task, Some(&node)));
+        assert!(differs(&published, &task, Some(&node)));
         let without_endpoint = Task {
             endpoint: None,
             ..task
         };
-        assert!(!is_outdated(&published, &without_endpoint, Some(&node)));
+        assert!(!differs(&published, &without_endpoint, Some(&node)));
     }
 
     #[test]
@@ -191,35 +191,31 @@ mod tests {
             service
         };
         // An unparsable constraint is ignored, whereas one with an unknown key matches no node.
-        assert!(!is_outdated(&constrained("node=node1"), &task, Some(&node)));
-        assert!(is_outdated(&constrained("node!=node1"), &task, Some(&node)));
+        assert!(!differs(&constrained("node=node1"), &task, Some(&node)));
+        assert!(differs(&constrained("node!=node1"), &task, Some(&node)));
         let fits = constrained("node.id==node1");
-        assert!(!is_outdated(&fits, &task, Some(&node)));
-        assert!(is_outdated(&fits, &task, None));
-        assert!(is_outdated(
-            &constrained("node.id==other"),
-            &task,
-            Some(&node)
-        ));
+        assert!(!differs(&fits, &task, Some(&node)));
+        assert!(differs(&fits, &task, None));
+        assert!(differs(&constrained("node.id==other"), &task, Some(&node)));
 
         // Any additional change makes the task outdated.
         let mut published = fits.clone();
         published.spec.get_or_insert_default().endpoint = Some(EndpointSpec::default());
-        assert!(is_outdated(&published, &task, Some(&node)));
+        assert!(differs(&published, &task, Some(&node)));
         let mut forced = fits;
         spec(&mut forced).force_update += 1;
-        assert!(is_outdated(&forced, &task, Some(&node)));
+        assert!(differs(&forced, &task, Some(&node)));
     }
 
     #[test]
     fn different_image_is_outdated() {
         let service = service(container_spec("v1", None));
-        assert!(!is_outdated(
+        assert!(!differs(
             &service,
             &running_task(container_spec("v1", None)),
             None
         ));
-        assert!(is_outdated(
+        assert!(differs(
             &service,
             &running_task(container_spec("v2", None)),
             None
@@ -232,11 +228,11 @@ mod tests {
             service(container_spec("v1", None)),
             running_task(container_spec("v2", None)),
         );
-        assert!(is_outdated(&service, &task, None));
+        assert!(differs(&service, &task, None));
         service.spec_version = Some(Version { index: 7 });
-        assert!(is_outdated(&service, &task, None));
+        assert!(differs(&service, &task, None));
         task.spec_version = Some(Version { index: 7 });
-        assert!(!is_outdated(&service, &task, None));
+        assert!(!differs(&service, &task, None));
     }
 
     #[test]
@@ -254,19 +250,19 @@ mod tests {
         ] {
             let service = service(constrained(constraint));
             assert_eq!(
-                is_outdated(&service, &task, Some(&node)),
+                differs(&service, &task, Some(&node)),
                 outdated,
                 "{constraint}"
             );
             assert!(
-                is_outdated(&service, &task, None),
+                differs(&service, &task, None),
                 "{constraint} without a node"
             );
         }
         let other_image = running_task(container_spec("v0", None));
         let service = service(constrained("node.id==node1"));
         assert!(
-            is_outdated(&service, &other_image, Some(&node)),
+            differs(&service, &other_image, Some(&node)),
             "the image differs too"
         );
     }
@@ -277,7 +273,7 @@ mod tests {
         for state in [TaskState::Pending, TaskState::Running, TaskState::Failed] {
             for auth in [None, Some("old")] {
                 let task = task(container_spec("v1", auth), TaskState::Running, state);
-                assert!(!is_outdated(&service, &task, None), "{state:?}");
+                assert!(!differs(&service, &task, None), "{state:?}");
             }
         }
     }
@@ -292,9 +288,9 @@ mod tests {
         container(&mut service).mounts = mounts.into();
         let task = running_task(spec(&mut service).clone());
         container(&mut service).mounts.reverse();
-        assert!(!is_outdated(&service, &task, None));
+        assert!(!differs(&service, &task, None));
         container(&mut service).mounts[0].readonly = true;
-        assert!(is_outdated(&service, &task, None));
+        assert!(differs(&service, &task, None));
     }
 
     #[test]
@@ -307,16 +303,16 @@ mod tests {
         let mut service = service(container_spec("v1", None));
         service.spec.as_mut().unwrap().endpoint = Some(endpoint(1));
         let mut task = running_task(container_spec("v1", None));
-        assert!(!is_outdated(&service, &task, None), "no endpoint allocated");
+        assert!(!differs(&service, &task, None), "no endpoint allocated");
         task.endpoint = Some(Endpoint {
             spec: Some(endpoint(1)),
             ..Default::default()
         });
-        assert!(!is_outdated(&service, &task, None));
+        assert!(!differs(&service, &task, None));
         task.endpoint = Some(Endpoint {
             spec: Some(endpoint(0)),
             ..Default::default()
         });
-        assert!(is_outdated(&service, &task, None));
+        assert!(differs(&service, &task, None));
     }
 }

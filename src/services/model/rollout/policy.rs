@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::Goal;
 use crate::api::change::ChangeKind;
 use crate::api::labels::{self, UPDATE_DEADLINE_LABEL};
 use crate::api::rollout::Phase;
@@ -110,13 +111,16 @@ pub(crate) fn is_paused(service: &Service) -> bool {
 /// Returns true if no further task may be replaced. With the failure action `continue`, the paused
 /// state only reports that tasks failed, and replacement goes on.
 pub(crate) fn blocks_replacement(service: &Service) -> bool {
-    is_paused(service) && config(service).failure_action() != FailureAction::Continue
+    Goal::of(service) != Goal::Spec
+        || (is_paused(service) && config(service).failure_action() != FailureAction::Continue)
 }
 
-/// Returns true if two versions of a service have the same settings and either both or neither are
-/// rolling back, so that an update begun for one also serves the other.
+/// Returns true if two versions of a service have the same settings and goal, and both or neither
+/// are rolling back, so that an update begun for one also serves the other.
 pub(crate) fn same_target(a: &Service, b: &Service) -> bool {
-    ChangeKind::of(a.spec(), b.spec()).keeps_settings() && is_rolling_back(a) == is_rolling_back(b)
+    ChangeKind::of(a.spec(), b.spec()).keeps_settings()
+        && is_rolling_back(a) == is_rolling_back(b)
+        && Goal::of(a) == Goal::of(b)
 }
 
 /// Returns true if an update or rollback is in progress.

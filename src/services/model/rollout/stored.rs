@@ -8,7 +8,8 @@
 use prost_types::Timestamp;
 
 use super::evidence::{Evidence, awaits_success_status};
-use super::{is_outdated, records, status, task_of_previous_spec};
+use super::outdated::differs;
+use super::{records, status, task_of_previous_spec};
 use crate::api::admin::stored_rollout::Proof;
 use crate::api::admin::{StoredRollout, StoredUpdates};
 use crate::api::change::ChangeKind;
@@ -149,7 +150,7 @@ fn edit(
 
 /// Returns true if the spec has another task template or endpoint than the previous one.
 fn has_new_template(service: &Service) -> bool {
-    service.previous_spec.is_some() && is_outdated(service, &task_of_previous_spec(service), None)
+    service.previous_spec.is_some() && differs(service, &task_of_previous_spec(service), None)
 }
 
 fn has_tasks(source: &impl Source, service: &Service) -> bool {

@@ -29,7 +29,9 @@ use super::succession::{Cause, Order, Succession};
 use crate::api::task::{self, READY, REMOVE, RUNNING, SHUTDOWN};
 use crate::api::types::node_status::State;
 use crate::api::types::{Node, Service, Task};
-use crate::services::model::rollout::fallback::{self, is_fallback, is_stand_in};
+use crate::services::model::rollout::fallback::{is_fallback, is_stand_in};
+use crate::services::model::rollout::outdated::differs;
+use crate::services::model::rollout::target::{self, Occasion};
 use crate::services::model::volumes::spec::has_exclusive_volume;
 use crate::services::model::volumes::tasks::{Binding, binding};
 use crate::services::model::{drain, rollout};
@@ -43,39 +45,35 @@ pub(crate) fn is_kept(task: &Task) -> bool {
     task::is_serving(task) || is_stand_in(task)
 }
 
-/// Creates the successor of `old`.
+/// Creates the successor of `old`, if its slot should get one.
 pub(crate) fn begin(
     tx: &mut Tx,
     service: &Service,
     old: &Task,
     cause: Cause,
     factory: &TaskFactory,
-) -> Result<Arc<Task>, StoreError> {
-    let mut new = successor(tx, service, old, factory)?;
+) -> Result<Option<Arc<Task>>, StoreError> {
+    let Some(mut new) = successor(tx, service, old, factory)? else {
+        return Ok(None);
+    };
     task::set_own_delay(&mut new, Duration::ZERO);
     plan(tx, service, old, &new, cause)?.record(&mut new);
     if !is_outdated(&*tx, service, old)? {
         inherit_run(&mut new, old, service, factory.now);
     }
     rollout::begin_if_outdated(tx, service, old, factory.now)?;
-    tx.create(new)
+    tx.create(new).map(Some)
 }
 
-/// Builds the task that is to take over from `old`. While an update is paused, a drain moves a
-/// replica with the last good spec instead of waiting for one that no node has been able to prepare.
-pub(super) fn successor(
+/// Builds the task that is to take over from `old`, if its slot should get one.
+pub(crate) fn successor(
     tx: &Tx,
     service: &Service,
     old: &Task,
     factory: &TaskFactory,
-) -> Result<Task, StoreError> {
-    if rollout::policy::blocks_replacement(service) && drain::spares(tx, old)? {
-        let slot = SlotKey::of(old, service).tasks(|by| tx.find::<Task>(by))?;
-        if let Some(task) = fallback::after(tx, service, old, &slot, factory)? {
-            return Ok(task);
-        }
-    }
-    Ok(factory.successor(service, old))
+) -> Result<Option<Task>, StoreError> {
+    let target = target::of(tx, service, Occasion::Successor(old))?;
+    Ok(target.successor(service, old, factory))
 }
 
 /// Begins to move a replica to another node. Returns its successor, or `None` if it has one already.
@@ -93,7 +91,7 @@ pub(crate) fn begin_move(
     {
         return Ok(None);
     }
-    begin(tx, service, old, cause, factory).map(Some)
+    begin(tx, service, old, cause, factory)
 }
 
 /// Decides how `new` replaces `old`. Off a draining node, every replacement is part of the drain.
@@ -166,7 +164,10 @@ impl Replacement {
         for old in slot.into_iter().filter(|old| is_kept(old) && old.id != id) {
             let succession = Succession::of(&new).filter(|it| it.predecessor_id == old.id);
             let is_older = is_stand_in(&old) || task::creation_key(&old) < task::creation_key(&new);
-            if succession.is_some() || (is_older && is_outdated(source, &service, &old)?) {
+            if succession.is_some()
+                || (is_older
+                    && differs(&service, &old, source.get::<Node>(&old.node_id)?.as_deref()))
+            {
                 return Ok(Some(Replacement {
                     service,
                     old,
@@ -342,7 +343,7 @@ pub(crate) fn make_room(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
         && !task::is_placed(new)
         && !is_fallback(new)
         && is_outdated(&*tx, service, old)?
-        && fallback::covers(&*tx, service, old)?
+        && target::of(&*tx, service, Occasion::Restart(old, &[]))?.keeps_spec_of(old)
     {
         return Ok(());
     }

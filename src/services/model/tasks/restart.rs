@@ -13,8 +13,8 @@ use crate::api::time;
 use crate::api::types::{Node, Service, Task};
 use crate::services::model::cluster::{GRACE_PERIODS_MIN, heartbeat_period};
 use crate::services::model::rollout;
-use crate::services::model::rollout::fallback::{self, is_fallback, is_stand_in};
-use crate::services::model::rollout::is_outdated;
+use crate::services::model::rollout::fallback::{is_fallback, is_stand_in};
+use crate::services::model::rollout::target::{self, Goal, Occasion, is_outdated};
 use crate::services::model::tasks::history::{RestartHistory, has_exited, is_own_failure};
 use crate::services::model::tasks::lifecycle::{self, SlotKey, TaskFactory};
 use crate::services::model::tasks::replace;
@@ -64,14 +64,15 @@ pub(crate) fn restart(
     let is_unaccepted = task::is_unaccepted_on_disconnected_node(task, node.as_deref());
     let key = SlotKey::of(task, service);
     let slot = key.tasks(|by| tx.find::<Task>(by))?;
-    let fallback = fallback::after(&*tx, service, task, &slot, context.factory)?;
-    let keeps_last_good = fallback.is_some();
-    let is_filled = if keeps_last_good {
+    let target = target::of(&*tx, service, Occasion::Restart(task, &slot))?;
+    let keeps_spec = target.keeps_spec_of(task);
+    // The successor of an update in progress may never start, so it does not fill the slot.
+    let is_filled = if keeps_spec && Goal::of(service) == Goal::Spec {
         is_moving(task, &slot)
     } else {
         has_successor(tx, service, &slot)?
     };
-    if task::is_idle(service) || is_filled {
+    if is_filled {
         return Ok(None);
     }
     let history = &mut context.history;
@@ -88,11 +89,12 @@ pub(crate) fn restart(
     let kept = slot
         .iter()
         .find(|old| replace::is_kept(old) && !task::is_job(service));
-    let mut replacement = match (kept, fallback) {
-        (Some(old), _) => replace::successor(tx, service, old, context.factory)?,
-        (None, Some(fallback)) => fallback,
-        (None, None) => fallback::restore(&*tx, service, task, &slot, context.factory)?
-            .unwrap_or_else(|| context.factory.successor(service, task)),
+    let replacement = match kept {
+        Some(old) => replace::successor(tx, service, old, context.factory)?,
+        None => target.successor(service, task, context.factory),
+    };
+    let Some(mut replacement) = replacement else {
+        return Ok(None);
     };
     if let Some(old) = kept {
         let mut succession = replace::plan(tx, service, old, &replacement, Cause::Update)?;
@@ -111,7 +113,7 @@ pub(crate) fn restart(
     }
     // Carry the count of consecutive failures over to the replacement, unless it has a new spec.
     let has_same_spec = if is_fallback(&replacement) {
-        keeps_last_good
+        keeps_spec
     } else {
         !is_outdated(service, task, node.as_deref())
     };

@@ -13,12 +13,13 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::lifecycle::{self, TaskFactory};
+use super::lifecycle::{self, SlotKey, TaskFactory};
 use super::predecessors;
 use crate::api::failures::inherit_one_shot;
 use crate::api::task::{self, READY};
 use crate::api::types::{Service, Task};
 use crate::services::model::rollout;
+use crate::services::model::rollout::target::{self, Occasion, Target};
 use crate::storage::{StoreError, Tx};
 
 /// Upper bound of a delay, which keeps deadlines within the range of the clock.
@@ -90,24 +91,28 @@ pub(crate) fn try_start(tx: &mut Tx, id: &str) -> Result<StartOutcome, StoreErro
     }))
 }
 
-/// Stores a new task, unless its `slot` is occupied by a runnable task (for a job, one of the
-/// current iteration) or its job's run has ended. If an earlier task that is still stopping blocks
-/// the start, the new task gets desired state READY and starts later.
+/// Stores a task for the slot `key`, unless one of its tasks in `slot` is runnable (for a job, one
+/// of the current iteration). If something blocks the start, such as an earlier task that is still
+/// stopping, the new task gets desired state READY. Returns false if the slot should stay empty.
 pub(crate) fn create(
     tx: &mut Tx,
     service: &Service,
-    mut task: Task,
+    key: &SlotKey,
     slot: &[Arc<Task>],
     factory: &TaskFactory,
-) -> Result<(), StoreError> {
+) -> Result<bool, StoreError> {
     let is_occupant =
         |old: &Arc<Task>| task::is_runnable(old) && !task::is_stale_iteration(old, service);
-    if slot.iter().any(is_occupant) || task::is_idle(service) {
-        return Ok(());
+    if slot.iter().any(is_occupant) {
+        return Ok(true);
     }
-    if let Some(fallback) = rollout::fallback::refill(&*tx, service, slot, factory)? {
-        task = fallback;
-    }
+    let task = match target::of(&*tx, service, Occasion::Vacancy(slot))? {
+        Target::Current => Some(factory.new_task(service, key.slot, &key.node_id)),
+        other => task::last_in_slot(slot).and_then(|last| other.successor(service, last, factory)),
+    };
+    let Some(mut task) = task else {
+        return Ok(false);
+    };
     if !predecessors::awaited_given_slot(&*tx, service, &task, slot)?.is_empty() {
         task.desired_state = READY;
     }
@@ -115,7 +120,7 @@ pub(crate) fn create(
         inherit_one_shot(&mut task, last);
     }
     rollout::begin_if_tasks_were_pending(tx, service, factory.now)?;
-    tx.create(task).map(|_| ())
+    tx.create(task).map(|_| true)
 }
 
 /// A task whose start should be tried now.

@@ -26,7 +26,7 @@ use crate::services::leader::reconcile::{read, update_in_batches, update_item};
 use crate::services::model::drain;
 use crate::services::model::rollout::{is_in_progress, is_outdated};
 use crate::services::model::tasks::eligibility::{Eligibility, NodeRequirements, is_eligible};
-use crate::services::model::tasks::lifecycle::{self, TaskFactory};
+use crate::services::model::tasks::lifecycle::{self, SlotKey, TaskFactory};
 use crate::services::model::tasks::restart::{RestartContext, keeps_slot, restart};
 use crate::services::model::tasks::start::DelayedStart;
 use crate::services::model::tasks::stop::{StopReason, is_removed_on_request};
@@ -366,8 +366,12 @@ fn create_chunk(
             .remove(&(service_id.clone(), node_id.clone()))
             .unwrap_or_default();
         if task::is_global(&service) && NodeRequirements::of(&service).can_create_on(&node) {
-            let task = factory.new_task(&service, 0, node_id);
-            start::create(tx, &service, task, &slot, factory)?;
+            let key = SlotKey {
+                service_id: service_id.clone(),
+                slot: 0,
+                node_id: node_id.clone(),
+            };
+            start::create(tx, &service, &key, &slot, factory)?;
         }
     }
     Ok(())

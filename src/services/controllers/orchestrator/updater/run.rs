@@ -27,7 +27,7 @@ use crate::api::task::{self, RUNNING, SETTLING_TIME};
 use crate::api::types::update_config::FailureAction;
 use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::Now;
-use crate::services::model::rollout::outdated::is_outdated;
+use crate::services::model::rollout::is_outdated;
 use crate::services::model::rollout::policy::{self, Policy};
 use crate::services::model::rollout::status::StatusChange;
 use crate::services::model::tasks::history::is_own_failure;

@@ -11,7 +11,7 @@ use crate::api::task::{self, ORPHANED, RUNNING, SHUTDOWN};
 use crate::api::time::timestamp_nanos;
 use crate::api::types::node_status::State;
 use crate::api::types::{Node, Service, Task};
-use crate::services::model::rollout::outdated::is_outdated;
+use crate::services::model::rollout::is_outdated;
 use crate::services::model::rollout::policy::{changes_resolution_mode, is_in_progress};
 use crate::services::model::tasks::eligibility::is_eligible;
 use crate::services::model::tasks::history::is_own_failure;
@@ -189,7 +189,12 @@ fn create_task(
     }
     let new = match spared(service, runnable) {
         Some(old) => replace::begin(tx, service, old, Cause::Update, factory)?,
-        None => tx.create(factory.successor(service, last))?,
+        None => replace::successor(tx, service, last, factory)?
+            .map(|new| tx.create(new))
+            .transpose()?,
+    };
+    let Some(new) = new else {
+        return Ok(Progress::Done);
     };
     shut_down(tx, service, runnable, /* spare_one */ true)?;
     Ok(Progress::Waiting {

@@ -13,7 +13,7 @@ use crate::api::rollout::started_at;
 use crate::api::task::{self, RUNNING};
 use crate::api::time::timestamp_nanos;
 use crate::api::types::{Node, Service, Task};
-use crate::services::model::rollout::outdated::is_outdated;
+use crate::services::model::rollout::is_outdated;
 use crate::services::model::rollout::policy::{self, Policy};
 use crate::services::model::tasks::history::is_own_failure;
 use crate::services::model::tasks::lifecycle::SlotKey;

@@ -1,0 +1,240 @@
+//! The spec that a slot should run.
+//!
+//! [`Goal::of`] answers for a service as a whole, and [`of`] for one of its slots. Whatever creates
+//! or outdates a task asks them, so a new reason to withhold a spec is one more answer here.
+//!
+//! After a deploy with a mistyped image, the old tasks run on. If they were restarted with the new
+//! spec, the next crash or reboot would take the service down after all. So they are restarted with
+//! their own spec, until a task of a later one has been ready. From then on the new release may have
+//! run, and changed its data in a way that the old one cannot read.
+//!
+//! The secrets, configs, networks and registry credentials of the last good spec still exist, since
+//! they are kept for a rollback. Its ingress ports are kept only while the new spec is held, and may
+//! later belong to another service.
+
+use std::sync::Arc;
+
+use super::evidence::has_tried_later_spec;
+use super::outdated::{differs, differs_on_any_node};
+use super::policy::blocks_replacement;
+use super::{has_unfinished_update, stored, task_of_previous_spec};
+use crate::api::admin::stored_rollout::Proof;
+use crate::api::labels::LAST_GOOD_LABEL;
+use crate::api::network::is_ingress_port;
+use crate::api::types::{EndpointSpec, Node, Service, Task};
+use crate::api::{release, task};
+use crate::services::model::drain;
+use crate::services::model::tasks::eligibility::is_eligible;
+use crate::services::model::tasks::lifecycle::{SlotKey, TaskFactory};
+use crate::services::model::tasks::succession::Succession;
+use crate::storage::{Source, StoreError};
+
+/// The tasks that a service should have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Goal {
+    /// Tasks of its spec.
+    Spec,
+    /// The tasks that it has, because its spec waits for the release command.
+    Held,
+    NoTasks,
+}
+
+impl Goal {
+    pub(crate) fn of(service: &Service) -> Goal {
+        if task::is_idle(service) {
+            Goal::NoTasks
+        } else if release::is_held(service) {
+            Goal::Held
+        } else {
+            Goal::Spec
+        }
+    }
+}
+
+/// Returns true if an update must replace the task. `node` is the task's node, if known.
+pub(crate) fn is_outdated(service: &Service, task: &Task, node: Option<&Node>) -> bool {
+    differs(service, task, node) && Goal::of(service) != Goal::Held
+}
+
+/// The reason for which a slot needs a task. A slice has all tasks of the slot.
+#[derive(Clone, Copy)]
+pub(crate) enum Occasion<'a> {
+    /// The slot is new, or its tasks have all been stopped, as those of a global service are when
+    /// their node is down.
+    Vacancy(&'a [Arc<Task>]),
+    /// This task has ended, or must leave its node at once.
+    Restart(&'a Task, &'a [Arc<Task>]),
+    /// This task is to hand over to another, for an update or a move.
+    Successor(&'a Task),
+}
+
+/// The spec of a slot's next task.
+pub(crate) enum Target {
+    Current,
+    /// That of this copy of the service, which has an earlier task template and endpoint.
+    Earlier(Box<Service>),
+    /// The slot gets no task.
+    Nothing,
+}
+
+impl Target {
+    /// Builds the task that follows `old` in its slot, with the desired state READY.
+    pub(crate) fn successor(
+        &self,
+        service: &Service,
+        old: &Task,
+        factory: &TaskFactory,
+    ) -> Option<Task> {
+        match self {
+            Target::Current => Some(factory.successor(service, old)),
+            Target::Earlier(earlier) => {
+                let mut task = factory.successor(earlier, old);
+                let labels = &mut task.annotations.get_or_insert_default().labels;
+                labels.insert(LAST_GOOD_LABEL.to_owned(), String::new());
+                Some(task)
+            }
+            Target::Nothing => None,
+        }
+    }
+
+    /// Returns true if the target is an earlier spec, and `task` has it.
+    pub(crate) fn keeps_spec_of(&self, task: &Task) -> bool {
+        matches!(self, Target::Earlier(earlier) if has_template(earlier, task))
+    }
+}
+
+/// Returns the spec of a slot's next task.
+pub(crate) fn of(
+    source: &impl Source,
+    service: &Service,
+    occasion: Occasion<'_>,
+) -> Result<Target, StoreError> {
+    let goal = Goal::of(service);
+    let old = match occasion {
+        _ if goal == Goal::NoTasks => return Ok(Target::Nothing),
+        // The successor of a job's task would do its work a second time.
+        Occasion::Successor(_) if task::is_job(service) => return Ok(Target::Nothing),
+        Occasion::Vacancy(slot) => task::last_in_slot(slot).map(|last| &**last),
+        Occasion::Restart(old, _) | Occasion::Successor(old) => Some(old),
+    };
+    if let Some(old) = old {
+        let own = || (goal == Goal::Held).then(|| with_spec_of(service, old));
+        if let Some(earlier) = last_good_for(source, service, old, occasion)?.or_else(own)
+            && can_follow(source, &earlier, old)?
+        {
+            return Ok(Target::Earlier(Box::new(earlier)));
+        }
+    }
+    Ok(match goal {
+        Goal::Spec => Target::Current,
+        Goal::Held | Goal::NoTasks => Target::Nothing,
+    })
+}
+
+/// Returns the service with the last good spec, if that should follow `old`.
+fn last_good_for(
+    source: &impl Source,
+    service: &Service,
+    old: &Task,
+    occasion: Occasion<'_>,
+) -> Result<Option<Service>, StoreError> {
+    let (last_good, was_replaced) = match occasion {
+        // The task with that spec may have been deleted, but its successors tell of it.
+        Occasion::Vacancy(slot) => (
+            last_good(source, service, slot)?,
+            Succession::of(old).is_some(),
+        ),
+        // Once the update has ended, its constraints would evict the new task too.
+        Occasion::Restart(..) if task::was_evicted(old) && !has_unfinished_update(service) => {
+            return Ok(None);
+        }
+        Occasion::Restart(_, slot) => (
+            last_good(source, service, slot)?,
+            gives_up(service, old, slot),
+        ),
+        // While an update is paused, a drain does not wait for a spec that no node could prepare.
+        Occasion::Successor(_) if blocks_replacement(service) && drain::spares(source, old)? => {
+            let slot = SlotKey::of(old, service).tasks(|by| source.find::<Task>(by))?;
+            (last_good(source, service, &slot)?, false)
+        }
+        Occasion::Successor(_) => return Ok(None),
+    };
+    Ok(last_good.filter(|it| was_replaced || has_template(it, old)))
+}
+
+/// Returns true if `ended` is a rejected task of a paused update, in a slot whose old task had to
+/// stop early, as for a move to another node with a volume. The slot then gives up the new spec until
+/// the next deploy, because each further attempt would stop the old spec again.
+fn gives_up(service: &Service, ended: &Task, slot: &[Arc<Task>]) -> bool {
+    task::observed_state(ended) == task::REJECTED
+        && blocks_replacement(service)
+        && slot.iter().all(|task| !task::is_runnable(task))
+        && slot.iter().any(|task| Succession::of(task).is_some())
+}
+
+/// Returns the service with the last good spec, if no later spec has been tried.
+fn last_good(
+    source: &impl Source,
+    service: &Service,
+    slot: &[Arc<Task>],
+) -> Result<Option<Service>, StoreError> {
+    let Some(previous) = &service.previous_spec else {
+        return Ok(None);
+    };
+    // The proof is stored a moment after a task has become ready, so the slot may know better.
+    if previous.endpoint().mode != published_endpoint(service).mode
+        || slot.iter().any(|task| has_tried_later_spec(service, task))
+        || stored::proof(source, service)? != Proof::Untried
+    {
+        return Ok(None);
+    }
+    let mut last_good = with_spec_of(service, &task_of_previous_spec(service));
+    last_good.spec_version = service.previous_spec_version;
+    Ok(Some(last_good))
+}
+
+/// Returns the service with the template of `task`, and those of its ports that it can still have.
+fn with_spec_of(service: &Service, task: &Task) -> Service {
+    let mut earlier = service.clone();
+    release::set_hold(&mut earlier, None);
+    earlier.spec_version = task.spec_version;
+    let spec = earlier.spec.get_or_insert_default();
+    spec.task.clone_from(&task.spec);
+    spec.endpoint.clone_from(&task.endpoint().spec);
+    if let Some(endpoint) = &mut spec.endpoint {
+        let published = &published_endpoint(service).ports;
+        endpoint
+            .ports
+            .retain(|port| !is_ingress_port(port) || published.contains(port));
+    }
+    earlier
+}
+
+/// Returns the endpoint that is in effect. The allocator leaves that of a held service as it is.
+fn published_endpoint(service: &Service) -> &EndpointSpec {
+    match &service.endpoint {
+        Some(allocated) if release::is_held(service) => allocated.spec(),
+        _ => service.spec().endpoint(),
+    }
+}
+
+/// Returns false if `old` is a global task on a node that the `earlier` spec does not allow. Its
+/// successor could not move, so it would wait forever.
+fn can_follow(source: &impl Source, earlier: &Service, old: &Task) -> Result<bool, StoreError> {
+    if !task::is_global(earlier) {
+        return Ok(true);
+    }
+    let node = source.get::<Node>(&old.node_id)?;
+    Ok(node.is_some_and(|node| is_eligible(earlier, &node)))
+}
+
+/// Returns true if the task has the template of `earlier`, and was not made from a later spec.
+fn has_template(earlier: &Service, task: &Task) -> bool {
+    let version = earlier.spec_version.unwrap_or_default();
+    let template = Task {
+        spec: task.spec.clone(),
+        ..Task::default()
+    };
+    task.spec_version.unwrap_or_default().index <= version.index
+        && !differs_on_any_node(earlier, &template)
+}
