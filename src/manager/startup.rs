@@ -1,7 +1,16 @@
-//! Starting the raft member.
+//! The start of a manager's raft member.
 //!
-//! Startup opens the local data, probes the known managers, lets [`start_mode::choose`] pick a
-//! mode, and runs the function for that mode. A refused start leaves the raft data unchanged.
+//! The disk alone does not say how to start. For example, `--force-new-cluster` is right if the
+//! other managers are lost, but splits the cluster if they have a leader. So we open the local
+//! data, *probe* the known managers for their state, and let [`start_mode::choose`] pick a mode:
+//!
+//! - Bootstrap: there is no data and no cluster to join, so create a cluster.
+//! - Join: there is no data, so ask a leader to admit this manager.
+//! - Resume: continue as the member that the log describes. This is an ordinary restart.
+//! - Force: become the only member of a new epoch, because the quorum is lost.
+//!
+//! A refused start leaves the raft data unchanged, so the operator can still try another remedy.
+//! `docs/design/membership.md` has the rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -39,8 +48,9 @@ use crate::storage::{RaftStoreOptions, RaftStores, Store};
 
 /// The probe timeout of an ordinary start. An unresponsive peer delays the start by this much.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The probe timeout of a forced start or at a new address, where overlooking a slow peer causes a
-/// split brain or lets a copied state directory run beside its original.
+/// The probe timeout of a forced start, or of a start at a new address. It is longer because a slow
+/// peer must not be taken for a lost one: a forced start would split the cluster, and a cloned VM
+/// would run beside its original under the same raft ID.
 const RECOVERY_PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The interval between probes while a forced start waits for the peers to lose or elect a leader.
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
@@ -57,8 +67,9 @@ pub(crate) struct StartedMember {
     pub fence: StoredFence,
     /// Whether the member has yet to catch up after a join.
     pub joined: bool,
-    /// Set if the nodes may need time to return: the member has resumed in a group that had no
-    /// leader, as after a power cut, or has forced a new cluster.
+    /// Set if nodes get extra time before they are marked down. After a power cut, this manager
+    /// finds no leader and the workers may still be booting. After a forced recovery, the workers
+    /// are still dialling the lost managers.
     pub cold_start: Option<ColdStart>,
 }
 
@@ -103,9 +114,14 @@ pub(crate) async fn start_member(
     started
 }
 
-/// Answers probes, because managers that are forced at once must see each other until one of them
-/// leads. The raft ID is 0 while the data is being opened. The last index stays 0, because ordinary
-/// members would defer their election for a longer log.
+/// Starts a server that tells probing peers that this manager is forcing a recovery.
+///
+/// If an operator forces two survivors at once, each would otherwise take the other for lost, and
+/// both would create a cluster. Instead they compare the `end` of their logs, and the manager with
+/// the earlier log gives up. `raft_id` is 0 until the data is open and the end is known.
+///
+/// We announce a last index of 0 whatever the log holds. Ordinary members defer their election to a
+/// peer with a longer log, and this manager is not going to stand in that election.
 fn announce_recovery(
     config: &ManagerConfig,
     raft_id: u64,
@@ -119,6 +135,9 @@ fn announce_recovery(
     Ok(stub?)
 }
 
+/// Chooses the start mode, prepares the data for it and starts the member. Corrupt `data` is passed
+/// in as an error, because the remedy depends on the probes: rejoin if a peer responds, and
+/// otherwise salvage.
 async fn choose_and_start(
     config: &ManagerConfig,
     request: Option<RecoveryRequest>,
@@ -129,7 +148,8 @@ async fn choose_and_start(
     let members = data.as_ref().map(|data| data.members.clone());
     let members = members.unwrap_or_default();
     let pending_join = Marker::JoinPending.read(dir)?;
-    // The verification is slow, so it comes before the probes, whose result must be recent.
+    // Verify the database before probing. Verification reads everything, and if it came second, the
+    // other managers could return and elect a leader after we had found them lost.
     let (data, preview) = match (data, request, condition) {
         (Ok(data), Some(_), RaftData::Intact(_)) => {
             tracing::info!("verifying the database");
@@ -146,7 +166,7 @@ async fn choose_and_start(
         match choose_mode(config, request, condition, &members, pending_join).await {
             Ok(choice) => choice,
             Err(refusal) => {
-                // The error from opening names the corrupt file.
+                // Prefer the error from opening the data, which names the corrupt file.
                 let corruption = data
                     .err()
                     .filter(|_| matches!(refusal, StartError::Corrupt { .. }));
@@ -168,11 +188,15 @@ async fn choose_and_start(
         StartMode::Resume | StartMode::Wait => data?,
     };
     if mode != StartMode::Resume {
-        // This is a new member, which neither a damaged record nor the earlier probes may fence.
+        // The fence keeps a member of an abandoned epoch out of elections. This manager has just
+        // become a new member, so the stored fence and the probes concern its former identity. Drop
+        // both, or a damaged fence file would still fence a manager that has rejoined.
         Marker::Fence.clear(dir)?;
         peers.clear();
     }
-    // After a crash just before this, the flag acts again, on a group of one that has never served.
+    // The marker keeps a flag that was left in the unit from acting at every restart. If we crash
+    // before writing it, the next start repeats `--force-new-cluster`. That is safe: the new
+    // cluster has accepted no writes.
     if request == Some(RecoveryRequest::Flag) {
         Marker::ForceFlagUsed.set(dir, "")?;
         if !is_forced {
@@ -246,6 +270,7 @@ async fn open(config: &ManagerConfig) -> Result<OpenData, ManagerError> {
     .await
 }
 
+/// Summarizes the raft data for [`start_mode::choose`].
 fn describe_data(
     config: &ManagerConfig,
     data: &Result<OpenData, ManagerError>,
@@ -258,7 +283,8 @@ fn describe_data(
     else {
         return Ok(RaftData::Corrupt);
     };
-    // After a power loss the store may be empty although the log has committed entries.
+    // Ask the log too. The store is not synced at each write, so after a power cut it may be empty
+    // although the log has committed entries. Such a manager must resume, not create a cluster.
     let committed = log.hard_state().commit.max(store.applied());
     let Some(identity) = log.identity().filter(|_| committed > 0) else {
         return Ok(RaftData::Empty);
@@ -277,8 +303,10 @@ fn describe_data(
     }))
 }
 
-/// Probes the known managers and chooses the start mode, for as long as the choice is to wait.
-/// `pending_join` is the text of [`Marker::JoinPending`]. Also returns the last reports.
+/// Probes the known managers until a start mode can be chosen, and returns the mode with the peers'
+/// last reports. A forced recovery takes several rounds, since the peers may be in an election.
+///
+/// `pending_join` is the text of [`Marker::JoinPending`]: the address to join through, if any.
 async fn choose_mode(
     config: &ManagerConfig,
     request: Option<RecoveryRequest>,
@@ -290,7 +318,8 @@ async fn choose_mode(
     let mut addrs: BTreeSet<String> = config.managers.iter().cloned().collect();
     addrs.extend(members.iter().map(|member| member.addr.clone()));
     addrs.extend(rejoin_addr.map(str::to_owned));
-    // Skip this manager's own address: this process holds that port, so no other runs there.
+    // Do not probe ourselves. An advertised address of another host is probed, though: if this
+    // state directory is a copy, the original manager may be running there.
     if is_local(config.advertise.ip()) {
         addrs.remove(&config.advertise.to_string());
     }
@@ -305,7 +334,8 @@ async fn choose_mode(
     loop {
         let waited = start.elapsed();
         let mut responses = probe_all(&config.security, &Hello::default(), &addrs, timeout).await;
-        // Keep an Engine only under its member address, so that it counts once towards the quorum.
+        // An Engine's response does not say which member it is. Keep only the responses from
+        // members' addresses, or an Engine with two addresses would count twice towards the quorum.
         let opaque = &mut responses.opaque;
         opaque.retain(|addr, peer| *peer != OpaquePeer::Engine || is_member(addr));
         let facts = StartFacts {
@@ -331,6 +361,7 @@ fn is_local(ip: IpAddr) -> bool {
             .map_or(true, |all| all.iter().any(|interface| interface.ip() == ip))
 }
 
+/// Writes the log of a new cluster, whose only member is this manager.
 fn bootstrap(config: &ManagerConfig, mut data: OpenData) -> Result<OpenData, ManagerError> {
     let credentials = config.security.current();
     let addr = config.advertise.to_string();
@@ -340,13 +371,17 @@ fn bootstrap(config: &ManagerConfig, mut data: OpenData) -> Result<OpenData, Man
         credentials.cluster_id(),
         &addr,
     )?;
-    // A crash here leaves epoch 0, which is as valid as any other first epoch.
+    // If we crash before this write, the next start resumes in epoch 0. That is safe: an epoch only
+    // has to differ from the later epochs of the same cluster.
     data.log.set_epoch(&Epoch::new(new_epoch_id()))?;
     Ok(data)
 }
 
-/// Joins with a log that has no committed entries, through `addr` or else any known manager. The
-/// raft ID is stored first, which makes the request idempotent.
+/// Asks a leader to admit this manager, through `addr` or else any known manager. The log must have
+/// no committed entries.
+///
+/// We store the raft ID before sending it. If the response is lost or we crash, the next start
+/// repeats the request with the same ID, and the leader does not add a second member.
 async fn join(
     config: &ManagerConfig,
     mut data: OpenData,
@@ -372,8 +407,8 @@ async fn join(
     };
     let rounds = if was_admitted { 1 } else { join::ROUNDS_MAX };
     let admission = match join::join(joiner, &managers, rounds).await {
-        // In an earlier start, a group with Engines admitted this node as a voter. The group may
-        // have no quorum to answer the request until this node runs.
+        // In an earlier start, a group with Engines admitted this manager as a voter. If that made
+        // a group of two, it has no quorum to answer us until we run. So start without an answer.
         Err(error) if was_admitted && !error.is_permanent() => {
             tracing::info!("resuming an earlier admission");
             return Ok(data);
@@ -394,8 +429,11 @@ fn capabilities(config: &ManagerConfig, raft_id: u64, last_index: u64) -> Capabi
     handshake::local_capabilities(credentials.node_id(), raft_id, last_index, config.raft_tick)
 }
 
-/// Stores this manager's raft ID and the epoch of the group that admitted it. Also adopts the
-/// group's unlock key, unless the group may have no leader until this manager runs.
+/// Stores this manager's raft ID and the epoch of the group that admitted it.
+///
+/// Also adopts the group's unlock key, which may differ from ours if the group was restored from a
+/// backup. Only a leader can tell us that key, so we skip it if the group needs our vote to have a
+/// leader.
 async fn store_admission(
     config: &ManagerConfig,
     mut data: OpenData,
@@ -445,8 +483,8 @@ fn store_raft_id(
     Ok(())
 }
 
-/// Makes this manager the only member of a new epoch. `detached` means that it runs a backup as a
-/// separate copy of a live cluster.
+/// Makes this manager the only member of a new epoch. `detached` marks a drill: a backup runs
+/// beside its live cluster, and must not fence that cluster's managers.
 async fn force_new_cluster(
     config: &ManagerConfig,
     mut data: OpenData,
@@ -470,7 +508,8 @@ async fn force_new_cluster(
     .await
 }
 
-/// Starts the member, behind the fence if one is stored or if `peers` include a successor.
+/// Starts the raft member. The member is fenced, and so takes part in no election, if it was fenced
+/// before or if one of `peers` has been recovered without it.
 async fn launch(
     config: &ManagerConfig,
     data: OpenData,
@@ -492,8 +531,9 @@ async fn launch(
     for member in &members {
         directory.record_address(member.raft_id, &member.addr);
     }
-    // A log that ends before the entry that adds this member may not list the leader either. Use
-    // the addresses that were saved at the admission.
+    // A joiner that restarts while it catches up has only the beginning of the log, which may list
+    // neither the joiner nor today's leader. To answer that leader, use the addresses that were
+    // saved at the admission.
     if members.iter().all(|member| member.raft_id != raft_id)
         && let Some(json) = log.marker(ADMITTED_MARKER)?
     {

@@ -18,14 +18,17 @@ pub(crate) struct DataCopy {
 /// The meaning of a copy for the placement of its replica.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// The only copy of a replica that is not stateful. Its node merely wins a tie.
+    /// The node on which a replica that is not stateful last ran. The scheduler chooses that node
+    /// over an equally good one, so that a cache stays warm.
     #[default]
     Hint,
     Home,
     /// A home that a pin has chosen, and on which no task has yet ended after outlasting the
-    /// monitor period. A rollback takes the move back.
+    /// monitor period. The operator may have forgotten to copy the data, so a rollback takes the
+    /// move back.
     TentativeHome,
-    /// A former home that the replica has left unasked.
+    /// A former home that the replica has left without a pin, as under `prefer` when the node was
+    /// down. Doctor reports it.
     Left,
     /// A former home that the replica has left for a pin, or whose node was replaced.
     LeftByPin,
@@ -43,8 +46,8 @@ pub(crate) enum Since {
     Version(u64),
 }
 
-/// The task that made a copy the current one. If it never starts, the previous copy becomes current
-/// again.
+/// The task that made a copy the current one. If that task never starts, as with a mistyped
+/// command, it has written nothing, and the previous copy becomes current again.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct FirstTask {
     pub id: String,

@@ -1,4 +1,8 @@
 //! The decision where a task may run, as a pure function of what is known about its volumes.
+//!
+//! A task's own data comes first: a database returns to its home. A task without a home *follows* a
+//! *neighbor*, which is another service that has written to one of its volumes. That is how a
+//! backup container or a dump job lands on the database's node.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -104,7 +108,8 @@ pub(super) enum NeighborData {
     Pending,
 }
 
-/// Decides where a task may run. `neighbors` is called unless the task's own data settles it.
+/// Decides where a task may run. `neighbors` is a closure because the search is often needless: a
+/// database that requires its home runs there whichever other services mount its volume.
 pub(super) fn decide(facts: &Facts<'_>, neighbors: impl FnOnce() -> Vec<Neighbor>) -> Decision {
     let affinity = facts.policy.affinity();
     if affinity == Affinity::None || facts.policy.scale == Scale::Global {
@@ -140,8 +145,10 @@ impl Facts<'_> {
         volumes.filter_map(|(volume, copies)| Some((*volume, copies.first()?)))
     }
 
-    /// Returns the copies that bind the task. A replica that has just become stateful, such as the
-    /// survivor of a scale-down, is bound to the node on which it last ran.
+    /// Returns the copies that bind the task to a node.
+    ///
+    /// Hints count if the replica has just become stateful. When three replicas are scaled down to
+    /// one, the survivor stays on the node where it last ran, although it had no home until now.
     pub(super) fn homes(&self) -> Vec<(&str, &DataCopy)> {
         let homes = Vec::from_iter(self.current_copies().filter(|(_, copy)| !copy.is_hint()));
         if homes.is_empty() && self.replica.is_stateful(self.policy) {
@@ -151,7 +158,10 @@ impl Facts<'_> {
     }
 }
 
-/// Returns the move that a pin permits. It does not cover a home that was established after it.
+/// Returns the move that a pin permits.
+///
+/// A pin gives up only the homes that existed when the operator made it. If a database was pinned
+/// to b and has since got a home on c, the old pin must not take it back to the stale data on b.
 fn follow_pin(pin: Option<&VolumePin>, own: &[(&str, &DataCopy)]) -> Option<Decision> {
     let pin = pin?;
     let left = Vec::from_iter(own.iter().filter(|(_, copy)| copy.node_id != pin.node_id));
@@ -168,6 +178,8 @@ fn follow_pin(pin: Option<&VolumePin>, own: &[(&str, &DataCopy)]) -> Option<Deci
     })
 }
 
+/// Decides for a replica that has no home yet. A stateful replica or a reader follows its
+/// neighbors. Other writers, such as three web servers with a cache volume each, spread as usual.
 fn decide_without_home(facts: &Facts<'_>, neighbors: &[Neighbor]) -> Decision {
     let (mut homes, hints) = follow(facts, neighbors);
     let is_stateful = facts.replica.is_stateful(facts.policy);
@@ -190,9 +202,13 @@ fn decide_without_home(facts: &Facts<'_>, neighbors: &[Neighbor]) -> Decision {
 /// Returns the homes of other services that a replica follows, best first, and the nodes that
 /// merely have its volumes.
 ///
-/// Outside a stack, a volume is usually shared storage if the replica mounts it beside one that the
-/// other service does not have. And a service whose constraints exclude another's node only happens
-/// to use the same name.
+/// A common volume name does not always mean common data, so two kinds of neighbor are ignored:
+///
+/// - A service outside the replica's stack that lacks some of the replica's volumes. If ten
+///   applications each mount `media` beside a volume of their own, `media` is probably shared
+///   storage, and following it would put all ten on one node.
+/// - A service whose home the replica's constraints exclude. Two databases that are constrained to
+///   different zones may both call their volume `data`.
 fn follow(facts: &Facts<'_>, neighbors: &[Neighbor]) -> (Vec<Home>, Vec<String>) {
     let mut shared: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for neighbor in neighbors {
@@ -229,10 +245,14 @@ fn follow(facts: &Facts<'_>, neighbors: &[Neighbor]) -> (Vec<Home>, Vec<String>)
     (by_node(homes), hints)
 }
 
-/// A job that ran on an empty volume would report success, so it waits unless its own spec says
-/// otherwise. A constraint that just happens to match one node, such as `node.role==manager`,
-/// chooses among the homes but does not lead away from all of them. The job's own records count
-/// only for the volumes for which it follows no service.
+/// Decides for the task of a replicated job, which follows the services whose volumes it mounts.
+///
+/// A dump of an empty volume would report success, so the job waits for the data unless its own
+/// spec says otherwise, as with `node.hostname==b`. A constraint that just happens to match one
+/// node, such as `node.role==manager`, chooses among the homes but never leads away from them all.
+///
+/// The job's own records count only for volumes for which it follows no service. So when the
+/// database moves, the dump moves too, instead of returning to the node of its last run.
 fn decide_for_job(facts: &Facts<'_>, neighbors: &[Neighbor]) -> Decision {
     if facts.replica.names_node() {
         return Decision::ANYWHERE;
@@ -261,7 +281,8 @@ fn decide_for_job(facts: &Facts<'_>, neighbors: &[Neighbor]) -> Decision {
     let own = facts.homes().into_iter();
     let mut own = Vec::from_iter(own.map(|(volume, copy)| Home::new(volume, copy)));
     own.retain(|own| followed.iter().all(|home| home.volumes != own.volumes));
-    // The cluster's default does not let a job leave the services that it follows.
+    // Only the job's own label lets it leave the services that it follows. Otherwise every dump in
+    // a cluster whose default is `prefer` could run on an empty volume.
     let affinity = if followed.is_empty() {
         Some(facts.policy.affinity())
     } else {
@@ -325,7 +346,7 @@ impl fmt::Display for Home {
     }
 }
 
-/// A predicate whose subject is the task.
+/// Completes a sentence about the task, as in "db.1 requires volume data on node a".
 impl fmt::Display for Decision {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

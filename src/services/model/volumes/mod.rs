@@ -1,5 +1,7 @@
 //! Volume affinity: a stateful task starts only on its *home*, the node that holds the data of its
-//! local volumes. `docs/design/volumes.md` has the rules.
+//! local volumes. On any other node the Engine would create an empty volume of the same name, and
+//! a database would initialize it and accept writes. `docs/design/volumes.md` has the rules, each
+//! with an example.
 //!
 //! - [`spec`]: the volumes and the affinity that a spec asks for.
 //! - `stored`, `copy`, `pin`: the records.

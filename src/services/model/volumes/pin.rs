@@ -1,10 +1,14 @@
 //! Pins: changes of a service's constraints after which just one node meets them.
 //!
-//! A pin only permits a move. The home changes when a task is told to start on the new node, so an
-//! update that is rolled back before that leaves it where it was.
+//! A pin is how an operator tells a stateful task to leave its home. Adding `node.hostname==b` lets
+//! the database move to b once. Moving a node label later does not move it again: the operator who
+//! relabels a node may not be thinking of the database at all.
 //!
-//! A rollback or a restore asks for an earlier spec, not for a node. Its constraints are a pin only
-//! if that node still has a copy of the data.
+//! A pin only permits the move. The home changes when a task is told to start on b, so an update
+//! that is rolled back before that leaves the home where it was.
+//!
+//! A rollback or a restore asks for an earlier spec, not for a node. If that spec has
+//! `node.hostname==a`, the database returns to a only if a still has a copy of the data.
 
 use std::collections::BTreeSet;
 
@@ -65,9 +69,11 @@ fn is_for(pin: &VolumePin, constraints: &[String]) -> bool {
     normalized(&pin.constraints) == normalized(constraints)
 }
 
-/// Records the constraints that a client has given a service, and whether they are a pin. `old` is
-/// `None` for a new service, which is compared with the last one of its name: removing a stack and
-/// deploying it again changes no constraint.
+/// Records the constraints that a client has given a service, and whether they are a pin.
+///
+/// `old` is `None` for a new service, which is compared with the last service of the same name.
+/// Otherwise `docker stack rm` and a deploy of the same file would count as a change of
+/// constraints, and could move a database after a node label has moved.
 pub(crate) fn record(
     tx: &mut Tx,
     service: &Service,
@@ -134,8 +140,9 @@ pub(super) fn dropped_by(
     Ok(pin.filter(|pin| is_for(pin, &spec.task().placement().constraints)))
 }
 
-/// Voids the pin that this transaction's rollback or restore has recorded, unless its node has a
-/// copy of the data. The service then waits for its home.
+/// Voids the pin that this transaction's rollback or restore has recorded, unless the pin's node
+/// has a copy of the data. If the operator has released the old copy, for example, the database
+/// then waits instead of starting there on an empty volume.
 pub(crate) fn check_return(tx: &mut Tx, service: &Service) -> Result<(), StoreError> {
     let pin = get(&*tx, &service.spec().annotations().name)?;
     if let Some(mut pin) = pin.filter(|pin| pin.since == tx.stamp().version)

@@ -185,7 +185,11 @@ impl Replica {
         self.writable.iter().any(|name| name == volume)
     }
 
-    /// Returns true if the replica gets a home. One that has a home keeps it at every scale.
+    /// Returns true if the replica gets a home, which it then keeps at every scale.
+    ///
+    /// A sole replica is likely a database, and so is a replica that mounts `data-{{.Task.Slot}}`.
+    /// Several replicas that all mount `cache` are likely interchangeable, so they get homes only
+    /// if a label asks for that.
     pub(crate) fn is_stateful(&self, policy: &Policy) -> bool {
         policy.is_recorded()
             && !self.writable.is_empty()
@@ -259,8 +263,11 @@ pub(crate) fn write_to_same_volume(a: &Task, b: &Task) -> bool {
 }
 
 /// Returns true if a task and its successor mount a named volume that perhaps only one host can
-/// hold. Even a volume without options may have been created on a disk that moves between hosts. It
-/// is known not to be if several replicas mount it, or if its options name NFS or CIFS.
+/// hold. Creating the successor's container on another node could then take the disk away from the
+/// running task.
+///
+/// Even a volume without options may have been created by hand on such a disk. We rule that out
+/// only if several replicas mount the volume, or if its options name NFS or CIFS.
 pub(crate) fn has_exclusive_volume(service: &Service, old: &Task, new: &Task) -> bool {
     let is_remote = |mount: &Mount| {
         let kind = mount.volume_options().driver_config().options.get("type");

@@ -1,8 +1,8 @@
 //! The checks and record edits that accompany the changes of a task.
 //!
-//! They run in the task's own transaction, so no leader change or stale model can separate a start
-//! from the record of its home. Records are written first: an observer that sees the task has then
-//! seen them.
+//! They run in the task's own transaction. If the home were recorded afterwards, a leader could
+//! start a database and crash, and the next leader would not know where the data is. Within the
+//! transaction the records are written first, so an observer that sees the task has seen them.
 
 use std::borrow::Cow;
 
@@ -98,7 +98,8 @@ pub(crate) fn before_edit(tx: &mut Tx, old: &Task, new: &Task) -> Result<Verdict
     if !is_started(old) && is_started(new) {
         return before_start(tx, new);
     }
-    // The update that makes a task stateful may also stop it, before the scheduler has adopted it.
+    // One update can both make a task stateful and stop it, by adding the affinity label and
+    // changing the image. Record the node now, or the successor would have no home to return to.
     if new.desired_state == SHUTDOWN {
         adopt(tx, old)?;
     }
@@ -126,8 +127,11 @@ fn before_start(tx: &mut Tx, task: &Task) -> Result<Verdict, StoreError> {
     Ok(Verdict::Proceed)
 }
 
-/// Makes the node of a task that is already running its home: after a migration or an upgrade, or
-/// when it has become stateful. While two tasks of a slot run, the records stay as they are.
+/// Records the node of a task that is already running as its home. Such a task was started before a
+/// migration or an upgrade, or has just become stateful.
+///
+/// If the slot has a home and runs tasks on two nodes, as in a start-first move, the records stay
+/// as they are. Otherwise each task would take the home from the other in turn.
 pub(super) fn adopt(tx: &mut Tx, task: &Task) -> Result<(), StoreError> {
     if !is_started(task) || is_released(task) {
         return Ok(());
@@ -166,9 +170,11 @@ pub(super) fn is_recorded(facts: &Facts<'_>, node_id: &str) -> bool {
         })
 }
 
-/// Records what an agent's report proves about a task's home: that it is in service, or that the
-/// task never started. Any other failure proves nothing: a container that never becomes healthy can
-/// still write.
+/// Records what an agent's report proves about a task's home.
+///
+/// A task that was rejected, or whose process could not be created, has written nothing, so the
+/// home that it established is dropped. A task that has run may confirm a tentative home. Any other
+/// failure proves nothing: a container that never becomes healthy can still write.
 pub(crate) fn before_report(
     tx: &mut Tx,
     task: &Task,
@@ -265,11 +271,12 @@ pub(crate) fn may_undo_move(service: &Service) -> bool {
     Phase::of(service).is_unfinished_update()
 }
 
-/// Takes back the move of an unfinished update if the service's `next` spec drops its pin, whether
-/// by a rollback, a restore or a corrected deploy. A task that fails on an empty volume would
-/// otherwise stay on that volume.
+/// Takes back the move of an unfinished update if the service's `next` spec drops the pin, whether
+/// by a rollback, a restore or a corrected deploy.
 ///
-/// A slot in which a task has outlasted the monitor period keeps its new home.
+/// Suppose that an operator pins a database to b but forgets to copy the data, and the task crashes
+/// on the empty volume. The rollback must return it to its old home. But if a task has outlasted
+/// the monitor period on b, it may have accepted writes there, and b stays the home.
 pub(crate) fn before_new_spec(
     tx: &mut Tx,
     service: &Service,
