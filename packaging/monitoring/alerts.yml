@@ -193,6 +193,11 @@ groups:
         for: 1m
         annotations:
           summary: The last run of {{ $labels.subject }} failed
+      - alert: SwarmDependencyIgnored
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="dependency_ignored"})
+        for: 1m
+        annotations:
+          summary: Service {{ $labels.subject }} does not wait for one of its dependencies
       - alert: SwarmJobMissed
         expr: max by (job, severity, subject) (swarm_doctor_finding{check="job_missed"})
         for: 1m

@@ -1,6 +1,7 @@
 //! The kind of change that an update makes to a service. The rollback target, the history and the
 //! runs of jobs all depend on it.
 
+use super::stack;
 use super::types::container_spec::PullOptions;
 use super::types::service_spec::Mode;
 use super::types::task_spec::Runtime;
@@ -13,6 +14,8 @@ pub enum ChangeKind {
     None,
     /// Other registry credentials.
     Credentials,
+    /// The service is stopped or started.
+    Stop,
     /// Another force counter, as after `--force`.
     Restart,
     /// Another replica count.
@@ -33,6 +36,8 @@ impl ChangeKind {
             ChangeKind::Scale
         } else if old.task().force_update != new.task().force_update {
             ChangeKind::Restart
+        } else if stack::is_stopped(old) != stack::is_stopped(new) {
+            ChangeKind::Stop
         } else if credentials(old.task()) != credentials(new.task()) {
             ChangeKind::Credentials
         } else {
@@ -40,9 +45,9 @@ impl ChangeKind {
         }
     }
 
-    /// Returns true if the service still has the same settings and needs the same tasks.
+    /// Returns true if the service still has the same settings, so that no task is outdated.
     pub fn keeps_settings(self) -> bool {
-        self <= ChangeKind::Credentials
+        self <= ChangeKind::Stop
     }
 }
 
@@ -50,6 +55,7 @@ impl ChangeKind {
 pub(crate) fn release(spec: &ServiceSpec) -> ServiceSpec {
     let mut spec = spec.clone();
     rescale(&mut spec, 0, 0);
+    stack::set_stopped(&mut spec, false);
     normalize(spec.task.get_or_insert_default());
     spec
 }

@@ -83,6 +83,14 @@ table! {
     /// `./manage.py migrate`. It is split into words, which replace the container's arguments.
     RELEASE_COMMAND_LABEL = "swarmmanager.release-command", [Service], Type::Text, None;
 
+    /// Up to 16 services of the same stack, such as `db,cache`, that must be ready before a task
+    /// starts.
+    AFTER_LABEL = "swarmmanager.after", [Service], Type::Text, None;
+
+    /// Whether the service has no tasks, as after `swarmctl stack stop`.
+    STOPPED_LABEL = "swarmmanager.stopped",
+        [Service], Type::Choice(&["true", "false"]), Some("false");
+
     /// The limit up to which the restart delay doubles after each failure.
     DELAY_MAX_LABEL = "swarmmanager.restart-delay-max", [Service], Type::Duration, None;
 
@@ -154,6 +162,15 @@ table! {
     /// On a task that got the last good spec, because no task of a later one had been ready, or
     /// its predecessor's spec, because the service's was waiting for its release command.
     LAST_GOOD_LABEL = "swarmmanager.last-good-spec", [Task], Type::Internal, None;
+
+    /// On the first task of a slot, for as long as it waits for its service's dependencies.
+    FIRST_TASK_LABEL = "swarmmanager.first-task", [Task], Type::Internal, None;
+
+    /// On a task of an update that gets no address and no node until the dependencies are ready.
+    DEFERRED_LABEL = "swarmmanager.deferred", [Task], Type::Internal, None;
+
+    /// On a task that held its slot when its service was stopped. A start fills that slot again.
+    SUSPENDED_LABEL = "swarmmanager.suspended", [Task], Type::Internal, None;
 
     /// On a task whose container was lost, as in a restart of its Engine. The value is
     /// `unstarted` if the task had not been running.

@@ -38,6 +38,7 @@ pub(crate) mod presence;
 pub mod release;
 pub mod roles;
 pub mod rollout;
+pub mod stack;
 pub mod task;
 pub mod template;
 pub mod time;

@@ -24,7 +24,7 @@ use crate::api::types::service_spec::Mode;
 use crate::api::types::{
     Node, Resources, Service, Task, TaskSpec, TaskState, TaskStatus, Version, mount, node_status,
 };
-use crate::api::{defaults, time};
+use crate::api::{defaults, stack, time};
 
 pub(crate) const NEW: i32 = TaskState::New as i32;
 pub(crate) const PENDING: i32 = TaskState::Pending as i32;
@@ -97,6 +97,22 @@ pub(crate) fn mark_interrupted(task: &mut Task) {
     };
     let labels = &mut task.annotations.get_or_insert_default().labels;
     labels.insert(INTERRUPTED_LABEL.to_owned(), value.to_owned());
+}
+
+/// Returns true if the task has an internal label that needs no value.
+pub(crate) fn has_mark(task: &Task, label: &str) -> bool {
+    task.annotations().labels.contains_key(label)
+}
+
+pub(crate) fn mark(task: &mut Task, label: &str) {
+    let labels = &mut task.annotations.get_or_insert_default().labels;
+    labels.insert(label.to_owned(), String::new());
+}
+
+/// Removes a label, and returns true if the task had it.
+pub(crate) fn unmark(task: &mut Task, label: &str) -> bool {
+    let annotations = task.annotations.as_mut();
+    annotations.is_some_and(|it| it.labels.remove(label).is_some())
 }
 
 pub fn reservations(task: &Task) -> &Resources {
@@ -306,11 +322,17 @@ pub(crate) fn is_timed(service: &Service) -> bool {
         || super::release::is_owned(service)
 }
 
-/// Returns true for a job that gets no tasks until its next run. A failure ends only the run of a
-/// timed job: an ordinary global job still runs on the nodes that join later, as in Docker.
+/// Returns true if an operator has stopped the service.
+pub fn is_stopped(service: &Service) -> bool {
+    stack::is_stopped(service.spec())
+}
+
+/// Returns true for a service that gets no tasks: one that is stopped, or a job until its next run.
+/// A failure ends only the run of a timed job: an ordinary global job still runs on the nodes that
+/// join later, as in Docker.
 pub fn is_idle(service: &Service) -> bool {
     let phase = Phase::of(service);
-    phase == Phase::Idle || (phase == Phase::Failed && is_timed(service))
+    is_stopped(service) || phase == Phase::Idle || (phase == Phase::Failed && is_timed(service))
 }
 
 /// Returns the replica count of a replicated service, or 0 for other modes.
@@ -349,6 +371,10 @@ pub(crate) fn is_unaccepted_on_disconnected_node(task: &Task, node: Option<&Node
 /// Returns true if the node has missed a heartbeat but is not down yet.
 pub(crate) fn is_disconnected(node: &Node) -> bool {
     node.status().state == node_status::State::Disconnected as i32
+}
+
+pub fn is_ready(node: &Node) -> bool {
+    node.status().state == node_status::State::Ready as i32
 }
 
 pub fn is_down(node: &Node) -> bool {

@@ -21,6 +21,7 @@ mod prompt;
 mod reference;
 mod resolve;
 mod service;
+mod stack;
 mod task;
 mod view;
 mod volume;
@@ -96,6 +97,9 @@ enum Command {
     /// Services: create, update, roll back, scale, list, remove
     #[command(subcommand, visible_alias = "svc")]
     Service(service::Command),
+    /// Stacks: stop, start
+    #[command(subcommand)]
+    Stack(stack::Command),
     /// Tasks: list, inspect, explain, remove
     #[command(subcommand)]
     Task(task::Command),
@@ -248,6 +252,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Token(command) => cluster::token::run(context, command).await,
         Command::Node(command) => node::run(context, command).await,
         Command::Service(command) => service::run(context, command).await,
+        Command::Stack(command) => stack::run(context, command).await,
         Command::Task(command) => task::run(context, command).await,
         Command::Network(command) => network::run(context, command).await,
         Command::Volume(command) => volume::run(context, command).await,

@@ -23,7 +23,9 @@ const LAST_CYCLE: i64 = (croner::YEAR_UPPER_LIMIT as i64 - 30 - 1970) * 31_556_9
 /// Returns the first time after `now` at which a service runs, if it is a scheduled job.
 pub fn next_run(service: &Service, now: i64) -> Option<i64> {
     let schedule = Schedule::parse(task::schedule(service)?).ok()?;
-    schedule.next_after(now)
+    schedule
+        .next_after(now)
+        .filter(|_| !task::is_stopped(service))
 }
 
 /// The times at which a job runs.

@@ -15,7 +15,7 @@ use super::tasks::eligibility::{Eligibility, NodeRequirements};
 use super::tasks::history::has_exited;
 use super::tasks::lifecycle::SlotKey;
 use crate::api::failures::{Failures, has_succeeded};
-use crate::api::task::{self, ASSIGNED, COMPLETE, REMOVE, RUNNING};
+use crate::api::task::{self, ASSIGNED, COMPLETE, READY, REMOVE, RUNNING};
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{Node, Service, Task, TaskState};
 use crate::storage::tables::counts::TaskCounts;
@@ -183,6 +183,8 @@ pub(crate) struct TaskScan {
     pub is_advancing: bool,
     /// A current task that [`is_slow`].
     pub slow: Option<Arc<Task>>,
+    /// A current task that has not been told to start.
+    pub prepared: Option<Arc<Task>>,
     /// A current task that [`is_refused`].
     pub blocked: Option<Arc<Task>>,
     /// A task that has been told to stop, but is still running.
@@ -261,6 +263,9 @@ impl TaskScan {
             self.blocked.get_or_insert_with(|| task.clone());
         } else {
             self.is_advancing |= !is_running || task::is_job(service);
+        }
+        if task.desired_state == READY {
+            self.prepared.get_or_insert_with(|| task.clone());
         }
         if is_slow(task, node.is_some_and(task::is_down), now) {
             self.slow.get_or_insert_with(|| task.clone());

@@ -24,7 +24,7 @@ use crate::api::types::node_status::State;
 use crate::raft::{QuorumStatus, RECENT_MINUTES, Voter, check_removal};
 use crate::services::model::diagnosis::Diagnosis;
 use crate::services::model::remedy::{
-    ManagerRemedy, NodeRef, Quoted, Rejoin, Remedy, Report, Retry,
+    ManagerRemedy, NodeRef, Quoted, Rejoin, Remedy, Report, Retry, TaskRemedy,
 };
 use crate::services::model::wait::{Cause, Lack};
 use crate::services::rpc::dispatcher::Duplicate;
@@ -103,6 +103,7 @@ fn run_all(facts: &Facts) -> Checks<'_> {
         checks.failures(service);
         checks.rollout(service);
         checks.schedule(service);
+        checks.dependencies(service);
     }
     checks
 }
@@ -1078,6 +1079,15 @@ impl Checks<'_> {
         }
     }
 
+    fn dependencies(&mut self, service: &ServiceFacts) {
+        let name = service.name();
+        for ignored in &service.ignored_dependencies {
+            let message = format!("service {name} {ignored}");
+            let fix = [Remedy::Task(TaskRemedy::RemoveDependency)];
+            self.add(Kind::DependencyIgnored, Warning, name, message, fix);
+        }
+    }
+
     fn waits(&mut self, service: &ServiceFacts) {
         for (count, wait) in service.overdue_waits() {
             let mut subject = service.name().to_owned();
@@ -1088,6 +1098,7 @@ impl Checks<'_> {
                 _ if wait.pending_reason().is_some() => Kind::TasksPending,
                 // Without a leader, the nodes' reports are not stored.
                 _ if self.facts.raft_status().leader_raft_id == 0 => continue,
+                Cause::Dependency(_) => Kind::DependencyAwaited,
                 Cause::Acceptance(node) => {
                     subject = node_display_name(node);
                     Kind::NodeStuck

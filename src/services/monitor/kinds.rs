@@ -122,6 +122,12 @@ pub(super) enum Kind {
     /// restart delay after a failure; or its predecessor has not stopped for 2 minutes. A start or
     /// grace period adds up to 4 minutes.
     TaskStuck,
+    /// Warning. A task has waited 30 s for a dependency that is missing, stopped or scaled to 0, or
+    /// 9 minutes for one that is not ready.
+    #[strum(serialize = "task_stuck")]
+    DependencyAwaited,
+    /// Warning. The label `swarmmanager.after` names a job, or the dependencies form a cycle.
+    DependencyIgnored,
     /// Critical, or a warning while its predecessor serves. A task waits for the node that has its
     /// [local volume](../volumes.md#local-volumes).
     VolumeUnavailable,
@@ -230,6 +236,8 @@ mod tests {
             Kind::NodeDown => NoCommand("the host must be started"),
             Kind::FormerManagerDown => NoCommand("that host has the command, as `Fenced`"),
             Kind::TaskStuck => NoCommand("the node's log has the cause"),
+            Kind::DependencyAwaited => NoCommand("the dependency must be deployed or repaired"),
+            Kind::DependencyIgnored => NoCommand("it is an edit of the stack file"),
             Kind::NodeStuck => NoCommand("a template must be corrected first"),
             Kind::NodeCopied => Run(HOSTS, "copied_worker"),
             Kind::AddressConflict => Run(REMEDIES, "tasks_that_share_an_address_are_replaced"),

@@ -28,6 +28,7 @@ use crate::services::model::cron;
 use crate::services::model::diagnosis::Diagnosis;
 use crate::services::model::progress::{Nodes, Progress, TaskScan};
 use crate::services::model::remedy::NodeNames;
+use crate::services::model::rollout::dependencies::{self, Ignored};
 use crate::services::model::rollout::has_unfinished_update;
 use crate::services::model::volumes::homes::Homes;
 use crate::services::model::volumes::spec::Affinity;
@@ -87,6 +88,7 @@ pub(super) struct ServiceFacts {
     pub schedule: ScheduleState,
     pub next_run: Option<i64>,
     pub data: DataFacts,
+    pub ignored_dependencies: Vec<Ignored>,
 }
 
 impl ServiceFacts {
@@ -150,7 +152,8 @@ impl ServiceFacts {
 
     /// Returns the phase of an unfinished update or rollback.
     pub(crate) fn rollout(&self) -> Option<Phase> {
-        has_unfinished_update(&self.service).then(|| Phase::of(&self.service))
+        (has_unfinished_update(&self.service) && !task::is_stopped(&self.service))
+            .then(|| Phase::of(&self.service))
     }
 }
 
@@ -256,6 +259,10 @@ fn service_facts(
         service: service.clone(),
         ..Default::default()
     };
+    if task::is_stopped(service) {
+        return Ok(facts);
+    }
+    facts.ignored_dependencies = dependencies::ignored(view, service)?;
     if task::is_timed(service) {
         facts.schedule = schedule::read_state(view, &service.id)?.unwrap_or_default();
         facts.next_run = cron::next_run(service, now);

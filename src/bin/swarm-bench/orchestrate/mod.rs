@@ -51,6 +51,8 @@ enum Workload {
     NewLeader,
     /// `swarmctl config ls` with 100 MB of configs
     ConfigList,
+    /// Time from a ready dependency to the start of its dependent, while 1,000 services wait
+    After,
 }
 
 impl Workload {
@@ -58,6 +60,7 @@ impl Workload {
         match self {
             Self::Crowd | Self::ConfigList => 0,
             Self::Step => 50,
+            Self::After => 1_000,
             Self::Mix | Self::Services => 5_000,
             Self::Create | Self::Lifecycle | Self::Overlay => 10_000,
             Self::Wide => 30_000,
@@ -136,6 +139,10 @@ async fn measure(workload: Workload, args: &OrchestrateArgs) -> anyhow::Result<V
         Workload::Lifecycle => run.lifecycle().await?,
         Workload::Step => run.serial_update().await?,
         Workload::Overlay => run.create_on_overlay().await?,
+        Workload::After => {
+            args.cluster.require_swarmd()?;
+            run.start_after_dependency().await?;
+        }
         Workload::Mix => run.deploy_stacks().await?,
         Workload::Services => run.service_latency().await?,
         Workload::Crowd => run.idle_then_restart(args.idle).await?,

@@ -12,8 +12,13 @@ use crate::requests::{fill_with_configs, probe_write};
 use crate::services::{self, STACK_REPLICAS, Stack, bare_container, overlay_spec, service_spec};
 use crate::testbed::Testbed;
 use crate::timing::percentiles;
+use swarm_manager::api::labels::AFTER_LABEL;
+use swarm_manager::api::naming::STACK_LABEL;
+use swarm_manager::api::task::SETTLING_TIME;
 use swarm_manager::api::types::update_status::UpdateState;
-use swarm_manager::api::types::{ListServicesRequest, ListTasksRequest, list_tasks_request};
+use swarm_manager::api::types::{
+    ListServicesRequest, ListTasksRequest, Task, TaskState, list_tasks_request,
+};
 use swarm_manager::cli::output::Row as _;
 
 /// A subnet with a million addresses.
@@ -24,6 +29,9 @@ const LARGE_SERVICE_REPLICAS: u64 = 1_000;
 const CONCURRENT_DEPLOYS: usize = 8;
 /// The update parallelism that replaces all tasks at once.
 const UNLIMITED_PARALLELISM: u64 = 0;
+
+/// Number of dependents whose start is measured.
+const DEPENDENT_SAMPLES: u64 = 20;
 
 /// One run of a workload: its cluster, its size and its results.
 pub struct Run {
@@ -243,6 +251,88 @@ impl Run {
         );
         let work = format!("config ls with {total_mb} MB of configs");
         self.record(&stopwatch, work).await
+    }
+
+    /// Creates services that each wait for a missing one, and then some of the missing ones. Reports
+    /// the time from a dependency's having settled until a client can read that its dependent was
+    /// told to start.
+    pub async fn start_after_dependency(&mut self) -> Result<()> {
+        self.testbed.add_nodes(self.nodes).await?;
+        let mut dependents = Vec::new();
+        for number in 0..self.tasks + DEPENDENT_SAMPLES {
+            dependents.push(
+                self.create_in_stack(format!("web{number}"), Some(format!("db{number}")))
+                    .await?,
+            );
+        }
+        for id in &dependents {
+            self.poll_task(id, |task| task.status().state() == TaskState::Ready)
+                .await?;
+        }
+        let stopwatch = Stopwatch::start(&self.testbed).await?;
+        let mut latencies = Vec::new();
+        for (number, dependent) in (0..DEPENDENT_SAMPLES).zip(&dependents) {
+            let id = self.create_in_stack(format!("db{number}"), None).await?;
+            let running = self
+                .poll_task(&id, |task| task.status().state() == TaskState::Running)
+                .await?;
+            let reported_at =
+                SystemTime::try_from(running.status().applied_at.unwrap_or_default())?;
+            self.poll_task(dependent, |task| task.desired_state() == TaskState::Running)
+                .await?;
+            let latency = (reported_at + SETTLING_TIME).elapsed();
+            latencies.push(latency.context("a task started before its dependency was ready")?);
+        }
+        let [median, worst] = percentiles(latencies, [50, 100]);
+        for (name, latency) in [("median", median), ("worst", worst)] {
+            let work = format!(
+                "start after a dependency, {} others waiting, {name}",
+                self.tasks
+            );
+            let total = stopwatch.read(&self.testbed, work, self.tasks).await?;
+            self.add_row(Measurement {
+                seconds: latency.as_secs_f64(),
+                ..total
+            });
+        }
+        Ok(())
+    }
+
+    /// Creates a service with one replica in a common stack, and returns its ID.
+    async fn create_in_stack(&self, name: String, after: Option<String>) -> Result<String> {
+        let mut spec = service_spec(1, bare_container(), None);
+        let annotations = spec.annotations.get_or_insert_default();
+        annotations.name = format!("bench_{name}");
+        annotations
+            .labels
+            .insert(STACK_LABEL.to_owned(), "bench".to_owned());
+        annotations
+            .labels
+            .extend(after.map(|name| (AFTER_LABEL.to_owned(), name)));
+        services::create_service(&self.testbed.control, spec).await
+    }
+
+    /// Returns a task of the service within a few milliseconds of its meeting `condition`.
+    async fn poll_task(&self, service_id: &str, condition: fn(&Task) -> bool) -> Result<Task> {
+        let mut request = ListTasksRequest::default();
+        request
+            .filters
+            .get_or_insert_default()
+            .service_ids
+            .push(service_id.to_owned());
+        let (mut control, started) = (self.testbed.control.clone(), Instant::now());
+        while started.elapsed() < Duration::from_secs(120) {
+            let tasks = control
+                .list_tasks(request.clone())
+                .await?
+                .into_inner()
+                .tasks;
+            if let Some(task) = tasks.into_iter().find(condition) {
+                return Ok(task);
+            }
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+        anyhow::bail!("timed out waiting for a task of service {service_id}")
     }
 
     async fn create_large_overlay(&self) -> Result<String> {

@@ -7,10 +7,11 @@ use std::fmt;
 use std::net::{SocketAddr, ToSocketAddrs as _};
 
 use serde::Serialize;
+use swarm_manager::api::labels::AFTER_LABEL;
 use swarm_manager::api::naming::{STACK_LABEL, is_host_image, node_name};
 use swarm_manager::api::network;
 use swarm_manager::api::pair::{self, ENGINE_PORT};
-use swarm_manager::api::task::{data_references, is_down, schedule};
+use swarm_manager::api::task::{data_references, is_down, is_stopped, schedule};
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::port_config::Protocol;
 use swarm_manager::api::types::volume_access_mode::Scope;
@@ -380,6 +381,18 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
         "Engines would ignore the logins to registries",
         inventory.logins.iter().cloned(),
         "Update their services with --with-registry-auth, then run `swarmctl registry logout HOST`.",
+    );
+    findings.add(
+        Severity::Blocker,
+        "Engines would start the stopped services",
+        inventory.service_names(is_stopped),
+        "Run `swarmctl stack start STACK`, or remove them.",
+    );
+    findings.add(
+        Severity::Note,
+        "Engines would not wait for the dependencies of services",
+        inventory.service_names(|it| it.spec().annotations().labels.contains_key(AFTER_LABEL)),
+        "Their tasks must retry, or be restarted, until the dependencies are ready.",
     );
     findings.add(
         Severity::Risk,

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use super::spec::update_spec;
 use crate::context::Context;
 use crate::resolve;
+use swarm_manager::api::task::is_ready;
 use swarm_manager::api::types::*;
 use swarm_manager::cli::output::print_line;
 use swarm_manager::services::rpc::control::METADATA_FORCE;
@@ -174,10 +175,6 @@ fn pending_step(node: &Node, target: NodeRole) -> &'static str {
         }
         (NodeRole::Worker, true) => "its role is being updated",
     }
-}
-
-fn is_ready(node: &Node) -> bool {
-    node.status().state == node_status::State::Ready as i32
 }
 
 fn is_reachable(node: &Node) -> bool {

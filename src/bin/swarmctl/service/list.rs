@@ -46,6 +46,9 @@ impl Row for ServiceRow<'_> {
         if self.mode.ends_with("job") {
             replicas += &format!(" ({}/{} completed)", self.completed, self.completions);
         }
+        if self.update == "stopped" {
+            replicas += " (stopped)";
+        }
         for (which, time) in [("last", &self.last_run), ("next", &self.next_run)] {
             if !time.is_empty() {
                 replicas += &format!(", {which} run {time}");
@@ -94,6 +97,7 @@ pub async fn run(context: &mut Context, args: &ListArgs) -> anyhow::Result<()> {
 
 fn row<'a>(service: Service, status: &ServiceStatus, args: &'a ListArgs) -> ServiceRow<'a> {
     let update = match service.update_status().state() {
+        _ if task::is_stopped(&service) => "stopped",
         _ if task::is_job(&service) => "",
         UpdateState::Unknown => "",
         UpdateState::Updating => "updating",

@@ -137,7 +137,12 @@ impl WaitOptions {
 
     /// Prints the outcome of the update, and the paused or down nodes that a global service skips.
     fn report(&self, service: &Service, skipped: &[String]) {
-        if let Some(status) = service.update_status.as_ref().filter(|_| !self.quiet) {
+        let has_outcome = rollout::Phase::of(service) != rollout::Phase::Unchanged;
+        if let Some(status) = service
+            .update_status
+            .as_ref()
+            .filter(|_| has_outcome && !self.quiet)
+        {
             eprintln!("{}", status.message);
         }
         if !skipped.is_empty() {
@@ -171,7 +176,7 @@ async fn ensure_update_not_failed(
 }
 
 /// Reads a service and its progress, retrying for up to [`RETRY_TIMEOUT`].
-async fn load(
+pub async fn load(
     context: &mut Context,
     service_id: &str,
 ) -> anyhow::Result<(ServiceProgress, Service)> {

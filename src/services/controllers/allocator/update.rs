@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use prost_types::Timestamp;
 
-use crate::api::labels::LACK_LABEL;
+use crate::api::labels::{DEFERRED_LABEL, LACK_LABEL};
 use crate::api::network::needs_ingress;
 use crate::api::network::trim_attachments;
 use crate::api::task::{self, COMPLETE, NEW, PENDING, RUNNING};
@@ -77,7 +77,9 @@ impl TaskInput {
 }
 
 fn needs_allocation(task: &Task) -> bool {
-    task::observed_state(task) == NEW && task.desired_state <= COMPLETE
+    task::observed_state(task) == NEW
+        && task.desired_state <= COMPLETE
+        && !task::has_mark(task, DEFERRED_LABEL)
 }
 
 /// Returns whether the task of a standalone container (one outside any service) has been accepted

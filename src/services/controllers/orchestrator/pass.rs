@@ -6,20 +6,26 @@
 //! are counted as replicas. Each change is its own transaction within a batch, and rereads the task
 //! and service it depends on.
 
+use std::sync::Arc;
+
 use tracing::debug;
 
 use super::mode::{Pass, ServiceMode};
 use super::{review, updater};
 use crate::api::task::{self, REMOVE};
 use crate::api::types::{Node, Service, Task};
-use crate::services::leader::reconcile::{read, skip_object_error, update_items};
+use crate::services::leader::reconcile::{
+    read, skip_object_error, update_in_batches, update_items,
+};
 use crate::services::model::drain;
+use crate::services::model::rollout::dependencies::Readiness;
 use crate::services::model::tasks::lifecycle::{self, SlotKey, TaskFactory};
 use crate::services::model::tasks::replace::{self, Replacement};
 use crate::services::model::tasks::restart::RestartContext;
 use crate::services::model::tasks::start::{self, DelayedStart, StartOutcome};
 use crate::services::model::tasks::stop::StopReason;
 use crate::services::model::tasks::succession::Cause;
+use crate::services::model::tasks::suspend;
 use crate::services::model::volumes::tasks::{Binding, binding};
 use crate::storage::{Batch, By, ReadTx, Store, StoreError, Tx};
 
@@ -112,8 +118,9 @@ async fn start_tasks<M>(
 ) -> Result<Vec<DelayedStart>, StoreError> {
     let mut batch = store.batch();
     let factory = &pass.factory;
+    let mut readiness = Readiness::at(factory.now);
     let outcomes = update_items(&mut batch, "start a task", &pass.due_starts, |tx, due| {
-        replace::advance(tx, due, factory)
+        replace::advance(tx, due, &mut readiness, factory)
     })
     .await?;
     batch.commit().await?;
@@ -127,6 +134,17 @@ async fn start_tasks<M>(
         }
     }
     Ok(blocked)
+}
+
+/// Stops the tasks of a stopped service.
+pub(super) async fn suspend_tasks(store: &Store, service: &Arc<Service>) -> Result<(), StoreError> {
+    let stopped = Arc::clone(service);
+    let ids = read(store, move |view| suspend::remaining(view, &stopped)).await?;
+    update_in_batches(store, ids, "stop a task", |tx, id: &String| {
+        suspend::suspend(tx, &service.id, id)
+    })
+    .await?;
+    Ok(())
 }
 
 fn task_ids(view: &ReadTx, by: By) -> Result<Vec<String>, StoreError> {

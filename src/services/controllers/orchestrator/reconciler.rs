@@ -157,8 +157,9 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
         for change in &batch.changes {
             match &change.object {
                 AnyObject::Service(service) => {
-                    self.delayed_starts
-                        .retry_blocked_on(&service.id, now.instant);
+                    for blocker in [&service.id, &service.spec().annotations().name] {
+                        self.delayed_starts.retry_blocked_on(blocker, now.instant);
+                    }
                     self.observe_service(service, change.action);
                     if M::owns(service) {
                         self.reviews.observe_service(service, now.instant);
@@ -172,6 +173,11 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
                     }
                 }
                 AnyObject::Task(task) => {
+                    // Its service, of any mode, may be a dependency.
+                    if task::is_serving(task) {
+                        self.delayed_starts
+                            .retry_blocked_on(&task.service_annotations().name, now.instant);
+                    }
                     if self.services.contains(&task.service_id) {
                         self.updates.observe_task(task, change.action, now);
                         self.reviews.observe_task(task, now.instant);
@@ -284,6 +290,9 @@ impl<M: ServiceMode> Orchestrator<M> {
         let owns = M::owns(service);
         match action {
             Action::Create | Action::Update if owns => {
+                if task::is_stopped(service) {
+                    self.updates.cancel(&service.id);
+                }
                 self.services.insert(service.id.clone());
                 self.pending.services.insert(service.id.clone());
             }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use tracing::info;
 
 use super::mode::{Pass, Pending, ServiceMode};
-use super::pass::{CREATIONS_MAX, create_in_slots};
+use super::pass::{CREATIONS_MAX, create_in_slots, suspend_tasks};
 use super::reconciler::Orchestrator;
 use super::steady::SteadyCheck;
 use crate::api::task::{self, REMOVE};
@@ -22,6 +22,7 @@ use crate::services::model::tasks::lifecycle;
 use crate::services::model::tasks::restart::keeps_slot;
 use crate::services::model::tasks::slots::{self, Slots};
 use crate::services::model::tasks::stop::{StopReason, is_removed_on_request};
+use crate::services::model::tasks::suspend::is_suspended_slot;
 use crate::services::model::volumes::stored::{SlotData, slots_with_data};
 use crate::storage::{Action, Batch, By, ReadTx, Store, StoreError, StoreObject as _};
 
@@ -80,6 +81,9 @@ impl ServiceMode for ReplicatedMode {
         let Some((service, tasks)) = read(store, move |view| load(view, &id)).await? else {
             return Ok(());
         };
+        if task::is_stopped(&service) {
+            return suspend_tasks(store, &service).await;
+        }
         let slots = match tasks {
             // The task lists can stay empty: scaling up needs only the slot numbers, and there is
             // no outdated task for the updater to find.
@@ -169,14 +173,17 @@ async fn scale_up(
 ) -> Result<(), StoreError> {
     info!(service = service.id, count = missing, "creating tasks");
     let count = missing.min(CREATIONS_MAX);
-    let free = slots::to_fill(&slots.occupied, data, count as usize);
+    let free = slots::to_fill(&slots, data, count as usize);
+    let is_resuming = slots.unused.values().any(|tasks| is_suspended_slot(tasks));
+    // The next pass needs the suspended slots that this one does not reach.
     slots
         .unused
-        .retain(|slot, _| free.binary_search(slot).is_err());
+        .retain(|slot, _| free.binary_search(slot).is_err() && !(is_resuming && missing > count));
     // If all higher slots are free, later passes can fill them without rereading the tasks.
     if let Some(&last) = free.last()
         && missing > count
         && data.is_empty()
+        && !is_resuming
         && slots.occupied.range(last..).next().is_none()
     {
         let remainder = ScaleUp {

@@ -183,6 +183,9 @@ fn judge(
     service: &Service,
     now: Timestamp,
 ) -> Result<(Option<Outcome>, Next), StoreError> {
+    if task::is_stopped(service) {
+        return Ok((None, Next::Never));
+    }
     // A write is skipped if the service has changed meanwhile, so another review follows each.
     let soon = Next::After(Duration::ZERO);
     if may_have_failed(view, service) {

@@ -25,6 +25,7 @@ use crate::api::constraint::{Constraint, matches_all, parse_all};
 use crate::api::generic;
 use crate::api::labels::REPLACES_LABEL;
 use crate::api::naming::is_host_image;
+use crate::api::task::is_ready;
 use crate::api::types::generic_resource::Resource;
 use crate::api::types::mount::Type as MountType;
 use crate::api::types::node_spec::Availability;
@@ -320,10 +321,6 @@ impl SpreadLabel {
 fn first_failing_filter(passes: impl Fn(Filter) -> bool) -> Option<Filter> {
     let mut filters = Filter::VARIANTS.iter().copied();
     filters.find(|filter| !passes(*filter))
-}
-
-fn is_ready(node: &Node) -> bool {
-    node.status().state() == node_status::State::Ready
 }
 
 fn is_active(node: &Node) -> bool {

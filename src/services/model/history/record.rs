@@ -10,10 +10,11 @@ use super::{EXTENSION_ID, PURGES, SALT_LABEL, id_prefix, references, stack_of};
 use super::{Settings, is_confidential};
 use crate::api::admin::{HistoryRecord, LocalVolume, StoredJoinToken};
 use crate::api::change::{ChangeKind, has_same_mounts, release};
-use crate::api::labels::VERSION_OF_LABEL;
+use crate::api::labels::{STOPPED_LABEL, VERSION_OF_LABEL};
 use crate::api::naming::node_display_name;
 use crate::api::rollout::Phase;
-use crate::api::task::replicas;
+use crate::api::stack::set_stopped;
+use crate::api::task::{is_stopped, replicas};
 use crate::api::types::*;
 use crate::api::{ids, pair};
 use crate::identity::pki::cert::sha256;
@@ -240,11 +241,21 @@ fn record_existing(
 fn service_verb(old: &Service, new: &Service) -> Verb {
     match ChangeKind::of(old.spec(), new.spec()) {
         ChangeKind::None | ChangeKind::Credentials => Verb::Renew,
+        ChangeKind::Stop if is_stopped(new) => Verb::Stop,
+        ChangeKind::Stop => Verb::Start,
         _ if Phase::of(new) == Phase::RollingBack => Verb::Rollback,
         ChangeKind::Restart => Verb::Force,
         ChangeKind::Scale => Verb::Scale,
         ChangeKind::Release => Verb::Update,
     }
+}
+
+/// Returns the labels of a service that are settings.
+fn settings(spec: &ServiceSpec) -> impl Iterator<Item = (&String, &String)> {
+    spec.annotations()
+        .labels
+        .iter()
+        .filter(|(key, _)| *key != STOPPED_LABEL)
 }
 
 /// Names the parts of a service's spec that differ, other than those that [`summary`] gives with
@@ -267,10 +278,7 @@ fn changed_parts(old: &ServiceSpec, new: &ServiceSpec) -> impl Iterator<Item = &
         ("restart policy", old_task.restart != task.restart),
         ("update policy", old.update != new.update),
         ("rollback policy", old.rollback != new.rollback),
-        (
-            "labels",
-            old.annotations().labels != new.annotations().labels,
-        ),
+        ("labels", settings(old).ne(settings(new))),
         ("container labels", was.labels != now.labels),
         ("credentials", was.pull_options() != now.pull_options()),
     ];
@@ -289,6 +297,8 @@ fn summary(before: &AnyObject, after: &AnyObject) -> Vec<String> {
             add(was != image, &format!("image {without_digest}"));
             let (was, count) = (replicas(old), replicas(new));
             add(was != count, &format!("replicas {was} to {count}"));
+            add(!is_stopped(old) && is_stopped(new), "stopped");
+            add(is_stopped(old) && !is_stopped(new), "started");
             let used = BTreeSet::from_iter(references(old));
             for reference @ (kind, name, _) in references(new) {
                 add(!used.contains(&reference), &format!("{kind} {name}"));
@@ -399,6 +409,7 @@ pub(super) fn describe(
     let encoded = match object {
         AnyObject::Service(service) => {
             let mut spec = service.spec().clone();
+            set_stopped(&mut spec, false);
             let task = spec.task.get_or_insert_default();
             for attachment in task.networks.iter_mut().chain(&mut spec.networks) {
                 if let Some(network) = network(&attachment.target)? {

@@ -46,6 +46,8 @@ pub enum Verb {
     Force,
     /// A change of only the registry credentials.
     Renew,
+    Stop,
+    Start,
     Rollback,
     Remove,
     /// The state of an object before its first recorded change.
@@ -63,7 +65,10 @@ impl Verb {
     /// Returns whether the spec after such a change follows from the preceding one, and is
     /// therefore not stored.
     pub(crate) fn has_derived_spec(self) -> bool {
-        matches!(self, Verb::Scale | Verb::Force | Verb::Renew)
+        matches!(
+            self,
+            Verb::Scale | Verb::Force | Verb::Renew | Verb::Stop | Verb::Start
+        )
     }
 }
 

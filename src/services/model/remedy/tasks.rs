@@ -1,4 +1,4 @@
-//! The remedies for a task that lacks a node, a network or an image.
+//! The remedies for a task that lacks a node, a network, an image or a dependency.
 
 use super::Quoted;
 
@@ -77,6 +77,20 @@ pub enum TaskRemedy {
                      service update --with-registry-auth)"
     )]
     CheckImage,
+    #[strum(
+        to_string = "deploy {dependency} in the same stack, or correct the label \
+                     swarmmanager.after"
+    )]
+    DeployDependency { dependency: String },
+    #[strum(to_string = "run `swarmctl service scale {dependency}=1`")]
+    ScaleDependency { dependency: String },
+    #[strum(to_string = "run `swarmctl stack start {stack}`")]
+    StartStack { stack: Quoted },
+    #[strum(
+        to_string = "take that name out of the label swarmmanager.after; a command that must \
+                     finish first belongs in swarmmanager.release-command"
+    )]
+    RemoveDependency,
 }
 
 impl TaskRemedy {

@@ -6,6 +6,7 @@
 //! `stored` keeps the result, since old tasks are deleted. From these, `target` tells which spec a
 //! slot should run.
 
+pub(crate) mod dependencies;
 pub(crate) mod evidence;
 pub(crate) mod fallback;
 pub(crate) mod outdated;

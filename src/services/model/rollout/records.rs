@@ -8,6 +8,7 @@ use prost_types::Timestamp;
 use super::status::StatusChange;
 use crate::api::admin::{StoredUpdates, UpdateRecord};
 use crate::api::failures::{self, Failures};
+use crate::api::labels::DEFERRED_LABEL;
 use crate::api::naming::{node_name, short_task_name};
 use crate::api::rollout::Phase;
 use crate::api::task;
@@ -72,6 +73,9 @@ pub(crate) fn failure_cause(task: &Task) -> String {
         // With the failure action `continue`, the update ends some time after the deadline.
         None if task::observed_state(task) == task::RUNNING => {
             "started too late for the update deadline".to_owned()
+        }
+        None if task::has_mark(task, DEFERRED_LABEL) => {
+            "its dependencies were not ready at the update deadline".to_owned()
         }
         None if !task::is_terminal(task) => {
             let state = task.status().state().as_str_name().to_lowercase();

@@ -9,6 +9,7 @@ use prost_types::Timestamp;
 use super::policy;
 use crate::api::network::{attachments, find_port_conflict};
 use crate::api::rollout::Phase;
+use crate::api::stack;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Network, Service, UpdateStatus};
 use crate::services::model::registries::adopt_credential;
@@ -154,6 +155,17 @@ pub(crate) fn succeeded(now: Timestamp) -> UpdateStatus {
     }
 }
 
+/// Gives a stopped service the status that clients see, which ends the `docker` CLI's wait for its
+/// tasks. The stored status stays as it was, so that the rollout continues after a start.
+pub(crate) fn show_if_stopped(service: &mut Service) {
+    if stack::is_stopped(service.spec()) {
+        service.update_status = Some(UpdateStatus {
+            message: "service is stopped".to_owned(),
+            ..succeeded(service.meta().updated_at.unwrap_or_default())
+        });
+    }
+}
+
 /// Sets the status after an update that keeps the settings. A paused update or rollback is tried
 /// again. The outcome of a finished one is cleared: the `docker` CLI would take `completed` for the
 /// outcome of its own update, and report success for a service that is in a crash loop.
@@ -173,11 +185,13 @@ pub(super) fn resume(service: &mut Service, now: Timestamp) {
     });
 }
 
-/// Exchanges the spec and the previous spec. Credentials are not rolled back.
+/// Exchanges the spec and the previous spec. Neither credentials nor a stop are rolled back.
 pub(crate) fn swap_specs(service: &mut Service) {
     std::mem::swap(&mut service.spec, &mut service.previous_spec);
-    if let (Some(restored), Some(newer)) = (&mut service.spec, &service.previous_spec) {
+    if let (Some(restored), Some(newer)) = (&mut service.spec, &mut service.previous_spec) {
         adopt_credential(restored, newer);
+        stack::set_stopped(restored, stack::is_stopped(newer));
+        stack::set_stopped(newer, false);
     }
     service.previous_spec_version = service.spec_version;
     service.spec_version = service.meta().version;

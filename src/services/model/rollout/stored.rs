@@ -14,8 +14,8 @@ use crate::api::admin::stored_rollout::Proof;
 use crate::api::admin::{StoredRollout, StoredUpdates};
 use crate::api::change::ChangeKind;
 use crate::api::rollout::Phase;
-use crate::api::task;
 use crate::api::types::{Service, ServiceSpec};
+use crate::api::{stack, task};
 use crate::services::model::records::put;
 use crate::services::model::registries::adopt_credential;
 use crate::storage::{Source, StoreError, Tx};
@@ -67,10 +67,13 @@ pub(crate) fn replace_spec(
     spec: ServiceSpec,
     now: Timestamp,
 ) -> Result<(), StoreError> {
-    let is_repeated = ChangeKind::of(service.spec(), &spec).keeps_settings();
+    let change = ChangeKind::of(service.spec(), &spec);
+    let (is_repeated, was_stopped) = (change.keeps_settings(), task::is_stopped(service));
     let mut old_proof = proof(&*tx, service)?;
     if is_repeated {
-        status::resume(service, now);
+        if !stack::is_stopped(&spec) {
+            status::resume(service, now);
+        }
     } else {
         if old_proof.is_lacking() {
             old_proof = old_proof.max(Evidence::read(&*tx, service, now)?.proof);
@@ -85,6 +88,7 @@ pub(crate) fn replace_spec(
     }
     if let Some(previous) = &mut service.previous_spec {
         adopt_credential(previous, &spec);
+        stack::set_stopped(previous, false);
     }
     service.spec = Some(spec);
     service.spec_version = service.meta().version;
@@ -94,6 +98,9 @@ pub(crate) fn replace_spec(
     let proof = match old_proof {
         _ if is_repeated => old_proof,
         Proof::Unknown => Proof::Unknown,
+        // The data of a stopped service may have been moved or converted for the new spec, so the old
+        // spec must not start again.
+        _ if was_stopped && has_new_template(service) => Proof::Tried,
         Proof::Good if has_new_template(service) => Proof::Untried,
         _ if has_new_template(service) => old_proof,
         // Ordinary scaling needs no write: a rebuild gives the same result while there are tasks.
@@ -102,7 +109,7 @@ pub(crate) fn replace_spec(
     };
     edit(tx, service, |rollout| {
         rollout.set_proof(proof);
-        rollout.is_repeated = is_repeated;
+        rollout.is_repeated = is_repeated && change != ChangeKind::Stop;
     })
 }
 

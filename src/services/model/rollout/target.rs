@@ -27,6 +27,7 @@ use crate::services::model::drain;
 use crate::services::model::tasks::eligibility::is_eligible;
 use crate::services::model::tasks::lifecycle::{SlotKey, TaskFactory};
 use crate::services::model::tasks::succession::Succession;
+use crate::services::model::tasks::suspend::is_suspended;
 use crate::storage::{Source, StoreError};
 
 /// The tasks that a service should have.
@@ -118,7 +119,8 @@ pub(crate) fn of(
         Occasion::Restart(old, _) | Occasion::Successor(old) => Some(old),
     };
     if let Some(old) = old {
-        let own = || (goal == Goal::Held).then(|| with_spec_of(service, old));
+        // After a stop there is no running release to preserve.
+        let own = || (goal == Goal::Held && !is_suspended(old)).then(|| with_spec_of(service, old));
         if let Some(earlier) = last_good_for(source, service, old, occasion)?.or_else(own)
             && can_follow(source, &earlier, old)?
         {

@@ -10,7 +10,8 @@ use prost_types::Timestamp;
 
 use super::lifecycle::SlotKey;
 use super::succession::has_retry_left;
-use crate::api::failures::has_succeeded;
+use super::suspend::is_suspended;
+use crate::api::failures::{has_succeeded, seems_finished};
 use crate::api::task::{self, was_evicted, was_interrupted};
 use crate::api::time::{duration_nanos, timestamp_nanos};
 use crate::api::types::restart_policy::RestartCondition;
@@ -75,10 +76,11 @@ pub(crate) fn is_own_failure(task: &Task) -> bool {
 
 impl RestartHistory {
     /// Returns true if the restart policy allows replacing the task. A task that the constraint
-    /// enforcer evicted is always replaced. `max_attempts` applies only to the program's own
-    /// failures, and not, for example, to a task whose node is down or drained.
+    /// enforcer evicted is always replaced, as is an unfinished one whose service was stopped.
+    /// `max_attempts` applies only to the program's own failures, and not, for example, to a task
+    /// whose node is down or drained.
     pub(crate) fn should_restart(&mut self, task: &Task, key: &SlotKey) -> bool {
-        if was_evicted(task) {
+        if was_evicted(task) || (is_suspended(task) && !seems_finished(task)) {
             return true;
         }
         let condition_allows = match task::restart_condition(task) {

@@ -9,9 +9,10 @@ use tracing::warn;
 use super::stop::StopReason;
 use crate::api::failures::inherit_one_shot;
 use crate::api::ids::new_id;
+use crate::api::labels::FIRST_TASK_LABEL;
 use crate::api::task::{
-    COMPLETE, NEW, ORPHANED, READY, RUNNING, is_disconnected, is_down, is_drained, is_global,
-    is_job, is_terminal, iteration, observed_state, was_evicted,
+    COMPLETE, NEW, ORPHANED, READY, RUNNING, has_mark, is_disconnected, is_down, is_drained,
+    is_global, is_job, is_terminal, iteration, mark, observed_state, unmark, was_evicted,
 };
 use crate::api::time;
 use crate::api::types::{Cluster, Endpoint, Meta, Node, Service, Task, TaskStatus};
@@ -135,6 +136,9 @@ impl TaskFactory {
         let mut task = self.new_task(service, key.slot, &key.node_id);
         task.desired_state = READY;
         inherit_one_shot(&mut task, old);
+        if has_mark(old, FIRST_TASK_LABEL) {
+            mark(&mut task, FIRST_TASK_LABEL);
+        }
         task
     }
 }
@@ -209,6 +213,7 @@ pub(crate) fn start_now(tx: &mut Tx, id: &str) -> Result<EditOutcome, StoreError
         let is_prepared = task.desired_state < RUNNING;
         if is_prepared {
             task.desired_state = if is_job { COMPLETE } else { RUNNING };
+            unmark(task, FIRST_TASK_LABEL);
         }
         is_prepared
     })

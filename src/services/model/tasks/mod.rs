@@ -14,3 +14,4 @@ pub(crate) mod slots;
 pub(crate) mod start;
 pub(crate) mod stop;
 pub(crate) mod succession;
+pub(crate) mod suspend;

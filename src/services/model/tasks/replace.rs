@@ -3,7 +3,8 @@
 //! A running task is not stopped for a successor that cannot start yet. A slow pull thus costs no
 //! availability, and neither does an image that does not exist. The steps are:
 //!
-//! 1. [`begin`] creates the successor with desired state READY.
+//! 1. [`begin`] creates the successor with desired state READY. An update *defers* the further
+//!    steps until the service's dependencies are ready, because step 2 may stop the old task.
 //! 2. The scheduler gives it a node. With stop-first, that may be the old task's place, since the
 //!    two never run together. If the old task holds something that cannot be shared in this way,
 //!    such as the last address of a subnet, the scheduler or the allocator calls [`make_room`].
@@ -26,9 +27,12 @@ use super::predecessors;
 use super::start::{self, DelayedStart, DueStart, StartCondition, StartOutcome};
 use super::stop::StopReason;
 use super::succession::{Cause, Order, Succession};
+use crate::api::labels::DEFERRED_LABEL;
+use crate::api::stack;
 use crate::api::task::{self, READY, REMOVE, RUNNING, SHUTDOWN};
 use crate::api::types::node_status::State;
 use crate::api::types::{Node, Service, Task};
+use crate::services::model::rollout::dependencies::Readiness;
 use crate::services::model::rollout::fallback::{is_fallback, is_stand_in};
 use crate::services::model::rollout::outdated::differs;
 use crate::services::model::rollout::target::{self, Occasion};
@@ -58,6 +62,9 @@ pub(crate) fn begin(
     };
     task::set_own_delay(&mut new, Duration::ZERO);
     plan(tx, service, old, &new, cause)?.record(&mut new);
+    if cause == Cause::Update && stack::has_dependencies(service.spec()) {
+        task::mark(&mut new, DEFERRED_LABEL);
+    }
     if !is_outdated(&*tx, service, old)? {
         inherit_run(&mut new, old, service, factory.now);
     }
@@ -157,7 +164,7 @@ impl Replacement {
             return Ok(None);
         };
         let service = source.get::<Service>(&new.service_id)?;
-        let Some(service) = service.filter(|service| !task::is_job(service)) else {
+        let Some(service) = service.filter(|it| !task::is_job(it) && !task::is_stopped(it)) else {
             return Ok(None);
         };
         let slot = SlotKey::of(&new, &service).tasks(|by| source.find::<Task>(by))?;
@@ -183,6 +190,12 @@ impl Replacement {
         self.succession
             .as_ref()
             .map_or(Cause::Update, |it| it.cause)
+    }
+
+    /// Returns true for an update whose old task can stay for any length of time.
+    pub(crate) fn is_covered_update(&self, source: &impl Source) -> Result<bool, StoreError> {
+        let node = source.get::<Node>(&self.old.node_id)?;
+        Ok(self.cause() == Cause::Update && !node.as_deref().is_some_and(task::is_drained))
     }
 
     /// Returns the reason for stopping the old task, or `None` if the replacement is called off.
@@ -299,10 +312,14 @@ impl Replacement {
 pub(crate) fn advance(
     tx: &mut Tx,
     due: &DueStart,
+    readiness: &mut Readiness,
     factory: &TaskFactory,
 ) -> Result<StartOutcome, StoreError> {
     let Some(replacement) = Replacement::read(&*tx, &due.task_id)? else {
-        return start::try_start(tx, &due.task_id);
+        return match await_dependencies(tx, &due.task_id, None, readiness)? {
+            Some(start) => Ok(StartOutcome::Blocked(start)),
+            None => start::try_start(tx, &due.task_id),
+        };
     };
     let Replacement {
         service, old, new, ..
@@ -318,11 +335,51 @@ pub(crate) fn advance(
         begin(tx, service, old, replacement.cause(), factory)?;
         return Ok(StartOutcome::Done);
     }
+    if let Some(start) = await_dependencies(tx, &new.id, Some(&replacement), readiness)? {
+        return Ok(StartOutcome::Blocked(start));
+    }
     if is_started || predecessors::may_overlap(service, new) {
         replacement.start_first(tx, &reason, due.has_settled)
     } else {
         replacement.stop_first(tx, &reason)
     }
+}
+
+/// Returns the next attempt for a task that must wait for a dependency. Ends the deferral of a task
+/// once it no longer protects an old one.
+fn await_dependencies(
+    tx: &mut Tx,
+    id: &str,
+    replacement: Option<&Replacement>,
+    readiness: &mut Readiness,
+) -> Result<Option<DelayedStart>, StoreError> {
+    let Some(task) = tx
+        .get::<Task>(id)?
+        .filter(|task| task.desired_state == READY)
+    else {
+        return Ok(None);
+    };
+    let service = tx.get::<Service>(&task.service_id)?.unwrap_or_default();
+    let is_covered = replacement.map_or(Ok(false), |it| it.is_covered_update(&*tx))?;
+    let awaited = readiness.awaited_by(&*tx, &service, &task, is_covered)?;
+    if task::has_mark(&task, DEFERRED_LABEL) && (awaited.is_none() || !is_covered) {
+        lifecycle::edit(tx, id, |task| task::unmark(task, DEFERRED_LABEL))?;
+    }
+    let Some(awaited) = awaited else {
+        return Ok(None);
+    };
+    let mut blockers = Vec::from_iter(awaited.watched);
+    blockers.push(task.id.clone());
+    if let Some(Replacement { old, .. }) = replacement {
+        blockers.extend([old.id.clone(), old.node_id.clone()]);
+    }
+    Ok(Some(DelayedStart {
+        task_id: id.to_owned(),
+        until: StartCondition::Watched {
+            blockers,
+            timeout: awaited.changes_in,
+        },
+    }))
 }
 
 /// Stops the predecessor of the task with this ID early, because a successor cannot be prepared
@@ -395,8 +452,8 @@ pub(crate) fn after_assignment(tx: &mut Tx, id: &str, is_in_place: bool) -> Resu
         }
     }
     // The orchestrator would start the task a moment later, but an Engine pauses for a second when
-    // a task changes while it is being prepared.
-    if task::own_delay(&new) == Some(Duration::ZERO) {
+    // a task changes while it is being prepared. Dependencies are left to the orchestrator.
+    if task::own_delay(&new) == Some(Duration::ZERO) && !stack::may_have_dependencies(&new) {
         start::try_start(tx, id)?;
     }
     Ok(())

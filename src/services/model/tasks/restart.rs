@@ -9,8 +9,8 @@ use std::time::Duration;
 use crate::api::failures::{Failures, has_succeeded};
 use crate::api::labels::{self, DELAY_MAX_LABEL};
 use crate::api::task::{self, COMPLETE, READY, REJECTED, RUNNING, SHUTDOWN};
-use crate::api::time;
 use crate::api::types::{Node, Service, Task};
+use crate::api::{stack, time};
 use crate::services::model::cluster::{GRACE_PERIODS_MIN, heartbeat_period};
 use crate::services::model::rollout;
 use crate::services::model::rollout::fallback::{is_fallback, is_stand_in};
@@ -78,8 +78,8 @@ pub(crate) fn restart(
     let history = &mut context.history;
     let policy_allows = history.should_restart(task, &key);
     let counts_as_exit = is_own_failure(task);
-    // The restart policy is about the program, which such a successor has not got to run.
-    let is_unused = Succession::of(task).is_some()
+    // The restart policy is about the program, which a task that had to wait has not got to run.
+    let is_unused = (Succession::of(task).is_some() || stack::has_dependencies(service.spec()))
         && (has_retry_left(task)
             || task::was_lost_unstarted(task)
             || (task.desired_state == READY && !counts_as_exit));

@@ -3,10 +3,11 @@
 //! A slot is a replica number. It holds that replica's current task and the stopped ones that
 //! preceded it. A task is *runnable* until it is told to stop.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use super::lifecycle;
+use super::suspend::is_suspended_slot;
 use crate::api::task::{self, RUNNING};
 use crate::api::types::{Task, TaskState};
 use crate::services::model::volumes::stored::SlotData;
@@ -97,20 +98,30 @@ pub(crate) fn homes_first(mut slots: Vec<u64>, data: &BTreeMap<u64, SlotData>) -
     slots
 }
 
-/// Returns `count` free slots in ascending order, choosing those with data before empty ones.
-pub(crate) fn to_fill(
-    occupied: &BTreeMap<u64, Vec<Arc<Task>>>,
-    data: &BTreeMap<u64, SlotData>,
-    count: usize,
-) -> Vec<u64> {
-    let mut with_data = Vec::from_iter(
+/// Returns `count` free slots in ascending order. It chooses those that ran when the service was
+/// stopped, then those with data, and then empty ones.
+pub(crate) fn to_fill(slots: &Slots, data: &BTreeMap<u64, SlotData>, count: usize) -> Vec<u64> {
+    let suspended = slots
+        .unused
+        .iter()
+        .filter(|(_, tasks)| is_suspended_slot(tasks));
+    let suspended = BTreeSet::from_iter(suspended.map(|(slot, _)| *slot));
+    let mut known = suspended.clone();
+    known.extend(
         data.keys()
             .copied()
-            .filter(|slot| !occupied.contains_key(slot)),
+            .filter(|slot| !slots.occupied.contains_key(slot)),
     );
-    with_data.sort_by_key(|slot| data.get(slot));
-    let empty = free_slots(occupied).filter(|slot| !data.contains_key(slot));
-    let mut slots = Vec::from_iter(with_data.into_iter().chain(empty).take(count));
+    let mut preferred = Vec::from_iter(known.iter().copied());
+    preferred.sort_by_key(|slot| {
+        (
+            !suspended.contains(slot),
+            !data.contains_key(slot),
+            data.get(slot),
+        )
+    });
+    let empty = free_slots(&slots.occupied).filter(|slot| !known.contains(slot));
+    let mut slots = Vec::from_iter(preferred.into_iter().chain(empty).take(count));
     slots.sort_unstable();
     slots
 }

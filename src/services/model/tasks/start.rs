@@ -15,7 +15,10 @@ use tokio::time::Instant;
 
 use super::lifecycle::{self, SlotKey, TaskFactory};
 use super::predecessors;
+use super::suspend::is_suspended;
 use crate::api::failures::inherit_one_shot;
+use crate::api::labels::FIRST_TASK_LABEL;
+use crate::api::stack;
 use crate::api::task::{self, READY};
 use crate::api::types::{Service, Task};
 use crate::services::model::rollout;
@@ -40,6 +43,11 @@ pub(crate) enum StartCondition {
     Settled,
     /// A change to one of these tasks, their nodes or their service.
     Changed(Vec<Arc<Task>>),
+    /// A change to one of the `blockers` of [`DelayedStarts`], or the end of `timeout`.
+    Watched {
+        blockers: Vec<String>,
+        timeout: Option<Duration>,
+    },
 }
 
 impl DelayedStart {
@@ -73,6 +81,12 @@ pub(crate) fn try_start(tx: &mut Tx, id: &str) -> Result<StartOutcome, StoreErro
     };
     if task::was_evicted(&task) {
         return Ok(StartOutcome::Refused);
+    }
+    if task::is_stopped(&service) {
+        return Ok(StartOutcome::Blocked(DelayedStart {
+            task_id: id.to_owned(),
+            until: StartCondition::Changed(vec![task]),
+        }));
     }
     let mut blockers = predecessors::awaited(&*tx, &service, &task)?;
     if blockers.is_empty() {
@@ -116,6 +130,14 @@ pub(crate) fn create(
     if !predecessors::awaited_given_slot(&*tx, service, &task, slot)?.is_empty() {
         task.desired_state = READY;
     }
+    if stack::has_dependencies(service.spec()) {
+        task.desired_state = READY;
+        task::set_own_delay(&mut task, Duration::ZERO);
+        let last = task::last_in_slot(slot);
+        if last.is_none_or(|last| is_suspended(last) || task::has_mark(last, FIRST_TASK_LABEL)) {
+            task::mark(&mut task, FIRST_TASK_LABEL);
+        }
+    }
     if let Some(last) = task::last_in_slot(slot) {
         inherit_one_shot(&mut task, last);
     }
@@ -146,8 +168,8 @@ pub(crate) struct DelayedStarts {
     by_task: BTreeMap<String, ScheduledStart>,
     /// The due time and task ID of each start that waits for a time.
     by_time: BTreeSet<(Instant, String)>,
-    /// Pairs of a *blocker* (the ID of a task, node or service) and the ID of a task whose start
-    /// waits for that object to change.
+    /// Pairs of a *blocker* (the ID of a task, node or service, or the name of a dependency) and
+    /// the ID of a task whose start waits for that object to change.
     by_blocker: BTreeSet<(String, String)>,
     /// IDs of the objects that have changed since [`DelayedStarts::take_due`], or `None` if no
     /// start attempts are in flight. An attempt that read an object before its change may report it
@@ -157,11 +179,17 @@ pub(crate) struct DelayedStarts {
 
 #[derive(Debug, Default)]
 struct ScheduledStart {
-    /// `None` if the start waits for a change to one of the `blockers` instead.
+    /// `None` if the start waits only for a change to one of the `blockers`.
     due: Option<Instant>,
     blockers: Vec<String>,
     is_settling: bool,
     needs_repair: bool,
+}
+
+impl ScheduledStart {
+    fn is_timed(&self) -> bool {
+        self.due.is_some() && self.blockers.is_empty()
+    }
 }
 
 impl DelayedStarts {
@@ -180,12 +208,18 @@ impl DelayedStarts {
             }
             StartCondition::Changed(tasks) => {
                 for task in tasks {
-                    for blocker in [&task.id, &task.node_id, &task.service_id] {
-                        self.by_blocker.insert((blocker.clone(), id.clone()));
-                        scheduled.blockers.push(blocker.clone());
-                    }
+                    scheduled
+                        .blockers
+                        .extend([&task.id, &task.node_id, &task.service_id].map(String::clone));
                 }
             }
+            StartCondition::Watched { blockers, timeout } => {
+                scheduled.blockers = blockers;
+                scheduled.due = timeout.map(|timeout| now + timeout.min(DELAY_MAX));
+            }
+        }
+        for blocker in &scheduled.blockers {
+            self.by_blocker.insert((blocker.clone(), id.clone()));
         }
         self.by_time
             .extend(scheduled.due.map(|due| (due, id.clone())));
@@ -195,14 +229,14 @@ impl DelayedStarts {
     /// Returns true if a start attempt is scheduled for a fixed time.
     pub(crate) fn has_due_time(&self, task_id: &str) -> bool {
         let start = self.by_task.get(task_id);
-        start.is_some_and(|start| start.due.is_some())
+        start.is_some_and(ScheduledStart::is_timed)
     }
 
     /// Postpones the replacement of a task until its start delay ends. Returns `false` and does
     /// nothing if the task is not in a start delay.
     pub(crate) fn defer_repair(&mut self, task_id: &str) -> bool {
         let start = self.by_task.get_mut(task_id);
-        let timed = start.filter(|start| start.due.is_some() && !start.is_settling);
+        let timed = start.filter(|start| start.is_timed() && !start.is_settling);
         timed.map(|start| start.needs_repair = true).is_some()
     }
 

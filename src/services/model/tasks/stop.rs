@@ -15,6 +15,8 @@ pub(crate) enum StopReason {
     Rollback,
     Scale,
     ServiceRemoved,
+    /// Its service was stopped.
+    Stopped,
     /// A job began another iteration.
     NextIteration,
     /// The run of a job has exceeded its deadline.
@@ -62,6 +64,7 @@ impl StopReason {
             StopReason::Rollback => "its service was rolled back".to_owned(),
             StopReason::Scale => "its service was scaled down".to_owned(),
             StopReason::ServiceRemoved => "its service was removed".to_owned(),
+            StopReason::Stopped => "its service was stopped".to_owned(),
             StopReason::NextIteration => "its job was restarted".to_owned(),
             StopReason::Deadline => "its run exceeded the deadline".to_owned(),
             StopReason::Surplus => "another task has its slot".to_owned(),

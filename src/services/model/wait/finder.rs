@@ -1,24 +1,25 @@
 //! The function from a task to its [`Wait`].
 
-use std::cell::{Cell, OnceCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use prost_types::Timestamp;
 
-use super::{Cause, HomeFault, Lack, Stage, Wait, cluster_volumes, is_ready, placement};
+use super::{Cause, HomeFault, Lack, Stage, Wait, cluster_volumes, placement};
 use crate::api::failures::{self, Failures};
-use crate::api::labels::LACK_LABEL;
-use crate::api::task::{self, ASSIGNED, READY};
-use crate::api::time;
+use crate::api::labels::{DEFERRED_LABEL, LACK_LABEL};
+use crate::api::task::{self, ASSIGNED, READY, is_ready};
 use crate::api::types::{Network, Node, Service, Task};
+use crate::api::{stack, time};
 use crate::services::model::diagnosis::{self, Outage};
 use crate::services::model::filters::Requirements;
 use crate::services::model::filters::nodes::Nodes;
 use crate::services::model::filters::survey::{Survey, survey};
 use crate::services::model::progress::{self, is_active, is_refused, is_slow};
-use crate::services::model::remedy::{NodeRef, Remedy, Report, Retry, TaskRemedy};
+use crate::services::model::remedy::{NodeRef, Quoted, Remedy, Report, Retry, TaskRemedy};
+use crate::services::model::rollout::dependencies::{Readiness, State};
 use crate::services::model::tasks::lifecycle::SlotKey;
 use crate::services::model::tasks::predecessors;
 use crate::services::model::tasks::replace::Replacement;
@@ -49,6 +50,7 @@ pub(crate) struct Waits<'a> {
     empty_nodes: OnceCell<Result<Nodes, StoreError>>,
     used_nodes: OnceCell<Result<Nodes, StoreError>>,
     examined_nodes: Cell<usize>,
+    readiness: RefCell<Readiness>,
 }
 
 impl<'a> Waits<'a> {
@@ -61,6 +63,7 @@ impl<'a> Waits<'a> {
             empty_nodes: OnceCell::new(),
             used_nodes: OnceCell::new(),
             examined_nodes: Cell::new(0),
+            readiness: RefCell::new(Readiness::at(now)),
         }
     }
 
@@ -126,7 +129,7 @@ impl<'a> Waits<'a> {
             // A task that is rejected during its restart delay is replaced only after that delay.
             (Stage::Ended, _) if task.desired_state == READY => self.for_delay(task, Some(task)),
             (Stage::Running | Stage::Stopping | Stage::Ended, _) => return Ok(None),
-            (Stage::Allocation, _) => self.for_allocator(task)?,
+            (Stage::Allocation, _) => self.for_allocator(&service, task)?,
             (Stage::Scheduling, _) => {
                 self.for_scheduler(&service, task, old.as_deref(), &mut survey)?
             }
@@ -176,7 +179,33 @@ impl<'a> Waits<'a> {
         time::to_std_or_zero(since.map(|since| time::between(&since, &self.now)).as_ref())
     }
 
-    fn for_allocator(&self, task: &Task) -> Result<Found, StoreError> {
+    fn for_dependency(&self, service: &Service, task: &Task) -> Result<Option<Found>, StoreError> {
+        let replacement = Replacement::read(self.view, &task.id)?;
+        let is_covered = replacement.map_or(Ok(false), |it| it.is_covered_update(self.view))?;
+        let mut readiness = self.readiness.borrow_mut();
+        let Some(awaited) = readiness.awaited_by(self.view, service, task, is_covered)? else {
+            return Ok(None);
+        };
+        let dependency = awaited.name.clone();
+        let remedy = match awaited.state {
+            State::Missing => Remedy::Task(TaskRemedy::DeployDependency { dependency }),
+            State::ScaledToZero => Remedy::Task(TaskRemedy::ScaleDependency { dependency }),
+            State::Stopped => Remedy::Task(TaskRemedy::StartStack {
+                stack: Quoted(stack::name(service.spec()).unwrap_or_default().to_owned()),
+            }),
+            State::NotReady => Remedy::Explain {
+                service: dependency,
+            },
+        };
+        Ok(Some((Cause::Dependency(awaited), vec![remedy])))
+    }
+
+    fn for_allocator(&self, service: &Service, task: &Task) -> Result<Found, StoreError> {
+        if task::has_mark(task, DEFERRED_LABEL)
+            && let Some(found) = self.for_dependency(service, task)?
+        {
+            return Ok(found);
+        }
         if !is_refused(task) {
             return Ok((Cause::Allocator, Vec::new()));
         }
@@ -404,7 +433,7 @@ impl<'a> Waits<'a> {
             return Ok(Some((Cause::Predecessor { task: old, node }, remedies)));
         }
         if self.delay_left(task).is_zero() {
-            return Ok(None);
+            return self.for_dependency(service, task);
         }
         let mut earlier = SlotKey::of(task, service).tasks(|by| self.view.find::<Task>(by))?;
         earlier.retain(|other| other.id != task.id);

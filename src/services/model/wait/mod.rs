@@ -23,15 +23,16 @@ use super::filters::survey::Survey;
 use super::filters::{Filter, text};
 use super::progress::RESPONSE_MAX;
 use super::remedy::Remedy;
+use super::rollout::dependencies::{Awaited, State};
 use super::volumes::decision::{Decision, Home};
 use crate::api::naming::{node_display_name, short_task_name};
-use crate::api::task::{self, ASSIGNED, NEW, PENDING, READY, RUNNING};
+use crate::api::task::{self, ASSIGNED, NEW, PENDING, READY, RUNNING, is_ready};
 use crate::api::time;
-use crate::api::types::{Node, Task, TaskState, node_status};
+use crate::api::types::{Node, Task, TaskState};
 pub(crate) use finder::Waits;
 
 /// Time that a task may wait for the allocator or the scheduler.
-const PENDING_MAX: Duration = Duration::from_secs(30);
+pub(crate) const PENDING_MAX: Duration = Duration::from_secs(30);
 /// Time allowed for one step of a start, such as the pull of the image or the move of a volume.
 const STEP_MAX: Duration = Duration::from_secs(5 * 60);
 /// Upper bound of the time that a spec's start or grace period adds.
@@ -81,10 +82,6 @@ impl Stage {
     }
 }
 
-pub(crate) fn is_ready(node: &Node) -> bool {
-    node.status().state() == node_status::State::Ready
-}
-
 /// The thing that the allocator lacks for a task. Only the leader's memory shows it, so the
 /// allocator stores it in a label of the task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, EnumString, IntoStaticStr)]
@@ -126,6 +123,8 @@ pub(crate) enum Cause {
     },
     /// The start of another replica, before a drain stops the last one that runs.
     OtherReplica(Arc<Task>),
+    /// Another service of its stack.
+    Dependency(Awaited),
     /// The order to start, for which it is prepared.
     Start,
     /// The first report of its node.
@@ -211,7 +210,9 @@ impl Wait {
                 is_on_down_node: true,
                 ..
             } => Duration::ZERO,
-            Cause::Allocator
+            Cause::Dependency(awaited) if awaited.state == State::NotReady => STEP_MAX + EXTRA_MAX,
+            Cause::Dependency(_)
+            | Cause::Allocator
             | Cause::Allocation(_)
             | Cause::Scheduler
             | Cause::Node { .. }
@@ -260,12 +261,31 @@ impl Wait {
         )
     }
 
-    /// Returns `None` if the task has been assigned.
+    pub(crate) fn is_for_dependency(&self) -> bool {
+        matches!(self.cause, Cause::Dependency(_))
+    }
+
+    /// Returns the task's error in the API. The scheduler's words for a lack of nodes stay in front,
+    /// because they are Docker's, and scripts look for them.
+    pub(crate) fn error(&self) -> String {
+        let stored = &self.task.status().err;
+        match &self.cause {
+            Cause::Allocation(_) => stored.clone(),
+            Cause::Node { holders } => match self.obstacles(holders) {
+                Some((_, details)) => format!("{stored}: {details}"),
+                None => stored.clone(),
+            },
+            _ => self.to_string(),
+        }
+    }
+
+    /// Returns `None` if the task has been assigned, or does not need a node yet.
     pub(crate) fn pending_reason(&self) -> Option<PendingReason> {
         let rejections = self.survey.iter().flat_map(|survey| &survey.rejections);
         let closest = rejections.map(|it| PendingReason::from(it.filter)).min();
         Some(match self.cause {
             _ if task::observed_state(&self.task) >= ASSIGNED => return None,
+            Cause::Dependency(_) => return None,
             Cause::Allocation(Some(Lack::FreeAddress)) => PendingReason::Addresses,
             Cause::Allocation(_) => PendingReason::Allocation,
             Cause::Node { .. } => closest.unwrap_or(PendingReason::NoNode),
@@ -289,22 +309,28 @@ impl Wait {
 
     /// Says why no node takes the task, and which tasks are in its way.
     fn refusal(&self, holders: &[Arc<Task>]) -> String {
+        match self.obstacles(holders) {
+            Some((opening, details)) => format!("{opening}{details}"),
+            None => self.task.status().err.clone(),
+        }
+    }
+
+    /// Returns the opening words and the details of a refusal, if the nodes were examined.
+    fn obstacles(&self, holders: &[Arc<Task>]) -> Option<(&'static str, String)> {
         let (task, spec) = (&self.task, self.task.spec());
-        let Some(survey) = self.survey.as_ref().filter(|it| it.suitable == 0) else {
-            return task.status().err.clone();
-        };
+        let survey = self.survey.as_ref().filter(|it| it.suitable == 0)?;
         let has_one_node = !task.node_id.is_empty() || self.is_for_data();
         let mut rejections = survey.rejections.iter();
-        let mut text = match rejections.find(|it| !has_one_node || it.filter != Filter::Volume) {
-            Some(only) if has_one_node => {
-                format!("its node cannot take it: {}", text::reason(only, spec))
-            }
-            Some(_) => format!(
-                "no suitable node: {}",
-                text::reasons(&survey.rejections, spec)
+        let (opening, mut text) = match rejections
+            .find(|it| !has_one_node || it.filter != Filter::Volume)
+        {
+            Some(only) if has_one_node => ("its node cannot take it: ", text::reason(only, spec)),
+            Some(_) => (
+                "no suitable node: ",
+                text::reasons(&survey.rejections, spec),
             ),
-            None if has_one_node => "its node is gone".to_owned(),
-            None => "there are no nodes".to_owned(),
+            None if has_one_node => ("", "its node is gone".to_owned()),
+            None => ("", "there are no nodes".to_owned()),
         };
         if !holders.is_empty() {
             let names = holders
@@ -316,7 +342,7 @@ impl Wait {
         if holders.len() > NAMED_TASKS_MAX {
             text += " and others";
         }
-        text
+        Some((opening, text))
     }
 }
 
@@ -359,6 +385,7 @@ impl fmt::Display for Wait {
                 "prepared; its predecessor stays until another replica, such as {}, runs",
                 short_task_name(task)
             ),
+            Cause::Dependency(awaited) => write!(f, "{awaited}"),
             Cause::Start => write!(f, "prepared and about to start"),
             Cause::Acceptance(node) => write!(f, "node {} has not accepted it yet", name(node)),
             Cause::Agent(node) => {

@@ -14,7 +14,7 @@ use super::facts::{Facts, Manager};
 use super::workload::ServiceFacts;
 use crate::api::admin::MemberStatus;
 use crate::api::naming::STACK_LABEL;
-use crate::api::task::{ASSIGNED, COMPLETE, RUNNING};
+use crate::api::task::{ASSIGNED, COMPLETE, RUNNING, is_stopped};
 use crate::api::types::{Node, Task};
 use crate::raft::QuorumStatus;
 use crate::services::model::volumes::spec::Affinity;
@@ -152,9 +152,12 @@ fn backup_json(manager: &Manager) -> Option<Value> {
 }
 
 fn service_json(service: &ServiceFacts) -> Value {
-    let waits = service.waits.iter().filter(|(_, wait)| wait.is_overdue() || wait.pending_reason().is_some()).map(|(count, wait)| {
-json!({ "count": count, "text": wait.to_string(), "style": wait_style(wait) })
-});
+    let waits = service.waits.iter().filter(|(_, wait)| {
+        wait.is_overdue() || wait.is_for_dependency() || wait.pending_reason().is_some()
+    });
+    let waits = waits.map(|(count, wait)| {
+        json!({ "count": count, "text": wait.to_string(), "style": wait_style(wait) })
+    });
     let left = service
         .data
         .left
@@ -179,6 +182,7 @@ json!({ "count": count, "text": wait.to_string(), "style": wait_style(wait) })
         "desired": service.expected_running(),
         "running": service.progress.running,
         "down": service.is_down(),
+        "stopped": is_stopped(&service.service),
         "job": job,
         "waits": Value::from_iter(waits),
         "data": Value::from_iter(left),

@@ -114,16 +114,17 @@ function serviceRows(services) {
     if (!name && stacks.length === 1) return members;
     const short = sum(members, isDegraded);
     const total = (key) => sum(members, (service) => service[key]);
-    const [running, desired, down] = ['running', 'desired', 'down'].map(total);
+    const [running, desired, down, stopped] = ['running', 'desired', 'down', 'stopped'].map(total);
     const open = !name || stacks.length === 1 || name === selected('stack');
-    const heading = { name, size: members.length, short, down, running, desired };
+    const heading = { name, size: members.length, short, down, stopped, running, desired };
     return [heading, ...members.filter((service) => open || urgency(service))];
   });
 }
 
-function renderStack({ name, size, short, down, running, desired }) {
+function renderStack({ name, size, short, down, stopped, running, desired }) {
   const title = name ? link(name, { stack: name }) : 'No stack';
   let status = short ? ['warning', `${short} of ${size} degraded`] : ['good', 'running'];
+  if (stopped === size) status = ['muted', 'stopped'];
   if (down) status = ['critical', `${down} of ${size} down`];
   return Object.assign(row(title, `${running} / ${desired}`, badge(status)), { className: 'stack' });
 }
@@ -134,7 +135,8 @@ function renderRuns({ last, next }) {
   return note(runs.join(' · '));
 }
 
-function renderService({ id, stack, name, running, desired, down, job, rollout, waits, data }) {
+function renderService(service) {
+  const { id, stack, name, running, desired, down, stopped, job, rollout, waits, data } = service;
   const status = down ? [badge(['critical', 'down'])] : [];
   if (job?.failed) status.push(badge(['warning', 'last run failed']));
   for (const { label, text } of data) status.push(badge(['critical', label]), note(text));
@@ -147,7 +149,7 @@ function renderService({ id, stack, name, running, desired, down, job, rollout, 
     status.push(badge([style, `${count} waiting`]), note(text));
   }
   if (!status.length) {
-    const settled = desired ? ['good', 'running'] : ['muted', 'idle'];
+    const settled = desired ? ['good', 'running'] : ['muted', stopped ? 'stopped' : 'idle'];
     status.push(badge(running < desired ? ['warning', 'degraded'] : settled));
   }
   if (job) status.push(renderRuns(job));

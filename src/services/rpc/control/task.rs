@@ -12,15 +12,22 @@ use super::list::{Emit, Scan};
 use super::{ControlService, fetch, fetch_for_update, required};
 use crate::api::labels::NOTE_LABEL;
 use crate::api::naming::{STACK_LABEL, runtime_name, task_name};
-use crate::api::task::{REMOVE, has_stopped, writes_to_mount};
+use crate::api::stack::may_have_dependencies;
+use crate::api::task::{
+    READY, REMOVE, has_stopped, is_placed, is_runnable, is_terminal, time_in_state, writes_to_mount,
+};
 use crate::api::time;
 use crate::api::types::*;
-use crate::services::model::progress::is_slow;
+use crate::services::model::progress::{is_refused, is_slow};
 use crate::services::model::rollout::is_outdated;
 use crate::services::model::tasks::lifecycle;
 use crate::services::model::tasks::stop::StopReason;
-use crate::services::model::wait::Waits;
+use crate::services::model::wait::{PENDING_MAX, Waits};
 use crate::storage::{By, ReadTx, Tx};
+
+/// Number of stored tasks above which a pending task keeps the scheduler's short error. The details
+/// may need a read of all tasks, and the `docker` CLI polls five times a second.
+const SURVEYED_TASKS_MAX: u64 = 10_000;
 
 impl ControlService {
     pub(super) async fn get_task(
@@ -125,12 +132,19 @@ impl Scan for ListTasksRequest {
 
 /// Returns true if the task's wait is worth computing, which may read all services.
 fn may_hide_wait(tx: &ReadTx, task: &Task, now: Timestamp) -> ControlResult<bool> {
+    if is_runnable(task) && !is_placed(task) && is_refused(task) {
+        return Ok(time_in_state(task, now) >= PENDING_MAX
+            && tx.task_totals().total() <= SURVEYED_TASKS_MAX);
+    }
+    if task.desired_state == READY && !is_terminal(task) && may_have_dependencies(task) {
+        return Ok(true);
+    }
     let is_down = tx.down_node_ids()?.binary_search(&task.node_id).is_ok();
     Ok(is_slow(task, is_down, now) && (is_down || task.status().err.is_empty()))
 }
 
-/// Returns a task as clients see it. If it waits although its status does not say so, as when it
-/// was last reported running on a node that is now down, the wait is its error.
+/// Returns a task as clients see it. If it waits for a dependency or for too long, the wait is its
+/// error, even if it was last reported running on a node that is now down.
 fn with_wait(
     tx: &ReadTx,
     waits: &Waits<'_>,
@@ -139,13 +153,13 @@ fn with_wait(
 ) -> ControlResult<Task> {
     if may_hide_wait(tx, &task, now)?
         && let Some(wait) = waits.of(&task)?
-        && wait.is_overdue()
+        && (wait.is_overdue() || wait.is_for_dependency())
     {
         let mut task = Task::clone(&task);
         // The note marks the error as a manager's, which a client of any role may read.
         let labels = &mut task.annotations.get_or_insert_default().labels;
-        labels.insert(NOTE_LABEL.to_owned(), wait.to_string());
-        task.status.get_or_insert_default().err = wait.to_string();
+        labels.insert(NOTE_LABEL.to_owned(), wait.error());
+        task.status.get_or_insert_default().err = wait.error();
         return Ok(task);
     }
     Ok(Arc::unwrap_or_clone(task))

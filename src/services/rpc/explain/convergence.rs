@@ -5,21 +5,28 @@ use crate::api::admin::ServiceProgress;
 use crate::api::admin::service_progress::Phase;
 use crate::api::failures::Failures;
 use crate::api::naming::{node_display_name, short_task_name};
-use crate::api::task;
 use crate::api::types::node_status::State;
-use crate::api::types::{Node, Service};
+use crate::api::types::{Node, Service, Task};
+use crate::api::{release, task};
 use crate::services::model::progress::{Nodes, TaskScan};
+use crate::services::model::rollout::dependencies;
 use crate::services::model::rollout::is_in_progress;
 use crate::services::model::tasks::eligibility::{Eligibility, NodeRequirements};
+use crate::services::model::wait::Cause;
 use crate::services::rpc::control::ControlResult;
+use crate::storage::By;
 
 const SKIPPED_NODES_MAX: usize = 100;
+const NAMED_TASKS_MAX: usize = 10;
 
 pub(super) fn assess(
     context: &ExplainContext<'_>,
     service: &Service,
 ) -> ControlResult<ServiceProgress> {
     let nodes = Nodes::read(context.view)?;
+    if task::is_stopped(service) {
+        return assess_stop(context, service, &nodes);
+    }
     let (progress, scan) = context.progress(service, &nodes)?;
     let is_job = task::is_job(service);
     // Nothing changes on paused nodes, so there is nothing to wait for.
@@ -34,7 +41,17 @@ pub(super) fn assess(
     };
     let is_updating = is_in_progress(service);
     let has_no_node = total == 0 && task::is_global(service);
-    let phase = if scan.is_advancing || scan.stopping.is_some() {
+    let wait = match (scan.blocked.as_ref().or(scan.slow.as_ref()), &scan.prepared) {
+        (Some(task), _) => context.waits.of(task)?,
+        (None, Some(task)) => context.waits.of(task)?.filter(|it| it.is_for_dependency()),
+        (None, None) => None,
+    };
+    let lacks_dependency = wait.as_ref().is_some_and(|wait| {
+matches!(&wait.cause, Cause::Dependency(it) if it.state != dependencies::State::NotReady)
+});
+    let phase = if lacks_dependency {
+        Phase::Blocked
+    } else if scan.is_advancing || scan.stopping.is_some() {
         Phase::Progressing
     } else if scan.blocked.is_some() {
         Phase::Blocked
@@ -53,10 +70,7 @@ pub(super) fn assess(
         .restarting
         .as_ref()
         .filter(|(task, _)| !is_updating && task.spec().restart().max_attempts == 0);
-    let wait = match scan.blocked.as_ref().or(scan.slow.as_ref()) {
-        Some(task) => context.waits.of(task)?,
-        None => None,
-    };
+
     let obstacle = wait
         .map(|wait| wait.describe(1))
         .or_else(|| obstacle(&scan, &nodes));
@@ -68,6 +82,50 @@ pub(super) fn assess(
         failures: endless_restarts.map_or(0, |(_, failures)| failures.count),
         obstacle: obstacle.unwrap_or_default(),
         skipped_nodes: skipped_nodes(service, &nodes),
+    })
+}
+
+/// Assesses a stopped service, which has converged once agents have reported the end of every task,
+/// including that of its release command. It is blocked if only tasks on down nodes are left.
+fn assess_stop(
+    context: &ExplainContext<'_>,
+    service: &Service,
+    nodes: &Nodes,
+) -> ControlResult<ServiceProgress> {
+    let job_name = release::job_name(&service.spec().annotations().name);
+    let job = context.view.find::<Service>(By::Name(job_name))?.pop();
+    let ids = job.iter().map(|job| &job.id).chain([&service.id]);
+    let by = By::Or(ids.cloned().map(By::ServiceId).collect());
+    let (mut phase, mut total, mut names) = (Phase::Converged, 0u64, Vec::new());
+    context.view.each::<Task>(by, |task| {
+        if task::is_terminal(task) || (task::has_stopped(task) && !task::is_runnable(task)) {
+            return;
+        }
+        let node = nodes.of_task(task);
+        let mut name = short_task_name(task);
+        name.extend(node.map(|node| format!(" on node {}", node_display_name(node))));
+        if node.is_some_and(task::is_down) {
+            name += " (down)";
+            if phase == Phase::Converged {
+                phase = Phase::Blocked;
+            }
+        } else {
+            phase = Phase::Progressing;
+        }
+        total += 1;
+        if names.len() < NAMED_TASKS_MAX {
+            names.push(name);
+        }
+    })?;
+    names.sort();
+    if total > names.len() as u64 {
+        names.push("and others".to_owned());
+    }
+    Ok(ServiceProgress {
+        phase: phase.into(),
+        total,
+        obstacle: names.join(", "),
+        ..ServiceProgress::default()
     })
 }
 

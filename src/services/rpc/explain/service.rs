@@ -12,8 +12,10 @@ use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, Task};
 use crate::services::model::progress::Nodes;
 use crate::services::model::remedy::TaskRemedy;
+use crate::services::model::rollout::dependencies;
 use crate::services::model::rollout::describe_skipped_nodes;
 use crate::services::model::rollout::is_paused;
+use crate::services::model::rollout::status::show_if_stopped;
 use crate::services::model::tasks::history::has_exited;
 use crate::services::rpc::control::ControlResult;
 
@@ -24,6 +26,9 @@ pub(super) fn explain(
     context: &ExplainContext<'_>,
     service: &Service,
 ) -> ControlResult<ExplainServiceResponse> {
+    let mut shown = service.clone();
+    show_if_stopped(&mut shown);
+    let service = &shown;
     let nodes = Nodes::read(context.view)?;
     let (progress, scan) = context.progress(service, &nodes)?;
     let unfilled = progress.unfilled();
@@ -59,6 +64,9 @@ pub(super) fn explain(
     let skipped = describe_skipped_nodes(service, |by| view.find(by), |id| view.get(id))?;
     if let Some(skipped) = skipped {
         explanation.summary += &format!("; the update {skipped}");
+    }
+    for ignored in dependencies::ignored(view, service)? {
+        explanation.summary += &format!("; it {ignored}");
     }
     Ok(explanation)
 }

@@ -14,7 +14,7 @@ use crate::services::model::tasks::history::has_exited;
 use crate::services::model::tasks::lifecycle::SlotKey;
 use crate::services::model::tasks::stop::{StopReason, reason_of};
 use crate::services::model::volumes::decision::Decision;
-use crate::services::model::wait::{Stage, Wait, is_ready};
+use crate::services::model::wait::{Stage, Wait};
 use crate::services::rpc::control::ControlResult;
 
 /// Explains one task. For a pending task, evaluates every node once.
@@ -91,7 +91,7 @@ fn explain_wait(
 fn explain_stopping(task: &Task, node: Option<&Node>, explanation: &mut TaskExplanation) {
     explanation.summary = if task::has_stopped(task) {
         "stopped before it was assigned; waiting to be deleted".to_owned()
-    } else if node.is_some_and(is_ready) {
+    } else if node.is_some_and(task::is_ready) {
         format!("node {} is stopping it", explanation.node_name)
     } else {
         "it should stop, but its node is unreachable".to_owned()

@@ -400,6 +400,7 @@ async fn send_request(
 /// | `every` | a job's schedule, in seconds, or `never`; `every=none` removes it |
 /// | `arch` | the only architecture of the image, or `any` |
 /// | `run-deadline`, `update-deadline` | that label |
+/// | `after`, `stopped` | that label; `after=none` and `stopped=false` remove it |
 /// | `config`, `secret` | its config, or the common secret, with this data; or `none` |
 /// | `network` | a further network, or `none` |
 /// | `publish` | a further ingress port; with 0, the managers choose one |
@@ -507,7 +508,14 @@ async fn configure(
                 _ => labels.insert(SCHEDULE_LABEL.to_owned(), format!("*/{value} * * * * *")),
             };
         }
-        "run-deadline" | "update-deadline" => {
+        "after" if value == "none" => {
+            spec.annotations
+                .get_or_insert_default()
+                .labels
+                .remove(&format!("{PREFIX}{key}"));
+        }
+        "stopped" => crate::api::stack::set_stopped(spec, value.parse::<bool>()?),
+        "after" | "run-deadline" | "update-deadline" => {
             let labels = &mut spec.annotations.get_or_insert_default().labels;
             labels.insert(format!("{PREFIX}{key}"), value.to_owned());
         }

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use tracing::{error, info};
 
 use super::mode::{Pass, Pending, ServiceMode};
-use super::pass::{CREATIONS_MAX, create_in_slots};
+use super::pass::{CREATIONS_MAX, create_in_slots, suspend_tasks};
 use super::reconciler::Orchestrator;
 use crate::api::task::{self, READY, REMOVE, SHUTDOWN};
 use crate::api::types::node_status::State;
@@ -109,11 +109,14 @@ impl ServiceMode for JobMode {
 
 /// Stops what is left of a run that has ended, and the tasks of a scheduled run that an update has
 /// outdated before they started. An update starts no new run, so those could block the schedule for
-/// good. Does nothing for other services.
+/// good. Also stops all tasks of a stopped service, and does nothing for other services.
 pub(super) async fn stop_unwanted_tasks(
     store: &Store,
     service: &Arc<Service>,
 ) -> Result<(), StoreError> {
+    if task::is_stopped(service) {
+        return suspend_tasks(store, service).await;
+    }
     if !task::is_idle(service) && task::schedule(service).is_none() {
         return Ok(());
     }

@@ -141,7 +141,10 @@ fn examine(tx: &mut Tx, id: &str, now: Timestamp) -> Result<Option<i64>, StoreEr
     if !is_timed(&stored) {
         return records::delete::<ScheduleState>(tx, &record_id).map(|()| None);
     }
-    let text = task::schedule(&stored).unwrap_or(NEVER);
+    // A start then changes the schedule, so the times that have passed are not missed.
+    let text = task::schedule(&stored)
+        .filter(|_| !task::is_stopped(&stored))
+        .unwrap_or(NEVER);
     let record = tx.get::<Resource>(&record_id)?.unwrap_or_default();
     let old_state: ScheduleState = records::read(&record).unwrap_or_default();
     let (mut service, mut state) = (Service::clone(&stored), old_state.clone());

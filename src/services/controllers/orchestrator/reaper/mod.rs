@@ -27,6 +27,7 @@ use crate::services::leader::scan::{TaskLoader, load_alone};
 use crate::services::model::cluster::default_cluster;
 use crate::services::model::tasks::history::RestartHistory;
 use crate::services::model::tasks::lifecycle::{self, SlotKey};
+use crate::services::model::tasks::suspend::is_suspended;
 use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx,
 };
@@ -498,6 +499,7 @@ fn plan_slots<'a>(
             };
             task::is_completed_job_task(task)
                 || orphans.contains(&task.id)
+                || (is_suspended(task) && (is_last || task::is_stopped(&service)))
                 || (is_last && (task.job_iteration.is_some() || occupies_slot()))
         };
         plans.push((slot, plan_slot(tasks, limit, must_keep)));

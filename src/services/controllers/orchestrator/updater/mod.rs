@@ -119,7 +119,7 @@ impl Updates {
         }
     }
 
-    /// Drops the update of a removed service.
+    /// Drops the update of a removed or stopped service.
     pub(crate) fn cancel(&mut self, service_id: &str) {
         self.runs.remove(service_id);
         self.unschedule(service_id);

@@ -12,6 +12,7 @@ use crate::api::admin::{
 };
 use crate::api::change::{ChangeKind, set_pull_options};
 use crate::api::ids;
+use crate::api::stack;
 use crate::api::task::data_references;
 use crate::api::types::privileges::credential_spec::Source;
 use crate::api::types::*;
@@ -415,7 +416,8 @@ impl Target {
         let mut errors = resolve(tx, &mut spec, &self.versions)?;
         let existing = self.existing::<Service>(tx)?;
         if let Some(existing) = &existing {
-            // The force counter and the credentials are no settings, so the service keeps its own.
+            // A stop, the force counter and the credentials are no settings, so they stay.
+            stack::set_stopped(&mut spec, stack::is_stopped(existing.spec()));
             let (task, current) = (spec.task.get_or_insert_default(), existing.spec().task());
             task.force_update = current.force_update;
             if registry_of(task) == registry_of(current) {

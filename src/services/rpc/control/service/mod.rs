@@ -24,6 +24,7 @@ use crate::runtime::blocking;
 use crate::services::controllers::orchestrator::jobs::schedule::set_idle;
 use crate::services::model::registries;
 use crate::services::model::rollout::records::delete_history;
+use crate::services::model::rollout::status::show_if_stopped;
 use crate::services::model::rollout::stored::show_as_docker;
 use crate::services::model::volumes::pin;
 use crate::storage::{By, ReadTx, StoreError, Tx};
@@ -66,6 +67,7 @@ impl ControlService {
             if as_docker {
                 show_as_docker(tx, &mut service)?;
             }
+            show_if_stopped(&mut service);
             if request.insert_defaults {
                 defaults::fill_service_spec(service.spec.get_or_insert_default());
             }
@@ -118,6 +120,7 @@ impl Scan for ListServicesRequest {
                 if as_docker {
                     show_as_docker(tx, &mut service)?;
                 }
+                show_if_stopped(&mut service);
                 emit(service)?;
             }
             Ok(())

@@ -20,7 +20,7 @@ use crate::api::rollout::Phase;
 use crate::api::types::update_service_request::Rollback;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::*;
-use crate::api::{task, time};
+use crate::api::{stack, task, time};
 use crate::services::controllers::orchestrator::jobs::schedule::{
     RunStatus, run_status, set_idle, start_run,
 };
@@ -107,8 +107,11 @@ pub(crate) fn update(
     let version = expected_version(&service, change.version);
     let old_status = service.update_status.clone();
     let was_scheduled = task::schedule(&service).is_some();
-    let is_renewal =
-        !change.rollback && ChangeKind::of(&old, &change.spec) == ChangeKind::Credentials;
+    let keeps_run = !change.rollback
+        && matches!(
+            ChangeKind::of(&old, &change.spec),
+            ChangeKind::Credentials | ChangeKind::Stop
+        );
     before_new_spec(tx, &service, new, time::now())?;
     if change.rollback {
         roll_back(&mut service)?;
@@ -129,14 +132,17 @@ pub(crate) fn update(
     }
     if task::schedule(&service).is_none() && !was_scheduled {
         // Every other update reruns an ordinary job.
-        if !is_renewal {
+        if !keeps_run {
             start_run(&mut service, time::now());
+        } else if stack::is_stopped(&old) && task::is_timed(&service) && !task::is_idle(&service) {
+            // The run continues, and the time for which it was stopped must not use up its deadline.
+            service.job_status.get_or_insert_default().last_execution = Some(time::now());
         }
     } else {
         service.update_status = old_status;
         if !change.rollback && service.spec().task().force_update > old.task().force_update {
             force_run(tx, &mut service)?;
-        } else if Phase::of(&service) != Phase::Running {
+        } else if Phase::of(&service) != Phase::Running || task::is_stopped(&service) {
             // A client that waits for this update must not see the failure of an earlier run.
             set_idle(&mut service, time::now());
         }
@@ -194,6 +200,13 @@ fn expected_version(service: &Service, given: Version) -> Version {
 /// Starts a run of a scheduled job, unless one is in progress. A run that only waits for a node
 /// continues instead, with the new spec.
 fn force_run(tx: &Tx, job: &mut Service) -> ControlResult<()> {
+    if task::is_stopped(job) {
+        return Err(ControlError::precondition(format!(
+            "cannot run job {}: it is stopped; {}",
+            job.spec().annotations().name,
+            warnings::start_remedy(job)
+        )));
+    }
     match run_status(tx, job)? {
         RunStatus::Idle | RunStatus::Ended { .. } => start_run(job, time::now()),
         RunStatus::Unplaced if !task::is_idle(job) => {}

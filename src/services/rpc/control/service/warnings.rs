@@ -6,16 +6,17 @@ use std::sync::Arc;
 
 use tonic::Response;
 
-use crate::api::change::has_same_mounts;
-use crate::api::labels::{AFFINITY_LABEL, VERSION_OF_LABEL};
+use crate::api::change::{ChangeKind, has_same_mounts};
+use crate::api::labels::{AFFINITY_LABEL, STOPPED_LABEL, VERSION_OF_LABEL};
 use crate::api::types::volume_access_mode::Sharing;
 use crate::api::types::{Node, Secret, Service, ServiceSpec, Volume, mount};
-use crate::api::{pair, task, warnings};
+use crate::api::{pair, stack, task, warnings};
 use crate::runtime::blocking;
 use crate::services::model::csi;
 use crate::services::model::csi::{claims, owners};
 use crate::services::model::diagnosis;
 use crate::services::model::remedy::Remedy;
+use crate::services::model::rollout::dependencies;
 use crate::services::model::volumes::decision::{Decision, Home, by_node, list};
 use crate::services::model::volumes::homes::Homes;
 use crate::services::model::volumes::spec::{
@@ -38,15 +39,18 @@ pub(super) async fn respond<T>(
     message: impl FnOnce(Option<Service>) -> T,
 ) -> Response<T> {
     let container = service.spec().task().container();
-    let mut texts = Vec::new();
-    if !container.mounts.is_empty() || !container.secrets.is_empty() {
+    let mut texts = Vec::from_iter(old.as_deref().and_then(|old| describe_stop(old, &service)));
+    if !container.mounts.is_empty()
+        || !container.secrets.is_empty()
+        || stack::has_dependencies(service.spec())
+    {
         let (store, service) = (store.clone(), Arc::clone(&service));
         let read =
             move || store.view(|view| collect(view, &service, old.as_deref().map(Service::spec)));
         match blocking(read).await {
-            Ok(found) => texts = found,
+            Ok(found) => texts.extend(found),
             Err(error) => texts.push(format!(
-                "cannot check the service's volumes and secrets: {error}"
+                "cannot check the service's volumes, secrets and dependencies: {error}"
             )),
         }
     }
@@ -55,12 +59,38 @@ pub(super) async fn respond<T>(
     response
 }
 
+/// Warns if an update starts a stopped service, as a deploy does, or has no effect until a start.
+fn describe_stop(old: &Service, new: &Service) -> Option<String> {
+    let name = &new.spec().annotations().name;
+    if !task::is_stopped(old) {
+        return None;
+    }
+    if !task::is_stopped(new) {
+        return Some(format!(
+            "service {name} was stopped, and this update starts it"
+        ));
+    }
+    let is_changed = !ChangeKind::of(old.spec(), new.spec()).keeps_settings();
+    is_changed.then(|| format!("service {name} stays stopped; {}", start_remedy(new)))
+}
+
+pub(super) fn start_remedy(service: &Service) -> String {
+    let name = &service.spec().annotations().name;
+    format!("to start it: docker service update --label-rm {STOPPED_LABEL} {name}")
+}
+
 fn collect(
     view: &ReadTx,
     service: &Service,
     old: Option<&ServiceSpec>,
 ) -> Result<Vec<String>, StoreError> {
     let mut texts = Vec::new();
+    for ignored in dependencies::ignored(view, service)? {
+        texts.push(format!(
+            "service {} {ignored}",
+            service.spec().annotations().name
+        ));
+    }
     if let Some(old) = old {
         texts.extend(replaced_secrets(view, service.spec(), old)?);
     }

@@ -17,6 +17,7 @@ use crate::api::admin::{
 };
 use crate::api::labels::{HISTORY_BYTES_LABEL, HISTORY_SPECS_LABEL};
 use crate::api::naming::{HISTORY_ID_PREFIX, STACK_LABEL};
+use crate::api::stack::{is_stopped, set_stopped};
 use crate::api::time;
 use crate::services::controllers::retention;
 use crate::services::leader::reconcile::Reconciler as _;
@@ -1098,4 +1099,29 @@ proptest! {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.unwrap().block_on(check_against_model(rounds));
     }
+}
+
+#[tokio::test]
+async fn stop_is_recorded_but_is_no_setting() {
+    let f = Fixture::new();
+    let first = f.set_image("web", "web:1").await;
+    let second = f.set_image("web", "web:2").await;
+    let mut stopped = service_spec("web", "web:2");
+    set_stopped(&mut stopped, true);
+    f.set_service("web", Some(stopped)).await;
+    assert_eq!(f.indexes_with_spec("web"), [first, second]);
+
+    f.undo(RestoreHistoryRequest {
+        at: at(first),
+        ..shop()
+    })
+    .await;
+    let restored = f.all::<Service>().remove(0);
+    assert_eq!(restored.spec().task().container().image, "web:1");
+    assert!(is_stopped(restored.spec()) && !is_stopped(restored.previous_spec()));
+    f.set_image("web", "web:1").await;
+    assert_eq!(
+        f.verbs("web").await,
+        ["create", "update", "stop", "update", "start"]
+    );
 }

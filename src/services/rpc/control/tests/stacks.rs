@@ -3,7 +3,11 @@
 use update_service_request::Rollback;
 
 use super::*;
-use crate::api::labels::{IMMUTABLE_STACK_DATA_LABEL, SCHEDULE_LABEL, VERSION_OF_LABEL};
+use crate::api::admin::CapabilitiesResponse;
+use crate::api::labels::{
+    AFTER_LABEL, IMMUTABLE_STACK_DATA_LABEL, RELEASE_COMMAND_LABEL, SCHEDULE_LABEL, STOPPED_LABEL,
+    VERSION_OF_LABEL,
+};
 use crate::api::naming::STACK_LABEL;
 use crate::api::task::{is_idle, iteration};
 use crate::services::leader::reconcile::Reconciler as _;
@@ -345,4 +349,85 @@ async fn misspelled_settings_are_refused_with_the_nearest_valid_form() {
             .await
             .ends_with("use swarmmanager.run-deadline")
     );
+}
+
+fn shop_service(name: &str, label: &str, value: &str) -> ServiceSpec {
+    ServiceSpec {
+        annotations: labelled(name, &[SHOP[0], (label, value)]),
+        ..replicated_spec(name)
+    }
+}
+
+#[tokio::test]
+async fn invalid_dependencies_and_stops_are_refused() {
+    let env = Fixture::new();
+    let too_many = ["db"; 17].join(",");
+    for (label, value, expected) in [
+        (AFTER_LABEL, "", "is not the name of a service"),
+        (AFTER_LABEL, "db,", "is not the name of a service"),
+        (AFTER_LABEL, "db cache", "is not the name of a service"),
+        (AFTER_LABEL, too_many.as_str(), "more than 16"),
+        (STOPPED_LABEL, "yes", "is not one of true, false"),
+    ] {
+        let status = env.try_create(shop_service("web", label, value)).await;
+        assert!(status.contains(expected), "{value}: {status}");
+    }
+    let mut outside = replicated_spec("web");
+    outside.annotations = labelled("web", &[(AFTER_LABEL, "db")]);
+    assert!(env.try_create(outside).await.contains("needs a stack"));
+    assert!(env.all::<Service>().is_empty());
+}
+
+#[tokio::test]
+async fn dependency_in_a_cycle_gets_a_warning() {
+    let env = Fixture::new();
+    env.create(shop_service("shop_a", AFTER_LABEL, "b")).await;
+    let spec = Some(shop_service("shop_b", AFTER_LABEL, "later, a"));
+    let request = Request::new(CreateServiceRequest { spec });
+    let response = Control::create_service(&env.control, request)
+        .await
+        .unwrap();
+    assert_eq!(
+        crate::api::warnings::read(response.metadata()),
+        ["service shop_b does not wait for shop_a, because the dependencies form a cycle"]
+    );
+}
+
+#[tokio::test]
+async fn labels_are_refused_while_a_manager_would_ignore_them() {
+    for (label, value) in [
+        (AFTER_LABEL, "db"),
+        (RELEASE_COMMAND_LABEL, "migrate"),
+        (STOPPED_LABEL, "true"),
+    ] {
+        for (level, version, expected) in [
+            (Some(2), "swarmd/0.3.0", "runs an older release"),
+            (None, "swarmd/0.2.1", "runs an older release"),
+            (None, "28.5.2", "is a Docker Engine"),
+            (Some(3), "swarmd/0.2.1", "OK"),
+            (None, "swarmd/0.4.0", "OK"),
+        ] {
+            let env = Fixture::new();
+            let mut peer = node("n2", NodeRole::Manager, node_status::State::Ready);
+            let engine = peer
+                .description
+                .get_or_insert_default()
+                .engine
+                .get_or_insert_default();
+            engine.engine_version = version.to_owned();
+            env.put([peer]).await;
+            let mut peer = member(2, "n2", level.is_some());
+            peer.capabilities = level.map(|feature_level| {
+                Arc::new(CapabilitiesResponse {
+                    feature_level,
+                    ..Default::default()
+                })
+            });
+            *env.group.members.lock() = Some(vec![member(1, "n1", true), peer]);
+            let status = env.try_create(shop_service("web", label, value)).await;
+            assert!(status.contains(expected), "{label}, {version}: {status}");
+            assert_eq!(env.all::<Service>().is_empty(), expected != "OK");
+            assert_eq!(env.try_create(replicated_spec("plain")).await, "OK");
+        }
+    }
 }

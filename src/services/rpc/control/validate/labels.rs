@@ -6,11 +6,14 @@
 use std::collections::BTreeMap;
 
 use crate::api::labels::{
-    self, Label, Object, PREFIX, RUN_DEADLINE_LABEL, SCHEDULE_LABEL, Type, UPDATE_DEADLINE_LABEL,
+    self, AFTER_LABEL, Label, Object, PREFIX, RUN_DEADLINE_LABEL, SCHEDULE_LABEL, Type,
+    UPDATE_DEADLINE_LABEL,
 };
+use crate::api::naming::STACK_LABEL;
+use crate::api::stack::{self, DEPENDENCIES_MAX};
 use crate::api::time;
 use crate::api::types::{Annotations, ServiceSpec};
-use crate::api::validate::{Invalid, nearest};
+use crate::api::validate::{Invalid, dns_name, nearest};
 use crate::services::model::cron::Schedule;
 
 type Labels = BTreeMap<String, String>;
@@ -37,6 +40,7 @@ pub(super) fn check_service(spec: &ServiceSpec, is_job: bool) -> Result<(), Inva
     let labels = &spec.annotations().labels;
     check_keys(labels, Object::Service)?;
     check_values(labels, Object::Service)?;
+    check_dependencies(spec)?;
     for label in [SCHEDULE_LABEL, RUN_DEADLINE_LABEL] {
         if !is_job && labels.contains_key(label) {
             return Err(Invalid(format!(
@@ -47,6 +51,28 @@ pub(super) fn check_service(spec: &ServiceSpec, is_job: bool) -> Result<(), Inva
     if is_job && labels.contains_key(UPDATE_DEADLINE_LABEL) {
         return Err(Invalid(format!(
             "label {UPDATE_DEADLINE_LABEL} has no effect on a job; use {RUN_DEADLINE_LABEL}"
+        )));
+    }
+    Ok(())
+}
+
+fn check_dependencies(spec: &ServiceSpec) -> Result<(), Invalid> {
+    if stack::has_dependencies(spec) && stack::name(spec).is_none() {
+        return Err(Invalid(format!(
+            "label {AFTER_LABEL} needs a stack; use `docker stack deploy`, or add the label \
+             {STACK_LABEL}"
+        )));
+    }
+    if stack::dependency_names(spec).count() > DEPENDENCIES_MAX {
+        return Err(Invalid(format!(
+            "label {AFTER_LABEL} names more than {DEPENDENCIES_MAX} services"
+        )));
+    }
+    if let Some(name) = stack::dependency_names(spec).find(|name| dns_name(name).is_err()) {
+        let shown = format!("{name:.100}");
+        return Err(Invalid(format!(
+            "label {AFTER_LABEL}: {shown:?} is not the name of a service; give names with commas \
+             between them, such as db,cache"
         )));
     }
     Ok(())

@@ -5,5 +5,6 @@ pub(super) mod cluster;
 mod container;
 pub(super) mod labels;
 pub(super) mod limits;
+pub(super) mod managers;
 pub(super) mod service;
 pub(super) mod volume;

@@ -1,0 +1,280 @@
+//! The services that must be ready before a task may start.
+//!
+//! `docker stack deploy` writes a stack's services in random order, so a dependency is looked up by
+//! name whenever a task is about to start, and one that does not exist yet is awaited. It is *ready*
+//! if one of its tasks has settled on a ready node, and is meant to stay.
+//!
+//! The length of the wait depends on its cost. The first task of a slot, a job's task and an update
+//! whose old task still serves can wait for as long as it takes. A restart or a move waits only for
+//! [`RESTART_WAIT_MAX`], since a web server without its cache may be better than none. A rollback
+//! does not wait.
+
+use std::collections::{BTreeSet, HashMap};
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use prost_types::Timestamp;
+
+use crate::api::labels::FIRST_TASK_LABEL;
+use crate::api::rollout::Phase;
+use crate::api::task::{self, READY, RUNNING, SETTLING_TIME};
+use crate::api::time::{self, timestamp_nanos};
+use crate::api::types::{Node, Service, Task};
+use crate::api::{release, stack};
+use crate::storage::{By, Source, StoreError};
+
+const RESTART_WAIT_MAX: Duration = Duration::from_secs(2 * 60);
+
+/// Time in which a node that has registered reports the tasks that it has lost.
+const REPORT_TIME: Duration = Duration::from_secs(3);
+
+/// A stored time that is further ahead came from a wrong clock, and delays nothing.
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
+
+/// Number of names after which the search for a cycle ends. A longer cycle is awaited, and reported,
+/// like any dependency that does not become ready.
+const SEARCHED_NAMES_MAX: usize = 256;
+
+/// A dependency that is not ready.
+#[derive(Debug, Clone)]
+pub(crate) struct Awaited {
+    pub name: String,
+    pub state: State,
+    /// The names or IDs of the services whose changes, or newly running tasks, can end the wait.
+    pub watched: BTreeSet<String>,
+    /// The time after which the wait may end without such an event.
+    pub changes_in: Option<Duration>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum_macros::Display)]
+pub(crate) enum State {
+    #[strum(serialize = "does not exist")]
+    Missing,
+    #[strum(serialize = "is stopped")]
+    Stopped,
+    #[strum(serialize = "has no replicas")]
+    ScaledToZero,
+    #[strum(serialize = "is not ready")]
+    NotReady,
+}
+
+impl fmt::Display for Awaited {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "waiting for {}, which {}", self.name, self.state)
+    }
+}
+
+/// A dependency that is not awaited, because it would never become ready.
+#[derive(Debug, Clone, strum_macros::Display)]
+pub(crate) enum Ignored {
+    #[strum(to_string = "does not wait for {name}, which is a job")]
+    Job { name: String },
+    #[strum(to_string = "does not wait for {name}, because the dependencies form a cycle")]
+    Cycle { name: String },
+}
+
+/// The readiness of dependencies at one time. It is read once for all tasks of a service.
+pub(crate) struct Readiness {
+    now: Timestamp,
+    by_dependent: HashMap<String, Option<Awaited>>,
+}
+
+impl Readiness {
+    pub(crate) fn at(now: Timestamp) -> Readiness {
+        Readiness {
+            now,
+            by_dependent: HashMap::new(),
+        }
+    }
+
+    /// Returns the dependency that keeps a prepared task from starting. `is_covered` means that the
+    /// task belongs to an update, and that the old task can serve meanwhile. A release command has
+    /// the dependencies of its owner.
+    pub(crate) fn awaited_by(
+        &mut self,
+        source: &impl Source,
+        service: &Service,
+        task: &Task,
+        is_covered: bool,
+    ) -> Result<Option<Awaited>, StoreError> {
+        let owner_id = release::owner_id(service.spec().annotations());
+        let owner = owner_id.map_or(Ok(None), |id| source.get::<Service>(id))?;
+        let service = owner.as_deref().unwrap_or(service);
+        if task.desired_state != READY || !stack::has_dependencies(service.spec()) {
+            return Ok(None);
+        }
+        let time_left = if task.job_iteration.is_some() || task::has_mark(task, FIRST_TASK_LABEL) {
+            None
+        } else if Phase::of(service).is_unfinished_rollback() {
+            Some(Duration::ZERO)
+        } else if is_covered {
+            None
+        } else {
+            Some(remaining(
+                RESTART_WAIT_MAX,
+                task.meta().created_at,
+                self.now,
+            ))
+        };
+        if time_left == Some(Duration::ZERO) {
+            return Ok(None);
+        }
+        if !self.by_dependent.contains_key(&service.id) {
+            let mut found = awaited(source, service, self.now)?;
+            if let Some(found) = &mut found {
+                found.watched.insert(service.id.clone());
+            }
+            self.by_dependent.insert(service.id.clone(), found);
+        }
+        let found = self.by_dependent.get(&service.id).cloned().flatten();
+        Ok(found.map(|found| Awaited {
+            changes_in: found.changes_in.into_iter().chain(time_left).min(),
+            ..found
+        }))
+    }
+}
+
+/// Returns the first dependency of a service that is not ready.
+fn awaited(
+    source: &impl Source,
+    service: &Service,
+    now: Timestamp,
+) -> Result<Option<Awaited>, StoreError> {
+    for names in stack::dependency_candidates(service.spec()) {
+        let mut awaited = Awaited {
+            name: names[0].clone(),
+            state: State::Missing,
+            watched: BTreeSet::from(names.clone()),
+            changes_in: None,
+        };
+        let Some(dependency) = resolve(source, service, &names)? else {
+            return Ok(Some(awaited));
+        };
+        awaited
+            .name
+            .clone_from(&dependency.spec().annotations().name);
+        if task::is_stopped(&dependency) {
+            awaited.state = State::Stopped;
+        } else if task::is_replicated(&dependency) && task::replicas(&dependency) == 0 {
+            awaited.state = State::ScaledToZero;
+        } else {
+            awaited.state = State::NotReady;
+            awaited.changes_in = ready_in(source, &dependency, now)?;
+        }
+        if awaited.changes_in != Some(Duration::ZERO)
+            && why_ignored(source, service, dependency, &mut awaited.watched)?.is_none()
+        {
+            return Ok(Some(awaited));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the dependencies of a service that have no effect.
+pub(crate) fn ignored(source: &impl Source, service: &Service) -> Result<Vec<Ignored>, StoreError> {
+    let mut ignored = Vec::new();
+    for names in stack::dependency_candidates(service.spec()) {
+        if let Some(dependency) = resolve(source, service, &names)? {
+            ignored.extend(why_ignored(
+                source,
+                service,
+                dependency,
+                &mut BTreeSet::from(names),
+            )?);
+        }
+    }
+    Ok(ignored)
+}
+
+/// Returns the service in the stack of `dependent` that has the first of these names.
+fn resolve(
+    source: &impl Source,
+    dependent: &Service,
+    names: &[String],
+) -> Result<Option<Arc<Service>>, StoreError> {
+    for name in names {
+        if let Some(found) = source.find::<Service>(By::Name(name.clone()))?.pop()
+            && found.spec().annotations().name == *name
+            && stack::name(found.spec()) == stack::name(dependent.spec())
+        {
+            return Ok(Some(found));
+        }
+    }
+    Ok(None)
+}
+
+/// Checks whether `dependency` is a job or leads back to `service`. Adds the names on which the
+/// answer depends to `searched`.
+fn why_ignored(
+    source: &impl Source,
+    service: &Service,
+    dependency: Arc<Service>,
+    searched: &mut BTreeSet<String>,
+) -> Result<Option<Ignored>, StoreError> {
+    let name = dependency.spec().annotations().name.clone();
+    if task::is_job(&dependency) {
+        return Ok(Some(Ignored::Job { name }));
+    }
+    let mut queue = vec![dependency];
+    while let Some(next) = queue.pop() {
+        if next.id == service.id {
+            return Ok(Some(Ignored::Cycle { name }));
+        }
+        for names in stack::dependency_candidates(next.spec()) {
+            if searched.len() < SEARCHED_NAMES_MAX && names.iter().any(|it| !searched.contains(it))
+            {
+                queue.extend(resolve(source, service, &names)?.filter(|it| !task::is_job(it)));
+                searched.extend(names);
+            }
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the least time until the service is ready, or `None` if it has no running task.
+fn ready_in(
+    source: &impl Source,
+    service: &Service,
+    now: Timestamp,
+) -> Result<Option<Duration>, StoreError> {
+    let counts = source.task_counts(&service.id);
+    if counts.sum(|desired, observed| desired == RUNNING && observed == RUNNING) == 0 {
+        return Ok(None);
+    }
+    let mut times = Vec::new();
+    for task in source.find::<Task>(By::ServiceId(service.id.clone()))? {
+        if task::is_serving(&task)
+            && let Some(node) = source.get::<Node>(&task.node_id)?
+        {
+            times.push(settles_in(&task, &node, now));
+        }
+    }
+    Ok(times.into_iter().min())
+}
+
+/// Returns the least time until a running task can be relied on.
+///
+/// After a power cut, the store still shows the database as running when its node registers, and
+/// the report of its end follows a moment later. A status from before the node's last change
+/// therefore counts only once the node has had time to correct it.
+fn settles_in(task: &Task, node: &Node, now: Timestamp) -> Duration {
+    if !task::is_ready(node) {
+        return REPORT_TIME;
+    }
+    let (changed_at, reported_at) = (node.meta().updated_at, task::status_time(task));
+    let settling = remaining(SETTLING_TIME, reported_at, now);
+    let times = [changed_at, reported_at, Some(now)];
+    if times.is_sorted_by_key(|time| time.as_ref().map(timestamp_nanos)) {
+        return settling;
+    }
+    settling.max(remaining(REPORT_TIME, changed_at, now))
+}
+
+/// Returns the rest of a `period` that began at `start`.
+fn remaining(period: Duration, start: Option<Timestamp>, now: Timestamp) -> Duration {
+    let end = time::add(&start.unwrap_or_default(), &time::from_std(period));
+    let rest = time::to_std(&time::between(&now, &end));
+    rest.filter(|rest| *rest <= period + CLOCK_SKEW_MAX)
+        .unwrap_or_default()
+}
