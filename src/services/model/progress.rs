@@ -309,6 +309,11 @@ pub(crate) fn is_active(task: &Task, service: &Service) -> bool {
         && !task::is_stale_iteration(task, service)
 }
 
+/// Returns true if the allocator or the scheduler has refused the task for now.
+pub(crate) fn is_unplaceable(task: &Task) -> bool {
+    is_refused(task) && !task::is_placed(task)
+}
+
 /// Returns true if the allocator, the scheduler or a volume's driver has refused the task.
 pub(crate) fn is_refused(task: &Task) -> bool {
     let state = task::observed_state(task);

@@ -142,68 +142,75 @@ impl State {
         inputs: &SortKeyInputs,
         ranking: &mut Option<Ranking<'a>>,
     ) -> Option<(NodeIndex, Placement)> {
-        let Waiting {
-            succession,
-            service,
-            from,
-            ..
-        } = task;
-        let in_place = self.try_in_place(&task.id, service, requirements);
-        let in_place =
-            in_place.filter(|_| succession.order != Order::StartFirst && task.scope.allows(*from));
-        let Scope::Any(ties) = &task.scope else {
-            return Some((*from, in_place?));
-        };
-        let rejected = succession.rejected_on.iter();
-        let mut avoided = Vec::from_iter(rejected.filter_map(|id| self.nodes.find(id)));
-        avoided.extend((succession.cause == Cause::Rebalance).then_some(*from));
-
-        let others_here = i64::from(self.nodes.service_tasks(service, *from)) - 1;
-        let is_unbeaten = avoided.is_empty()
-            && !inputs.faulty.contains_key(from)
-            && requirements.spread.is_empty()
-            && others_here <= ranking.as_ref().map_or(0, |it| it.fewest_tasks);
-        let is_tied = succession.order == Order::Exclusive && succession.cause != Cause::Rebalance;
-        if in_place.is_some() && (is_unbeaten || is_tied) {
-            return Some((*from, in_place?));
+        let may_stay = task.succession.order != Order::StartFirst && task.scope.allows(task.from);
+        let in_place = self.try_in_place(&task.id, &task.service, requirements);
+        let in_place = in_place.filter(|_| may_stay);
+        let fewest_tasks = ranking.as_ref().map_or(0, |it| it.fewest_tasks);
+        if matches!(task.scope, Scope::Only(_))
+            || (in_place.is_some() && self.prefers_own_node(task, inputs, fewest_tasks))
+        {
+            return Some((task.from, in_place?));
         }
 
-        let ranking = ranking.get_or_insert_with(|| self.rank(service, requirements));
-        ranking.load.add(&self.nodes, *from, -1);
-        let chosen = loop {
-            let candidates = ranking.nodes.iter().chain(in_place.as_ref().map(|_| from));
-            let best = candidates.copied().min_by_key(|index| {
-                // After a rejection, the node on which the service is known to work comes first.
-                let is_proven = index == from && !succession.rejected_on.is_empty();
-                let risk = (
-                    avoided.contains(index),
-                    !is_proven,
-                    inputs.faulty.get(index).copied(),
-                );
-                let tie = (
-                    index != from,
-                    !ties.contains(index),
-                    self.nodes.rank_of(*index),
-                );
-                (risk, ranking.load.score(&self.nodes, *index), tie)
-            });
-            let Some(best) = best else {
-                break None;
-            };
-            let placement = in_place.clone().filter(|_| best == *from);
-            match placement.or_else(|| try_node(&self.nodes, best, service, requirements).ok()) {
-                Some(placement) => break Some((best, placement)),
-                None => ranking.nodes.retain(|index| *index != best),
-            }
-        };
-        let to = chosen.as_ref().map_or(*from, |(index, _)| *index);
+        let ranking = ranking.get_or_insert_with(|| self.rank(&task.service, requirements));
+        ranking.load.add(&self.nodes, task.from, -1);
+        let chosen = self.best_ranked(task, in_place, inputs, ranking);
+        let to = chosen.as_ref().map_or(task.from, |(index, _)| *index);
         ranking.load.add(&self.nodes, to, 1);
-        let counts = ranking
-            .nodes
-            .iter()
-            .map(|index| ranking.load.on_node(*index));
+        let counts = ranking.nodes.iter().map(|at| ranking.load.on_node(*at));
         ranking.fewest_tasks = counts.min().unwrap_or(i64::MAX);
         chosen
+    }
+
+    /// Returns true if no node can be better than the predecessor's, given that each has at least
+    /// `fewest_tasks` of the service. This spares most updates the ranking of all nodes.
+    fn prefers_own_node(&self, task: &Waiting, inputs: &SortKeyInputs, fewest_tasks: i64) -> bool {
+        let others_here = i64::from(self.nodes.service_tasks(&task.service, task.from)) - 1;
+        match (task.succession.cause, task.succession.order) {
+            (Cause::Rebalance, _) => false,
+            // For any other node, the old task would have to stop before the pull.
+            (_, Order::Exclusive) => true,
+            _ => {
+                task.succession.rejected_on.is_empty()
+                    && !inputs.faulty.contains_key(&task.from)
+                    && task.requirements.spread.is_empty()
+                    && others_here <= fewest_tasks
+            }
+        }
+    }
+
+    /// Returns the best of the ranked nodes and the predecessor's place, and drops the nodes that
+    /// have filled up from the `ranking`.
+    fn best_ranked(
+        &self,
+        task: &Waiting,
+        in_place: Option<Placement>,
+        inputs: &SortKeyInputs,
+        ranking: &mut Ranking<'_>,
+    ) -> Option<(NodeIndex, Placement)> {
+        let rejected_on = &task.succession.rejected_on;
+        let mut avoided = Vec::from_iter(rejected_on.iter().filter_map(|id| self.nodes.find(id)));
+        avoided.extend((task.succession.cause == Cause::Rebalance).then_some(task.from));
+        let own_node = in_place.is_some().then_some(task.from);
+        loop {
+            let candidates = ranking.nodes.iter().copied().chain(own_node);
+            let best = candidates.min_by_key(|&index| {
+                // After a rejection, the node on which the service is known to work comes first.
+                let is_proven = index == task.from && !rejected_on.is_empty();
+                let failures = inputs.faulty.get(&index).copied();
+                let risk = (avoided.contains(&index), !is_proven, failures);
+                let has_volume = matches!(&task.scope, Scope::Any(ties) if ties.contains(&index));
+                let tie = (index != task.from, !has_volume, self.nodes.rank_of(index));
+                (risk, ranking.load.score(&self.nodes, index), tie)
+            })?;
+            if own_node == Some(best) {
+                return own_node.zip(in_place);
+            }
+            match try_node(&self.nodes, best, &task.service, &task.requirements) {
+                Ok(placement) => return Some((best, placement)),
+                Err(_) => ranking.nodes.retain(|index| *index != best),
+            }
+        }
     }
 
     fn rank<'a>(&self, service: &str, requirements: &'a Arc<Requirements>) -> Ranking<'a> {

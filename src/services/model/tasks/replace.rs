@@ -32,6 +32,7 @@ use crate::api::stack;
 use crate::api::task::{self, READY, REMOVE, RUNNING, SHUTDOWN};
 use crate::api::types::node_status::State;
 use crate::api::types::{Node, Service, Task};
+use crate::services::model::progress::is_unplaceable;
 use crate::services::model::rollout::dependencies::Readiness;
 use crate::services::model::rollout::fallback::{is_fallback, is_stand_in};
 use crate::services::model::rollout::outdated::differs;
@@ -494,11 +495,6 @@ pub(crate) fn update_reason(service: &Service) -> StopReason {
     } else {
         StopReason::Update
     }
-}
-
-/// Returns true if the allocator or the scheduler has refused the task for now.
-fn is_unplaceable(task: &Task) -> bool {
-    !task::is_placed(task) && !task.status().err.is_empty()
 }
 
 fn is_outdated(source: &impl Source, service: &Service, task: &Task) -> Result<bool, StoreError> {
