@@ -128,7 +128,7 @@ impl State {
         let (service, requirements) = (&preassigned.service, &preassigned.requirements);
         let usage = requirements.usage(service);
         let stops_first = self
-            .predecessor_of(task_id)
+            .partner_of(task_id)
             .filter(|(it, _)| it.order != Order::StartFirst);
         let in_place = stops_first.and_then(|_| self.try_in_place(task_id, service, requirements));
         let attempt =

@@ -24,7 +24,7 @@ use crate::api::types::{GenericResource, Node, Resource, Service, Task};
 use crate::services::model::csi::claims::{self, Claim};
 use crate::services::model::filters::Requirements;
 use crate::services::model::filters::nodes::{HashMap, NodeIndex, Nodes, TaskUsage};
-use crate::services::model::tasks::succession::{Order, Succession};
+use crate::services::model::tasks::succession::{Cause, Order, Succession};
 use crate::services::model::volumes::homes::Homes;
 use crate::storage::{Action, AnyObject, Change};
 
@@ -265,6 +265,8 @@ impl State {
         if task.desired_state == READY
             && let Some(succession) = Succession::of(task)
         {
+            // The task may have named another predecessor before.
+            self.forget_successor(&id);
             self.successor_ids
                 .insert(succession.predecessor_id.clone(), Arc::clone(&id));
             self.successors.insert(
@@ -347,6 +349,25 @@ impl State {
         let succession = &self.successors.get(task_id)?.succession;
         let (index, usage) = self.placed(&succession.predecessor_id)?;
         usage.active.then_some((succession, index))
+    }
+
+    /// Like [`State::predecessor_of`], for any task that may share the place of another. If an old
+    /// task crashes during its successor's pull, its restart gets a node after that successor. The
+    /// two still never run together, so the restart is placed as if it were the later one.
+    pub(super) fn partner_of(&self, task_id: &str) -> Option<(Succession, NodeIndex)> {
+        if let Some((succession, index)) = self.predecessor_of(task_id) {
+            return Some((succession.clone(), index));
+        }
+        let successor_id = self.successor_ids.get(task_id)?;
+        let order = self.successors.get(successor_id)?.succession.order;
+        let (index, _) = self.placed(successor_id)?;
+        let reversed = Succession {
+            predecessor_id: successor_id.to_string(),
+            cause: Cause::Update,
+            order,
+            rejected_on: Vec::new(),
+        };
+        (order != Order::StartFirst).then_some((reversed, index))
     }
 
     /// Iterates over the IDs of the tasks that were told to stop and still hold resources on a node.
@@ -485,6 +506,7 @@ impl State {
             }
             self.charge_successor(task_id);
         }
+        self.charge_successor_of(task_id);
     }
 
     /// Rolls back a rejected decision. `task` is the task as stored, or `None` if it is gone.

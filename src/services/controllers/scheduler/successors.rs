@@ -114,7 +114,7 @@ impl State {
         requirements: &Arc<Requirements>,
         inputs: &SortKeyInputs,
     ) -> Option<Waiting> {
-        let (succession, from) = self.predecessor_of(id)?;
+        let (succession, from) = self.partner_of(id)?;
         let decision = self.volumes.decide_tracked(id)?;
         let scope = match target(self, id, &decision, requirements, inputs) {
             Target::Any(ties) => {
@@ -128,7 +128,7 @@ impl State {
             id: Arc::clone(id),
             service: Arc::clone(&inputs.service),
             requirements: Arc::clone(requirements),
-            succession: succession.clone(),
+            succession,
             from,
             scope,
         })
@@ -239,7 +239,7 @@ impl State {
         service: &str,
         requirements: &Arc<Requirements>,
     ) -> Option<Placement> {
-        let (succession, index) = self.predecessor_of(id)?;
+        let (succession, index) = self.partner_of(id)?;
         let old_id = succession.predecessor_id.as_str();
         let info = self.room_without(index, service, requirements, [old_id])?;
         let (node, _) = self.nodes.node_and_info(index)?;

@@ -147,6 +147,31 @@ pub(super) fn inherit_run(new: &mut Task, old: &Task, service: &Service, now: Ti
     }
 }
 
+/// Makes the successor that is being prepared for `old` name its `stand_in` instead. The successor
+/// may hold the host port or the room that the stand-in needs, and the two can then share it.
+pub(super) fn pass_on_successor(
+    tx: &mut Tx,
+    old: &Task,
+    stand_in: &Task,
+    slot: &[Arc<Task>],
+) -> Result<(), StoreError> {
+    for new in slot {
+        if new.desired_state == READY
+            && task::is_placed(new)
+            && let Some(mut succession) = Succession::of(new)
+            && succession.predecessor_id == old.id
+        {
+            succession.predecessor_id.clone_from(&stand_in.id);
+            succession.cause = Cause::Update;
+            lifecycle::edit(tx, &new.id, |new| {
+                succession.record(new);
+                true
+            })?;
+        }
+    }
+    Ok(())
+}
+
 /// A replacement whose old task has not been told to stop.
 pub(crate) struct Replacement {
     service: Arc<Service>,

@@ -129,6 +129,9 @@ pub(crate) fn restart(
     }
     rollout::begin_if_outdated(tx, service, task, context.factory.now)?;
     let replacement = tx.create(replacement)?;
+    if is_stand_in(&replacement) {
+        replace::pass_on_successor(tx, task, &replacement, &slot)?;
+    }
 
     let delay = if is_unaccepted || node.as_deref().is_some_and(task::is_drained) {
         Duration::ZERO

@@ -94,15 +94,17 @@ impl Evictor {
 
         let mut available = node.description().resources.clone().unwrap_or_default();
         let mut tasks_to_evict = Vec::new();
-        let mut kept: HashMap<&str, &Task> = HashMap::new();
+        // A stop-first successor shares the place of its predecessor, whichever of them is older.
+        let mut kept: HashMap<String, &Task> = HashMap::new();
         for task in &tasks {
             self.read_service(view, &task.service_id)?;
             let shares = |it: &Succession| it.order != Order::StartFirst || !task::is_placed(task);
             let succession =
                 Succession::of(task).filter(|it| task.desired_state == READY && shares(it));
-            let old = succession.and_then(|it| kept.get(it.predecessor_id.as_str()).copied());
+            let place = succession.map_or_else(|| task.id.clone(), |it| it.predecessor_id);
+            let old = kept.get(&place).copied();
             if self.may_stay(task, node) && try_reserve(&mut available, task, old) {
-                kept.insert(&task.id, task);
+                kept.insert(place, task);
             } else {
                 tasks_to_evict.push(task.id.clone());
             }
