@@ -31,6 +31,8 @@ pub(super) enum Wait {
     Networks,
     /// A change to the attachments of a node.
     Node(String),
+    /// A change to any node.
+    Nodes,
     /// A change to the allocation of a service.
     Service(String),
 }

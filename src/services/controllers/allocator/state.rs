@@ -235,6 +235,7 @@ impl State {
                 self.queue.push(Key::Network(id()));
             }
             AnyObject::Node(node) => {
+                self.queue.wake(&Wait::Nodes);
                 let attachments: Vec<_> = node.attachments.iter().map(attachment_key).collect();
                 if self.nodes.get(&node.id) != Some(&attachments) {
                     self.nodes.insert(id(), attachments);
@@ -445,6 +446,10 @@ impl State {
                 // Also wait for the service: an update can unblock the task, for example by
                 // unpublishing a port.
                 self.queue.park(Key::Task(id.clone()), service_wait);
+                // The predecessor gives up its address only once some node suits the task.
+                if task.is_successor && full_network_id.is_some() {
+                    self.queue.park(Key::Task(id.clone()), Wait::Nodes);
+                }
                 error.map(|(error, lack)| Update::TaskError {
                     id,
                     error,

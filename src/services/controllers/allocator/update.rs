@@ -13,6 +13,7 @@ use crate::api::types::{
     Task, TaskState, TaskStatus,
 };
 use crate::services::model::rollout::fallback;
+use crate::services::model::tasks::succession::Succession;
 use crate::services::model::tasks::{lifecycle, replace};
 use crate::services::model::wait::Lack;
 use crate::storage::tables::Schema as _;
@@ -61,6 +62,8 @@ pub(super) struct TaskInput {
     pub recorded: Vec<NetworkAttachment>,
     /// Whether the task gets none of its service's ingress ports; see [`fallback::endpoint_of`].
     pub skips_ingress: bool,
+    /// Whether the task is to replace a running one.
+    pub is_successor: bool,
 }
 
 impl TaskInput {
@@ -72,6 +75,7 @@ impl TaskInput {
             recorded: task.networks.clone(),
             skips_ingress: fallback::is_fallback(task)
                 && !needs_ingress(task.endpoint().spec.as_ref()),
+            is_successor: Succession::of(task).is_some(),
         })
     }
 }

@@ -7,6 +7,8 @@
 //! Keeping old tasks running must not block an update that stopping them would let through. For
 //! example, two services on one node may swap their host ports. So at the end of a pass, the old
 //! tasks of waiting successors, called *holders*, are stopped if that makes room for one of them.
+//! A task whose successor suits no node, as with a mistyped constraint, is no holder: it would stay
+//! down.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -326,6 +328,13 @@ impl State {
         })
     }
 
+    /// Returns false if the task would get no node however many others stopped.
+    fn may_fit(&self, task: &Waiting) -> bool {
+        let indexes = self.nodes_in(&task.scope).into_iter();
+        let mut nodes = indexes.filter_map(|index| self.nodes.node_and_info(index));
+        nodes.any(|(node, _)| task.requirements.may_fit_on(node))
+    }
+
     fn nodes_in(&self, scope: &Scope) -> Vec<NodeIndex> {
         match scope {
             Scope::Any(_) => self.nodes.ranking().collect(),
@@ -358,8 +367,12 @@ impl State {
         waiting.retain(|task| !self.give_up_start_first(task, pass));
 
         let mut holders = Holders::new();
+        let mut may_fit = HashMap::new();
         for task in &waiting {
-            holders.entry(task.from).or_default().push(task);
+            let entry = may_fit.entry(kind(task));
+            if *entry.or_insert_with(|| self.may_fit(task)) {
+                holders.entry(task.from).or_default().push(task);
+            }
         }
         let mut searched = HashSet::new();
         let mut yielding = BTreeSet::new();

@@ -255,6 +255,17 @@ impl Requirements {
         })
     }
 
+    /// Returns false if the node would refuse the task even after all its other tasks have stopped.
+    pub(crate) fn may_fit_on(&self, node: &Node) -> bool {
+        let capacity = node.description().resources();
+        self.static_rejection(node).is_none()
+            && self.nano_cpus <= capacity.nano_cpus
+            && self.memory_bytes <= capacity.memory_bytes
+            && self.generic.iter().all(|reservation| {
+                generic::has_enough(&capacity.generic, reservation).unwrap_or(false)
+            })
+    }
+
     /// Returns true if other tasks can keep a task with these requirements from a node.
     pub(crate) fn depends_on_usage(&self) -> bool {
         (self.nano_cpus, self.memory_bytes, self.max_replicas) != (0, 0, 0)

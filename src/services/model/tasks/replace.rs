@@ -32,6 +32,7 @@ use crate::api::stack;
 use crate::api::task::{self, READY, REMOVE, RUNNING, SHUTDOWN};
 use crate::api::types::node_status::State;
 use crate::api::types::{Node, Service, Task};
+use crate::services::model::filters::Requirements;
 use crate::services::model::progress::is_unplaceable;
 use crate::services::model::rollout::dependencies::Readiness;
 use crate::services::model::rollout::fallback::{is_fallback, is_stand_in};
@@ -442,15 +443,25 @@ pub(crate) fn make_room(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
 pub(crate) fn free_address(tx: &mut Tx, id: &str, network_id: &str) -> Result<(), StoreError> {
     if let Some(Replacement {
         old,
+        new,
         succession: Some(succession),
         ..
     }) = Replacement::read(&*tx, id)?
         && (succession.order != Order::StartFirst || succession.cause == Cause::Drain)
         && old.networks.iter().any(|it| it.network().id == network_id)
+        && (succession.cause == Cause::Drain || suits_a_node(tx, &new, &old)?)
     {
         make_room(tx, id)?;
     }
     Ok(())
+}
+
+/// Returns false if no node could take `new`, so that stopping `old` would leave the slot empty.
+fn suits_a_node(tx: &Tx, new: &Task, old: &Task) -> Result<bool, StoreError> {
+    let requirements = Requirements::of(new);
+    let suits = |node: &Arc<Node>| requirements.may_fit_on(node);
+    Ok(tx.get::<Node>(&old.node_id)?.iter().any(suits)
+        || (new.node_id.is_empty() && tx.find::<Node>(By::All)?.iter().any(suits)))
 }
 
 /// Continues in the transaction that gives a task its node. `is_in_place` means that the task was
