@@ -11,6 +11,7 @@ use crate::api::{release, task};
 use crate::services::model::progress::{Nodes, TaskScan};
 use crate::services::model::rollout::dependencies;
 use crate::services::model::rollout::is_in_progress;
+use crate::services::model::rollout::policy::blocks_replacement;
 use crate::services::model::tasks::eligibility::{Eligibility, NodeRequirements};
 use crate::services::model::wait::Cause;
 use crate::services::rpc::control::ControlResult;
@@ -65,6 +66,12 @@ matches!(&wait.cause, Cause::Dependency(it) if it.state != dependencies::State::
         Phase::Monitoring
     } else {
         Phase::Converged
+    };
+    // The restarts of the task that has paused an update are no progress.
+    let is_halted = blocks_replacement(service) && !task::is_idle(service);
+    let phase = match phase {
+        Phase::Progressing | Phase::Monitoring if is_halted => Phase::Blocked,
+        other => other,
     };
     let endless_restarts = scan
         .restarting
