@@ -102,6 +102,16 @@ fn crash_loop_is_sent_once_across_leaders_and_cleared_once() {
 }
 
 #[test]
+fn spec_that_no_node_can_prepare_is_sent_although_the_old_task_serves() {
+    let mut cluster = Cluster::new();
+    // Without restarts there is no crash loop that would raise the alarm instead.
+    cluster.run("deploy web condition=none\nwait 30s\nupdate web image=missing");
+    assert_eq!(cluster.listen(10 * MINUTE), ["update_blocked web"]);
+    cluster.run("rollback web");
+    assert_eq!(cluster.listen(10 * MINUTE), ["cleared update_blocked web"]);
+}
+
+#[test]
 fn each_automatic_rollback_is_sent_and_no_other() {
     let mut cluster = Cluster::new();
     cluster.run("deploy web failure=rollback\nwait 30s\nupdate web image=second\nwait 30s");
