@@ -5,6 +5,7 @@
 
 use crate::api::admin::Scope;
 use crate::api::failures::redact_error;
+use crate::api::labels::RELEASE_COMMAND_LABEL;
 use crate::api::types::*;
 
 const HIDDEN_ERROR: &str = "error hidden from this role";
@@ -53,8 +54,10 @@ impl Redact for Service {
         if scope.owns(self.spec().annotations()) {
             return;
         }
-        let specs = self.spec.iter_mut().chain(&mut self.previous_spec);
-        specs.flat_map(|spec| &mut spec.task).for_each(blank_task);
+        for spec in self.spec.iter_mut().chain(&mut self.previous_spec) {
+            spec.task.iter_mut().for_each(blank_task);
+            spec.annotations.iter_mut().for_each(blank_command);
+        }
         // The updater appends the error of the failed task.
         if let Some(status) = &mut self.update_status
             && let Some(end) = status.message.find(';')
@@ -70,9 +73,17 @@ impl Redact for Task {
             return;
         }
         self.spec.iter_mut().for_each(blank_task);
+        self.service_annotations.iter_mut().for_each(blank_command);
         redact_error(self, HIDDEN_ERROR);
         // The labels hold the error of the task's predecessor.
         self.annotations.get_or_insert_default().labels.clear();
+    }
+}
+
+/// Hides a release command, which may contain a password like any other arguments.
+fn blank_command(service: &mut Annotations) {
+    if let Some(command) = service.labels.get_mut(RELEASE_COMMAND_LABEL) {
+        command.clear();
     }
 }
 

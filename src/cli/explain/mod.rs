@@ -8,6 +8,7 @@ use crate::api::admin::{
     ExplainServiceResponse, NodeShare, RejectedNode, RejectionReport, SimulateServiceResponse,
     TaskExplanation,
 };
+use crate::api::types::update_status::UpdateState;
 use crate::cells;
 use prost_types::Timestamp;
 
@@ -46,9 +47,9 @@ pub fn service(response: &ExplainServiceResponse, now: &Timestamp) -> String {
     if !response.update_state.is_empty() {
         // The stored message does not tell a rollback from an update, so add that here.
         let message = &response.update_message;
-        let update = match response.update_state.as_str() {
-            "ROLLBACK_STARTED" => format!("rolling back ({message})"),
-            "ROLLBACK_PAUSED" => message.replacen("update paused", "rollback paused", 1),
+        let update = match UpdateState::from_str_name(&response.update_state) {
+            Some(UpdateState::RollbackStarted) => format!("rolling back ({message})"),
+            Some(UpdateState::RollbackPaused) => format!("rollback incomplete ({message})"),
             _ => message.clone(),
         };
         lines.push(("Update", update));

@@ -14,6 +14,7 @@ use super::records::{self, Record};
 use super::volumes::tasks::is_released;
 use crate::api::admin::NodeDrain;
 use crate::api::labels::{self, DRAIN_DEADLINE_LABEL};
+use crate::api::release::is_attempt;
 use crate::api::task;
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::{Cluster, Node, Resource, Task};
@@ -55,10 +56,11 @@ pub(crate) fn in_progress(
 }
 
 /// Returns true if a task may run on for now although its node is drained. A job's task would have
-/// to start over anyway, and a replica with the restart condition `none` gets no successor.
+/// to start over anyway, and a replica with the restart condition `none` gets no successor. A
+/// release command is given the time to finish, since a migration may not survive an interruption.
 pub(crate) fn spares(source: &impl Source, task: &Task) -> Result<bool, StoreError> {
     Ok(task::is_serving(task)
-        && task.job_iteration.is_none()
+        && (task.job_iteration.is_none() || is_attempt(task))
         && (task.slot == 0 || task::restart_condition(task) != RestartCondition::None)
         && !task::was_evicted(task)
         && !is_released(task)
@@ -96,7 +98,7 @@ fn is_over(source: &impl Source, drain: &NodeDrain, now: Timestamp) -> Result<bo
     let tasks = source.find::<Task>(By::NodeId(drain.node_id.clone()))?;
     Ok(tasks
         .iter()
-        .all(|task| task.slot == 0 || task::has_stopped(task)))
+        .all(|task| (task.slot == 0 && !is_attempt(task)) || task::has_stopped(task)))
 }
 
 fn stored(source: &impl Source, node_id: &str) -> Result<Option<NodeDrain>, StoreError> {

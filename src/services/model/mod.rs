@@ -16,6 +16,7 @@ pub(crate) mod node_limits;
 pub(crate) mod progress;
 pub mod records;
 pub mod registries;
+pub(crate) mod release;
 pub mod remedy;
 pub(crate) mod rollout;
 pub mod tasks;

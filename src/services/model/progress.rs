@@ -15,6 +15,7 @@ use super::tasks::eligibility::{Eligibility, NodeRequirements};
 use super::tasks::history::has_exited;
 use super::tasks::lifecycle::SlotKey;
 use crate::api::failures::{Failures, has_succeeded};
+use crate::api::release::is_held;
 use crate::api::task::{self, ASSIGNED, COMPLETE, READY, REMOVE, RUNNING};
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{Node, Service, Task, TaskState};
@@ -257,7 +258,7 @@ impl TaskScan {
         if is_outdated(service, task, node) {
             return;
         }
-        self.updated += u64::from(is_running);
+        self.updated += u64::from(is_running && !is_held(service));
         self.is_unstable |= is_running && !is_old;
         if is_refused(task) {
             self.blocked.get_or_insert_with(|| task.clone());

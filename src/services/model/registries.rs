@@ -17,6 +17,7 @@ use crate::api::admin::{CredentialVersion, RegistryLogin};
 use crate::api::change::set_pull_options;
 use crate::api::ids;
 use crate::api::image_ref::{ImageRef, canonical_domain, server_address};
+use crate::api::release;
 use crate::api::types::container_spec::PullOptions;
 use crate::api::types::task_spec::Runtime;
 use crate::api::types::{
@@ -143,19 +144,20 @@ fn spec_for<'a>(service: &'a Service, registry: &str) -> Option<&'a TaskSpec> {
 /// Returns the credential with which a task must be sent, unless its spec has that one.
 ///
 /// That is its service's newest for the registry. The login is used if the service has none, or if
-/// it is newer and for the same user.
+/// it is newer and for the same user. A release command has the credential of its owner.
 pub(crate) fn credential_for(view: &ReadTx, task: &Task) -> Result<Option<String>, StoreError> {
     let Some(registry) = registry_of(task.spec()) else {
         return Ok(None);
     };
-    let service = view.get::<Service>(&task.service_id)?;
+    let service_id = release::owner_id(task.service_annotations()).unwrap_or(&task.service_id);
+    let service = view.get::<Service>(service_id)?;
     let newest = service.as_deref().and_then(|it| spec_for(it, &registry));
     let own = credential_in(newest.unwrap_or(task.spec()), &registry);
     if let Some(login) = find_login(view, &registry)? {
         let data = &login.spec().data;
         let is_same_user = own.is_some_and(|own| username(own.as_bytes()) == username(data));
         if own.is_none()
-            || (is_same_user && own_version(view, &task.service_id, &registry)? <= login.version())
+            || (is_same_user && own_version(view, service_id, &registry)? <= login.version())
         {
             return Ok(Some(String::from_utf8_lossy(data).into_owned()));
         }

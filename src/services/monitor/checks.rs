@@ -15,6 +15,7 @@ use crate::api::admin::{
 use crate::api::failures::{self, CRASH_LOOP_FAILURES};
 use crate::api::findings::Severity::{self, Critical, Note, Warning};
 use crate::api::naming::{node_display_name, short_task_name};
+use crate::api::release;
 use crate::api::rollout::Phase;
 use crate::api::task::has_failed;
 use crate::api::time::rfc3339_secs;
@@ -1125,6 +1126,7 @@ impl Checks<'_> {
             return;
         };
         let name = service.name();
+        let is_held = release::is_held(&service.service);
         let (kind, remedy) = match state {
             Phase::RollingBack | Phase::RollbackPaused => (
                 "rollback",
@@ -1139,11 +1141,15 @@ impl Checks<'_> {
                 },
             ),
         };
+        // A new service can be held, and has nothing to roll back to.
+        let remedy = Some(remedy).filter(|_| !is_held || service.service.previous_spec.is_some());
         let overdue = service
             .overdue_waits()
             .map(|(_, wait)| (&wait.task, wait.age.as_secs() as i64))
             .find(|(_, age)| *age > PENDING_SECS_MAX);
+        let has_command_failed = is_held && state.is_paused();
         let cause = match (state, overdue) {
+            _ if has_command_failed => "is paused because its release command failed".to_owned(),
             (Phase::Paused | Phase::RollbackPaused, _) => "is paused after a failure".to_owned(),
             (_, Some((task, age))) => {
                 let age = format_duration(age);
@@ -1155,15 +1161,18 @@ impl Checks<'_> {
             (_, None) => return,
         };
         let message = format!("the {kind} of service {name} {cause}");
-        let fix = [
-            Remedy::Explain {
+        let [first] = if has_command_failed {
+            investigate(&release::job_name(name), Report::Logs, Retry::Deploy)
+        } else {
+            [Remedy::Explain {
                 service: name.into(),
-            },
-            remedy,
-        ];
+            }]
+        };
+        let fix = Vec::from_iter([first].into_iter().chain(remedy));
         let finding = self.add(Kind::UpdateBlocked, Warning, name, message, fix);
         if let Some(task) = &service.scan.last_exit
             && state.is_paused()
+            && !is_held
         {
             finding.task_error = failures::cause(task);
         }

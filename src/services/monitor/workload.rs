@@ -16,6 +16,7 @@ use super::data::DataFacts;
 use super::drivers::{self, VolumeFacts};
 use crate::api::admin::ScheduleState;
 use crate::api::network::DEFAULT_ADDRESS_POOL;
+use crate::api::release;
 use crate::api::rollout::Phase;
 use crate::api::task::{self, COMPLETE, FAILED, REJECTED, REMOVE, RUNNING};
 use crate::api::types::node_spec::Availability;
@@ -52,6 +53,8 @@ pub(super) struct Workload {
     pub node_names: NodeNames,
     /// By ID.
     pub services: BTreeMap<String, ServiceFacts>,
+    /// The names of the jobs that run release commands, by ID. Their owners report for them.
+    pub owned_jobs: BTreeMap<String, String>,
     pub tasks: TaskCounts,
     pub faulty_volumes: Vec<VolumeFacts>,
     /// The number of addresses in the default address pools.
@@ -111,6 +114,8 @@ impl ServiceFacts {
         waits: &Waits<'_>,
         nodes: &Nodes,
     ) -> Result<(), StoreError> {
+        self.waits
+            .extend(waits.of_held(&self.service)?.map(|wait| (1, wait)));
         let counts = view.task_counts_of_service(&self.service.id);
         let starting =
             counts.sum(|desired, state| desired <= COMPLETE && desired.min(state) < RUNNING);
@@ -178,6 +183,11 @@ impl Workload {
             },
         );
         for service in &view.find::<Service>(By::All)? {
+            if release::is_owned(service) {
+                let name = service.spec().annotations().name.clone();
+                workload.owned_jobs.insert(service.id.clone(), name);
+                continue;
+            }
             let mut facts = service_facts(view, service, &nodes, now)?;
             facts.read_waits(view, &waits, &nodes)?;
             workload.services.insert(service.id.clone(), facts);

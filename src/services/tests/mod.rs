@@ -7,6 +7,7 @@ mod many_tasks;
 mod node_recovery;
 mod predecessors;
 mod rebalance;
+mod release_commands;
 mod schedules;
 pub(super) mod script;
 mod sim;

@@ -376,18 +376,25 @@ impl World {
     }
 }
 
-/// Runs every file in `scripts`. Set `UPDATE_GOLDENFILES=1` to regenerate the expected output.
-#[test]
-fn golden_scripts() {
+/// Lists the files in a directory below this module's.
+pub(super) fn scripts_in(directory: &str) -> Vec<std::path::PathBuf> {
     // Read at run time, since the tests may have been built in another checkout.
     let package = std::env::var("CARGO_MANIFEST_DIR");
     let package = package.unwrap_or_else(|_| env!("CARGO_MANIFEST_DIR").to_owned());
-    let directory = std::path::Path::new(&package).join("src/services/tests/scripts");
+    let directory = std::path::Path::new(&package)
+        .join("src/services/tests")
+        .join(directory);
     let entries = std::fs::read_dir(directory).expect("scripts");
     let mut paths: Vec<_> = entries.map(|entry| entry.expect("entry").path()).collect();
     paths.sort();
     assert!(!paths.is_empty());
-    for path in paths {
+    paths
+}
+
+/// Runs every file in `scripts`. Set `UPDATE_GOLDENFILES=1` to regenerate the expected output.
+#[test]
+fn golden_scripts() {
+    for path in scripts_in("scripts") {
         let mut world = World::new();
         goldenscript::run(&mut world, &path).unwrap_or_else(|error| panic!("{path:?}: {error}"));
     }

@@ -11,6 +11,7 @@ use swarm_manager::api::labels::AFTER_LABEL;
 use swarm_manager::api::naming::{STACK_LABEL, is_host_image, node_name};
 use swarm_manager::api::network;
 use swarm_manager::api::pair::{self, ENGINE_PORT};
+use swarm_manager::api::release;
 use swarm_manager::api::task::{data_references, is_down, is_stopped, schedule};
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::port_config::Protocol;
@@ -387,6 +388,18 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
         "Engines would start the stopped services",
         inventory.service_names(is_stopped),
         "Run `swarmctl stack start STACK`, or remove them.",
+    );
+    findings.add(
+        Severity::Blocker,
+        "Engines would roll out services whose release command has not succeeded",
+        inventory.service_names(release::is_held),
+        "Wait for the command, or run `swarmctl service rollback SERVICE`.",
+    );
+    findings.add(
+        Severity::Note,
+        "Engines would not run the release commands of services",
+        inventory.service_names(|service| release::command(service.spec()).is_some()),
+        "Run them yourself before each deploy. The revert removes their jobs and logs.",
     );
     findings.add(
         Severity::Note,

@@ -301,8 +301,19 @@ fn revert_names_the_stack_settings_that_engines_would_ignore() {
     });
     let job = service_spec::Mode::GlobalJob(GlobalJob {});
     let replicated = service_spec::Mode::Replicated(ReplicatedService { replicas: 1 });
+    let mut held = service(
+        "web",
+        "swarmmanager.release-command",
+        replicated,
+        ContainerSpec::default(),
+    );
+    held.job_status
+        .get_or_insert_default()
+        .job_iteration
+        .get_or_insert_default();
     let inventory = Inventory {
         services: vec![
+            held,
             service("report", "swarmmanager.schedule", job, container.clone()),
             service("db", "com.docker.stack.namespace", replicated, container),
         ],
@@ -314,6 +325,8 @@ fn revert_names_the_stack_settings_that_engines_would_ignore() {
         finding_summaries(ToEngines, &mixed_group(), &inventory),
         [
             "Risk: Engines would ignore the logins to registries: registry.example",
+            "Blocker: Engines would roll out services whose release command has not succeeded: web",
+            "Note: Engines would not run the release commands of services: web",
             "Risk: Engines would ignore the schedules of jobs: report",
             "Note: Engines cannot change the secrets and configs of stack services: db",
             "Note: Engines would not return tasks to their local volumes in services: db",

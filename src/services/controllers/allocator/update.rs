@@ -7,6 +7,7 @@ use prost_types::Timestamp;
 use crate::api::labels::{DEFERRED_LABEL, LACK_LABEL};
 use crate::api::network::needs_ingress;
 use crate::api::network::trim_attachments;
+use crate::api::release::is_held;
 use crate::api::task::{self, COMPLETE, NEW, PENDING, RUNNING};
 use crate::api::types::{
     Endpoint, EndpointSpec, Network, NetworkAttachment, NetworkAttachmentConfig, Node, Service,
@@ -40,7 +41,7 @@ impl ServiceInput {
             [] => &legacy_networks,
             networks => networks,
         };
-        ServiceInput {
+        let mut input = ServiceInput {
             name: service.name().unwrap_or_default().into_owned(),
             network_ids: networks
                 .iter()
@@ -49,7 +50,14 @@ impl ServiceInput {
             legacy_networks,
             spec: service.spec().endpoint.clone(),
             endpoint: service.endpoint.clone(),
+        };
+        // While a spec is held, the tasks that serve keep their ports and virtual IPs.
+        if let Some(allocated) = service.endpoint.as_ref().filter(|_| is_held(service)) {
+            let vips = allocated.virtual_ips.iter();
+            input.network_ids = vips.map(|vip| vip.network_id.clone()).collect();
+            input.spec.clone_from(&allocated.spec);
         }
+        input
     }
 }
 

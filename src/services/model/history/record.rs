@@ -12,6 +12,7 @@ use crate::api::admin::{HistoryRecord, LocalVolume, StoredJoinToken};
 use crate::api::change::{ChangeKind, has_same_mounts, release};
 use crate::api::labels::{STOPPED_LABEL, VERSION_OF_LABEL};
 use crate::api::naming::node_display_name;
+use crate::api::release::{command, is_owned};
 use crate::api::rollout::Phase;
 use crate::api::stack::set_stopped;
 use crate::api::task::{is_stopped, replicas};
@@ -268,6 +269,7 @@ fn changed_parts(old: &ServiceSpec, new: &ServiceSpec) -> impl Iterator<Item = &
             "command",
             was.command != now.command || was.args != now.args,
         ),
+        ("release command", command(old) != command(new)),
         ("environment", was.env != now.env),
         ("mounts", !has_same_mounts(old_task, task)),
         ("health check", was.healthcheck != now.healthcheck),
@@ -362,10 +364,11 @@ fn differs(before: &AnyObject, after: &AnyObject) -> bool {
     }
 }
 
-/// Returns false for a network or volume that is being removed, and for a superseded secret or
-/// config.
+/// Returns false for a network or volume that is being removed, for a superseded secret or config,
+/// and for the job of a release command.
 pub(super) fn is_current(object: &AnyObject) -> bool {
     match object {
+        AnyObject::Service(service) => !is_owned(service),
         AnyObject::Network(network) => !network.pending_delete,
         AnyObject::Volume(volume) => !volume.pending_delete,
         AnyObject::Secret(_) | AnyObject::Config(_) => object

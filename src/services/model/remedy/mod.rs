@@ -51,6 +51,7 @@ pub enum Report {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Retry {
     Correct,
+    Deploy,
     Restart,
     Run,
 }
@@ -428,6 +429,7 @@ impl Remedy {
             } => {
                 let then = match then {
                     Retry::Correct => "correct the service or roll it back".to_owned(),
+                    Retry::Deploy => "deploy again".to_owned(),
                     Retry::Restart => format!("`swarmctl service update --force {service}`"),
                     Retry::Run => format!("`swarmctl service run {service}`"),
                 };

@@ -18,10 +18,11 @@ use prost_types::Timestamp;
 
 use crate::api::labels::FIRST_TASK_LABEL;
 use crate::api::rollout::Phase;
+use crate::api::stack;
 use crate::api::task::{self, READY, RUNNING, SETTLING_TIME};
 use crate::api::time::{self, timestamp_nanos};
 use crate::api::types::{Node, Service, Task};
-use crate::api::{release, stack};
+use crate::services::model::release;
 use crate::storage::{By, Source, StoreError};
 
 const RESTART_WAIT_MAX: Duration = Duration::from_secs(2 * 60);
@@ -98,8 +99,7 @@ impl Readiness {
         task: &Task,
         is_covered: bool,
     ) -> Result<Option<Awaited>, StoreError> {
-        let owner_id = release::owner_id(service.spec().annotations());
-        let owner = owner_id.map_or(Ok(None), |id| source.get::<Service>(id))?;
+        let owner = release::owner_of(source, service.spec().annotations())?;
         let service = owner.as_deref().unwrap_or(service);
         if task.desired_state != READY || !stack::has_dependencies(service.spec()) {
             return Ok(None);

@@ -12,6 +12,7 @@ use super::outdated::differs;
 use super::policy::Policy;
 use crate::api::admin::stored_rollout::Proof;
 use crate::api::failures::{Failures, has_succeeded};
+use crate::api::release::is_held;
 use crate::api::rollout::Phase;
 use crate::api::task::{self, COMPLETE, FAILED, READY, RUNNING};
 use crate::api::types::node_status::State;
@@ -70,7 +71,8 @@ impl Evidence {
             for task in &tasks {
                 let node = source.get::<Node>(&task.node_id)?;
                 let node = node.as_deref();
-                if differs(service, task, node) {
+                // No task speaks for a held spec, even if only the release command is new.
+                if is_held(service) || differs(service, task, node) {
                     slot.has_outdated_task |= task::is_runnable(task);
                     runs_outdated_task |= task::is_runnable(task) && is_active(node);
                     continue;

@@ -9,6 +9,7 @@
 pub(crate) mod dependencies;
 pub(crate) mod evidence;
 pub(crate) mod fallback;
+pub(crate) mod hold;
 pub(crate) mod outdated;
 pub(crate) mod policy;
 pub(crate) mod records;
@@ -126,6 +127,9 @@ pub(crate) fn write_status(
         status.message = format!("{}; {detail}", status.message);
     }
     records::append(tx, before, &service, change, failed_task.as_deref(), now)?;
+    if is_rolling_back(&service) {
+        hold::follow_rollback(tx, before, &mut service, now)?;
+    }
     if let StatusChange::Complete {
         is_proven: true, ..
     } = change

@@ -8,6 +8,7 @@ use prost_types::Timestamp;
 
 use super::policy;
 use crate::api::network::{attachments, find_port_conflict};
+use crate::api::release::job_name;
 use crate::api::rollout::Phase;
 use crate::api::stack;
 use crate::api::types::update_status::UpdateState;
@@ -40,6 +41,10 @@ pub(crate) enum StatusChange {
     },
     /// Pause because the store rejected the write that replaces a task.
     PauseOnWriteError,
+    /// Pause, whatever the failure action, because the release command has failed.
+    PauseHeld {
+        cause: String,
+    },
     /// Pause a rollback because this task failed. A rollback is never rolled back.
     PauseRollback {
         task_id: String,
@@ -52,6 +57,7 @@ impl StatusChange {
         match self {
             StatusChange::Begin
             | StatusChange::Complete { .. }
+            | StatusChange::PauseHeld { .. }
             | StatusChange::PauseOnWriteError => None,
             StatusChange::Pause { task_id }
             | StatusChange::RollBack { task_id }
@@ -78,6 +84,11 @@ impl StatusChange {
         let rolling_back = phase.is_unfinished_rollback();
         let mut service = before.clone();
         let status = service.update_status.get_or_insert_default();
+        let paused = if rolling_back {
+            "rollback paused"
+        } else {
+            "update paused"
+        };
         let mut pause = |message: String| {
             status.set_state(if rolling_back {
                 UpdateState::RollbackPaused
@@ -105,8 +116,14 @@ impl StatusChange {
                 }
                 status.completed_at = Some(now);
             }
-            StatusChange::PauseOnWriteError => {
-                pause("update paused: cannot store a new task; see the leader's log".to_owned())
+            StatusChange::PauseOnWriteError => pause(format!(
+                "{paused}: cannot store a new task; see the leader's log"
+            )),
+            StatusChange::PauseHeld { cause } => {
+                let logs = logs_command(before);
+                pause(format!(
+                    "{paused}: the release command failed, see `{logs}`; {cause}"
+                ))
             }
             StatusChange::Pause { task_id } => pause(failure_message("update paused", task_id)),
             StatusChange::PauseRollback { task_id } => {
@@ -144,6 +161,32 @@ pub(super) fn begun(now: Timestamp) -> UpdateStatus {
     }
 }
 
+/// Returns the status with which the service's update or rollback begins anew.
+pub(super) fn restarted(service: &Service, now: Timestamp) -> UpdateStatus {
+    if !Phase::of(service).is_unfinished_rollback() {
+        return begun(now);
+    }
+    UpdateStatus {
+        state: UpdateState::RollbackStarted as i32,
+        message: "rollback in progress".to_owned(),
+        ..begun(now)
+    }
+}
+
+/// Returns the status of a service that waits for its release command.
+pub(super) fn held(service: &Service, now: Timestamp) -> UpdateStatus {
+    let logs = logs_command(service);
+    UpdateStatus {
+        message: format!("waiting for the release command; see `{logs}`"),
+        ..restarted(service, now)
+    }
+}
+
+fn logs_command(service: &Service) -> String {
+    let job = job_name(&service.spec().annotations().name);
+    format!("docker service logs {job}")
+}
+
 /// Returns the status of a service whose tasks have all succeeded. The `docker` CLI would otherwise
 /// wait for them to run.
 pub(crate) fn succeeded(now: Timestamp) -> UpdateStatus {
@@ -171,12 +214,7 @@ pub(crate) fn show_if_stopped(service: &mut Service) {
 /// outcome of its own update, and report success for a service that is in a crash loop.
 pub(super) fn resume(service: &mut Service, now: Timestamp) {
     service.update_status = Some(match Phase::of(service) {
-        Phase::Paused => begun(now),
-        Phase::RollbackPaused => UpdateStatus {
-            state: UpdateState::RollbackStarted as i32,
-            message: "rollback in progress".to_owned(),
-            ..begun(now)
-        },
+        Phase::Paused | Phase::RollbackPaused => restarted(service, now),
         Phase::Completed | Phase::RolledBack => UpdateStatus {
             message: "update changed nothing".to_owned(),
             ..UpdateStatus::default()

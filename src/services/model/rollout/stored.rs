@@ -8,11 +8,13 @@
 use prost_types::Timestamp;
 
 use super::evidence::{Evidence, awaits_success_status};
+use super::hold;
 use super::outdated::differs;
 use super::{records, status, task_of_previous_spec};
 use crate::api::admin::stored_rollout::Proof;
 use crate::api::admin::{StoredRollout, StoredUpdates};
 use crate::api::change::ChangeKind;
+use crate::api::release::{is_held, set_hold};
 use crate::api::rollout::Phase;
 use crate::api::types::{Service, ServiceSpec};
 use crate::api::{stack, task};
@@ -32,6 +34,10 @@ impl Proof {
 pub(crate) fn proof(source: &impl Source, service: &Service) -> Result<Proof, StoreError> {
     let stored = records::get(source, &service.id)?;
     let proof = current(&stored, service).proof();
+    // A held spec must not become the target of a rollback, even if it has a good one's template.
+    if is_held(service) && !proof.is_lacking() {
+        return Ok(Proof::Untried);
+    }
     if proof != Proof::Unknown || task::is_job(service) {
         return Ok(proof);
     }
@@ -70,6 +76,7 @@ pub(crate) fn replace_spec(
     let change = ChangeKind::of(service.spec(), &spec);
     let (is_repeated, was_stopped) = (change.keeps_settings(), task::is_stopped(service));
     let mut old_proof = proof(&*tx, service)?;
+    let new_hold = hold::for_spec(tx, Some(&*service), &spec);
     if is_repeated {
         if !stack::is_stopped(&spec) {
             status::resume(service, now);
@@ -82,6 +89,7 @@ pub(crate) fn replace_spec(
         let is_unfinished = old_proof.is_lacking() || Phase::of(service).is_unfinished_update();
         service.update_status = is_unfinished.then(|| status::begun(now));
         if !old_proof.is_lacking() || service.previous_spec.is_none() {
+            hold::keep_for_rollback(tx, service)?;
             service.previous_spec = service.spec.take();
             service.previous_spec_version = service.spec_version;
         }
@@ -92,6 +100,7 @@ pub(crate) fn replace_spec(
     }
     service.spec = Some(spec);
     service.spec_version = service.meta().version;
+    hold::apply(service, new_hold, now);
     if awaits_success_status(&*tx, service) && Evidence::read(&*tx, service, now)?.has_succeeded {
         service.update_status = Some(status::succeeded(now));
     }
@@ -122,6 +131,8 @@ pub(crate) fn show_as_docker(
     if current(&records::get(source, &service.id)?, service).is_repeated {
         service.previous_spec.clone_from(&service.spec);
     }
+    // Clients take a service with a job status for a job.
+    set_hold(service, None);
     if Phase::of(service) == Phase::Unchanged {
         service.update_status = None;
     }

@@ -1,5 +1,6 @@
 //! The nodes on which a global service runs: those that the scheduler's static filters accept.
 
+use crate::api::release::is_held;
 use crate::api::task;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::{Node, Service, node_status};
@@ -26,9 +27,11 @@ pub(crate) struct NodeRequirements {
 }
 
 impl NodeRequirements {
+    /// Returns the conditions of the service's spec or, while that is held, of the previous one.
     pub(crate) fn of(service: &Service) -> NodeRequirements {
+        let serving = service.previous_spec.as_ref().filter(|_| is_held(service));
         NodeRequirements {
-            requirements: Requirements::of_spec(service.spec().task()),
+            requirements: Requirements::of_spec(serving.unwrap_or(service.spec()).task()),
             is_job: task::is_job(service),
         }
     }

@@ -18,9 +18,11 @@ use super::predecessors;
 use super::suspend::is_suspended;
 use crate::api::failures::inherit_one_shot;
 use crate::api::labels::FIRST_TASK_LABEL;
+use crate::api::release::is_attempt;
 use crate::api::stack;
 use crate::api::task::{self, READY};
 use crate::api::types::{Service, Task};
+use crate::services::model::release;
 use crate::services::model::rollout;
 use crate::services::model::rollout::target::{self, Occasion, Target};
 use crate::storage::{StoreError, Tx};
@@ -89,11 +91,11 @@ pub(crate) fn try_start(tx: &mut Tx, id: &str) -> Result<StartOutcome, StoreErro
         }));
     }
     let mut blockers = predecessors::awaited(&*tx, &service, &task)?;
+    if blockers.is_empty() && is_attempt(&task) {
+        return start_attempt(tx, &service, task);
+    }
     if blockers.is_empty() {
-        return Ok(match lifecycle::start_now(tx, id)? {
-            lifecycle::EditOutcome::Written => StartOutcome::Done,
-            _ => StartOutcome::Refused,
-        });
+        return start(tx, id);
     }
     // The wait may end when the task gets a node.
     if task.node_id.is_empty() {
@@ -103,6 +105,29 @@ pub(crate) fn try_start(tx: &mut Tx, id: &str) -> Result<StartOutcome, StoreErro
         task_id: id.to_owned(),
         until: StartCondition::Changed(blockers),
     }))
+}
+
+fn start(tx: &mut Tx, id: &str) -> Result<StartOutcome, StoreError> {
+    Ok(match lifecycle::start_now(tx, id)? {
+        lifecycle::EditOutcome::Written => StartOutcome::Done,
+        _ => StartOutcome::Refused,
+    })
+}
+
+/// Starts an attempt of a release command once it has a node and the turn in its stack.
+fn start_attempt(tx: &mut Tx, job: &Service, task: Arc<Task>) -> Result<StartOutcome, StoreError> {
+    let task_id = task.id.clone();
+    let until = if !release::needs_attempt(&*tx, job)? {
+        // The run is about to be cancelled, unless another update calls for it again first.
+        StartCondition::Elapsed(Duration::from_secs(1))
+    } else if !task::is_placed(&task) {
+        StartCondition::Changed(vec![task])
+    } else if let Some(holder) = release::turn_holder(&*tx, job)? {
+        StartCondition::Changed(vec![holder])
+    } else {
+        return start(tx, &task_id);
+    };
+    Ok(StartOutcome::Blocked(DelayedStart { task_id, until }))
 }
 
 /// Stores a task for the slot `key`, unless one of its tasks in `slot` is runnable (for a job, one
@@ -130,7 +155,7 @@ pub(crate) fn create(
     if !predecessors::awaited_given_slot(&*tx, service, &task, slot)?.is_empty() {
         task.desired_state = READY;
     }
-    if stack::has_dependencies(service.spec()) {
+    if stack::has_dependencies(service.spec()) || is_attempt(&task) {
         task.desired_state = READY;
         task::set_own_delay(&mut task, Duration::ZERO);
         let last = task::last_in_slot(slot);

@@ -21,6 +21,8 @@ pub(crate) enum StopReason {
     NextIteration,
     /// The run of a job has exceeded its deadline.
     Deadline,
+    /// A release command that had not started is no longer needed.
+    Cancelled,
     /// Another task already serves as the same replica.
     Surplus,
     /// The task is moving to another node.
@@ -67,6 +69,7 @@ impl StopReason {
             StopReason::Stopped => "its service was stopped".to_owned(),
             StopReason::NextIteration => "its job was restarted".to_owned(),
             StopReason::Deadline => "its run exceeded the deadline".to_owned(),
+            StopReason::Cancelled => "its release command was no longer needed".to_owned(),
             StopReason::Surplus => "another task has its slot".to_owned(),
             StopReason::Rebalance => "it was moved to another node".to_owned(),
             StopReason::Volume => "its volumes were released or are on another node".to_owned(),

@@ -17,6 +17,7 @@ use super::{pin, tasks};
 use crate::api::admin::{LocalVolume, VolumePin};
 use crate::api::naming::node_display_name;
 use crate::api::pair;
+use crate::api::release;
 use crate::api::task::{self, RUNNING};
 use crate::api::types::{Cluster, Node, Resource, Service, Task};
 use crate::services::model::cluster::default_cluster;
@@ -769,6 +770,13 @@ impl Homes {
         let mut copies: Vec<(u64, DataCopy)> = copies.collect();
         copies.sort_by_key(|(slot, copy)| (SlotData::of(copy), *slot));
         copies.truncate(replicas.max(1));
+        // If the held spec pins its service to another node, the release command goes there first.
+        if release::owner_name(&facts.replica.service) == Some(service)
+            && let Some(replica) = owner.and_then(|it| it.first_replica.as_ref())
+            && matches!(self.decide_for(replica), Decision::Pinned { .. })
+        {
+            return Vec::new();
+        }
 
         let neighbor = |recorded_stack: &str, data| Neighbor {
             volume: volume.to_owned(),
@@ -788,7 +796,13 @@ impl Homes {
             |replica: Replica| owner.is_some_and(|it| replica.is_stateful(&it.policy));
         if copies.is_empty() {
             let slot = entries.first().map_or(1, |(key, _)| key.slot);
-            let is_pending = replicas > 0 && writer_in(slot).is_some_and(is_stateful);
+            // A held service gets its first home only after a release command, which chooses it.
+            let follows_command = release::owner_name(&facts.replica.service).is_some()
+                && owner
+                    .and_then(|it| it.service.as_deref())
+                    .is_some_and(release::is_held);
+            let is_pending =
+                replicas > 0 && !follows_command && writer_in(slot).is_some_and(is_stateful);
             return Vec::from_iter(is_pending.then(|| neighbor("", NeighborData::Pending)));
         }
         let uses = copies.into_iter().map(|(slot, copy)| {

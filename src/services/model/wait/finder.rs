@@ -10,6 +10,7 @@ use prost_types::Timestamp;
 use super::{Cause, HomeFault, Lack, Stage, Wait, cluster_volumes, placement};
 use crate::api::failures::{self, Failures};
 use crate::api::labels::{DEFERRED_LABEL, LACK_LABEL};
+use crate::api::release::{is_attempt, owner_name};
 use crate::api::task::{self, ASSIGNED, READY, is_ready};
 use crate::api::types::{Network, Node, Service, Task};
 use crate::api::{stack, time};
@@ -18,7 +19,9 @@ use crate::services::model::filters::Requirements;
 use crate::services::model::filters::nodes::Nodes;
 use crate::services::model::filters::survey::{Survey, survey};
 use crate::services::model::progress::{self, is_active, is_refused, is_slow};
+use crate::services::model::release;
 use crate::services::model::remedy::{NodeRef, Quoted, Remedy, Report, Retry, TaskRemedy};
+use crate::services::model::rollout::Goal;
 use crate::services::model::rollout::dependencies::{Readiness, State};
 use crate::services::model::tasks::lifecycle::SlotKey;
 use crate::services::model::tasks::predecessors;
@@ -124,6 +127,9 @@ impl<'a> Waits<'a> {
             .get::<Service>(&task.service_id)?
             .unwrap_or_default();
         let old = self.serving_predecessor(task)?;
+        // The placement of a release command is changed through its owner.
+        let owner = release::owner_of(self.view, task.service_annotations())?;
+        let editable = owner.as_ref().unwrap_or(&service);
         let mut survey = None;
         let (cause, mut remedies) = match (Stage::of(task, node.as_deref()), node) {
             // A task that is rejected during its restart delay is replaced only after that delay.
@@ -131,10 +137,10 @@ impl<'a> Waits<'a> {
             (Stage::Running | Stage::Stopping | Stage::Ended, _) => return Ok(None),
             (Stage::Allocation, _) => self.for_allocator(&service, task)?,
             (Stage::Scheduling, _) => {
-                self.for_scheduler(&service, task, old.as_deref(), &mut survey)?
+                self.for_scheduler(editable, task, old.as_deref(), &mut survey)?
             }
             (_, None) => (Cause::LostNode(None), Vec::new()),
-            (Stage::UnreachableNode, Some(node)) => self.on_lost_node(&service, task, node)?,
+            (Stage::UnreachableNode, Some(node)) => self.on_lost_node(editable, task, node)?,
             (Stage::StartDelay | Stage::Starting, Some(node)) => {
                 self.on_node(&service, task, node)?
             }
@@ -146,7 +152,7 @@ impl<'a> Waits<'a> {
         if let Cause::Home(home, _) = &cause
             && old.is_none()
         {
-            remedies.extend(diagnosis::leave(&service, home));
+            remedies.extend(diagnosis::leave(editable, home));
         }
         let since = match &cause {
             Cause::Predecessor { task, .. } => task.meta().updated_at,
@@ -164,6 +170,32 @@ impl<'a> Waits<'a> {
             is_covered: old.is_some(),
             survey,
         }))
+    }
+
+    /// Returns what a held service waits for: the end of its release command, or whatever keeps that
+    /// from running. Returns `None` for any other service, and between runs.
+    pub(crate) fn of_held(&self, service: &Service) -> Result<Option<Wait>, StoreError> {
+        if Goal::of(service) != Goal::Held {
+            return Ok(None);
+        }
+        let Some(job) = release::job_of(self.view, service)? else {
+            return Ok(None);
+        };
+        let mut attempts = release::attempts(self.view, &job)?.into_iter();
+        let Some(task) = attempts.find(|task| is_active(task, &job)) else {
+            return Ok(None);
+        };
+        let mut wait = self.of(&task)?.unwrap_or_else(|| Wait {
+            age: task::time_in_state(&task, self.now),
+            task: Arc::clone(&task),
+            cause: Cause::ReleaseCommand,
+            remedies: Vec::new(),
+            is_covered: false,
+            survey: None,
+        });
+        let counts = self.view.task_counts_of_service(&service.id);
+        wait.is_covered = counts.sum(|_, state| state == task::RUNNING) > 0;
+        Ok(Some(wait))
     }
 
     fn serving_predecessor(&self, task: &Task) -> Result<Option<Arc<Task>>, StoreError> {
@@ -411,7 +443,7 @@ impl<'a> Waits<'a> {
         if state >= task.desired_state {
             return Ok((Cause::Start, Vec::new()));
         }
-        let service = task.service_annotations().name.clone();
+        let service = name_to_restart(task);
         let read_log = Remedy::ReadEngineLog {
             node: NodeRef::from(&*node),
         };
@@ -432,6 +464,11 @@ impl<'a> Waits<'a> {
             let remedies = vec![read_log, Remedy::RemoveNode { node: host }];
             return Ok(Some((Cause::Predecessor { task: old, node }, remedies)));
         }
+        if is_attempt(task)
+            && let Some(holder) = release::turn_holder(self.view, service)?
+        {
+            return Ok(Some((Cause::Turn(holder), Vec::new())));
+        }
         if self.delay_left(task).is_zero() {
             return self.for_dependency(service, task);
         }
@@ -449,7 +486,7 @@ impl<'a> Waits<'a> {
         let left = self.delay_left(task);
         let follows_failure = ended.is_some_and(|it| task::has_failed(it));
         let retry = follows_failure.then(|| Remedy::Investigate {
-            service: task.service_annotations().name.clone(),
+            service: name_to_restart(task),
             with: Report::Ps,
             then: Retry::Restart,
         });
@@ -459,4 +496,10 @@ impl<'a> Waits<'a> {
         };
         (cause, Vec::from_iter(retry))
     }
+}
+
+/// Returns the name of the service whose forced update replaces the task.
+fn name_to_restart(task: &Task) -> String {
+    let name = &task.service_annotations().name;
+    owner_name(name).unwrap_or(name).to_owned()
 }

@@ -125,6 +125,10 @@ pub(crate) enum Cause {
     OtherReplica(Arc<Task>),
     /// Another service of its stack.
     Dependency(Awaited),
+    /// The end of this attempt of another release command in its stack.
+    Turn(Arc<Task>),
+    /// The end of the task itself: it is the release command that a held service waits for.
+    ReleaseCommand,
     /// The order to start, for which it is prepared.
     Start,
     /// The first report of its node.
@@ -227,6 +231,8 @@ impl Wait {
                 follows_failure, ..
             } => follows_failure.then_some(STEP_MAX)?,
             Cause::OtherReplica(_) | Cause::Start => return None,
+            // A release command has a deadline.
+            Cause::Turn(_) | Cause::ReleaseCommand => return None,
             Cause::Acceptance(_) => RESPONSE_MAX,
             Cause::Agent(_) if self.task.status().state() == TaskState::Starting => {
                 let check = self.task.spec().container().healthcheck.as_ref();
@@ -301,6 +307,7 @@ impl Wait {
             subject += &format!(" (and {} more)", count - 1);
         }
         match self.pending_reason() {
+            _ if matches!(self.cause, Cause::ReleaseCommand) => self.to_string(),
             _ if self.is_for_data() => format!("{subject} {self}"),
             Some(_) => format!("{subject} is pending: {self}"),
             None => format!("{subject} is not running: {self}"),
@@ -386,6 +393,16 @@ impl fmt::Display for Wait {
                 short_task_name(task)
             ),
             Cause::Dependency(awaited) => write!(f, "{awaited}"),
+            Cause::Turn(other) => write!(
+                f,
+                "waiting for {} to end; a stack runs one release command at a time",
+                other.service_annotations().name
+            ),
+            Cause::ReleaseCommand => write!(
+                f,
+                "the release command is running; see `docker service logs {}`",
+                self.task.service_annotations().name
+            ),
             Cause::Start => write!(f, "prepared and about to start"),
             Cause::Acceptance(node) => write!(f, "node {} has not accepted it yet", name(node)),
             Cause::Agent(node) => {

@@ -14,6 +14,7 @@ use super::facts::{Facts, Manager};
 use super::workload::ServiceFacts;
 use crate::api::admin::MemberStatus;
 use crate::api::naming::STACK_LABEL;
+use crate::api::release::is_held;
 use crate::api::task::{ASSIGNED, COMPLETE, RUNNING, is_stopped};
 use crate::api::types::{Node, Task};
 use crate::raft::QuorumStatus;
@@ -152,11 +153,13 @@ fn backup_json(manager: &Manager) -> Option<Value> {
 }
 
 fn service_json(service: &ServiceFacts) -> Value {
-    let waits = service.waits.iter().filter(|(_, wait)| {
-        wait.is_overdue() || wait.is_for_dependency() || wait.pending_reason().is_some()
-    });
+    let is_held = is_held(&service.service);
+    let waits = service.waits.iter();
+    let waits =
+        waits.filter(|(_, wait)| is_held || wait.is_overdue() || wait.pending_reason().is_some());
     let waits = waits.map(|(count, wait)| {
-        json!({ "count": count, "text": wait.to_string(), "style": wait_style(wait) })
+        let (text, style) = (wait.to_string(), wait_style(wait));
+        json!({ "count": count, "text": text, "style": style })
     });
     let left = service
         .data
@@ -168,13 +171,18 @@ fn service_json(service: &ServiceFacts) -> Value {
         let state = service.service.update_status().state();
         json!({ "state": state.as_str_name().to_lowercase(), "updated": service.scan.updated })
     });
-    let job = service.service.job_status.as_ref().map(|job| {
-        json!({
-            "last": job.last_execution.map(|time| time.seconds),
-            "failed": !service.schedule.failure.is_empty(),
-            "next": service.next_run,
-        })
-    });
+    let job = service
+        .service
+        .job_status
+        .as_ref()
+        .filter(|_| !is_held)
+        .map(|job| {
+            json!({
+                "last": job.last_execution.map(|time| time.seconds),
+                "failed": !service.schedule.failure.is_empty(),
+                "next": service.next_run,
+            })
+        });
     json!({
         "id": service.service.id,
         "name": service.name(),
@@ -207,10 +215,11 @@ fn nodes_json(facts: &Facts, tasks_by_node: &TasksByNode) -> Value {
             .into_iter()
             .flat_map(|tasks| &tasks.groups);
         let tasks = groups.map(|((phase, service), count)| {
+            let job_name = workload.owned_jobs.get(service).map_or("", String::as_str);
             let name = workload
                 .services
                 .get(service)
-                .map_or("", ServiceFacts::name);
+                .map_or(job_name, ServiceFacts::name);
             json!([phase, name, count])
         });
         let homes = node.homes.iter().take(GROUPS_PER_NODE_MAX).map(|(service, affinity)| {

@@ -12,6 +12,7 @@ use crate::api::time;
 use crate::api::types::{Service, Task};
 use crate::api::{failures, naming};
 use crate::services::model::history::query::{actor_text, records_of};
+use crate::services::model::release;
 use crate::services::model::wait::{Wait, Waits};
 use crate::storage::{By, ReadTx, StoreError};
 
@@ -27,7 +28,13 @@ pub(crate) fn detail(view: &ReadTx, id: &str) -> Result<Value, StoreError> {
     };
     let waits = Waits::new(view, time::now());
     let mut tasks = Vec::new();
-    for task in select_tasks(view, id)? {
+    let mut selected = select_tasks(view, id)?;
+    let mut total = view.task_counts_of_service(id).total();
+    if let Some(job) = release::job_of(view, &service)? {
+        selected.extend(select_tasks(view, &job.id)?);
+        total += view.task_counts_of_service(&job.id).total();
+    }
+    for task in selected {
         tasks.push(task_json(&task, waits.of(&task)?));
     }
     let ports = service.endpoint().ports.iter().map(|port| {
@@ -48,7 +55,7 @@ pub(crate) fn detail(view: &ReadTx, id: &str) -> Result<Value, StoreError> {
         "name": name,
         "image": service.spec().task().container().image,
         "ports": Value::from_iter(ports),
-        "total": view.task_counts_of_service(id).total(),
+        "total": total,
         "tasks": tasks,
         "changes": Value::from_iter(changes),
     }))

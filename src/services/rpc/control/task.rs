@@ -12,6 +12,7 @@ use super::list::{Emit, Scan};
 use super::{ControlService, fetch, fetch_for_update, required};
 use crate::api::labels::NOTE_LABEL;
 use crate::api::naming::{STACK_LABEL, runtime_name, task_name};
+use crate::api::release::is_held;
 use crate::api::stack::may_have_dependencies;
 use crate::api::task::{
     READY, REMOVE, has_stopped, is_placed, is_runnable, is_terminal, time_in_state, writes_to_mount,
@@ -199,5 +200,6 @@ fn is_up_to_date(
         "" => None,
         id => tx.get::<Node>(id)?,
     };
-    Ok(!is_outdated(service, task, node.as_deref()))
+    // While a spec is held, a client that counts these tasks must go on waiting.
+    Ok(!is_held(service) && !is_outdated(service, task, node.as_deref()))
 }

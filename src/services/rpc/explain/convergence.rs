@@ -5,12 +5,14 @@ use crate::api::admin::ServiceProgress;
 use crate::api::admin::service_progress::Phase;
 use crate::api::failures::Failures;
 use crate::api::naming::{node_display_name, short_task_name};
+use crate::api::task;
 use crate::api::types::node_status::State;
 use crate::api::types::{Node, Service, Task};
-use crate::api::{release, task};
-use crate::services::model::progress::{Nodes, TaskScan};
+use crate::services::model::progress::{Nodes, TaskScan, is_refused};
+use crate::services::model::release;
 use crate::services::model::rollout::dependencies;
 use crate::services::model::rollout::is_in_progress;
+use crate::services::model::rollout::is_paused;
 use crate::services::model::rollout::policy::blocks_replacement;
 use crate::services::model::tasks::eligibility::{Eligibility, NodeRequirements};
 use crate::services::model::wait::Cause;
@@ -47,6 +49,7 @@ pub(super) fn assess(
         (None, Some(task)) => context.waits.of(task)?.filter(|it| it.is_for_dependency()),
         (None, None) => None,
     };
+    let wait = context.waits.of_held(service)?.or(wait);
     let lacks_dependency = wait.as_ref().is_some_and(|wait| {
 matches!(&wait.cause, Cause::Dependency(it) if it.state != dependencies::State::NotReady)
 });
@@ -54,7 +57,7 @@ matches!(&wait.cause, Cause::Dependency(it) if it.state != dependencies::State::
         Phase::Blocked
     } else if scan.is_advancing || scan.stopping.is_some() {
         Phase::Progressing
-    } else if scan.blocked.is_some() {
+    } else if scan.blocked.is_some() || wait.as_ref().is_some_and(|wait| is_refused(&wait.task)) {
         Phase::Blocked
     } else if is_updating {
         Phase::Progressing
@@ -68,7 +71,7 @@ matches!(&wait.cause, Cause::Dependency(it) if it.state != dependencies::State::
         Phase::Converged
     };
     // The restarts of the task that has paused an update are no progress.
-    let is_halted = blocks_replacement(service) && !task::is_idle(service);
+    let is_halted = is_paused(service) && blocks_replacement(service);
     let phase = match phase {
         Phase::Progressing | Phase::Monitoring if is_halted => Phase::Blocked,
         other => other,
@@ -99,8 +102,7 @@ fn assess_stop(
     service: &Service,
     nodes: &Nodes,
 ) -> ControlResult<ServiceProgress> {
-    let job_name = release::job_name(&service.spec().annotations().name);
-    let job = context.view.find::<Service>(By::Name(job_name))?.pop();
+    let job = release::job_of(context.view, service)?;
     let ids = job.iter().map(|job| &job.id).chain([&service.id]);
     let by = By::Or(ids.cloned().map(By::ServiceId).collect());
     let (mut phase, mut total, mut names) = (Phase::Converged, 0u64, Vec::new());

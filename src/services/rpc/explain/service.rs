@@ -7,6 +7,7 @@ use super::task::explain as explain_task;
 use crate::api::admin::{ExplainServiceResponse, WaitingTasks};
 use crate::api::failures::{self, Failures};
 use crate::api::naming::short_task_name;
+use crate::api::release::is_held;
 use crate::api::task;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, Task};
@@ -47,7 +48,10 @@ pub(super) fn explain(
         unfilled,
         ..ExplainServiceResponse::default()
     };
-    if unfilled > 0 {
+    if unfilled > 0 && is_held(service) {
+        explanation.unfilled_reason =
+            "they get tasks once the release command has succeeded".to_owned();
+    } else if unfilled > 0 {
         explanation.unfilled_reason = unfilled_reason(scan.ended.as_deref());
     }
     let mut groups = context.waits.groups(service, &nodes)?;
@@ -60,6 +64,13 @@ pub(super) fn explain(
         });
     }
     explanation.summary = summary(service, &explanation, progress.completed);
+    if let Some(wait) = context.waits.of_held(service)? {
+        explanation.summary += &format!("; {}", wait.describe(1));
+        if !task::is_serving(&wait.task) {
+            let example = Some(explain_task(context, &wait.task)?);
+            explanation.waiting.push(WaitingTasks { tasks: 1, example });
+        }
+    }
     let view = context.view;
     let skipped = describe_skipped_nodes(service, |by| view.find(by), |id| view.get(id))?;
     if let Some(skipped) = skipped {

@@ -23,14 +23,17 @@ use crate::api::admin::migration_server::{Migration, MigrationServer};
 use crate::api::admin::*;
 use crate::api::naming::{is_docker_engine, node_name};
 use crate::api::pair;
+use crate::api::release;
+use crate::api::task;
 use crate::api::types::node_spec::Availability;
-use crate::api::types::{Node, NodeRole, node_status};
+use crate::api::types::{Node, NodeRole, Service, node_status};
 use crate::api::unknown::UnknownFields;
 use crate::identity::SecurityConfig;
 use crate::identity::tls::connect::connect_manager;
 use crate::raft::Handle;
 use crate::runtime::blocking;
 use crate::services::controllers::retention;
+use crate::services::leader::reconcile::{read, update_in_batches};
 use crate::services::leader::scan::SharedScan;
 use crate::services::leader::{LeaderService, Ready, Term};
 use crate::services::members::find_engine_manager;
@@ -201,6 +204,33 @@ impl MigrationService {
         Ok(())
     }
 
+    /// Removes the jobs of release commands, which Engines would list and prune like any other.
+    /// Fails while a command is running or awaited.
+    async fn remove_owned_jobs(&self) -> Result<(), Status> {
+        let services = read(&self.store, |view| view.find::<Service>(By::All)).await;
+        let mut services = services.map_err(store_status)?;
+        services.retain(|it| release::is_held(it) || release::is_owned(it));
+        if let Some(busy) = services
+            .iter()
+            .find(|it| release::is_held(it) || !task::is_idle(it))
+        {
+            let name = &busy.spec().annotations().name;
+            return Err(Status::failed_precondition(format!(
+                "cannot promote the Engines: a release command has not finished; see `swarmctl \
+                 service explain {name}`"
+            )));
+        }
+        let ids = Vec::from_iter(services.iter().map(|job| job.id.clone()));
+        let removed =
+            update_in_batches(&self.store, ids, "remove a job", |tx, id: &String| match tx
+                .get::<Service>(id)?
+            {
+                Some(job) if task::is_idle(&job) => tx.delete::<Service>(id),
+                _ => Ok(()),
+            });
+        removed.await.map(drop).map_err(store_status)
+    }
+
     /// Drains each `swarmd` manager and promotes its paired Engine, if it has one.
     fn promote(&self, tx: &mut Tx) -> ControlResult<()> {
         for node in tx.find::<Node>(By::Role(NodeRole::Manager))? {
@@ -279,6 +309,7 @@ impl Migration for MigrationService {
         let _guard = self.begin_role_change()?;
         // An Engine would hold the history in memory. Nothing is dropped if `promote` must refuse.
         if self.allow_engine_managers {
+            self.remove_owned_jobs().await?;
             self.replace_engine_keys().await?;
             retention::erase_all(&self.store)
                 .await

@@ -24,7 +24,7 @@ use crate::api::task::{self, REMOVE, SHUTDOWN};
 use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::{read, update_in_batches, update_item};
 use crate::services::model::drain;
-use crate::services::model::rollout::{is_in_progress, is_outdated};
+use crate::services::model::rollout::{Goal, is_in_progress, is_outdated};
 use crate::services::model::tasks::eligibility::{Eligibility, NodeRequirements, is_eligible};
 use crate::services::model::tasks::lifecycle::{self, SlotKey, TaskFactory};
 use crate::services::model::tasks::restart::{RestartContext, keeps_slot, restart};
@@ -225,6 +225,8 @@ fn plan(
     for node in nodes {
         let mut tasks = by_node.remove(&node.id).unwrap_or_default();
         match requirements.eligibility(&node) {
+            // These tasks may have a spec that allows the node. If not, they are evicted or repaired.
+            Eligibility::Ineligible if Goal::of(service) == Goal::Held => {}
             Eligibility::Ineligible => plan.tasks_to_stop.extend(runnable_ids(&tasks)),
             Eligibility::Paused => {}
             Eligibility::Unsupported(_) => {

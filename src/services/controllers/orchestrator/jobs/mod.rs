@@ -5,9 +5,11 @@
 //! incrementally, so the cost per completion does not depend on the size of the job. Updating the
 //! service starts a new iteration and removes the tasks of the previous one.
 //!
-//! Global jobs are in `global`. `schedule` starts the iterations of both kinds at given times.
+//! Global jobs are in `global`. `schedule` starts the iterations of both kinds at given times, and
+//! `release` those that run a release command.
 
 mod progress;
+mod release;
 pub(crate) mod schedule;
 #[cfg(test)]
 mod tests;

@@ -11,6 +11,8 @@
 //!
 //! A run that exceeds its deadline ends at once, and the orchestrators then stop its tasks. A job
 //! with a deadline but no schedule is treated like one whose schedule is `never`.
+//!
+//! The same loop drives the jobs of [`release`] commands.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -19,9 +21,11 @@ use prost_types::Timestamp;
 use tokio::time::Instant;
 use tracing::info;
 
+use super::release;
 use crate::api::admin::ScheduleState;
 use crate::api::failures;
 use crate::api::naming::short_task_name;
+use crate::api::release::is_owned;
 use crate::api::task::{self, ASSIGNED, COMPLETE, FAILED, RUNNING, is_timed};
 use crate::api::types::service_spec::Mode;
 use crate::api::types::update_status::UpdateState;
@@ -127,7 +131,7 @@ impl Reconciler for JobTimer {
 
 impl JobTimer {
     fn wake_if_timed(&mut self, service: &Service) {
-        if is_timed(service) {
+        if is_timed(service) || release::has_command(service) {
             self.wake_times.insert(service.id.clone(), NEXT_TICK);
         }
     }
@@ -138,6 +142,10 @@ impl JobTimer {
 fn examine(tx: &mut Tx, id: &str, now: Timestamp) -> Result<Option<i64>, StoreError> {
     let record_id = format!("{RECORD_ID_PREFIX}{id}");
     let stored = tx.get::<Service>(id)?.unwrap_or_default();
+    // A service that has just lost its release command still has the job.
+    if is_owned(&stored) || (stored.spec.is_some() && !task::is_job(&stored)) {
+        return Ok(release::advance(tx, &stored, now)?.then_some(NEXT_TICK));
+    }
     if !is_timed(&stored) {
         return records::delete::<ScheduleState>(tx, &record_id).map(|()| None);
     }
@@ -323,7 +331,9 @@ pub(crate) fn run_status(source: &impl Source, job: &Service) -> Result<RunStatu
 
 /// Starts a new iteration for `time` if the service is a job.
 pub(crate) fn start_run(service: &mut Service, time: Timestamp) {
-    if let Some(job) = &mut service.job_status {
+    if task::is_job(service)
+        && let Some(job) = &mut service.job_status
+    {
         let iteration = job.job_iteration.unwrap_or_default().index + 1;
         job.job_iteration = Some(Version { index: iteration });
         job.last_execution = Some(time);

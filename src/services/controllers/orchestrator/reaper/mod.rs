@@ -20,6 +20,7 @@ use tokio::time::Instant;
 use tracing::debug;
 
 use crate::api::labels::{self, FAILED_TASK_RETENTION_LABEL};
+use crate::api::release;
 use crate::api::task::{self, ORPHANED, REMOVE, SHUTDOWN};
 use crate::api::types::{Cluster, Node, Service, Task, TaskState};
 use crate::services::leader::reconcile::{Now, Reconciler, read, update_items};
@@ -499,6 +500,8 @@ fn plan_slots<'a>(
             };
             task::is_completed_job_task(task)
                 || orphans.contains(&task.id)
+                // While a spec is held, the slot's next task is made from this one.
+                || (is_last && release::command(service.spec()).is_some())
                 || (is_suspended(task) && (is_last || task::is_stopped(&service)))
                 || (is_last && (task.job_iteration.is_some() || occupies_slot()))
         };

@@ -13,16 +13,21 @@ use super::error::{ControlError, ControlResult};
 use super::list::filter::{NameFilters, Values, first_or_all, labels_match};
 use super::list::{Emit, Scan};
 use super::network::{check_not_being_removed, has_ingress};
+use super::validate::release::check_volumes;
 use super::validate::{affinity, limits, service};
 use super::versions::base_name;
 use super::{ControlService, fetch, required};
+use crate::api::labels::RELEASE_OF_LABEL;
 use crate::api::naming::runtime_name;
 use crate::api::network::{attachments, is_ingress, needs_ingress};
+use crate::api::release::is_owned;
 use crate::api::types::*;
 use crate::api::{defaults, ids, pair, task, time};
 use crate::runtime::blocking;
 use crate::services::controllers::orchestrator::jobs::schedule::set_idle;
 use crate::services::model::registries;
+use crate::services::model::release;
+use crate::services::model::rollout::hold;
 use crate::services::model::rollout::records::delete_history;
 use crate::services::model::rollout::status::show_if_stopped;
 use crate::services::model::rollout::stored::show_as_docker;
@@ -89,8 +94,24 @@ impl ControlService {
     }
 }
 
-/// Updates the records of a service that the transaction is about to delete.
+/// Updates the records of a service that the transaction is about to delete, and deletes the job
+/// that it owns.
 pub(super) fn prepare_removal(tx: &mut Tx, service: &Service) -> ControlResult<()> {
+    if let Some(owner) = release::owner_of(&*tx, service.spec().annotations())? {
+        // The job would be created again, and run the command a second time.
+        if release::is_awaited(service, &owner) && !task::is_idle(service) {
+            return Err(ControlError::precondition(format!(
+                "cannot remove job {}: service {} waits for this release command; roll that \
+                 service back or remove it",
+                service.spec().annotations().name,
+                owner.spec().annotations().name
+            )));
+        }
+        return Ok(());
+    }
+    if let Some(job) = release::job_of(&*tx, service)? {
+        tx.delete::<Service>(&job.id)?;
+    }
     pin::record_removal(tx, service)?;
     registries::delete_record(tx, &service.id)?;
     Ok(delete_history(tx, &service.id)?)
@@ -113,6 +134,7 @@ impl Scan for ListServicesRequest {
             let Annotations { name, labels, .. } = service.spec().annotations();
             let runtime = || runtime_name(service.spec().task());
             if names.all_match(&service.id, name)
+                && (!is_owned(&service) || asks_for_owned(&filters, &service))
                 && labels_match(&filters.labels, labels)
                 && (runtimes.is_empty() || runtime().is_some_and(|name| runtimes.matches(&name)))
             {
@@ -126,6 +148,16 @@ impl Scan for ListServicesRequest {
             Ok(())
         })
     }
+}
+
+/// Returns true if a list should have an owned job. `docker service ps` looks for it by its full
+/// name, whereas `docker stack deploy --prune` would remove it.
+fn asks_for_owned(filters: &list_services_request::Filters, job: &Service) -> bool {
+    let name = &job.spec().annotations().name;
+    let mut names = filters.names.iter().chain(&filters.name_prefixes);
+    names.any(|it| it.eq_ignore_ascii_case(name))
+        || filters.id_prefixes.contains(&job.id)
+        || filters.labels.contains_key(RELEASE_OF_LABEL)
 }
 
 /// Adds an endpoint's published ports to the port index, which detects conflicts between services.
@@ -168,6 +200,9 @@ pub(super) fn create(
     if is_scheduled {
         set_idle(&mut service, time::now());
     }
+    let first_hold = hold::for_spec(tx, None, service.spec());
+    hold::apply(&mut service, first_hold, time::now());
+    check_volumes(tx, &service)?;
     let spec = service.spec();
     limits::check(tx, spec, None)?;
     check_networks(tx, spec)?;

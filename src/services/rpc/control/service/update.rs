@@ -16,6 +16,7 @@ use super::{
     check_ingress_available, check_networks, check_secrets_and_configs, claim_ports, warnings,
 };
 use crate::api::change::ChangeKind;
+use crate::api::release::{command, is_held};
 use crate::api::rollout::Phase;
 use crate::api::types::update_service_request::Rollback;
 use crate::api::types::update_status::UpdateState;
@@ -29,7 +30,7 @@ use crate::services::model::rollout;
 use crate::services::model::volumes::pin;
 use crate::services::model::volumes::tasks::before_new_spec;
 use crate::services::rpc::control::error::{ControlError, ControlResult};
-use crate::services::rpc::control::validate::{affinity, limits, service};
+use crate::services::rpc::control::validate::{affinity, limits, release, service};
 use crate::services::rpc::control::{
     ControlService, fetch_for_update, known_enum, present, required, set_version,
 };
@@ -114,7 +115,9 @@ pub(crate) fn update(
         );
     before_new_spec(tx, &service, new, time::now())?;
     if change.rollback {
+        let before = service.clone();
         roll_back(&mut service)?;
+        rollout::hold::follow_rollback(tx, &before, &mut service, time::now())?;
         adopt_credential(service.spec.get_or_insert_default(), &change.spec);
         // Objects that the previous spec references may have been removed.
         check_secrets_and_configs(tx, service.spec())?;
@@ -146,6 +149,12 @@ pub(crate) fn update(
             // A client that waits for this update must not see the failure of an earlier run.
             set_idle(&mut service, time::now());
         }
+    }
+    // Scaling and rollbacks that run no command stay possible.
+    let is_release =
+        || !change.rollback && ChangeKind::of(&old, service.spec()) == ChangeKind::Release;
+    if command(service.spec()).is_some() && (is_held(&service) || is_release()) {
+        release::check_volumes(tx, &service)?;
     }
     limits::check(tx, service.spec(), Some(&old))?;
     check_ingress_available(tx, service.spec())?;
@@ -230,7 +239,7 @@ pub(in crate::services) fn roll_back(service: &mut Service) -> ControlResult<()>
     }
     rollout::swap_specs(service);
     // A job is rerun without the updater, so a rollback status would never be completed.
-    service.update_status = service.job_status.is_none().then(|| UpdateStatus {
+    service.update_status = (!task::is_job(service)).then(|| UpdateStatus {
         state: UpdateState::RollbackStarted as i32,
         message: "manually requested rollback".into(),
         started_at: Some(time::now()),

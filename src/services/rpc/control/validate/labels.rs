@@ -10,6 +10,7 @@ use crate::api::labels::{
     UPDATE_DEADLINE_LABEL,
 };
 use crate::api::naming::STACK_LABEL;
+use crate::api::release;
 use crate::api::stack::{self, DEPENDENCIES_MAX};
 use crate::api::time;
 use crate::api::types::{Annotations, ServiceSpec};
@@ -42,7 +43,8 @@ pub(super) fn check_service(spec: &ServiceSpec, is_job: bool) -> Result<(), Inva
     check_values(labels, Object::Service)?;
     check_dependencies(spec)?;
     for label in [SCHEDULE_LABEL, RUN_DEADLINE_LABEL] {
-        if !is_job && labels.contains_key(label) {
+        let limits_command = label == RUN_DEADLINE_LABEL && release::command(spec).is_some();
+        if !is_job && !limits_command && labels.contains_key(label) {
             return Err(Invalid(format!(
                 "label {label} needs a job; set the mode to replicated-job or global-job"
             )));

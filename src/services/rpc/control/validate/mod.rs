@@ -6,5 +6,6 @@ mod container;
 pub(super) mod labels;
 pub(super) mod limits;
 pub(super) mod managers;
+pub(crate) mod release;
 pub(super) mod service;
 pub(super) mod volume;

@@ -6,7 +6,7 @@ use std::collections::HashSet;
 
 use prost::Message as _;
 
-use super::{container, labels};
+use super::{container, labels, release};
 use crate::api::labels::SCHEDULE_LABEL;
 use crate::api::network::is_ingress_port;
 use crate::api::types::*;
@@ -56,6 +56,7 @@ fn has_only_plain_templates(spec: &ServiceSpec) -> bool {
 
 pub(crate) fn check(spec: &ServiceSpec) -> ControlResult<()> {
     let (annotations, task) = (spec.annotations(), spec.task());
+    release::check_spec(spec)?;
     validate::dns_name(&annotations.name)?;
     check_resources(task.resources())?;
     check_restart(task.restart())?;

@@ -1,0 +1,168 @@
+//! The runs of the jobs that execute release commands.
+//!
+//! A run begins when its owner is held and no earlier attempt may still be running. It ends in the
+//! transaction that lifts the hold or pauses the update. A new leader thus finds either the run or
+//! its result, and repeats nothing. In between, the job is orchestrated like any other.
+
+use prost_types::Timestamp;
+use tracing::{info, warn};
+
+use super::schedule::{RunStatus, run_status, set_failed, set_idle};
+use crate::api::ids::{ID_LEN, to_base36};
+use crate::api::release::{command, hold, is_owned};
+use crate::api::task::{self, SHUTDOWN};
+use crate::api::time;
+use crate::api::types::{JobStatus, Service, Version};
+use crate::identity::pki::cert::sha256;
+use crate::services::model::release::{self, spec};
+use crate::services::model::rollout::status::StatusChange;
+use crate::services::model::rollout::{self, Goal};
+use crate::services::model::tasks::lifecycle;
+use crate::services::model::tasks::stop::StopReason;
+use crate::storage::{StoreError, Tx};
+
+/// The way in which a run ends.
+enum Outcome {
+    Succeeded,
+    Failed(String),
+    Cancelled,
+}
+
+/// Returns true if the service may own a job. The previous spec counts, so that the log of a failed
+/// command outlasts a rollback.
+pub(super) fn has_command(service: &Service) -> bool {
+    let mut specs = service.spec.iter().chain(&service.previous_spec);
+    specs.any(|spec| command(spec).is_some())
+}
+
+/// Takes the next step for an owned job or its owner. Returns true if another step may become due
+/// without a change to either.
+pub(super) fn advance(tx: &mut Tx, service: &Service, now: Timestamp) -> Result<bool, StoreError> {
+    if !is_owned(service) {
+        match release::job_of(&*tx, service)? {
+            // While the job is busy, it is examined on every tick itself.
+            Some(job) => _ = advance(tx, &job, now)?,
+            None => begin_run_if_due(tx, service, None)?,
+        }
+        return Ok(false);
+    }
+    let job = service;
+    // An earlier release removes a service without its job.
+    let Some(owner) = release::owner_of(&*tx, job.spec().annotations())? else {
+        return tx.delete::<Service>(&job.id).map(|()| false);
+    };
+    match run_status(&*tx, job)? {
+        RunStatus::Idle if has_command(&owner) => begin_run_if_due(tx, &owner, Some(job))?,
+        RunStatus::Idle => tx.delete::<Service>(&job.id)?,
+        // The tasks of the last run are stopping.
+        _ if task::is_idle(job) => return Ok(true),
+        status => return follow_run(tx, &owner, job, status, now).map(|()| true),
+    }
+    Ok(false)
+}
+
+fn begin_run_if_due(tx: &mut Tx, owner: &Service, old: Option<&Service>) -> Result<(), StoreError> {
+    if Goal::of(owner) != Goal::Held || rollout::is_paused(owner) {
+        return Ok(());
+    }
+    info!(service = owner.id, "preparing the release command");
+    let index = old
+        .and_then(task::iteration)
+        .map_or(0, |last| last.index + 1);
+    let mut job = Service {
+        spec: Some(spec::for_run(owner)),
+        spec_version: hold(owner).map(|index| Version { index }),
+        job_status: Some(JobStatus {
+            job_iteration: Some(Version { index }),
+            last_execution: None,
+        }),
+        update_status: None,
+        ..old.cloned().unwrap_or_default()
+    };
+    if old.is_some() {
+        return tx.update(job).map(drop);
+    }
+    // A removed job may still have tasks, so its ID is not used again.
+    let seed = format!("{}/{}", owner.id, tx.stamp().version);
+    job.id = to_base36(&sha256(seed.as_bytes()), ID_LEN);
+    tx.create(job).map(drop)
+}
+
+/// Ends a run if it is over. Otherwise notes its start, from which the deadline counts.
+fn follow_run(
+    tx: &mut Tx,
+    owner: &Service,
+    stored: &Service,
+    status: RunStatus,
+    now: Timestamp,
+) -> Result<(), StoreError> {
+    let mut job = stored.clone();
+    let is_awaited = release::is_awaited(&job, owner);
+    if is_awaited {
+        // An update that inherits the hold may extend the deadline.
+        job.spec.get_or_insert_default().annotations = Some(spec::annotations(owner));
+    }
+    let is_running = release::started_attempt(&*tx, &job)?.is_some();
+    if is_running
+        || release::attempts(&*tx, &job)?
+            .iter()
+            .any(|it| task::is_terminal(it))
+    {
+        let run = job.job_status.get_or_insert_default();
+        run.last_execution.get_or_insert(now);
+    }
+    let outcome = match status {
+        _ if !is_running && release::has_succeeded(&*tx, &job)? => Some(Outcome::Succeeded),
+        RunStatus::Ended { failure } => Some(Outcome::Failed(failure)),
+        _ if !is_running && !is_awaited => Some(Outcome::Cancelled),
+        _ => overdue(&job, now),
+    };
+    if let Some(outcome) = outcome {
+        end_run(tx, owner, &mut job, outcome, now)?;
+    }
+    if job != *stored {
+        tx.update(job)?;
+    }
+    Ok(())
+}
+
+fn overdue(job: &Service, now: Timestamp) -> Option<Outcome> {
+    let elapsed = time::to_std(&time::between(&job.job_status().last_execution?, &now))?;
+    let deadline = spec::deadline(job.spec().annotations()).filter(|it| elapsed > *it)?;
+    let deadline = humantime::format_duration(deadline);
+    Some(Outcome::Failed(format!(
+        "stopped at its deadline of {deadline}"
+    )))
+}
+
+/// Gives the outcome to the owner and to the job, which the caller must store.
+fn end_run(
+    tx: &mut Tx,
+    owner: &Service,
+    job: &mut Service,
+    outcome: Outcome,
+    now: Timestamp,
+) -> Result<(), StoreError> {
+    for attempt in release::attempts(&*tx, job)? {
+        if attempt.desired_state == task::READY {
+            lifecycle::raise_desired(tx, &attempt.id, SHUTDOWN, &StopReason::Cancelled)?;
+        }
+    }
+    spec::retire(job.spec.get_or_insert_default());
+    set_idle(job, now);
+    match outcome {
+        Outcome::Succeeded => {
+            info!(service = owner.id, "the release command has succeeded");
+            rollout::hold::lift(tx, owner, job.spec_version.unwrap_or_default().index, now)?;
+        }
+        Outcome::Failed(cause) => {
+            warn!(service = owner.id, cause, "the release command has failed");
+            set_failed(job, &cause, now);
+            if release::is_awaited(job, owner) {
+                rollout::write_status(tx, owner, &StatusChange::PauseHeld { cause }, now)?;
+            }
+        }
+        Outcome::Cancelled => info!(service = owner.id, "cancelled the release command"),
+    }
+    Ok(())
+}

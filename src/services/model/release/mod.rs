@@ -1,0 +1,98 @@
+//! The job that runs a service's release command; see [`crate::api::release`].
+//!
+//! Each of its tasks is an *attempt*. An attempt is prepared like any replacement, and then waits
+//! for its *turn*, because two migrations of one stack usually change the same database.
+
+pub(crate) mod spec;
+
+use std::sync::Arc;
+
+use super::rollout::Goal;
+use crate::api::labels::RELEASE_OF_LABEL;
+use crate::api::release::{hold, job_name, owner_id};
+use crate::api::task;
+use crate::api::types::{Annotations, Node, Service, Task};
+use crate::storage::{By, Source, StoreError};
+
+/// Returns the job that a service owns.
+pub(crate) fn job_of(
+    source: &impl Source,
+    owner: &Service,
+) -> Result<Option<Arc<Service>>, StoreError> {
+    let name = job_name(&owner.spec().annotations().name);
+    let job = source.find::<Service>(By::Name(name))?.pop();
+    Ok(job.filter(|job| owner_id(job.spec().annotations()) == Some(owner.id.as_str())))
+}
+
+/// Returns the owner of the job with these annotations.
+pub(crate) fn owner_of(
+    source: &impl Source,
+    job: &Annotations,
+) -> Result<Option<Arc<Service>>, StoreError> {
+    owner_id(job).map_or(Ok(None), |id| source.get::<Service>(id))
+}
+
+/// Returns true if the owner waits for the job's current run. A newer update, a rollback or a stop
+/// ends that.
+pub(crate) fn is_awaited(job: &Service, owner: &Service) -> bool {
+    Goal::of(owner) == Goal::Held && hold(owner) == job.spec_version.map(|it| it.index)
+}
+
+/// Returns the attempts of the job's current run.
+pub(crate) fn attempts(source: &impl Source, job: &Service) -> Result<Vec<Arc<Task>>, StoreError> {
+    let mut tasks = source.find::<Task>(By::ServiceId(job.id.clone()))?;
+    tasks.retain(|task| !task::is_stale_iteration(task, job));
+    Ok(tasks)
+}
+
+/// Returns the job's attempt that has been told to start, and is not known to have ended.
+pub(crate) fn started_attempt(
+    source: &impl Source,
+    job: &Service,
+) -> Result<Option<Arc<Task>>, StoreError> {
+    for task in attempts(source, job)? {
+        if task::may_be_running(&task, source.get::<Node>(&task.node_id)?.as_deref()) {
+            return Ok(Some(task));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the attempt that has the turn in the job's stack.
+pub(crate) fn turn_holder(
+    source: &impl Source,
+    job: &Service,
+) -> Result<Option<Arc<Task>>, StoreError> {
+    let Some(stack) = job.spec().annotations().indices.first() else {
+        return Ok(None);
+    };
+    let in_stack = By::Custom {
+        index: RELEASE_OF_LABEL.to_owned(),
+        value: stack.val.clone(),
+    };
+    for other in source.find::<Service>(in_stack)? {
+        // A client can give any service that index.
+        if owner_id(other.spec().annotations()).is_some()
+            && let Some(task) = started_attempt(source, &other)?
+        {
+            return Ok(Some(task));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns true if the job's run needs another attempt. A node that was given up may yet report that
+/// an earlier one has succeeded.
+pub(crate) fn needs_attempt(source: &impl Source, job: &Service) -> Result<bool, StoreError> {
+    let owner = owner_of(source, job.spec().annotations())?;
+    Ok(owner.is_some_and(|owner| is_awaited(job, &owner))
+        && !task::is_idle(job)
+        && !has_succeeded(source, job)?)
+}
+
+/// Returns true if an attempt of the job's current run has succeeded.
+pub(crate) fn has_succeeded(source: &impl Source, job: &Service) -> Result<bool, StoreError> {
+    Ok(attempts(source, job)?
+        .iter()
+        .any(|task| task::is_completed_job_task(task)))
+}

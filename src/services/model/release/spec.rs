@@ -1,0 +1,162 @@
+//! The spec of the job that runs a release command, which is derived from its owner's.
+//!
+//! The command has the service's image, environment, secrets, mounts and networks. It has nothing
+//! by which it could get the service's traffic: no ports, aliases or hostname, and none of the
+//! labels that a proxy reads. It reserves nothing, because it must fit beside the old tasks.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use crate::api::labels::{self, AFFINITY_LABEL, RELEASE_OF_LABEL, RUN_DEADLINE_LABEL};
+use crate::api::naming::STACK_LABEL;
+use crate::api::release::{command, job_name};
+use crate::api::template::{self, Context, Expander};
+use crate::api::time;
+use crate::api::types::endpoint_spec::ResolutionMode;
+use crate::api::types::restart_policy::RestartCondition;
+use crate::api::types::service_spec::Mode;
+use crate::api::types::task_spec::Runtime;
+use crate::api::types::{
+    Annotations, ContainerSpec, EndpointSpec, HealthConfig, IndexEntry, ReplicatedJob,
+    RestartPolicy, Service, ServiceSpec, TaskSpec,
+};
+
+const ATTEMPTS: u64 = 3;
+const ATTEMPT_DELAY: Duration = Duration::from_secs(10);
+const DEFAULT_DEADLINE: Duration = Duration::from_secs(3600);
+
+/// Splits a command into words as a shell would. The error completes "the command".
+pub(crate) fn words(command: &str) -> Result<Vec<String>, &'static str> {
+    let words = shlex::split(command).ok_or("has an unclosed quote or ends with a backslash")?;
+    match words.first() {
+        _ if command.contains('\0') => Err("contains a NUL character"),
+        Some(first) if !first.is_empty() => Ok(words),
+        _ => Err("is empty"),
+    }
+}
+
+/// Returns the time that a service allows for all attempts together, or `None` for no limit.
+pub(crate) fn deadline(owner: &Annotations) -> Option<Duration> {
+    let limit = labels::duration(owner, RUN_DEADLINE_LABEL).unwrap_or(DEFAULT_DEADLINE);
+    (!limit.is_zero()).then_some(limit)
+}
+
+/// Returns the spec of the job for the owner's current spec.
+pub(crate) fn for_run(owner: &Service) -> ServiceSpec {
+    let spec = owner.spec();
+    let mut task = spec.task().clone();
+    task.runtime = Some(Runtime::Container(container(owner)));
+    task.restart = Some(RestartPolicy {
+        condition: RestartCondition::OnFailure as i32,
+        delay: Some(time::from_std(ATTEMPT_DELAY)),
+        max_attempts: ATTEMPTS - 1,
+        window: None,
+    });
+    if let Some(resources) = &mut task.resources {
+        resources.reservations = None;
+    }
+    if task.networks.is_empty() {
+        task.networks.clone_from(&spec.networks);
+    }
+    for attachment in &mut task.networks {
+        attachment.aliases.clear();
+        attachment.addresses.clear();
+    }
+    ServiceSpec {
+        annotations: Some(annotations(owner)),
+        task: Some(task),
+        mode: Some(Mode::ReplicatedJob(ReplicatedJob {
+            max_concurrent: 1,
+            total_completions: 1,
+        })),
+        // This saves a virtual IP in each network.
+        endpoint: Some(EndpointSpec {
+            mode: ResolutionMode::Dnsrr as i32,
+            ports: Vec::new(),
+        }),
+        ..ServiceSpec::default()
+    }
+}
+
+/// Reduces the spec of a job whose run has ended to what its logs need. A job that clients do not
+/// see must not keep them from removing a secret, a network or a volume.
+pub(crate) fn retire(spec: &mut ServiceSpec) {
+    let task = spec.task.take().unwrap_or_default();
+    let container = ContainerSpec {
+        image: task.container().image.clone(),
+        tty: task.container().tty,
+        ..ContainerSpec::default()
+    };
+    spec.task = Some(TaskSpec {
+        runtime: Some(Runtime::Container(container)),
+        log_driver: task.log_driver,
+        // The reaper keeps as many tasks as this allows attempts, whatever the history limit.
+        restart: task.restart,
+        ..TaskSpec::default()
+    });
+}
+
+/// Returns the job's name and labels, and the index entry by which the jobs of a stack are found.
+pub(crate) fn annotations(owner: &Service) -> Annotations {
+    let own = owner.spec().annotations();
+    let mut labels = inherited(&own.labels);
+    labels.insert(RELEASE_OF_LABEL.to_owned(), owner.id.clone());
+    let index = labels.get(STACK_LABEL).map(|stack| IndexEntry {
+        key: RELEASE_OF_LABEL.to_owned(),
+        val: stack.clone(),
+    });
+    Annotations {
+        name: job_name(&own.name),
+        labels,
+        indices: Vec::from_iter(index),
+    }
+}
+
+fn inherited(labels: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+    let mut labels = labels.clone();
+    labels
+        .retain(|key, _| [STACK_LABEL, AFFINITY_LABEL, RUN_DEADLINE_LABEL].contains(&key.as_str()));
+    labels
+}
+
+fn container(owner: &Service) -> ContainerSpec {
+    let mut container = owner.spec().task().container().clone();
+    let args = command(owner.spec()).and_then(|text| words(text).ok());
+    container.args = args.unwrap_or_default();
+    container.labels = inherited(&container.labels);
+    container.hostname.clear();
+    // This also turns off the check of the image.
+    container.healthcheck = Some(HealthConfig {
+        test: vec!["NONE".to_owned()],
+        ..HealthConfig::default()
+    });
+    expand_service(&mut container, owner);
+    container
+}
+
+/// Fills in the templates that refer to the service. The node would take the job's values, and so
+/// mount another volume for `{{.Service.Name}}-data`.
+fn expand_service(container: &mut ContainerSpec, owner: &Service) {
+    let context = Context {
+        service_id: owner.id.clone(),
+        service_name: owner.spec().annotations().name.clone(),
+        service_labels: owner.spec().annotations().labels.clone(),
+        node_id: "{{.Node.ID}}".into(),
+        node_hostname: "{{.Node.Hostname}}".into(),
+        node_os: "{{.Node.Platform.OS}}".into(),
+        node_architecture: "{{.Node.Platform.Architecture}}".into(),
+        task_id: "{{.Task.ID}}".into(),
+        task_name: "{{.Task.Name}}".into(),
+        task_slot: "{{.Task.Slot}}".into(),
+    };
+    let mut expander = Expander::new(&context);
+    let Ok(()) = template::map_fields::<Infallible>(container, |_, text| {
+        let expanded = text.contains(".Service").then(|| expander.expand(text));
+        // The node expands the result again, so a label must not smuggle in an unchecked template.
+        Ok(match expanded {
+            Some(Ok(Some(expanded))) if template::plain::is_plain(&expanded) => expanded,
+            _ => text.to_owned(),
+        })
+    });
+}

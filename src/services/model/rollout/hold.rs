@@ -1,0 +1,96 @@
+//! The beginning and end of a *hold*, which keeps a spec from being rolled out until its release
+//! command has succeeded; see [`crate::api::release`].
+//!
+//! The request that stores a spec also stores its hold, so no leader sees one without the other. A
+//! hold stays with its spec when that becomes the previous one, and returns with a rollback.
+
+use prost_types::Timestamp;
+
+use super::records;
+use super::status;
+use crate::api::change::normalize;
+use crate::api::release::{command, hold, is_held, set_hold};
+use crate::api::rollout::Phase;
+use crate::api::types::{Service, ServiceSpec};
+use crate::services::model::records::put;
+use crate::storage::{Source as _, StoreError, Tx};
+
+/// Returns the hold that `spec` gets as the next spec of the `old` service, or as a new service.
+pub(crate) fn for_spec(tx: &Tx, old: Option<&Service>, spec: &ServiceSpec) -> Option<u64> {
+    command(spec)?;
+    let release = |spec: &ServiceSpec| {
+        let mut template = spec.task().clone();
+        normalize(&mut template);
+        (template, command(spec).cloned())
+    };
+    match old {
+        Some(old) if release(old.spec()) == release(spec) => hold(old),
+        _ => Some(tx.stamp().version),
+    }
+}
+
+/// Gives the service's spec a hold or none. A hold whose command has failed is tried again.
+pub(crate) fn apply(service: &mut Service, hold: Option<u64>, now: Timestamp) {
+    set_hold(service, hold);
+    if is_held(service) {
+        service.update_status = Some(status::held(service, now));
+    }
+}
+
+/// Remembers the hold of the service's spec, which is about to become the previous one.
+pub(super) fn keep_for_rollback(tx: &mut Tx, service: &Service) -> Result<(), StoreError> {
+    if command(service.spec()).is_none() {
+        return Ok(());
+    }
+    set_previous(tx, service, hold(service))
+}
+
+/// Exchanges the holds, after a rollback has made `service` of `before`.
+pub(crate) fn follow_rollback(
+    tx: &mut Tx,
+    before: &Service,
+    service: &mut Service,
+    now: Timestamp,
+) -> Result<(), StoreError> {
+    apply(service, previous(tx, before)?, now);
+    keep_for_rollback(tx, before)
+}
+
+/// Ends a hold whose command has succeeded, if one of the service's specs still has it.
+pub(crate) fn lift(
+    tx: &mut Tx,
+    service: &Service,
+    lifted: u64,
+    now: Timestamp,
+) -> Result<(), StoreError> {
+    if previous(tx, service)? == Some(lifted) {
+        set_previous(tx, service, None)?;
+    }
+    if hold(service) != Some(lifted) {
+        return Ok(());
+    }
+    // The first tasks of a service are no update, and clients must wait for them to run.
+    let is_update =
+        tx.task_counts(&service.id).total() > 0 || Phase::of(service).is_unfinished_rollback();
+    let mut released = service.clone();
+    released.update_status = is_update.then(|| status::restarted(service, now));
+    set_hold(&mut released, None);
+    tx.update(released).map(drop)
+}
+
+fn previous(tx: &Tx, service: &Service) -> Result<Option<u64>, StoreError> {
+    if command(service.previous_spec()).is_none() {
+        return Ok(None);
+    }
+    let hold = records::get(tx, &service.id)?.previous_hold;
+    Ok((hold != 0).then_some(hold))
+}
+
+fn set_previous(tx: &mut Tx, service: &Service, hold: Option<u64>) -> Result<(), StoreError> {
+    let mut stored = records::get(&*tx, &service.id)?;
+    let hold = hold.unwrap_or_default();
+    if std::mem::replace(&mut stored.previous_hold, hold) == hold {
+        return Ok(());
+    }
+    put(tx, &service.id, &stored)
+}
