@@ -6,7 +6,7 @@ use crate::harness::csi::{Call, Driver, FAILURE, Fault};
 use crate::harness::lan::Lan;
 use crate::harness::machine::{Machine, Setup};
 use crate::harness::plugin::Plugin;
-use crate::harness::{TIMEOUT, assert_contains, csi_engine_available, pair, recipe, wait_for};
+use crate::harness::{TIMEOUT, assert_contains, newest_engine_available, pair, recipe, wait_for};
 
 const CREATE_VOLUME: &str = "docker volume create -d disk:latest --type mount";
 /// Creates the service `db`. Each of its tasks adds its hostname to the volume's file `starts`.
@@ -102,7 +102,7 @@ fn unmount(node: &str) -> String {
 
 #[test]
 fn file_follows_its_task_through_a_drain_a_leader_kill_and_a_dead_node() {
-    if !csi_engine_available() {
+    if !newest_engine_available() {
         return;
     }
     let mut site = Site::start(&[Setup::Pair; 3]);
@@ -163,7 +163,7 @@ fn file_follows_its_task_through_a_drain_a_leader_kill_and_a_dead_node() {
 
 #[test]
 fn synced_writes_survive_a_move_and_a_return_with_a_driver_that_does_not_attach() {
-    if !csi_engine_available() {
+    if !newest_engine_available() {
         return;
     }
     let site = Site::with_driver(&[Setup::Pair, Setup::Engine], Driver::staging_only());
@@ -201,7 +201,7 @@ mod slow {
 
     #[test]
     fn volume_stays_through_an_update_and_a_reboot_and_leaves_a_released_node() {
-        if !csi_engine_available() {
+        if !newest_engine_available() {
             return;
         }
         let mut site = Site::start(&[Setup::Pair, Setup::Engine]);
@@ -243,7 +243,7 @@ mod slow {
 
     #[test]
     fn failing_drivers_affect_only_their_volumes_and_show_in_service_ps() {
-        if !csi_engine_available() {
+        if !newest_engine_available() {
             return;
         }
         let site = Site::start(&[Setup::Pair]);
@@ -269,7 +269,7 @@ mod slow {
 
     #[test]
     fn commands_of_the_guide_work() {
-        if !csi_engine_available() {
+        if !newest_engine_available() {
             return;
         }
         let site = Site::start(&[Setup::Pair]);
@@ -284,7 +284,7 @@ mod slow {
 
     #[test]
     fn migration_and_revert_carry_a_volume_that_is_in_use() {
-        if !csi_engine_available() {
+        if !newest_engine_available() {
             return;
         }
         let mut site = Site::start(&[Setup::Pair, Setup::Engine]);

@@ -33,6 +33,7 @@ mod releases;
 mod roles;
 mod rollouts;
 mod rotation;
+mod stack_order;
 mod stacks;
 mod stalls;
 mod updates;
