@@ -12,6 +12,9 @@
 //! | `hangs` | never becomes healthy; a job never completes |
 //! | `large…` | takes 15 s to pull |
 //! | any other | runs until it is stopped |
+//!
+//! A release command takes the place of the image's name, once the image is pulled. The command
+//! `slow` succeeds after 25 s.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -43,6 +46,7 @@ const LARGE_PULL_TIME: Duration = Duration::from_secs(15);
 const STEP_TIME: Duration = Duration::from_millis(150);
 /// The run time of a job, and of the image `crashes`.
 const SHORT_RUN: Duration = Duration::from_secs(2);
+const SLOW_RUN: Duration = Duration::from_secs(25);
 
 /// The data that one task has written to a volume, named by the task's ID.
 pub(super) type Row = String;
@@ -101,6 +105,7 @@ pub(super) struct Process {
     pub healthy_at: Option<Instant>,
     /// `None` unless the process has ended by itself.
     pub exited_at: Option<Instant>,
+    pub has_succeeded: bool,
 }
 
 pub(super) struct Container {
@@ -157,7 +162,7 @@ impl Container {
     fn step(&mut self, images: &mut BTreeSet<String>, used_ports: &BTreeSet<u32>, mounts: &Mounts) {
         let task = self.task.clone();
         let spec = task.spec().container();
-        let image = spec.image.as_str();
+        let program = spec.args.first().unwrap_or(&spec.image).as_str();
         let is_due = self.until.is_some_and(|until| until <= Instant::now());
         let has_volumes = task
             .volumes
@@ -197,18 +202,19 @@ impl Container {
                 self.end(TaskState::Rejected, "No such image")
             }
             Phase::Preparing => {
-                images.insert(image.to_owned());
+                images.insert(spec.image.clone());
                 self.enter(Phase::Prepared, None);
                 self.report(TaskState::Ready, "");
             }
-            Phase::Starting if image == "unhealthy" => {
+            Phase::Starting if program == "unhealthy" => {
                 self.end(TaskState::Failed, "unhealthy container")
             }
-            Phase::Starting if image == "hangs" && task.job_iteration.is_none() => {
+            Phase::Starting if program == "hangs" && task.job_iteration.is_none() => {
                 self.until = None
             }
             Phase::Starting => {
-                let run_time = match image {
+                let run_time = match program {
+                    "slow" => Some(SLOW_RUN),
                     "exits" => Some(Duration::from_millis(20)),
                     "crashes" => Some(SHORT_RUN),
                     "hangs" => None,
@@ -217,7 +223,7 @@ impl Container {
                 self.enter(Phase::Running, run_time);
                 self.report(TaskState::Running, "");
             }
-            Phase::Running if image == "crashes" => {
+            Phase::Running if program == "crashes" => {
                 self.end(TaskState::Failed, "task: non-zero exit (1)")
             }
             Phase::Running => self.end(TaskState::Complete, ""),
@@ -408,6 +414,7 @@ impl Host {
                 container.end(state, "");
                 let process = self.processes.entry(container.task.id.clone()).or_default();
                 process.exited_at = Some(container.since);
+                process.has_succeeded = state == TaskState::Complete;
                 self.exited_services
                     .insert(service_name(&container.task).to_owned());
                 self.wake_agent.notify_one();
@@ -524,7 +531,8 @@ impl Host {
                     (_, Phase::Prepared) => process.was_prepared = true,
                     (_, Phase::Running) => process.healthy_at = Some(container.since),
                     (Phase::Starting | Phase::Running, Phase::Ended) => {
-                        process.exited_at = Some(container.since)
+                        process.exited_at = Some(container.since);
+                        process.has_succeeded = container.status.state() == TaskState::Complete;
                     }
                     _ => {}
                 }

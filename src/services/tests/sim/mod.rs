@@ -139,6 +139,16 @@ enum Rule {
     KeepsRequests,
     /// An old task is restarted with its spec until a later one may have run, and not afterwards.
     FallsBack,
+    /// A spec starts no container and stops none until its release command has succeeded.
+    MigratesFirst,
+    /// A release command runs to its end, and again only after a failure or the loss of its node.
+    MigratesOnce,
+    /// A stack runs one release command at a time.
+    MigratesAlone,
+    /// A task waits until its dependencies are ready, and a restart for two minutes at most.
+    StartsInOrder,
+    /// A stopped service has no container and raises no alarm.
+    StaysStopped,
     /// Once faults end, every service reaches full scale, if need be through doctor's remedies.
     Recovers,
     /// A service that is below its scale for ten minutes has a finding.
@@ -308,6 +318,7 @@ impl Simulation {
         sleep(duration).await;
         if duration >= REACTION_TIME && self.managers.is_idle().await {
             rollouts::check(self).await;
+            stack::check_alarms(self);
             let Model {
                 hosts,
                 oracle,

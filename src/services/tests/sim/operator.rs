@@ -16,6 +16,7 @@ use crate::api::admin::{
     Actor, HistoryPoint, RebalanceRequest, ReleaseVolumeRequest, RestoreHistoryRequest,
     RestoreNodeRequest, TransferVolumesRequest,
 };
+use crate::api::release::is_owned;
 use crate::api::time;
 use crate::api::types::container_spec::PullOptions;
 use crate::api::types::control_server::Control;
@@ -62,6 +63,7 @@ impl Operator<'_> {
         service.ok_or_else(|| Status::not_found(format!("service {name} not found")))
     }
 
+    /// Returns the services that a client can list.
     pub(super) fn services(self) -> Vec<Arc<Service>> {
         self.0
             .model
@@ -70,6 +72,7 @@ impl Operator<'_> {
             .facts
             .services
             .values()
+            .filter(|service| !is_owned(service))
             .cloned()
             .collect()
     }

@@ -5,10 +5,10 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 
 use rand::rngs::StdRng;
-use rand::seq::IndexedRandom as _;
+use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{Rng as _, SeedableRng as _};
 
 use super::host::BAD_IMAGES;
@@ -236,10 +236,66 @@ const SPEC_EVENTS: &[&str] = &[
     "{force $service|$deploy}; wait {1ms|5ms|200ms}; interrupt {0|1|2|9}",
 ];
 
+/// A stack whose services have dependencies and release commands.
+const STACK_SERVICES: &[(&str, &str)] = &[
+    ("db", "stack=app volume=data {||affinity=require}"),
+    (
+        "web",
+        "stack=app after=db release-command={migrate|migrate|slow} {replicas=2|replicas=3|order=start-first volume=assets} {|network=front} {||publish=80} {|secret=a} {||run-deadline=40s}",
+    ),
+    (
+        "worker",
+        "stack=app {replicas=1|replicas=2 volume=shard@|mode=global} {|after=db|after=web|after='db,web'}",
+    ),
+    (
+        "agent",
+        "stack=app {mode=global|host-port=9100} {|after=db} {|release-command=migrate|release-command=slow}",
+    ),
+    (
+        "dump",
+        "stack=app {mode=1/1 every=30 read=data|mode=global-job every=30|mode=2/3} {|after=db|after=db}",
+    ),
+];
+
+/// The kinds of event for [`STACK_SERVICES`]. `$stack` deploys all services in random order.
+const STACK_EVENTS: &[&str] = &[
+    "$stack",
+    "$stack; wait {200ms|3s|7s}; {fail-over 1s|interrupt 1|stop-stack app|drain $node} then $stack",
+    "update {web|agent} image={v3|large1}; wait {5ms|1s|3s|5s}; {rollback web|force web|update web replicas=1|crash web|crash db|remove web|fail-over 0s}",
+    "force web; force agent; wait {1s|2s|3s|4s}; interrupt {0|1|2|9}",
+    "force web; wait {1s|2s|3s}; {unplug|power-off|shut-down|drain} $node; wait {2s|12s|45s} then plug-in $node; boot $node; activate $node",
+    "force web; wait {2s|3s|7s}; crash web.release",
+    "update {web|agent} env={a|b} release-command={crashes|crashes|hangs}; wait {3s|45s} then {|rollback web|update web|$stack}",
+    "update web release-command=crashes {image=v4|secret=b|network=none|port=none|on=$node}; wait {3s|45s}; {crash web|drain $node|stop-stack app|update web replicas=4} then start-stack app",
+    "update {web|agent} release-command={none|migrate|slow}",
+    "update $service after={none|db|web|worker|dump|absent}",
+    "update $service image=$bad then {rollback $service|update $service image=v5}",
+    "{update db replicas=0|update db stopped=true|remove db}; wait {1s|12s}; {force|crash|rollback} $service; wait {3s|25s|150s} then {$stack|restore db}; update db replicas=1",
+    "stop-stack app; wait {5ms|12s|70s}; {|fail-over 1s}; start-stack app",
+    "stop-stack app then {start-stack app|$stack}",
+    "stop-stack app; {force $service|rollback $service|update $service replicas=2|update db on=$node|drain $node} then start-stack app",
+    "unplug $node; wait {1s|25s}; stop-stack app then plug-in $node; start-stack app",
+    "update $service stopped=true; wait {1ms|200ms|3s}; {|interrupt 1}; update $service stopped=false",
+    "{force|rollback|renew|crash} $service",
+    "update {web|worker} replicas={0|1|2|3}",
+    "remove $service then {restore $service|$deploy}",
+    "remove-stack app then {restore-stack app|$stack}",
+    "restore-stack app {|prune} ago={5s|30s}",
+    "{drain|drain|pause} $node then activate $node",
+    "{unplug|power-off|shut-down} $node; wait {3s|25s|150s} then plug-in $node; boot $node",
+    "{|unplug $node}; remove-node $node then {|restore-node $node}",
+    "destroy $node; wait {1s|25s}; {|remove-node $node}; join $new",
+    "prune $node $others",
+    "fail-over {0s|2s|40s}",
+    "power-cut 20s; boot $others; wait {1s|17s|60s} then boot $node",
+];
+
 /// The templates from which a seed draws.
 struct Theme {
     prelude: &'static str,
     services: &'static [(&'static str, &'static str)],
+    /// The number of those services that a seed deploys.
+    service_count: RangeInclusive<usize>,
     events: &'static [&'static str],
     ending: &'static str,
 }
@@ -247,6 +303,7 @@ struct Theme {
 const GENERAL: Theme = Theme {
     prelude: "",
     services: SERVICES,
+    service_count: 1..=3,
     events: EVENTS,
     ending: "check",
 };
@@ -254,6 +311,7 @@ const GENERAL: Theme = Theme {
 const CLUSTER_VOLUMES: Theme = Theme {
     prelude: DISKS,
     services: DISK_SERVICES,
+    service_count: 1..=3,
     events: DISK_EVENTS,
     ending: "check; volume clean-up",
 };
@@ -261,7 +319,16 @@ const CLUSTER_VOLUMES: Theme = Theme {
 const SPECS: Theme = Theme {
     prelude: SMALL_CLUSTER,
     services: SPEC_SERVICES,
+    service_count: 1..=3,
     events: SPEC_EVENTS,
+    ending: "check",
+};
+
+const STACK: Theme = Theme {
+    prelude: "network front",
+    services: STACK_SERVICES,
+    service_count: 3..=5,
+    events: STACK_EVENTS,
     ending: "check",
 };
 
@@ -302,7 +369,7 @@ impl Generator {
         self.add(&format!("cluster hosts={} {settings}", self.hosts));
         self.add("zone $node a");
         self.add(theme.prelude);
-        let count = self.rng.random_range(1..=3);
+        let count = self.rng.random_range(theme.service_count.clone());
         for &(name, template) in theme.services.choose_multiple(&mut self.rng, count) {
             let is_job = template.contains('/') || template.contains("global-job");
             let rollout = if is_job {
@@ -356,6 +423,17 @@ impl Generator {
         }
     }
 
+    /// Returns the requests of a `docker stack deploy`, which come in random order.
+    fn stack_deploy(&mut self) -> String {
+        self.services.shuffle(&mut self.rng);
+        let suffix = "stopped=false {|image=v1|image=v2}; {||wait 20ms|wait 1s};";
+        let commands = self
+            .services
+            .iter()
+            .map(|(_, deploy)| format!("{deploy} {suffix}"));
+        commands.collect()
+    }
+
     fn add(&mut self, template: &str) {
         for command in self.expand(template).split(';') {
             let words: Vec<&str> = command.split_whitespace().collect();
@@ -375,6 +453,9 @@ impl Generator {
         }
         if !text.contains('$') {
             return text;
+        }
+        while text.contains("$stack") {
+            text = text.replacen("$stack", &self.stack_deploy(), 1);
         }
         if let Some((name, deploy)) = self.services.choose(&mut self.rng) {
             text = text.replace("$service", name).replace("$deploy", deploy);
@@ -509,9 +590,15 @@ mod counted {
     }
 
     #[test]
+    fn rules_hold_for_stacks() {
+        let seeds = selected_seeds().unwrap_or(0..short_or_full(20, SOAK_SEEDS));
+        run_seeds(&STACK, seeds);
+    }
+
+    #[test]
     fn seed_gives_the_same_trace_twice() {
         for seed in selected_seeds().unwrap_or(0..short_or_full(4, 100)) {
-            for theme in [&GENERAL, &CLUSTER_VOLUMES, &SPECS] {
+            for theme in [&GENERAL, &CLUSTER_VOLUMES, &SPECS, &STACK] {
                 let script = Generator::generate(theme, seed).join("\n");
                 let [first, second] = [(); 2].map(|()| {
                     let mut runner = ScriptRunner::new();

@@ -10,9 +10,13 @@ use super::doctor::{self, constraints_mut};
 use super::host::{BAD_IMAGES, Host, Phase, Power, task_name};
 use super::managers::SURVEY_INTERVAL;
 use super::operator::{Operator, container_mut};
-use super::oracle::{fits, has_platform, is_current, is_wanted, meets_constraints, replicas};
+use super::oracle::{
+    dependencies, fits, has_platform, is_current, is_paused, is_wanted, meets_constraints, replicas,
+};
 use super::{Model, REACTION_TIME, Rule, Simulation, live_containers};
-use crate::api::labels::{self, UPDATE_DEADLINE_LABEL};
+use crate::api::labels::{self, AFTER_LABEL, RELEASE_COMMAND_LABEL, UPDATE_DEADLINE_LABEL};
+use crate::api::release::{command, is_attempt, is_held, is_owned};
+use crate::api::task::{is_job, is_stopped};
 use crate::api::time;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::restart_policy::RestartCondition;
@@ -37,7 +41,7 @@ pub(super) async fn check(sim: &mut Simulation) -> String {
         await_backlog(sim).await;
         check_new_leader(sim).await;
         for service in Operator(sim).services() {
-            if service.job_status.is_none() {
+            if !is_job(&service) {
                 let name = &service.spec().annotations().name;
                 Operator(sim)
                     .force_update(name)
@@ -97,7 +101,9 @@ fn is_below_scale(service: &Service, model: &Model) -> bool {
                 .restart
                 .is_some_and(|it| it.condition() != RestartCondition::Any)
     });
-    service.job_status.is_none() && ((running.count() + finished.count()) as u64) < desired
+    !is_job(service)
+        && !is_stopped(service)
+        && ((running.count() + finished.count()) as u64) < desired
 }
 
 /// Waits until the leader has done the work that is now undone, or is overdue with it.
@@ -147,12 +153,55 @@ async fn fix_specs(operator: Operator<'_>) {
     }
 }
 
+/// Starts the stopped services, corrects the release commands that cannot succeed, and drops the
+/// dependencies on services that are not meant to have a task.
+async fn fix_stack(operator: Operator<'_>) -> tonic::Result<()> {
+    let hangs = |task: &Task| is_attempt(task) && task.spec().container().args == ["hangs"];
+    for host in operator.0.model.lock().hosts.values_mut() {
+        host.kill(TaskState::Failed, hangs);
+    }
+    for service in operator.services() {
+        operator.set_stopped(&service, false).await?;
+        let name = &service.spec().annotations().name;
+        let is_broken = command(service.spec()).is_some_and(|it| BAD_IMAGES.contains(&it.as_str()));
+        let waits_in_vain = waits_in_vain(&service, &operator.0.model.lock());
+        if is_broken || waits_in_vain {
+            operator.0.log(format!("correct the labels of {name}"));
+            let corrected = operator.update(name, |spec| {
+                let labels = &mut spec.annotations.get_or_insert_default().labels;
+                if is_broken {
+                    labels.insert(RELEASE_COMMAND_LABEL.to_owned(), "fixed".to_owned());
+                } else {
+                    labels.remove(AFTER_LABEL);
+                }
+            });
+            corrected.await?;
+        }
+    }
+    Ok(())
+}
+
+fn waits_in_vain(service: &Service, model: &Model) -> bool {
+    let facts = &model.oracle.facts;
+    dependencies(service, facts).any(|name| {
+        facts
+            .services
+            .get(name)
+            .is_none_or(|it| scale(it, model) == 0)
+    })
+}
+
+fn scale(service: &Service, model: &Model) -> u64 {
+    replicas(service).unwrap_or(eligible_nodes(service, model).count() as u64)
+}
+
 /// Waits until all services are as specified. Returns the remedies that were needed.
 async fn converge(sim: &mut Simulation) -> String {
     let mut remedies = String::new();
     let mut stuck_rounds: BTreeMap<(String, String), usize> = BTreeMap::new();
     for _ in 0..ROUNDS_MAX {
         fix_specs(Operator(sim)).await;
+        fix_stack(Operator(sim)).await.expect("update the service");
         sim.wait(REACTION_TIME).await;
         let shortfalls = find_shortfalls(&sim.model.lock());
         if shortfalls.is_empty() || sim.verdict().is_err() {
@@ -196,10 +245,7 @@ async fn treat(sim: &mut Simulation, name: &str) -> tonic::Result<String> {
         sim.violate(Rule::KeepsAttempts, name);
     }
     // A paused update leaves slots empty or, with start-first, filled twice.
-    let is_paused = matches!(
-        service.update_status().state(),
-        UpdateState::Paused | UpdateState::RollbackPaused
-    );
+    let is_paused = is_paused(&service);
     if has_finding("restarts_exhausted")
         || (is_paused && has_finding("update_blocked") && !has_finding("tasks_pending"))
     {
@@ -267,9 +313,8 @@ fn has_exited(service: &str, model: &Model) -> bool {
 }
 
 fn pending_tasks<'a>(service: &'a Service, model: &'a Model) -> impl Iterator<Item = &'a Task> {
-    let tasks = model.oracle.facts.tasks.values().map(|task| &**task);
-    tasks
-        .filter(|task| task.service_id == service.id && task.status().state() == TaskState::Pending)
+    let tasks = model.oracle.facts.tasks_for(service);
+    tasks.filter(|task| task.status().state() == TaskState::Pending)
 }
 
 /// Returns a node that was paused between the creation and the assignment of a global task.
@@ -307,7 +352,7 @@ fn has_room(service: &Service, model: &Model) -> bool {
 /// Returns the name of each service that is not as specified, with the difference.
 fn find_shortfalls(model: &Model) -> Vec<(String, String)> {
     let facts = &model.oracle.facts;
-    let services = facts.services.iter();
+    let services = facts.services.iter().filter(|(_, it)| !is_owned(it));
     let mut found: Vec<(String, String)> = services
         .filter_map(|(name, service)| Some((name.clone(), shortfall(service, model)?)))
         .collect();
@@ -345,7 +390,10 @@ fn shortfall(service: &Service, model: &Model) -> Option<String> {
         };
         return Some(format!("{slot} does not start: {}", task.status().err));
     }
-    if service.job_status.is_some() {
+    if is_held(service) {
+        return Some("is held".to_owned());
+    }
+    if is_job(service) {
         return None;
     }
     // A removed node keeps its containers, and a paused one its tasks of global services. So does
@@ -360,7 +408,7 @@ fn shortfall(service: &Service, model: &Model) -> Option<String> {
     let containers: Vec<_> = live_containers(&model.hosts)
         .filter(|it| it.task.service_id == service.id && counts(&it.task.node_id))
         .collect();
-    let desired = replicas(service).unwrap_or(eligible_nodes(service, model).count() as u64);
+    let desired = scale(service, model);
     if containers.len() as u64 != desired || containers.iter().any(|it| it.phase != Phase::Running)
     {
         return Some(format!("has {} of {desired} containers", containers.len()));

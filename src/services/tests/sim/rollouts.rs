@@ -11,6 +11,7 @@ use super::{REACTION_TIME, Rule, Simulation, doctor};
 use crate::api::admin::orchestration_server::Orchestration as _;
 use crate::api::admin::{ExplainServiceRequest, GetProgressRequest};
 use crate::api::labels::{self, RUN_DEADLINE_LABEL, UPDATE_DEADLINE_LABEL};
+use crate::api::release::is_held;
 use crate::api::types::Service;
 use crate::api::types::update_config::FailureAction;
 use crate::api::types::update_status::UpdateState;
@@ -40,11 +41,14 @@ pub(super) async fn check(sim: &Simulation) {
     }
     for (service, time) in updates {
         let name = &service.spec().annotations().name;
-        if is_overdue(
-            &service,
-            UPDATE_DEADLINE_LABEL,
-            time / deadlines_max(sim, &service),
-        ) {
+        // The deadline of an update begins when its release command has succeeded.
+        if !is_held(&service)
+            && is_overdue(
+                &service,
+                UPDATE_DEADLINE_LABEL,
+                time / deadlines_max(sim, &service),
+            )
+        {
             sim.violate(
                 Rule::EndsOrSaysWhy,
                 format!("the update of {name} is overdue"),

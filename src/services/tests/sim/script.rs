@@ -23,6 +23,7 @@
 //! | `network NAME [subnet=N]` | creates a network, with the 13 addresses of 172.30.N.0/28 |
 //! | `discard NAME` | removes a network, the secret `password` or a config `SERVICE_config` |
 //! | `remove-stack STACK` | removes the services of a stack |
+//! | `stop-stack`, `start-stack STACK` | as in `swarmctl stack`, but a start does not wait |
 //! | `restore SERVICE`, `restore-stack STACK` `[ago=TIME] [prune] [dry-run]` | undoes a removal, or recent changes |
 //! | `crash`, `exit`, `remove-task SERVICE [slot=N]` | ends processes, or deletes their tasks |
 //! | `drain`, `pause`, `activate NODE...`, `remove-node`, `restore-node NODE` | as in `swarmctl node` |
@@ -329,17 +330,12 @@ async fn send_request(
         "rollback" => operator.roll_back(name).await?,
         "remove" => operator.remove(name).await?,
         "remove-stack" => {
-            for service in operator.services() {
-                let annotations = service.spec().annotations();
-                if annotations
-                    .labels
-                    .get(STACK_LABEL)
-                    .is_some_and(|stack| stack == name)
-                {
-                    operator.remove(&annotations.name).await?;
-                }
+            for service in operator.stack(name) {
+                operator.remove(&service.spec().annotations().name).await?;
             }
         }
+        "stop-stack" => operator.stop_stack(name).await?,
+        "start-stack" => operator.start_stack(name).await?,
         "restore" | "restore-stack" => {
             let mut request = RestoreHistoryRequest::default();
             if verb == "restore" {
@@ -400,7 +396,7 @@ async fn send_request(
 /// | `every` | a job's schedule, in seconds, or `never`; `every=none` removes it |
 /// | `arch` | the only architecture of the image, or `any` |
 /// | `run-deadline`, `update-deadline` | that label |
-/// | `after`, `stopped` | that label; `after=none` and `stopped=false` remove it |
+/// | `after`, `release-command`, `stopped` | that label; `none` and `stopped=false` remove it |
 /// | `config`, `secret` | its config, or the common secret, with this data; or `none` |
 /// | `network` | a further network, or `none` |
 /// | `publish` | a further ingress port; with 0, the managers choose one |
@@ -508,14 +504,14 @@ async fn configure(
                 _ => labels.insert(SCHEDULE_LABEL.to_owned(), format!("*/{value} * * * * *")),
             };
         }
-        "after" if value == "none" => {
+        "after" | "release-command" if value == "none" => {
             spec.annotations
                 .get_or_insert_default()
                 .labels
                 .remove(&format!("{PREFIX}{key}"));
         }
         "stopped" => crate::api::stack::set_stopped(spec, value.parse::<bool>()?),
-        "after" | "run-deadline" | "update-deadline" => {
+        "after" | "release-command" | "run-deadline" | "update-deadline" => {
             let labels = &mut spec.annotations.get_or_insert_default().labels;
             labels.insert(format!("{PREFIX}{key}"), value.to_owned());
         }

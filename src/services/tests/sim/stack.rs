@@ -1,23 +1,49 @@
-//! The requests for the secrets, configs and networks of the stack `app`.
+//! The requests that stop and start a stack, and those for the secrets, configs and networks of the
+//! stack `app`.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use tokio::time::{Instant, sleep};
 use tonic::{Result, Status};
 
+use super::host::task_name;
 use super::operator::{Operator, container_mut, request};
+use super::{Model, Rule, Simulation, doctor, live_containers};
+use crate::api::admin::GetProgressRequest;
+use crate::api::admin::orchestration_server::Orchestration as _;
+use crate::api::admin::service_progress::Phase;
+use crate::api::findings::Severity;
 use crate::api::naming::STACK_LABEL;
+use crate::api::stack;
+use crate::api::task::is_stopped;
 use crate::api::types::control_server::Control;
 use crate::api::types::{
     Annotations, Config, ConfigReference, ConfigSpec, CreateConfigRequest, CreateNetworkRequest,
     CreateSecretRequest, FileTarget, IpamConfig, IpamOptions, Network, NetworkSpec,
     RemoveConfigRequest, RemoveNetworkRequest, RemoveSecretRequest, Secret, SecretReference,
-    SecretSpec, ServiceSpec, UpdateConfigRequest, UpdateSecretRequest, config_reference,
+    SecretSpec, Service, ServiceSpec, UpdateConfigRequest, UpdateSecretRequest, config_reference,
     secret_reference,
 };
 use crate::storage::{By, StoreObject};
 
 /// The name of the only secret, which services share. Each service has a config of its own.
 const SECRET_NAME: &str = "password";
+
+/// Time after which the operator interrupts a stop, for example because a release command hangs.
+const STOP_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Checks that doctor warns about no stopped service.
+pub(super) fn check_alarms(sim: &Simulation) {
+    for service in Operator(sim).services().iter().filter(|it| is_stopped(it)) {
+        for problem in doctor::consult(sim, &service.spec().annotations().name) {
+            if problem.finding.severity() > Severity::Note {
+                sim.violate(Rule::StaysStopped, problem.finding.message);
+            }
+        }
+    }
+}
 
 fn annotations(name: &str) -> Option<Annotations> {
     Some(Annotations {
@@ -35,6 +61,74 @@ fn file(name: &str) -> FileTarget {
 }
 
 impl Operator<'_> {
+    pub(super) fn stack(self, name: &str) -> Vec<Service> {
+        let services = self.services().into_iter().map(Arc::unwrap_or_clone);
+        services
+            .filter(|it| stack::name(it.spec()) == Some(name))
+            .collect()
+    }
+
+    /// Stops a stack with the requests of `swarmctl stack stop`.
+    pub(super) async fn stop_stack(self, name: &str) -> Result<()> {
+        let (services, deadline) = (self.stack(name), Instant::now() + STOP_TIMEOUT);
+        for group in stack::stop_order(&services) {
+            for service in &group {
+                self.set_stopped(service, true).await?;
+            }
+            for service in group {
+                self.await_stop(service, deadline).await?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn start_stack(self, name: &str) -> Result<()> {
+        for service in self.stack(name) {
+            self.set_stopped(&service, false).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn set_stopped(self, service: &Service, stopped: bool) -> Result<()> {
+        if is_stopped(service) == stopped {
+            return Ok(());
+        }
+        let name = &service.spec().annotations().name;
+        self.update(name, |spec| stack::set_stopped(spec, stopped))
+            .await
+    }
+
+    /// Waits for the leader's verdict on a stop. If that is success, an operator may copy the
+    /// service's files at once, so no container may be left.
+    async fn await_stop(self, service: &Service, deadline: Instant) -> Result<()> {
+        let explainer = self.0.managers.explainer();
+        loop {
+            let service_id = service.id.clone();
+            let progress = explainer
+                .get_progress(request(GetProgressRequest { service_id }))
+                .await?;
+            match progress.get_ref().phase() {
+                Phase::Converged => break,
+                Phase::Blocked => return Ok(()),
+                _ if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
+                _ => return Err(Status::deadline_exceeded(progress.into_inner().obstacle)),
+            }
+        }
+        let Model {
+            hosts,
+            oracle,
+            trace,
+            ..
+        } = &mut *self.0.model.lock();
+        for task in live_containers(hosts).map(|it| &*it.task) {
+            let owner = oracle.facts.owner_of(task);
+            if owner.is_some_and(|it| it.id == service.id) && !oracle.facts.is_abandoned(task) {
+                trace.violate(Rule::StaysStopped, format!("{} runs on", task_name(task)));
+            }
+        }
+        Ok(())
+    }
+
     pub(super) fn find<T: StoreObject>(self, name: &str) -> Result<Arc<T>> {
         let found = self
             .0

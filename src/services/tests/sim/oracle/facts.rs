@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use super::super::Trace;
 use super::super::host::{VolumeMount, service_name, task_name};
 use crate::api::labels::{self, DRAIN_DEADLINE_LABEL};
+use crate::api::release::owner_id;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State;
 use crate::api::types::service_spec::Mode;
@@ -182,6 +183,26 @@ impl Facts {
     pub(super) fn service_of(&self, task: &Task) -> Option<&Service> {
         let service = self.services.get(service_name(task))?;
         (service.id == task.service_id).then_some(&**service)
+    }
+
+    /// Returns the service of a task, or the one whose release command it runs.
+    pub(crate) fn owner_of(&self, task: &Task) -> Option<&Service> {
+        let mut services = self.services.values().map(|service| &**service);
+        services.find(|service| works_for(task, service))
+    }
+
+    /// Yields the tasks of a service and of its release command.
+    pub(crate) fn tasks_for<'a>(&'a self, service: &'a Service) -> impl Iterator<Item = &'a Task> {
+        let tasks = self.tasks.values().map(|task| &**task);
+        tasks.filter(|task| works_for(task, service))
+    }
+
+    /// Returns true if the managers no longer expect a report about a task: its node was removed, or
+    /// it has no files and its node has been down for long.
+    pub(crate) fn is_abandoned(&self, task: &Task) -> bool {
+        let mut mounts = task.spec().container().mounts.iter();
+        self.removed.get(&task.node_id) > Some(&self.created(task))
+            || (self.orphaned.contains(&task.id) && mounts.all(|mount| mount.readonly))
     }
 
     pub(super) fn tasks_of<'a>(&'a self, service: &'a Service) -> impl Iterator<Item = &'a Task> {
@@ -448,6 +469,17 @@ impl Facts {
     }
 }
 
+fn works_for(task: &Task, service: &Service) -> bool {
+    owner_id(task.service_annotations()).unwrap_or(&task.service_id) == service.id
+}
+
+pub(crate) fn is_paused(service: &Service) -> bool {
+    matches!(
+        service.update_status().state(),
+        UpdateState::Paused | UpdateState::RollbackPaused
+    )
+}
+
 pub(super) fn is_automatic_rollback(service: &Service) -> bool {
     let status = service.update_status();
     status.state() == UpdateState::RollbackStarted && !status.message.starts_with("manually")
@@ -479,6 +511,11 @@ pub(crate) fn replicas(service: &Service) -> Option<u64> {
 /// Returns true if the task has not been told to stop.
 pub(crate) fn is_wanted(task: &Task) -> bool {
     task.desired_state < TaskState::Shutdown as i32
+}
+
+/// Returns true if the task has been told to start, and not yet to stop.
+pub(super) fn is_to_run(task: &Task) -> bool {
+    is_wanted(task) && task.desired_state >= TaskState::Running as i32
 }
 
 /// Returns true from a task's assignment to its end.

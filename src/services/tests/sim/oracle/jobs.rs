@@ -11,7 +11,8 @@ use super::facts::{
 };
 use super::slots::is_served;
 use crate::api::labels::{self, RUN_DEADLINE_LABEL, SCHEDULE_LABEL};
-use crate::api::task::was_interrupted;
+use crate::api::release::is_owned;
+use crate::api::task::{is_job, is_stopped, was_interrupted};
 use crate::api::time;
 use crate::api::types::node_status::State;
 use crate::api::types::service_spec::Mode;
@@ -129,7 +130,7 @@ pub(super) fn survey(facts: &Facts, backlog: &mut Backlog) {
     for (name, job) in facts
         .services
         .iter()
-        .filter(|(_, it)| it.job_status.is_some())
+        .filter(|(_, it)| is_job(it) && !is_owned(it) && !is_stopped(it))
     {
         let run = job.job_status().job_iteration;
         for task in facts

@@ -7,12 +7,14 @@
 //! happen soon is listed by a periodic survey; see [`backlog`].
 
 mod backlog;
+mod commands;
 mod data;
 mod facts;
 mod fallbacks;
 mod jobs;
 mod networks;
 mod nodes;
+mod order;
 mod overlap;
 mod placement;
 mod references;
@@ -32,13 +34,16 @@ use crate::api::types::{Node, Service, Task, TaskState};
 use crate::services::controllers::allocator::Allocator;
 use crate::storage::{Action, AnyObject, Change, Interest, Store, Subscription};
 use backlog::Backlog;
+use commands::Commands;
 pub(super) use data::Consent;
 use data::Data;
 pub(super) use facts::{
-    AFFINITY, has_platform, is_current, is_wanted, meets_constraints, replicas,
+    AFFINITY, has_platform, is_current, is_paused, is_wanted, meets_constraints, replicas,
 };
 use facts::{Facts, is_active, is_serving};
 pub(super) use networks::addresses;
+use order::Order;
+pub(super) use order::dependencies;
 pub(super) use placement::fits;
 use releases::Releases;
 use replacements::Replacements;
@@ -52,7 +57,9 @@ pub(super) struct Oracle {
     pub facts: Facts,
     pub releases: Releases,
     pub backlog: Backlog,
+    commands: Commands,
     data: Data,
+    order: Order,
     replacements: Replacements,
     restarts: Restarts,
     updates: Updates,
@@ -66,7 +73,9 @@ impl Oracle {
             facts: Facts::default(),
             releases: Releases::default(),
             backlog: Backlog::default(),
+            commands: Commands::default(),
             data: Data::default(),
+            order: Order::default(),
             replacements: Replacements::default(),
             restarts: Restarts::default(),
             updates: Updates::default(),
@@ -79,7 +88,9 @@ impl Oracle {
             self.facts.observe(&batch, trace);
             self.rollouts.judge(&batch, &self.facts, trace);
             self.releases.judge(&batch, &self.facts, hosts, trace);
+            self.order.judge(&batch, &self.facts, hosts, trace);
             for change in &batch.changes {
+                self.commands.judge(change, &self.facts, trace);
                 self.judge_change(change, hosts, trace);
                 self.replacements.judge(change, &self.facts, hosts, trace);
             }
@@ -162,8 +173,10 @@ impl Oracle {
     /// Lists the work that the leader has yet to do, and judges its age.
     pub(super) fn survey(&mut self, hosts: &Hosts, allocator: &Allocator, trace: &mut Trace) {
         let (facts, backlog) = (&self.facts, &mut self.backlog);
+        commands::survey(facts, backlog);
+        self.order.survey(facts, hosts, backlog);
         jobs::survey(facts, backlog);
-        networks::survey(facts, allocator, backlog);
+        networks::survey(facts, hosts, allocator, backlog);
         nodes::survey(facts, hosts, backlog);
         placement::survey(facts, backlog);
         references::survey(facts, hosts, backlog);
@@ -182,6 +195,7 @@ impl Oracle {
     /// Judges a task whose process has just started, and then lets it write.
     pub(super) fn judge_start(&mut self, task: &Task, hosts: &mut Hosts, trace: &mut Trace) {
         self.data.judge_start(task, &self.facts, hosts, trace);
+        self.commands.judge_start(task, &self.facts, hosts, trace);
         overlap::judge_start(task, &self.facts, hosts, trace);
         self.replacements.judge_start(task, &self.facts, trace);
         jobs::judge_start(task, &self.facts, hosts, trace);

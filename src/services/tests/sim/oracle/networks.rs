@@ -5,9 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use ipnet::IpNet;
 
 use super::super::host::task_name;
-use super::super::{Rule, Trace};
+use super::super::{Hosts, Rule, Trace};
 use super::backlog::{Backlog, PROMPTLY};
 use super::facts::{Facts, has_ended, is_active, is_wanted};
+use super::order::are_dependencies_ready;
+use crate::api::release::{is_held, is_owned};
 use crate::api::types::port_config::PublishMode;
 use crate::api::types::{
     EndpointSpec, NetworkAttachment, PortConfig, Service, Task, TaskSpec, TaskState,
@@ -184,7 +186,7 @@ fn user_of<'a>(network_id: &str, facts: &'a Facts) -> Option<&'a Task> {
     tasks.find(|task| each_address(&task.networks).any(|(id, _)| id == network_id))
 }
 
-pub(super) fn survey(facts: &Facts, allocator: &Allocator, backlog: &mut Backlog) {
+pub(super) fn survey(facts: &Facts, hosts: &Hosts, allocator: &Allocator, backlog: &mut Backlog) {
     let mut is_nearly_full = false;
     for (id, network) in facts
         .networks
@@ -242,14 +244,18 @@ pub(super) fn survey(facts: &Facts, allocator: &Allocator, backlog: &mut Backlog
                     && [0, given.published_port].contains(&asked.published_port)
             })
         };
-        if networks != needed_networks(spec.task(), spec.endpoint(), facts)
-            || endpoint.ports.len() != spec.endpoint().ports.len()
-            || !spec.endpoint().ports.iter().all(is_given)
-        {
+        let is_allocated = networks == needed_networks(spec.task(), spec.endpoint(), facts)
+            && endpoint.ports.len() == spec.endpoint().ports.len()
+            && spec.endpoint().ports.iter().all(is_given);
+        // A held service keeps the endpoint of its old tasks, and a release command has none.
+        if !is_allocated && !is_held(service) && !is_owned(service) {
             add(format!("{name} has {endpoint:?}"));
         }
         for task in facts.tasks_of(service) {
-            if is_wanted(task) && task.status().state() == TaskState::New && task.spec == spec.task
+            if is_wanted(task)
+                && task.status().state() == TaskState::New
+                && task.spec == spec.task
+                && are_dependencies_ready(service, facts, hosts)
             {
                 add(format!("{} is not allocated", task_name(task)));
             }

@@ -74,8 +74,7 @@ fn is_given_up(task: &Task, facts: &Facts) -> bool {
     if facts.removed.get(&task.node_id) > Some(&facts.created(task)) {
         return !share_state(task, task, facts) || facts.superseded.contains(&task.id);
     }
-    let mut mounts = task.spec().container().mounts.iter();
-    facts.orphaned.contains(&task.id) && mounts.all(|mount| mount.readonly)
+    facts.is_abandoned(task)
 }
 
 /// Returns true if a volume has made both tasks stateful for as long as they have existed.

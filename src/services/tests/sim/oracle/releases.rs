@@ -14,6 +14,9 @@ use super::facts::{
     is_unfinished, is_wanted, replicas,
 };
 use crate::api::labels::SCHEDULE_LABEL;
+use crate::api::release::{is_owned, owner_id};
+use crate::api::stack::set_stopped;
+use crate::api::task::{is_job, is_stopped};
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, ServiceSpec, Task, TaskState};
 use crate::services::model::tasks::stop::reason_of;
@@ -51,12 +54,22 @@ impl Releases {
             match &change.object {
                 _ if change.action == Action::Remove => {}
                 AnyObject::Task(task) => {
-                    self.changed_at
-                        .insert(task.service_id.clone(), Instant::now());
+                    let owner_id = owner_id(task.service_annotations()).unwrap_or(&task.service_id);
+                    self.changed_at.insert(owner_id.to_owned(), Instant::now());
                     let image = task.spec().container().image.clone();
                     self.tried.insert((task.service_id.clone(), image));
                     if change.old::<Task>().is_some_and(|old| is_wanted(old)) && !is_wanted(task) {
                         judge_stop(task, facts, trace);
+                    }
+                }
+                // The deadline of a release command counts from its first start.
+                AnyObject::Service(job) if is_owned(job) => {
+                    if job.job_status().last_execution.is_some() {
+                        self.run_started_at
+                            .entry(job.id.clone())
+                            .or_insert_with(Instant::now);
+                    } else {
+                        self.run_started_at.remove(&job.id);
                     }
                 }
                 AnyObject::Service(service) => {
@@ -70,7 +83,9 @@ impl Releases {
                     self.judge_rollback(old, service, facts, trace);
                     judge_target(old, service, facts, hosts, trace);
                     judge_same_settings(old, service, trace);
-                    if old.job_status().job_iteration != service.job_status().job_iteration {
+                    if is_job(service)
+                        && old.job_status().job_iteration != service.job_status().job_iteration
+                    {
                         self.run_started_at
                             .insert(service.id.clone(), Instant::now());
                         judge_run(old, service, trace);
@@ -105,6 +120,7 @@ impl Releases {
         let updating = facts.services.values().filter(|service| {
             let state = service.update_status().state();
             matches!(state, UpdateState::Updating | UpdateState::RollbackStarted)
+                && !is_stopped(service)
         });
         let with_time =
             |service: &Arc<Service>| (service.clone(), self.changed_at[&service.id].elapsed());
@@ -118,7 +134,8 @@ impl Releases {
                 .tasks
                 .values()
                 .filter(|task| task.service_id == job.id);
-            job.job_status.is_some()
+            is_job(job)
+                && self.run_started_at.contains_key(&job.id)
                 && tasks.any(|task| is_wanted(task) && task.status().state() <= TaskState::Running)
         });
         let with_time = |job: &Arc<Service>| (job.clone(), self.run_started_at[&job.id].elapsed());
@@ -224,10 +241,11 @@ fn judge_run(old: &Service, new: &Service, trace: &mut Trace) {
     }
 }
 
-/// Returns a spec without its registry credential.
+/// Returns a spec without its registry credential, and without the label that stops it.
 pub(super) fn settings(spec: &ServiceSpec) -> ServiceSpec {
     let mut spec = spec.clone();
     container_mut(&mut spec).pull_options = None;
+    set_stopped(&mut spec, false);
     spec
 }
 

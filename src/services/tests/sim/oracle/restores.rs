@@ -10,6 +10,7 @@ use super::facts::{COMMIT_TIME_MAX, Facts, Index, Revision, file_ids, is_automat
 use super::releases::settings;
 use crate::api::admin::RestoreHistoryRequest;
 use crate::api::naming::STACK_LABEL;
+use crate::api::release::owner_name;
 use crate::api::types::ServiceSpec;
 
 /// The longest time between two removals that are undone together.
@@ -28,7 +29,9 @@ pub(crate) struct Restore {
 impl Restore {
     pub(crate) fn judge(&self, facts: &Facts, trace: &mut Trace) {
         for (name, revisions) in &facts.revisions {
-            if let Some(mistake) = self.find_mistake(revisions, facts) {
+            if owner_name(name).is_none()
+                && let Some(mistake) = self.find_mistake(revisions, facts)
+            {
                 trace.violate(Rule::RestoresWhatRan, format!("{name} {mistake}"));
             }
         }

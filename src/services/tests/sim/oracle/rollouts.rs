@@ -10,7 +10,7 @@ use super::facts::{
     Facts, Revision, has_platform, is_current, is_open, is_serving, is_wanted, replicas, share_slot,
 };
 use crate::api::failures::has_succeeded;
-use crate::api::task::SETTLING_TIME;
+use crate::api::task::{SETTLING_TIME, is_job};
 use crate::api::time;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::update_status::UpdateState;
@@ -54,7 +54,7 @@ impl Rollouts {
                         judge_stop(task, facts, trace);
                     }
                 }
-                AnyObject::Service(service) if service.job_status.is_none() => {
+                AnyObject::Service(service) if !is_job(service) => {
                     let was_complete = change.old::<Service>().is_some_and(|old| is_complete(old));
                     if is_complete(service) && !was_complete {
                         self.judge_completion(service, facts, trace);

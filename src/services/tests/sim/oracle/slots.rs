@@ -13,7 +13,8 @@ use super::facts::{
     COMMIT_TIME_MAX, Facts, Revision, has_ended, has_platform, is_current, is_open, is_serving,
     is_unfinished, is_wanted, meets_constraints, replicas,
 };
-use crate::api::task::was_interrupted;
+use crate::api::release::is_held;
+use crate::api::task::{is_job, is_stopped, was_interrupted};
 use crate::api::time;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State;
@@ -146,6 +147,7 @@ pub(super) fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
                 && !spares_idle_slot(task, facts)
         }
         Some(("volume" | "cluster-volume", _)) => !task.spec().container().mounts.is_empty(),
+        Some(("stopped", _)) => is_stopped(service),
         Some(("rebalance", _)) => facts.last_rebalance > facts.created(task) && !is_bound,
         Some(("node-down", _)) => node_may(|it| it.status().state() == State::Down) && !is_bound,
         Some(("node-drained", _)) => node_may(|it| it.spec().availability() == Availability::Drain),
@@ -196,8 +198,10 @@ fn spares_idle_slot(task: &Task, facts: &Facts) -> bool {
 }
 
 pub(super) fn survey(facts: &Facts, backlog: &mut Backlog) {
-    for service in facts.services.values().filter(|it| it.job_status.is_none()) {
-        survey_scale(service, facts, backlog);
+    for service in facts.services.values().filter(|it| !is_job(it)) {
+        if !is_stopped(service) {
+            survey_scale(service, facts, backlog);
+        }
         survey_history(service, facts, backlog);
     }
     for task in facts.tasks.values().filter(|task| has_ended(task)) {
@@ -219,9 +223,15 @@ fn survey_scale(service: &Service, facts: &Facts, backlog: &mut Backlog) {
         .slots_of(&service.id)
         .filter(|(_, tasks)| is_served(tasks, facts));
     let served = Vec::from_iter(served.map(|(slot, _)| slot));
+    // A held spec fills no slot, but one that has had a task keeps it.
+    let kept = facts
+        .tasks_of(service)
+        .filter(|it| it.desired_state != TaskState::Remove as i32);
+    let kept = BTreeSet::from_iter(kept.map(|task| &facts.life(task).slot));
     let Some(scale) = replicas(service) else {
         for node in facts.nodes.values() {
             if !served.iter().any(|slot| slot.node_id == node.id)
+                && (!is_held(service) || kept.iter().any(|slot| slot.node_id == node.id))
                 && is_open(node)
                 && meets_constraints(node, service)
                 && has_platform(node, service)
@@ -237,7 +247,12 @@ fn survey_scale(service: &Service, facts: &Facts, backlog: &mut Backlog) {
     };
     let wanted = facts.tasks_of(service).filter(|task| is_wanted(task));
     let slots = BTreeSet::from_iter(wanted.map(|task| task.slot));
-    if !(slots.len()..=served.len()).contains(&(scale as usize)) {
+    let scale = if is_held(service) {
+        kept.len().min(scale as usize)
+    } else {
+        scale as usize
+    };
+    if !(slots.len()..=served.len()).contains(&scale) {
         backlog.add(
             Rule::KeepsScale,
             PROMPTLY,

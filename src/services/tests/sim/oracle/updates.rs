@@ -18,7 +18,8 @@ use super::facts::{
     is_serving, is_unfinished, is_wanted, replicas,
 };
 use crate::api::labels::{self, UPDATE_DEADLINE_LABEL};
-use crate::api::task::was_interrupted;
+use crate::api::release::is_held;
+use crate::api::task::{is_job, is_stopped, was_interrupted};
 use crate::api::types::update_config::{FailureAction, UpdateOrder};
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, Task, TaskState, UpdateConfig};
@@ -65,8 +66,7 @@ impl Updates {
         if has_new_spec || (has_new_state && !is_unfinished(new)) {
             self.0.remove(&new.id);
         }
-        if has_new_spec
-            && !is_unfinished(old)
+        if ((has_new_spec && !is_unfinished(old)) || (is_held(old) && !has_new_spec))
             && let Some(update) = Update::new(new, facts)
         {
             self.0.insert(new.id.clone(), update);
@@ -131,7 +131,9 @@ impl Update {
         let tasks = Vec::from_iter(facts.tasks_of(service).filter(|task| is_wanted(task)));
         let slots = BTreeSet::from_iter(tasks.iter().map(|task| facts.life(task).slot.clone()));
         let scale = replicas(service).map_or(facts.nodes.len(), |scale| scale as usize);
-        let is_orderly = service.job_status.is_none()
+        let is_orderly = !is_job(service)
+            && !is_held(service)
+            && !is_stopped(service)
             && [tasks.len(), slots.len()] == [scale; 2]
             && tasks
                 .iter()

@@ -1,0 +1,212 @@
+//! The rules of start order and of stopped services.
+//!
+//! A start is judged when the task is told to run, since the dependency may fail while that message
+//! is on its way. That no dependency stops a task is part of [`Rule::StopsForAReason`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::super::host::task_name;
+use super::super::{Hosts, Rule, Trace, process_of};
+use super::backlog::{Backlog, PROMPTLY};
+use super::facts::{
+    COMMIT_TIME_MAX, Facts, Index, Slot, has_ended, is_active, is_serving, is_to_run, is_wanted,
+};
+use super::slots::restart_delay;
+use crate::api::labels::AFTER_LABEL;
+use crate::api::release::is_attempt;
+use crate::api::task::{SETTLING_TIME, is_job, is_stopped};
+use crate::api::types::node_status::State;
+use crate::api::types::update_status::UpdateState;
+use crate::api::types::{Service, Task, TaskState};
+use crate::services::model::tasks::stop::reason_of;
+use crate::storage::{Action, AnyObject, EventBatch};
+
+/// The longest time for which a restart or a move waits for a dependency.
+const RESTART_WAIT: Duration = Duration::from_secs(120);
+
+#[derive(Default)]
+pub(super) struct Order {
+    /// The slots in which a task has been told to run since they were last stopped or removed.
+    started: BTreeSet<Slot>,
+    /// The last commit after which each service had a serving task, by name.
+    served_at: BTreeMap<String, Index>,
+}
+
+impl Order {
+    pub(super) fn judge(
+        &mut self,
+        batch: &EventBatch,
+        facts: &Facts,
+        hosts: &Hosts,
+        trace: &mut Trace,
+    ) {
+        for change in &batch.changes {
+            if let AnyObject::Task(task) = &change.object
+                && change.action != Action::Remove
+                && let Some(service) = facts.owner_of(task)
+            {
+                let old = change.old::<Task>();
+                if is_to_run(task) && !old.is_some_and(|old| is_to_run(old)) {
+                    self.judge_start(task, service, facts, hosts, trace);
+                } else if !is_wanted(task) && old.is_some_and(|old| is_wanted(old)) {
+                    self.judge_stop(task, service, facts, trace);
+                }
+            }
+        }
+        for (name, service) in &facts.services {
+            if facts.tasks_of(service).any(is_serving) {
+                self.served_at.insert(name.clone(), facts.now);
+            }
+        }
+    }
+
+    fn judge_start(
+        &mut self,
+        task: &Task,
+        service: &Service,
+        facts: &Facts,
+        hosts: &Hosts,
+        trace: &mut Trace,
+    ) {
+        if is_stopped(service) {
+            trace.violate(Rule::StaysStopped, format!("{} starts", task_name(task)));
+        }
+        let age = facts.life(task).created_at.elapsed() + COMMIT_TIME_MAX;
+        if self
+            .wait_max(task, service, facts)
+            .is_none_or(|limit| age < limit)
+        {
+            for name in dependencies(service, facts) {
+                if !is_ready(name, facts, hosts) {
+                    let detail = format!("{} starts before {name}", task_name(task));
+                    trace.violate(Rule::StartsInOrder, detail);
+                }
+            }
+        }
+        self.started.insert(facts.life(task).slot.clone());
+    }
+
+    /// Checks that an update stops no task for a successor whose dependency has been away all along.
+    fn judge_stop(&mut self, task: &Task, service: &Service, facts: &Facts, trace: &mut Trace) {
+        match reason_of(task) {
+            Some(("stopped" | "scale", _)) => _ = self.started.remove(&facts.life(task).slot),
+            Some(("update", _)) if task.status().state() == TaskState::Running => {
+                let waiting = facts.slot_of(task).iter();
+                for new in waiting.filter(|it| is_wanted(it) && !is_to_run(it)) {
+                    for name in dependencies(service, facts) {
+                        if self.served_at.get(name) < Some(&facts.created(new)) {
+                            let detail = format!("{} stops without {name}", task_name(task));
+                            trace.violate(Rule::StartsInOrder, detail);
+                        }
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns the time after which a task may start without its dependencies, if there is one.
+    fn wait_max(&self, task: &Task, service: &Service, facts: &Facts) -> Option<Duration> {
+        let is_first = !self.started.contains(&facts.life(task).slot);
+        match service.update_status().state() {
+            _ if is_first || task.job_iteration.is_some() => None,
+            UpdateState::RollbackStarted | UpdateState::RollbackPaused => Some(Duration::ZERO),
+            _ => Some(RESTART_WAIT),
+        }
+    }
+
+    /// Lists the tasks of stopped services, and the prepared tasks that have nothing to wait for.
+    pub(super) fn survey(&self, facts: &Facts, hosts: &Hosts, backlog: &mut Backlog) {
+        for task in facts
+            .tasks
+            .values()
+            .filter(|it| is_wanted(it) && !has_ended(it))
+        {
+            let Some(service) = facts.owner_of(task) else {
+                continue;
+            };
+            if is_stopped(service) && !(is_attempt(task) && is_to_run(task)) {
+                let text = format!("{} is not stopped", task_name(task));
+                backlog.add(Rule::StaysStopped, PROMPTLY, text);
+            }
+            if is_to_run(task)
+                || task.status().state() != TaskState::Ready
+                || !(is_attempt(task) || names(service).next().is_some())
+                || may_wait_for_task(task, facts)
+                || !hosts[&task.node_id].has_session()
+            {
+                continue;
+            }
+            let age = facts.life(task).created_at.elapsed();
+            if self
+                .wait_max(task, service, facts)
+                .is_some_and(|limit| age > limit)
+                || are_dependencies_ready(service, facts, hosts)
+            {
+                let text = format!("{} waits for nothing", task_name(task));
+                backlog.add(Rule::StartsInOrder, restart_delay(task) + PROMPTLY, text);
+            }
+        }
+    }
+}
+
+/// Returns true if a task may have to wait for a predecessor, or for another release command.
+fn may_wait_for_task(task: &Task, facts: &Facts) -> bool {
+    let mut others = facts
+        .tasks
+        .values()
+        .filter(|it| it.id != task.id && is_active(it));
+    others.any(|other| {
+        !is_wanted(other)
+            || facts.life(other).slot == facts.life(task).slot
+            || (is_attempt(task) && is_attempt(other) && is_to_run(other))
+    })
+}
+
+/// Yields the names in a service's label. Scripts use full names, and one stack.
+fn names(service: &Service) -> impl Iterator<Item = &str> {
+    let list = service.spec().annotations().labels.get(AFTER_LABEL);
+    list.into_iter().flat_map(|list| list.split(','))
+}
+
+/// Yields the dependencies that are neither jobs nor lead back to the service.
+pub(crate) fn dependencies<'a>(
+    service: &'a Service,
+    facts: &'a Facts,
+) -> impl Iterator<Item = &'a str> {
+    let names_job = move |name: &str| facts.services.get(name).is_some_and(|it| is_job(it));
+    names(service).filter(move |name| {
+        let (mut reached, mut queue) = (BTreeSet::new(), vec![*name]);
+        while let Some(next) = queue.pop() {
+            if !names_job(next)
+                && reached.insert(next)
+                && let Some(next) = facts.services.get(next)
+            {
+                queue.extend(names(next));
+            }
+        }
+        !names_job(name) && !reached.contains(service.spec().annotations().name.as_str())
+    })
+}
+
+pub(super) fn are_dependencies_ready(service: &Service, facts: &Facts, hosts: &Hosts) -> bool {
+    dependencies(service, facts).all(|name| is_ready(name, facts, hosts))
+}
+
+/// Returns true if a container of the service has settled, and the managers cannot know of its end.
+/// They can know that no container has survived a power cut.
+fn is_ready(name: &str, facts: &Facts, hosts: &Hosts) -> bool {
+    let service = facts.services.get(name).filter(|it| !is_stopped(it));
+    let mut tasks = service.into_iter().flat_map(|it| facts.tasks_of(it));
+    tasks.any(|task| {
+        let (node, healthy_at) = (
+            facts.nodes.get(&task.node_id),
+            process_of(hosts, task).healthy_at,
+        );
+        is_serving(task)
+            && node.is_some_and(|node| node.status().state() == State::Ready)
+            && healthy_at.is_some_and(|at| at.elapsed() >= SETTLING_TIME)
+            && healthy_at > facts.cold_start_at
+    })
+}
