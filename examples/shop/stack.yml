@@ -1,4 +1,4 @@
-# A web server with a config and a secret, a database with a volume, and a nightly job.
+# A web server with a config and a migration, a database with a secret and a volume, and a nightly job.
 version: "3.8"
 services:
   web:
@@ -12,6 +12,10 @@ services:
       retries: 1
     stop_grace_period: 1s
     deploy:
+      labels:
+        swarmmanager.after: db
+        # A real application would run something like "./manage.py migrate".
+        swarmmanager.release-command: echo schema migrated
       update_config:
         failure_action: rollback
         monitor: 2s

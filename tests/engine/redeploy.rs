@@ -139,6 +139,10 @@ mod counted {
         // Before version 23, the CLI does not know jobs in stack files.
         shop.sh("sed -i '/^  report:/,/^configs:/{/^configs:/!d}' stack.yml; deploy");
         shop.wait("page; password", "Welcome\nchange-me");
+        shop.wait(
+            "docker service logs --raw shop_web.release",
+            "schema migrated",
+        );
         shop.sh(
             "docker service create -d --no-resolve-image --name other --config shop_page \
                  --stop-grace-period 0s busybox sleep 100000",
