@@ -36,6 +36,7 @@ mod rotation;
 mod stack_order;
 mod stacks;
 mod stalls;
+mod tutorial;
 mod updates;
 mod volumes;
 mod worker;
