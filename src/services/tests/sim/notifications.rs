@@ -107,6 +107,11 @@ fn spec_that_no_node_can_prepare_is_sent_although_the_old_task_serves() {
     // Without restarts there is no crash loop that would raise the alarm instead.
     cluster.run("deploy web condition=none\nwait 30s\nupdate web image=missing");
     assert_eq!(cluster.listen(10 * MINUTE), ["update_blocked web"]);
+    let problems = {
+        let _clock = cluster.runner.runtime.enter();
+        super::doctor::consult(&cluster.runner.sim, "web")
+    };
+    assert_eq!(problems[0].finding.task_error, "No such image");
     cluster.run("rollback web");
     assert_eq!(cluster.listen(10 * MINUTE), ["cleared update_blocked web"]);
 }
