@@ -311,9 +311,17 @@ fn revert_names_the_stack_settings_that_engines_would_ignore() {
         .get_or_insert_default()
         .job_iteration
         .get_or_insert_default();
+    let mut stopped = service(
+        "api",
+        "swarmmanager.after",
+        replicated,
+        ContainerSpec::default(),
+    );
+    swarm_manager::api::stack::set_stopped(stopped.spec.get_or_insert_default(), true);
     let inventory = Inventory {
         services: vec![
             held,
+            stopped,
             service("report", "swarmmanager.schedule", job, container.clone()),
             service("db", "com.docker.stack.namespace", replicated, container),
         ],
@@ -325,6 +333,8 @@ fn revert_names_the_stack_settings_that_engines_would_ignore() {
         finding_summaries(ToEngines, &mixed_group(), &inventory),
         [
             "Risk: Engines would ignore the logins to registries: registry.example",
+            "Blocker: Engines would start the stopped services: api",
+            "Note: Engines would not wait for the dependencies of services: api",
             "Blocker: Engines would roll out services whose release command has not succeeded: web",
             "Note: Engines would not run the release commands of services: web",
             "Risk: Engines would ignore the schedules of jobs: report",

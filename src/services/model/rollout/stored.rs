@@ -109,7 +109,9 @@ pub(crate) fn replace_spec(
         Proof::Unknown => Proof::Unknown,
         // The data of a stopped service may have been moved or converted for the new spec, so the old
         // spec must not start again.
-        _ if was_stopped && has_new_template(service) => Proof::Tried,
+        _ if was_stopped && change != ChangeKind::Scale && has_new_template(service) => {
+            Proof::Tried
+        }
         Proof::Good if has_new_template(service) => Proof::Untried,
         _ if has_new_template(service) => old_proof,
         // Ordinary scaling needs no write: a rebuild gives the same result while there are tasks.

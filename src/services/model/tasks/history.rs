@@ -11,7 +11,7 @@ use prost_types::Timestamp;
 use super::lifecycle::SlotKey;
 use super::succession::has_retry_left;
 use super::suspend::is_suspended;
-use crate::api::failures::{has_succeeded, seems_finished};
+use crate::api::failures::has_succeeded;
 use crate::api::task::{self, was_evicted, was_interrupted};
 use crate::api::time::{duration_nanos, timestamp_nanos};
 use crate::api::types::restart_policy::RestartCondition;
@@ -80,7 +80,7 @@ impl RestartHistory {
     /// `max_attempts` applies only to the program's own failures, and not, for example, to a task
     /// whose node is down or drained.
     pub(crate) fn should_restart(&mut self, task: &Task, key: &SlotKey) -> bool {
-        if was_evicted(task) || (is_suspended(task) && !seems_finished(task)) {
+        if was_evicted(task) || (is_suspended(task) && !has_succeeded(task)) {
             return true;
         }
         let condition_allows = match task::restart_condition(task) {
