@@ -41,6 +41,9 @@ use crate::storage::{By, ReadTx, StoreError};
 /// A task that has run this long no longer counts as crash-looping.
 const STABLE_AFTER: Duration = Duration::from_secs(5 * 60);
 
+/// Number of tasks up to which all are decoded in a cluster that keeps no ended tasks.
+const FULL_SCAN_TASKS_MAX: u64 = 10_000;
+
 /// Maximum number of waits that are kept for a service.
 const WAITS_MAX: usize = 10;
 
@@ -81,7 +84,7 @@ pub(super) struct NodeFacts {
 pub(super) struct ServiceFacts {
     pub service: Arc<Service>,
     pub progress: Progress,
-    /// Empty unless the service has an unfinished update or tasks that are starting or have exited.
+    /// May be empty unless the service has an unfinished update, or starting or exited tasks.
     pub scan: TaskScan,
     /// The number of tasks that have no node yet.
     pub pending: BTreeMap<PendingReason, u64>,
@@ -182,13 +185,19 @@ impl Workload {
                 nanos: 0,
             },
         );
+        // With a history limit of 0 or 1, a failed task is deleted as soon as it is replaced. While
+        // the replacement runs, only its labels tell of a crash loop.
+        let cluster = default_cluster(view)?.unwrap_or_default();
+        let history_limit = cluster.spec().orchestration().task_history_retention_limit;
+        let scans_all =
+            matches!(history_limit, 0 | 1) && workload.tasks.total() <= FULL_SCAN_TASKS_MAX;
         for service in &view.find::<Service>(By::All)? {
             if release::is_owned(service) {
                 let name = service.spec().annotations().name.clone();
                 workload.owned_jobs.insert(service.id.clone(), name);
                 continue;
             }
-            let mut facts = service_facts(view, service, &nodes, now)?;
+            let mut facts = service_facts(view, service, &nodes, scans_all, now)?;
             facts.read_waits(view, &waits, &nodes)?;
             workload.services.insert(service.id.clone(), facts);
         }
@@ -263,6 +272,7 @@ fn service_facts(
     view: &ReadTx,
     service: &Arc<Service>,
     nodes: &Nodes,
+    scans_all: bool,
     now: i64,
 ) -> Result<ServiceFacts, StoreError> {
     let mut facts = ServiceFacts {
@@ -290,7 +300,7 @@ fn service_facts(
         COMPLETE => !is_job,
         _ => desired <= COMPLETE && state < RUNNING,
     });
-    if facts.rollout().is_some() || starting_or_exited > 0 {
+    if scans_all || facts.rollout().is_some() || starting_or_exited > 0 {
         let now = Timestamp {
             seconds: now,
             nanos: 0,
