@@ -265,6 +265,14 @@ impl Facts {
             })
     }
 
+    /// Returns true if the leader can be sure that a node is withholding no exit of a task.
+    pub(super) fn is_reporting(&self, node_id: &str) -> bool {
+        self.nodes.get(node_id).is_some_and(|node| {
+            node.status().state() == State::Ready
+                && self.node_changed_at[node_id].elapsed() > COMMIT_TIME_MAX
+        })
+    }
+
     pub(super) fn is_lost(&self, node_id: &str) -> bool {
         self.nodes
             .get(node_id)

@@ -165,6 +165,7 @@ fn judge_target(old: &Service, new: &Service, facts: &Facts, hosts: &Hosts, trac
         let healthy_at = process_of(hosts, task).healthy_at;
         is_serving(task)
             && is_current(task, old)
+            && facts.is_reporting(&task.node_id)
             && healthy_at.is_some_and(|at| at.elapsed() > PROVEN_AFTER)
     };
     let is_right = if new.update_status().state() == UpdateState::RollbackStarted {
