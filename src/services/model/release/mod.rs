@@ -9,10 +9,14 @@ use std::sync::Arc;
 
 use super::rollout::Goal;
 use crate::api::labels::RELEASE_OF_LABEL;
-use crate::api::release::{hold, job_name, owner_id};
+use crate::api::naming::STACK_LABEL;
+use crate::api::release::{hold, is_attempt, job_name, owner_id};
 use crate::api::task;
 use crate::api::types::{Annotations, Node, Service, Task};
 use crate::storage::{By, Source, StoreError};
+
+/// Number of tasks above which a removed service is not searched for attempts.
+const JOB_TASKS_MAX: u64 = 16;
 
 /// Returns the job that a service owns.
 pub(crate) fn job_of(
@@ -58,24 +62,33 @@ pub(crate) fn started_attempt(
     Ok(None)
 }
 
-/// Returns the attempt that has the turn in the job's stack.
+/// Returns the attempt that has the turn in the job's stack. That of a removed job keeps it until it
+/// has stopped, as when a stack is removed and deployed again.
 pub(crate) fn turn_holder(
     source: &impl Source,
     job: &Service,
 ) -> Result<Option<Arc<Task>>, StoreError> {
-    let Some(stack) = job.spec().annotations().indices.first() else {
+    let Some(stack) = job.spec().annotations().labels.get(STACK_LABEL) else {
         return Ok(None);
     };
-    let in_stack = By::Custom {
+    let jobs = source.find::<Service>(By::Custom {
         index: RELEASE_OF_LABEL.to_owned(),
-        value: stack.val.clone(),
-    };
-    for other in source.find::<Service>(in_stack)? {
-        // A client can give any service that index.
-        if owner_id(other.spec().annotations()).is_some()
-            && let Some(task) = started_attempt(source, &other)?
-        {
-            return Ok(Some(task));
+        value: stack.clone(),
+    })?;
+    let mut ids = Vec::from_iter(jobs.iter().map(|job| job.id.as_str()));
+    for id in source.removed_service_ids() {
+        if source.task_counts(id).total() <= JOB_TASKS_MAX {
+            ids.push(id);
+        }
+    }
+    for id in ids {
+        for task in source.find::<Task>(By::ServiceId(id.to_owned()))? {
+            if is_attempt(&task)
+                && task.service_annotations().labels.get(STACK_LABEL) == Some(stack)
+                && task::may_be_running(&task, source.get::<Node>(&task.node_id)?.as_deref())
+            {
+                return Ok(Some(task));
+            }
         }
     }
     Ok(None)
