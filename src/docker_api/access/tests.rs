@@ -244,7 +244,15 @@ fn errors_that_may_quote_a_spec_are_hidden() {
     }
     let mut service = Service::default();
     service.update_status.get_or_insert_default().message = "update paused; bad A=b".into();
-    assert_eq!(redacted(service).update_status().message, "update paused");
+    let spec = service.spec.get_or_insert_default();
+    let labels = &mut spec.annotations.get_or_insert_default().labels;
+    labels.insert(
+        crate::api::labels::RELEASE_COMMAND_LABEL.into(),
+        "migrate A=b".into(),
+    );
+    let shown = redacted(service);
+    assert_eq!(shown.update_status().message, "update paused");
+    assert!(!format!("{shown:?}").contains("A=b"));
 }
 
 #[tokio::test]

@@ -10,7 +10,7 @@ use super::fields::{ALLOWED, Bound, NAME_BYTES};
 use super::totals::Total;
 use super::*;
 use crate::api::admin::Actor;
-use crate::api::labels::{REMOVED_LABEL, SCHEDULE_LABEL};
+use crate::api::labels::{RELEASE_COMMAND_LABEL, REMOVED_LABEL, SCHEDULE_LABEL};
 use crate::api::types::*;
 use crate::api::unknown::DESCRIPTORS;
 use crate::raft::MemberView;
@@ -638,6 +638,26 @@ fn from_client<T>(stacks: &[&str], message: T) -> Request<T> {
         ..Default::default()
     });
     request
+}
+
+#[tokio::test]
+async fn client_may_deploy_a_release_command_and_remove_its_job_with_the_service() {
+    let fixture = Fixture::new();
+    let mut spec = replicated_spec("app_web");
+    let labels = [
+        (crate::api::naming::STACK_LABEL, "app"),
+        (RELEASE_COMMAND_LABEL, "migrate"),
+    ];
+    spec.annotations = labelled("app_web", &labels);
+    let status = create!(fixture, create_service(CreateServiceRequest), spec);
+    let web = fixture.all::<Service>().pop().expect(&status);
+    fixture.put_owned_job(&web).await;
+    for (stack, left) in [("shop", 2), ("app", 0)] {
+        let service_id = web.id.clone();
+        let request = from_client(&[stack], RemoveServiceRequest { service_id });
+        let status = status_text(&Control::remove_service(&fixture.control, request).await);
+        assert_eq!(fixture.all::<Service>().len(), left, "{status}");
+    }
 }
 
 /// The object may have changed hands since the Docker API looked at it.

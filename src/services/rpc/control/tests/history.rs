@@ -269,6 +269,23 @@ impl Fixture {
 }
 
 #[tokio::test]
+async fn job_of_a_release_command_is_neither_recorded_nor_pruned() {
+    let f = Fixture::new();
+    f.deploy_shop().await;
+    let owner = f.all::<Service>().pop().unwrap();
+    let job = f.put_owned_job(&owner).await;
+    let in_stack = f
+        .store
+        .view(|view| query::stack_objects::<Service>(view, "shop"));
+    assert_eq!(in_stack.unwrap().len(), 1);
+    let service_id = owner.id.clone();
+    let request = by("alice", RemoveServiceRequest { service_id });
+    ok(Control::remove_service(&f.control, request).await);
+    assert!(f.all::<Service>().is_empty());
+    assert!(!f.history_holds(job.spec().annotations().name.as_bytes()));
+}
+
+#[tokio::test]
 async fn removed_stack_comes_back_even_if_the_restore_is_interrupted() {
     let f = Fixture::new();
     f.deploy_shop().await;

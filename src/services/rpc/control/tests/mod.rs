@@ -78,6 +78,17 @@ impl Fixture {
         self.store.view(|tx| tx.get::<T>(id)).expect("readable")
     }
 
+    /// Stores the job of a service's release command, as the leader would.
+    pub(crate) async fn put_owned_job(&self, owner: &Service) -> Service {
+        let job = Service {
+            id: "job".into(),
+            spec: Some(crate::services::model::release::spec::for_run(owner)),
+            ..Default::default()
+        };
+        self.put([job.clone()]).await;
+        job
+    }
+
     pub(crate) fn all<T: StoreObject>(&self) -> Vec<Arc<T>> {
         self.store
             .view(|tx| tx.find::<T>(By::All))

@@ -99,10 +99,22 @@ impl Fixture {
     fn password_sent(&self, service: &Service) -> String {
         let mut task = task("t", &service.id, "n", TaskState::Assigned);
         task.spec = service.spec().task.clone();
+        task.service_annotations = service.spec().annotations.clone();
         let chosen = self.store.view(|view| credential_for(view, &task)).unwrap();
         let stored = &task.spec().container().pull_options().registry_auth;
         password_in(chosen.as_ref().unwrap_or(stored))
     }
+}
+
+#[tokio::test]
+async fn release_command_gets_the_newest_credential_of_its_owner() {
+    let f = Fixture::new();
+    let web = f
+        .create(private(replicated_spec("web"), "shop", "ada:old@"))
+        .await;
+    let job = f.put_owned_job(&web).await;
+    f.edit(&web, auth("ada:new@")).await;
+    assert_eq!(f.password_sent(&job), "new");
 }
 
 #[tokio::test]
