@@ -394,6 +394,28 @@ pub async fn read<R: Send + 'static>(
     reading.await.map_err(interrupted)?
 }
 
+/// Number of tasks up to which [`read_tasks`] stays on the calling thread.
+const INLINE_TASKS_MAX: u64 = 32;
+
+/// Like [`read`], for a read that is limited to one service, its tasks and their nodes.
+///
+/// Most services have a few tasks, and reading them costs less than the switch to another thread.
+/// During that switch other writers would also end the caller's batch, so that each service of a
+/// stack would get a raft entry of its own.
+pub(crate) async fn read_tasks<R: Send + 'static>(
+    store: &Store,
+    service_id: &str,
+    f: impl FnOnce(&ReadTx) -> Result<R, StoreError> + Send + 'static,
+) -> Result<R, StoreError> {
+    // A pass over thousands of small services must still let other tokio tasks run.
+    tokio::task::coop::consume_budget().await;
+    let task_count = store.view(|view| view.task_counts_of_service(service_id).total());
+    if task_count <= INLINE_TASKS_MAX {
+        return store.view(f);
+    }
+    read(store, f).await
+}
+
 /// Adds one change to a batch. An error specific to the object is logged as "cannot `action`" and
 /// yields `Ok(None)`. Other errors fail the batch.
 pub(crate) async fn update_item<R: Send>(

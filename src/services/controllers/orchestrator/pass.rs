@@ -15,7 +15,7 @@ use super::{review, updater};
 use crate::api::task::{self, REMOVE};
 use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::{
-    read, skip_object_error, update_in_batches, update_items,
+    read, read_tasks, skip_object_error, update_in_batches, update_items,
 };
 use crate::services::model::drain;
 use crate::services::model::rollout::dependencies::Readiness;
@@ -89,7 +89,7 @@ async fn remove_ownerless_tasks<M: ServiceMode>(
     let mut batch = store.batch();
     for service_id in &pass.pending.removed_services {
         let by = By::ServiceId(service_id.clone());
-        let ids = read(store, move |view| task_ids(view, by)).await?;
+        let ids = read_tasks(store, service_id, move |view| task_ids(view, by)).await?;
         let action = "remove a task of a removed service";
         update_items(&mut batch, action, &ids, |tx, id| {
             remove_with_service(tx, id)

@@ -15,7 +15,7 @@ use super::reconciler::Orchestrator;
 use super::steady::SteadyCheck;
 use crate::api::task::{self, REMOVE};
 use crate::api::types::{Service, Task};
-use crate::services::leader::reconcile::{read, update_items};
+use crate::services::leader::reconcile::{read, read_tasks, update_items};
 use crate::services::model::csi::owners;
 use crate::services::model::rollout::is_in_progress;
 use crate::services::model::tasks::lifecycle;
@@ -78,7 +78,8 @@ impl ServiceMode for ReplicatedMode {
             return continue_scale_up(batch, pass, &service, remainder).await;
         }
         let id = service_id.to_owned();
-        let Some((service, tasks)) = read(store, move |view| load(view, &id)).await? else {
+        let loading = read_tasks(store, service_id, move |view| load(view, &id));
+        let Some((service, tasks)) = loading.await? else {
             return Ok(());
         };
         if task::is_stopped(&service) {

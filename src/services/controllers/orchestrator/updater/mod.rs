@@ -37,7 +37,7 @@ use tokio::time::Instant;
 use crate::api::rollout::Phase;
 use crate::api::task::{self, RUNNING};
 use crate::api::types::{Service, Task};
-use crate::services::leader::reconcile::{Now, read, update_in_batches};
+use crate::services::leader::reconcile::{Now, read_tasks, update_in_batches};
 use crate::services::model::rollout::{is_in_progress, policy, write_status};
 use crate::services::model::tasks::lifecycle::TaskFactory;
 use crate::storage::{Action, By, ReadTx, Store, StoreError, Tx};
@@ -296,9 +296,11 @@ impl UpdateResults {
         service: &Arc<Service>,
         slots: Vec<Vec<Arc<Task>>>,
     ) -> Result<(), StoreError> {
-        let service = Arc::clone(service);
-        let survey = read(store, move |view| survey::survey(view, service, slots)).await?;
-        self.surveys.push(survey);
+        let surveyed = Arc::clone(service);
+        let survey = read_tasks(store, &service.id, move |view| {
+            survey::survey(view, surveyed, slots)
+        });
+        self.surveys.push(survey.await?);
         Ok(())
     }
 }
