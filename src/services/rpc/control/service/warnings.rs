@@ -41,7 +41,7 @@ pub(super) async fn respond<T>(
     let container = service.spec().task().container();
     let mut texts = Vec::from_iter(old.as_deref().and_then(|old| describe_stop(old, &service)));
     if !container.mounts.is_empty()
-        || !container.secrets.is_empty()
+        || (old.is_some() && !container.secrets.is_empty())
         || stack::has_dependencies(service.spec())
     {
         let (store, service) = (store.clone(), Arc::clone(&service));
