@@ -344,11 +344,11 @@ impl Reader<'_> {
                 Ok(dedup_ids(entries.into_values().collect()))
             }
             By::ServiceId(_) => {
-                let mut ids = self.ids_with_value(prefix()?, keys::SLOT_BYTES)?;
+                let mut ids = self.ids_with_value(by, prefix()?, keys::SLOT_BYTES)?;
                 ids.sort_unstable();
                 Ok(ids)
             }
-            _ => self.ids_with_value(prefix()?, 0),
+            _ => self.ids_with_value(by, prefix()?, 0),
         }
     }
 
@@ -361,12 +361,25 @@ impl Reader<'_> {
         Ok(ids)
     }
 
-    /// Returns the IDs in the index keys that start with a plain `T I value`. In each key, the ID
-    /// starts `skip_bytes` after that prefix.
-    fn ids_with_value(&self, value: Vec<u8>, skip_bytes: usize) -> Result<Vec<Id>, StoreError> {
+    /// Returns the IDs in the index keys that start with the plain `T I value` of `by`. In each
+    /// key, the ID starts `skip_bytes` after that prefix.
+    fn ids_with_value(
+        &self,
+        by: &By,
+        value: Vec<u8>,
+        skip_bytes: usize,
+    ) -> Result<Vec<Id>, StoreError> {
         let id_of =
             |suffix: &[u8]| rows::id_of(suffix.get(skip_bytes..).unwrap_or_default()).map(Id::from);
-        let stored = rows::index_suffixes(&self.state.view, &value)?;
+        let stored = match by {
+            // Each slot of a new service is looked up, and even an empty scan of RocksDB is slow.
+            By::ServiceId(service_id) | By::Slot { service_id, .. }
+                if !self.state.summary.has_tasks(service_id) =>
+            {
+                Vec::new()
+            }
+            _ => rows::index_suffixes(&self.state.view, &value)?,
+        };
         let stored = stored.iter().map(Vec::as_slice);
         let mut changed = self.overlay_index(&value).peekable();
         if changed.peek().is_none() {

@@ -95,6 +95,10 @@ impl Summary {
             .unwrap_or_default()
     }
 
+    pub(crate) fn has_tasks(&self, service_id: &str) -> bool {
+        self.service_tasks.contains_key(service_id)
+    }
+
     /// Returns the IDs of the removed services that still have tasks.
     pub(crate) fn removed_service_ids(&self) -> impl Iterator<Item = &str> {
         self.removed_services.iter().map(|id| &**id)
@@ -131,7 +135,7 @@ impl Summary {
         }
         if let AnyObject::Service(service) = &change.change.object {
             let id = service.id.as_str();
-            if action == Action::Remove && self.service_tasks.contains_key(id) {
+            if action == Action::Remove && self.has_tasks(id) {
                 self.removed_services.insert(Id::from(id));
             } else {
                 self.removed_services.remove(id);
@@ -228,10 +232,10 @@ impl Summary {
         edit: impl FnOnce(&mut ServiceTasks),
     ) {
         let id = Id::from(service_id);
-        let mut tasks = self.service_tasks.remove(&id).unwrap_or_default();
-        let edited = Arc::make_mut(&mut tasks);
-        let name_count = edited.names.len();
-        edit(edited);
+        let tasks = self.service_tasks.entry(id.clone()).or_default();
+        let name_count = tasks.names.len();
+        edit(Arc::make_mut(tasks));
+        let edited = Arc::clone(tasks);
         if edited.counts.total() == 0 {
             for name in &edited.names {
                 self.service_names
@@ -239,11 +243,9 @@ impl Summary {
             }
             self.names_overflowed.remove(&id);
             self.removed_services.remove(&id);
-        } else {
-            if edited.names.len() != name_count || edited.names_overflowed {
-                self.index_names(&id, edited);
-            }
-            self.service_tasks.insert(id.clone(), tasks);
+            self.service_tasks.remove(&id);
+        } else if edited.names.len() != name_count || edited.names_overflowed {
+            self.index_names(&id, &edited);
         }
         dirty.services.insert(id);
     }
