@@ -20,6 +20,7 @@
 //! is a [`Rule`], and a check in the [`oracle`].
 
 mod agent;
+mod costs;
 mod disks;
 mod doctor;
 mod host;
