@@ -78,7 +78,6 @@ pub(crate) fn timestamp_from_nanos(nanos: i128) -> Timestamp {
 }
 
 /// Adds a possibly negative duration to a timestamp.
-#[cfg(test)]
 pub fn add(time: &Timestamp, duration: &Duration) -> Timestamp {
     timestamp_from_nanos(timestamp_nanos(time) + duration_nanos(duration))
 }
