@@ -1001,7 +1001,8 @@ impl Checks<'_> {
             let message = format!("service {name} {text}");
             self.add(Kind::VolumeMissed, Warning, name, message, remedies.clone());
         }
-        if service.data.overlaps_in_updates {
+        // A release command needs that order, and rules out the remedy.
+        if service.data.overlaps_in_updates && release::command(service.service.spec()).is_none() {
             let message = format!(
                 "service {name} updates start-first, so two tasks will share its volume, which \
                  corrupts a database"

@@ -8,6 +8,7 @@ pub(crate) mod spec;
 use std::sync::Arc;
 
 use super::rollout::Goal;
+use super::tasks::stop::{StopReason, reason_of};
 use crate::api::labels::RELEASE_OF_LABEL;
 use crate::api::naming::STACK_LABEL;
 use crate::api::release::{hold, is_attempt, job_name, owner_id};
@@ -55,7 +56,7 @@ pub(crate) fn started_attempt(
     job: &Service,
 ) -> Result<Option<Arc<Task>>, StoreError> {
     for task in attempts(source, job)? {
-        if task::may_be_running(&task, source.get::<Node>(&task.node_id)?.as_deref()) {
+        if may_be_running(source, &task)? {
             return Ok(Some(task));
         }
     }
@@ -85,7 +86,7 @@ pub(crate) fn turn_holder(
         for task in source.find::<Task>(By::ServiceId(id.to_owned()))? {
             if is_attempt(&task)
                 && task.service_annotations().labels.get(STACK_LABEL) == Some(stack)
-                && task::may_be_running(&task, source.get::<Node>(&task.node_id)?.as_deref())
+                && may_be_running(source, &task)?
             {
                 return Ok(Some(task));
             }
@@ -108,4 +109,11 @@ pub(crate) fn has_succeeded(source: &impl Source, job: &Service) -> Result<bool,
     Ok(attempts(source, job)?
         .iter()
         .any(|task| task::is_completed_job_task(task)))
+}
+
+/// A cancelled attempt was never told to start, so nothing need wait for its node to confirm its end.
+fn may_be_running(source: &impl Source, attempt: &Task) -> Result<bool, StoreError> {
+    let node = source.get::<Node>(&attempt.node_id)?;
+    Ok(task::may_be_running(attempt, node.as_deref())
+        && reason_of(attempt).is_none_or(|(code, _)| code != StopReason::Cancelled.code()))
 }

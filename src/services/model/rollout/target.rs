@@ -28,7 +28,7 @@ use crate::services::model::tasks::eligibility::is_eligible;
 use crate::services::model::tasks::lifecycle::{SlotKey, TaskFactory};
 use crate::services::model::tasks::succession::Succession;
 use crate::services::model::tasks::suspend::is_suspended;
-use crate::storage::{Source, StoreError};
+use crate::storage::{Source, StoreError, StoreObject as _};
 
 /// The tasks that a service should have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -119,8 +119,13 @@ pub(crate) fn of(
         Occasion::Restart(old, _) | Occasion::Successor(old) => Some(old),
     };
     if let Some(old) = old {
-        // After a stop there is no running release to preserve.
-        let own = || (goal == Goal::Held && !is_suspended(old)).then(|| with_spec_of(service, old));
+        // If the hold began during a stop, the migration may count on the old release being down.
+        let was_serving = |hold: u64| !is_suspended(old) || old.version() > hold;
+        let own = || {
+            release::hold(service)
+                .is_some_and(was_serving)
+                .then(|| with_spec_of(service, old))
+        };
         if let Some(earlier) = last_good_for(source, service, old, occasion)?.or_else(own)
             && can_follow(source, &earlier, old)?
         {

@@ -21,8 +21,8 @@ use crate::services::model::filters::survey::{Survey, survey};
 use crate::services::model::progress::{self, is_active, is_refused, is_slow};
 use crate::services::model::release;
 use crate::services::model::remedy::{NodeRef, Quoted, Remedy, Report, Retry, TaskRemedy};
-use crate::services::model::rollout::Goal;
 use crate::services::model::rollout::dependencies::{Readiness, State};
+use crate::services::model::rollout::{Goal, is_paused};
 use crate::services::model::tasks::lifecycle::SlotKey;
 use crate::services::model::tasks::predecessors;
 use crate::services::model::tasks::replace::Replacement;
@@ -175,20 +175,26 @@ impl<'a> Waits<'a> {
     /// Returns what a held service waits for: the end of its release command, or whatever keeps that
     /// from running. Returns `None` for any other service, and between runs.
     pub(crate) fn of_held(&self, service: &Service) -> Result<Option<Wait>, StoreError> {
-        if Goal::of(service) != Goal::Held {
+        if Goal::of(service) != Goal::Held || is_paused(service) {
             return Ok(None);
         }
         let Some(job) = release::job_of(self.view, service)? else {
             return Ok(None);
         };
+        let started = release::started_attempt(self.view, &job)?;
         let mut attempts = release::attempts(self.view, &job)?.into_iter();
-        let Some(task) = attempts.find(|task| is_active(task, &job)) else {
+        let Some(task) = attempts.find(|task| is_active(task, &job)).or(started) else {
             return Ok(None);
+        };
+        let cause = if release::is_awaited(&job, service) && task::is_runnable(&task) {
+            Cause::ReleaseCommand
+        } else {
+            Cause::EarlierCommand
         };
         let mut wait = self.of(&task)?.unwrap_or_else(|| Wait {
             age: task::time_in_state(&task, self.now),
             task: Arc::clone(&task),
-            cause: Cause::ReleaseCommand,
+            cause,
             remedies: Vec::new(),
             is_covered: false,
             survey: None,
@@ -440,6 +446,12 @@ impl<'a> Waits<'a> {
         {
             return Ok((Cause::OtherReplica(task), Vec::new()));
         }
+        if task.desired_state == READY
+            && is_attempt(task)
+            && let Some(holder) = release::turn_holder(self.view, service)?
+        {
+            return Ok((Cause::Turn(holder), Vec::new()));
+        }
         if state >= task.desired_state {
             return Ok((Cause::Start, Vec::new()));
         }
@@ -463,11 +475,6 @@ impl<'a> Waits<'a> {
             let read_log = Remedy::ReadEngineLog { node: host.clone() };
             let remedies = vec![read_log, Remedy::RemoveNode { node: host }];
             return Ok(Some((Cause::Predecessor { task: old, node }, remedies)));
-        }
-        if is_attempt(task)
-            && let Some(holder) = release::turn_holder(self.view, service)?
-        {
-            return Ok(Some((Cause::Turn(holder), Vec::new())));
         }
         if self.delay_left(task).is_zero() {
             return self.for_dependency(service, task);

@@ -129,6 +129,8 @@ pub(crate) enum Cause {
     Turn(Arc<Task>),
     /// The end of the task itself: it is the release command that a held service waits for.
     ReleaseCommand,
+    /// Likewise, but the service needs another run afterwards.
+    EarlierCommand,
     /// The order to start, for which it is prepared.
     Start,
     /// The first report of its node.
@@ -232,7 +234,7 @@ impl Wait {
             } => follows_failure.then_some(STEP_MAX)?,
             Cause::OtherReplica(_) | Cause::Start => return None,
             // A release command has a deadline.
-            Cause::Turn(_) | Cause::ReleaseCommand => return None,
+            Cause::Turn(_) | Cause::ReleaseCommand | Cause::EarlierCommand => return None,
             Cause::Acceptance(_) => RESPONSE_MAX,
             Cause::Agent(_) if self.task.status().state() == TaskState::Starting => {
                 let check = self.task.spec().container().healthcheck.as_ref();
@@ -307,7 +309,9 @@ impl Wait {
             subject += &format!(" (and {} more)", count - 1);
         }
         match self.pending_reason() {
-            _ if matches!(self.cause, Cause::ReleaseCommand) => self.to_string(),
+            _ if matches!(self.cause, Cause::ReleaseCommand | Cause::EarlierCommand) => {
+                self.to_string()
+            }
             _ if self.is_for_data() => format!("{subject} {self}"),
             Some(_) => format!("{subject} is pending: {self}"),
             None => format!("{subject} is not running: {self}"),
@@ -401,6 +405,11 @@ impl fmt::Display for Wait {
             Cause::ReleaseCommand => write!(
                 f,
                 "the release command is running; see `docker service logs {}`",
+                self.task.service_annotations().name
+            ),
+            Cause::EarlierCommand => write!(
+                f,
+                "the release command of an earlier deploy must end first; see `docker service ps {}`",
                 self.task.service_annotations().name
             ),
             Cause::Start => write!(f, "prepared and about to start"),

@@ -51,12 +51,17 @@ pub(super) fn advance(tx: &mut Tx, service: &Service, now: Timestamp) -> Result<
     let Some(owner) = release::owner_of(&*tx, job.spec().annotations())? else {
         return tx.delete::<Service>(&job.id).map(|()| false);
     };
-    match run_status(&*tx, job)? {
-        RunStatus::Idle if has_command(&owner) => begin_run_if_due(tx, &owner, Some(job))?,
-        RunStatus::Idle => tx.delete::<Service>(&job.id)?,
-        // The tasks of the last run are stopping.
-        _ if task::is_idle(job) => return Ok(true),
-        status => return follow_run(tx, &owner, job, status, now).map(|()| true),
+    if !task::is_idle(job) {
+        return follow_run(tx, &owner, job, now).map(|()| true);
+    }
+    // An attempt that has exceeded the deadline takes a while to stop.
+    if release::started_attempt(&*tx, job)?.is_some() {
+        return Ok(true);
+    }
+    if has_command(&owner) {
+        begin_run_if_due(tx, &owner, Some(job))?;
+    } else {
+        tx.delete::<Service>(&job.id)?;
     }
     Ok(false)
 }
@@ -93,7 +98,6 @@ fn follow_run(
     tx: &mut Tx,
     owner: &Service,
     stored: &Service,
-    status: RunStatus,
     now: Timestamp,
 ) -> Result<(), StoreError> {
     let mut job = stored.clone();
@@ -103,15 +107,16 @@ fn follow_run(
         job.spec.get_or_insert_default().annotations = Some(spec::annotations(owner));
     }
     let is_running = release::started_attempt(&*tx, &job)?.is_some();
+    // An attempt can start and fail between two ticks.
     if is_running
         || release::attempts(&*tx, &job)?
             .iter()
-            .any(|it| task::is_terminal(it))
+            .any(|it| task::has_failed(it))
     {
         let run = job.job_status.get_or_insert_default();
         run.last_execution.get_or_insert(now);
     }
-    let outcome = match status {
+    let outcome = match run_status(&*tx, &job)? {
         _ if !is_running && release::has_succeeded(&*tx, &job)? => Some(Outcome::Succeeded),
         RunStatus::Ended { failure } => Some(Outcome::Failed(failure)),
         _ if !is_running && !is_awaited => Some(Outcome::Cancelled),
