@@ -13,7 +13,7 @@ use crate::api::release::{command, hold, is_held, set_hold};
 use crate::api::rollout::Phase;
 use crate::api::types::{Service, ServiceSpec};
 use crate::services::model::records::put;
-use crate::storage::{Source as _, StoreError, Tx};
+use crate::storage::{Source, StoreError, Tx};
 
 /// Returns the hold that `spec` gets as the next spec of the `old` service, or as a new service.
 pub(crate) fn for_spec(tx: &Tx, old: Option<&Service>, spec: &ServiceSpec) -> Option<u64> {
@@ -52,7 +52,7 @@ pub(crate) fn follow_rollback(
     service: &mut Service,
     now: Timestamp,
 ) -> Result<(), StoreError> {
-    apply(service, previous(tx, before)?, now);
+    apply(service, previous(&*tx, before)?, now);
     keep_for_rollback(tx, before)
 }
 
@@ -63,7 +63,7 @@ pub(crate) fn lift(
     lifted: u64,
     now: Timestamp,
 ) -> Result<(), StoreError> {
-    if previous(tx, service)? == Some(lifted) {
+    if previous(&*tx, service)? == Some(lifted) {
         set_previous(tx, service, None)?;
     }
     if hold(service) != Some(lifted) {
@@ -78,11 +78,12 @@ pub(crate) fn lift(
     tx.update(released).map(drop)
 }
 
-fn previous(tx: &Tx, service: &Service) -> Result<Option<u64>, StoreError> {
+/// Returns the hold of the service's previous spec.
+pub(super) fn previous(source: &impl Source, service: &Service) -> Result<Option<u64>, StoreError> {
     if command(service.previous_spec()).is_none() {
         return Ok(None);
     }
-    let hold = records::get(tx, &service.id)?.previous_hold;
+    let hold = records::get(source, &service.id)?.previous_hold;
     Ok((hold != 0).then_some(hold))
 }
 

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use super::evidence::has_tried_later_spec;
 use super::outdated::{differs, differs_on_any_node};
 use super::policy::blocks_replacement;
-use super::{has_unfinished_update, stored, task_of_previous_spec};
+use super::{has_unfinished_update, hold, stored, task_of_previous_spec};
 use crate::api::admin::stored_rollout::Proof;
 use crate::api::labels::LAST_GOOD_LABEL;
 use crate::api::network::is_ingress_port;
@@ -118,24 +118,33 @@ pub(crate) fn of(
         Occasion::Vacancy(slot) => task::last_in_slot(slot).map(|last| &**last),
         Occasion::Restart(old, _) | Occasion::Successor(old) => Some(old),
     };
-    if let Some(old) = old {
-        // If the hold began during a stop, the migration may count on the old release being down.
-        let was_serving = |hold: u64| !is_suspended(old) || old.version() > hold;
-        let own = || {
-            release::hold(service)
-                .is_some_and(was_serving)
-                .then(|| with_spec_of(service, old))
-        };
-        if let Some(earlier) = last_good_for(source, service, old, occasion)?.or_else(own)
-            && can_follow(source, &earlier, old)?
-        {
-            return Ok(Target::Earlier(Box::new(earlier)));
-        }
+    if let Some(old) = old
+        && let Some(earlier) = last_good_for(source, service, old, occasion)?
+            .or_else(|| kept_while_held(service, old, occasion))
+        && can_follow(source, &earlier, old)?
+    {
+        return Ok(Target::Earlier(Box::new(earlier)));
     }
     Ok(match goal {
         Goal::Spec => Target::Current,
         Goal::Held | Goal::NoTasks => Target::Nothing,
     })
+}
+
+/// Returns the service with the spec of `old`, if the service is held and that spec may go on.
+fn kept_while_held(service: &Service, old: &Task, occasion: Occasion<'_>) -> Option<Service> {
+    let hold = release::hold(service)?;
+    // If the hold began during a stop, the migration may count on the old release being down.
+    if is_suspended(old) && old.version() <= hold {
+        return None;
+    }
+    // A node that was down for several releases must not bring back code for a former schema.
+    let previous = with_previous_spec(service);
+    let is_obsolete = matches!(occasion, Occasion::Vacancy(_))
+        && old.spec_version.unwrap_or_default().index
+            < previous.spec_version.unwrap_or_default().index
+        && !has_template(&previous, old);
+    (!is_obsolete).then(|| with_spec_of(service, old))
 }
 
 /// Returns the service with the last good spec, if that should follow `old`.
@@ -149,7 +158,7 @@ fn last_good_for(
         // The task with that spec may have been deleted, but its successors tell of it.
         Occasion::Vacancy(slot) => (
             last_good(source, service, slot)?,
-            Succession::of(old).is_some(),
+            Succession::of(old).is_some() || release::is_held(service),
         ),
         // Once the update has ended, its constraints would evict the new task too.
         Occasion::Restart(..) if task::was_evicted(old) && !has_unfinished_update(service) => {
@@ -192,12 +201,18 @@ fn last_good(
     if previous.endpoint().mode != published_endpoint(service).mode
         || slot.iter().any(|task| has_tried_later_spec(service, task))
         || stored::proof(source, service)? != Proof::Untried
+        || hold::previous(source, service)?.is_some()
     {
         return Ok(None);
     }
-    let mut last_good = with_spec_of(service, &task_of_previous_spec(service));
-    last_good.spec_version = service.previous_spec_version;
-    Ok(Some(last_good))
+    Ok(Some(with_previous_spec(service)))
+}
+
+fn with_previous_spec(service: &Service) -> Service {
+    Service {
+        spec_version: service.previous_spec_version,
+        ..with_spec_of(service, &task_of_previous_spec(service))
+    }
 }
 
 /// Returns the service with the template of `task`, and those of its ports that it can still have.
