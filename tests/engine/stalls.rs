@@ -194,6 +194,16 @@ mod slow {
         });
         site.assert_harmless(&[1, 2], || hosts[0].pause(LONGEST_STALL));
 
+        // TCP's doubled delays would miss this break. Older kernels cannot limit them.
+        if std::fs::exists("/proc/sys/net/ipv4/tcp_rto_max_ms").unwrap() {
+            site.assert_harmless(&[1], || {
+                for _ in 0..2 {
+                    sleep(BREAK / 2);
+                    hosts[1].drop_link(LONGEST_STALL);
+                }
+            });
+        }
+
         // An Engine repeats its request after 5 s, while the first one waits for the disk.
         let worker = Machine::start(&site.lan, Setup::Engine);
         let token = site.machines[0].sh("docker swarm join-token -q worker");

@@ -5,6 +5,7 @@
 
 use std::error::Error;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -326,6 +327,7 @@ async fn dial(
     };
     stream.set_nodelay(true)?;
     enable_keepalive(&stream)?;
+    limit_retransmission_delay(&stream);
     wrap_tls(stream, transport).await
 }
 
@@ -372,6 +374,27 @@ pub(crate) fn enable_keepalive(stream: &TcpStream) -> io::Result<()> {
     sockopt::set_tcp_keepidle(stream, Duration::from_secs(60))?;
     sockopt::set_tcp_keepintvl(stream, Duration::from_secs(15))?;
     Ok(())
+}
+
+/// Makes TCP retransmit at least every 3 s, and so give up a silent peer after about 40 s. Kernels
+/// before Linux 6.15 reject the option, and keep doubling the delay.
+///
+/// A forwarded write cannot be repeated on another connection. If the link drops twice for 8 s, the
+/// doubled delays can miss the break in between, and the client times out.
+pub(crate) fn limit_retransmission_delay(stream: &TcpStream) {
+    const TCP_RTO_MAX_MS: libc::c_int = 44;
+    let delay_ms: libc::c_int = 3000;
+    // SAFETY: `stream` keeps the descriptor open, and the pointer and the length describe
+    // `delay_ms`, which outlives the call.
+    unsafe {
+        libc::setsockopt(
+            stream.as_raw_fd(),
+            libc::IPPROTO_TCP,
+            TCP_RTO_MAX_MS,
+            (&raw const delay_ms).cast(),
+            size_of::<libc::c_int>() as libc::socklen_t,
+        );
+    }
 }
 
 fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {

@@ -27,7 +27,7 @@ use crate::api::roles::Role;
 use crate::identity::SecurityConfig;
 use crate::identity::origin::Origin;
 use crate::identity::tls::RAFT_ALPN;
-use crate::identity::tls::connect::{Connection, Io, enable_keepalive};
+use crate::identity::tls::connect::{Connection, Io, enable_keepalive, limit_retransmission_delay};
 use crate::runtime::processors;
 
 /// Maximum connections waiting to be accepted. All nodes reconnect at once after a restart.
@@ -303,6 +303,7 @@ impl Acceptor {
         }
         stream.set_nodelay(true)?;
         enable_keepalive(&stream)?;
+        limit_retransmission_delay(&stream);
         let tls = TlsAcceptor::from(self.security.server_config());
         let (reader, writer) = stream.into_split();
         let stream = tokio::io::join(reader.take(HANDSHAKE_BYTES_MAX), writer);
