@@ -40,8 +40,9 @@ const SEND_TIME_PER_BYTE: Duration = Duration::from_micros(16);
 const SEND_TIMEOUT_MAX: Duration = Duration::from_secs(8);
 /// The interval between checks for overdue acknowledgements.
 const ACK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The idle time after which an empty message is sent as a keepalive.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
+/// The idle time after which an empty message is sent as a keepalive. It exceeds the default tick,
+/// or a keepalive would precede every heartbeat.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(1250);
 /// Dial attempts after a connection closes. A dying process closes its sockets one by one, so it
 /// may still accept a connection and then reset it.
 const REDIAL_ATTEMPTS: u32 = 3;
