@@ -27,6 +27,19 @@ pub(super) fn consult(sim: &Simulation, service: &str) -> Vec<Problem> {
     problems
 }
 
+/// Returns doctor's findings about a service's tasks, without those about its settings.
+pub(super) fn consult_on_tasks(sim: &Simulation, service: &str) -> Vec<Problem> {
+    let about_settings = [
+        "volume_shared",
+        "volume_missed",
+        "volume_left_behind",
+        "dependency_ignored",
+    ];
+    let mut problems = consult(sim, service);
+    problems.retain(|it| !about_settings.contains(&it.finding.check.as_str()));
+    problems
+}
+
 /// Returns what doctor, the list of tasks and the status page say about a service's waits.
 pub(super) async fn why(sim: &Simulation, service: &str) -> Result<String> {
     let mut lines = Vec::new();

@@ -77,9 +77,7 @@ pub(super) async fn neglect(sim: &Simulation) {
     }
     for service in services {
         let name = &service.spec().annotations().name;
-        let about_settings = ["volume_shared", "volume_missed", "volume_left_behind"];
-        let mut problems = doctor::consult(sim, name).into_iter();
-        if problems.all(|it| about_settings.contains(&it.finding.check.as_str())) {
+        if doctor::consult_on_tasks(sim, name).is_empty() {
             sim.violate(Rule::ReportsShortfall, name);
         }
     }

@@ -34,10 +34,10 @@ const SECRET_NAME: &str = "password";
 const STOP_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Checks that doctor warns about no stopped service.
+/// Checks that doctor does not miss the tasks of a stopped service.
 pub(super) fn check_alarms(sim: &Simulation) {
     for service in Operator(sim).services().iter().filter(|it| is_stopped(it)) {
-        for problem in doctor::consult(sim, &service.spec().annotations().name) {
+        for problem in doctor::consult_on_tasks(sim, &service.spec().annotations().name) {
             if problem.finding.severity() > Severity::Note {
                 sim.violate(Rule::StaysStopped, problem.finding.message);
             }

@@ -229,7 +229,8 @@ pub(super) fn survey(facts: &Facts, backlog: &mut Backlog) {
         }
         let mut attempts = facts.tasks_for(service).filter(|it| is_attempt(it));
         if !attempts.any(|it| {
-            (is_wanted(it) && !has_ended(it)) || (is_active(it) && !facts.is_lost(&it.node_id))
+            (is_wanted(it) && it.status().state() != TaskState::Complete)
+                || (is_active(it) && !facts.is_lost(&it.node_id))
         }) {
             let text = format!("{name} is held in {:?}", service.spec_version);
             backlog.add(Rule::EndsOrSaysWhy, PROMPTLY, text);

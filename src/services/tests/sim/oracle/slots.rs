@@ -13,7 +13,7 @@ use super::facts::{
     COMMIT_TIME_MAX, Facts, Revision, has_ended, has_platform, is_current, is_open, is_serving,
     is_unfinished, is_wanted, meets_constraints, replicas,
 };
-use crate::api::release::is_held;
+use crate::api::release::{hold, is_held};
 use crate::api::task::{is_job, is_stopped, was_interrupted};
 use crate::api::time;
 use crate::api::types::node_spec::Availability;
@@ -223,10 +223,9 @@ fn survey_scale(service: &Service, facts: &Facts, backlog: &mut Backlog) {
         .slots_of(&service.id)
         .filter(|(_, tasks)| is_served(tasks, facts));
     let served = Vec::from_iter(served.map(|(slot, _)| slot));
-    // A held spec fills no slot, but one that has had a task keeps it.
     let kept = facts
         .tasks_of(service)
-        .filter(|it| it.desired_state != TaskState::Remove as i32);
+        .filter(|it| is_held(service) && outlasts_hold(it, service, facts));
     let kept = BTreeSet::from_iter(kept.map(|task| &facts.life(task).slot));
     let Some(scale) = replicas(service) else {
         for node in facts.nodes.values() {
@@ -247,18 +246,31 @@ fn survey_scale(service: &Service, facts: &Facts, backlog: &mut Backlog) {
     };
     let wanted = facts.tasks_of(service).filter(|task| is_wanted(task));
     let slots = BTreeSet::from_iter(wanted.map(|task| task.slot));
-    let scale = if is_held(service) {
+    let scale_min = if is_held(service) {
         kept.len().min(scale as usize)
     } else {
         scale as usize
     };
-    if !(slots.len()..=served.len()).contains(&scale) {
+    if slots.len() > scale as usize || served.len() < scale_min {
         backlog.add(
             Rule::KeepsScale,
             PROMPTLY,
             format!("{name} has {slots:?} of {scale} slots"),
         );
     }
+}
+
+/// Returns true if the slot of a task must stay filled while its service is held. It need not if the
+/// task is from a former release, or if the hold began during a stop, as for an offline migration.
+fn outlasts_hold(task: &Task, service: &Service, facts: &Facts) -> bool {
+    let version = task.spec_version.unwrap_or_default().index;
+    let is_former = version < service.previous_spec_version.unwrap_or_default().index
+        && task.spec != service.previous_spec().task;
+    let mut changes = facts.revisions_of(task).windows(2);
+    task.desired_state != TaskState::Remove as i32
+        && !is_former
+        && !changes
+            .any(|it| is_stopped(&it[0].service) && hold(&it[0].service) != hold(&it[1].service))
 }
 
 fn survey_history(service: &Service, facts: &Facts, backlog: &mut Backlog) {
