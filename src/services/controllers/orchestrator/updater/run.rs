@@ -27,6 +27,7 @@ use crate::api::task::{self, RUNNING, SETTLING_TIME};
 use crate::api::types::update_config::FailureAction;
 use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::Now;
+use crate::services::model::rollout::fallback::is_stand_in;
 use crate::services::model::rollout::is_outdated;
 use crate::services::model::rollout::policy::{self, Policy};
 use crate::services::model::rollout::status::StatusChange;
@@ -104,6 +105,9 @@ pub(crate) struct Run {
     /// parallelism until its delay ends.
     delay_ends: VecDeque<Instant>,
     monitor: Monitor,
+    /// Whether a task has been created with an earlier spec since the last survey, as after the
+    /// start of a stopped service. The run must not complete before it knows that slot.
+    awaits_survey: bool,
     /// The time before which the run does not complete.
     earliest_end: Instant,
     /// The final status. Once it is set, no further slots are updated.
@@ -170,6 +174,7 @@ impl Run {
             } else {
                 now.instant
             },
+            awaits_survey: false,
             outcome: None,
             finished: false,
             was_waiting: false,
@@ -296,6 +301,7 @@ impl Run {
 
     /// Adds slots that became outdated later, for example on nodes that were paused.
     pub(crate) fn add_slots(&mut self, mut outdated: Vec<SlotKey>, mut unplaced: Vec<SlotKey>) {
+        self.awaits_survey = false;
         let tracked: HashSet<&SlotKey> = (self.awaited_tasks().map(|(_, slot)| slot))
             .chain(&self.restarts_to_follow)
             .chain(&self.slots_to_recheck)
@@ -455,6 +461,7 @@ impl Run {
     /// Handles an event for a task of the service.
     pub(crate) fn observe(&mut self, task: &Task, action: Action, now: Instant) {
         let task_id = task.id.as_str();
+        self.awaits_survey |= action == Action::Create && is_stand_in(task);
         let deleted = action == Action::Remove;
         let exited = !deleted && is_own_failure(task);
         let is_running = !deleted && task::observed_state(task) == RUNNING;
@@ -658,6 +665,7 @@ impl Run {
             && self.in_flight.is_empty()
             && self.awaited_tasks().next().is_none()
             && self.delay_ends.is_empty()
+            && !self.awaits_survey
     }
 
     /// Expires delays and monitor periods, handles a stall, and ends the run if all is done.
