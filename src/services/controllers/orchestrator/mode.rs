@@ -8,6 +8,8 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
+use prost_types::Timestamp;
+
 use super::review::Review;
 use super::updater::{PlannedStep, UpdateResults};
 use crate::api::task;
@@ -121,6 +123,8 @@ pub(crate) struct Pass<M> {
     /// The reviews that are due. The pass fills in their results.
     pub reviews: Vec<Review>,
     pub factory: TaskFactory,
+    /// The time at which the orchestrator last loaded its state.
+    pub loaded_at: Timestamp,
 }
 
 impl<M> Pass<M> {

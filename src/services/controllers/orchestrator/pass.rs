@@ -118,7 +118,7 @@ async fn start_tasks<M>(
 ) -> Result<Vec<DelayedStart>, StoreError> {
     let mut batch = store.batch();
     let factory = &pass.factory;
-    let mut readiness = Readiness::at(factory.now);
+    let mut readiness = Readiness::at(factory.now).after_load(pass.loaded_at);
     let outcomes = update_items(&mut batch, "start a task", &pass.due_starts, |tx, due| {
         replace::advance(tx, due, &mut readiness, factory)
     })

@@ -8,6 +8,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use prost_types::Timestamp;
 use tokio::time::Instant;
 
 use super::mode::{Pass, Pending, ServiceMode};
@@ -55,6 +56,7 @@ pub(crate) struct Orchestrator<M> {
     first_service_id: String,
     /// The time at which `pending` became non-empty.
     pending_since: Option<Instant>,
+    loaded_at: Timestamp,
 }
 
 /// The tasks that may stay on a node.
@@ -100,6 +102,7 @@ impl<M: ServiceMode> TaskLoader for Orchestrator<M> {
 
     fn finish_load(&mut self, search: Search, view: &ReadTx, now: Now) -> Result<(), StoreError> {
         let unfinished = search.finish(view)?;
+        self.loaded_at = now.wall;
         self.history = unfinished.history;
         self.mode = M::default();
         self.services = unfinished.services;
@@ -246,6 +249,7 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
             update_steps: self.updates.plan(now),
             update_results: UpdateResults::default(),
             reviews,
+            loaded_at: self.loaded_at,
             factory: TaskFactory {
                 cluster: self.cluster.clone(),
                 ids: self.ids,

@@ -78,6 +78,8 @@ pub(crate) enum Ignored {
 /// The readiness of dependencies at one time. It is read once for all tasks of a service.
 pub(crate) struct Readiness {
     now: Timestamp,
+    /// The time at which the leader loaded its state, if this is the leader's view.
+    loaded_at: Option<Timestamp>,
     by_dependent: HashMap<String, Option<Awaited>>,
 }
 
@@ -85,7 +87,17 @@ impl Readiness {
     pub(crate) fn at(now: Timestamp) -> Readiness {
         Readiness {
             now,
+            loaded_at: None,
             by_dependent: HashMap::new(),
+        }
+    }
+
+    /// Distrusts the statuses from before `loaded_at` for a moment. A new leader's first pass can
+    /// precede the write with which its dispatcher marks all nodes as unknown.
+    pub(crate) fn after_load(self, loaded_at: Timestamp) -> Readiness {
+        Readiness {
+            loaded_at: Some(loaded_at),
+            ..self
         }
     }
 
@@ -121,7 +133,7 @@ impl Readiness {
             return Ok(None);
         }
         if !self.by_dependent.contains_key(&service.id) {
-            let mut found = awaited(source, service, self.now)?;
+            let mut found = awaited(source, service, self)?;
             if let Some(found) = &mut found {
                 found.watched.insert(service.id.clone());
             }
@@ -139,7 +151,7 @@ impl Readiness {
 fn awaited(
     source: &impl Source,
     service: &Service,
-    now: Timestamp,
+    at: &Readiness,
 ) -> Result<Option<Awaited>, StoreError> {
     for names in stack::dependency_candidates(service.spec()) {
         let mut awaited = Awaited {
@@ -160,7 +172,7 @@ fn awaited(
             awaited.state = State::ScaledToZero;
         } else {
             awaited.state = State::NotReady;
-            awaited.changes_in = ready_in(source, &dependency, now)?;
+            awaited.changes_in = ready_in(source, &dependency, at)?;
         }
         if awaited.changes_in != Some(Duration::ZERO)
             && why_ignored(source, service, dependency, &mut awaited.watched)?.is_none()
@@ -236,7 +248,7 @@ fn why_ignored(
 fn ready_in(
     source: &impl Source,
     service: &Service,
-    now: Timestamp,
+    at: &Readiness,
 ) -> Result<Option<Duration>, StoreError> {
     let counts = source.task_counts(&service.id);
     if counts.sum(|desired, observed| desired == RUNNING && observed == RUNNING) == 0 {
@@ -247,7 +259,7 @@ fn ready_in(
         if task::is_serving(&task)
             && let Some(node) = source.get::<Node>(&task.node_id)?
         {
-            times.push(settles_in(&task, &node, now));
+            times.push(settles_in(&task, &node, at));
         }
     }
     Ok(times.into_iter().min())
@@ -258,17 +270,19 @@ fn ready_in(
 /// After a power cut, the store still shows the database as running when its node registers, and
 /// the report of its end follows a moment later. A status from before the node's last change
 /// therefore counts only once the node has had time to correct it.
-fn settles_in(task: &Task, node: &Node, now: Timestamp) -> Duration {
+fn settles_in(task: &Task, node: &Node, at: &Readiness) -> Duration {
     if !task::is_ready(node) {
         return REPORT_TIME;
     }
-    let (changed_at, reported_at) = (node.meta().updated_at, task::status_time(task));
-    let settling = remaining(SETTLING_TIME, reported_at, now);
-    let times = [changed_at, reported_at, Some(now)];
-    if times.is_sorted_by_key(|time| time.as_ref().map(timestamp_nanos)) {
-        return settling;
+    let reported_at = task::status_time(task);
+    let mut wait = remaining(SETTLING_TIME, reported_at, at.now);
+    for changed_at in [node.meta().updated_at, at.loaded_at] {
+        let times = [changed_at, reported_at, Some(at.now)];
+        if !times.is_sorted_by_key(|time| time.as_ref().map(timestamp_nanos)) {
+            wait = wait.max(remaining(REPORT_TIME, changed_at, at.now));
+        }
     }
-    settling.max(remaining(REPORT_TIME, changed_at, now))
+    wait
 }
 
 /// Returns the rest of a `period` that began at `start`.
