@@ -332,12 +332,12 @@ fn revert_names_the_stack_settings_that_engines_would_ignore() {
     assert_eq!(
         finding_summaries(ToEngines, &mixed_group(), &inventory),
         [
-            "Risk: Engines would ignore the logins to registries: registry.example",
             "Blocker: Engines would start the stopped services: api",
-            "Note: Engines would not wait for the dependencies of services: api",
             "Blocker: Engines would roll out services whose release command has not succeeded: web",
-            "Note: Engines would not run the release commands of services: web",
+            "Risk: Engines would ignore the logins to registries: registry.example",
             "Risk: Engines would ignore the schedules of jobs: report",
+            "Note: Engines would not run the release commands of services: web",
+            "Note: Engines would not wait for the dependencies of services: api",
             "Note: Engines cannot change the secrets and configs of stack services: db",
             "Note: Engines would not return tasks to their local volumes in services: db",
         ]

@@ -273,16 +273,16 @@ impl Wait {
         matches!(self.cause, Cause::Dependency(_))
     }
 
-    /// Returns the task's error in the API. The scheduler's words for a lack of nodes stay in front,
-    /// because they are Docker's, and scripts look for them.
+    /// Returns the task's error in the API. The stored error of a pending task stays in front,
+    /// because scripts look for its words, which for a lack of nodes are Docker's.
     pub(crate) fn error(&self) -> String {
         let stored = &self.task.status().err;
         match &self.cause {
-            Cause::Allocation(_) => stored.clone(),
             Cause::Node { holders } => match self.obstacles(holders) {
                 Some((_, details)) => format!("{stored}: {details}"),
                 None => stored.clone(),
             },
+            _ if self.pending_reason().is_some() => stored.clone(),
             _ => self.to_string(),
         }
     }
