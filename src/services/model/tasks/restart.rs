@@ -15,7 +15,9 @@ use crate::services::model::cluster::{GRACE_PERIODS_MIN, heartbeat_period};
 use crate::services::model::rollout;
 use crate::services::model::rollout::fallback::{is_fallback, is_stand_in};
 use crate::services::model::rollout::target::{self, Goal, Occasion, is_outdated};
-use crate::services::model::tasks::history::{RestartHistory, has_exited, is_own_failure};
+use crate::services::model::tasks::history::{
+    RestartHistory, generation, has_exited, is_own_failure,
+};
 use crate::services::model::tasks::lifecycle::{self, SlotKey, TaskFactory};
 use crate::services::model::tasks::replace;
 use crate::services::model::tasks::start::DelayedStart;
@@ -138,7 +140,8 @@ pub(crate) fn restart(
     } else {
         own_delay.unwrap_or_else(|| task::restart_delay(task))
     };
-    if counts_as_exit {
+    // The first task of a spec version is no restart, as a new leader would count it too.
+    if counts_as_exit && generation(task) == generation(&replacement) {
         history.record(&replacement, key, context.factory.now);
     }
     Ok(Some(DelayedStart::after(&replacement.id, delay)))
