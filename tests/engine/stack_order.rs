@@ -56,7 +56,6 @@ services:
     deploy:
       mode: replicated-job
       endpoint_mode: dnsrr
-      update_config: {monitor: 1ms}
       labels:
         swarmmanager.after: db
         swarmmanager.schedule: "*/10 * * * * *"
