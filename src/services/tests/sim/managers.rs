@@ -250,6 +250,10 @@ impl Managers {
     pub(super) async fn is_idle(&self) -> bool {
         let applied = self.store.applied();
         sleep(Duration::from_millis(1)).await;
+        // A loop that has woken at this same instant may have decided, but not yet proposed.
+        for _ in 0..4 {
+            tokio::task::yield_now().await;
+        }
         self.store.applied() == applied && self.store.proposer().held_count() == 0
     }
 }

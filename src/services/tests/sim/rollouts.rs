@@ -11,7 +11,7 @@ use super::{REACTION_TIME, Rule, Simulation, doctor};
 use crate::api::admin::orchestration_server::Orchestration as _;
 use crate::api::admin::{ExplainServiceRequest, GetProgressRequest};
 use crate::api::labels::{self, RUN_DEADLINE_LABEL, UPDATE_DEADLINE_LABEL};
-use crate::api::release::is_held;
+use crate::api::release::{is_held, job_name};
 use crate::api::types::Service;
 use crate::api::types::update_config::FailureAction;
 use crate::api::types::update_status::UpdateState;
@@ -58,7 +58,8 @@ pub(super) async fn check(sim: &Simulation) {
             let request = Request::new(ExplainServiceRequest { service_id });
             let response = sim.managers.explainer().explain_service(request).await;
             let explanation = response.expect("explain the service").into_inner();
-            if explanation.waiting.is_empty() {
+            let names_command = explanation.summary.contains(&job_name(name));
+            if explanation.waiting.is_empty() && !names_command {
                 let detail = format!("the update of {name} is blocked: {}", explanation.summary);
                 sim.violate(Rule::EndsOrSaysWhy, detail);
             }

@@ -41,6 +41,11 @@ impl Order {
         hosts: &Hosts,
         trace: &mut Trace,
     ) {
+        for (name, service) in &facts.services {
+            if facts.tasks_of(service).any(is_serving) {
+                self.served_at.insert(name.clone(), facts.now);
+            }
+        }
         for change in &batch.changes {
             if let AnyObject::Task(task) = &change.object
                 && change.action != Action::Remove
@@ -52,11 +57,6 @@ impl Order {
                 } else if !is_wanted(task) && old.is_some_and(|old| is_wanted(old)) {
                     self.judge_stop(task, service, facts, trace);
                 }
-            }
-        }
-        for (name, service) in &facts.services {
-            if facts.tasks_of(service).any(is_serving) {
-                self.served_at.insert(name.clone(), facts.now);
             }
         }
     }
@@ -89,11 +89,13 @@ impl Order {
 
     /// Checks that an update stops no task for a successor whose dependency has been away all along.
     fn judge_stop(&mut self, task: &Task, service: &Service, facts: &Facts, trace: &mut Trace) {
+        let slot = facts.slot_of(task);
+        let was_only_server =
+            task.status().state() == TaskState::Running && !slot.iter().any(|it| is_serving(it));
         match reason_of(task) {
             Some(("stopped" | "scale", _)) => _ = self.started.remove(&facts.life(task).slot),
-            Some(("update", _)) if task.status().state() == TaskState::Running => {
-                let waiting = facts.slot_of(task).iter();
-                for new in waiting.filter(|it| is_wanted(it) && !is_to_run(it)) {
+            Some(("update", _)) if was_only_server => {
+                for new in slot.iter().filter(|it| is_wanted(it) && !is_to_run(it)) {
                     for name in dependencies(service, facts) {
                         if self.served_at.get(name) < Some(&facts.created(new)) {
                             let detail = format!("{} stops without {name}", task_name(task));
