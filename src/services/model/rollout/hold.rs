@@ -6,8 +6,8 @@
 
 use prost_types::Timestamp;
 
-use super::records;
-use super::status;
+use super::{records, status, stored};
+use crate::api::admin::stored_rollout::Proof;
 use crate::api::change::normalize;
 use crate::api::release::{command, hold, is_held, set_hold};
 use crate::api::rollout::Phase;
@@ -66,15 +66,21 @@ pub(crate) fn lift(
     if previous(&*tx, service)? == Some(lifted) {
         set_previous(tx, service, None)?;
     }
+    let mut released = service.clone();
+    set_hold(&mut released, None);
+    // The command may have changed the data in a way that the last good spec cannot read.
+    if lifted > service.previous_spec_version.unwrap_or_default().index
+        && stored::proof(&*tx, &released)? == Proof::Untried
+    {
+        stored::set_proof(tx, service, Proof::Tried)?;
+    }
     if hold(service) != Some(lifted) {
         return Ok(());
     }
     // The first tasks of a service are no update, and clients must wait for them to run.
     let is_update =
         tx.task_counts(&service.id).total() > 0 || Phase::of(service).is_unfinished_rollback();
-    let mut released = service.clone();
     released.update_status = is_update.then(|| status::restarted(service, now));
-    set_hold(&mut released, None);
     tx.update(released).map(drop)
 }
 

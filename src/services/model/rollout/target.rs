@@ -5,8 +5,8 @@
 //!
 //! After a deploy with a mistyped image, the old tasks run on. If they were restarted with the new
 //! spec, the next crash or reboot would take the service down after all. So they are restarted with
-//! their own spec, until a task of a later one has been ready. From then on the new release may have
-//! run, and changed its data in a way that the old one cannot read.
+//! their own spec, until a task of a later one has been ready or its release command has succeeded.
+//! From then on the new release may have changed its data in a way that the old one cannot read.
 //!
 //! The secrets, configs, networks and registry credentials of the last good spec still exist, since
 //! they are kept for a rollback. Its ingress ports are kept only while the new spec is held, and may
