@@ -7,6 +7,7 @@
 //!
 //! Most services are built on [`reconcile`].
 
+mod burst;
 pub mod reconcile;
 pub(crate) mod scan;
 #[cfg(test)]

@@ -24,6 +24,7 @@ use prost_types::Timestamp;
 use tokio::time::Instant;
 use tracing::{error, info, warn};
 
+use super::burst::Burst;
 use super::scan::SharedScan;
 use super::waits::Wait;
 use super::{LeaderService, Ready, Term};
@@ -64,6 +65,9 @@ pub trait Reconciler: Send + 'static {
     /// Whether work may wait on other managers or an external CA. If not, work that is pending
     /// while no log entry is applied counts as stalled and ends the leadership term.
     const WAITS_ON_NETWORK: bool = false;
+
+    /// The time between passes while the reconciler observes a burst of new services.
+    const BURST_COOLDOWN: Duration = Duration::from_millis(25);
 
     /// Returns the changes to subscribe to.
     fn interests(&self) -> Vec<Interest>;
@@ -233,7 +237,12 @@ async fn wait_for_load<R: Reconciler>(
     for batch in buffered.iter().filter(|batch| batch.index > view_index) {
         reconciler.observe(batch, Now::system());
     }
-    Ok((reconciler, EventsAfterView { events, view_index }))
+    let events = EventsAfterView {
+        events,
+        view_index,
+        burst: Burst::default(),
+    };
+    Ok((reconciler, events))
 }
 
 /// A subscription that skips the events already included in a view.
@@ -241,9 +250,16 @@ struct EventsAfterView {
     events: Subscription,
     /// Applied index of the view.
     view_index: u64,
+    burst: Burst,
 }
 
 impl EventsAfterView {
+    fn deliver(&mut self, reconciler: &mut impl Reconciler, batch: &EventBatch) {
+        let now = Now::system();
+        self.burst.observe(batch, now.instant);
+        reconciler.observe(batch, now);
+    }
+
     /// Delivers the queued changes up to log index `applied`. The store publishes a change before
     /// it acknowledges the write, so the queue includes all completed writes.
     fn catch_up(
@@ -253,7 +269,7 @@ impl EventsAfterView {
     ) -> Result<(), RecvError> {
         while let Some(batch) = self.events.try_recv()? {
             if batch.index > self.view_index {
-                reconciler.observe(&batch, Now::system());
+                self.deliver(reconciler, &batch);
             }
             if batch.index >= applied {
                 break;
@@ -301,12 +317,15 @@ async fn event_loop<R: Reconciler>(
         // only one event per iteration would overflow the subscription. If `catch_up` fails, `recv`
         // below returns the same error and handles it.
         let is_caught_up = events.catch_up(reconciler, store.applied()).is_ok();
+        let next_pass_at = events
+            .burst
+            .postpone(cooldown_end, finished + R::BURST_COOLDOWN);
         if is_caught_up && in_flight.is_none() {
             let now = Now::system();
             if let Some(due) = reconciler.next_due()
-                && due.max(cooldown_end) <= now.instant
+                && due.max(next_pass_at) <= now.instant
             {
-                let held_back = cooldown_end.saturating_duration_since(due.max(finished));
+                let held_back = next_pass_at.saturating_duration_since(due.max(finished));
                 Wait::Cooldown.record(R::NAME, held_back);
                 started = now.instant;
                 let work = reconciler.plan(now);
@@ -315,7 +334,7 @@ async fn event_loop<R: Reconciler>(
             }
         }
         let due = reconciler.next_due().filter(|_| in_flight.is_none());
-        let due = due.map(|due| due.max(cooldown_end));
+        let due = due.map(|due| due.max(next_pass_at));
         // The work comes first. It cannot starve the events, which every iteration delivers.
         tokio::select! {
             biased;
@@ -334,7 +353,7 @@ async fn event_loop<R: Reconciler>(
                 }
             }
             event = events.recv() => match event {
-                Ok(batch) => reconciler.observe(&batch, Now::system()),
+                Ok(batch) => events.deliver(reconciler, &batch),
                 Err(RecvError::Lagged(_)) => break,
                 Err(RecvError::Closed) => return Ok(LoopExit::StoreFailed(StoreError::Closed)),
             },

@@ -150,6 +150,10 @@ impl Reconciler for SchedulerLoop {
     type Outcome = Vec<(Arc<str>, CommitResult)>;
     const NAME: &'static str = "scheduler";
 
+    /// Long enough for each node to get several tasks in one pass. They then share an assignment
+    /// message, and the allocator attaches the node to all their networks in one write.
+    const BURST_COOLDOWN: Duration = Duration::from_millis(500);
+
     fn interests(&self) -> Vec<Interest> {
         use Table::{Cluster, Node, Resource, Service, Task, Volume};
         Vec::from([Task, Node, Service, Cluster, Resource, Volume].map(Interest::Table))
