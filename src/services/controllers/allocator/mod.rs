@@ -60,13 +60,6 @@ const AUDIT_DELAY: Duration = Duration::from_secs(600);
 /// Maximum number of changes to buffer during an audit. If more arrive, the audit is abandoned.
 const AUDIT_BACKLOG_MAX: usize = 20_000;
 
-/// The pause after a pass for each attachment that it rewrote unchanged, and its bounds. A shorter
-/// pause is skipped. A node embeds a copy of each of its networks, and is stored and sent to its
-/// agent whole, so adding attachments one at a time would have quadratic cost.
-const PAUSE_PER_ATTACHMENT: Duration = Duration::from_micros(100);
-const PAUSE_MIN: Duration = Duration::from_millis(10);
-const PAUSE_MAX: Duration = Duration::from_millis(200);
-
 /// A handle for running and querying the allocator. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Allocator {
@@ -143,8 +136,6 @@ pub struct AllocatorLoop {
     host_subnets: Arc<Mutex<Vec<IpNet>>>,
     /// When to allocate next, or `None` if there is nothing to do.
     work_due: Option<Instant>,
-    /// The end of the latest pause; see [`PAUSE_PER_ATTACHMENT`].
-    paused_until: Option<Instant>,
     /// Set from `plan` until `settle`. It stays set if the pass fails.
     has_unsettled_pass: bool,
     /// The time of the next audit, or `None` if the ledger has not changed since the last one.
@@ -300,8 +291,7 @@ impl Reconciler for AllocatorLoop {
 impl AllocatorLoop {
     fn update_due_times(&mut self, now: Now) {
         let state = self.state.lock();
-        let due = self.paused_until.max(Some(now.instant));
-        self.work_due = due.filter(|_| state.has_work());
+        self.work_due = state.next_due(now.instant);
         if state.revision() != self.audited_revision {
             self.audit_due.get_or_insert(now.instant + AUDIT_DELAY);
         }
@@ -321,9 +311,6 @@ impl AllocatorLoop {
             return Some(Work::Audit);
         }
         let updates = state.plan(now.instant);
-        let rewritten: u32 = updates.iter().map(Update::kept_attachments).sum();
-        let pause = (PAUSE_PER_ATTACHMENT * rewritten).min(PAUSE_MAX);
-        self.paused_until = (pause >= PAUSE_MIN).then(|| now.instant + pause);
         (!updates.is_empty()).then_some(Work::Write(updates))
     }
 

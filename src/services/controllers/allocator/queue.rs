@@ -33,6 +33,8 @@ pub(super) enum Wait {
     Node(String),
     /// A change to any node.
     Nodes,
+    /// The end of the pause between writes of nodes.
+    NodePause,
     /// A change to the allocation of a service.
     Service(String),
 }
@@ -84,6 +86,10 @@ impl Queue {
     /// Returns the conditions that have waiters, in order.
     pub(crate) fn conditions(&self) -> impl Iterator<Item = &Wait> {
         self.waiters.keys()
+    }
+
+    pub(crate) fn has_waiters(&self, wait: &Wait) -> bool {
+        self.waiters.contains_key(wait)
     }
 
     pub(crate) fn wake(&mut self, wait: &Wait) {

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::time::Duration;
 
 use ipnet::IpNet;
 use tokio::time::Instant;
@@ -27,6 +28,13 @@ use crate::storage::{Action, AnyObject, By, Change, ReadTx, StoreError, StoreObj
 
 /// Maximum number of objects per plan, which bounds its memory and the time to compute it.
 const PLAN_OBJECTS_MAX: usize = 5_000;
+
+/// The pause between writes of nodes for each attachment that a plan rewrote unchanged, and its
+/// bounds. A shorter pause is skipped. A node embeds a copy of each of its networks, and is stored
+/// and sent to its agent whole, so adding attachments one at a time would have quadratic cost.
+const PAUSE_PER_ATTACHMENT: Duration = Duration::from_micros(100);
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+pub(super) const PAUSE_MAX: Duration = Duration::from_millis(200);
 
 /// The allocation status of a service, on which its tasks depend.
 #[derive(Debug, Clone, PartialEq)]
@@ -55,6 +63,8 @@ pub(super) struct State {
     unallocated: BTreeMap<String, UnallocatedNetwork>,
     /// The stored attachments of each node.
     nodes: HashMap<String, Vec<AttachmentKey>>,
+    /// The end of the current pause; see [`PAUSE_PER_ATTACHMENT`].
+    nodes_paused_until: Option<Instant>,
     services: HashMap<String, (Arc<ServiceInput>, ServiceStatus)>,
     /// The tasks that await allocation.
     new_tasks: BTreeMap<String, TaskInput>,
@@ -118,8 +128,13 @@ impl State {
         }
     }
 
-    pub(crate) fn has_work(&self) -> bool {
-        self.queue.has_ready() || self.available_capacity().next().is_some()
+    /// Returns when to plan next, or `None` if there is nothing to do.
+    pub(crate) fn next_due(&self, now: Instant) -> Option<Instant> {
+        if self.queue.has_ready() || self.available_capacity().next().is_some() {
+            return Some(now);
+        }
+        self.nodes_paused_until
+            .filter(|_| self.queue.has_waiters(&Wait::NodePause))
     }
 
     /// Allocates queued objects and returns the resulting writes.
@@ -133,6 +148,9 @@ impl State {
         for (wait, count) in available.collect::<Vec<_>>() {
             self.queue.wake_first(&wait, count);
         }
+        if self.nodes_paused_until.take_if(|end| *end <= now).is_some() {
+            self.queue.wake(&Wait::NodePause);
+        }
         let mut space = None;
         let mut updates = Vec::new();
         for _ in 0..PLAN_OBJECTS_MAX {
@@ -140,6 +158,10 @@ impl State {
                 Some(Key::Network(id)) => {
                     let space = space.get_or_insert_with(|| self.address_space(now));
                     self.plan_network(id, space)
+                }
+                Some(key @ Key::Node(_)) if self.nodes_paused_until.is_some() => {
+                    self.queue.park(key, Wait::NodePause);
+                    None
                 }
                 Some(Key::Node(id)) => self.plan_node(id),
                 Some(Key::Service(id)) => self.plan_service(id),
@@ -150,6 +172,11 @@ impl State {
         }
         for claim in std::mem::take(&mut self.tentative_claims) {
             self.ledger.remove(&claim);
+        }
+        let rewritten: u32 = updates.iter().map(Update::kept_attachments).sum();
+        let pause = (PAUSE_PER_ATTACHMENT * rewritten).min(PAUSE_MAX);
+        if pause >= PAUSE_MIN {
+            self.nodes_paused_until = Some(now + pause);
         }
         updates
     }

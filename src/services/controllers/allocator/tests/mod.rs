@@ -10,7 +10,8 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
 use self::testutil::Harness;
-use super::{AUDIT_DELAY, Allocator, PAUSE_MAX};
+use super::state::PAUSE_MAX;
+use super::{AUDIT_DELAY, Allocator};
 use crate::api::types::{Network, Node, Task, TaskState};
 use crate::services::leader::reconcile::Reconciler as _;
 use crate::services::leader::{Term, run_term};
@@ -248,6 +249,10 @@ fn node_with_many_attachments_gets_new_ones_in_batches() {
         harness.execute(&format!("assign t{n} m"));
         assert!(harness.plan().is_none());
     }
+    // A new task does not wait for the node.
+    harness.execute("task other net=n0");
+    let pass = harness.plan().unwrap();
+    harness.perform(pass);
     assert_eq!(attachments(&harness), 101);
     harness.now.instant += PAUSE_MAX;
     let pass = harness.plan().unwrap();
