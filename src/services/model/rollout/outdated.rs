@@ -26,6 +26,12 @@ pub(crate) fn differs(service: &Service, task: &Task, node: Option<&Node>) -> bo
     let (Some(desired), Some(actual)) = (desired, &task.spec) else {
         return true;
     };
+    // Most updates change one of these, which is found without copying the specs.
+    if desired.force_update != actual.force_update
+        || desired.container().image != actual.container().image
+    {
+        return true;
+    }
     let (mut desired, mut actual) = (desired.clone(), actual.clone());
     // Credentials can be ignored because the dispatcher sends every task with the newest.
     normalize(&mut desired);

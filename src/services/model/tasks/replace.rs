@@ -194,19 +194,27 @@ impl Replacement {
         let Some(service) = service.filter(|it| !task::is_job(it) && !task::is_stopped(it)) else {
             return Ok(None);
         };
+        // This runs after each change of a successor, so avoid the search of the slot if possible.
+        if let Some(succession) = Succession::of(&new)
+            && let Some(old) = source.get::<Task>(&succession.predecessor_id)?
+            && is_kept(&old)
+        {
+            return Ok(Some(Replacement {
+                service,
+                old,
+                new,
+                succession: Some(succession),
+            }));
+        }
         let slot = SlotKey::of(&new, &service).tasks(|by| source.find::<Task>(by))?;
         for old in slot.into_iter().filter(|old| is_kept(old) && old.id != id) {
-            let succession = Succession::of(&new).filter(|it| it.predecessor_id == old.id);
             let is_older = is_stand_in(&old) || task::creation_key(&old) < task::creation_key(&new);
-            if succession.is_some()
-                || (is_older
-                    && differs(&service, &old, source.get::<Node>(&old.node_id)?.as_deref()))
-            {
+            if is_older && differs(&service, &old, source.get::<Node>(&old.node_id)?.as_deref()) {
                 return Ok(Some(Replacement {
                     service,
                     old,
                     new,
-                    succession,
+                    succession: None,
                 }));
             }
         }
