@@ -361,8 +361,8 @@ async fn schedule_creates_encrypts_prunes_and_reports_failures() {
         entry_count
     );
 
-    // A manual backup is also encrypted, and restoring it needs the passphrase.
-    let info = node.ctl_json(&["backup", "create"]);
+    // A manual backup is encrypted in any directory, and restoring it needs the passphrase.
+    let info = create_backup(&node, &node.dir.path().join("elsewhere"));
     assert_eq!(info["sealed"], true, "{info}");
     let backup = info["path"].as_str().expect("path is a string");
     let mut restored = Swarmd::prepare(&["--force-new-cluster"]);

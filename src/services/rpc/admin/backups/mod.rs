@@ -205,7 +205,6 @@ impl Backups {
         passphrase: Option<Passphrase>,
         mut observe: impl FnMut(Progress) + Send + 'static,
     ) -> Result<Backup, BackupFailure> {
-        let is_dir_omitted = requested.is_none();
         let directory = self.directory(requested)?;
         require_outside(&self.parts.state_dir, &directory)?;
         let backup_lock = timeout(BUSY_TIMEOUT, self.backup_lock.clone().lock_owned()).await;
@@ -226,9 +225,8 @@ impl Backups {
                 }
             };
             backups.state.lock().running = true;
-            // The configured passphrase applies only if no directory was named.
             let passphrase = match (&backups.parts.options.passphrase_file, passphrase) {
-                (Some(path), None) if is_dir_omitted => read_passphrase(path).map(Some),
+                (Some(path), None) => read_passphrase(path).map(Some),
                 (_, requested) => Ok(requested),
             };
             let result = passphrase
