@@ -17,6 +17,7 @@ use super::resume::Search;
 use super::review::Reviews;
 use super::updater::{UpdateResults, Updates};
 use crate::api::admin::NodeDrain;
+use crate::api::failures::seems_finished;
 use crate::api::task::{self, ASSIGNED, READY};
 use crate::api::types::{Cluster, Node, Service, Task, node_status};
 use crate::services::leader::reconcile::{Now, Reconciler};
@@ -177,7 +178,7 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
                 }
                 AnyObject::Task(task) => {
                     // Its service, of any mode, may be a dependency.
-                    if task::is_serving(task) {
+                    if task::is_serving(task) || seems_finished(task) {
                         self.delayed_starts
                             .retry_blocked_on(&task.service_annotations().name, now.instant);
                     }

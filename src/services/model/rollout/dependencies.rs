@@ -2,7 +2,8 @@
 //!
 //! `docker stack deploy` writes a stack's services in random order, so a dependency is looked up by
 //! name whenever a task is about to start, and one that does not exist yet is awaited. It is *ready*
-//! if one of its tasks has settled on a ready node, and is meant to stay.
+//! if one of its tasks has settled on a ready node, and is meant to stay. A service that runs once
+//! and exits, such as one that creates a bucket, stays ready after it has finished.
 //!
 //! The length of the wait depends on its cost. The first task of a slot, a job's task and an update
 //! whose old task still serves can wait for as long as it takes. A restart or a move waits only for
@@ -16,19 +17,27 @@ use std::time::Duration;
 
 use prost_types::Timestamp;
 
+use super::is_paused;
+use crate::api::failures::seems_finished;
 use crate::api::labels::FIRST_TASK_LABEL;
+use crate::api::release::is_attempt;
 use crate::api::rollout::Phase;
 use crate::api::stack;
-use crate::api::task::{self, READY, RUNNING, SETTLING_TIME};
+use crate::api::task::{self, READY, SETTLING_TIME};
 use crate::api::time::{self, timestamp_nanos};
-use crate::api::types::{Node, Service, Task};
+use crate::api::types::{Node, Service, Task, TaskState};
 use crate::services::model::release;
+use crate::services::model::tasks::lifecycle::{SlotKey, group_by};
+use crate::services::model::tasks::succession::Succession;
 use crate::storage::{By, Source, StoreError};
 
 const RESTART_WAIT_MAX: Duration = Duration::from_secs(2 * 60);
 
 /// Time in which a node that has registered reports the tasks that it has lost.
 const REPORT_TIME: Duration = Duration::from_secs(3);
+
+/// Interval for noticing that the replacement of a dependency's task was called off.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A stored time that is further ahead came from a wrong clock, and delays nothing.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
@@ -42,7 +51,8 @@ const SEARCHED_NAMES_MAX: usize = 256;
 pub(crate) struct Awaited {
     pub name: String,
     pub state: State,
-    /// The names or IDs of the services whose changes, or newly running tasks, can end the wait.
+    /// The names or IDs of the services whose changes, or tasks that begin to run or finish, can
+    /// end the wait.
     pub watched: BTreeSet<String>,
     /// The time after which the wait may end without such an event.
     pub changes_in: Option<Duration>,
@@ -132,14 +142,14 @@ impl Readiness {
         if time_left == Some(Duration::ZERO) {
             return Ok(None);
         }
-        if !self.by_dependent.contains_key(&service.id) {
-            let mut found = awaited(source, service, self)?;
+        if !self.by_dependent.contains_key(&task.service_id) {
+            let mut found = awaited(source, service, task, self)?;
             if let Some(found) = &mut found {
                 found.watched.insert(service.id.clone());
             }
-            self.by_dependent.insert(service.id.clone(), found);
+            self.by_dependent.insert(task.service_id.clone(), found);
         }
-        let found = self.by_dependent.get(&service.id).cloned().flatten();
+        let found = self.by_dependent.get(&task.service_id).cloned().flatten();
         Ok(found.map(|found| Awaited {
             changes_in: found.changes_in.into_iter().chain(time_left).min(),
             ..found
@@ -147,10 +157,11 @@ impl Readiness {
     }
 }
 
-/// Returns the first dependency of a service that is not ready.
+/// Returns the first dependency of a service that is not ready for the `waiting` task.
 fn awaited(
     source: &impl Source,
     service: &Service,
+    waiting: &Task,
     at: &Readiness,
 ) -> Result<Option<Awaited>, StoreError> {
     for names in stack::dependency_candidates(service.spec()) {
@@ -172,7 +183,7 @@ fn awaited(
             awaited.state = State::ScaledToZero;
         } else {
             awaited.state = State::NotReady;
-            awaited.changes_in = ready_in(source, &dependency, at)?;
+            awaited.changes_in = ready_in(source, &dependency, waiting, at)?;
         }
         if awaited.changes_in != Some(Duration::ZERO)
             && why_ignored(source, service, dependency, &mut awaited.watched)?.is_none()
@@ -244,25 +255,43 @@ fn why_ignored(
     Ok(None)
 }
 
-/// Returns the least time until the service is ready, or `None` if it has no running task.
+/// Returns the least time until the service is ready, or `None` if a task of it must start first.
+///
+/// A deploy that brings a new database image would stop the database in the middle of its migration.
+/// A release command therefore does not rely on a task whose successor is being prepared.
 fn ready_in(
     source: &impl Source,
     service: &Service,
+    waiting: &Task,
     at: &Readiness,
 ) -> Result<Option<Duration>, StoreError> {
     let counts = source.task_counts(&service.id);
-    if counts.sum(|desired, observed| desired == RUNNING && observed == RUNNING) == 0 {
+    if counts.observed(TaskState::Running) + counts.observed(TaskState::Complete) == 0 {
         return Ok(None);
     }
+    let tasks = source.find::<Task>(By::ServiceId(service.id.clone()))?;
     let mut times = Vec::new();
-    for task in source.find::<Task>(By::ServiceId(service.id.clone()))? {
-        if task::is_serving(&task)
-            && let Some(node) = source.get::<Node>(&task.node_id)?
-        {
-            times.push(settles_in(&task, &node, at));
+    for slot in group_by(tasks, |task| SlotKey::of(task, service)).into_values() {
+        if task::last_in_slot(&slot).is_some_and(|last| seems_finished(last)) {
+            return Ok(Some(Duration::ZERO));
+        }
+        for task in slot.iter().filter(|task| task::is_serving(task)) {
+            if is_attempt(waiting) && !is_paused(service) && has_placed_successor(task, &slot) {
+                times.push(RECHECK_INTERVAL);
+            } else if let Some(node) = source.get::<Node>(&task.node_id)? {
+                times.push(settles_in(task, &node, at));
+            }
         }
     }
     Ok(times.into_iter().min())
+}
+
+fn has_placed_successor(old: &Task, slot: &[Arc<Task>]) -> bool {
+    slot.iter().any(|new| {
+        task::is_runnable(new)
+            && task::is_placed(new)
+            && Succession::of(new).is_some_and(|it| it.predecessor_id == old.id)
+    })
 }
 
 /// Returns the least time until a running task can be relied on.

@@ -20,6 +20,7 @@ use crate::api::types::node_status::State;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, Task, TaskState};
 use crate::services::model::tasks::stop::reason_of;
+use crate::services::model::tasks::succession::Succession;
 use crate::storage::{Action, AnyObject, EventBatch};
 
 /// The longest time for which a restart or a move waits for a dependency.
@@ -153,7 +154,8 @@ impl Order {
     }
 }
 
-/// Returns true if a task may have to wait for a predecessor, or for another release command.
+/// Returns true if a task may have to wait for a predecessor, for another release command, or for
+/// the replacement of a dependency.
 fn may_wait_for_task(task: &Task, facts: &Facts) -> bool {
     let mut others = facts
         .tasks
@@ -163,6 +165,7 @@ fn may_wait_for_task(task: &Task, facts: &Facts) -> bool {
         !is_wanted(other)
             || facts.life(other).slot == facts.life(task).slot
             || (is_attempt(task) && is_attempt(other) && is_to_run(other))
+            || (is_attempt(task) && !is_serving(other) && Succession::of(other).is_some())
     })
 }
 
