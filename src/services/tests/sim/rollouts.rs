@@ -41,7 +41,7 @@ pub(super) async fn check(sim: &Simulation) {
     }
     for (service, time) in updates {
         let name = &service.spec().annotations().name;
-        // The deadline of an update begins when its release command has succeeded.
+        // The time for which a release command runs, or awaits its turn, does not count.
         if !is_held(&service)
             && is_overdue(
                 &service,

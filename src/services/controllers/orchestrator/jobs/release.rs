@@ -15,6 +15,7 @@ use crate::api::time;
 use crate::api::types::{JobStatus, Service, Version};
 use crate::identity::pki::cert::sha256;
 use crate::services::model::release::{self, spec};
+use crate::services::model::rollout::dependencies::Readiness;
 use crate::services::model::rollout::status::StatusChange;
 use crate::services::model::rollout::{self, Goal};
 use crate::services::model::tasks::lifecycle;
@@ -120,6 +121,7 @@ fn follow_run(
         _ if !is_running && release::has_succeeded(&*tx, &job)? => Some(Outcome::Succeeded),
         RunStatus::Ended { failure } => Some(Outcome::Failed(failure)),
         _ if !is_running && !is_awaited => Some(Outcome::Cancelled),
+        _ if job.job_status().last_execution.is_none() => late_start(tx, owner, &job, now)?,
         _ => overdue(&job, now),
     };
     if let Some(outcome) = outcome {
@@ -129,6 +131,39 @@ fn follow_run(
         tx.update(job)?;
     }
     Ok(())
+}
+
+/// Fails a run that has lacked a node or a dependency for the owner's update deadline, as the update
+/// would have failed without a command. The wait for another command has that command's deadline.
+fn late_start(
+    tx: &Tx,
+    owner: &Service,
+    job: &Service,
+    now: Timestamp,
+) -> Result<Option<Outcome>, StoreError> {
+    let is_update = owner.previous_spec.is_some();
+    let Some(deadline) = rollout::policy::deadline(owner).filter(|_| is_update) else {
+        return Ok(None);
+    };
+    let mut attempts = release::attempts(tx, job)?.into_iter();
+    let late = attempts.find(|it| task::is_runnable(it) && task::time_in_state(it, now) > deadline);
+    let Some(attempt) = late else {
+        return Ok(None);
+    };
+    let cause = if !task::is_placed(&attempt) {
+        attempt.status().err.clone()
+    } else if release::turn_holder(tx, job)?.is_none()
+        && let Some(awaited) =
+            Readiness::at(now).awaited_by(tx, job, &attempt, /* is_covered */ true)?
+    {
+        awaited.to_string()
+    } else {
+        return Ok(None);
+    };
+    let deadline = humantime::format_duration(deadline);
+    Ok(Some(Outcome::Failed(format!(
+        "not started within the update deadline of {deadline}: {cause}"
+    ))))
 }
 
 fn overdue(job: &Service, now: Timestamp) -> Option<Outcome> {
