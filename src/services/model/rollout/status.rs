@@ -6,7 +6,7 @@
 
 use prost_types::Timestamp;
 
-use super::policy;
+use super::{hold, policy};
 use crate::api::network::{attachments, find_port_conflict};
 use crate::api::release::job_name;
 use crate::api::rollout::Phase;
@@ -256,6 +256,12 @@ fn rollback_blocker(tx: &Tx, service: &Service) -> Result<Option<String>, StoreE
     let Some(previous) = &service.previous_spec else {
         return Ok(Some("no previous spec is available".to_owned()));
     };
+    // Only the operator may decide to run an old migration on the newer schema.
+    if hold::previous(tx, service)?.is_some() {
+        return Ok(Some(
+            "the previous spec's release command has not succeeded".to_owned(),
+        ));
+    }
     for network in attachments(previous) {
         if !tx.exists::<Network>(&network.target)? {
             return Ok(Some(format!("network {} no longer exists", network.target)));

@@ -18,7 +18,7 @@ use super::facts::{
     is_serving, is_unfinished, is_wanted, replicas,
 };
 use crate::api::labels::{self, UPDATE_DEADLINE_LABEL};
-use crate::api::release::is_held;
+use crate::api::release::{command, is_held};
 use crate::api::task::{is_job, is_stopped, was_interrupted};
 use crate::api::types::update_config::{FailureAction, UpdateOrder};
 use crate::api::types::update_status::UpdateState;
@@ -294,8 +294,9 @@ impl Update {
         });
         let is_tolerable = failed.count() <= self.tolerated_failures();
         let was_paused = matches!(old.update_status().state(), Paused | RollbackPaused);
-        // Another service may have taken a port of the previous spec.
-        let can_roll_back = old.previous_spec().endpoint == old.spec().endpoint;
+        // Another service may have taken a port of the previous spec, or that spec may be held.
+        let can_roll_back = old.previous_spec().endpoint == old.spec().endpoint
+            && command(old.previous_spec()).is_none();
         match (new.update_status().state(), self.config.failure_action()) {
             (Completed | RollbackCompleted, _) if !was_paused => self
                 .must_stop_at(facts, hosts)
