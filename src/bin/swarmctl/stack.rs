@@ -57,8 +57,9 @@ pub async fn run(context: &mut Context, command: Command) -> Result<()> {
     }
 }
 
-/// Stops one group of services after the other. A task on a down node does not delay the next group,
-/// but fails the command: the operator may be about to copy files that the task still writes.
+/// Stops one group of services after the other. A task on a down node does not delay the next
+/// group, but fails the command: the operator may be about to copy files that the task still
+/// writes.
 async fn stop(context: &mut Context, args: &Args, services: &[Service]) -> Result<()> {
     let (name, started) = (&args.stack, Instant::now());
     let mut display = Progress::new("services stopped");

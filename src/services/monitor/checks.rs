@@ -1142,8 +1142,6 @@ impl Checks<'_> {
                 },
             ),
         };
-        // A new service can be held, and has nothing to roll back to.
-        let remedy = Some(remedy).filter(|_| !is_held || service.service.previous_spec.is_some());
         let overdue = service
             .overdue_waits()
             .map(|(_, wait)| (&wait.task, wait.age.as_secs() as i64))
@@ -1162,14 +1160,18 @@ impl Checks<'_> {
             (_, None) => return,
         };
         let message = format!("the {kind} of service {name} {cause}");
-        let [first] = if has_command_failed {
-            investigate(&release::job_name(name), Report::Logs, Retry::Deploy)
+        let mut fix = if has_command_failed {
+            let job = release::job_name(name);
+            Vec::from(investigate(&job, Report::Logs, Retry::Deploy))
         } else {
-            [Remedy::Explain {
+            vec![Remedy::Explain {
                 service: name.into(),
             }]
         };
-        let fix = Vec::from_iter([first].into_iter().chain(remedy));
+        // A new service can be held, and has nothing to roll back to.
+        if !is_held || service.service.previous_spec.is_some() {
+            fix.push(remedy);
+        }
         let finding = self.add(Kind::UpdateBlocked, Warning, name, message, fix);
         if let Some(task) = &service.scan.last_exit
             && state.is_paused()

@@ -35,7 +35,8 @@ impl SteadyCheck {
         slots.sort_unstable();
         let has_runnable_task = |slot| slots.binary_search(slot).is_ok();
         let is_steady = !self.has_outdated_task
-            && !is_in_progress(service) && !task::is_stopped(service)
+            && !is_in_progress(service)
+            && !task::is_stopped(service)
             && slots.len() as u64 <= task::replicas(service)
             && slots.is_sorted_by(|a, b| a < b) // No slot has two runnable tasks.
             && self.stopped_slots.iter().all(has_runnable_task);

@@ -63,8 +63,8 @@ pub(crate) fn started_attempt(
     Ok(None)
 }
 
-/// Returns the attempt that has the turn in the job's stack. That of a removed job keeps it until it
-/// has stopped, as when a stack is removed and deployed again.
+/// Returns the attempt that has the turn in the job's stack. That of a removed job keeps it until
+/// it has stopped, as when a stack is removed and deployed again.
 pub(crate) fn turn_holder(
     source: &impl Source,
     job: &Service,
@@ -95,8 +95,8 @@ pub(crate) fn turn_holder(
     Ok(None)
 }
 
-/// Returns true if the job's run needs another attempt. A node that was given up may yet report that
-/// an earlier one has succeeded.
+/// Returns true if the job's run needs another attempt. A node that was given up may yet report
+/// that an earlier one has succeeded.
 pub(crate) fn needs_attempt(source: &impl Source, job: &Service) -> Result<bool, StoreError> {
     let owner = owner_of(source, job.spec().annotations())?;
     Ok(owner.is_some_and(|owner| is_awaited(job, &owner))
@@ -111,7 +111,8 @@ pub(crate) fn has_succeeded(source: &impl Source, job: &Service) -> Result<bool,
         .any(|task| task::is_completed_job_task(task)))
 }
 
-/// A cancelled attempt was never told to start, so nothing need wait for its node to confirm its end.
+/// A cancelled attempt was never told to start, so nothing need wait for its node to confirm its
+/// end.
 fn may_be_running(source: &impl Source, attempt: &Task) -> Result<bool, StoreError> {
     let node = source.get::<Node>(&attempt.node_id)?;
     Ok(task::may_be_running(attempt, node.as_deref())

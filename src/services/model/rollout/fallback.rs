@@ -9,7 +9,7 @@ use crate::services::model::tasks::succession::Succession;
 
 /// Returns true if the task was given an earlier spec instead of the service's.
 pub(crate) fn is_fallback(task: &Task) -> bool {
-    task.annotations().labels.contains_key(LAST_GOOD_LABEL)
+    task::has_mark(task, LAST_GOOD_LABEL)
 }
 
 /// Returns true for a fallback that stands in for a task that has ended. An update treats it like a

@@ -8,9 +8,8 @@
 use prost_types::Timestamp;
 
 use super::evidence::{Evidence, awaits_success_status};
-use super::hold;
 use super::outdated::differs;
-use super::{records, status, task_of_previous_spec};
+use super::{hold, records, status, task_of_previous_spec};
 use crate::api::admin::stored_rollout::Proof;
 use crate::api::admin::{StoredRollout, StoredUpdates};
 use crate::api::change::ChangeKind;
@@ -107,8 +106,8 @@ pub(crate) fn replace_spec(
     let proof = match old_proof {
         _ if is_repeated => old_proof,
         Proof::Unknown => Proof::Unknown,
-        // The data of a stopped service may have been moved or converted for the new spec, so the old
-        // spec must not start again.
+        // The data of a stopped service may have been moved or converted for the new spec, so the
+        // old spec must not start again.
         _ if was_stopped && change != ChangeKind::Scale && has_new_template(service) => {
             Proof::Tried
         }

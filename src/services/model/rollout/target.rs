@@ -9,8 +9,8 @@
 //! From then on the new release may have changed its data in a way that the old one cannot read.
 //!
 //! The secrets, configs, networks and registry credentials of the last good spec still exist, since
-//! they are kept for a rollback. Its ingress ports are kept only while the new spec is held, and may
-//! later belong to another service.
+//! they are kept for a rollback. Its ingress ports are kept only while the new spec is held, and
+//! may later belong to another service.
 
 use std::sync::Arc;
 
@@ -90,8 +90,7 @@ impl Target {
             Target::Current => Some(factory.successor(service, old)),
             Target::Earlier(earlier) => {
                 let mut task = factory.successor(earlier, old);
-                let labels = &mut task.annotations.get_or_insert_default().labels;
-                labels.insert(LAST_GOOD_LABEL.to_owned(), String::new());
+                task::mark(&mut task, LAST_GOOD_LABEL);
                 Some(task)
             }
             Target::Nothing => None,
@@ -179,8 +178,8 @@ fn last_good_for(
 }
 
 /// Returns true if `ended` is a rejected task of a paused update, in a slot whose old task had to
-/// stop early, as for a move to another node with a volume. The slot then gives up the new spec until
-/// the next deploy, because each further attempt would stop the old spec again.
+/// stop early, as for a move to another node with a volume. The slot then gives up the new spec
+/// until the next deploy, because each further attempt would stop the old spec again.
 fn gives_up(service: &Service, ended: &Task, slot: &[Arc<Task>]) -> bool {
     task::observed_state(ended) == task::REJECTED
         && blocks_replacement(service)

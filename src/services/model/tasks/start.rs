@@ -145,9 +145,10 @@ pub(crate) fn create(
     if slot.iter().any(is_occupant) {
         return Ok(true);
     }
+    let last = task::last_in_slot(slot);
     let task = match target::of(&*tx, service, Occasion::Vacancy(slot))? {
         Target::Current => Some(factory.new_task(service, key.slot, &key.node_id)),
-        other => task::last_in_slot(slot).and_then(|last| other.successor(service, last, factory)),
+        other => last.and_then(|last| other.successor(service, last, factory)),
     };
     let Some(mut task) = task else {
         return Ok(false);
@@ -158,12 +159,11 @@ pub(crate) fn create(
     if stack::has_dependencies(service.spec()) || is_attempt(&task) {
         task.desired_state = READY;
         task::set_own_delay(&mut task, Duration::ZERO);
-        let last = task::last_in_slot(slot);
         if last.is_none_or(|last| is_suspended(last) || task::has_mark(last, FIRST_TASK_LABEL)) {
             task::mark(&mut task, FIRST_TASK_LABEL);
         }
     }
-    if let Some(last) = task::last_in_slot(slot) {
+    if let Some(last) = last {
         inherit_one_shot(&mut task, last);
     }
     rollout::begin_if_tasks_were_pending(tx, service, factory.now)?;

@@ -47,10 +47,8 @@ pub(crate) fn remaining(
 
 /// Stops and marks a task, unless its service has been started again.
 pub(crate) fn suspend(tx: &mut Tx, service_id: &str, id: &str) -> Result<(), StoreError> {
-    if tx
-        .get::<Service>(service_id)?
-        .is_some_and(|it| task::is_stopped(&it))
-    {
+    let service = tx.get::<Service>(service_id)?;
+    if service.is_some_and(|it| task::is_stopped(&it)) {
         lifecycle::edit(tx, id, |task| {
             if task::is_runnable(task) {
                 task.desired_state = SHUTDOWN;

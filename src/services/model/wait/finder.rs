@@ -172,8 +172,8 @@ impl<'a> Waits<'a> {
         }))
     }
 
-    /// Returns what a held service waits for: the end of its release command, or whatever keeps that
-    /// from running. Returns `None` for any other service, and between runs.
+    /// Returns what a held service waits for: the end of its release command, or whatever keeps
+    /// that from running. Returns `None` for any other service, and between runs.
     pub(crate) fn of_held(&self, service: &Service) -> Result<Option<Wait>, StoreError> {
         if Goal::of(service) != Goal::Held || is_paused(service) {
             return Ok(None);

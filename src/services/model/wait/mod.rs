@@ -216,7 +216,7 @@ impl Wait {
                 is_on_down_node: true,
                 ..
             } => Duration::ZERO,
-            Cause::Dependency(awaited) if awaited.state == State::NotReady => STEP_MAX + EXTRA_MAX,
+            Cause::Dependency(_) if !self.lacks_dependency() => STEP_MAX + EXTRA_MAX,
             Cause::Dependency(_)
             | Cause::Allocator
             | Cause::Allocation(_)
@@ -271,6 +271,11 @@ impl Wait {
 
     pub(crate) fn is_for_dependency(&self) -> bool {
         matches!(self.cause, Cause::Dependency(_))
+    }
+
+    /// Returns true if the task waits for a dependency that is missing, stopped or scaled to 0.
+    pub(crate) fn lacks_dependency(&self) -> bool {
+        matches!(&self.cause, Cause::Dependency(it) if it.state != State::NotReady)
     }
 
     /// Returns the task's error in the API. The stored error of a pending task stays in front,

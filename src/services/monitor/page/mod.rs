@@ -171,18 +171,14 @@ fn service_json(service: &ServiceFacts) -> Value {
         let state = service.service.update_status().state();
         json!({ "state": state.as_str_name().to_lowercase(), "updated": service.scan.updated })
     });
-    let job = service
-        .service
-        .job_status
-        .as_ref()
-        .filter(|_| !is_held)
-        .map(|job| {
-            json!({
-                "last": job.last_execution.map(|time| time.seconds),
-                "failed": !service.schedule.failure.is_empty(),
-                "next": service.next_run,
-            })
-        });
+    let job_status = service.service.job_status.as_ref();
+    let job = job_status.filter(|_| !is_held).map(|job| {
+        json!({
+            "last": job.last_execution.map(|time| time.seconds),
+            "failed": !service.schedule.failure.is_empty(),
+            "next": service.next_run,
+        })
+    });
     json!({
         "id": service.service.id,
         "name": service.name(),

@@ -39,9 +39,9 @@ type RequestKey = (Digest, Digest);
 
 /// The latest admissions by this manager, newest first.
 ///
-/// A joining node repeats its request after 5 s, as when the leader's disk stalls. The first request
-/// still commits, so the second must get the same answer. Otherwise it would create another node, or
-/// find its single-use token used up.
+/// A joining node repeats its request after 5 s, as when the leader's disk stalls. The first
+/// request still commits, so the second must get the same answer. Otherwise it would create another
+/// node, or find its single-use token used up.
 #[derive(Default)]
 pub(super) struct RecentAdmissions(Mutex<VecDeque<(RequestKey, Admission)>>);
 

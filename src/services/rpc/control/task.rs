@@ -15,11 +15,11 @@ use crate::api::naming::{STACK_LABEL, runtime_name, task_name};
 use crate::api::release::is_held;
 use crate::api::stack::may_have_dependencies;
 use crate::api::task::{
-    READY, REMOVE, has_stopped, is_placed, is_runnable, is_terminal, time_in_state, writes_to_mount,
+    READY, REMOVE, has_stopped, is_runnable, is_terminal, time_in_state, writes_to_mount,
 };
 use crate::api::time;
 use crate::api::types::*;
-use crate::services::model::progress::{is_refused, is_slow};
+use crate::services::model::progress::{is_slow, is_unplaceable};
 use crate::services::model::rollout::is_outdated;
 use crate::services::model::tasks::lifecycle;
 use crate::services::model::tasks::stop::StopReason;
@@ -133,7 +133,7 @@ impl Scan for ListTasksRequest {
 
 /// Returns true if the task's wait is worth computing, which may read all services.
 fn may_hide_wait(tx: &ReadTx, task: &Task, now: Timestamp) -> ControlResult<bool> {
-    if is_runnable(task) && !is_placed(task) && is_refused(task) {
+    if is_runnable(task) && is_unplaceable(task) {
         return Ok(time_in_state(task, now) >= PENDING_MAX
             && tx.task_totals().total() <= SURVEYED_TASKS_MAX);
     }
@@ -157,10 +157,11 @@ fn with_wait(
         && (wait.is_overdue() || wait.is_for_dependency())
     {
         let mut task = Task::clone(&task);
+        let error = wait.error();
         // The note marks the error as a manager's, which a client of any role may read.
         let labels = &mut task.annotations.get_or_insert_default().labels;
-        labels.insert(NOTE_LABEL.to_owned(), wait.error());
-        task.status.get_or_insert_default().err = wait.error();
+        labels.insert(NOTE_LABEL.to_owned(), error.clone());
+        task.status.get_or_insert_default().err = error;
         return Ok(task);
     }
     Ok(Arc::unwrap_or_clone(task))

@@ -10,12 +10,10 @@ use crate::api::types::node_status::State;
 use crate::api::types::{Node, Service, Task};
 use crate::services::model::progress::{Nodes, TaskScan, is_refused};
 use crate::services::model::release;
-use crate::services::model::rollout::dependencies;
-use crate::services::model::rollout::is_in_progress;
-use crate::services::model::rollout::is_paused;
 use crate::services::model::rollout::policy::blocks_replacement;
+use crate::services::model::rollout::{is_in_progress, is_paused};
 use crate::services::model::tasks::eligibility::{Eligibility, NodeRequirements};
-use crate::services::model::wait::Cause;
+use crate::services::model::wait::Wait;
 use crate::services::rpc::control::ControlResult;
 use crate::storage::By;
 
@@ -46,14 +44,11 @@ pub(super) fn assess(
     let has_no_node = total == 0 && task::is_global(service);
     let wait = match (scan.blocked.as_ref().or(scan.slow.as_ref()), &scan.prepared) {
         (Some(task), _) => context.waits.of(task)?,
-        (None, Some(task)) => context.waits.of(task)?.filter(|it| it.is_for_dependency()),
+        (None, Some(task)) => context.waits.of(task)?.filter(Wait::is_for_dependency),
         (None, None) => None,
     };
     let wait = context.waits.of_held(service)?.or(wait);
-    let lacks_dependency = wait.as_ref().is_some_and(|wait| {
-matches!(&wait.cause, Cause::Dependency(it) if it.state != dependencies::State::NotReady)
-});
-    let phase = if lacks_dependency {
+    let phase = if wait.as_ref().is_some_and(Wait::lacks_dependency) {
         Phase::Blocked
     } else if scan.is_advancing || scan.stopping.is_some() {
         Phase::Progressing

@@ -13,10 +13,8 @@ use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, Task};
 use crate::services::model::progress::Nodes;
 use crate::services::model::remedy::TaskRemedy;
-use crate::services::model::rollout::dependencies;
-use crate::services::model::rollout::describe_skipped_nodes;
-use crate::services::model::rollout::is_paused;
 use crate::services::model::rollout::status::show_if_stopped;
+use crate::services::model::rollout::{dependencies, describe_skipped_nodes, is_paused};
 use crate::services::model::tasks::history::has_exited;
 use crate::services::rpc::control::ControlResult;
 

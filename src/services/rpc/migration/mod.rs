@@ -221,13 +221,13 @@ impl MigrationService {
             )));
         }
         let ids = Vec::from_iter(services.iter().map(|job| job.id.clone()));
-        let removed =
-            update_in_batches(&self.store, ids, "remove a job", |tx, id: &String| match tx
-                .get::<Service>(id)?
-            {
-                Some(job) if task::is_idle(&job) => tx.delete::<Service>(id),
-                _ => Ok(()),
-            });
+        let removed = update_in_batches(&self.store, ids, "remove a job", |tx, id: &String| {
+            let job = tx.get::<Service>(id)?;
+            if job.is_some_and(|job| task::is_idle(&job)) {
+                tx.delete::<Service>(id)?;
+            }
+            Ok(())
+        });
         removed.await.map(drop).map_err(store_status)
     }
 

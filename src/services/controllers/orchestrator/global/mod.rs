@@ -225,7 +225,8 @@ fn plan(
     for node in nodes {
         let mut tasks = by_node.remove(&node.id).unwrap_or_default();
         match requirements.eligibility(&node) {
-            // These tasks may have a spec that allows the node. If not, they are evicted or repaired.
+            // These tasks may have a spec that allows the node. If not, they are evicted or
+            // repaired.
             Eligibility::Ineligible if Goal::of(service) == Goal::Held => {}
             Eligibility::Ineligible => plan.tasks_to_stop.extend(runnable_ids(&tasks)),
             Eligibility::Paused => {}

@@ -138,7 +138,8 @@ pub(crate) fn update(
         if !keeps_run {
             start_run(&mut service, time::now());
         } else if stack::is_stopped(&old) && task::is_timed(&service) && !task::is_idle(&service) {
-            // The run continues, and the time for which it was stopped must not use up its deadline.
+            // The run continues, and the time for which it was stopped must not use up its
+            // deadline.
             service.job_status.get_or_insert_default().last_execution = Some(time::now());
         }
     } else {

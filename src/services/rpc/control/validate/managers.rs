@@ -1,7 +1,7 @@
 //! The labels that every manager must understand.
 //!
-//! Any manager can become the leader. A Docker Engine or an older release would then start a stopped
-//! service, or roll out a release whose migration has not run.
+//! Any manager can become the leader. A Docker Engine or an older release would then start a
+//! stopped service, or roll out a release whose migration has not run.
 
 use std::sync::Arc;
 
