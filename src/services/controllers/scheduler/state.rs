@@ -16,9 +16,10 @@ use tokio::time::Instant;
 
 use super::commit::Placement;
 use super::debounce::Debounce;
-use super::failures::RecentFailures;
+use super::failures::{RecentFailures, THRESHOLD};
 use super::queue::{ArrivalNumber, Group, GroupId, GroupKey, Queue};
 use crate::api::generic;
+use crate::api::release::is_attempt;
 use crate::api::task::{self, PENDING, READY, REJECTED, RUNNING};
 use crate::api::types::{GenericResource, Node, Resource, Service, Task};
 use crate::services::model::csi::claims::{self, Claim};
@@ -645,7 +646,13 @@ impl State {
         {
             let version = task.spec_version.map_or(0, |version| version.index);
             let service_version = (Arc::clone(&usage.service), version);
-            self.failures.record(service_version.clone(), &info.id, now);
+            // A release command has too few attempts to reach the threshold. One node with a full
+            // disk would reject them all, and so fail every deploy.
+            let is_decisive = is_attempt(task) && task::observed_state(task) == REJECTED;
+            let weight = if is_decisive { THRESHOLD } else { 1 };
+            for _ in 0..weight {
+                self.failures.record(service_version.clone(), &info.id, now);
+            }
             if !task.volumes.is_empty() {
                 let faulty = self.failures.faulty_nodes(&service_version, now);
                 if faulty.iter().any(|(id, _)| **id == task.node_id) {
