@@ -1173,9 +1173,12 @@ impl Checks<'_> {
             fix.push(remedy);
         }
         let finding = self.add(Kind::UpdateBlocked, Warning, name, message, fix);
-        if let Some(task) = &service.scan.last_exit
+        if has_command_failed {
+            // A command that never started, as with a mistyped image, has no log.
+            let status = service.service.update_status();
+            finding.task_error.clone_from(&status.message);
+        } else if let Some(task) = &service.scan.last_exit
             && state.is_paused()
-            && !is_held
         {
             finding.task_error = failures::cause(task);
         }
