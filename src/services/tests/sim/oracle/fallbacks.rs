@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::super::host::task_name;
 use super::super::{Hosts, Rule, Trace, process_of};
 use super::facts::{Facts, is_serving, is_wanted};
+use crate::api::release::is_attempt;
 use crate::api::time;
 use crate::api::types::Task;
 use crate::api::types::update_status::UpdateState;
@@ -16,6 +17,10 @@ const NOTED_AFTER: Duration = Duration::from_secs(3);
 /// Checks that no task gets an older spec than one that is known to have run in its slot, or to
 /// have been running in any slot for long enough that the leader must have noted it.
 pub(super) fn judge_creation(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut Trace) {
+    // A rollback to a spec that is still held runs the command of that older spec.
+    if is_attempt(task) {
+        return;
+    }
     let is_noted = |other: &Task| {
         let applied_at = other.status().applied_at.unwrap_or_default();
         image(other) != image(task)
