@@ -7,11 +7,10 @@ pub(crate) mod spec;
 
 use std::sync::Arc;
 
-use super::rollout::Goal;
 use super::tasks::stop::{StopReason, reason_of};
 use crate::api::labels::RELEASE_OF_LABEL;
 use crate::api::naming::STACK_LABEL;
-use crate::api::release::{hold, is_attempt, job_name, owner_id};
+use crate::api::release::{hold, is_attempt, is_held, job_name, owner_id};
 use crate::api::task;
 use crate::api::types::{Annotations, Node, Service, Task};
 use crate::storage::{By, Source, StoreError};
@@ -40,7 +39,7 @@ pub(crate) fn owner_of(
 /// Returns true if the owner waits for the job's current run. A newer update, a rollback or a stop
 /// ends that.
 pub(crate) fn is_awaited(job: &Service, owner: &Service) -> bool {
-    Goal::of(owner) == Goal::Held && hold(owner) == job.spec_version.map(|it| it.index)
+    !task::is_idle(owner) && is_held(owner) && hold(owner) == job.spec_version.map(|it| it.index)
 }
 
 /// Returns the attempts of the job's current run.

@@ -76,6 +76,8 @@ pub(crate) fn replace_spec(
     let (is_repeated, was_stopped) = (change.keeps_settings(), task::is_stopped(service));
     let mut old_proof = proof(&*tx, service)?;
     let new_hold = hold::for_spec(tx, Some(&*service), &spec);
+    let kept_status =
+        hold::stays_paused(tx, service, change, new_hold)?.then(|| service.update_status.clone());
     if is_repeated {
         if !stack::is_stopped(&spec) {
             status::resume(service, now);
@@ -99,7 +101,10 @@ pub(crate) fn replace_spec(
     }
     service.spec = Some(spec);
     service.spec_version = service.meta().version;
-    hold::apply(service, new_hold, now);
+    match kept_status {
+        Some(status) => service.update_status = status,
+        None => hold::apply(service, new_hold, now),
+    }
     if awaits_success_status(&*tx, service) && Evidence::read(&*tx, service, now)?.has_succeeded {
         service.update_status = Some(status::succeeded(now));
     }

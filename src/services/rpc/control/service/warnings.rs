@@ -10,13 +10,13 @@ use crate::api::change::{ChangeKind, has_same_mounts};
 use crate::api::labels::{AFFINITY_LABEL, STOPPED_LABEL, VERSION_OF_LABEL};
 use crate::api::types::volume_access_mode::Sharing;
 use crate::api::types::{Node, Secret, Service, ServiceSpec, Volume, mount};
-use crate::api::{pair, stack, task, warnings};
+use crate::api::{pair, release, stack, task, warnings};
 use crate::runtime::blocking;
 use crate::services::model::csi;
 use crate::services::model::csi::{claims, owners};
 use crate::services::model::diagnosis;
 use crate::services::model::remedy::Remedy;
-use crate::services::model::rollout::dependencies;
+use crate::services::model::rollout::{dependencies, is_paused};
 use crate::services::model::volumes::decision::{Decision, Home, by_node, list};
 use crate::services::model::volumes::homes::Homes;
 use crate::services::model::volumes::spec::{
@@ -40,6 +40,7 @@ pub(super) async fn respond<T>(
 ) -> Response<T> {
     let container = service.spec().task().container();
     let mut texts = Vec::from_iter(old.as_deref().and_then(|old| describe_stop(old, &service)));
+    texts.extend(describe_failed_command(&service));
     if !container.mounts.is_empty()
         || (old.is_some() && !container.secrets.is_empty())
         || stack::has_dependencies(service.spec())
@@ -72,6 +73,18 @@ fn describe_stop(old: &Service, new: &Service) -> Option<String> {
     }
     let is_changed = !ChangeKind::of(old.spec(), new.spec()).keeps_settings();
     is_changed.then(|| format!("service {name} stays stopped; {}", start_remedy(new)))
+}
+
+/// Warns if an update has not retried a failed release command. A deploy that brings only a new
+/// registry token or replica count cannot be told from a renewal or from scaling.
+fn describe_failed_command(service: &Service) -> Option<String> {
+    let name = &service.spec().annotations().name;
+    (release::is_held(service) && is_paused(service) && !task::is_stopped(service)).then(|| {
+        format!(
+            "service {name} stays paused and gets no new replicas, because its release command \
+             has failed; to run that again: docker service update --force {name}"
+        )
+    })
 }
 
 pub(super) fn start_remedy(service: &Service) -> String {

@@ -12,6 +12,7 @@ use super::super::{Hosts, Rule, Trace, live_containers, process_of};
 use super::backlog::{Backlog, PROMPTLY};
 use super::facts::{Facts, has_ended, is_active, is_paused, is_serving, is_to_run, is_wanted};
 use super::releases::settings;
+use crate::api::change::ChangeKind;
 use crate::api::naming::STACK_LABEL;
 use crate::api::release::{command, is_attempt, is_held, owner_name};
 use crate::api::task::{is_stopped, was_interrupted};
@@ -39,7 +40,7 @@ pub(super) struct Commands {
     releases: Vec<Release>,
     /// The position in `releases` of each spec, and of each run of an owned job.
     positions: BTreeMap<Key, usize>,
-    /// The specs for which a run has begun.
+    /// The specs for which a run has begun, or that have inherited a failed one.
     attempted: BTreeSet<Key>,
 }
 
@@ -72,6 +73,10 @@ impl Commands {
                 self.positions[&key(&new.id, old.previous_spec_version)]
             }
             Some(old) if release(old) == release(new) => {
+                let change = ChangeKind::of(old.spec(), new.spec());
+                if is_paused(old) && matches!(change, ChangeKind::Stop | ChangeKind::Scale) {
+                    self.attempted.insert(key(&new.id, new.spec_version));
+                }
                 self.positions[&key(&new.id, old.spec_version)]
             }
             _ => {
