@@ -205,10 +205,17 @@ impl MigrationService {
     }
 
     /// Removes the jobs of release commands, which Engines would list and prune like any other.
-    /// Fails while a command is running or awaited.
+    /// Fails while a command is running or awaited, or a service is stopped.
     async fn remove_owned_jobs(&self) -> Result<(), Status> {
         let services = read(&self.store, |view| view.find::<Service>(By::All)).await;
         let mut services = services.map_err(store_status)?;
+        if let Some(stopped) = services.iter().find(|it| task::is_stopped(it)) {
+            let name = &stopped.spec().annotations().name;
+            return Err(Status::failed_precondition(format!(
+                "cannot promote the Engines: they would start the stopped service {name}; start \
+                 or remove it first"
+            )));
+        }
         services.retain(|it| release::is_held(it) || release::is_owned(it));
         if let Some(busy) = services
             .iter()
