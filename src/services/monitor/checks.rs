@@ -15,13 +15,14 @@ use crate::api::admin::{
 use crate::api::failures::{self, CRASH_LOOP_FAILURES};
 use crate::api::findings::Severity::{self, Critical, Note, Warning};
 use crate::api::naming::{node_display_name, short_task_name};
-use crate::api::release;
 use crate::api::rollout::Phase;
 use crate::api::task::has_failed;
 use crate::api::time::rfc3339_secs;
 use crate::api::types::TaskState;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State;
+use crate::api::{release, stack};
+use crate::raft::transport::handshake::FEATURE_LEVEL_STACK_ORDER;
 use crate::raft::{QuorumStatus, RECENT_MINUTES, Voter, check_removal};
 use crate::services::model::diagnosis::Diagnosis;
 use crate::services::model::remedy::{
@@ -94,6 +95,7 @@ fn run_all(facts: &Facts) -> Checks<'_> {
     checks.copied_nodes();
     checks.addresses();
     checks.older_managers();
+    checks.ignored_labels();
     checks.cluster_volumes();
     checks.defaults();
     checks.socket_mounts();
@@ -947,6 +949,37 @@ impl Checks<'_> {
                 "if manager {name} leads, a task may start without its data or beside its predecessor"
             );
             self.add(Kind::OlderManager, Warning, name, message, fix);
+        }
+    }
+
+    /// Reports the managers that would ignore labels in use. Those are refused while there is such
+    /// a manager, but it can join or be downgraded later.
+    fn ignored_labels(&mut self) {
+        let facts = self.facts;
+        let names = format_names(facts.workload.services.values().filter(|it| {
+            let spec = it.service.spec();
+            stack::is_stopped(spec)
+                || stack::has_dependencies(spec)
+                || release::command(spec).is_some()
+        }));
+        if names.is_empty() {
+            return;
+        }
+        for member in &facts.raft_status().members {
+            // The level is 0 until a manager has been reached.
+            let fix = if member.engine {
+                [ManagerRemedy::FinishMigration]
+            } else if (1..FEATURE_LEVEL_STACK_ORDER).contains(&member.feature_level) {
+                [ManagerRemedy::Upgrade]
+            } else {
+                continue;
+            };
+            let name = &member.name;
+            let message = format!(
+                "if manager {name} leads, it ignores the release command, start order or stop of \
+                 these services: {names}"
+            );
+            self.add(Kind::LabelsIgnored, Warning, name, message, fix);
         }
     }
 

@@ -156,6 +156,9 @@ pub(super) enum Kind {
     /// Warning. There are stateful services, and a manager is an Engine or of an older release.
     #[strum(serialize = "volume_unprotected")]
     OlderManager,
+    /// Warning. A service is stopped or has dependencies or a release command, and a manager is an
+    /// Engine or older than release 0.4.
+    LabelsIgnored,
     /// Warning. A slot's tasks exited three times in a row, and the current one has not run for
     /// five minutes. A service that exits with code 0 and has a restart delay of a minute or more
     /// counts as periodic instead.
@@ -259,7 +262,9 @@ mod tests {
             }
             Kind::VolumeMissed => Run(REMEDIES, "job_is_moved_to_its_data"),
             Kind::VolumeUnlabelled => NoCommand("the operator knows which services may move"),
-            Kind::OlderManager => NoCommand("it is an upgrade or a migration, by its guide"),
+            Kind::OlderManager | Kind::LabelsIgnored => {
+                NoCommand("it is an upgrade or a migration, by its guide")
+            }
             // The tests run the commands that show the cause, and those that follow its removal.
             Kind::CrashLoop => Run(
                 MONITORING,

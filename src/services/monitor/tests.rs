@@ -357,6 +357,29 @@ fn older_release_endangers_data_and_needs_no_receiver() {
 }
 
 #[test]
+fn manager_that_would_start_a_stopped_service_is_reported() {
+    for (level, is_stopped, expected) in [
+        (2, true, "warning labels_ignored"),
+        (2, false, ""),
+        (3, true, ""),
+        (0, true, ""),
+    ] {
+        let found = findings(|facts| {
+            facts.local.status.members[1].feature_level = level;
+            let mut db = ServiceFacts::default();
+            let spec = Arc::make_mut(&mut db.service).spec.get_or_insert_default();
+            spec.annotations.get_or_insert_default().name = "db".to_owned();
+            crate::api::stack::set_stopped(spec, is_stopped);
+            facts.workload = Arc::new(Workload {
+                services: [("db".to_owned(), db)].into(),
+                ..Default::default()
+            });
+        });
+        assert_eq!(found, expected, "level {level}");
+    }
+}
+
+#[test]
 fn nearly_full_network_is_reported() {
     let with_free = |free| {
         findings(|facts| {
