@@ -311,6 +311,18 @@ async fn within<T>(limit: Duration, step: impl Future<Output = io::Result<T>>) -
     })?
 }
 
+/// Tries each address of a host for `accept_timeout`, which a slow resolver does not use up.
+async fn connect_tcp(address: &str, accept_timeout: Duration) -> io::Result<TcpStream> {
+    let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    for resolved in tokio::net::lookup_host(address).await? {
+        match within(accept_timeout, TcpStream::connect(resolved)).await {
+            Ok(stream) => return Ok(stream),
+            Err(error) => last_error = error,
+        }
+    }
+    Err(last_error)
+}
+
 async fn dial(
     address: Address,
     transport: TransportSecurity,
@@ -318,7 +330,7 @@ async fn dial(
 ) -> io::Result<Box<dyn Io>> {
     let stream = match address {
         Address::Unix(path) => return wrap_tls(UnixStream::connect(path).await?, transport).await,
-        Address::Tcp(address) => within(accept_timeout, TcpStream::connect(address)).await?,
+        Address::Tcp(address) => connect_tcp(&address, accept_timeout).await?,
         Address::TcpFrom(address, source) => {
             let socket = TcpSocket::new_v4()?;
             socket.bind((source, 0).into())?;
