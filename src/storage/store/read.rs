@@ -167,6 +167,26 @@ impl Reader<'_> {
         }
     }
 
+    /// Calls `test` with the matching objects until it returns true.
+    pub(crate) fn any<T: StoreObject>(
+        &self,
+        by: &By,
+        mut test: impl FnMut(Arc<T>) -> Result<bool, StoreError>,
+    ) -> Result<bool, StoreError> {
+        let result = self.try_each::<T, Halt>(by, |object| {
+            if test(object)? {
+                Err(Halt::Break)
+            } else {
+                Ok(())
+            }
+        });
+        match result {
+            Ok(()) => Ok(false),
+            Err(Halt::Break) => Ok(true),
+            Err(Halt::Failed(error)) => Err(error),
+        }
+    }
+
     fn each_with_id<E: From<StoreError>>(
         &self,
         table: Table,

@@ -12,6 +12,13 @@ pub(crate) trait Source {
 
     fn find<T: StoreObject>(&self, by: By) -> Result<Vec<Arc<T>>, StoreError>;
 
+    /// Returns true if a matching object passes `test`, and reads no further then.
+    fn any<T: StoreObject>(
+        &self,
+        by: By,
+        test: impl FnMut(Arc<T>) -> Result<bool, StoreError>,
+    ) -> Result<bool, StoreError>;
+
     /// Returns a service's task counts by state, without the changes that are not yet applied.
     fn task_counts(&self, service_id: &str) -> TaskCounts;
 

@@ -75,6 +75,14 @@ impl Source for Tx {
         Tx::find(self, by)
     }
 
+    fn any<T: StoreObject>(
+        &self,
+        by: By,
+        test: impl FnMut(Arc<T>) -> Result<bool, StoreError>,
+    ) -> Result<bool, StoreError> {
+        self.reader().any(&by, test)
+    }
+
     fn task_counts(&self, service_id: &str) -> TaskCounts {
         self.applied_task_counts(service_id)
     }

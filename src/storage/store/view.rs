@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::overlay::Overlay;
-use super::read::{Halt, Reader, State};
+use super::read::{Reader, State};
 use super::source::Source;
 use super::summary::RunningOnDownNodes;
 use crate::api::task::is_down;
@@ -28,6 +28,14 @@ impl Source for ReadTx {
 
     fn find<T: StoreObject>(&self, by: By) -> Result<Vec<Arc<T>>, StoreError> {
         ReadTx::find(self, by)
+    }
+
+    fn any<T: StoreObject>(
+        &self,
+        by: By,
+        test: impl FnMut(Arc<T>) -> Result<bool, StoreError>,
+    ) -> Result<bool, StoreError> {
+        self.reader().any(&by, test)
     }
 
     fn task_counts(&self, service_id: &str) -> TaskCounts {
@@ -87,14 +95,8 @@ impl ReadTx {
         by: By,
         mut f: impl FnMut(Arc<T>) -> ControlFlow<()>,
     ) -> Result<(), StoreError> {
-        let result = self.try_each(by, |object| match f(object) {
-            ControlFlow::Continue(()) => Ok(()),
-            ControlFlow::Break(()) => Err(Halt::Break),
-        });
-        match result {
-            Ok(()) | Err(Halt::Break) => Ok(()),
-            Err(Halt::Failed(error)) => Err(error),
-        }
+        self.any::<T>(by, |object| Ok(f(object).is_break()))
+            .map(drop)
     }
 
     /// Counts the tasks last reported running on a node that is down. The result is cached.

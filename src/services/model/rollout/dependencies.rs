@@ -27,7 +27,7 @@ use crate::api::task::{self, READY, SETTLING_TIME};
 use crate::api::time::{self, timestamp_nanos};
 use crate::api::types::{Node, Service, Task, TaskState};
 use crate::services::model::release;
-use crate::services::model::tasks::lifecycle::{SlotKey, group_by};
+use crate::services::model::tasks::lifecycle::SlotKey;
 use crate::services::model::tasks::succession::Succession;
 use crate::storage::{By, Source, StoreError};
 
@@ -269,21 +269,27 @@ fn ready_in(
     if counts.observed(TaskState::Running) + counts.observed(TaskState::Complete) == 0 {
         return Ok(None);
     }
-    let tasks = source.find::<Task>(By::ServiceId(service.id.clone()))?;
-    let mut times = Vec::new();
-    for slot in group_by(tasks, |task| SlotKey::of(task, service)).into_values() {
-        if task::last_in_slot(&slot).is_some_and(|last| seems_finished(last)) {
-            return Ok(Some(Duration::ZERO));
-        }
-        for task in slot.iter().filter(|task| task::is_serving(task)) {
-            if is_attempt(waiting) && !is_paused(service) && has_placed_successor(task, &slot) {
-                times.push(RECHECK_INTERVAL);
-            } else if let Some(node) = source.get::<Node>(&task.node_id)? {
-                times.push(settles_in(task, &node, at));
-            }
-        }
-    }
-    Ok(times.into_iter().min())
+    let mut least: Option<Duration> = None;
+    source.any::<Task>(By::ServiceId(service.id.clone()), |task| {
+        let slot = || SlotKey::of(&task, service).tasks(|by| source.find::<Task>(by));
+        let time = if seems_finished(&task) {
+            let is_last = task::last_in_slot(&slot()?).is_some_and(|last| last.id == task.id);
+            is_last.then_some(Duration::ZERO)
+        } else if !task::is_serving(&task) {
+            None
+        } else if is_attempt(waiting)
+            && !is_paused(service)
+            && has_placed_successor(&task, &slot()?)
+        {
+            Some(RECHECK_INTERVAL)
+        } else {
+            let node = source.get::<Node>(&task.node_id)?;
+            node.map(|node| settles_in(&task, &node, at))
+        };
+        least = least.into_iter().chain(time).min();
+        Ok(least == Some(Duration::ZERO))
+    })?;
+    Ok(least)
 }
 
 fn has_placed_successor(old: &Task, slot: &[Arc<Task>]) -> bool {
