@@ -25,6 +25,8 @@ use crate::storage::Tx;
 
 /// The number of admissions that are remembered.
 const ADMISSIONS_MAX: usize = 1024;
+/// The time for which a request may be repeated, even if its token is no longer valid.
+const REPEAT_SECS_MAX: u64 = 60;
 
 /// The outcome of a request with a valid join token.
 #[derive(Clone)]
@@ -32,6 +34,9 @@ struct Admission {
     node_id: String,
     /// The token's ID, if it is one from `swarmctl token create` ([`tokens`]).
     scoped_token_id: Option<String>,
+    time_unix_s: i64,
+    /// Whether an earlier request has created the node.
+    is_repeat: bool,
 }
 
 /// The digests of a request's token and CSR.
@@ -46,10 +51,14 @@ type RequestKey = (Digest, Digest);
 pub(super) struct RecentAdmissions(Mutex<VecDeque<(RequestKey, Admission)>>);
 
 impl RecentAdmissions {
-    fn find(&self, key: &RequestKey) -> Option<Admission> {
+    fn find(&self, key: &RequestKey, now_unix_s: i64) -> Option<Admission> {
         let entries = self.0.lock();
         let (_, admission) = entries.iter().find(|(other, _)| other == key)?;
-        Some(admission.clone())
+        let is_recent = admission.time_unix_s.abs_diff(now_unix_s) <= REPEAT_SECS_MAX;
+        is_recent.then(|| Admission {
+            is_repeat: true,
+            ..admission.clone()
+        })
     }
 
     fn record(&self, key: RequestKey, admission: Admission) {
@@ -124,7 +133,7 @@ impl CaService {
         let now = self.security.clock().unix_secs();
         let key = (sha256(request.token.as_bytes()), sha256(&request.csr));
         let admit = move |tx: &mut Tx| -> Result<Admission, AdmissionError> {
-            if let Some(earlier) = self.admissions.find(&key)
+            if let Some(earlier) = self.admissions.find(&key, now)
                 && tx.get::<Node>(&earlier.node_id)?.is_some()
             {
                 return Ok(earlier);
@@ -142,9 +151,15 @@ impl CaService {
         let Admission {
             node_id,
             scoped_token_id,
+            is_repeat,
+            ..
         } = admission?;
         let token = scoped_token_id.as_deref().unwrap_or("cluster");
-        tracing::info!(node_id, token, from = ?caller.remote_addr, "admitted new node");
+        if is_repeat {
+            tracing::info!(node_id, from = ?caller.remote_addr, "answered a repeated join request");
+        } else {
+            tracing::info!(node_id, token, from = ?caller.remote_addr, "admitted new node");
+        }
         Ok(IssueNodeCertificateResponse {
             node_id,
             node_membership: Membership::Accepted as i32,
@@ -220,6 +235,8 @@ fn admit_in_tx(
     Ok(Admission {
         node_id: node.id.clone(),
         scoped_token_id: token.transpose()?,
+        time_unix_s: now_unix_s,
+        is_repeat: false,
     })
 }
 

@@ -186,6 +186,10 @@ async fn repeated_request_gets_the_same_node_and_uses_the_token_once() {
     ca.issue(anonymous(), &csr, "guess").await.unwrap_err();
     let error = fixture.join(&text).await.unwrap_err();
     assert!(error.contains("is used up"), "{error}");
+
+    fixture.set_clock_offset(61);
+    let error = issue().await.unwrap_err();
+    assert!(error.message().contains("is used up"), "{error}");
 }
 
 #[tokio::test]
