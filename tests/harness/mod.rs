@@ -142,8 +142,8 @@ pub fn engine_available() -> bool {
     }
 }
 
-/// Like [`engine_available`], and selects the release of Debian sid. The Engines of Debian 12 and 13
-/// cannot use CSI drivers, and the CLI of Debian 12 cannot wait for a stack.
+/// Like [`engine_available`], and selects the release of Debian sid. The Engines of Debian 12 and
+/// 13 cannot use CSI drivers, and the CLI of Debian 12 cannot wait for a stack.
 pub fn newest_engine_available() -> bool {
     if !engine_available() {
         return false;

@@ -253,9 +253,9 @@ impl Run {
         self.record(&stopwatch, work).await
     }
 
-    /// Creates services that each wait for a missing one, and then some of the missing ones. Reports
-    /// the time from a dependency's having settled until a client can read that its dependent was
-    /// told to start.
+    /// Creates services that each wait for a missing one, and then some of the missing ones.
+    /// Reports the time from a dependency's having settled until a client can read that its
+    /// dependent was told to start.
     pub async fn start_after_dependency(&mut self) -> Result<()> {
         self.testbed.add_nodes(self.nodes).await?;
         let mut dependents = Vec::new();

@@ -1,9 +1,9 @@
 //! The services that must be ready before a task may start.
 //!
 //! `docker stack deploy` writes a stack's services in random order, so a dependency is looked up by
-//! name whenever a task is about to start, and one that does not exist yet is awaited. It is *ready*
-//! if one of its tasks has settled on a ready node, and is meant to stay. A service that runs once
-//! and exits, such as one that creates a bucket, stays ready after it has finished.
+//! name whenever a task is about to start, and one that does not exist yet is awaited. It is
+//! *ready* if one of its tasks has settled on a ready node, and is meant to stay. A service that
+//! runs once and exits, such as one that creates a bucket, stays ready after it has finished.
 //!
 //! The length of the wait depends on its cost. The first task of a slot, a job's task and an update
 //! whose old task still serves can wait for as long as it takes. A restart or a move waits only for
@@ -42,8 +42,8 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A stored time that is further ahead came from a wrong clock, and delays nothing.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 
-/// Number of names after which the search for a cycle ends. A longer cycle is awaited, and reported,
-/// like any dependency that does not become ready.
+/// Number of names after which the search for a cycle ends. A longer cycle is awaited, and
+/// reported, like any dependency that does not become ready.
 const SEARCHED_NAMES_MAX: usize = 256;
 
 /// A dependency that is not ready.
@@ -257,8 +257,9 @@ fn why_ignored(
 
 /// Returns the least time until the service is ready, or `None` if a task of it must start first.
 ///
-/// A deploy that brings a new database image would stop the database in the middle of its migration.
-/// A release command therefore does not rely on a task whose successor is being prepared.
+/// A deploy that brings a new database image would stop the database in the middle of its
+/// migration. A release command therefore does not rely on a task whose successor is being
+/// prepared.
 fn ready_in(
     source: &impl Source,
     service: &Service,

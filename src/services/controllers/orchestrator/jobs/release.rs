@@ -133,8 +133,9 @@ fn follow_run(
     Ok(())
 }
 
-/// Fails a run that has lacked a node or a dependency for the owner's update deadline, as the update
-/// would have failed without a command. The wait for another command has that command's deadline.
+/// Fails a run that has lacked a node or a dependency for the owner's update deadline, as the
+/// update would have failed without a command. The wait for another command has that command's
+/// deadline.
 fn late_start(
     tx: &Tx,
     owner: &Service,

@@ -197,8 +197,8 @@ impl Facts {
         tasks.filter(|task| works_for(task, service))
     }
 
-    /// Returns true if the managers no longer expect a report about a task: its node was removed, or
-    /// it has no files and its node has been down for long.
+    /// Returns true if the managers no longer expect a report about a task: its node was removed,
+    /// or it has no files and its node has been down for long.
     pub(crate) fn is_abandoned(&self, task: &Task) -> bool {
         let mut mounts = task.spec().container().mounts.iter();
         self.removed.get(&task.node_id) > Some(&self.created(task))

@@ -88,7 +88,8 @@ impl Order {
         self.started.insert(facts.life(task).slot.clone());
     }
 
-    /// Checks that an update stops no task for a successor whose dependency has been away all along.
+    /// Checks that an update stops no task for a successor whose dependency has been away all
+    /// along.
     fn judge_stop(&mut self, task: &Task, service: &Service, facts: &Facts, trace: &mut Trace) {
         let slot = facts.slot_of(task);
         let was_only_server =
