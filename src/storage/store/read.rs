@@ -28,7 +28,7 @@ const CACHE_FILL_ROWS_MAX: usize = 2_000;
 const SCAN_ROWS_PER_LOOKUP: u64 = 4;
 
 /// The reason why a scan ended early.
-pub(super) enum Halt {
+enum Halt {
     /// The callback needs no more rows.
     Break,
     Failed(StoreError),
