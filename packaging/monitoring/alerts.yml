@@ -173,6 +173,11 @@ groups:
         for: 1h
         annotations:
           summary: Tasks may start without their data ({{ $labels.subject }})
+      - alert: SwarmLabelsIgnored
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="labels_ignored"})
+        for: 1m
+        annotations:
+          summary: Manager {{ $labels.subject }} would ignore release commands, start order and stops
       - alert: SwarmCrashLoop
         expr: max by (job, severity, subject) (swarm_doctor_finding{check="crash_loop"})
         for: 1m
