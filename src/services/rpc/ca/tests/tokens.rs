@@ -189,7 +189,7 @@ async fn repeated_request_gets_the_same_node_and_uses_the_token_once() {
 
     fixture.set_clock_offset(61);
     let error = issue().await.unwrap_err();
-    assert!(error.message().contains("is used up"), "{error}");
+    assert!(error.message().contains("expired"), "{error}");
 }
 
 #[tokio::test]
