@@ -11,10 +11,8 @@ use crate::api::admin::stored_rollout::Proof;
 use crate::api::change::{ChangeKind, normalize};
 use crate::api::release::{command, hold, is_held, set_hold};
 use crate::api::rollout::Phase;
-use crate::api::task::{REJECTED, observed_state};
 use crate::api::types::{Service, ServiceSpec};
 use crate::services::model::records::put;
-use crate::services::model::release::{attempts, job_of};
 use crate::storage::{Source, StoreError, Tx};
 
 /// Returns the hold that `spec` gets as the next spec of the `old` service, or as a new service.
@@ -33,24 +31,9 @@ pub(crate) fn for_spec(tx: &Tx, old: Option<&Service>, spec: &ServiceSpec) -> Op
 
 /// Returns true if the service's command has failed, and this change is no request to try again.
 /// Scaling during an incident, for example, must not repeat a half-applied migration.
-pub(super) fn stays_paused(
-    tx: &Tx,
-    service: &Service,
-    change: ChangeKind,
-    new_hold: Option<u64>,
-) -> Result<bool, StoreError> {
-    if new_hold.is_none() || new_hold != hold(service) || !is_paused(service) {
-        return Ok(false);
-    }
-    if change != ChangeKind::Credentials {
-        return Ok(matches!(change, ChangeKind::Stop | ChangeKind::Scale));
-    }
-    // New credentials are the remedy if no node could pull the image.
-    let Some(job) = job_of(tx, service)? else {
-        return Ok(true);
-    };
-    let attempts = attempts(tx, &job)?;
-    Ok(attempts.is_empty() || attempts.iter().any(|it| observed_state(it) != REJECTED))
+pub(super) fn stays_paused(service: &Service, change: ChangeKind, new_hold: Option<u64>) -> bool {
+    let keeps_hold = new_hold.is_some() && new_hold == hold(service);
+    keeps_hold && is_paused(service) && matches!(change, ChangeKind::Stop | ChangeKind::Scale)
 }
 
 /// Gives the service's spec a hold or none. A hold whose command has failed is tried again.

@@ -77,7 +77,7 @@ pub(crate) fn replace_spec(
     let mut old_proof = proof(&*tx, service)?;
     let new_hold = hold::for_spec(tx, Some(&*service), &spec);
     let kept_status =
-        hold::stays_paused(tx, service, change, new_hold)?.then(|| service.update_status.clone());
+        hold::stays_paused(service, change, new_hold).then(|| service.update_status.clone());
     if is_repeated {
         if !stack::is_stopped(&spec) {
             status::resume(service, now);

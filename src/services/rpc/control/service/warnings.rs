@@ -76,7 +76,7 @@ fn describe_stop(old: &Service, new: &Service) -> Option<String> {
 }
 
 /// Warns if an update has not retried a failed release command. A deploy that brings only a new
-/// registry token or replica count cannot be told from a renewal or from scaling.
+/// replica count cannot be told from scaling.
 fn describe_failed_command(service: &Service) -> Option<String> {
     let name = &service.spec().annotations().name;
     (release::is_held(service) && is_paused(service) && !task::is_stopped(service)).then(|| {
