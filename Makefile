@@ -48,8 +48,11 @@ deps-test:
 build: deps
 	$(CARGO) build --locked $(PROGRAMS:%=--bin %)
 
+# The demo needs no faster allocator, so it does not wait for jemalloc to compile.
 demo: deps
-	$(CARGO) build --locked $(PROGRAMS:%=--bin %) --example demo
+	@test -e $(TARGET_DIR)/debug/examples/demo || \
+		echo "The first build takes about 8 minutes on two cores. Later runs start at once."
+	$(CARGO) build --locked --no-default-features $(PROGRAMS:%=--bin %) --example demo
 	@$(TARGET_DIR)/debug/examples/demo
 
 check: deps

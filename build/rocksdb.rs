@@ -9,7 +9,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
-/// Number of translation units. Compiling one takes about 1.5 GB of memory.
+/// Number of translation units. Compiling one takes up to 2 GB of memory.
 const TRANSLATION_UNITS: usize = 6;
 
 /// The `ROCKSDB_LIB_DIR` of `.cargo/config.toml`, with which `librocksdb-sys` provides no library.
@@ -58,7 +58,7 @@ fn sys_crate_provides_library() -> bool {
 /// Compiles `librocksdb.a` if necessary, and returns its directory.
 ///
 /// The archive is kept with the output of `librocksdb-sys`, which is specific to the RocksDB
-/// version, target and profile. Changes to this package or its features then do not rebuild it.
+/// version, target and profile. Changes to this package then do not rebuild it.
 fn ensure_archive() -> PathBuf {
     let root = path_from_env("DEP_ROCKSDB_CARGO_MANIFEST_DIR");
     let build = configure(&root);
@@ -150,8 +150,16 @@ fn configure(root: &Path) -> cc::Build {
     for name in DEFINES {
         build.define(name, "1");
     }
-    // Level 1 takes only a quarter longer to compile than level 0, and keeps the tests fast.
-    let is_optimized = env::var("OPT_LEVEL").is_ok_and(|level| level != "0");
+    if env::var("OPT_LEVEL").is_ok_and(|level| level != "0") {
+        build.opt_level(2);
+    } else if cfg!(feature = "failpoints") {
+        // The tests would otherwise spend much of their time in RocksDB.
+        build.opt_level(1);
+    } else {
+        // This is the first build of a newcomer. Without optimization, and with less garbage
+        // collection in GCC, it takes little more than half as long.
+        build.opt_level(0).flag("--param=ggc-min-heapsize=1048576");
+    }
     build
         .include(root.join("rocksdb"))
         .include(root.join("rocksdb/include"))
@@ -162,7 +170,6 @@ fn configure(root: &Path) -> cc::Build {
         // Since GCC 13, other standard headers no longer include this.
         .flags(["-include", "cstdint"])
         .flag("-w")
-        .opt_level(if is_optimized { 2 } else { 1 })
         .debug(false)
         .flags(hardware_crc_flags())
         .cargo_metadata(false);
