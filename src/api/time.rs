@@ -6,10 +6,9 @@
 
 use std::time::{Duration as StdDuration, SystemTime};
 
+use jiff::SignedDuration;
+use jiff::civil::{DateTime, date};
 use prost_types::{Duration, Timestamp};
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
-use time::macros::datetime;
 
 const NANOS_PER_SECOND: i128 = 1_000_000_000;
 
@@ -127,12 +126,11 @@ pub fn rfc3339_secs(seconds: i64) -> String {
 /// Formats a timestamp as RFC 3339 in UTC without trailing zeros, such as
 /// `2024-02-29T12:00:00.5Z`. Clamps it to the years 0 to 9999 that the format allows.
 pub fn rfc3339_nano(time: &Timestamp) -> String {
-    let min = datetime!(0000-01-01 0:00 UTC).unix_timestamp_nanos();
-    let max = datetime!(9999-12-31 23:59:59.999_999_999 UTC).unix_timestamp_nanos();
-    OffsetDateTime::from_unix_timestamp_nanos(timestamp_nanos(time).clamp(min, max))
-        .ok()
-        .and_then(|time| time.format(&Rfc3339).ok())
-        .unwrap_or_default()
+    // Unlike `jiff::Timestamp`, a civil time reaches the last day of the year 9999.
+    let time = DateTime::from(date(1970, 1, 1))
+        .saturating_add(SignedDuration::from_secs(time.seconds))
+        .saturating_add(SignedDuration::from_nanos(time.nanos.into()));
+    format!("{}Z", time.max(date(0, 1, 1).into()))
 }
 
 fn saturate(seconds: i128) -> i64 {
@@ -174,9 +172,14 @@ mod tests {
             rfc3339_nano(&timestamp(253_402_300_799, 0)),
             "9999-12-31T23:59:59Z"
         );
-        for extreme in [timestamp(i64::MIN, i32::MIN), timestamp(i64::MAX, i32::MAX)] {
-            assert!(rfc3339_nano(&extreme).ends_with('Z'));
-        }
+        assert_eq!(
+            rfc3339_nano(&timestamp(i64::MIN, i32::MIN)),
+            "0000-01-01T00:00:00Z"
+        );
+        assert_eq!(
+            rfc3339_nano(&timestamp(i64::MAX, i32::MAX)),
+            "9999-12-31T23:59:59.999999999Z"
+        );
     }
 
     #[test]

@@ -15,8 +15,6 @@ use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -439,8 +437,8 @@ impl Pairing {
             .await?
             .modified()?;
         if let Ok(bridge) = self.engine.get("/networks/bridge").await
-            && let Ok(started_at) = OffsetDateTime::parse(text(&bridge["Created"]), &Rfc3339)
-            && started_at > joined_at
+            && let Ok(started_at) = text(&bridge["Created"]).parse::<jiff::Timestamp>()
+            && started_at > jiff::Timestamp::try_from(joined_at)?
         {
             return Ok(None);
         }

@@ -2,9 +2,9 @@
 
 use std::fmt;
 
-use time::format_description::BorrowedFormatItem;
-use time::macros::format_description;
-use time::{OffsetDateTime, PrimitiveDateTime};
+use jiff::Timestamp;
+use jiff::civil::DateTime;
+use jiff::tz::Offset;
 
 use super::error::BackupError;
 
@@ -12,8 +12,7 @@ const PREFIX: &str = "backup-";
 /// The name suffix of a backup in progress.
 const PARTIAL_SUFFIX: &str = ".partial";
 /// UTC, to the millisecond; the names of one node's backups sort by time.
-const TIME_FORMAT: &[BorrowedFormatItem<'_>] =
-    format_description!("[year][month][day]T[hour][minute][second]-[subsecond digits:3]");
+const TIME_FORMAT: &str = "%Y%m%dT%H%M%S-%3f";
 /// Longest node ID in a name.
 const NODE_ID_BYTES_MAX: usize = 64;
 
@@ -22,21 +21,21 @@ const NODE_ID_BYTES_MAX: usize = 64;
 pub struct BackupName {
     pub node_id: String,
     /// The start time, to the millisecond.
-    pub started_at: OffsetDateTime,
+    pub started_at: Timestamp,
     /// True if the backup is unfinished.
     pub partial: bool,
 }
 
 impl BackupName {
     /// Creates the final name of a backup that starts at `now`.
-    pub fn new(node_id: &str, now: OffsetDateTime) -> Result<BackupName, BackupError> {
+    pub fn new(node_id: &str, now: Timestamp) -> Result<BackupName, BackupError> {
         if !is_valid_node_id(node_id) {
             let reason = format!("the node ID {node_id:?} is not valid in a file name");
             return Err(BackupError::Keys(reason));
         }
         Ok(BackupName {
             node_id: node_id.to_owned(),
-            started_at: now.replace_millisecond(now.millisecond()).unwrap_or(now),
+            started_at: Timestamp::from_millisecond(now.as_millisecond()).unwrap_or(now),
             partial: false,
         })
     }
@@ -47,12 +46,14 @@ impl BackupName {
         let partial = rest.ends_with(PARTIAL_SUFFIX);
         let rest = rest.strip_suffix(PARTIAL_SUFFIX).unwrap_or(rest);
         let (node_id, timestamp) = rest.split_once('-')?;
-        let started_at = PrimitiveDateTime::parse(timestamp, TIME_FORMAT).ok()?;
-        is_valid_node_id(node_id).then(|| BackupName {
+        let started_at = DateTime::strptime(TIME_FORMAT, timestamp).ok()?;
+        let parsed = BackupName {
             node_id: node_id.to_owned(),
-            started_at: started_at.assume_utc(),
+            started_at: Offset::UTC.to_timestamp(started_at).ok()?,
             partial,
-        })
+        };
+        // The parser also accepts other spellings of a time, and retention must not remove those.
+        (is_valid_node_id(node_id) && parsed.to_string() == name).then_some(parsed)
     }
 
     /// Returns the name used while the backup is being written.
@@ -66,8 +67,7 @@ impl BackupName {
 
 impl fmt::Display for BackupName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let timestamp = self.started_at.format(TIME_FORMAT);
-        let timestamp = timestamp.map_err(|_| fmt::Error)?;
+        let timestamp = self.started_at.strftime(TIME_FORMAT);
         let suffix = if self.partial { PARTIAL_SUFFIX } else { "" };
         write!(f, "{PREFIX}{}-{timestamp}{suffix}", self.node_id)
     }
@@ -84,15 +84,17 @@ mod tests {
 
     #[test]
     fn names_round_trip_and_foreign_names_are_rejected() {
-        let now = OffsetDateTime::from_unix_timestamp_nanos(1_700_000_000_123_456_789).unwrap();
+        let now = Timestamp::from_nanosecond(1_700_000_000_123_456_789).unwrap();
         let name = BackupName::new("abc123", now).unwrap();
         assert_eq!(name.to_string(), "backup-abc123-20231114T221320-123");
         assert_eq!(BackupName::parse(&name.to_string()), Some(name.clone()));
+        assert!(BackupName::parse("backup-abc123-20231114T221320-000").is_some());
         let partial = name.partial();
         assert_eq!(BackupName::parse(&partial.to_string()), Some(partial));
         for foreign in [
             "backup-abc123",
             "backup-abc123-20231114T221320-123.tmp",
+            "backup-abc123-20231114T221320-1234",
             "backup--20231114T221320-123",
             "backup-a/c-20231114T221320-123",
             "my-backup-abc123-20231114T221320-123",

@@ -72,7 +72,7 @@ pub fn prune(
     others.retain(|backup| backup.is_complete() && backup.name.node_id == node_id);
     others.retain(|backup| backup.path.join(SCHEDULED_FILE).exists());
     let interval_of = |backup: &ListedBackup| {
-        backup.name.started_at.unix_timestamp().unsigned_abs() / interval.as_secs().max(1)
+        backup.name.started_at.as_second().unsigned_abs() / interval.as_secs().max(1)
     };
     let current = others.last().map_or(0, interval_of);
     others.retain(|backup| backup.path != newest);

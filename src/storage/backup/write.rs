@@ -5,8 +5,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::{fs, io};
 
-use time::OffsetDateTime;
-
 use super::cipher::{Cipher, Passphrase};
 use super::error::BackupError;
 use super::files::{Content, Writer, require_free, require_reserve};
@@ -119,7 +117,7 @@ pub fn write(
     ring: &DekRing,
     observe: Observer<'_>,
 ) -> Result<Backup, BackupError> {
-    let name = BackupName::new(&source.node_id, OffsetDateTime::now_utc())?;
+    let name = BackupName::new(&source.node_id, jiff::Timestamp::now())?;
     let partial = plan.directory.join(name.partial().to_string());
     let path = plan.directory.join(name.to_string());
     let _partial_lock = PartialLock::acquire(&partial)?;
@@ -211,7 +209,7 @@ fn write_contents(
         database_version: ROCKSDB_VERSION.to_owned(),
         cluster_id: source.cluster_id.clone(),
         node_id: source.node_id.clone(),
-        created_unix_s: name.started_at.unix_timestamp(),
+        created_unix_s: name.started_at.as_second(),
         applied,
         bytes: manifest.files.iter().map(|file| file.bytes).sum(),
         credentials: source.credentials.clone(),

@@ -262,7 +262,7 @@ pub fn to_backup_info(listed: &ListedBackup) -> BackupInfo {
         state: state.to_owned(),
         reason,
         node_id: listed.name.node_id.clone(),
-        created_unix_seconds: listed.name.started_at.unix_timestamp(),
+        created_unix_seconds: listed.name.started_at.as_second(),
         ..BackupInfo::default()
     }
 }

@@ -620,5 +620,5 @@ fn resolve_symlinks(path: &Path) -> PathBuf {
 }
 
 fn unix_now() -> i64 {
-    time::OffsetDateTime::now_utc().unix_timestamp().max(0)
+    jiff::Timestamp::now().as_second().max(0)
 }

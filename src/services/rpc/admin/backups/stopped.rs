@@ -6,8 +6,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
-
-use time::{Duration, OffsetDateTime};
+use std::time::Duration;
 
 use super::{BackupFailure, require_outside};
 use crate::raft;
@@ -58,7 +57,7 @@ pub fn back_up_stopped(
     backup::remove_partials(options.directory, &info.node_id)?;
     // The staging directory is named like a partial backup, so that the next backup removes it if
     // this one crashes. The name is backdated so that it does not collide with the real backup's.
-    let backdated = OffsetDateTime::now_utc() - Duration::SECOND;
+    let backdated = jiff::Timestamp::now() - Duration::from_secs(1);
     let name = BackupName::new(&info.node_id, backdated)?.partial();
     let staging = options.directory.join(name.to_string());
     let _partial_lock = PartialLock::acquire(&staging)?;
