@@ -402,7 +402,7 @@ async fn labels_are_refused_while_a_manager_would_ignore_them() {
     ] {
         for (level, version, expected) in [
             (Some(2), "swarmd/0.3.0", "runs an older release"),
-            (None, "swarmd/0.2.1", "runs an older release"),
+            (None, "swarmd/0.3.0", "runs an older release"),
             (None, "28.5.2", "is a Docker Engine"),
             (Some(3), "swarmd/0.2.1", "OK"),
             (None, "swarmd/0.4.0", "OK"),

@@ -70,5 +70,5 @@ fn is_older(member: &MemberView, node: &Node) -> bool {
         .engine()
         .engine_version
         .trim_start_matches("swarmd/");
-    version != env!("CARGO_PKG_VERSION") && OLDER_RELEASES.iter().any(|it| version.starts_with(*it))
+    OLDER_RELEASES.iter().any(|it| version.starts_with(*it))
 }
