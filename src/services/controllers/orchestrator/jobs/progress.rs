@@ -15,11 +15,12 @@ use crate::services::model::tasks::lifecycle::SlotKey;
 /// last takes precedence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum SlotState {
-    /// A task that may still complete.
-    Active,
     /// A task that has failed and must not be restarted.
     Failed,
     Complete,
+    /// A task that may still complete. It counts towards the concurrency even if a node that was
+    /// down has meanwhile reported the completion of the task that it replaces.
+    Active,
 }
 
 /// The error for a job with more occupied slots than its `total_completions`.
@@ -118,12 +119,13 @@ pub(crate) fn slot_state(
 ) -> Option<SlotState> {
     let is_current = |task: &&Arc<Task>| !task::is_stale_iteration(task, service);
     let current = || tasks.iter().filter(is_current);
+    if current().any(|task| task::is_runnable(task) && task::observed_state(task) != COMPLETE) {
+        return Some(SlotState::Active);
+    }
     if current().any(|task| task::observed_state(task) == COMPLETE) {
         return Some(SlotState::Complete);
     }
-    if current().any(|task| task::is_runnable(task)) {
-        return Some(SlotState::Active);
-    }
+
     let last = current().max_by_key(|task| (task::creation_key(task), &task.id))?;
     let failed = task::observed_state(last) >= FAILED;
     let exhausted = failed && !history.should_restart(last, &SlotKey::of(last, service));
