@@ -41,8 +41,9 @@ pub(super) fn has_command(service: &Service) -> bool {
 pub(super) fn advance(tx: &mut Tx, service: &Service, now: Timestamp) -> Result<bool, StoreError> {
     if !is_owned(service) {
         match release::job_of(&*tx, service)? {
-            // While the job is busy, it is examined on every tick itself.
-            Some(job) => _ = advance(tx, &job, now)?,
+            // During a run, the job is examined on every tick itself. Between runs it may not be,
+            // although a node that was down can return with an attempt that must end first.
+            Some(job) => return Ok(advance(tx, &job, now)? && task::is_idle(&job)),
             None => begin_run_if_due(tx, service, None)?,
         }
         return Ok(false);
