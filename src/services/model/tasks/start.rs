@@ -159,9 +159,12 @@ pub(crate) fn create(
     if stack::has_dependencies(service.spec()) || is_attempt(&task) {
         task.desired_state = READY;
         task::set_own_delay(&mut task, Duration::ZERO);
-        if last.is_none_or(|last| is_suspended(last) || task::has_mark(last, FIRST_TASK_LABEL)) {
-            task::mark(&mut task, FIRST_TASK_LABEL);
-        }
+    }
+    // An update may add a dependency while the task waits for something else.
+    if task.desired_state == READY
+        && last.is_none_or(|last| is_suspended(last) || task::has_mark(last, FIRST_TASK_LABEL))
+    {
+        task::mark(&mut task, FIRST_TASK_LABEL);
     }
     if let Some(last) = last {
         inherit_one_shot(&mut task, last);
