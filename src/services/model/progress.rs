@@ -14,6 +14,7 @@ use super::rollout::is_outdated;
 use super::tasks::eligibility::{Eligibility, NodeRequirements};
 use super::tasks::history::has_exited;
 use super::tasks::lifecycle::SlotKey;
+use super::tasks::stop::has_ended_unasked;
 use crate::api::failures::{Failures, has_succeeded};
 use crate::api::release::is_held;
 use crate::api::task::{self, ASSIGNED, COMPLETE, READY, REMOVE, RUNNING};
@@ -355,7 +356,12 @@ fn find_ends(view: &ReadTx, service: &Service, nodes: &Nodes) -> Result<Vec<Slot
     view.each::<Task>(By::ServiceId(service.id.clone()), |task| {
         if has_slot(task) && !fills_slot(task) && task::is_terminal(task) {
             let candidate = SlotEnd {
-                order: task::slot_order_key(task),
+                // A task can outlive a newer one, such as the successor from a failed update.
+                order: if has_ended_unasked(task) {
+                    [task::status_time_key(task), task::creation_key(task)]
+                } else {
+                    task::slot_order_key(task)
+                },
                 has_failed: task::has_failed(task),
                 has_succeeded: has_succeeded(task)
                     && !is_outdated(service, task, nodes.of_task(task)),

@@ -25,9 +25,10 @@ use crate::services::leader::scan::{TaskLoader, load_alone};
 use crate::services::model::cluster::{DEFAULT_CLUSTER, default_cluster};
 use crate::services::model::records;
 use crate::services::model::rollout::fallback;
-use crate::services::model::tasks::history::{RestartHistory, has_exited};
+use crate::services::model::tasks::history::RestartHistory;
 use crate::services::model::tasks::lifecycle::{IdSource, TaskFactory};
 use crate::services::model::tasks::start::{DelayedStart, DelayedStarts};
+use crate::services::model::tasks::stop::has_ended_unasked;
 use crate::services::model::tasks::succession::{Cause, Succession};
 use crate::services::model::volumes::tasks::is_released;
 use crate::storage::{
@@ -336,7 +337,7 @@ impl<M: ServiceMode> Orchestrator<M> {
         }
         // If an update has called off this move, the task on the drained node needs another one.
         if !task::is_runnable(task)
-            && !has_exited(task)
+            && !has_ended_unasked(task)
             && let Some(succession) = Succession::of(task)
             && (succession.cause == Cause::Drain || task::observed_state(task) < task::RUNNING)
         {

@@ -169,7 +169,7 @@ impl RestartHistory {
 }
 
 /// Returns the version within which restarts are counted: a job's iteration, or else the spec's.
-pub(super) fn generation(task: &Task) -> Option<Version> {
+pub(crate) fn generation(task: &Task) -> Option<Version> {
     task.job_iteration.or(task.spec_version)
 }
 

@@ -105,6 +105,11 @@ pub(crate) fn is_removed_on_request(task: &Task) -> bool {
     reason_of(task).is_some_and(|(code, _)| code == StopReason::TaskRemoved.code())
 }
 
+/// Returns true if the task was given up because it had ended, and not for any earlier reason.
+pub(crate) fn has_ended_unasked(task: &Task) -> bool {
+    reason_of(task).is_some_and(|(code, _)| code == StopReason::Terminated.code())
+}
+
 /// Returns the recorded reason code and detail.
 pub(crate) fn reason_of(task: &Task) -> Option<(&str, &str)> {
     let labels = &task.annotations.as_ref()?.labels;

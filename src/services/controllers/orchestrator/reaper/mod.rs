@@ -26,7 +26,7 @@ use crate::api::types::{Cluster, Node, Service, Task, TaskState};
 use crate::services::leader::reconcile::{Now, Reconciler, read, update_items};
 use crate::services::leader::scan::{TaskLoader, load_alone};
 use crate::services::model::cluster::default_cluster;
-use crate::services::model::tasks::history::RestartHistory;
+use crate::services::model::tasks::history::{RestartHistory, generation, is_own_failure};
 use crate::services::model::tasks::lifecycle::{self, SlotKey};
 use crate::services::model::tasks::suspend::is_suspended;
 use crate::storage::{
@@ -490,6 +490,7 @@ fn plan_slots<'a>(
         } else {
             awaited_orphans(&tasks)
         };
+        let failures = counted_failures(&tasks, limit);
         // Keep a job's completed tasks and its last attempt. Also keep a terminated task that must
         // not be restarted: without it, the slot would be filled again.
         let must_keep = |task: &Task| {
@@ -499,7 +500,7 @@ fn plan_slots<'a>(
                 task::is_terminal(task) && !may_restart
             };
             task::is_completed_job_task(task)
-                || orphans.contains(&task.id)
+                || orphans.contains(&task.id) || failures.contains(&task.id)
                 // While a spec is held, the slot's next task is made from this one.
                 || (is_last && release::command(service.spec()).is_some())
                 || (is_suspended(task) && (is_last || task::is_stopped(&service)))
@@ -508,6 +509,21 @@ fn plan_slots<'a>(
         plans.push((slot, plan_slot(tasks, limit, must_keep)));
     }
     Ok(plans)
+}
+
+/// Returns the IDs of the failed tasks from which a new leader would count a slot's limited
+/// restarts. Tasks that used no attempt, as after a reboot, must not displace them.
+fn counted_failures(tasks: &[Arc<Task>], limit: usize) -> BTreeSet<String> {
+    let last = tasks.iter().max_by_key(|task| task::creation_key(task));
+    let Some(last) = last.filter(|last| last.spec().restart().max_attempts > 0) else {
+        return BTreeSet::new();
+    };
+    let mut failures = tasks.to_vec();
+    failures.retain(|task| is_own_failure(task) && generation(task) == generation(last));
+    failures.sort_by_key(|task| task::creation_key(task));
+    let count = limit.saturating_sub(usize::from(!is_own_failure(last)));
+    let newest = failures.iter().rev().take(count);
+    newest.map(|task| task.id.clone()).collect()
 }
 
 /// Returns the IDs of a slot's orphaned tasks that a successor must wait for if their node is
