@@ -120,7 +120,7 @@ pub(super) enum Kind {
     TasksPending,
     /// Warning. A task has spent 5 minutes on one step of its start, such as the pull, or in the
     /// restart delay after a failure; or its predecessor has not stopped for 2 minutes. A start or
-    /// grace period adds up to 4 minutes.
+    /// grace period adds up to 4 minutes. A release command counts while its service lacks replicas.
     TaskStuck,
     /// Warning. A task has waited 30 s for a dependency that is missing, stopped or scaled to 0, or
     /// 9 minutes for one that is not ready.

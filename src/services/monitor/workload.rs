@@ -28,7 +28,7 @@ use crate::services::model::cluster::default_cluster;
 use crate::services::model::cron;
 use crate::services::model::diagnosis::Diagnosis;
 use crate::services::model::progress::{Nodes, Progress, TaskScan};
-use crate::services::model::remedy::NodeNames;
+use crate::services::model::remedy::{NodeNames, Remedy};
 use crate::services::model::rollout::dependencies::{self, Ignored};
 use crate::services::model::rollout::has_unfinished_update;
 use crate::services::model::volumes::homes::Homes;
@@ -117,8 +117,14 @@ impl ServiceFacts {
         waits: &Waits<'_>,
         nodes: &Nodes,
     ) -> Result<(), StoreError> {
-        self.waits
-            .extend(waits.of_held(&self.service)?.map(|wait| (1, wait)));
+        if let Some(mut wait) = waits.of_held(&self.service)? {
+            if wait.is_for_command() {
+                wait.is_covered = self.progress.running >= self.expected_running();
+                let service = self.name().to_owned();
+                wait.remedies = vec![Remedy::Explain { service }];
+            }
+            self.waits.push((1, wait));
+        }
         let counts = view.task_counts_of_service(&self.service.id);
         let starting =
             counts.sum(|desired, state| desired <= COMPLETE && desired.min(state) < RUNNING);

@@ -197,7 +197,7 @@ pub(crate) struct Wait {
     /// The time since this wait began.
     pub age: Duration,
     /// Whether the task that it is to replace still serves, so that the wait is no outage.
-    is_covered: bool,
+    pub is_covered: bool,
     /// The results of the filters, if the task is pending and the nodes were examined.
     pub survey: Option<Survey>,
 }
@@ -233,8 +233,10 @@ impl Wait {
                 follows_failure, ..
             } => follows_failure.then_some(STEP_MAX)?,
             Cause::OtherReplica(_) | Cause::Start => return None,
-            // A release command has a deadline.
-            Cause::Turn(_) | Cause::ReleaseCommand | Cause::EarlierCommand => return None,
+            // A release command may take until its deadline, unless replicas are missing meanwhile.
+            Cause::Turn(_) | Cause::ReleaseCommand | Cause::EarlierCommand => {
+                (!self.is_covered).then_some(STEP_MAX)?
+            }
             Cause::Acceptance(_) => RESPONSE_MAX,
             Cause::Agent(_) if self.task.status().state() == TaskState::Starting => {
                 let check = self.task.spec().container().healthcheck.as_ref();
@@ -266,6 +268,13 @@ impl Wait {
         matches!(
             self.cause,
             Cause::Home(..) | Cause::NoHome(_) | Cause::ClusterVolume { .. }
+        )
+    }
+
+    pub(crate) fn is_for_command(&self) -> bool {
+        matches!(
+            self.cause,
+            Cause::Turn(_) | Cause::ReleaseCommand | Cause::EarlierCommand
         )
     }
 
