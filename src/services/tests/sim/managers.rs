@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::disks::Plugins;
+use super::disks::{Call, Fault, Plugins};
 use super::{Model, Rule, SharedModel, Trace};
 use crate::api::roles::Role;
 use crate::api::types::node_spec::Availability;
@@ -288,10 +288,12 @@ async fn survey_periodically(model: SharedModel, allocator: Allocator) {
         sleep(SURVEY_INTERVAL).await;
         let Model {
             hosts,
+            disks,
             oracle,
             trace,
-            ..
         } = &mut *model.lock();
+        let is_faulty = |call: Call| disks.faults.get(&call).is_some_and(|it| *it != Fault::None);
+        oracle.facts.is_detach_faulty = is_faulty(Call::Connect) || is_faulty(Call::Detach);
         oracle.survey(hosts, &allocator, trace);
     }
 }

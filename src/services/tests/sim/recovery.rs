@@ -22,6 +22,7 @@ use crate::api::types::node_spec::Availability;
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Node, Service, Task, TaskState};
+use crate::services::model::remedy::{Remedy, TaskRemedy};
 
 /// Number of times that the check waits for [`REACTION_TIME`] before it gives up.
 const ROUNDS_MAX: usize = 80;
@@ -236,6 +237,14 @@ async fn treat(sim: &mut Simulation, name: &str) -> tonic::Result<String> {
         .iter()
         .find(|problem| problem.finding.check == "volume_unavailable")
     {
+        // A pin can give one home to several replicas that need the same host port.
+        if let [Remedy::Task(TaskRemedy::FreeHostPort { .. }), ..] = problem.remedies.as_slice()
+            && replicas(&service) > Some(1)
+        {
+            Operator(sim)
+                .update(name, |spec| spec.endpoint = None)
+                .await?;
+        }
         return doctor::follow(sim, problem).await;
     }
     let has_finding = |check: &str| findings.iter().any(|it| it.finding.check == check);

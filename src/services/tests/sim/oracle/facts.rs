@@ -152,6 +152,8 @@ pub(crate) struct Facts {
     /// The number of tasks that a slot keeps.
     pub(super) history_limit: u64,
     pub(super) elected_at: Option<Instant>,
+    /// Whether the disk service had a fault at the last survey that can keep a disk attached.
+    pub is_detach_faulty: bool,
     /// The first election after the last power cut.
     pub cold_start_at: Option<Instant>,
     /// When each node last changed in a way that can cost it tasks, or recovered from that.

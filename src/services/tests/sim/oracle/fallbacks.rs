@@ -30,9 +30,8 @@ pub(super) fn judge_creation(task: &Task, facts: &Facts, hosts: &Hosts, trace: &
     let stored = facts.tasks.values();
     let noted = stored.filter(|it| it.service_id == task.service_id && is_noted(it));
     for other in facts.slot_of(task).iter().chain(noted) {
-        let is_reported = is_serving(other) || matches!(reason_of(other), Some(("ended", _)));
         if version(other) > version(task)
-            && is_reported
+            && (is_serving(other) || matches!(reason_of(other), Some(("ended", _))))
             && process_of(hosts, other).healthy_at.is_some()
         {
             let detail = format!("{} is older than {}", task_name(task), task_name(other));

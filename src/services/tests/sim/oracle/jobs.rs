@@ -117,6 +117,7 @@ pub(super) fn judge_start(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut
         if other.service_id == task.service_id
             && other.job_iteration != task.job_iteration
             && facts.created(other) < facts.created(task)
+            && !facts.deleted_tasks.contains(&other.id)
             && !facts.was_lost(&other.node_id, facts.created(other))
             && facts.revisions_of(other).iter().all(is_scheduled)
         {
@@ -163,7 +164,13 @@ pub(super) fn survey(facts: &Facts, backlog: &mut Backlog) {
                 || facts
                     .tasks_of(job)
                     .any(|task| task.spec_version == job.spec_version);
-            if is_covered && served(job) < now - now % period {
+            // A time that passed before the schedule was set or resumed is not served.
+            let is_new = facts.revisions[name].windows(2).any(|it| {
+                let was_off =
+                    self::period(&it[0].service) != Some(period) || is_stopped(&it[0].service);
+                was_off && it[1].time.elapsed().as_secs() as i64 <= now % period + 2
+            });
+            if is_covered && !is_new && served(job) < now - now % period {
                 let text = format!("{name} has not run since {}", served(job));
                 backlog.add(Rule::RunsWhenAsked, PROMPTLY, text);
             }

@@ -21,7 +21,8 @@ use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, Task, TaskState};
 use crate::services::model::tasks::stop::reason_of;
 use crate::services::model::tasks::succession::Succession;
-use crate::storage::{Action, AnyObject, EventBatch};
+use crate::services::model::tasks::suspend::is_suspended;
+use crate::storage::{Action, AnyObject, Change, EventBatch};
 
 /// The longest time for which a restart or a move waits for a dependency.
 const RESTART_WAIT: Duration = Duration::from_secs(120);
@@ -59,6 +60,11 @@ impl Order {
                     self.judge_stop(task, service, facts, trace);
                 }
             }
+            if let AnyObject::Task(task) = &change.object
+                && ends_slot(task, change, facts)
+            {
+                self.started.remove(&facts.life(task).slot);
+            }
         }
     }
 
@@ -95,7 +101,7 @@ impl Order {
         let was_only_server =
             task.status().state() == TaskState::Running && !slot.iter().any(|it| is_serving(it));
         match reason_of(task) {
-            Some(("stopped" | "scale", _)) => _ = self.started.remove(&facts.life(task).slot),
+            Some(("scale", _)) => _ = self.started.remove(&facts.life(task).slot),
             Some(("update", _)) if was_only_server => {
                 for new in slot.iter().filter(|it| is_wanted(it) && !is_to_run(it)) {
                     for name in dependencies(service, facts) {
@@ -153,6 +159,16 @@ impl Order {
             }
         }
     }
+}
+
+/// Returns true if a slot's next task is a first one: its service has just been stopped, or all its
+/// tasks have been deleted, as with the node of a global service.
+fn ends_slot(task: &Task, change: &Change, facts: &Facts) -> bool {
+    if change.action == Action::Remove {
+        let mut slot = facts.slot_of(task).iter().rev();
+        return !slot.any(|it| facts.tasks.contains_key(&it.id));
+    }
+    is_suspended(task) && change.old::<Task>().is_some_and(|old| !is_suspended(old))
 }
 
 /// Returns true if a task may have to wait for a predecessor, for another release command, or for

@@ -86,7 +86,10 @@ pub(super) fn survey(facts: &Facts, hosts: &Hosts, backlog: &mut Backlog) {
                 task.node_id.is_empty()
                     || (task.node_id == *node_id && task.volumes.iter().any(|it| it.id == *id))
             };
-            if hosts[node_id].has_session() && !tasks.clone().any(|task| may_use(task)) {
+            if hosts[node_id].has_session()
+                && !facts.is_detach_faulty
+                && !tasks.clone().any(|task| may_use(task))
+            {
                 let name = &volume.spec().annotations().name;
                 backlog.add(
                     Rule::NoLeak,

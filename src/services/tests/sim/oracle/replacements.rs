@@ -15,7 +15,7 @@ use crate::api::types::node_spec::Availability;
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::{Node, Task, TaskState};
 use crate::services::model::tasks::stop::reason_of;
-use crate::storage::{Action, AnyObject, Change};
+use crate::storage::{Action, AnyObject, Change, StoreObject as _};
 
 #[derive(Default)]
 pub(super) struct Replacements {
@@ -135,8 +135,14 @@ impl Replacements {
 fn must_outlast(old: &Task, new: &Task, facts: &Facts) -> bool {
     let tasks = facts.tasks.values();
     let mut others = tasks.filter(|it| it.service_id == old.service_id && it.slot != old.slot);
+    // An update whose parallelism allows it may stop the others later in the same commit.
+    let has_served = |it: &Task| {
+        let is_updated = matches!(reason_of(it), Some(("update" | "rollback", _)))
+            && it.status().state() == TaskState::Running;
+        is_serving(it) || (is_updated && it.version() >= old.version())
+    };
     let is_last =
-        !others.clone().any(|it| is_serving(it)) && others.any(|it| is_wanted(it) && is_active(it));
+        !others.clone().any(|it| has_served(it)) && others.any(|it| is_wanted(it) && is_active(it));
     let mut revisions = facts.revisions_of(old).iter();
     new.status().state() == TaskState::Ready
         && (is_last || revisions.all(Revision::always_starts_first))

@@ -44,7 +44,7 @@ impl Restore {
         let last = earlier.last()?;
         let written = later.iter().find(|it| !is_automatic_rollback(&it.service));
         let was_pruned = last.removed.is_some_and(|(index, _)| index > self.before);
-        let candidates = self.candidates(earlier);
+        let candidates = self.candidates(earlier, facts.last_pruning);
         let is_due = self.is_due(candidates, facts);
         if self.was_refused || self.request.dry_run || !earlier.iter().any(|it| self.selects(it)) {
             let is_refused_wrongly =
@@ -80,9 +80,17 @@ impl Restore {
 
     /// Returns the revisions to which the restore may return. A change is recorded with the time of
     /// its request, which is a little before its commit.
-    fn candidates<'a>(&self, earlier: &'a [Revision]) -> &'a [Revision] {
+    fn candidates<'a>(&self, earlier: &'a [Revision], last_pruning: Index) -> &'a [Revision] {
         let Some(at) = self.at else {
-            return &earlier[earlier.len() - 1..];
+            // If a restore has pruned the service, an earlier removal is undone instead.
+            let last = earlier.len() - 1;
+            let may_be_pruned = earlier[last]
+                .removed
+                .is_some_and(|(index, _)| index <= last_pruning);
+            let first = earlier
+                .iter()
+                .position(|it| may_be_pruned && it.removed.is_some());
+            return &earlier[first.unwrap_or(last)..];
         };
         let position = |time: Instant| earlier.partition_point(|it| it.time <= time);
         &earlier[position(at - COMMIT_TIME_MAX).saturating_sub(1)..position(at + COMMIT_TIME_MAX)]

@@ -91,7 +91,8 @@ impl Rollouts {
                     format!("{} is outdated", task_name(task)),
                 );
             } else if !was_kept
-                && run_time(task) < monitor
+                && !slot_of(task, facts)
+                    .any(|it| is_current(it, service) && run_time(it) >= monitor)
                 && !self.past_runs.iter().any(has_passed)
             {
                 trace.violate(
@@ -183,11 +184,12 @@ fn needs_cpus_of(new: &Task, old: &Task, facts: &Facts) -> bool {
             free -= cpus(other);
         }
     }
+    let may_have_grown = cpus(new) > 0 && facts.was_disturbed(&node.id, facts.created(new));
     is_wanted(new)
         && new.status().state() == TaskState::Ready
         && new.node_id == old.node_id
         && cpus(new) <= free
-        && cpus(new) + cpus(old) > free
+        && (cpus(new) + cpus(old) > free || may_have_grown)
 }
 
 fn slot_of<'a>(task: &'a Task, facts: &'a Facts) -> impl Iterator<Item = &'a Task> {

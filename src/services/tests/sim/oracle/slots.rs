@@ -52,9 +52,10 @@ impl Restarts {
         let Some(last_exit) = exited_at(last).filter(|_| !is_unfinished(service)) else {
             return;
         };
-        let exits = tasks.iter().filter_map(|old| exited_at(old));
+        let exits = tasks.iter().rev().filter_map(|old| exited_at(old));
         let exits = exits
             .filter(|at| at.elapsed() < restart_window(last))
+            .take(last.spec().restart().max_attempts as usize + 1)
             .count();
         if forbids_restart(last, exits) {
             let detail = format!("{} follows {exits} exits", task_name(task));
@@ -140,6 +141,8 @@ pub(super) fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
             is_cause(node) || facts.node_changed_at[&node.id].elapsed() < COMMIT_TIME_MAX
         })
     };
+    let node = facts.nodes.get(&task.node_id);
+    let is_drained = node.is_some_and(|it| it.spec().availability() == Availability::Drain);
     let has_reason = match reason_of(task) {
         Some(("scale", _)) => {
             revisions.len() > 1
@@ -149,7 +152,9 @@ pub(super) fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
         Some(("volume" | "cluster-volume", _)) => !task.spec().container().mounts.is_empty(),
         Some(("stopped", _)) => is_stopped(service),
         Some(("rebalance", _)) => facts.last_rebalance > facts.created(task) && !is_bound,
-        Some(("node-down", _)) => node_may(|it| it.status().state() == State::Down) && !is_bound,
+        Some(("node-down", _)) => {
+            node_may(|it| it.status().state() == State::Down) && (!is_bound || is_drained)
+        }
         Some(("node-drained", _)) => node_may(|it| it.spec().availability() == Availability::Drain),
         _ => {
             facts.deleted_tasks.contains(&task.id)
