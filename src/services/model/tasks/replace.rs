@@ -513,7 +513,7 @@ fn note_early_stop(tx: &mut Tx, service_id: &str) -> Result<(), StoreError> {
 }
 
 /// Returns the runnable tasks of a slot, without the successor of an up-to-date task that is moving
-/// to another node. An update has nothing to do there.
+/// to another node. An update has nothing to do there, unless that successor is outdated.
 pub(crate) fn without_move(
     source: &impl Source,
     service: &Service,
@@ -524,7 +524,11 @@ pub(crate) fn without_move(
             .is_some_and(|it| it.cause != Cause::Update && it.predecessor_id == old.id)
     };
     match tasks.as_slice() {
-        [new, old] | [old, new] if moves(new, old) && !is_outdated(source, service, old)? => {
+        [new, old] | [old, new]
+            if moves(new, old)
+                && !is_outdated(source, service, old)?
+                && !is_outdated(source, service, new)? =>
+        {
             tasks = vec![Arc::clone(old)];
         }
         _ => {}
