@@ -1082,17 +1082,18 @@ impl Checks<'_> {
             finding.task_error = failures.error.clone();
         }
         let updated_at = object.meta().updated_at.unwrap_or_default().seconds;
-        if let Some(task) = scan
+        let failed = scan
             .abandoned
             .as_deref()
-            .filter(|task| !failures::seems_finished(task))
+            .filter(|task| !failures::seems_finished(task));
+        if (failed.is_some() || service.has_lost_replica())
             && self.facts.workload.now.saturating_sub(updated_at) > PENDING_SECS_MAX
         {
             let tasks = format_task_count(service.progress.unfilled());
             let message = format!("{tasks} of service {name} will not be restarted");
             let fix = investigate(name, report, Retry::Restart);
             let finding = self.add(Kind::RestartsExhausted, Warning, name, message, fix);
-            finding.task_error = failures::cause(task);
+            finding.task_error = failed.map(failures::cause).unwrap_or_default();
         }
     }
 
@@ -1177,6 +1178,7 @@ impl Checks<'_> {
         };
         let overdue = service
             .overdue_waits()
+            .filter(|(_, wait)| !wait.is_for_command())
             .map(|(_, wait)| (&wait.task, wait.age.as_secs() as i64))
             .find(|(_, age)| *age > PENDING_SECS_MAX);
         let has_command_failed = is_held && state.is_paused();

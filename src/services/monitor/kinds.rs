@@ -163,8 +163,8 @@ pub(super) enum Kind {
     /// five minutes. A service that exits with code 0 and has a restart delay of a minute or more
     /// counts as periodic instead.
     CrashLoop,
-    /// Warning. The restart policy leaves a failed task of a service or job down, and the service
-    /// has not changed for 30 s.
+    /// Warning. The restart policy leaves a failed or lost task of a service or job down, and the
+    /// service has not changed for 30 s.
     RestartsExhausted,
     /// Warning. An update is paused, or one of its tasks has waited long enough for a finding.
     UpdateBlocked,

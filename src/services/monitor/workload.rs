@@ -21,6 +21,7 @@ use crate::api::rollout::Phase;
 use crate::api::task::{self, COMPLETE, FAILED, REJECTED, REMOVE, RUNNING};
 use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State;
+use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::{Network, Node, NodeRole, Service};
 use crate::api::{naming, pair};
 use crate::services::controllers::orchestrator::jobs::schedule;
@@ -162,6 +163,16 @@ impl ServiceFacts {
     /// their tasks.
     pub(super) fn is_down(&self) -> bool {
         !task::is_job(&self.service) && self.expected_running() > 0 && self.progress.running == 0
+    }
+
+    /// Returns whether the restart condition `none` leaves a slot empty whose task has not
+    /// succeeded, as after a drain or the loss of a node.
+    pub(super) fn has_lost_replica(&self) -> bool {
+        let policy = self.service.spec().task().restart;
+        policy.is_some_and(|it| it.condition() == RestartCondition::None)
+            && !task::is_job(&self.service)
+            && self.rollout().is_none()
+            && self.progress.unfilled() > self.scan.succeeded
     }
 
     /// Returns the phase of an unfinished update or rollback.
