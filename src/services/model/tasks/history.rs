@@ -34,6 +34,8 @@ struct SlotRestarts {
     generation: Option<Version>,
     /// Unix times at which the replacements were created. Only kept for policies with a window.
     restart_times_ns: VecDeque<i128>,
+    /// The Unix time at which the last replacement was created.
+    last_restart_ns: Option<i128>,
 }
 
 /// The fields of a task that are needed to rebuild its slot's history.
@@ -93,6 +95,17 @@ impl RestartHistory {
         condition_allows && (!is_own_failure(task) || self.has_attempts_left(task, key))
     }
 
+    /// Like [`Self::should_restart`], for the `last` task of a slot that has no runnable one. That
+    /// task has had its restart already if an operator has since removed its replacement.
+    pub(crate) fn should_refill(&mut self, last: &Task, key: &SlotKey) -> bool {
+        let entry = self
+            .services
+            .get(&key.service_id)
+            .and_then(|it| it.get(key));
+        let was_replaced = entry.is_some_and(|it| it.last_restart_ns > task::creation_key(last));
+        was_replaced || self.should_restart(last, key)
+    }
+
     fn has_attempts_left(&mut self, task: &Task, key: &SlotKey) -> bool {
         let attempts_max = task.spec().restart().max_attempts;
         if attempts_max == 0 {
@@ -125,8 +138,8 @@ impl RestartHistory {
     /// Records a restart, unless the policy allows unlimited ones.
     pub(crate) fn record(&mut self, replacement: &Task, key: SlotKey, now: Timestamp) {
         if replacement.spec().restart().max_attempts > 0 {
-            let time = window_ns(replacement).map(|_| now);
-            self.add_restart(key, generation(replacement), time);
+            let has_window = window_ns(replacement).is_some();
+            self.add_restart(key, generation(replacement), now, has_window);
         }
     }
 
@@ -139,8 +152,8 @@ impl RestartHistory {
         tasks.sort_by_key(|record| timestamp_nanos(&record.created));
         for (previous, record) in tasks.iter().zip(tasks.iter().skip(1)) {
             if previous.is_own_failure {
-                let time = record.has_window.then_some(record.created);
-                self.add_restart(key.clone(), Some(record.generation), time);
+                let version = Some(record.generation);
+                self.add_restart(key.clone(), version, record.created, record.has_window);
             }
         }
     }
@@ -149,8 +162,13 @@ impl RestartHistory {
         self.services.remove(service_id);
     }
 
-    /// Counts a restart. `time` is given only if the policy has a window.
-    fn add_restart(&mut self, key: SlotKey, version: Option<Version>, time: Option<Timestamp>) {
+    fn add_restart(
+        &mut self,
+        key: SlotKey,
+        version: Option<Version>,
+        time: Timestamp,
+        has_window: bool,
+    ) {
         let slots = self.services.entry(key.service_id.clone()).or_default();
         let entry = slots.entry(key).or_default();
         if version.is_some() && version != entry.generation {
@@ -160,8 +178,9 @@ impl RestartHistory {
             };
         }
         entry.total += 1;
+        entry.last_restart_ns = Some(timestamp_nanos(&time));
         let times = &mut entry.restart_times_ns;
-        times.extend(time.as_ref().map(timestamp_nanos));
+        times.extend(entry.last_restart_ns.filter(|_| has_window));
         if times.len() > RESTART_TIMES_MAX {
             times.pop_front();
         }

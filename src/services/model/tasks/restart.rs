@@ -152,7 +152,7 @@ pub(crate) fn restart(
 /// rollback, which refills such slots unless their task has succeeded.
 pub(crate) fn keeps_slot(last: &Task, service: &Service, history: &mut RestartHistory) -> bool {
     let is_refilled = rollout::is_rolling_back(service) && !has_succeeded(last);
-    !is_refilled && !history.should_restart(last, &SlotKey::of(last, service))
+    !is_refilled && !history.should_refill(last, &SlotKey::of(last, service))
 }
 
 /// Returns the restart delay for the replacement of a failed task, or `None` if the service does

@@ -128,6 +128,6 @@ pub(crate) fn slot_state(
 
     let last = current().max_by_key(|task| (task::creation_key(task), &task.id))?;
     let failed = task::observed_state(last) >= FAILED;
-    let exhausted = failed && !history.should_restart(last, &SlotKey::of(last, service));
+    let exhausted = failed && !history.should_refill(last, &SlotKey::of(last, service));
     exhausted.then_some(SlotState::Failed)
 }
