@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::super::host::task_name;
 use super::super::{Hosts, Rule, Trace, process_of};
 use super::facts::{Facts, is_serving, is_wanted};
-use crate::api::release::is_attempt;
+use crate::api::release::{is_attempt, is_held};
 use crate::api::time;
 use crate::api::types::Task;
 use crate::api::types::update_status::UpdateState;
@@ -21,9 +21,12 @@ pub(super) fn judge_creation(task: &Task, facts: &Facts, hosts: &Hosts, trace: &
     if is_attempt(task) {
         return;
     }
+    // While a spec is held, each slot keeps the one that it had.
+    let is_held = facts.service_of(task).is_some_and(is_held);
     let is_noted = |other: &Task| {
         let applied_at = other.status().applied_at.unwrap_or_default();
-        image(other) != image(task)
+        !is_held
+            && image(other) != image(task)
             && facts.term_length() > NOTED_AFTER
             && time::now().seconds - applied_at.seconds > NOTED_AFTER.as_secs() as i64
     };

@@ -144,11 +144,13 @@ pub(super) fn survey(facts: &Facts, backlog: &mut Backlog) {
                 format!("{} outlives its run", task_name(task)),
             );
         }
+        // A task that fails during its restart delay is replaced only afterwards.
+        let is_unfinished = |it: &Task| is_wanted(it) && it.status().state() != TaskState::Complete;
         // A global job waits for the nodes that may be about to return.
         let is_known = |state| matches!(state, State::Ready | State::Down);
         if facts
             .tasks_of(job)
-            .any(|task| is_in_progress(task) || is_active(task))
+            .any(|task| is_unfinished(task) || is_active(task))
             || !facts
                 .nodes
                 .values()

@@ -21,6 +21,7 @@ use crate::api::types::node_status::State;
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::{Node, Service, Task, TaskState};
 use crate::services::model::tasks::stop::reason_of;
+use crate::services::model::tasks::suspend::is_suspended;
 
 #[derive(Default)]
 pub(super) struct Restarts {
@@ -291,6 +292,8 @@ fn survey_history(service: &Service, facts: &Facts, backlog: &mut Backlog) {
             && facts.life(task).ended_at < trimmed_at
             && task.desired_state == TaskState::Shutdown as i32
             && !facts.orphaned.contains(&task.id)
+// The tasks that a stop has marked stay until the slot is filled again.
+&& !(is_suspended(task) && facts.slot_of(task).last().is_some_and(|it| is_suspended(it)))
         {
             let count = counts.entry(&facts.life(task).slot).or_default();
             *count += 1;
