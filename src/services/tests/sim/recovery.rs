@@ -137,6 +137,12 @@ async fn fix_specs(operator: Operator<'_>) {
             let fixed =
                 operator.update(name, |spec| container_mut(spec).image = "fixed".to_owned());
             fixed.await.expect("update the service");
+            // Otherwise each rollback could bring the image back before doctor has given its advice.
+            if service.update_status().state() == UpdateState::RollbackStarted {
+                remove_short_deadline(operator, name)
+                    .await
+                    .expect("update the service");
+            }
         }
         let policy = service.spec().task().restart;
         if policy.is_some_and(|policy| policy.condition() != RestartCondition::Any) {

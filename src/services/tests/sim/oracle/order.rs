@@ -22,7 +22,7 @@ use crate::api::types::{Service, Task, TaskState};
 use crate::services::model::tasks::stop::reason_of;
 use crate::services::model::tasks::succession::Succession;
 use crate::services::model::tasks::suspend::is_suspended;
-use crate::storage::{Action, AnyObject, Change, EventBatch};
+use crate::storage::{Action, AnyObject, Change, EventBatch, StoreObject as _};
 
 /// The longest time for which a restart or a move waits for a dependency.
 const RESTART_WAIT: Duration = Duration::from_secs(120);
@@ -85,7 +85,7 @@ impl Order {
             .is_none_or(|limit| age < limit)
         {
             for name in dependencies(service, facts) {
-                if !is_ready(name, facts, hosts) {
+                if !is_ready(name, facts, hosts) && !stops_after(name, task, facts) {
                     let detail = format!("{} starts before {name}", task_name(task));
                     trace.violate(Rule::StartsInOrder, detail);
                 }
@@ -214,6 +214,17 @@ pub(crate) fn dependencies<'a>(
 
 pub(super) fn are_dependencies_ready(service: &Service, facts: &Facts, hosts: &Hosts) -> bool {
     dependencies(service, facts).all(|name| is_ready(name, facts, hosts))
+}
+
+/// Returns true if a running task of the service is told to stop later in the commit of `started`.
+fn stops_after(name: &str, started: &Task, facts: &Facts) -> bool {
+    let service = facts.services.get(name);
+    let mut tasks = service.into_iter().flat_map(|it| facts.tasks_of(it));
+    tasks.any(|it| {
+        !is_wanted(it)
+            && it.status().state() == TaskState::Running
+            && it.version() >= started.version()
+    })
 }
 
 /// Returns true if a container of the service has settled, and the managers cannot know of its end.
