@@ -51,7 +51,7 @@ build: deps
 # The demo needs no faster allocator, so it does not wait for jemalloc to compile.
 demo: deps
 	@test -e $(TARGET_DIR)/debug/examples/demo || \
-		echo "The first build takes about 8 minutes on two cores. Later runs start at once."
+		echo "The first build takes about ten minutes on two cores. Later runs start at once."
 	$(CARGO) build --locked --no-default-features $(PROGRAMS:%=--bin %) --example demo
 	@$(TARGET_DIR)/debug/examples/demo
 
