@@ -173,7 +173,8 @@ fn has_exited_cleanly(task: &Task) -> bool {
         && !has_health_check(task)
 }
 
-fn has_health_check(task: &Task) -> bool {
+/// Returns whether the task's spec has a health check. The test `NONE` turns the check off.
+pub(crate) fn has_health_check(task: &Task) -> bool {
     let check = task.spec().container().healthcheck.as_ref();
     check.is_some_and(|check| check.test != ["NONE"])
 }

@@ -24,7 +24,7 @@ use super::Progress;
 use super::output::Output;
 use crate::agent::machine::{Step, TaskError};
 use crate::api::types::{LogContext, LogStream, Task};
-use crate::api::{naming, time};
+use crate::api::{failures, naming, time};
 use crate::runtime::blocking;
 use crate::spawn;
 
@@ -259,6 +259,7 @@ fn unsupported_feature(task: &Task) -> Option<&'static str> {
     let mut networks = task.networks.iter().map(|attachment| attachment.network());
     let has_network = networks.any(|network| network.spec().annotations().name != "host");
     let has_template = spec.env.iter().any(|entry| entry.contains("{{"));
+    let has_health_check = is_set(&spec.healthcheck) && failures::has_health_check(task);
     let has_swap_limit = resources.swap_bytes.is_some() || resources.memory_swappiness.is_some();
     let features = [
         ("secrets", !spec.secrets.is_empty()),
@@ -266,7 +267,7 @@ fn unsupported_feature(task: &Task) -> Option<&'static str> {
         ("mounts", !spec.mounts.is_empty()),
         ("networks", has_network),
         ("published ports", !task.endpoint().ports.is_empty()),
-        ("health checks", is_set(&spec.healthcheck)),
+        ("health checks", has_health_check),
         ("templates", has_template),
         ("a working directory", !spec.dir.is_empty()),
         ("a user", !spec.user.is_empty()),
@@ -439,5 +440,19 @@ mod tests {
         // Clients send empty messages for options that were not given.
         let empty = |spec: &mut ContainerSpec| spec.healthcheck = Some(HealthConfig::default());
         assert!(accept("true", empty).is_ok());
+    }
+
+    /// The job of a release command has a disabled health check.
+    #[test]
+    fn health_check_is_accepted_only_if_disabled() {
+        fn set_test(spec: &mut ContainerSpec, test: &[&str]) {
+            spec.healthcheck = Some(HealthConfig {
+                test: test.iter().map(|word| word.to_string()).collect(),
+                ..Default::default()
+            });
+        }
+        assert!(accept("true", |spec| set_test(spec, &["NONE"])).is_ok());
+        let enabled = accept("true", |spec| set_test(spec, &["CMD", "true"]));
+        assert!(enabled.map(drop).unwrap_err().contains("health checks"));
     }
 }
