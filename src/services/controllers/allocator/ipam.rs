@@ -193,14 +193,15 @@ impl Ipam {
     ///
     /// A task starts only if its node has an address in the network too. If tasks could take every
     /// address, none would start. So one address is held back per unassigned task, up to the number
-    /// of nodes that have no address in the network yet.
-    pub(crate) fn free_for_tasks(&self, node_count: usize) -> u128 {
+    /// of nodes that have no address in the network yet. One more is held back for each of the
+    /// `paused_count` nodes whose next write is delayed, because their tasks are already assigned.
+    pub(crate) fn free_for_tasks(&self, node_count: usize, paused_count: usize) -> u128 {
         let unattached_nodes =
             (node_count as u128).saturating_sub(self.addresses_by_holder[Holder::Node as usize]);
         // The task that is being allocated counts too.
         let unassigned_tasks = self.addresses_by_holder[Holder::UnassignedTask as usize] + 1;
-        self.free()
-            .saturating_sub(unattached_nodes.min(unassigned_tasks))
+        let held_back = unattached_nodes.min(unassigned_tasks + paused_count as u128);
+        self.free().saturating_sub(held_back)
     }
 
     pub(crate) fn is_in_use(&self, address: IpAddr) -> bool {

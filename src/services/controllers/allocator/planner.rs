@@ -49,6 +49,8 @@ pub(super) struct Planner<'a> {
     pub unallocated: &'a BTreeMap<String, UnallocatedNetwork>,
     /// The number of nodes, for which addresses are held back; see [`Ipam::free_for_tasks`].
     pub node_count: usize,
+    /// The number of nodes that wait for [`Wait::NodePause`].
+    pub paused_count: usize,
     pub tentative_claims: &'a mut Vec<Claim>,
 }
 
@@ -171,7 +173,7 @@ impl Planner<'_> {
         if let Some((_, address)) = task.recorded.iter().map(attachment_key).find(is_reusable) {
             return Ok(vec![address]);
         }
-        let node_count = self.node_count;
+        let (node_count, paused_count) = (self.node_count, self.paused_count);
         let ipam = self.ipam(network_id)?;
         let address = if let Some(requested) = config.addresses.iter().find(|text| !text.is_empty())
         {
@@ -184,7 +186,7 @@ impl Planner<'_> {
                     _ => Blocked::new(Wait::Networks, error),
                 })?;
             self.claim_address(network_id, address, Holder::UnassignedTask)
-        } else if ipam.free_for_tasks(node_count) > 0 {
+        } else if ipam.free_for_tasks(node_count, paused_count) > 0 {
             self.next_address(network_id, Holder::UnassignedTask)?
         } else {
             return Err(Blocked::new(

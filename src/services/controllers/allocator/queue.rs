@@ -88,8 +88,8 @@ impl Queue {
         self.waiters.keys()
     }
 
-    pub(crate) fn has_waiters(&self, wait: &Wait) -> bool {
-        self.waiters.contains_key(wait)
+    pub(crate) fn waiter_count(&self, wait: &Wait) -> usize {
+        self.waiters.get(wait).map_or(0, BTreeSet::len)
     }
 
     pub(crate) fn wake(&mut self, wait: &Wait) {

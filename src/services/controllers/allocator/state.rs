@@ -133,8 +133,12 @@ impl State {
         if self.queue.has_ready() || self.available_capacity().next().is_some() {
             return Some(now);
         }
-        self.nodes_paused_until
-            .filter(|_| self.queue.has_waiters(&Wait::NodePause))
+        self.nodes_paused_until.filter(|_| self.paused_count() > 0)
+    }
+
+    /// Returns the number of nodes whose next write waits for the end of the pause.
+    fn paused_count(&self) -> usize {
+        self.queue.waiter_count(&Wait::NodePause)
     }
 
     /// Allocates queued objects and returns the resulting writes.
@@ -345,7 +349,7 @@ impl State {
                 Wait::TaskCapacity(id) => self
                     .ledger
                     .ipam(id)
-                    .map(|ipam| ipam.free_for_tasks(self.nodes.len())),
+                    .map(|ipam| ipam.free_for_tasks(self.nodes.len(), self.paused_count())),
                 _ => return None,
             };
             // If the network is gone, wake all waiters so that they report it as missing.
@@ -512,6 +516,7 @@ impl State {
     ) -> Result<T, Blocked> {
         let earlier_claim_count = self.tentative_claims.len();
         let result = allocate(&mut Planner {
+            paused_count: self.paused_count(),
             ledger: &mut self.ledger,
             unallocated: &self.unallocated,
             node_count: self.nodes.len(),

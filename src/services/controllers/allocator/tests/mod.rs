@@ -260,6 +260,31 @@ fn node_with_many_attachments_gets_new_ones_in_batches() {
     assert_eq!(attachments(&harness), 103);
 }
 
+#[test]
+fn tasks_leave_addresses_for_nodes_whose_writes_are_paused() {
+    let mut harness = Harness::new();
+    // The network has five addresses. Three tasks get one, and two are held back for the nodes.
+    harness.execute("node m; node a; network small subnet=10.9.0.0/29");
+    for n in 0..4 {
+        harness.execute(&format!("task s{n} net=small"));
+    }
+    for n in 0..=100 {
+        harness.execute(&format!("network n{n}; task t{n} net=n{n}"));
+    }
+    for n in 0..100 {
+        harness.run(&format!("assign t{n} m"));
+    }
+    // This write starts a pause.
+    harness.execute("assign t100 m");
+    let pass = harness.plan().unwrap();
+    harness.perform(pass);
+
+    harness.run("assign s0 m; assign s1 a; assign s2 a");
+    let attachments = |id| harness.get::<Node>(id).unwrap().attachments.len();
+    assert_eq!((attachments("m"), attachments("a")), (102, 1));
+    assert!(harness.get::<Task>("s3").unwrap().networks.is_empty());
+}
+
 mod counted {
     use super::*;
 
