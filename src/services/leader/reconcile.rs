@@ -66,7 +66,8 @@ pub trait Reconciler: Send + 'static {
     /// while no log entry is applied counts as stalled and ends the leadership term.
     const WAITS_ON_NETWORK: bool = false;
 
-    /// The time between passes while the reconciler observes a burst of new services.
+    /// The longest time for which a burst of new services delays the next pass, so that one pass
+    /// handles many services. The default is too short for a client to notice.
     const BURST_COOLDOWN: Duration = Duration::from_millis(25);
 
     /// Returns the changes to subscribe to.

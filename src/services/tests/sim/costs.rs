@@ -50,7 +50,8 @@ fn deploy_of_a_small_stack_writes_few_rows() {
         ("task", 6 * 6),
     ]);
     for (table, count) in &rows {
-        assert!(Some(count) <= limits.get(table), "{table} in {rows:?}");
+        let limit = limits.get(table).unwrap_or(&0);
+        assert!(count <= limit, "{table} in {rows:?}");
     }
 }
 
