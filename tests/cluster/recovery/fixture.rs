@@ -13,6 +13,7 @@ struct Fixture(&'static str, i64);
 const RECOVERED: Fixture = Fixture("recovered", 1_798_266_963);
 const RELEASE_0_2_0: Fixture = Fixture("release-0.2.0", 1_798_288_811);
 const RELEASE_0_3_0: Fixture = Fixture("release-0.3.0", 1_798_502_099);
+const RELEASE_0_4_0: Fixture = Fixture("release-0.4.0", 1_798_611_794);
 /// The recovery epoch of [`RECOVERED`].
 const EPOCH: &str = "10189293447242451809";
 
@@ -130,4 +131,37 @@ async fn backups_of_0_3_0_are_restored() {
     offline(&node, "restore backup other");
     offline(&node, "restore encrypted-backup state");
     assert_serves_records(&mut node);
+}
+
+/// Asserts that `state` is intact, and that a manager continues the rollouts of [`RELEASE_0_4_0`].
+fn assert_serves_rollouts(node: &mut Swarmd) {
+    assert_contains(&offline(node, "verify state --index"), "no corruption");
+    let records = offline(node, "ls state resource");
+    assert_contains(&records, "swarmmanager.drain");
+    assert_contains(&records, "swarmmanager.open-findings");
+    node.start_and_wait_ready();
+    assert_contains(&node.ctl(&["service", "ls"]), "0/0 (stopped)");
+    let explanation = node.ctl(&["service", "explain", "shop_app"]);
+    assert_contains(&explanation, "waiting for the release command");
+    node.ctl(&["service", "rollback", "-d", "shop_app"]);
+    node.ctl(&["service", "rollback", "-d", "web"]);
+    let services = node.ctl(&["service", "ls"]);
+    assert_contains(&services, "app:1");
+    assert_contains(&services, "nginx:1.26");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn state_directory_of_0_4_0_starts() {
+    let mut node = unpack(RELEASE_0_4_0, &[]);
+    assert_contains(&offline(&node, "ls state config"), "unflushed");
+    assert_serves_rollouts(&mut node);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backups_of_0_4_0_are_restored() {
+    let mut node = unpack(RELEASE_0_4_0, &[FORCE]);
+    std::fs::remove_dir_all(node.state_dir()).unwrap();
+    offline(&node, "restore backup other");
+    offline(&node, "restore encrypted-backup state");
+    assert_serves_rollouts(&mut node);
 }
