@@ -271,17 +271,25 @@ fn tasks_leave_addresses_for_nodes_whose_writes_are_paused() {
     for n in 0..=100 {
         harness.execute(&format!("network n{n}; task t{n} net=n{n}"));
     }
+    harness.run_until_idle();
     for n in 0..100 {
-        harness.run(&format!("assign t{n} m"));
+        harness.execute(&format!("assign t{n} m"));
     }
+    harness.run_until_idle();
     // This write starts a pause.
     harness.execute("assign t100 m");
     let pass = harness.plan().unwrap();
     harness.perform(pass);
 
-    harness.run("assign s0 m; assign s1 a; assign s2 a");
-    let attachments = |id| harness.get::<Node>(id).unwrap().attachments.len();
-    assert_eq!((attachments("m"), attachments("a")), (102, 1));
+    harness.execute("assign s0 m; assign s1 a; assign s2 a");
+    while let Some(pass) = harness.plan() {
+        harness.perform(pass);
+    }
+    let attachments =
+        |harness: &Harness| ["m", "a"].map(|id| harness.get::<Node>(id).unwrap().attachments.len());
+    assert_eq!(attachments(&harness), [101, 0]);
+    harness.run_until_idle();
+    assert_eq!(attachments(&harness), [102, 1]);
     assert!(harness.get::<Task>("s3").unwrap().networks.is_empty());
 }
 
