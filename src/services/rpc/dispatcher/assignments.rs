@@ -148,6 +148,9 @@ impl AssignmentSet {
             return Ok(false);
         }
         self.held.remove(&task.id);
+        if self.is_preparing_networks(task) {
+            return Ok(false);
+        }
         let shown = without_internal_labels(task.clone());
         let mut encoded = shown.encode_to_vec();
         let fingerprint = fingerprint(&encoded);
@@ -192,6 +195,19 @@ impl AssignmentSet {
             && task.status().state == TaskState::Assigned as i32
             && is_runnable(task)
             && !self.tasks.contains_key(task.id.as_str())
+    }
+
+    /// Returns true if the agent has the task, and may still be waiting for its node's addresses in
+    /// the task's networks.
+    ///
+    /// Any change to the task interrupts that wait, and an Engine then rejects the task with "node
+    /// is missing network attachments". So if a task is told to start right after its assignment,
+    /// the agent learns that only once it has reported `READY`. A stop is sent at once.
+    fn is_preparing_networks(&self, task: &Task) -> bool {
+        task.status().state < TaskState::Ready as i32
+            && !task.networks.is_empty()
+            && is_runnable(task)
+            && self.tasks.contains_key(task.id.as_str())
     }
 
     /// Records the current version of a volume, and queues the tasks that have waited for it.

@@ -167,6 +167,34 @@ async fn empty_set_is_followed_by_changes() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn only_a_stop_interrupts_the_preparation_of_a_task_with_a_network() {
+    let harness = Harness::leading(Settings::default(), ONE_NODE).await;
+    for id in ["started", "stopped"] {
+        let mut task = task(id, "n1", TaskState::Assigned);
+        task.desired_state = TaskState::Ready as i32;
+        task.networks.push(Default::default());
+        harness.create(task).await;
+    }
+    let (first, mut feed, _) = harness.open_assignments().await;
+    assert_eq!(changes(&first), ["+started", "+stopped"]);
+    let desire = |state: TaskState| move |task: &mut Task| task.desired_state = state as i32;
+    let report = |state: TaskState| {
+        move |task: &mut Task| task.status.get_or_insert_default().state = state as i32
+    };
+
+    harness.change("started", desire(TaskState::Running)).await;
+    harness
+        .change("started", report(TaskState::Preparing))
+        .await;
+    harness.change("stopped", desire(TaskState::Shutdown)).await;
+    assert_eq!(changes(&next(&mut feed).await), ["+stopped"]);
+    assert!(is_idle(&mut feed, seconds(1)).await);
+
+    harness.change("started", report(TaskState::Ready)).await;
+    assert_eq!(changes(&next(&mut feed).await), ["+started"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn internal_labels_do_not_reach_a_node() {
     let harness = Harness::leading(Settings::default(), ONE_NODE).await;
     let mut restarted = task("t1", "n1", TaskState::Assigned);
