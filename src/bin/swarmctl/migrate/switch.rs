@@ -547,19 +547,16 @@ async fn addresses(observation: &Observation, port: u16) -> anyhow::Result<Addre
 }
 
 /// Says what each volume affinity means for these stateful services, and how to choose per service.
+/// The command names no service, because pasting it for a database would remove its protection.
 fn explain_affinity(services: &[String]) -> String {
-    let mut text = format!(
+    format!(
         "\nThese services keep data in a local volume and are not tied to a node: {}\n\
          If the node with the data is down or drained, Docker starts such a task elsewhere, with an\n\
          empty volume. With the volume affinity `require`, the task waits for that node instead.\n\
          That protects a database, but the service is down until the node returns.\n\
-         A proxy or a cache should rather move. Give each such service this label, now or later,\n\
-         and add it to deploy.labels in its stack file:",
+         A proxy or a cache should rather move. Give those, but no database, this label, now or\n\
+         later, and add it to deploy.labels in their stack files:\n  \
+         docker service update -d --label-add {AFFINITY_LABEL}=prefer SERVICE",
         sanitize(&services.join(", "))
-    );
-    for name in services {
-        let name = sanitize(name);
-        text += &format!("\n  docker service update -d --label-add {AFFINITY_LABEL}=prefer {name}");
-    }
-    text
+    )
 }
