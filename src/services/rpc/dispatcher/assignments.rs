@@ -12,6 +12,7 @@
 //!
 //! A [volume](volumes) is sent by its publish status, with its secrets. A task is *held* until its
 //! volumes have been sent or it is told to stop, since an Engine waits for them in a busy loop.
+//! Changes to a task wait while [its networks are prepared](AssignmentSet::is_preparing_networks).
 //!
 //! A task is sent with the newest registry credential. That is not part of its fingerprint, so a
 //! renewal sends nothing.
@@ -34,7 +35,9 @@ use super::registry::session::OpenStream;
 use super::settings::ASSIGNMENT_EVENTS_MAX;
 use super::volumes::{self, Step, UNSTAGE_SUFFIX};
 use crate::api::presence;
-use crate::api::task::{is_completed_job_task, is_runnable, is_terminal, without_internal_labels};
+use crate::api::task::{
+    READY, is_completed_job_task, is_runnable, is_terminal, without_internal_labels,
+};
 use crate::api::types::assignment::Item;
 use crate::api::types::assignment_change::AssignmentAction;
 use crate::api::types::assignments_message::Type as MessageType;
@@ -96,6 +99,7 @@ const MESSAGE_BYTES_MAX: usize = 3 << 20;
 #[derive(Default)]
 struct SentTask {
     fingerprint: Fingerprint,
+    desired_state: i32,
     dependencies: BTreeSet<Key>,
 }
 
@@ -174,6 +178,7 @@ impl AssignmentSet {
         }
         if changed {
             sent.fingerprint = fingerprint;
+            sent.desired_state = task.desired_state;
             let previous = std::mem::replace(&mut sent.dependencies, dependencies(task));
             self.release(&id, &(&previous - &sent.dependencies));
             if needs_dependencies {
@@ -197,17 +202,21 @@ impl AssignmentSet {
             && !self.tasks.contains_key(task.id.as_str())
     }
 
-    /// Returns true if the agent has the task, and may still be waiting for its node's addresses in
-    /// the task's networks.
+    /// Returns true if the agent has been told to prepare the task, and may still be waiting for
+    /// its node's addresses in the task's networks.
     ///
     /// Any change to the task interrupts that wait, and an Engine then rejects the task with "node
     /// is missing network attachments". So if a task is told to start right after its assignment,
     /// the agent learns that only once it has reported `READY`. A stop is sent at once.
     fn is_preparing_networks(&self, task: &Task) -> bool {
-        task.status().state < TaskState::Ready as i32
-            && !task.networks.is_empty()
-            && is_runnable(task)
-            && self.tasks.contains_key(task.id.as_str())
+        if task.status().state >= READY || task.networks.is_empty() || !is_runnable(task) {
+            return false;
+        }
+        let Some((id, sent)) = self.tasks.get_key_value(task.id.as_str()) else {
+            return false;
+        };
+        let is_queued = self.pending.contains_key(&(Kind::Task, Arc::clone(id)));
+        sent.desired_state >= READY && !is_queued
     }
 
     /// Records the current version of a volume, and queues the tasks that have waited for it.

@@ -169,14 +169,18 @@ async fn empty_set_is_followed_by_changes() {
 #[tokio::test(start_paused = true)]
 async fn only_a_stop_interrupts_the_preparation_of_a_task_with_a_network() {
     let harness = Harness::leading(Settings::default(), ONE_NODE).await;
-    for id in ["started", "stopped"] {
+    for (id, desired) in [
+        ("attachment", TaskState::Accepted),
+        ("started", TaskState::Ready),
+        ("stopped", TaskState::Ready),
+    ] {
         let mut task = task(id, "n1", TaskState::Assigned);
-        task.desired_state = TaskState::Ready as i32;
+        task.desired_state = desired as i32;
         task.networks.push(Default::default());
         harness.create(task).await;
     }
     let (first, mut feed, _) = harness.open_assignments().await;
-    assert_eq!(changes(&first), ["+started", "+stopped"]);
+    assert_eq!(changes(&first), ["+attachment", "+started", "+stopped"]);
     let desire = |state: TaskState| move |task: &mut Task| task.desired_state = state as i32;
     let report = |state: TaskState| {
         move |task: &mut Task| task.status.get_or_insert_default().state = state as i32
@@ -192,6 +196,11 @@ async fn only_a_stop_interrupts_the_preparation_of_a_task_with_a_network() {
 
     harness.change("started", report(TaskState::Ready)).await;
     assert_eq!(changes(&next(&mut feed).await), ["+started"]);
+
+    // The task of a standalone container is not prepared until it is told to run.
+    let start = desire(TaskState::Running);
+    harness.change("attachment", start).await;
+    assert_eq!(changes(&next(&mut feed).await), ["+attachment"]);
 }
 
 #[tokio::test(start_paused = true)]
