@@ -7,7 +7,9 @@ use tempfile::TempDir;
 use crate::harness::lan::Lan;
 use crate::harness::machine::{Machine, Setup};
 use crate::harness::members::status;
-use crate::harness::{TIMEOUT, assert_contains, engine_available, mounts, scaled, wait_for};
+use crate::harness::{
+    TIMEOUT, assert_contains, engine_available, mounts, repository_path, scaled, wait_for,
+};
 
 /// Shell functions for the stack `shop`. Most take the name of a service in the stack file.
 const FUNCTIONS: &str = r#"
@@ -45,11 +47,9 @@ impl Shop {
             machines: machines.collect(),
             files: TempDir::new().unwrap(),
         };
-        // Read at run time, since the tests may have been built in another checkout.
-        let repository = std::env::var("CARGO_MANIFEST_DIR");
-        let repository = repository.unwrap_or_else(|_| env!("CARGO_MANIFEST_DIR").to_owned());
+        let example = repository_path("examples/shop");
         shop.sh(&format!(
-            "cp '{repository}'/examples/shop/* .
+            "cp '{example}'/* .
              docker swarm init --advertise-addr 192.0.2.1; docker tag $IMAGE busybox"
         ));
         for machine in &shop.machines[1..] {

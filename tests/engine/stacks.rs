@@ -7,11 +7,9 @@ use std::path::Path;
 
 use tempfile::TempDir;
 
-use crate::harness::engine_available;
 use crate::harness::lan::Lan;
 use crate::harness::machine::{Machine, Setup};
-
-const REPOSITORY: &str = env!("CARGO_MANIFEST_DIR");
+use crate::harness::{engine_available, repository_path};
 
 /// Shell functions that the checks use. Most take a service, and act on its local container.
 const FUNCTIONS: &str = r#"
@@ -88,8 +86,9 @@ impl Cluster {
     /// mount the Docker socket of its own host.
     fn deploy(&self, file: &str, stack: &str) {
         let socket = self.sockets.path().join("{{.Node.Hostname}}");
+        let stacks = repository_path("tests/data/stacks");
         self.manager.sh(&format!(
-            "cd '{REPOSITORY}/tests/data/stacks'
+            "cd '{stacks}'
              sed 's|\"/var/run/docker.sock:|\"{}:|' field-{file}.yml |
                  docker stack deploy --resolve-image never -c - {stack}",
             socket.display()
@@ -103,8 +102,9 @@ fn example_stack_keeps_serving_while_its_manager_is_killed_and_recovered() {
         return;
     };
     let (manager, worker) = (&mut cluster.manager, &cluster.worker);
+    let example = repository_path("examples/stack.yml");
     manager.sh(&format!(
-        "docker stack deploy --resolve-image never -c '{REPOSITORY}/examples/stack.yml' hello"
+        "docker stack deploy --resolve-image never -c '{example}' hello"
     ));
     wait(manager, "replicas hello", "hello_proxy 1/1 hello_web 1/1");
     wait(manager, "get 192.0.2.1:8080", "Hello from host2");

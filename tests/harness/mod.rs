@@ -42,6 +42,14 @@ pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub const DAY_SECS: i64 = 24 * 3600;
 
+/// Returns the absolute form of `path`, which is relative to the repository, for use in a script.
+///
+/// Tests run in the repository's root. A path fixed at compile time would be wrong in a second
+/// checkout that shares the target directory, because Cargo does not rebuild the tests for it.
+pub fn repository_path(path: &str) -> String {
+    std::path::absolute(path).unwrap().display().to_string()
+}
+
 /// Asserts that an operation did not stall. A loaded machine may take five times as long as
 /// `usual`, and at least five seconds. Only the benchmarks measure latency.
 #[track_caller]

@@ -12,7 +12,7 @@ use serde_json::Value;
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, assert_contains, wait_for};
 
-const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/docker-api/access");
+const SCRIPT: &str = "tests/data/docker-api/access";
 
 static NAME: LazyLock<Regex> = LazyLock::new(|| Regex::new(r"\$([a-z_]+):([a-zA-Z_]+)").unwrap());
 static PATH: LazyLock<Regex> = LazyLock::new(|| Regex::new("@(/[a-z]+/[a-z_]+)").unwrap());

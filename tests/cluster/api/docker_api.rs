@@ -157,8 +157,7 @@ impl goldenscript::Runner for Client {
 
 #[test]
 fn responses_match_golden_scripts() {
-    let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/docker-api/scripts");
-    for script in std::fs::read_dir(dir).unwrap() {
+    for script in std::fs::read_dir("tests/data/docker-api/scripts").unwrap() {
         let manager = Swarmd::start(MANAGER_FLAGS);
         let mut client = Client::new(&manager);
         wait_for("the node to register", TIMEOUT, || {

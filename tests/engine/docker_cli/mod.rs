@@ -5,11 +5,11 @@ mod differential;
 mod grammar;
 
 use crate::harness::engine::IMAGE;
-use crate::harness::engine_available;
 use crate::harness::lan::Lan;
 use crate::harness::machine::{Machine, Setup};
+use crate::harness::{engine_available, repository_path};
 
-const STACKS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/stacks");
+const STACKS: &str = "tests/data/stacks";
 /// The image that the stack files use.
 const STACK_IMAGE: &str = "busy:1";
 
@@ -21,9 +21,10 @@ fn stack_is_deployed_updated_and_removed() {
     let pair = Machine::start(&Lan::new(), Setup::Pair);
     pair.sh("docker swarm init");
     pair.engine.docker(&["tag", IMAGE, STACK_IMAGE]);
+    let stacks = repository_path(STACKS);
     let deploy = |file: &str, stack: &str| {
         pair.sh(&format!(
-            "docker stack deploy --prune --resolve-image never -c '{STACKS}/{file}.yml' {stack}"
+            "docker stack deploy --prune --resolve-image never -c '{stacks}/{file}.yml' {stack}"
         ))
     };
     let wait_replicas = |stack: &str, expected: &str| {
