@@ -117,8 +117,8 @@ mod slow {
             "churn --duration 0s --interval 0s --stacks 1 --nodes 2 --max-growth 100000",
         );
         assert_eq!(trends[0]["resource"], "memory (MB)");
-        // `peaks` holds the highest value of each third of the run.
-        assert!(trends[0]["peaks"][2].as_u64().unwrap() > 0);
+        // `means` has one value for each third of the run.
+        assert!(trends[0]["means"][2].as_u64().unwrap() > 0);
     }
 
     #[test]
