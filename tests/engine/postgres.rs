@@ -224,7 +224,7 @@ impl Shop {
     fn update_slowly(&mut self) {
         let image = self
             .registry
-            .publish(&self.machines[1], "postgres-test:1", "2");
+            .publish(&self.machines[HOME], "postgres-test:1", "2");
         let old = self.sh(HOME, CONTAINER);
         self.sh(
             1,

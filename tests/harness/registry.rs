@@ -66,6 +66,9 @@ impl Registry {
     }
 
     /// Pushes the machine's image `base` with a further layer, which no machine has. Returns its name.
+    ///
+    /// Only this machine pulls it in `pull_seconds`. The others also download `base`, even if they
+    /// have imported it, because an Engine learns a layer's digest only by pushing or pulling it.
     pub fn publish(&self, machine: &Machine, base: &str, tag: &str) -> String {
         let (image, bytes) = (self.image(tag), self.pull_seconds * BYTES_PER_SECOND + 16);
         machine.sh(&format!(
