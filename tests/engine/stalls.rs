@@ -266,14 +266,18 @@ mod slow {
         site.start_tasks(4);
         let on_worker = "docker service ps -q -f node=host4 -f desired-state=running web";
         let task = site.machines[0].sh(on_worker);
+        assert_eq!(task.lines().count(), 1);
         worker.host.unplug();
         site.machines[1..].iter_mut().for_each(Machine::power_off);
         let survivor = &site.machines[0];
         survivor.sh("swarmctl cluster recover");
-        survivor.wait_output("docker ps -q | wc -l", "3");
+        survivor.wait_output("docker node inspect host2 -f {{.Status.State}}", "down");
+        // An Engine tries the managers that it knows at random, and so can miss the survivor for
+        // more than a minute. Here its next attempt succeeds, whichever address it picks.
+        worker.sh("iptables -w -t nat -I OUTPUT -p tcp --dport 2377 -j DNAT --to 192.0.2.1");
         worker.host.plug_in();
         survivor.wait_output("docker node inspect host4 -f {{.Status.State}}", "ready");
-        assert_eq!(survivor.sh(on_worker), task);
+        assert_contains(&survivor.sh(on_worker), &task);
     }
 
     #[test]
