@@ -240,8 +240,10 @@ pub(crate) enum Vacancy {
     Stopped,
     /// The previous task exited or failed.
     Terminated(Arc<Task>),
-    /// There was no previous task, it is orphaned, or its node is down, drained or removed.
-    Other,
+    /// The previous task is orphaned, or its node is down, drained or removed.
+    Lost,
+    /// No previous task is stored: there was none, or the history limit is too low to keep it.
+    Unknown,
 }
 
 /// Classifies a slot by its newest task that was assigned to a node and has been told to stop.
@@ -251,13 +253,13 @@ pub(crate) fn vacancy_reason(view: &ReadTx, key: &SlotKey) -> Result<Vacancy, St
         .into_iter()
         .filter(|task| !task::is_runnable(task) && task::is_placed(task));
     let Some(last) = placed.max_by_key(|task| task::creation_key(task)) else {
-        return Ok(Vacancy::Other);
+        return Ok(Vacancy::Unknown);
     };
     let state = task::observed_state(&last);
     if state == ORPHANED
         || task::is_down_drained_or_removed(view.get::<Node>(&last.node_id)?.as_deref())
     {
-        return Ok(Vacancy::Other);
+        return Ok(Vacancy::Lost);
     }
     Ok(if state <= RUNNING || state == SHUTDOWN {
         Vacancy::Stopped

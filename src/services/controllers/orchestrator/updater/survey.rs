@@ -136,12 +136,26 @@ impl Survey {
         }
         match vacancy_reason(view, &key)? {
             Vacancy::Stopped => self.starting.push((task.id.clone(), key)),
-            Vacancy::Other if !task::is_placed(task) => {
+            Vacancy::Lost | Vacancy::Unknown if !task::is_placed(task) => {
                 self.up_to_date_unplaced.push((task.id.clone(), key))
             }
-            Vacancy::Other | Vacancy::Terminated(_) => {}
+            // Unless it is a restart, assume that the update stopped its predecessor.
+            Vacancy::Unknown
+                if self.is_from_this_update(task) && Failures::before(task).is_none() =>
+            {
+                self.starting.push((task.id.clone(), key))
+            }
+            Vacancy::Lost | Vacancy::Unknown | Vacancy::Terminated(_) => {}
         }
         Ok(())
+    }
+
+    /// Returns true if an update is in progress, and `task` was created since it began.
+    fn is_from_this_update(&self, task: &Task) -> bool {
+        let update_start = started_at(&self.service).map(timestamp_nanos);
+        policy::is_in_progress(&self.service)
+            && update_start.is_some()
+            && task::creation_key(task) >= update_start
     }
 
     /// Records a failure if `task` was created by this update and has exited, or if it is the
@@ -165,10 +179,7 @@ impl Survey {
                 failed = last;
             }
         }
-        let update_start = started_at(&self.service).map(timestamp_nanos);
-        let is_from_this_update =
-            update_start.is_some() && task::creation_key(&failed) >= update_start;
-        if is_from_this_update && !is_outdated(&self.service, &failed, None) {
+        if self.is_from_this_update(&failed) && !is_outdated(&self.service, &failed, None) {
             self.failed.push((failed.id.clone(), key.clone()));
         }
         Ok(())
