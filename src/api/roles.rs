@@ -190,7 +190,7 @@ mod tests {
 
     #[test]
     fn security_guide_states_the_limits() {
-        let guide = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/design/security.md");
+        let guide = "docs/design/security.md";
         let guide = std::fs::read_to_string(guide).unwrap().replace(',', "");
         for (name, limits) in LIMITS.iter().filter(|entry| entry.1 != MANAGERS) {
             let name = name.rsplit('/').next().unwrap();
@@ -212,11 +212,10 @@ mod tests {
             };
             paths.map(text).collect()
         }
-        let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));
-        let code = [sources(&root.join("src")), sources(&root.join("tests"))].concat();
+        let code = [sources("src".as_ref()), sources("tests".as_ref())].concat();
         let functions = code.split("fn ").filter_map(|rest| rest.split('(').next());
         let functions: std::collections::HashSet<_> = functions.collect();
-        let guide = std::fs::read_to_string(root.join("docs/design/security.md")).unwrap();
+        let guide = std::fs::read_to_string("docs/design/security.md").unwrap();
         let (_, table) = guide.split_once("\n## Tests\n").unwrap();
         for name in table.split('`').skip(1).step_by(2) {
             assert!(functions.contains(name), "{name}");

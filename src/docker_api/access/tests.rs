@@ -29,10 +29,7 @@ const METHODS: [&str; 8] = [
 ];
 
 fn data_lines(name: &str) -> Vec<String> {
-    let path = format!(
-        "{}/tests/data/docker-api/{name}",
-        env!("CARGO_MANIFEST_DIR")
-    );
+    let path = format!("tests/data/docker-api/{name}");
     let text = std::fs::read_to_string(path).unwrap();
     let lines = text
         .lines()

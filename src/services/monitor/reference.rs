@@ -128,7 +128,7 @@ async fn reference_is_current() {
     let test_store = TestStore::new();
     let metrics = all_metrics(&test_store.store());
     // A registry cannot list a metric that was never used.
-    for name in names_in_source(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src")) {
+    for name in names_in_source(Path::new("src")) {
         let remedy = concat!("add it to `late_metrics` or `scrape` in ", file!());
         assert!(metrics.contains_key(&name), "{name} is unknown: {remedy}");
     }

@@ -54,7 +54,6 @@ fn check(path: &Path, module: &[&str], import: &Regex) {
 
 #[test]
 fn modules_import_only_earlier_rows() {
-    let package = std::env::var("CARGO_MANIFEST_DIR").unwrap();
     let import = Regex::new(r"(crate::services::|(?:super::)+)(\w+(?:::\w+)?)").unwrap();
-    check(&Path::new(&package).join("src/services"), &[], &import);
+    check(Path::new("src/services"), &[], &import);
 }

@@ -378,12 +378,7 @@ impl World {
 
 /// Lists the files in a directory below this module's.
 pub(super) fn scripts_in(directory: &str) -> Vec<std::path::PathBuf> {
-    // Read at run time, since the tests may have been built in another checkout.
-    let package = std::env::var("CARGO_MANIFEST_DIR");
-    let package = package.unwrap_or_else(|_| env!("CARGO_MANIFEST_DIR").to_owned());
-    let directory = std::path::Path::new(&package)
-        .join("src/services/tests")
-        .join(directory);
+    let directory = std::path::Path::new("src/services/tests").join(directory);
     let entries = std::fs::read_dir(directory).expect("scripts");
     let mut paths: Vec<_> = entries.map(|entry| entry.expect("entry").path()).collect();
     paths.sort();

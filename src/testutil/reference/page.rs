@@ -5,7 +5,7 @@ const MARKER: &str = "<!-- The rest is generated from the code: run `make refere
 
 /// Asserts that the page `name` ends with `generated`. With `UPDATE_GOLDENFILES`, rewrites it.
 pub(crate) fn check(name: &str, generated: &str) {
-    let path = format!("{}/docs/reference/{name}.md", env!("CARGO_MANIFEST_DIR"));
+    let path = format!("docs/reference/{name}.md");
     let found = std::fs::read_to_string(&path).expect(&path);
     let (introduction, _) = found.split_once(MARKER).expect("the page has no marker");
     let expected = format!("{introduction}{MARKER}\n{}\n", generated.trim_end());

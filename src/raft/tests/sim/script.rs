@@ -116,13 +116,7 @@ impl Runner for Script {
 
 #[test]
 fn golden_scripts() {
-    let package =
-        std::env::var("CARGO_MANIFEST_DIR").unwrap_or_else(|_| env!("CARGO_MANIFEST_DIR").into());
-    for entry in Path::new(&package)
-        .join("src/raft/tests/sim/scripts")
-        .read_dir()
-        .unwrap()
-    {
+    for entry in Path::new("src/raft/tests/sim/scripts").read_dir().unwrap() {
         let path = entry.unwrap().path();
         let mut script = Script {
             cluster: Cluster::new(0, None),

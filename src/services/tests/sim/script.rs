@@ -620,10 +620,7 @@ fn golden_scripts() {
         println!("{}", runner.trace());
         return verdict.unwrap();
     }
-    // Read at run time, since the tests may have been built in another checkout.
-    let package = std::env::var("CARGO_MANIFEST_DIR");
-    let package = package.unwrap_or_else(|_| env!("CARGO_MANIFEST_DIR").to_owned());
-    let directory = Path::new(&package).join("src/services/tests/sim/scripts");
+    let directory = Path::new("src/services/tests/sim/scripts");
     let mut failures = String::new();
     for entry in std::fs::read_dir(directory).expect("list the scripts") {
         let path = entry.expect("list the scripts").path();

@@ -21,8 +21,7 @@ use crate::storage::{Action, AnyObject, Change, EventBatch};
 /// Runs the golden scripts. Set `UPDATE_GOLDENFILES=1` to regenerate their output.
 #[test]
 fn scripts() {
-    let root = std::env::var("CARGO_MANIFEST_DIR").unwrap_or(env!("CARGO_MANIFEST_DIR").into());
-    let directory = Path::new(&root).join("src/services/controllers/allocator/tests/scripts");
+    let directory = Path::new("src/services/controllers/allocator/tests/scripts");
     for entry in std::fs::read_dir(directory).unwrap() {
         goldenscript::run(&mut Harness::new(), entry.unwrap().path()).unwrap();
     }
