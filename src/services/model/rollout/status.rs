@@ -120,9 +120,10 @@ impl StatusChange {
                 "{paused}: cannot store a new task; see the leader's log"
             )),
             StatusChange::PauseHeld { cause } => {
+                // A command that never started, as with a mistyped image, has no log.
                 let logs = logs_command(before);
                 pause(format!(
-                    "{paused}: the release command failed, see `{logs}`; {cause}"
+                    "{paused}: the release command failed: {cause}; if it ran, see `{logs}`"
                 ))
             }
             StatusChange::Pause { task_id } => pause(failure_message("update paused", task_id)),
