@@ -116,8 +116,8 @@ table! {
     FAILED_TASK_RETENTION_LABEL = "swarmmanager.failed-task-retention",
         [Cluster], Type::Duration, Some("5m");
 
-    /// The time for which a drained node keeps running tasks whose replacements are not ready. `0s`
-    /// stops them at once, as Docker does.
+    /// The time for which `swarmctl node drain` keeps running tasks whose replacements are not
+    /// ready. `0s` stops them at once, as Docker does.
     DRAIN_DEADLINE_LABEL = "swarmmanager.drain-deadline", [Cluster], Type::Duration, Some("2m");
 
     /// The time after which a down worker without runnable tasks is removed. `0s` removes none.

@@ -13,6 +13,8 @@ const PINNED_WITH_PORT: &str =
     "--constraint node.role==manager -p mode=host,target=80,published=8080";
 const CONTAINERS: &str = "docker ps -aq -f name=app | xargs -r docker inspect \
     -f '{{.Created}} {{.State.StartedAt}} {{.State.FinishedAt}}'";
+const DOCKER_DRAIN: &str = "docker node update --availability drain";
+const SWARMCTL_DRAIN: &str = "swarmctl node drain";
 const STATUS: &str = "docker service inspect -f {{.UpdateStatus.Message}} app";
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -91,9 +93,9 @@ impl Site {
         ));
     }
 
-    fn drain(&self) {
-        self.manager.sh("docker node update --availability drain \
-             $(docker service ps -f desired-state=running --format {{.Node}} app)");
+    fn drain(&self, command: &str) {
+        let node = "$(docker service ps -f desired-state=running --format {{.Node}} app)";
+        self.manager.sh(&format!("{command} {node}"));
     }
 
     /// Waits until the service has had `count` containers and only the last one runs. Returns the
@@ -136,8 +138,9 @@ fn old_container_runs_until_the_new_one_exists() {
     site.create("", IMAGE);
     site.update(&format!("--image {}", site.publish("1")));
     site.assert_prepared_first(2);
-    site.drain();
+    site.drain(SWARMCTL_DRAIN);
     site.assert_prepared_first(3);
+    docker_drain_waits_for_no_successor(&site);
 
     site.create(
         &format!("{VOLUME} {PINNED_WITH_PORT} --restart-delay 1h"),
@@ -158,6 +161,18 @@ fn old_container_runs_until_the_new_one_exists() {
     assert_eq!(site.containers(), before);
 
     pruned_successor_is_replaced_at_once(&site);
+}
+
+fn docker_drain_waits_for_no_successor(site: &Site) {
+    // Only the manager has this image, so no successor ever becomes ready.
+    let image = site.registry.image("unpublished");
+    site.manager.sh(&format!(
+        "docker tag {IMAGE} {image}; swarmctl cluster update --drain-deadline 1h"
+    ));
+    site.create("--constraint node.role==manager", &image);
+    site.update("--constraint-rm node.role==manager");
+    site.drain(DOCKER_DRAIN);
+    site.manager.wait_output("docker ps -q", "");
 }
 
 fn pruned_successor_is_replaced_at_once(site: &Site) {
@@ -197,7 +212,7 @@ mod bench {
     }
 
     /// Prints a line for each case, from which `scripts/chart` draws the chart in the README.
-    fn measure(manager: &str, setup: Setup) {
+    fn measure(manager: &str, setup: Setup, drain: &str) {
         if !engine_available() {
             return;
         }
@@ -246,7 +261,7 @@ mod bench {
         }
         for order in ["stop-first", "start-first"] {
             site.create(&format!("--update-order {order}"), &site.publish(order));
-            site.drain();
+            site.drain(drain);
             site.wait_replaced(2);
             report(&format!("drain, {order}"));
         }
@@ -254,11 +269,11 @@ mod bench {
 
     #[test]
     fn downtime_with_swarmd() {
-        measure("swarmd", Setup::Pair);
+        measure("swarmd", Setup::Pair, SWARMCTL_DRAIN);
     }
 
     #[test]
     fn downtime_with_engine_manager() {
-        measure("Docker", Setup::Engine);
+        measure("Docker", Setup::Engine, DOCKER_DRAIN);
     }
 }

@@ -1,9 +1,13 @@
 //! The time for which a drained node keeps its running tasks, so that they can be
 //! [replaced](super::tasks::replace) without an outage.
 //!
-//! The request that drains a node stores a record, which is deleted once the node's replicas have
-//! stopped or the cluster's deadline has passed. A drained node without a record loses all tasks at
-//! once, as with Docker. That is how global tasks stop last, and how the deadline takes effect.
+//! `swarmctl node drain` stores a record, which is deleted once the node's replicas have stopped or
+//! the cluster's deadline has passed. A drained node without a record loses all tasks at once. That
+//! is how global tasks stop last, and how the deadline takes effect.
+//!
+//! A drain through the Docker API has no record, because scripts rely on its timing. For example, a
+//! script drains a node, sleeps for 30 s and copies a directory away. If a task were still running
+//! then, its later writes would be lost.
 
 use std::time::Duration;
 
@@ -30,7 +34,7 @@ fn record_id(node_id: &str) -> String {
     format!("drain-{node_id}")
 }
 
-/// Begins the drain of a node that this transaction has just made unavailable.
+/// Gives a node's replicas time to move, if this transaction has just drained the node.
 pub(crate) fn begin(tx: &mut Tx, node_id: &str, start_first: bool) -> Result<(), StoreError> {
     let now = tx.stamp().now;
     let drain = NodeDrain {
@@ -42,6 +46,11 @@ pub(crate) fn begin(tx: &mut Tx, node_id: &str, start_first: bool) -> Result<(),
         return Ok(());
     }
     records::put(tx, &record_id(node_id), &drain)
+}
+
+/// Ends the node's drain now, so that its remaining tasks stop.
+pub(crate) fn cut_short(tx: &mut Tx, node_id: &str) -> Result<(), StoreError> {
+    records::delete::<NodeDrain>(tx, &record_id(node_id))
 }
 
 /// Returns the node's drain, if the node is drained and may still have running tasks.

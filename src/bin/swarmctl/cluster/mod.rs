@@ -92,7 +92,7 @@ pub struct UpdateArgs {
     /// How long to keep failed tasks of slots removed by scaling down (default 5m)
     #[arg(long, value_parser = humantime::parse_duration)]
     failed_task_retention: Option<Duration>,
-    /// How long a drained node keeps tasks whose replacements are not ready (default 2m)
+    /// How long `node drain` keeps tasks whose replacements are not ready (default 2m)
     #[arg(long, value_parser = humantime::parse_duration)]
     drain_deadline: Option<Duration>,
     /// Remove workers that have no tasks and have been down this long, such as 720h (0s disables)

@@ -20,7 +20,7 @@ use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::*;
 use swarm_manager::cli::output::{print_line, sanitize};
 use swarm_manager::services::model::volumes::spec::{Affinity, local_volumes};
-use swarm_manager::services::rpc::control::METADATA_START_FIRST;
+use swarm_manager::services::rpc::control::{METADATA_PREPARE_FIRST, METADATA_START_FIRST};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -55,9 +55,13 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
         super::outage::confirm(context, &node, &initial_tasks, &homes, &staying, can_ask).await?;
     }
     initial_tasks.retain(|task| !staying.contains(&replica_of(task)));
-    let flag = args.start_first.then_some(METADATA_START_FIRST);
+    let flag = if args.start_first {
+        METADATA_START_FIRST
+    } else {
+        METADATA_PREPARE_FIRST
+    };
     let drain = |spec: &mut NodeSpec| spec.set_availability(Availability::Drain);
-    print_line(update_spec(context, &node.id, flag, drain).await?)?;
+    print_line(update_spec(context, &node.id, Some(flag), drain).await?)?;
     if !args.wait && !args.start_first {
         return Ok(());
     }

@@ -20,6 +20,7 @@ use crate::api::release::is_owned;
 use crate::api::time;
 use crate::api::types::container_spec::PullOptions;
 use crate::api::types::control_server::Control;
+use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::task_spec::Runtime;
@@ -29,6 +30,7 @@ use crate::api::types::{
     RemoveServiceRequest, RemoveTaskRequest, Service, ServiceSpec, UpdateNodeRequest,
     UpdateServiceRequest,
 };
+use crate::services::rpc::control::METADATA_PREPARE_FIRST;
 use crate::storage::Tx;
 
 /// Number of attempts at an update, which fails if the leader changes the object at the same time.
@@ -300,16 +302,45 @@ impl Operator<'_> {
         }
     }
 
+    /// Updates a node as `docker node update` does.
     pub(super) async fn update_node(self, id: &str, change: impl Fn(&mut NodeSpec)) -> Result<()> {
+        self.send_node_update(id, /* flag */ None, change).await
+    }
+
+    /// Drains a node as `swarmctl node drain` does.
+    pub(super) async fn drain(self, id: &str) -> Result<()> {
+        let drain = |spec: &mut NodeSpec| spec.set_availability(Availability::Drain);
+        self.send_node_update(id, Some(METADATA_PREPARE_FIRST), drain)
+            .await
+    }
+
+    async fn send_node_update(
+        self,
+        id: &str,
+        flag: Option<&'static str>,
+        change: impl Fn(&mut NodeSpec),
+    ) -> Result<()> {
         let attempt = async || -> Result<()> {
             let node = self.node(id)?;
             let mut spec = node.spec().clone();
             change(&mut spec);
-            let request = request(UpdateNodeRequest {
+            if spec.availability() == Availability::Drain {
+                let begins = node.spec().availability() != Availability::Drain;
+                let preparing = &mut self.0.model.lock().oracle.facts.preparing_drains;
+                if flag.is_some() && begins {
+                    preparing.insert(id.to_owned());
+                } else if flag.is_none() && (begins || spec == *node.spec()) {
+                    preparing.remove(id);
+                }
+            }
+            let mut request = request(UpdateNodeRequest {
                 node_id: id.to_owned(),
                 node_version: node.meta.unwrap_or_default().version,
                 spec: Some(spec),
             });
+            if let Some(flag) = flag {
+                request.metadata_mut().insert(flag, "true".parse().unwrap());
+            }
             Control::update_node(&self.0.managers.control, request)
                 .await
                 .map(drop)

@@ -27,6 +27,7 @@
 //! | `restore SERVICE`, `restore-stack STACK` `[ago=TIME] [prune] [dry-run]` | undoes a removal, or recent changes |
 //! | `crash`, `exit`, `remove-task SERVICE [slot=N]` | ends processes, or deletes their tasks |
 //! | `drain`, `pause`, `activate NODE...`, `remove-node`, `restore-node NODE` | as in `swarmctl node` |
+//! | `docker-drain NODE...` | as `docker node update --availability drain` |
 //! | `rebalance` | begins the first moves of `swarmctl service rebalance` |
 //! | `zone NODE ZONE` | sets the node's label `zone` |
 //! | `replace-node OLD NEW`, `release VOLUME [node=NODE]` | gives up data |
@@ -354,17 +355,16 @@ async fn send_request(
                 operator.remove_task(task_id).await?;
             }
         }
-        "drain" | "pause" | "activate" => {
-            let availability = match verb {
-                "drain" => Availability::Drain,
-                "pause" => Availability::Pause,
-                _ => Availability::Active,
-            };
+        "drain" | "docker-drain" | "pause" | "activate" => {
             let others = args.rest_pos().into_iter().map(|it| it.value.as_str());
             for id in [name].into_iter().chain(others) {
-                operator
-                    .update_node(id, |spec| spec.set_availability(availability))
-                    .await?;
+                let set = |to| operator.update_node(id, move |spec| spec.set_availability(to));
+                match verb {
+                    "drain" => operator.drain(id).await?,
+                    "docker-drain" => set(Availability::Drain).await?,
+                    "pause" => set(Availability::Pause).await?,
+                    _ => set(Availability::Active).await?,
+                }
             }
         }
         "zone" => {

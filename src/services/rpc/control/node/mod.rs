@@ -24,8 +24,8 @@ use super::list::{Emit, Scan};
 use super::lookup::default_cluster;
 use super::validate::labels::check_values;
 use super::{
-    ControlService, METADATA_FORCE, METADATA_START_FIRST, fetch, fetch_for_update, known_enum,
-    present, required, set_version,
+    ControlService, METADATA_FORCE, METADATA_PREPARE_FIRST, METADATA_START_FIRST, fetch,
+    fetch_for_update, known_enum, present, required, set_version,
 };
 use crate::api::naming::{is_desired_manager, is_docker_engine, node_name};
 use crate::api::network::trim_attachments;
@@ -73,6 +73,7 @@ impl ControlService {
     ) -> ControlResult<Response<UpdateNodeResponse>> {
         let force = request.metadata().contains_key(METADATA_FORCE);
         let start_first = request.metadata().contains_key(METADATA_START_FIRST);
+        let prepare_first = start_first || request.metadata().contains_key(METADATA_PREPARE_FIRST);
         let merge_pairs = request.metadata().contains_key(pair::METADATA_MERGE);
         let request = request.into_inner();
         required(&request.node_id)?;
@@ -125,8 +126,16 @@ impl ControlService {
             node.spec = Some(spec);
             trim_attachments(&mut node);
             let node = tx.update(node)?;
-            if current.availability != requested.availability && task::is_drained(&node) {
+            let changes_availability = current.availability != requested.availability;
+            if prepare_first && changes_availability {
                 drain::begin(tx, &node.id, start_first)?;
+            }
+            // Docker's drain of a node that is already drained sends the same spec again.
+            if !prepare_first
+                && task::is_drained(&node)
+                && (changes_availability || current == requested)
+            {
+                drain::cut_short(tx, &node.id)?;
             }
             Ok(node)
         };

@@ -147,8 +147,9 @@ pub(crate) struct Facts {
     pub last_pruning: Index,
     /// The last commit before an operator last asked for a rebalance.
     pub last_rebalance: Index,
-    /// The time after which a drain stops whatever still runs.
-    pub(super) drain_deadline: Duration,
+    drain_deadline: Duration,
+    /// The nodes whose latest drain was requested as by `swarmctl node drain`.
+    pub preparing_drains: BTreeSet<String>,
     /// The number of tasks that a slot keeps.
     pub(super) history_limit: u64,
     pub(super) elected_at: Option<Instant>,
@@ -351,6 +352,15 @@ impl Facts {
                 }
                 _ => {}
             }
+        }
+    }
+
+    /// Returns the time after which a node's drain stops whatever still runs.
+    pub(super) fn drain_deadline(&self, node_id: &str) -> Duration {
+        if self.preparing_drains.contains(node_id) {
+            self.drain_deadline
+        } else {
+            Duration::ZERO
         }
     }
 

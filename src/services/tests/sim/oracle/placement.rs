@@ -261,7 +261,10 @@ fn reason_to_leave(task: &Task, facts: &Facts) -> Option<(Duration, &'static str
     } else if volumes.any(|it| it.spec().availability() == VolumeAvailability::Drain) {
         Some((delay, "its volume is drained"))
     } else if node.spec().availability() == Availability::Drain {
-        Some((facts.drain_deadline.max(delay), "its node is drained"))
+        Some((
+            facts.drain_deadline(&node.id).max(delay),
+            "its node is drained",
+        ))
     } else {
         None
     }

@@ -114,7 +114,7 @@ impl Replacements {
         let Some((since, index)) = self.drains.get(&task.node_id) else {
             return true;
         };
-        if since.elapsed() + 2 * COMMIT_TIME_MAX >= facts.drain_deadline
+        if since.elapsed() + 2 * COMMIT_TIME_MAX >= facts.drain_deadline(&task.node_id)
             || facts.was_lost(&task.node_id, *index)
         {
             return true;
