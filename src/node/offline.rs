@@ -26,7 +26,7 @@ use crate::storage::dir::remedy::Remedy;
 use crate::storage::dir::safety::Marker;
 use crate::storage::dir::state_dir::{StateDir, create_dir};
 use crate::storage::inspect::Inspection;
-use crate::storage::log::Identity;
+use crate::storage::log::{Identity, WatermarkFile};
 use crate::storage::recovery::salvage::{self, Report};
 use crate::storage::recovery::{RaftStoreOptions, ReadOnlyStores};
 
@@ -85,7 +85,11 @@ pub fn rejoin(path: &Path, join_addr: Option<&str>) -> anyhow::Result<Rejoin> {
          --join-addr, or, {}",
         Remedy::Salvage.advice(dir.path())
     );
-    quarantine::erase_failed_join(&dir)?;
+    // The empty log of a join that never received an entry must not displace a quarantined copy.
+    let watermark = WatermarkFile::read(&dir.raft_watermark());
+    if Marker::JoinPending.is_set(&dir)? && watermark.is_ok_and(|mark| mark.last.index == 0) {
+        quarantine::erase_raft_data(&dir)?;
+    }
     // The marker comes first, so that the node never finds itself without both.
     Marker::JoinPending.set(&dir, &join_addr.unwrap_or_default())?;
     let copy = dir

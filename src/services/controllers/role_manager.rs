@@ -23,8 +23,8 @@ use crate::api::pair;
 use crate::api::types::{Node, NodeRole};
 use crate::raft::RaftError;
 use crate::runtime::Backoff;
-use crate::services::leader::LeaderService;
-use crate::services::leader::reconcile::{Now, Reconciler, control_loop};
+use crate::services::leader::reconcile::{Now, Reconciler};
+use crate::services::leader::{LeaderService, control_loop};
 use crate::services::members::{self, Group};
 use crate::services::model::engine_key::{self, Replacement};
 use crate::storage::{

@@ -24,6 +24,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::storage::{Store, Table};
+use reconcile::{Reconciler, drive};
 use scan::SharedScan;
 
 /// Time allowed for a service to load its state. A timeout indicates a hang, and this limit lets
@@ -116,6 +117,31 @@ impl LeaderService for Background {
             cancel.cancelled().await;
             Ok(())
         })
+    }
+}
+
+/// Returns a leader service that drives a reconciler, created by `new`, in each leadership term.
+pub(crate) fn control_loop<R: Reconciler>(
+    new: impl Fn(&Term) -> R + Send + Sync + 'static,
+) -> Arc<dyn LeaderService> {
+    Arc::new(ControlLoop(new))
+}
+
+struct ControlLoop<F>(F);
+
+impl<R: Reconciler, F: Fn(&Term) -> R + Send + Sync> LeaderService for ControlLoop<F> {
+    fn name(&self) -> &'static str {
+        R::NAME
+    }
+
+    fn run(
+        &self,
+        term: Term,
+        ready: Ready,
+        _: &mut SharedScan,
+    ) -> BoxFuture<'static, anyhow::Result<()>> {
+        let reconciler = self.0(&term);
+        drive(term, ready, reconciler).boxed()
     }
 }
 

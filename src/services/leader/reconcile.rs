@@ -14,20 +14,18 @@
 //! Reconcilers receive the time and store views as arguments, so tests can run them in virtual
 //! time.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use futures::future::{BoxFuture, OptionFuture};
+use futures::future::OptionFuture;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use prost_types::Timestamp;
 use tokio::time::Instant;
 use tracing::{error, info, warn};
 
 use super::burst::Burst;
-use super::scan::SharedScan;
 use super::waits::Wait;
-use super::{LeaderService, Ready, Term};
+use super::{Ready, Term};
 use crate::api::time;
 use crate::raft::wedge_timeout;
 use crate::runtime::{Backoff, sleep_until, spawn_blocking};
@@ -96,31 +94,6 @@ pub trait Reconciler: Send + 'static {
     /// concurrent ones, so the result may be stale. In particular, if the result says to wait for a
     /// change, that change may already have been observed, and will not be delivered again.
     fn settle(&mut self, _outcome: Self::Outcome, _now: Now) {}
-}
-
-/// Returns a leader service that drives a reconciler, created by `new`, in each leadership term.
-pub(crate) fn control_loop<R: Reconciler>(
-    new: impl Fn(&Term) -> R + Send + Sync + 'static,
-) -> Arc<dyn LeaderService> {
-    Arc::new(ControlLoop(new))
-}
-
-struct ControlLoop<F>(F);
-
-impl<R: Reconciler, F: Fn(&Term) -> R + Send + Sync> LeaderService for ControlLoop<F> {
-    fn name(&self) -> &'static str {
-        R::NAME
-    }
-
-    fn run(
-        &self,
-        term: Term,
-        ready: Ready,
-        _: &mut SharedScan,
-    ) -> BoxFuture<'static, anyhow::Result<()>> {
-        let reconciler = self.0(&term);
-        drive(term, ready, reconciler).boxed()
-    }
 }
 
 /// Initial delay before reloading after a failed write. It doubles up to [`RETRY_MAX`].

@@ -62,7 +62,7 @@ pub(crate) fn load_alone<R: TaskLoader>(
     reconciler.finish_load(partial, view, now)
 }
 
-/// Like [`control_loop`](super::reconcile::control_loop), but the first load of each term joins the
+/// Like [`control_loop`](super::control_loop), but the first load of each term joins the
 /// [`SharedScan`].
 pub(crate) fn scanning_loop<R: TaskLoader>(
     new: impl Fn(&Term) -> R + Send + Sync + 'static,

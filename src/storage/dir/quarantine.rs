@@ -21,7 +21,6 @@ use super::ballast;
 use super::files::{self, children};
 use super::safety::Marker;
 use super::state_dir::{StateDir, StateDirError, create_dir, sync_dir};
-use crate::storage::log::WatermarkFile;
 
 /// The number of copies that are kept. A new one displaces the oldest.
 pub(crate) const COPIES_MAX: usize = 3;
@@ -75,15 +74,6 @@ pub(crate) fn erase_raft_data(dir: &StateDir) -> Result<(), StateDirError> {
     erase_copy(dir, &move_aside(dir, Scope::RaftData)?)?;
     remove_if_empty(&dir.quarantine());
     tracing::info!("raft data erased");
-    Ok(())
-}
-
-/// Erases the empty log of a join that never received an entry, so that it displaces no copy.
-pub(crate) fn erase_failed_join(dir: &StateDir) -> Result<(), StateDirError> {
-    let watermark = WatermarkFile::read(&dir.raft_watermark());
-    if Marker::JoinPending.is_set(dir)? && watermark.is_ok_and(|mark| mark.last.index == 0) {
-        erase_raft_data(dir)?;
-    }
     Ok(())
 }
 

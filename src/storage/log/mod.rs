@@ -51,7 +51,7 @@ pub(super) use files::Disk;
 pub(crate) use files::Overlay;
 pub use records::{Identity, LogPosition};
 pub(crate) use records::{RESEALED_MARKER, RESTORED_MARKER};
-pub(super) use watermark::{Watermark, WatermarkFile};
+pub(crate) use watermark::{Watermark, WatermarkFile};
 
 /// raft-engine supports many raft groups; a manager has one.
 const GROUP: u64 = 1;

@@ -22,8 +22,8 @@ use crate::api::types::issuance_status::State;
 use crate::api::types::{Cluster, JoinTokens, Node, RootCa as StoredRoot};
 use crate::identity::pki::cert::{Certificate, Digest, sha256};
 use crate::identity::{Clock, JoinToken, RootCa};
-use crate::services::leader::LeaderService;
-use crate::services::leader::reconcile::{Now, Reconciler, control_loop, update_in_batches};
+use crate::services::leader::reconcile::{Now, Reconciler, update_in_batches};
+use crate::services::leader::{LeaderService, control_loop};
 use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx,
 };
