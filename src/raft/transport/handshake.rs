@@ -28,9 +28,7 @@ use crate::raft::membership::start_mode::OpaquePeer;
 pub(crate) use crate::api::admin::{CapabilitiesResponse as Capabilities, Hello};
 
 /// The feature level of this release. It rises with features that all managers must support.
-pub(crate) const FEATURE_LEVEL: u32 = FEATURE_LEVEL_STACK_ORDER;
-/// The feature level of release 0.4: dependencies, release commands and stopped services.
-pub(crate) const FEATURE_LEVEL_STACK_ORDER: u32 = 3;
+pub(crate) const FEATURE_LEVEL: u32 = 3;
 /// The feature level that every release supports.
 pub(crate) const FEATURE_LEVEL_MIN: u32 = 2;
 /// The name of the raft member in the health service.

@@ -22,7 +22,6 @@ use crate::api::types::TaskState;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State;
 use crate::api::{release, stack};
-use crate::raft::transport::handshake::FEATURE_LEVEL_STACK_ORDER;
 use crate::raft::{QuorumStatus, RECENT_MINUTES, Voter, check_removal};
 use crate::services::model::diagnosis::Diagnosis;
 use crate::services::model::remedy::{
@@ -61,10 +60,6 @@ const PERIODIC_DELAY_SECS: i64 = MINUTE;
 /// Maximum findings listed per check. The rest are counted in one additional finding.
 pub(super) const FINDINGS_PER_CHECK_MAX: usize = 20;
 
-/// The version prefixes of the releases that neither keep stateful tasks with their data nor send
-/// notifications.
-const OLDER_RELEASES: [&str; 2] = ["0.1.", "0.2."];
-
 /// The subject of findings about no particular object.
 const CLUSTER: &str = "cluster";
 
@@ -94,7 +89,7 @@ fn run_all(facts: &Facts) -> Checks<'_> {
     checks.nodes();
     checks.copied_nodes();
     checks.addresses();
-    checks.older_managers();
+    checks.engine_managers();
     checks.ignored_labels();
     checks.cluster_volumes();
     checks.defaults();
@@ -797,8 +792,6 @@ impl Checks<'_> {
             Some(notify) if !notify.errors.is_empty() => {
                 (notify.errors.join("; "), ManagerRemedy::RepairReceiver)
             }
-            // An older release has no notify settings.
-            None if self.is_older_release(&manager.status.version) => return,
             None if self.facts.managers().any(|other| other.notify.is_some()) => (
                 "only other managers have a receiver".to_owned(),
                 ManagerRemedy::AddReceiver,
@@ -923,37 +916,25 @@ impl Checks<'_> {
         }
     }
 
-    /// Returns whether `version` is among [`OLDER_RELEASES`] and is not this manager's own.
-    fn is_older_release(&self, version: &str) -> bool {
-        let matches = |release: &&str| version.starts_with(*release);
-        version != self.facts.local.status.version && OLDER_RELEASES.iter().any(matches)
-    }
-
     /// Reports the managers that, as the leader, would not keep tasks with their data.
-    fn older_managers(&mut self) {
+    fn engine_managers(&mut self) {
         let facts = self.facts;
         let mut services = facts.workload.services.values();
         if !services.any(|service| service.data.is_stateful) {
             return;
         }
-        for member in &facts.raft_status().members {
-            let fix = if member.engine {
-                [ManagerRemedy::FinishMigration]
-            } else if self.is_older_release(&member.version) {
-                [ManagerRemedy::Upgrade]
-            } else {
-                continue;
-            };
+        for member in facts.raft_status().members.iter().filter(|it| it.engine) {
+            let fix = [ManagerRemedy::FinishMigration];
             let name = &member.name;
             let message = format!(
                 "if manager {name} leads, a task may start without its data or beside its predecessor"
             );
-            self.add(Kind::OlderManager, Warning, name, message, fix);
+            self.add(Kind::EngineManager, Warning, name, message, fix);
         }
     }
 
     /// Reports the managers that would ignore labels in use. Those are refused while there is such
-    /// a manager, but it can join or be downgraded later.
+    /// a manager, but it can join later.
     fn ignored_labels(&mut self) {
         let facts = self.facts;
         let names = format_names(facts.workload.services.values().filter(|it| {
@@ -965,15 +946,8 @@ impl Checks<'_> {
         if names.is_empty() {
             return;
         }
-        for member in &facts.raft_status().members {
-            // The level is 0 until a manager has been reached.
-            let fix = if member.engine {
-                [ManagerRemedy::FinishMigration]
-            } else if (1..FEATURE_LEVEL_STACK_ORDER).contains(&member.feature_level) {
-                [ManagerRemedy::Upgrade]
-            } else {
-                continue;
-            };
+        for member in facts.raft_status().members.iter().filter(|it| it.engine) {
+            let fix = [ManagerRemedy::FinishMigration];
             let name = &member.name;
             let message = format!(
                 "if manager {name} leads, it ignores the release command, start order or stop of \

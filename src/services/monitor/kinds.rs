@@ -153,11 +153,11 @@ pub(super) enum Kind {
     /// Note. In a cluster of several nodes, stateful services have no affinity label, and would
     /// wait for their node.
     VolumeUnlabelled,
-    /// Warning. There are stateful services, and a manager is an Engine or of an older release.
+    /// Warning. There are stateful services, and a manager is an Engine.
     #[strum(serialize = "volume_unprotected")]
-    OlderManager,
+    EngineManager,
     /// Warning. A service is stopped or has dependencies or a release command, and a manager is an
-    /// Engine or older than release 0.4.
+    /// Engine.
     LabelsIgnored,
     /// Warning. A slot's tasks exited three times in a row, and the current one has not run for
     /// five minutes. A service that exits with code 0 and has a restart delay of a minute or more
@@ -262,8 +262,8 @@ mod tests {
             }
             Kind::VolumeMissed => Run(REMEDIES, "job_is_moved_to_its_data"),
             Kind::VolumeUnlabelled => NoCommand("the operator knows which services may move"),
-            Kind::OlderManager | Kind::LabelsIgnored => {
-                NoCommand("it is an upgrade or a migration, by its guide")
+            Kind::EngineManager | Kind::LabelsIgnored => {
+                NoCommand("it is a migration, by its guide")
             }
             // The tests run the commands that show the cause, and those that follow its removal.
             Kind::CrashLoop => Run(

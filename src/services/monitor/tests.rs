@@ -333,15 +333,10 @@ fn manager_that_cannot_notify_is_reported() {
 }
 
 #[test]
-fn older_release_endangers_data_and_needs_no_receiver() {
-    // This manager has a receiver. The peer, which runs `version`, has none.
-    let findings_with = |version: &str, is_stateful| {
+fn engine_manager_endangers_data() {
+    let findings_with = |is_engine, is_stateful| {
         findings(|facts| {
-            facts.local.status.version = "0.3.0".into();
-            facts.local.status.members[1].version = version.into();
-            facts.local.notify = Some(NotifyStatus::default());
-            facts.peers.push(Default::default());
-            facts.peers[0].status.version = version.into();
+            facts.local.status.members[1].engine = is_engine;
             let mut service = ServiceFacts::default();
             service.data.is_stateful = is_stateful;
             facts.workload = Arc::new(Workload {
@@ -350,22 +345,20 @@ fn older_release_endangers_data_and_needs_no_receiver() {
             });
         })
     };
-    assert_eq!(findings_with("0.2.0", false), "");
-    assert_eq!(findings_with("0.2.0", true), "warning volume_unprotected");
-    assert_eq!(findings_with("0.3.0", true), "warning notify_failed");
-    assert_eq!(findings_with("0.20.0", true), "warning notify_failed");
+    assert_eq!(findings_with(false, true), "");
+    assert_eq!(findings_with(true, false), "");
+    assert_eq!(findings_with(true, true), "warning volume_unprotected");
 }
 
 #[test]
 fn manager_that_would_start_a_stopped_service_is_reported() {
-    for (level, is_stopped, expected) in [
-        (2, true, "warning labels_ignored"),
-        (2, false, ""),
-        (3, true, ""),
-        (0, true, ""),
+    for (is_engine, is_stopped, expected) in [
+        (true, true, "warning labels_ignored"),
+        (true, false, ""),
+        (false, true, ""),
     ] {
         let found = findings(|facts| {
-            facts.local.status.members[1].feature_level = level;
+            facts.local.status.members[1].engine = is_engine;
             let mut db = ServiceFacts::default();
             let spec = Arc::make_mut(&mut db.service).spec.get_or_insert_default();
             spec.annotations.get_or_insert_default().name = "db".to_owned();
@@ -375,7 +368,7 @@ fn manager_that_would_start_a_stopped_service_is_reported() {
                 ..Default::default()
             });
         });
-        assert_eq!(found, expected, "level {level}");
+        assert_eq!(found, expected, "Engine: {is_engine}");
     }
 }
 

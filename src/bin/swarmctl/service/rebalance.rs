@@ -36,7 +36,6 @@ pub async fn run(context: &mut Context, args: &RebalanceArgs) -> anyhow::Result<
         service_ids.push(resolve::service(context, name).await?.id);
     }
     let mut request = RebalanceRequest {
-        drain_node_id: String::new(),
         service_ids,
         parallelism_max: args.max_parallel,
         dry_run: true,

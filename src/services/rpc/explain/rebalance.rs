@@ -23,7 +23,7 @@ use crate::services::model::tasks::replace;
 use crate::services::model::tasks::succession::{Cause, Succession};
 use crate::services::model::volumes::decision::Decision;
 use crate::services::model::volumes::spec::is_stateful;
-use crate::services::rpc::control::{ControlError, ControlResult, fetch};
+use crate::services::rpc::control::{ControlResult, fetch};
 use crate::storage::{By, Store, StoreError, Tx};
 
 const MOVES_PER_PLAN_MAX: usize = 1_000;
@@ -66,12 +66,6 @@ pub(super) fn plan(
     context: &ExplainContext<'_>,
     request: &RebalanceRequest,
 ) -> ControlResult<(RebalanceResponse, ReadyMoves)> {
-    if !request.drain_node_id.is_empty() {
-        return Err(ControlError::FailedPrecondition(
-            "cannot move tasks off the node: this swarmctl is older than the leader; upgrade it, or \
-             drain without --start-first".to_owned(),
-        ));
-    }
     let (mut response, mut to_start) = plan_spread(context, request)?;
     response.notes.truncate(NOTES_PER_PLAN_MAX);
     let parallelism = u64::from(request.parallelism_max.max(1));

@@ -3,7 +3,6 @@
 use update_service_request::Rollback;
 
 use super::*;
-use crate::api::admin::CapabilitiesResponse;
 use crate::api::labels::{
     AFTER_LABEL, IMMUTABLE_STACK_DATA_LABEL, RELEASE_COMMAND_LABEL, SCHEDULE_LABEL, STOPPED_LABEL,
     VERSION_OF_LABEL,
@@ -400,13 +399,7 @@ async fn labels_are_refused_while_a_manager_would_ignore_them() {
         (RELEASE_COMMAND_LABEL, "migrate"),
         (STOPPED_LABEL, "true"),
     ] {
-        for (level, version, expected) in [
-            (Some(2), "swarmd/0.3.0", "runs an older release"),
-            (None, "swarmd/0.3.0", "runs an older release"),
-            (None, "28.5.2", "is a Docker Engine"),
-            (Some(3), "swarmd/0.2.1", "OK"),
-            (None, "swarmd/0.4.0", "OK"),
-        ] {
+        for (version, expected) in [("28.5.2", "is a Docker Engine"), ("swarmd/0.4.0", "OK")] {
             let env = Fixture::new();
             let mut peer = node("n2", NodeRole::Manager, node_status::State::Ready);
             let engine = peer
@@ -416,13 +409,7 @@ async fn labels_are_refused_while_a_manager_would_ignore_them() {
                 .get_or_insert_default();
             engine.engine_version = version.to_owned();
             env.put([peer]).await;
-            let mut peer = member(2, "n2", level.is_some());
-            peer.capabilities = level.map(|feature_level| {
-                Arc::new(CapabilitiesResponse {
-                    feature_level,
-                    ..Default::default()
-                })
-            });
+            let peer = member(2, "n2", false);
             *env.group.members.lock() = Some(vec![member(1, "n1", true), peer]);
             let status = env.try_create(shop_service("web", label, value)).await;
             assert!(status.contains(expected), "{label}, {version}: {status}");

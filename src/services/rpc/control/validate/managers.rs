@@ -1,7 +1,7 @@
 //! The labels that every manager must understand.
 //!
-//! Any manager can become the leader. A Docker Engine or an older release would then start a
-//! stopped service, or roll out a release whose migration has not run.
+//! Any manager can become the leader. A Docker Engine would then start a stopped service, or roll
+//! out a release whose migration has not run.
 
 use std::sync::Arc;
 
@@ -9,16 +9,11 @@ use crate::api::labels::{AFTER_LABEL, RELEASE_COMMAND_LABEL, STOPPED_LABEL};
 use crate::api::naming::{is_docker_engine, node_display_name};
 use crate::api::task::is_stopped;
 use crate::api::types::{Node, Service};
-use crate::raft::MemberView;
-use crate::raft::transport::handshake::FEATURE_LEVEL_STACK_ORDER;
 use crate::services::members::Group;
 use crate::services::rpc::control::error::{ControlError, ControlResult};
 use crate::storage::{Action, Change, Tx};
 
 const LABELS: &[&str] = &[AFTER_LABEL, RELEASE_COMMAND_LABEL, STOPPED_LABEL];
-
-/// The version prefixes of the releases that ignore those labels.
-const OLDER_RELEASES: [&str; 3] = ["0.1.", "0.2.", "0.3."];
 
 /// Refuses changes that add one of the labels to a service while a manager would ignore it.
 pub(crate) fn check(tx: &Tx, changes: &[Arc<Change>], group: &dyn Group) -> ControlResult<()> {
@@ -27,17 +22,13 @@ pub(crate) fn check(tx: &Tx, changes: &[Arc<Change>], group: &dyn Group) -> Cont
     };
     for member in group.members().unwrap_or_default() {
         let node = tx.get::<Node>(&member.node_id)?.unwrap_or_default();
-        let obstacle = if member.engine || is_docker_engine(&node) {
-            "is a Docker Engine; finish the migration first"
-        } else if member.raft_id != group.raft_id() && is_older(&member, &node) {
-            "runs an older release; upgrade all managers first"
-        } else {
-            continue;
-        };
-        let name = node_display_name(&node);
-        return Err(ControlError::precondition(format!(
-            "cannot set label {label}: manager {name} {obstacle}"
-        )));
+        if member.engine || is_docker_engine(&node) {
+            let name = node_display_name(&node);
+            return Err(ControlError::precondition(format!(
+                "cannot set label {label}: manager {name} is a Docker Engine; finish the migration \
+                 first"
+            )));
+        }
     }
     Ok(())
 }
@@ -57,18 +48,4 @@ fn added_label(change: &Change) -> Option<&'static str> {
         .iter()
         .copied()
         .find(|label| has(new, label) && !old.is_some_and(|old| has(old, label)))
-}
-
-/// Returns true if a manager lacks the feature. One that has been down since this process started
-/// is judged by the version that it last reported, so that a lost host blocks no deploy.
-fn is_older(member: &MemberView, node: &Node) -> bool {
-    if let Some(capabilities) = &member.capabilities {
-        return capabilities.feature_level < FEATURE_LEVEL_STACK_ORDER;
-    }
-    let version = node
-        .description()
-        .engine()
-        .engine_version
-        .trim_start_matches("swarmd/");
-    OLDER_RELEASES.iter().any(|it| version.starts_with(*it))
 }
