@@ -1,11 +1,12 @@
-//! Detection of fields that a newer Docker Engine wrote and this release does not know.
+//! Protobuf fields that a newer Docker Engine or `swarmd` wrote and this release does not know.
 //!
-//! The store keeps such fields until a `swarmd` leader updates the object, which drops them.
+//! The store keeps such fields until a `swarmd` leader updates the object, which drops them. The
+//! update of a record carries them over.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use prost::encoding::{WireType, decode_key, decode_varint};
+use prost::encoding::{self, WireType, decode_key, decode_varint};
 use prost_reflect::{DescriptorPool, Kind, MessageDescriptor};
 
 /// Maximum number of distinct fields that are reported.
@@ -116,6 +117,43 @@ impl UnknownFields {
             }
         }
     }
+}
+
+/// Returns the encoded message `new` with the unknown fields of `old`, at any depth. An item of a
+/// list gets those of the old item that agrees with it in all known fields up to `key_fields`.
+pub(crate) fn carry_over(
+    message: &MessageDescriptor,
+    key_fields: u32,
+    old: &[u8],
+    new: &[u8],
+) -> Vec<u8> {
+    let mut merged = Vec::new();
+    for (number, value, encoded) in fields(new) {
+        let shape = message
+            .get_field(number)
+            .map(|it| (it.kind(), it.is_list()));
+        let Some((Kind::Message(inner), is_list)) = shape else {
+            merged.extend(encoded);
+            continue;
+        };
+        let is_key = |number| is_list && number <= key_fields && inner.get_field(number).is_some();
+        let key = |item| fields(item).filter(|(number, ..)| is_key(*number));
+        let former = fields(old).find(|(n, item, _)| *n == number && key(*item).eq(key(value)));
+        let value = carry_over(&inner, key_fields, former.unwrap_or_default().1, value);
+        encoding::bytes::encode(number, &value, &mut merged);
+    }
+    let unknown = fields(old).filter(|(number, ..)| message.get_field(*number).is_none());
+    merged.extend(unknown.flat_map(|(.., encoded)| encoded));
+    merged
+}
+
+/// Iterates over the number, the value and the whole encoding of each field of a message.
+fn fields(mut bytes: &[u8]) -> impl Iterator<Item = (u32, &[u8], &[u8])> {
+    std::iter::from_fn(move || {
+        let start = bytes;
+        let (number, value) = next_field(&mut bytes)?;
+        Some((number, value, &start[..start.len() - bytes.len()]))
+    })
 }
 
 /// Consumes one field and returns its number and encoded value.

@@ -317,7 +317,7 @@ fn frees_space(data: &[u8]) -> bool {
         change.action == Some(Action::Remove) || matches!(change.target, Some((Table::Cluster, _)))
     };
     let is_creation = |change: &RawAction| {
-        let is_record = matches!(change.target, Some((Table::Resource | Table::Extension, _)));
+        let is_record = matches!(change.target, Some((table, _)) if table.encodes_records());
         change.action == Some(Action::Create) && !is_record
     };
     proposal::decode(data.to_vec().into()).is_ok_and(|request| {

@@ -20,6 +20,7 @@
 //! * [`dir`], [`codec`], [`crypto`]: the state directory, local record encoding and encryption.
 //! * [`db`], [`log`]: wrappers for RocksDB and raft-engine.
 //! * [`tables`]: object schemas and the row and index formats.
+//! * [`records`]: the tables of the state for which SwarmKit has no kind of object.
 //! * [`watch`], [`store`]: events, transactions and the apply path.
 //! * [`recovery`], [`snapshot`], [`dek_rotation`], [`backup`], [`inspect`]: operations on all data.
 //!
@@ -37,6 +38,7 @@ pub mod inspect;
 pub mod log;
 mod membership;
 pub(crate) mod metrics;
+pub mod records;
 pub(crate) mod recovery;
 pub mod snapshot;
 pub mod store;
@@ -50,6 +52,7 @@ pub(crate) mod watch;
 pub(crate) use error::ProposeError;
 pub use error::StoreError;
 pub use membership::Membership;
+pub use records::{Query, Record, RecordTable, Stored};
 pub use recovery::{OpenError, RaftStoreOptions, RaftStores};
 pub use store::Store;
 pub use store::apply::{CommittedEntry, Payload};

@@ -17,6 +17,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::api::types::{Task, Volume};
+use crate::storage::records::{Record, RecordTable, Stored};
 use crate::storage::tables::{Action, AnyObject, StoreObject, Table};
 
 /// Maximum number of changes queued for one subscriber.
@@ -48,6 +49,15 @@ impl Change {
         self.old.as_ref().and_then(T::from_any)
     }
 
+    /// Returns the record before and after the change. Both are `None` unless it is an `R`.
+    pub fn records<R: Record>(&self) -> (Option<Stored<R>>, Option<Stored<R>>) {
+        let record = Stored::of(&self.object);
+        match self.action {
+            Action::Remove => (record, None),
+            _ => (self.old.as_ref().and_then(Stored::of), record),
+        }
+    }
+
     /// Returns true if the change matches any of `interests`.
     pub fn matches(&self, interests: &[Interest]) -> bool {
         let is_wanted = |key| interests.iter().any(|interest| interest.key() == key);
@@ -72,7 +82,9 @@ impl Change {
         let volumes = self.versions().filter_map(Volume::from_any);
         let statuses = volumes.flat_map(|volume| &volume.publish_status);
         let volume_keys = statuses.map(|status| (Scope::VolumeNode, status.node_id.as_str()));
-        object_keys.into_iter().chain(task_keys).chain(volume_keys)
+        let record_key = RecordTable::of(&self.object).map(|table| (Scope::Records(table), ""));
+        let keys = object_keys.into_iter().chain(record_key);
+        keys.chain(task_keys).chain(volume_keys)
     }
 
     /// Iterates over the object and, if it is known, its previous version.
@@ -95,6 +107,7 @@ pub enum Interest {
     /// Every change of every table.
     All,
     Table(Table),
+    Records(RecordTable),
     Object(Table, String),
     /// Tasks assigned to this node.
     TaskNode(String),
@@ -109,6 +122,7 @@ pub enum Interest {
 enum Scope {
     All,
     Table(Table),
+    Records(RecordTable),
     Object(Table),
     TaskNode,
     TaskService,
@@ -121,6 +135,7 @@ impl Interest {
         match self {
             Interest::All => (Scope::All, ""),
             Interest::Table(table) => (Scope::Table(*table), ""),
+            Interest::Records(table) => (Scope::Records(*table), ""),
             Interest::Object(table, id) => (Scope::Object(*table), id),
             Interest::TaskNode(id) => (Scope::TaskNode, id),
             Interest::TaskService(id) => (Scope::TaskService, id),

@@ -498,6 +498,7 @@ fn concerns_one_object(failure: &StoreError) -> bool {
         | StoreError::SequenceConflict { .. }
         | StoreError::NoKind
         | StoreError::Rule(_)
+        | StoreError::Undecodable(_)
         | StoreError::Propose(ProposeError::TooLarge(_)) => true,
         StoreError::Propose(_) | StoreError::Disk(..) | StoreError::Closed => false,
     }

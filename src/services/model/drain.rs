@@ -14,25 +14,14 @@ use std::time::Duration;
 use prost_types::Timestamp;
 
 use super::cluster::DEFAULT_CLUSTER;
-use super::records::{self, Record};
 use super::volumes::tasks::is_released;
 use crate::api::admin::NodeDrain;
 use crate::api::labels::{self, DRAIN_DEADLINE_LABEL};
 use crate::api::release::is_attempt;
 use crate::api::task;
 use crate::api::types::restart_policy::RestartCondition;
-use crate::api::types::{Cluster, Node, Resource, Task};
+use crate::api::types::{Cluster, Node, Task};
 use crate::storage::{By, Source, StoreError, Tx};
-
-impl Record for NodeDrain {
-    const KIND: &'static str = "swarmmanager.drain";
-    const TYPE_URL: &'static str = "type.googleapis.com/swarmmanager.v1.NodeDrain";
-    const DESCRIPTION: &'static str = "nodes whose tasks are moving away";
-}
-
-fn record_id(node_id: &str) -> String {
-    format!("drain-{node_id}")
-}
 
 /// Gives a node's replicas time to move, if this transaction has just drained the node.
 pub(crate) fn begin(tx: &mut Tx, node_id: &str, start_first: bool) -> Result<(), StoreError> {
@@ -45,12 +34,12 @@ pub(crate) fn begin(tx: &mut Tx, node_id: &str, start_first: bool) -> Result<(),
     if is_over(&*tx, &drain, now)? {
         return Ok(());
     }
-    records::put(tx, &record_id(node_id), &drain)
+    tx.put_record(&drain, node_id)
 }
 
 /// Ends the node's drain now, so that its remaining tasks stop.
 pub(crate) fn cut_short(tx: &mut Tx, node_id: &str) -> Result<(), StoreError> {
-    records::delete::<NodeDrain>(tx, &record_id(node_id))
+    tx.delete_record::<NodeDrain>(node_id)
 }
 
 /// Returns the node's drain, if the node is drained and may still have running tasks.
@@ -58,7 +47,7 @@ pub(crate) fn in_progress(
     source: &impl Source,
     node_id: &str,
 ) -> Result<Option<NodeDrain>, StoreError> {
-    match stored(source, node_id)? {
+    match source.get_record(node_id)? {
         Some(drain) if is_drained_and_up(source, node_id)? => Ok(Some(drain)),
         _ => Ok(None),
     }
@@ -82,13 +71,14 @@ pub(crate) fn is_due(
     node_id: &str,
     now: Timestamp,
 ) -> Result<bool, StoreError> {
-    stored(source, node_id)?.map_or(Ok(false), |drain| is_over(source, &drain, now))
+    let drain = source.get_record(node_id)?;
+    drain.map_or(Ok(false), |drain| is_over(source, &drain, now))
 }
 
 /// Ends the node's drain, if that is due.
 pub(crate) fn end(tx: &mut Tx, node_id: &str, now: Timestamp) -> Result<(), StoreError> {
     if is_due(&*tx, node_id, now)? {
-        records::delete::<NodeDrain>(tx, &record_id(node_id))?;
+        tx.delete_record::<NodeDrain>(node_id)?;
     }
     Ok(())
 }
@@ -108,11 +98,6 @@ fn is_over(source: &impl Source, drain: &NodeDrain, now: Timestamp) -> Result<bo
     Ok(tasks
         .iter()
         .all(|task| (task.slot == 0 && !is_attempt(task)) || task::has_stopped(task)))
-}
-
-fn stored(source: &impl Source, node_id: &str) -> Result<Option<NodeDrain>, StoreError> {
-    let resource = source.get::<Resource>(&record_id(node_id))?;
-    Ok(resource.and_then(|resource| records::read(&resource)))
 }
 
 fn is_drained_and_up(source: &impl Source, node_id: &str) -> Result<bool, StoreError> {

@@ -14,7 +14,6 @@ pub mod history;
 pub(crate) mod masking;
 pub(crate) mod node_limits;
 pub(crate) mod progress;
-pub mod records;
 pub mod registries;
 pub(crate) mod release;
 pub mod remedy;

@@ -12,7 +12,6 @@ use std::sync::Arc;
 use data_encoding::{BASE64URL, BASE64URL_NOPAD};
 use serde_json::{Value, json};
 
-use super::records::{self, Record};
 use crate::api::admin::{CredentialVersion, RegistryLogin};
 use crate::api::change::set_pull_options;
 use crate::api::ids;
@@ -21,18 +20,12 @@ use crate::api::release;
 use crate::api::types::container_spec::PullOptions;
 use crate::api::types::task_spec::Runtime;
 use crate::api::types::{
-    Annotations, ContainerSpec, Resource, Secret, SecretSpec, Service, ServiceSpec, Task, TaskSpec,
+    Annotations, ContainerSpec, Secret, SecretSpec, Service, ServiceSpec, Task, TaskSpec,
 };
 use crate::storage::{By, ReadTx, Source, StoreError, StoreObject as _, Tx};
 
 /// The name of a login is this prefix followed by the registry.
 const LOGIN_PREFIX: &str = "registry/";
-
-impl Record for CredentialVersion {
-    const KIND: &'static str = "swarmmanager.credential-version";
-    const TYPE_URL: &'static str = "type.googleapis.com/swarmmanager.v1.CredentialVersion";
-    const DESCRIPTION: &'static str = "points at which services got their registry credentials";
-}
 
 /// The fields of a credential that can authenticate a client.
 const SECRET_FIELDS: [&str; 4] = ["password", "auth", "identitytoken", "registrytoken"];
@@ -166,14 +159,9 @@ pub(crate) fn credential_for(view: &ReadTx, task: &Task) -> Result<Option<String
     Ok(own.filter(|own| own != stored).map(str::to_owned))
 }
 
-fn record_id(service_id: &str) -> String {
-    format!("credential-{service_id}")
-}
-
 /// Returns the version at which a service got its credential, or 0 if that was before any login.
 fn own_version(view: &ReadTx, service_id: &str, registry: &str) -> Result<u64, StoreError> {
-    let resource = view.get::<Resource>(&record_id(service_id))?;
-    let record = resource.and_then(|resource| records::read::<CredentialVersion>(&resource));
+    let record = view.get_record::<CredentialVersion>(service_id)?;
     let record = record.filter(|record| record.registry == registry);
     Ok(record.map_or(0, |record| record.version))
 }
@@ -194,11 +182,7 @@ pub(crate) fn record_credential(
     }
     let version = tx.stamp().version;
     let record = CredentialVersion { registry, version };
-    records::put(tx, &record_id(&service.id), &record)
-}
-
-pub(crate) fn delete_record(tx: &mut Tx, service_id: &str) -> Result<(), StoreError> {
-    records::delete::<CredentialVersion>(tx, &record_id(service_id))
+    tx.put_record(&record, &service.id)
 }
 
 /// Builds a login.

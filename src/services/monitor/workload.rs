@@ -37,7 +37,7 @@ use crate::services::model::volumes::spec::Affinity;
 use crate::services::model::wait::{PendingReason, Wait, Waits};
 use crate::services::rpc::dispatcher::Duplicate;
 use crate::storage::tables::counts::TaskCounts;
-use crate::storage::{By, ReadTx, StoreError};
+use crate::storage::{By, ReadTx, Source as _, StoreError};
 
 /// A task that has run this long no longer counts as crash-looping.
 const STABLE_AFTER: Duration = Duration::from_secs(5 * 60);
@@ -301,7 +301,7 @@ fn service_facts(
     }
     facts.ignored_dependencies = dependencies::ignored(view, service)?;
     if task::is_timed(service) {
-        facts.schedule = schedule::read_state(view, &service.id)?.unwrap_or_default();
+        facts.schedule = view.record_or_default::<ScheduleState>(&service.id)?;
         facts.next_run = cron::next_run(service, now);
     }
     let counts = view.task_counts_of_service(&service.id);

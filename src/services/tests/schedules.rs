@@ -14,10 +14,10 @@ use crate::api::types::{
     ContainerSpec, GlobalJob, JobStatus, ReplicatedJob, Resource, RestartPolicy, Service,
     ServiceSpec, node_status, task_spec,
 };
-use crate::services::controllers::orchestrator::jobs::schedule::{JobTimer, read_state, set_idle};
+use crate::services::controllers::orchestrator::jobs::schedule::{JobTimer, set_idle};
 use crate::services::testutil::objects::{node, service};
 use crate::services::testutil::{ReconcilerDriver, START_UNIX_SECS, World};
-use crate::storage::By;
+use crate::storage::{By, Source as _};
 
 const EVERY_10_S: &str = "*/10 * * * * *";
 const ONCE: Mode = Mode::ReplicatedJob(ReplicatedJob {
@@ -88,7 +88,10 @@ impl Fixture {
     }
 
     fn state(&self) -> ScheduleState {
-        let state = self.0.store.view(|view| read_state(view, "job"));
+        let state = self
+            .0
+            .store
+            .view(|view| view.get_record::<ScheduleState>("job"));
         state.expect("read").expect("the job has a record")
     }
 

@@ -18,7 +18,6 @@ use crate::api::types::{
     ContainerSpec, ReplicatedService, Resource, RestartPolicy, Service, TaskSpec, UpdateConfig,
     Version,
 };
-use crate::services::model::records;
 use crate::services::testutil::objects::service;
 use crate::services::testutil::{World, image};
 
@@ -194,7 +193,9 @@ fn start_first_rollback_stays_within_limits() {
 fn change_leader_with_record(world: &mut World, fault: &str) {
     world.stop();
     let mut row = world.get::<Resource>("web").expect("the record exists");
-    let mut stored: StoredUpdates = records::read(&row).expect("the record is readable");
+    let payload = &mut row.payload.get_or_insert_default().value;
+    let mut stored: StoredUpdates =
+        prost::Message::decode(&payload[..]).expect("the record is readable");
     if fault == "stale" {
         let rollout = stored.rollout.get_or_insert_default();
         rollout.spec_version -= 1;
@@ -203,9 +204,9 @@ fn change_leader_with_record(world: &mut World, fault: &str) {
         // Release 0.3 drops the field when it appends to the update history.
         stored.rollout = None;
     }
-    row.payload = records::payload(&stored);
+    *payload = prost::Message::encode_to_vec(&stored);
     if fault == "unreadable" {
-        row.payload.get_or_insert_default().value = vec![0xff; 3];
+        *payload = vec![0xff; 3];
     }
     world.put(row);
     if fault == "missing" {

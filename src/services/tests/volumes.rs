@@ -19,7 +19,6 @@ use crate::api::types::update_service_request::Rollback;
 use crate::api::types::{CreateServiceRequest, Resource, Service, UpdateServiceRequest};
 use crate::api::{task, warnings};
 use crate::identity::testutil::TestCluster;
-use crate::services::model::records::{self, Record as _};
 use crate::services::model::volumes::homes::UNUSED_MAX;
 use crate::services::model::volumes::stored;
 use crate::services::monitor::diagnose_store;
@@ -27,7 +26,7 @@ use crate::services::rpc::control::{ControlOptions, ControlService};
 use crate::services::rpc::explain::Explainer;
 use crate::services::testutil::group::FakeGroup;
 use crate::services::testutil::{World, objects};
-use crate::storage::By;
+use crate::storage::{By, Record as _, Source as _};
 
 /// Runs a script command about volumes. A request prints its warnings or its error, and is followed
 /// by a minute in which the cluster converges.
@@ -181,14 +180,10 @@ fn placed(world: &World) -> String {
 fn put_old_record(world: &World, volume: &LocalVolume) {
     world.update(|tx| {
         stored::put(tx, volume)?;
-        for resource in tx.find::<Resource>(By::Kind(LocalVolume::KIND.to_owned()))? {
-            if records::read::<LocalVolume>(&resource).as_ref() == Some(volume) {
-                let mut resource = Resource::clone(&resource);
-                resource.annotations.get_or_insert_default().indices.clear();
-                tx.update(resource)?;
-            }
-        }
-        Ok(())
+        let id = LocalVolume::id_of((&volume.name, volume.slot));
+        let mut row = Resource::clone(&tx.get::<Resource>(&id)?.unwrap());
+        row.annotations.get_or_insert_default().indices.clear();
+        tx.update(row).map(drop)
     });
 }
 
@@ -328,8 +323,7 @@ fn long_constraints_are_a_pin_of_bounded_size() {
     let pin = format!("deploy db constraint=\"node.id==n2\" constraint=\"{long}\"");
     run(&mut world, &pin);
     assert_eq!(world.volumes().unwrap(), "data/1: db@n2 db@n1*\n");
-    let by_kind = By::Kind(VolumePin::KIND.to_owned());
-    let pins = world.store.view(|view| view.find::<Resource>(by_kind));
-    let pin: VolumePin = records::read(&pins.unwrap()[0]).unwrap();
+    let pin = world.store.view(|view| view.get_record::<VolumePin>("db"));
+    let pin = pin.unwrap().unwrap();
     assert!(pin.constraints.concat().len() < 100, "{pin:?}");
 }

@@ -1,10 +1,13 @@
 //! The reads that views and transactions have in common.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use crate::api::types::Extension;
 use crate::storage::StoreError;
+use crate::storage::records::{Query, Record, Stored, encoding};
 use crate::storage::tables::counts::TaskCounts;
-use crate::storage::tables::{By, StoreObject};
+use crate::storage::tables::{AnyObject, By, StoreObject};
 
 /// A view or a transaction, for decisions that are both made and explained.
 pub(crate) trait Source {
@@ -18,6 +21,56 @@ pub(crate) trait Source {
         by: By,
         test: impl FnMut(Arc<T>) -> Result<bool, StoreError>,
     ) -> Result<bool, StoreError>;
+
+    /// Returns the record with this key, unless it is missing or cannot be decoded.
+    fn get_record<R: Record>(&self, key: R::Key<'_>) -> Result<Option<R>, StoreError> {
+        let row = self.get(&R::id_of(key))?.map(AnyObject::Resource);
+        Ok(row.and_then(|row| Some(Stored::of(&row)?.record)))
+    }
+
+    /// Returns the record with this key, or an empty one where [`Source::get_record`] has none.
+    fn record_or_default<R: Record>(&self, key: R::Key<'_>) -> Result<R, StoreError> {
+        Ok(self.get_record(key)?.unwrap_or_default())
+    }
+
+    /// Returns the matching records that can be decoded, in index order.
+    fn find_records<R: Record>(&self, query: Query<R>) -> Result<Vec<Stored<R>>, StoreError> {
+        let mut found = Vec::new();
+        self.each_record(query, |stored| found.push(stored))?;
+        Ok(found)
+    }
+
+    /// Streams the results of [`Source::find_records`] to `f` without collecting them in memory.
+    fn each_record<R: Record>(
+        &self,
+        query: Query<R>,
+        mut f: impl FnMut(Stored<R>),
+    ) -> Result<(), StoreError> {
+        self.try_each_record(query, |stored| {
+            f(stored);
+            Ok(ControlFlow::Continue(()))
+        })
+    }
+
+    /// Streams like [`Source::each_record`] until `f` breaks or fails.
+    fn try_each_record<R: Record>(
+        &self,
+        query: Query<R>,
+        mut f: impl FnMut(Stored<R>) -> Result<ControlFlow<()>, StoreError>,
+    ) -> Result<(), StoreError> {
+        let visit = |row| match Stored::of(&AnyObject::Resource(row)) {
+            Some(stored) => Ok(f(stored)?.is_break()),
+            None => Ok(false),
+        };
+        self.any(query.0, visit).map(drop)
+    }
+
+    /// Returns the salt of the hashes in the history's IDs, which is empty until that table exists.
+    fn history_salt(&self) -> Result<String, StoreError> {
+        let table = self.get::<Extension>(encoding::HISTORY_EXTENSION_ID)?;
+        let salt = table.and_then(|it| it.annotations().labels.get(encoding::SALT_LABEL).cloned());
+        Ok(salt.unwrap_or_default())
+    }
 
     /// Returns a service's task counts by state, without the changes that are not yet applied.
     fn task_counts(&self, service_id: &str) -> TaskCounts;

@@ -17,6 +17,7 @@ use super::read::{Reader, State};
 use super::source::Source;
 use crate::api::naming::lower;
 use crate::api::types::{Resource, Version};
+use crate::storage::records::{Query, Record, RecordTable, encoding};
 use crate::storage::tables::counts::TaskCounts;
 use crate::storage::tables::keys::{self, Id, Index, IndexKey, Key, KeyList, LookupKeyBuilder};
 use crate::storage::tables::{Action, AnyObject, StoreObject, Table};
@@ -128,9 +129,17 @@ impl Tx {
         self.reader().count(T::TABLE, &by)
     }
 
-    /// Returns whether the ID of any object starts with `prefix`.
-    pub(crate) fn has_id_prefix<T: StoreObject>(&self, prefix: String) -> Result<bool, StoreError> {
-        self.reader().has_id_prefix(T::TABLE, &prefix)
+    /// Returns whether the ID of this key is in use, without decoding its record.
+    pub(crate) fn record_exists<R: Record>(&self, key: R::Key<'_>) -> Result<bool, StoreError> {
+        self.exists::<Resource>(&R::id_of(key))
+    }
+
+    /// Returns whether any record matches, without decoding it.
+    pub(crate) fn has_records<R>(&self, query: Query<R>) -> Result<bool, StoreError> {
+        match query.0 {
+            By::IdPrefix(prefix) => self.reader().has_id_prefix(Table::Resource, &prefix),
+            by => Ok(self.count::<Resource>(by)? > 0),
+        }
     }
 
     /// Returns the version and time that written objects get, or zeros if the store sets none.
@@ -185,6 +194,51 @@ impl Tx {
 
     pub(crate) fn delete<T: StoreObject>(&mut self, id: &str) -> Result<(), StoreError> {
         self.remove(T::TABLE, id)
+    }
+
+    /// Creates a table of records unless it exists, as the first write to the table also does.
+    pub(crate) fn ensure_table(&mut self, table: RecordTable) -> Result<(), StoreError> {
+        if self.name_owner(Table::Extension, &table.kind())?.is_none() {
+            self.create(encoding::extension(table))?;
+        }
+        Ok(())
+    }
+
+    /// Creates a record. Fails if its key is in use, and with [`StoreError::NameConflict`] if its
+    /// [unique value](Record::unique_value) is.
+    pub(crate) fn create_record<R: Record>(
+        &mut self,
+        record: &R,
+        key: R::Key<'_>,
+    ) -> Result<(), StoreError> {
+        self.ensure_table(R::TABLE)?;
+        let row = encoding::row(record, R::id_of(key), None)?;
+        self.create(row).map(drop)
+    }
+
+    /// Creates or replaces a record, and keeps the fields that this release does not know. Fails
+    /// with [`StoreError::Undecodable`] rather than lose an irreplaceable record.
+    pub fn put_record<R: Record>(&mut self, record: &R, key: R::Key<'_>) -> Result<(), StoreError> {
+        self.ensure_table(R::TABLE)?;
+        let id = R::id_of(key);
+        let old = self.reader().get(Table::Resource, &id)?;
+        let old = old.as_ref().and_then(encoding::row_of::<R>);
+        let new = encoding::row(record, id, old)?;
+        match old {
+            // The history is rewritten to free space, and a nearly full disk accepts only
+            // transactions that remove something.
+            Some(_) if R::TABLE == RecordTable::History => self.delete::<Resource>(&new.id)?,
+            Some(&Resource { meta, .. }) => return self.update(Resource { meta, ..new }).map(drop),
+            None => {}
+        }
+        self.create(new).map(drop)
+    }
+
+    /// Deletes the record with this key if it exists, whether or not it can be decoded.
+    pub(crate) fn delete_record<R: Record>(&mut self, key: R::Key<'_>) -> Result<(), StoreError> {
+        let old = self.reader().get(Table::Resource, &R::id_of(key))?;
+        let old = old.as_ref().and_then(encoding::row_of::<R>);
+        old.map_or(Ok(()), |old| self.delete::<Resource>(&old.id))
     }
 
     /// Replays a committed action.

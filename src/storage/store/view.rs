@@ -1,6 +1,5 @@
 //! Read-only transactions, also called views.
 
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::overlay::Overlay;
@@ -9,8 +8,9 @@ use super::source::Source;
 use super::summary::RunningOnDownNodes;
 use crate::api::task::is_down;
 use crate::api::types::{Node, Task, TaskState};
+use crate::storage::records::Query;
 use crate::storage::tables::counts::TaskCounts;
-use crate::storage::tables::{By, StoreObject, rows};
+use crate::storage::tables::{By, StoreObject, Table, rows};
 use crate::storage::{StoreError, metrics};
 
 /// A consistent, immutable view of the store at one applied index.
@@ -89,14 +89,15 @@ impl ReadTx {
         self.reader().try_each(&by, f)
     }
 
-    /// Streams like [`ReadTx::each`] until `f` breaks.
-    pub(crate) fn each_until<T: StoreObject>(
-        &self,
-        by: By,
-        mut f: impl FnMut(Arc<T>) -> ControlFlow<()>,
-    ) -> Result<(), StoreError> {
-        self.any::<T>(by, |object| Ok(f(object).is_break()))
-            .map(drop)
+    /// Returns the IDs of the matching records, including those that cannot be decoded.
+    pub(crate) fn record_ids<R>(&self, query: Query<R>) -> Result<Vec<String>, StoreError> {
+        let ids = self.reader().ids(Table::Resource, &query.0)?;
+        Ok(ids.iter().map(|id| id.to_string()).collect())
+    }
+
+    /// Returns an upper bound on the number of records in all tables, in constant time.
+    pub(crate) fn record_count(&self) -> u64 {
+        self.state.summary.count(Table::Resource)
     }
 
     /// Counts the tasks last reported running on a node that is down. The result is cached.

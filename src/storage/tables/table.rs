@@ -42,6 +42,11 @@ impl Table {
         Table::ALL.into_iter().find(|table| table.name() == name)
     }
 
+    /// Returns whether the tables of [records](crate::storage::records) are encoded in this one.
+    pub fn encodes_records(self) -> bool {
+        matches!(self, Table::Resource | Table::Extension)
+    }
+
     /// Returns whether names are unique within the table, ignoring case. Nodes are named by
     /// hostname, which may collide, and task names are not indexed.
     pub(crate) fn has_unique_names(self) -> bool {

@@ -14,7 +14,6 @@ use crate::api::types::{Node, Topology, Volume, VolumeInfo, VolumeSpec};
 use crate::services::model::csi::state;
 use crate::services::model::masking::{mask, values_of};
 use crate::services::model::node_limits::truncate_error;
-use crate::services::model::records;
 use crate::storage::{StoreError, Tx};
 
 /// A step that needs the plugin.
@@ -88,7 +87,7 @@ pub(super) fn begin(
     let mut record = before.record.clone();
     record.calls = record.calls.saturating_add(1);
     record.may_exist |= *call == Call::Create;
-    records::put(tx, volume_id, &record)?;
+    tx.put_record(&record, volume_id)?;
     Ok(Some(Intent {
         call: call.clone(),
         capabilities,

@@ -14,14 +14,14 @@ use super::controller::Connector;
 use super::worker::{Driver, Worker};
 use crate::api::admin::ClusterVolumeState;
 use crate::api::task::{has_stopped, is_runnable};
-use crate::api::types::{Node, Resource, Task, Volume};
+use crate::api::types::{Node, Task, Volume};
 use crate::services::leader::reconcile::{Now, Reconciler, drive, update_in_batches};
 use crate::services::leader::scan::SharedScan;
 use crate::services::leader::{LeaderService, Ready, Term};
 use crate::services::model::csi::full_name;
-use crate::services::model::records::{self, Record as _};
 use crate::storage::{
-    Action, AnyObject, By, Change, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx,
+    Action, AnyObject, By, Change, EventBatch, Interest, Query, ReadTx, Store, StoreError, Table,
+    Tx,
 };
 
 const CONCURRENT_READS_MAX: usize = 2;
@@ -170,12 +170,8 @@ impl Reconciler for Workers {
             self.track(volume);
         })?;
         self.running.retain(|id, _| ids.contains(id));
-        let mut stale = Vec::new();
-        view.each::<Resource>(By::Kind(ClusterVolumeState::KIND.to_owned()), |record| {
-            if !ids.contains(&record.id) {
-                stale.push(record.id.clone());
-            }
-        })?;
+        let mut stale = view.record_ids(Query::<ClusterVolumeState>::all())?;
+        stale.retain(|id| !ids.contains(id));
         self.stale_records = (!stale.is_empty()).then_some((stale, now.instant));
         Ok(())
     }
@@ -203,7 +199,7 @@ impl Reconciler for Workers {
     }
 
     async fn perform(store: Store, ids: Vec<String>) -> Result<(), StoreError> {
-        let delete = |tx: &mut Tx, id: &String| records::delete::<ClusterVolumeState>(tx, id);
+        let delete = |tx: &mut Tx, id: &String| tx.delete_record::<ClusterVolumeState>(id);
         update_in_batches(&store, ids, "delete the record of a volume", delete).await?;
         Ok(())
     }

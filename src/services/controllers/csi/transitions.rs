@@ -11,7 +11,6 @@ use crate::api::types::{Node, NodeRole, Task, Volume};
 use crate::services::members::find_engine_manager;
 use crate::services::model::csi::claims::{self, Claim};
 use crate::services::model::csi::{owners, state, stored};
-use crate::services::model::records;
 use crate::storage::{By, Source, StoreError, Tx};
 
 /// A volume and its record.
@@ -36,7 +35,7 @@ impl Stored {
     /// update fail with a stale version.
     pub(super) fn write(self, tx: &mut Tx, old: &Stored) -> Result<(), StoreError> {
         if self.record != old.record {
-            records::put(tx, &self.volume.id, &self.record)?;
+            tx.put_record(&self.record, &self.volume.id)?;
         }
         if self.volume != old.volume {
             tx.update(self.volume)?;

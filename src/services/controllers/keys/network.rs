@@ -16,14 +16,14 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::api::admin::NetworkKeyRotation;
 use crate::api::naming::is_docker_engine;
 use crate::api::time;
 use crate::api::types::encryption_key::Algorithm;
-use crate::api::types::{Cluster, EncryptionKey, Node, Resource, node_status};
+use crate::api::types::{Cluster, EncryptionKey, Node, node_status};
 use crate::services::leader::Term;
 use crate::services::leader::reconcile::read;
-use crate::services::model::records::{self, Record};
-use crate::storage::{By, ReadTx, Store, StoreError, Tx};
+use crate::storage::{By, ReadTx, Source as _, Store, StoreError, Tx};
 
 /// Subsystem of the keys that encrypt gossip.
 pub(crate) const SUBSYSTEM_GOSSIP: &str = "networking:gossip";
@@ -41,30 +41,6 @@ const ABSENCE_MAX: Duration = Duration::from_secs(3600);
 /// Interval between checks. A new leader also waits this long before its first check, so that
 /// nodes can reconnect before a rotation.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-const RECORD_ID: &str = "network-key-rotation";
-
-/// The record of the latest rotation.
-#[derive(prost::Message)]
-struct Rotation {
-    /// Zero before the first rotation.
-    #[prost(int64, tag = "1")]
-    unix_seconds: i64,
-    /// The number of keys per subsystem that a removed node knows.
-    #[prost(uint32, tag = "3")]
-    exposed_keys: u32,
-}
-
-impl Rotation {
-    fn of(stored: Option<&Resource>) -> Rotation {
-        stored.and_then(records::read).unwrap_or_default()
-    }
-}
-
-impl Record for Rotation {
-    const KIND: &'static str = "swarmmanager.network-keys";
-    const TYPE_URL: &'static str = "type.googleapis.com/google.protobuf.Timestamp";
-    const DESCRIPTION: &'static str = "Time of the latest rotation of the network keys";
-}
 
 /// Creates a cluster's first keys unless it has some. Returns whether the cluster changed.
 ///
@@ -111,15 +87,15 @@ fn add_key(cluster: &mut Cluster, subsystem: &str) {
 
 /// Schedules the replacement of all current keys.
 pub(crate) fn request_replacement(tx: &mut Tx) -> Result<(), StoreError> {
-    let mut rotation = Rotation::of(tx.get::<Resource>(RECORD_ID)?.as_deref());
+    let mut rotation = tx.record_or_default::<NetworkKeyRotation>(())?;
     rotation.exposed_keys = KEYS_PER_SUBSYSTEM as u32;
-    records::put(tx, RECORD_ID, &rotation)
+    tx.put_record(&rotation, ())
 }
 
 /// Returns whether keys are exposed, and no Engine that may have missed the previous rotation is
 /// still awaited at Unix time `now`.
 fn may_replace_exposed(view: &ReadTx, now: i64) -> Result<bool, StoreError> {
-    let rotation = Rotation::of(view.get::<Resource>(RECORD_ID)?.as_deref());
+    let rotation = view.record_or_default::<NetworkKeyRotation>(())?;
     if rotation.exposed_keys == 0 {
         return Ok(false);
     }
@@ -151,7 +127,7 @@ async fn rotate_if_due(
     };
     let rotation = store.update(|tx| {
         let cluster = tx.get::<Cluster>(cluster_id)?.ok_or(StoreError::NotExist)?;
-        let mut rotation = Rotation::of(tx.get::<Resource>(RECORD_ID)?.as_deref());
+        let mut rotation = tx.record_or_default::<NetworkKeyRotation>(())?;
         let period_start = match rotation.unix_seconds {
             0 => cluster.meta().created_at.unwrap_or_default().seconds,
             rotated_at => rotated_at,
@@ -163,7 +139,7 @@ async fn rotate_if_due(
         }
         rotation.unix_seconds = now;
         rotation.exposed_keys = rotation.exposed_keys.saturating_sub(1);
-        records::put(tx, RECORD_ID, &rotation)?;
+        tx.put_record(&rotation, ())?;
         let mut cluster = Cluster::clone(&cluster);
         rotate(&mut cluster);
         Ok(Some(tx.update(cluster)?.encryption_key_lamport_clock))

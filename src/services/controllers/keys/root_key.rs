@@ -16,31 +16,18 @@ use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
 use crate::api::admin::root_key_server::{RootKey, RootKeyServer};
-use crate::api::admin::{ProtectRootKeyRequest, RootKeyState};
-use crate::api::types::{Cluster, Node, NodeRole, Resource, RootCa};
+use crate::api::admin::{ProtectRootKeyRequest, RootKeyReencryption, RootKeyState};
+use crate::api::types::{Cluster, Node, NodeRole, RootCa};
 use crate::identity::keys::ca_key::{CaKeyError, CaPassphrases, Protection};
 use crate::identity::{Caller, SecurityConfig};
 use crate::services::members::find_engine_manager;
-use crate::services::model::records::{self, Record};
 use crate::services::server::store_status;
-use crate::storage::{By, Store, StoreError, StoreObject as _, Tx};
-
-const RECORD_ID: &str = "root-key-reencryption";
-
-/// The record of the latest re-encryption. Only its version matters.
-#[derive(prost::Message)]
-struct Reencryption {}
-
-impl Record for Reencryption {
-    const KIND: &'static str = "swarmmanager.root-key";
-    const TYPE_URL: &'static str = "type.googleapis.com/google.protobuf.Empty";
-    const DESCRIPTION: &'static str = "Latest re-encryption of the root CA key";
-}
+use crate::storage::{By, Query, Source as _, Store, StoreError, Tx};
 
 /// Returns the last log index before the latest re-encryption of the CA key, if there was one.
 pub(super) fn reencrypted_at(store: &Store) -> Option<u64> {
-    let record = store.view(|tx| tx.get::<Resource>(RECORD_ID)).ok()??;
-    Some(record.version())
+    let records = store.view(|view| view.find_records(Query::<RootKeyReencryption>::all()));
+    Some(records.ok()?.pop()?.version)
 }
 
 /// An error re-encrypting the CA key, which is left unchanged.
@@ -180,7 +167,7 @@ fn reencrypt_keys(
         return Err(RootKeyError::Engine(node_id));
     }
     tx.update(cluster)?;
-    records::put(tx, RECORD_ID, &Reencryption {})?;
+    tx.put_record(&RootKeyReencryption {}, ())?;
     Ok(true)
 }
 

@@ -7,12 +7,10 @@ use prost_types::Timestamp;
 use tokio::time::Instant;
 
 use crate::api::admin::NodeDrain;
-use crate::api::types::Resource;
 use crate::services::leader::reconcile::{Now, Reconciler, read, update_in_batches};
 use crate::services::model::drain;
-use crate::services::model::records::{self, Record as _};
 use crate::storage::{
-    Action, AnyObject, By, EventBatch, Interest, ReadTx, Store, StoreError, Table,
+    EventBatch, Interest, Query, ReadTx, RecordTable, Source as _, Store, StoreError,
 };
 
 /// Time between two checks of the drains in progress. Drains are rare and short, so polling costs
@@ -32,30 +30,24 @@ impl Reconciler for DrainTimer {
     const NAME: &'static str = "drain-timer";
 
     fn interests(&self) -> Vec<Interest> {
-        vec![Interest::Table(Table::Resource)]
+        vec![Interest::Records(RecordTable::Drain)]
     }
 
     fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
-        let resources = view.find::<Resource>(By::Kind(NodeDrain::KIND.to_owned()))?;
-        let drains = resources
-            .iter()
-            .filter_map(|it| records::read::<NodeDrain>(it));
-        self.node_ids = drains.map(|drain| drain.node_id).collect();
+        let drains = view.find_records(Query::<NodeDrain>::all())?;
+        self.node_ids = drains.into_iter().map(|it| it.record.node_id).collect();
         self.next_check = Some(now.instant);
         Ok(())
     }
 
     fn observe(&mut self, batch: &EventBatch, now: Now) {
         for change in &batch.changes {
-            if let AnyObject::Resource(resource) = &change.object
-                && let Some(drain) = records::read::<NodeDrain>(resource)
-            {
-                if change.action == Action::Remove {
-                    self.node_ids.remove(&drain.node_id);
-                } else {
-                    self.node_ids.insert(drain.node_id);
-                    self.next_check = self.next_check.max(Some(now.instant));
-                }
+            let (old, new) = change.records::<NodeDrain>();
+            if let Some(drain) = new {
+                self.node_ids.insert(drain.record.node_id);
+                self.next_check = self.next_check.max(Some(now.instant));
+            } else if let Some(ended) = old {
+                self.node_ids.remove(&ended.record.node_id);
             }
         }
     }

@@ -23,7 +23,6 @@ use crate::api::types::{Cluster, Node, Service, Task, node_status};
 use crate::services::leader::reconcile::{Now, Reconciler};
 use crate::services::leader::scan::{TaskLoader, load_alone};
 use crate::services::model::cluster::{DEFAULT_CLUSTER, default_cluster};
-use crate::services::model::records;
 use crate::services::model::rollout::fallback;
 use crate::services::model::tasks::history::RestartHistory;
 use crate::services::model::tasks::lifecycle::{IdSource, TaskFactory};
@@ -32,7 +31,7 @@ use crate::services::model::tasks::stop::has_ended_unasked;
 use crate::services::model::tasks::succession::{Cause, Succession};
 use crate::services::model::volumes::tasks::is_released;
 use crate::storage::{
-    Action, AnyObject, By, EventBatch, Interest, ReadTx, Store, StoreError, Table,
+    Action, AnyObject, By, EventBatch, Interest, ReadTx, RecordTable, Store, StoreError, Table,
 };
 
 /// Maximum number of nodes whose tasks one pass reads. A pass that read for long without writing
@@ -134,15 +133,9 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
     const NAME: &'static str = M::NAME;
 
     fn interests(&self) -> Vec<Interest> {
-        [
-            Table::Service,
-            Table::Task,
-            Table::Node,
-            Table::Cluster,
-            Table::Resource,
-        ]
-        .map(Interest::Table)
-        .to_vec()
+        let tables = [Table::Service, Table::Task, Table::Node, Table::Cluster];
+        let drains = [Interest::Records(RecordTable::Drain)];
+        [&tables.map(Interest::Table)[..], &drains].concat()
     }
 
     fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
@@ -198,15 +191,15 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
                     let old = change.old::<Node>().map(|old| &**old);
                     self.observe_node(node, old, change.action);
                 }
-                AnyObject::Resource(resource) if change.action == Action::Remove => {
-                    let ended = records::read::<NodeDrain>(resource);
-                    self.pending.nodes.extend(ended.map(|drain| drain.node_id));
-                }
                 AnyObject::Cluster(cluster) if is_default(cluster) => {
                     self.cluster = (change.action != Action::Remove).then(|| Arc::clone(cluster));
                     self.recheck_kept_tasks();
                 }
-                _ => {}
+                _ => {
+                    if let (Some(ended), None) = change.records::<NodeDrain>() {
+                        self.pending.nodes.insert(ended.record.node_id);
+                    }
+                }
             }
         }
         self.update_pending_since(now);

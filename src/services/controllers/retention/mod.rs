@@ -8,7 +8,6 @@ mod budget;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::ops::ControlFlow;
-use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message as _;
@@ -16,16 +15,13 @@ use prost::Message as _;
 use crate::api::admin::HistoryRecord;
 use crate::api::naming::HISTORY_ID_PREFIX;
 use crate::api::time;
-use crate::api::types::{Extension, Resource};
 use crate::services::leader::reconcile::read;
 use crate::services::model::cluster::default_cluster;
 use crate::services::model::history::row::{HORIZON_ID, Part, Row, Verb};
 use crate::services::model::history::{
-    EXTENSION_ID, Settings, each_change, hash_in, id_prefix, is_confidential, record_in,
-    stack_horizon_id,
+    Settings, each_change, hash_in, id_prefix, is_confidential, stack_horizon_id,
 };
-use crate::services::model::records;
-use crate::storage::{By, ReadTx, Store, StoreError, Table, Tx};
+use crate::storage::{Query, ReadTx, Source as _, Store, StoreError, Stored, Tx};
 use budget::{Content, Cutoffs, Usage};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -54,10 +50,11 @@ struct LastSweep {
 pub(crate) async fn sweep_periodically(store: Store) {
     let mut last_sweep: Option<LastSweep> = None;
     let mut checks_to_skip: u64 = 0;
+    let row_count = || store.view(ReadTx::record_count);
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let settings = Settings::of(store.view(default_cluster).ok().flatten().as_deref());
-        let rows = store.len(Table::Resource);
+        let rows = row_count();
         let now = time::now().seconds;
         let is_due = last_sweep.as_ref().is_none_or(|last| {
             let has_work = last.rows != Some(rows) || last.next_expiry.is_some_and(|at| at <= now);
@@ -71,14 +68,13 @@ pub(crate) async fn sweep_periodically(store: Store) {
             Ok(next_expiry) => {
                 last_sweep = Some(LastSweep {
                     settings,
-                    rows: (store.len(Table::Resource) == rows).then_some(rows),
+                    rows: (row_count() == rows).then_some(rows),
                     next_expiry,
                 })
             }
             Err(error) => tracing::warn!(%error, "cannot delete expired history"),
         }
-        checks_to_skip =
-            SKIPPED_CHECKS_MAX.min(store.len(Table::Resource) / ROWS_PER_SKIPPED_CHECK);
+        checks_to_skip = SKIPPED_CHECKS_MAX.min(row_count() / ROWS_PER_SKIPPED_CHECK);
     }
 }
 
@@ -171,17 +167,20 @@ impl Survey {
         // In reverse, data is deleted before the records through which it can be purged, and an
         // expired horizon before a new one takes its ID.
         for part in [Part::Changes, Part::Data, Part::StackHorizons] {
-            view.try_each(By::IdPrefix(part.prefix()), |resource: Arc<Resource>| {
-                let id = resource.id.clone();
-                match Row::decode(&resource) {
-                    Some(Row::Change(verb, record)) => {
-                        survey.visit_change(view, &mut object, id, verb, record)
+            view.try_each_record(
+                Query::history(part.prefix()),
+                |Stored { id, record, .. }| {
+                    match Row::new(&id, record) {
+                        Some(Row::Change(verb, record)) => {
+                            survey.visit_change(view, &mut object, id, verb, record)
+                        }
+                        Some(Row::Data(record)) => survey.visit_data(view, id, &record),
+                        Some(Row::Horizon(record)) => survey.visit_horizon(view, id, &record),
+                        None => Ok(()),
                     }
-                    Some(Row::Data(record)) => survey.visit_data(view, id, &record),
-                    Some(Row::Horizon(record)) => survey.visit_horizon(view, id, &record),
-                    None => Ok(()),
-                }
-            })?;
+                    .map(ControlFlow::Continue)
+                },
+            )?;
         }
         Ok(survey)
     }
@@ -326,7 +325,7 @@ impl Survey {
         };
         let horizon = match self.horizons.entry(horizon_id.clone()) {
             Entry::Occupied(entry) => entry.into_mut(),
-            Entry::Vacant(entry) => entry.insert(record_in(view.get(&horizon_id)?)),
+            Entry::Vacant(entry) => entry.insert(view.record_or_default(horizon_id.as_str())?),
         };
         if record.index > horizon.index {
             *horizon = HistoryRecord {
@@ -384,9 +383,9 @@ async fn apply(
         let step = |tx: &mut Tx| match edit {
             Edit::Delete { id, horizon_id } => {
                 if let Some((id, horizon)) = horizon_id.and_then(|id| horizons.remove_entry(&id)) {
-                    records::put(tx, &id, &horizon)?;
+                    tx.put_record(&horizon, &id)?;
                 }
-                records::delete::<HistoryRecord>(tx, &id)
+                tx.delete_record::<HistoryRecord>(&id)
             }
             Edit::DropSpec { id } => drop_spec(tx, &id),
         };
@@ -397,11 +396,9 @@ async fn apply(
 
 /// Replaces a record with one that has no spec, unless it has been purged meanwhile.
 fn drop_spec(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
-    let row = tx.get::<Resource>(id)?;
-    if let Some(mut record) = row.and_then(|row| records::read::<HistoryRecord>(&row)) {
+    if let Some(mut record) = tx.get_record::<HistoryRecord>(id)? {
         record.object.clear();
-        tx.delete::<Resource>(id)?;
-        tx.create(records::resource(id, &record))?;
+        tx.put_record(&record, id)?;
     }
     Ok(())
 }
@@ -417,7 +414,7 @@ async fn erase_rows(
     let find = move |view: &ReadTx| -> Result<Vec<String>, StoreError> {
         let mut ids = Vec::new();
         for prefix in prefixes {
-            view.each::<Resource>(By::IdPrefix(prefix), |row| ids.push(row.id.clone()))?;
+            ids.extend(view.record_ids(Query::history(prefix))?);
         }
         Ok(ids)
     };
@@ -429,7 +426,7 @@ async fn erase_rows(
             if let Some(note) = note.take() {
                 note(tx)?;
             }
-            records::delete::<HistoryRecord>(tx, id)
+            tx.delete_record::<HistoryRecord>(id)
         };
         batch.update(delete_row).await?;
     }
@@ -445,10 +442,9 @@ pub(crate) async fn erase(
     name: &str,
     note: impl FnOnce(&mut Tx) -> Result<(), StoreError> + Send,
 ) -> Result<usize, StoreError> {
-    let extension = store.view(|view| view.get::<Extension>(EXTENSION_ID))?;
-    let prefixes =
-        [Part::Changes, Part::Data].map(|part| id_prefix(extension.clone(), part, kind, name));
-    erase_rows(store, prefixes.into(), note).await
+    let prefix = |part| store.view(|view| id_prefix(view, part, kind, name));
+    let prefixes = vec![prefix(Part::Changes)?, prefix(Part::Data)?];
+    erase_rows(store, prefixes, note).await
 }
 
 /// Deletes the whole history, and returns the number of its rows.

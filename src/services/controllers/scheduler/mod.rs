@@ -50,7 +50,7 @@ use crate::services::model::csi::reservations::Reservations;
 use crate::services::model::filters::nodes::Nodes;
 use crate::services::model::volumes::homes::Homes;
 use crate::services::model::volumes::upkeep::{self, Chore};
-use crate::storage::{By, EventBatch, Interest, ReadTx, Store, StoreError, Table};
+use crate::storage::{By, EventBatch, Interest, ReadTx, RecordTable, Store, StoreError, Table};
 use commit::{CommitResult, Decision};
 use state::State;
 
@@ -155,8 +155,11 @@ impl Reconciler for SchedulerLoop {
     const BURST_COOLDOWN: Duration = Duration::from_millis(500);
 
     fn interests(&self) -> Vec<Interest> {
-        use Table::{Cluster, Node, Resource, Service, Task, Volume};
-        Vec::from([Task, Node, Service, Cluster, Resource, Volume].map(Interest::Table))
+        use RecordTable::{ClusterVolume, LocalVolume, VolumePin};
+        use Table::{Cluster, Node, Service, Task, Volume};
+        let objects = [Task, Node, Service, Cluster, Volume].map(Interest::Table);
+        let records = [ClusterVolume, LocalVolume, VolumePin].map(Interest::Records);
+        objects.into_iter().chain(records).collect()
     }
 
     fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {

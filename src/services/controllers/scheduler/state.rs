@@ -21,13 +21,13 @@ use super::queue::{ArrivalNumber, Group, GroupId, GroupKey, Queue};
 use crate::api::generic;
 use crate::api::release::is_attempt;
 use crate::api::task::{self, PENDING, READY, REJECTED, RUNNING};
-use crate::api::types::{GenericResource, Node, Resource, Service, Task};
+use crate::api::types::{GenericResource, Node, Service, Task};
 use crate::services::model::csi::claims::{self, Claim};
 use crate::services::model::filters::Requirements;
 use crate::services::model::filters::nodes::{HashMap, NodeIndex, Nodes, TaskUsage};
 use crate::services::model::tasks::succession::{Cause, Order, Succession};
 use crate::services::model::volumes::homes::Homes;
-use crate::storage::{Action, AnyObject, Change};
+use crate::storage::{Action, AnyObject, Change, Stored};
 
 /// Maximum number of tasks that [`State::usage_matches_recount`] recounts.
 const RECOUNT_MAX: usize = 1000;
@@ -192,16 +192,12 @@ impl State {
                 }
                 false
             }
-            AnyObject::Resource(resource) => {
-                self.nodes.reservations.observe_record(resource);
-                let (old, new) = if removed {
-                    (Some(&**resource), None)
-                } else {
-                    (change.old::<Resource>().map(Arc::as_ref), Some(&**resource))
-                };
-                self.volumes.observe_record(old, new) && !self.queue.is_empty()
+            _ => {
+                if let (_, Some(Stored { id, record, .. })) = change.records() {
+                    self.nodes.reservations.observe_record(&id, record);
+                }
+                self.volumes.observe_record(change) && !self.queue.is_empty()
             }
-            _ => false,
         };
         let has_waiting_tasks = !self.queue.is_empty() || !self.unconfirmed.tasks.is_empty();
         if needs_pass || (has_waiting_tasks && self.nodes.reservations.has_changed()) {

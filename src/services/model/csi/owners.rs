@@ -11,9 +11,8 @@ use std::sync::Arc;
 use super::claims::{self, Claim};
 use super::stored;
 use crate::api::admin::ClusterVolumeState;
-use crate::api::types::{Resource, Service, Task, Volume, VolumeAttachment};
-use crate::services::model::records;
-use crate::storage::{By, Source, StoreError, Tx};
+use crate::api::types::{Service, Task, Volume, VolumeAttachment};
+use crate::storage::{Query, Source, StoreError, Stored, Tx};
 
 /// A member that a replica owns.
 pub(crate) struct Member {
@@ -63,10 +62,8 @@ pub(crate) fn own_member(
         return Ok(None);
     };
     let mut owned = Vec::new();
-    for resource in source.find::<Resource>(stored::by_owner(replica))? {
-        if let Some(record) = records::read::<ClusterVolumeState>(&resource)
-            && let Some(volume) = source.get::<Volume>(&resource.id)?
-        {
+    for Stored { id, record, .. } in source.find_records(Query::owned_by(replica))? {
+        if let Some(volume) = source.get::<Volume>(&id)? {
             let target = record.owner_target;
             owned.push(Member { volume, target });
         }
@@ -111,7 +108,7 @@ pub(crate) fn assign(
     for (claim, attachment) in claims.iter().zip(chosen) {
         let mut record = stored::get(&*tx, &attachment.id)?;
         if follow_target(&mut record, claim, &claims) || take_ownership(&mut record, claim) {
-            records::put(tx, &attachment.id, &record)?;
+            tx.put_record(&record, &attachment.id)?;
         }
     }
     Ok(())
@@ -178,14 +175,8 @@ pub(crate) fn slots(source: &impl Source, service: &Service) -> Result<Vec<u64>,
         return Ok(Vec::new());
     }
     let prefix = format!("{}.", service.spec().annotations().name);
-    let by_service = By::CustomPrefix {
-        index: stored::OWNER_INDEX.to_owned(),
-        value: prefix.clone(),
-    };
-    let resources = source.find::<Resource>(by_service)?;
-    let slots = resources.iter().filter_map(|resource| {
-        let record = records::read::<ClusterVolumeState>(resource)?;
-        record.owner.strip_prefix(&prefix)?.parse::<u64>().ok()
-    });
+    let owned = source.find_records(Query::owner_prefix(&prefix))?;
+    let slot = |owner: &str| owner.strip_prefix(&prefix)?.parse::<u64>().ok();
+    let slots = owned.iter().filter_map(|it| slot(&it.record.owner));
     Ok(slots.collect())
 }

@@ -11,10 +11,9 @@ use super::owners::{self, Member};
 use super::state;
 use crate::api::admin::ClusterVolumeState;
 use crate::api::types::volume_access_mode::Sharing;
-use crate::api::types::{Node, NodeCsiInfo, Resource, Task, Volume, VolumeAttachment};
+use crate::api::types::{Node, NodeCsiInfo, Task, Volume, VolumeAttachment};
 use crate::services::model::csi::full_name;
-use crate::services::model::records;
-use crate::storage::{By, ReadTx, StoreError};
+use crate::storage::{By, ReadTx, Source as _, StoreError};
 
 /// The volumes, by ID and by the sources that name them.
 #[derive(Debug, Clone, Default)]
@@ -65,9 +64,7 @@ impl Reservations {
         let mut reservations = Reservations::default();
         for volume in view.find::<Volume>(By::All)? {
             reservations.observe_volume(&volume);
-            if let Some(record) = view.get::<Resource>(&volume.id)? {
-                reservations.observe_record(&record);
-            }
+            reservations.observe_record(&volume.id, view.record_or_default(&*volume.id)?);
         }
         Ok(reservations)
     }
@@ -117,10 +114,9 @@ impl Reservations {
         self.has_changed = true;
     }
 
-    /// Notes the error and the owner in a volume's record. Ignores other resources.
-    pub(crate) fn observe_record(&mut self, resource: &Resource) {
-        if let Some(entry) = self.volumes.get_mut(resource.id.as_str())
-            && let Some(record) = records::read::<ClusterVolumeState>(resource)
+    /// Notes the error and the owner in a volume's record.
+    pub(crate) fn observe_record(&mut self, volume_id: &str, record: ClusterVolumeState) {
+        if let Some(entry) = self.volumes.get_mut(volume_id)
             && (entry.error != record.error
                 || entry.owner != record.owner
                 || entry.owner_target != record.owner_target)
@@ -128,7 +124,7 @@ impl Reservations {
             // An owner is never replaced.
             if !record.owner.is_empty() {
                 let owned = self.by_owner.entry(record.owner.clone()).or_default();
-                owned.insert(resource.id.as_str().into());
+                owned.insert(volume_id.into());
             }
             entry.error = record.error;
             entry.owner = record.owner;

@@ -10,7 +10,6 @@ use crate::api::types::volume_access_mode::Scope;
 use crate::api::types::volume_publish_status::State;
 use crate::api::types::{Node, NodeCsiInfo, Secret, Task, Volume, VolumePublishStatus};
 use crate::services::model::csi::full_name;
-use crate::services::model::records;
 use crate::storage::{By, Source, StoreError, Tx};
 
 /// Maximum number of nodes with a stale mount in a volume's record.
@@ -157,7 +156,7 @@ pub(crate) fn request_publish(
     if may_have_stale_mount(&volume, &record, &node.id) {
         enter(&mut status, State::PendingNodeUnpublish);
     }
-    records::put(tx, &volume.id, &record)?;
+    tx.put_record(&record, &volume.id)?;
     volume.publish_status.push(status);
     tx.update(volume).map(drop)
 }
@@ -183,7 +182,7 @@ pub(crate) fn confirm_unpublished(
             let mut record = stored::get(&*tx, volume_id)?;
             if record.stale_mount_node_ids.iter().any(|id| id == node_id) {
                 record.stale_mount_node_ids.retain(|id| id != node_id);
-                records::put(tx, volume_id, &record)?;
+                tx.put_record(&record, volume_id)?;
             }
             begin_detach(tx, Arc::unwrap_or_clone(volume), node_id)
         }
@@ -200,7 +199,7 @@ pub(crate) fn release(tx: &mut Tx, volume: Volume, node_id: &str) -> Result<(), 
         if was_sent(status) {
             record.released_node_ids.push(node_id.to_owned());
         }
-        records::put(tx, &volume.id, &record)?;
+        tx.put_record(&record, &volume.id)?;
     }
     begin_detach(tx, volume, node_id)
 }
@@ -228,7 +227,7 @@ pub(crate) fn skip_detach(
 ) -> Result<(), StoreError> {
     let mut record = stored::get(&*tx, &volume.id)?;
     end_detach(&mut volume, &mut record, node_id);
-    records::put(tx, &volume.id, &record)?;
+    tx.put_record(&record, &volume.id)?;
     tx.update(volume).map(drop)
 }
 
@@ -275,5 +274,5 @@ fn begin_detach(tx: &mut Tx, mut volume: Volume, node_id: &str) -> Result<(), St
 /// Deletes a volume's object and record. Its disk and attachments are left as they are.
 pub(crate) fn delete(tx: &mut Tx, volume_id: &str) -> Result<(), StoreError> {
     tx.delete::<Volume>(volume_id)?;
-    records::delete::<ClusterVolumeState>(tx, volume_id)
+    tx.delete_record::<ClusterVolumeState>(volume_id)
 }

@@ -1,8 +1,8 @@
 //! The history of the changes that clients make; see `docs/reference/history.md`.
 //!
 //! A [`HistoryRecord`] is written in the transaction of its change, so the two commit together or
-//! not at all. Records are valid SwarmKit `Resource` objects, but the store neither indexes nor
-//! caches them. They are found by ID alone:
+//! not at all. The store neither indexes nor caches these records. They are found by their
+//! ID alone, which is a path:
 //!
 //! ```text
 //! history/o/<hash>/<complement of index>   a change; an object's changes sort newest first
@@ -23,46 +23,32 @@ pub(crate) mod row;
 mod settings;
 
 use std::ops::ControlFlow;
-use std::sync::Arc;
 
-use super::records::{self, Record};
 use crate::api::admin::HistoryRecord;
 use crate::api::naming::{STACK_LABEL, lower};
-use crate::api::types::{Extension, Resource, Service};
+use crate::api::types::Service;
 use crate::identity::pki::cert::sha256;
-use crate::storage::{AnyObject, By, ReadTx, StoreError};
+use crate::storage::{AnyObject, Query, ReadTx, Source, StoreError};
 use row::Part;
 
 pub(crate) use record::{append, record, record_rollback, retain};
 pub use row::{Row, Verb};
 pub(crate) use settings::{Settings, is_confidential};
 
-impl Record for HistoryRecord {
-    const KIND: &'static str = "swarmmanager.history";
-    const TYPE_URL: &'static str = "type.googleapis.com/swarmmanager.v1.HistoryRecord";
-    const DESCRIPTION: &'static str = "changes that clients have made";
-}
-
-/// The ID of the extension that declares the kind of the records, and its label for the salt.
-pub(crate) const EXTENSION_ID: &str = "history";
-const SALT_LABEL: &str = "salt";
 /// The kind under which purges are filed, which leaves the purged object without records.
 const PURGES: &str = "purge";
 
-/// Returns the prefix of the IDs of an object's rows in `part`. `extension` has the ID
-/// [`EXTENSION_ID`]; without it, there are no rows.
+/// Returns the prefix of the IDs of an object's rows in `part`.
 pub(crate) fn id_prefix(
-    extension: Option<Arc<Extension>>,
+    source: &impl Source,
     part: Part,
     kind: &str,
     name: &str,
-) -> String {
-    let extension = extension.unwrap_or_default();
-    let salt = extension.annotations().labels.get(SALT_LABEL);
-    let salt = salt.map_or("", String::as_str);
+) -> Result<String, StoreError> {
+    let salt = source.history_salt()?;
     let digest = sha256(format!("{salt}/{kind}/{}", lower(name)).as_bytes());
     let hash = data_encoding::HEXLOWER.encode(&digest[..16]);
-    format!("{}{hash}/", part.prefix())
+    Ok(format!("{}{hash}/", part.prefix()))
 }
 
 /// Returns the hash in the ID of a row, which is the same for an object's changes and data.
@@ -71,27 +57,17 @@ pub(crate) fn hash_in(id: &str) -> &str {
 }
 
 pub(crate) fn stack_horizon_id(view: &ReadTx, stack: &str) -> Result<String, StoreError> {
-    Ok(id_prefix(view.get(EXTENSION_ID)?, Part::StackHorizons, "stack", stack) + "horizon")
+    Ok(id_prefix(view, Part::StackHorizons, "stack", stack)? + "horizon")
 }
 
-/// Calls `f` with each change whose ID starts with `prefix`, until it breaks.
+/// Calls `f` with each change whose ID starts with `prefix`, until it breaks. The prefix must lie
+/// within [`Part::Changes`].
 pub(crate) fn each_change(
     view: &ReadTx,
     prefix: String,
     mut f: impl FnMut(HistoryRecord) -> ControlFlow<()>,
 ) -> Result<(), StoreError> {
-    view.each_until(
-        By::IdPrefix(prefix),
-        |resource: Arc<Resource>| match Row::decode(&resource) {
-            Some(Row::Change(_, record)) => f(record),
-            _ => ControlFlow::Continue(()),
-        },
-    )
-}
-
-/// Decodes the record in a row, or returns an empty one.
-pub(crate) fn record_in(row: Option<Arc<Resource>>) -> HistoryRecord {
-    row.and_then(|row| records::read(&row)).unwrap_or_default()
+    view.try_each_record(Query::history(prefix), |row| Ok(f(row.record)))
 }
 
 /// Returns the kind, name and ID of each secret and config that a service uses.

@@ -8,16 +8,14 @@ use prost::Message as _;
 
 use super::record::{describe, is_current};
 use super::row::{HORIZON_ID, Part, Verb};
-use super::{
-    EXTENSION_ID, PURGES, each_change, id_prefix, record_in, references, stack_horizon_id, stack_of,
-};
+use super::{PURGES, each_change, id_prefix, references, stack_horizon_id, stack_of};
 use crate::api::admin::*;
 use crate::api::change::rescale;
 use crate::api::naming::lower;
 use crate::api::time::timestamp_nanos;
-use crate::api::types::{Config, Network, Resource, Secret, Service};
+use crate::api::types::{Config, Network, Secret, Service};
 use crate::services::model::registries::adopt_credential;
-use crate::storage::{AnyObject, By, ReadTx, StoreError, StoreObject, Table};
+use crate::storage::{AnyObject, By, Query, ReadTx, Source as _, StoreError, StoreObject, Table};
 
 const KINDS: [&str; 9] = [
     "service", "secret", "config", "network", "node", "cluster", "token", "registry", "volume",
@@ -61,7 +59,7 @@ pub(crate) fn records_of(
     name: &str,
     limit: usize,
 ) -> Result<Vec<HistoryRecord>, StoreError> {
-    let prefix = id_prefix(view.get(EXTENSION_ID)?, Part::Changes, kind, name);
+    let prefix = id_prefix(view, Part::Changes, kind, name)?;
     let mut records = Vec::new();
     each_change(view, prefix, |record| {
         if records.len() == limit {
@@ -220,8 +218,8 @@ fn find_data(
     } else {
         view.get(id)?.map(AnyObject::Config)
     };
-    let row = view.get(&(id_prefix(view.get(EXTENSION_ID)?, Part::Data, kind, name) + id))?;
-    Ok(live.or(object_of(&record_in(row))))
+    let id = id_prefix(view, Part::Data, kind, name)? + id;
+    Ok(live.or(object_of(&view.record_or_default(id.as_str())?)))
 }
 
 /// Adds the data to a record of a secret or config, from the object itself if it still exists.
@@ -246,16 +244,9 @@ fn add_credential(view: &ReadTx, record: &mut HistoryRecord) -> Result<(), Store
     let Some(AnyObject::Service(service)) = object_of(record) else {
         return Ok(());
     };
-    let prefix = id_prefix(
-        view.get(EXTENSION_ID)?,
-        Part::Data,
-        &record.kind,
-        &record.name,
-    );
+    let prefix = id_prefix(view, Part::Data, &record.kind, &record.name)?;
     let mut rows = Vec::new();
-    view.each(By::IdPrefix(prefix), |row: &Arc<Resource>| {
-        rows.push(record_in(Some(Arc::clone(row))))
-    })?;
+    view.each_record(Query::history(prefix), |row| rows.push(row.record))?;
     rows.sort_by_key(|row| row.index);
     let removed = Vec::from_iter(rows.iter().filter_map(object_of));
     let live = view.find::<Service>(By::Name(record.name.clone()))?;
@@ -387,8 +378,8 @@ pub fn select(
 
 /// Fails if records have been deleted on which the state of a stack at `point` may depend.
 fn check_horizon(view: &ReadTx, stack: &str, point: &HistoryPoint) -> Result<(), QueryError> {
-    let common = record_in(view.get(HORIZON_ID)?);
-    let own = record_in(view.get(&stack_horizon_id(view, stack)?)?);
+    let common = view.record_or_default::<HistoryRecord>(HORIZON_ID)?;
+    let own = view.record_or_default::<HistoryRecord>(&stack_horizon_id(view, stack)?)?;
     if is_by(&common, point) && is_by(&own, point) {
         return Ok(());
     }

@@ -6,23 +6,25 @@ use std::sync::Arc;
 use prost::Message as _;
 
 use super::row::{Part, Verb};
-use super::{EXTENSION_ID, PURGES, SALT_LABEL, id_prefix, references, stack_of};
+use super::{PURGES, id_prefix, references, stack_of};
 use super::{Settings, is_confidential};
 use crate::api::admin::{HistoryRecord, LocalVolume, StoredJoinToken};
 use crate::api::change::{ChangeKind, has_same_mounts, release};
 use crate::api::labels::{STOPPED_LABEL, VERSION_OF_LABEL};
 use crate::api::naming::node_display_name;
+use crate::api::pair;
 use crate::api::release::{command, is_owned};
 use crate::api::rollout::Phase;
 use crate::api::stack::set_stopped;
 use crate::api::task::{is_stopped, replicas};
 use crate::api::types::*;
-use crate::api::{ids, pair};
 use crate::identity::pki::cert::sha256;
-use crate::services::model::records::{self, Record};
 use crate::services::model::registries::{login_registry, only_credentials};
 use crate::storage::store::proposal::MAX_REQUEST_BYTES;
-use crate::storage::{Action, AnyObject, By, Change, StoreError, StoreObject as _, Tx};
+use crate::storage::{
+    Action, AnyObject, By, Change, Query, Record, RecordTable, StoreError, StoreObject as _,
+    Stored, Tx,
+};
 
 /// The part of a transaction that specs and data leave free for records without them. History must
 /// not make a transaction too large.
@@ -121,7 +123,7 @@ pub(crate) fn record(
 fn is_removal_implied(tx: &Tx, object: &AnyObject) -> Result<bool, StoreError> {
     match Node::from_any(object).and_then(|node| pair::engine_id(node)) {
         Some(engine_id) => Ok(tx.get::<Node>(engine_id)?.is_none()),
-        None => Ok(object.kind() == Some(StoredJoinToken::KIND)),
+        None => Ok(RecordTable::of(object) == Some(RecordTable::JoinToken)),
     }
 }
 
@@ -180,10 +182,9 @@ pub(crate) fn retain(tx: &mut Tx, object: &AnyObject) -> Result<(), StoreError> 
         ..Default::default()
     };
     if fits(tx, &row) && has_history(tx, kind, name)? {
-        let id = id_prefix(tx.get(EXTENSION_ID)?, Part::Data, kind, name) + object.id();
+        let id = id_prefix(tx, Part::Data, kind, name)? + object.id();
         // An old version that a restore has brought back already has a row.
-        records::delete::<HistoryRecord>(tx, &id)?;
-        tx.create(records::resource(&id, &row))?;
+        tx.put_record(&row, &id)?;
     }
     Ok(())
 }
@@ -224,7 +225,7 @@ fn record_existing(
     let version = meta.version.unwrap_or_default().index;
     // Looking for the record of that version is much cheaper than looking for any.
     let last_id = change_id(tx, kind, name, version)?;
-    if tx.exists::<Resource>(&last_id)? || has_history(tx, kind, name)? {
+    if tx.record_exists::<HistoryRecord>(&last_id)? || has_history(tx, kind, name)? {
         return Ok(());
     }
     let existing = HistoryRecord {
@@ -333,16 +334,9 @@ fn summary(before: &AnyObject, after: &AnyObject) -> Vec<String> {
                 add(!new.publish_status.contains(status), &text);
             }
         }
-        (AnyObject::Resource(old), AnyObject::Resource(new)) => {
-            let is_volume = new.kind == LocalVolume::KIND;
-            add(
-                old.payload != new.payload,
-                if is_volume {
-                    "nodes changed"
-                } else {
-                    "revoked"
-                },
-            );
+        _ if RecordTable::of(after).is_some() => {
+            add(has_changed::<LocalVolume>(before, after), "nodes changed");
+            add(has_changed::<StoredJoinToken>(before, after), "revoked");
         }
         (AnyObject::Secret(old), AnyObject::Secret(new)) if new.internal => {
             add(old.spec != new.spec, "credentials");
@@ -350,6 +344,10 @@ fn summary(before: &AnyObject, after: &AnyObject) -> Vec<String> {
         _ => add(before.id() != after.id(), "new data"),
     }
     effects
+}
+
+fn has_changed<R: Record>(before: &AnyObject, after: &AnyObject) -> bool {
+    Stored::<R>::of(before).map(|it| it.record) != Stored::of(after).map(|it| it.record)
 }
 
 /// Returns whether an update changed anything that clients set.
@@ -385,11 +383,11 @@ fn subject(object: &AnyObject) -> Option<(&'static str, String)> {
         AnyObject::Secret(login) if login.internal => {
             Some(("registry", login_registry(login)?.to_owned()))
         }
-        AnyObject::Resource(token) if token.kind == StoredJoinToken::KIND => {
-            Some(("token", token.id.clone()))
-        }
-        AnyObject::Resource(row) => Some(("volume", records::read::<LocalVolume>(row)?.name)),
-        AnyObject::Extension(_) | AnyObject::Task(_) => None,
+        AnyObject::Task(_) => None,
+        _ if object.table().encodes_records() => match RecordTable::of(object)? {
+            RecordTable::JoinToken => Some(("token", object.id().to_owned())),
+            _ => Some(("volume", Stored::<LocalVolume>::of(object)?.record.name)),
+        },
         _ => Some((object.table().name(), object.name()?.into_owned())),
     }
 }
@@ -478,25 +476,21 @@ pub(crate) fn append(tx: &mut Tx, mut record: HistoryRecord) -> Result<(), Store
     put(tx, record)
 }
 
-/// Stores a record, without its spec if that does not fit. Creates the extension on first use.
+/// Stores a record, without its spec if that does not fit.
 fn put(tx: &mut Tx, mut record: HistoryRecord) -> Result<(), StoreError> {
-    if tx.get::<Extension>(EXTENSION_ID)?.is_none() {
-        let mut extension = records::extension::<HistoryRecord>(EXTENSION_ID.into());
-        let labels = &mut extension.annotations.get_or_insert_default().labels;
-        labels.insert(SALT_LABEL.into(), ids::new_id());
-        tx.create(extension)?;
-    }
+    // The ID needs the salt, which is created with the table.
+    tx.ensure_table(RecordTable::History)?;
     if !fits(tx, &record) {
         record.object = Vec::new();
     }
     let is_purge = Verb::of(&record) == Verb::Purge;
     let kind = if is_purge { PURGES } else { &record.kind };
     let id = change_id(tx, kind, &record.name, record.index)?;
-    tx.create(records::resource(&id, &record)).map(drop)
+    tx.create_record(&record, &id)
 }
 
 fn change_id(tx: &Tx, kind: &str, name: &str, index: u64) -> Result<String, StoreError> {
-    let prefix = id_prefix(tx.get(EXTENSION_ID)?, Part::Changes, kind, name);
+    let prefix = id_prefix(tx, Part::Changes, kind, name)?;
     Ok(format!("{prefix}{:016x}", !index))
 }
 
@@ -506,5 +500,5 @@ fn fits(tx: &Tx, record: &HistoryRecord) -> bool {
 }
 
 fn has_history(tx: &Tx, kind: &str, name: &str) -> Result<bool, StoreError> {
-    tx.has_id_prefix::<Resource>(id_prefix(tx.get(EXTENSION_ID)?, Part::Changes, kind, name))
+    tx.has_records(Query::history(id_prefix(tx, Part::Changes, kind, name)?))
 }

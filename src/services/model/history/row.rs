@@ -2,8 +2,6 @@
 
 use crate::api::admin::HistoryRecord;
 use crate::api::naming::HISTORY_ID_PREFIX;
-use crate::api::types::Resource;
-use crate::services::model::records;
 
 /// The ID of the horizon that applies to all stacks.
 pub(crate) const HORIZON_ID: &str = "history/horizon";
@@ -83,10 +81,9 @@ pub enum Row {
 }
 
 impl Row {
-    /// Decodes a resource, if it is a valid row of the history.
-    pub fn decode(resource: &Resource) -> Option<Row> {
-        let record: HistoryRecord = records::read(resource)?;
-        match resource.id.as_str() {
+    /// Classifies a record by its ID. Returns `None` if that is in no known part.
+    pub fn new(id: &str, record: HistoryRecord) -> Option<Row> {
+        match id {
             id if Part::Changes.contains(id) => Some(Row::Change(Verb::of(&record), record)),
             id if Part::Data.contains(id) => Some(Row::Data(record)),
             id if Part::StackHorizons.contains(id) => Some(Row::Horizon(record)),

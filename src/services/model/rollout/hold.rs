@@ -12,7 +12,6 @@ use crate::api::change::{ChangeKind, normalize};
 use crate::api::release::{command, hold, is_held, set_hold};
 use crate::api::rollout::Phase;
 use crate::api::types::{Service, ServiceSpec};
-use crate::services::model::records::put;
 use crate::storage::{Source, StoreError, Tx};
 
 /// Returns the hold that `spec` gets as the next spec of the `old` service, or as a new service.
@@ -106,5 +105,5 @@ fn set_previous(tx: &mut Tx, service: &Service, hold: Option<u64>) -> Result<(),
     if std::mem::replace(&mut stored.previous_hold, hold) == hold {
         return Ok(());
     }
-    put(tx, &service.id, &stored)
+    tx.put_record(&stored, &service.id)
 }

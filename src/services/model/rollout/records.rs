@@ -1,7 +1,7 @@
 //! The update history of a service, which outlives the tasks involved.
 //!
-//! The history is a `Resource` object with the same ID as the service. The transaction that ends an
-//! update appends to it, and it is removed together with the service.
+//! The transaction that ends an update appends to the history, which is removed together with the
+//! service.
 
 use prost_types::Timestamp;
 
@@ -12,16 +12,9 @@ use crate::api::labels::DEFERRED_LABEL;
 use crate::api::naming::{node_name, short_task_name};
 use crate::api::rollout::Phase;
 use crate::api::task;
-use crate::api::types::{Node, Resource, Service, Task};
-use crate::services::model::records::{self, Record};
+use crate::api::types::{Node, Service, Task};
 use crate::services::model::tasks::history::has_exited;
 use crate::storage::{Source, StoreError, Tx};
-
-impl Record for StoredUpdates {
-    const KIND: &'static str = "swarmmanager.updates";
-    const TYPE_URL: &'static str = "type.googleapis.com/swarmmanager.v1.StoredUpdates";
-    const DESCRIPTION: &'static str = "outcomes of recent service updates";
-}
 
 /// Number of updates kept per service.
 const UPDATES_MAX: usize = 10;
@@ -62,7 +55,7 @@ pub(crate) fn append(
     let surplus = updates.len().saturating_sub(UPDATES_MAX);
     updates.drain(..surplus);
 
-    records::put(tx, &after.id, &stored)
+    tx.put_record(&stored, &after.id)
 }
 
 /// Returns why a task failed an update. If it has not exited, its predecessor did, or else it is
@@ -89,23 +82,9 @@ pub(crate) fn failure_cause(task: &Task) -> String {
     }
 }
 
-pub(crate) fn delete_history(tx: &mut Tx, service_id: &str) -> Result<(), StoreError> {
-    records::delete::<StoredUpdates>(tx, service_id)
-}
-
-/// Returns the updates stored in a `Resource` object, oldest first.
-pub(crate) fn read(resource: &Resource) -> Vec<UpdateRecord> {
-    let stored = records::read::<StoredUpdates>(resource);
-    stored.unwrap_or_default().updates
-}
-
 /// Returns a service's record, which is empty if it is missing or unreadable.
-pub(super) fn get(source: &impl Source, service_id: &str) -> Result<StoredUpdates, StoreError> {
-    let stored = source.get::<Resource>(service_id)?;
-    Ok(stored
-        .as_deref()
-        .and_then(records::read)
-        .unwrap_or_default())
+pub(crate) fn get(source: &impl Source, service_id: &str) -> Result<StoredUpdates, StoreError> {
+    source.record_or_default(service_id)
 }
 
 fn new_record(

@@ -17,7 +17,6 @@ use crate::api::release::{is_held, set_hold};
 use crate::api::rollout::Phase;
 use crate::api::types::{Service, ServiceSpec};
 use crate::api::{stack, task};
-use crate::services::model::records::put;
 use crate::services::model::registries::adopt_credential;
 use crate::storage::{Source, StoreError, Tx};
 
@@ -169,7 +168,7 @@ fn edit(
     if stored.rollout == Some(old) {
         return Ok(());
     }
-    put(tx, &service.id, &stored)
+    tx.put_record(&stored, &service.id)
 }
 
 /// Returns true if the spec has another task template or endpoint than the previous one.

@@ -19,11 +19,10 @@ use crate::api::naming::node_display_name;
 use crate::api::pair;
 use crate::api::release;
 use crate::api::task::{self, RUNNING};
-use crate::api::types::{Cluster, Node, Resource, Service, Task};
+use crate::api::types::{Cluster, Node, Service, Task};
 use crate::services::model::cluster::default_cluster;
-use crate::services::model::records::{self, Record as _};
 use crate::services::model::remedy::NodeNames;
-use crate::storage::{By, ReadTx, StoreError, StoreObject as _};
+use crate::storage::{By, Change, Query, ReadTx, Source as _, StoreError, Stored};
 
 /// Number of entries that are kept although no service uses them. They may exceed it by a tenth.
 pub(crate) const UNUSED_MAX: usize = if cfg!(test) { 100 } else { 100_000 };
@@ -194,11 +193,8 @@ impl Homes {
     pub(crate) fn read_records(view: &ReadTx) -> Result<Homes, StoreError> {
         let mut homes = Homes::default();
         homes.observe_cluster(&default_cluster(view)?.unwrap_or_default());
-        for kind in [LocalVolume::KIND, VolumePin::KIND] {
-            view.each::<Resource>(By::Kind(kind.to_owned()), |resource| {
-                homes.observe_record(None, Some(resource));
-            })?;
-        }
+        view.each_record(Query::all(), |it| homes.observe_volume(None, Some(it)))?;
+        view.each_record(Query::all(), |it| homes.observe_pin(it.record))?;
         Ok(homes)
     }
 
@@ -211,12 +207,12 @@ impl Homes {
         let mut homes = Homes::default();
         homes.observe_cluster(&default_cluster(view)?.unwrap_or_default());
         for volume in BTreeSet::from_iter(replicas.iter().flat_map(Replica::volumes)) {
-            view.each::<Resource>(stored::by_name(volume), |resource| {
-                homes.observe_record(None, Some(resource));
-            })?;
+            let query = Query::volumes_named(volume);
+            view.each_record(query, |it| homes.observe_volume(None, Some(it)))?;
         }
-        let pin = view.get::<Resource>(&pin::id(&service.spec().annotations().name))?;
-        homes.observe_record(None, pin.as_deref());
+        if let Some(pin) = view.get_record::<VolumePin>(&service.spec().annotations().name)? {
+            homes.observe_pin(pin);
+        }
         for name in BTreeSet::from_iter(homes.entries.keys().map(|key| key.service.clone())) {
             for other in view.find::<Service>(By::Name(name))? {
                 homes.observe_service(&other);
@@ -309,45 +305,39 @@ impl Homes {
         Some(owner)
     }
 
-    /// Notes the change of a resource. Returns true if it is a volume's record or a pin.
-    pub(crate) fn observe_record(
-        &mut self,
-        old: Option<&Resource>,
-        new: Option<&Resource>,
-    ) -> bool {
-        let Some(resource) = new.or(old) else {
-            return false;
-        };
-        if let Some(pin) = records::read::<VolumePin>(resource) {
-            if new.is_some() {
-                self.growth += 1;
-                self.pins.insert(pin.service.clone(), pin);
-            } else {
-                self.pins.remove(&pin.service);
-            }
-            return true;
+    /// Notes the change of a record. Returns true if it is a volume's record or a pin.
+    pub(crate) fn observe_record(&mut self, change: &Change) -> bool {
+        match (change.records::<VolumePin>(), change.records()) {
+            ((_, Some(pin)), _) => self.observe_pin(pin.record),
+            ((Some(removed), None), _) => drop(self.pins.remove(&removed.record.service)),
+            (_, (None, None)) => return false,
+            (_, (old, new)) => self.observe_volume(old.map(|old| old.record), new),
         }
-        if resource.kind != LocalVolume::KIND {
-            return false;
-        }
+        true
+    }
+
+    fn observe_pin(&mut self, pin: VolumePin) {
+        self.growth += 1;
+        self.pins.insert(pin.service.clone(), pin);
+    }
+
+    fn observe_volume(&mut self, old: Option<LocalVolume>, new: Option<Stored<LocalVolume>>) {
+        let version = new.as_ref().map_or(0, |new| new.version);
         let mut changes: BTreeMap<Key, Vec<DataCopy>> = BTreeMap::new();
-        if let Some(old) = old.and_then(records::read::<LocalVolume>) {
+        if let Some(old) = old {
             for service in stored::services(&old) {
                 changes.insert(Key::new(&old.name, service, old.slot), Vec::new());
             }
         }
-        if let Some(LocalVolume { name, slot, copies }) = new.and_then(records::read) {
+        if let Some(new) = new {
+            let LocalVolume { name, slot, copies } = new.record;
             for copy in copies {
                 changes
                     .entry(Key::new(&name, &copy.service, slot))
                     .or_default()
                     .push(copy.into());
             }
-            if resource
-                .annotations
-                .as_ref()
-                .is_none_or(|it| it.indices.is_empty())
-            {
+            if !new.is_indexed {
                 self.chores.insert(Chore::Upgrade { volume: name, slot });
             }
         }
@@ -357,13 +347,12 @@ impl Homes {
                 self.growth += usize::from(entry.copies.is_empty());
                 self.has_new_copies = true;
                 entry.copies = copies;
-                entry.version = resource.version();
+                entry.version = version;
             }
             if entry.copies.is_empty() && entry.task_ids.is_empty() {
                 self.entries.remove(&key);
             }
         }
-        true
     }
 
     pub(crate) fn observe_task(&mut self, task: &Task) {

@@ -14,35 +14,16 @@ use std::collections::BTreeSet;
 
 use super::decision::{Home, by_node};
 use super::spec::Replica;
-use super::stored::{self, record_id};
+use super::stored;
 use crate::api::admin::VolumePin;
 use crate::api::constraint::{matches_all, parse_all};
 use crate::api::pair;
-use crate::api::types::{Node, Resource, Service, ServiceSpec};
-use crate::services::model::records::{self, Record};
+use crate::api::types::{Node, Service, ServiceSpec};
+use crate::storage::records::hashed_id;
 use crate::storage::{By, Source, StoreError, Tx};
 
 /// Maximum length of the constraints in a pin, which outlives its service.
 const CONSTRAINTS_BYTES_MAX: usize = 512;
-
-impl Record for VolumePin {
-    const KIND: &'static str = "swarmmanager.volume-pin";
-    const TYPE_URL: &'static str = "type.googleapis.com/swarmmanager.v1.VolumePin";
-    const DESCRIPTION: &'static str = "constraints of services that have local volumes";
-}
-
-pub(super) fn id(service: &str) -> String {
-    record_id(&format!("pin:{service}"))
-}
-
-pub(super) fn get(source: &impl Source, service: &str) -> Result<Option<VolumePin>, StoreError> {
-    let resource = source.get::<Resource>(&id(service))?;
-    Ok(resource.and_then(|resource| records::read(&resource)))
-}
-
-pub(super) fn delete(tx: &mut Tx, service: &str) -> Result<(), StoreError> {
-    records::delete::<VolumePin>(tx, &id(service))
-}
 
 /// Returns true if the replica has the pin's constraints, and the pin's `node` still meets them.
 pub(super) fn applies(pin: &VolumePin, replica: &Replica, node: &Node) -> bool {
@@ -60,7 +41,7 @@ fn normalized(constraints: &[String]) -> Vec<String> {
     let texts = Vec::from_iter(texts);
     let joined = texts.join(" ");
     if joined.len() > CONSTRAINTS_BYTES_MAX {
-        return vec![record_id(&joined)];
+        return vec![hashed_id(&joined)];
     }
     texts
 }
@@ -83,7 +64,7 @@ pub(crate) fn record(
         return Ok(());
     };
     if replica.constraints.is_empty() {
-        return delete(tx, &replica.service);
+        return tx.delete_record::<VolumePin>(&replica.service);
     }
     let is_changed = is_changed(&*tx, &replica, old)?;
     if !is_changed && is_stored(&*tx, &replica)? {
@@ -100,11 +81,11 @@ pub(crate) fn record(
         node_id: node_id.unwrap_or_default(),
         since: tx.stamp().version,
     };
-    records::put(tx, &id(&pin.service), &pin)
+    tx.put_record(&pin, &pin.service)
 }
 
 fn is_stored(source: &impl Source, replica: &Replica) -> Result<bool, StoreError> {
-    let stored = get(source, &replica.service)?;
+    let stored = source.get_record::<VolumePin>(&replica.service)?;
     Ok(stored.is_some_and(|pin| is_for(&pin, &replica.constraints)))
 }
 
@@ -136,7 +117,7 @@ pub(super) fn dropped_by(
     if !changes_constraints(spec, next) {
         return Ok(None);
     }
-    let pin = get(source, &spec.annotations().name)?;
+    let pin = source.get_record::<VolumePin>(&spec.annotations().name)?;
     Ok(pin.filter(|pin| is_for(pin, &spec.task().placement().constraints)))
 }
 
@@ -144,12 +125,12 @@ pub(super) fn dropped_by(
 /// has a copy of the data. If the operator has released the old copy, for example, the database
 /// then waits instead of starting there on an empty volume.
 pub(crate) fn check_return(tx: &mut Tx, service: &Service) -> Result<(), StoreError> {
-    let pin = get(&*tx, &service.spec().annotations().name)?;
+    let pin = tx.get_record::<VolumePin>(&service.spec().annotations().name)?;
     if let Some(mut pin) = pin.filter(|pin| pin.since == tx.stamp().version)
         && left_for_copies(&*tx, &service.id, service.spec(), &pin.node_id)?.is_none()
     {
         pin.node_id.clear();
-        records::put(tx, &id(&pin.service), &pin)?;
+        tx.put_record(&pin, &pin.service)?;
     }
     Ok(())
 }

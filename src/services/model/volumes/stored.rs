@@ -2,39 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ring::digest::{SHA256, digest};
-
 use super::copy::{DataCopy, Role, Since};
 use super::spec::{Policy, Replica};
 use crate::api::admin::LocalVolume;
-use crate::api::ids::{ID_LEN, to_base36};
-use crate::api::types::{Cluster, IndexEntry, Resource, Service};
+use crate::api::types::{Cluster, Service};
 use crate::services::model::cluster::DEFAULT_CLUSTER;
-use crate::services::model::records::{self, Record};
-use crate::storage::{By, ReadTx, Source, StoreError, Tx};
+use crate::storage::{By, Query, ReadTx, Source, StoreError, Tx};
 
 /// Maximum number of one service's copies in a record. The newest and the very first are kept.
 const COPIES_PER_SERVICE_MAX: usize = 8;
-
-/// The custom indexes of the records, by the names of their services and of their volume.
-const SERVICE_INDEX: &str = "swarmmanager.volume-user";
-const NAME_INDEX: &str = "swarmmanager.volume-name";
-
-impl Record for LocalVolume {
-    const KIND: &'static str = "swarmmanager.local-volume";
-    const TYPE_URL: &'static str = "type.googleapis.com/swarmmanager.v1.LocalVolume";
-    const DESCRIPTION: &'static str = "nodes that hold the data of local volumes";
-
-    fn indices(&self) -> Vec<IndexEntry> {
-        let entry = |key: &str, value: &str| IndexEntry {
-            key: key.to_owned(),
-            val: value.to_owned(),
-        };
-        let services = services(self).into_iter();
-        let services = services.map(|service| entry(SERVICE_INDEX, service));
-        services.chain([entry(NAME_INDEX, &self.name)]).collect()
-    }
-}
 
 /// Returns a service's policy under the stored cluster settings.
 pub(crate) fn policy(source: &impl Source, service: &Service) -> Result<Policy, StoreError> {
@@ -45,16 +21,9 @@ pub(crate) fn policy(source: &impl Source, service: &Service) -> Result<Policy, 
     ))
 }
 
-/// Returns a record's ID. It is a hash, because the store ignores the case of names, and Engines do
-/// not.
-pub(super) fn record_id(key: &str) -> String {
-    to_base36(digest(&SHA256, key.as_bytes()).as_ref(), ID_LEN)
-}
-
 /// Returns the record of a volume and slot, which has no copies if none is stored.
 pub(crate) fn get(source: &impl Source, name: &str, slot: u64) -> Result<LocalVolume, StoreError> {
-    let resource = source.get::<Resource>(&record_id(&format!("{name}/{slot}")))?;
-    let stored = resource.and_then(|resource| records::read(&resource));
+    let stored = source.get_record((name, slot))?;
     Ok(stored.unwrap_or_else(|| LocalVolume {
         name: name.to_owned(),
         slot,
@@ -64,11 +33,11 @@ pub(crate) fn get(source: &impl Source, name: &str, slot: u64) -> Result<LocalVo
 
 /// Stores a record, or deletes it if it has no copies.
 pub(crate) fn put(tx: &mut Tx, volume: &LocalVolume) -> Result<(), StoreError> {
-    let id = record_id(&format!("{}/{}", volume.name, volume.slot));
+    let key = (volume.name.as_str(), volume.slot);
     if volume.copies.is_empty() {
-        records::delete::<LocalVolume>(tx, &id)
+        tx.delete_record::<LocalVolume>(key)
     } else {
-        records::put(tx, &id, volume)
+        tx.put_record(volume, key)
     }
 }
 
@@ -130,26 +99,11 @@ pub(crate) fn list(
     matches: impl Fn(&LocalVolume) -> bool,
 ) -> Result<Vec<LocalVolume>, StoreError> {
     let mut volumes = Vec::new();
-    view.each::<Resource>(By::Kind(LocalVolume::KIND.to_owned()), |resource| {
-        volumes.extend(records::read::<LocalVolume>(resource).filter(&matches));
+    view.each_record(Query::<LocalVolume>::all(), |stored| {
+        volumes.extend(Some(stored.record).filter(&matches));
     })?;
     volumes.sort_by(|a, b| (&a.name, a.slot).cmp(&(&b.name, b.slot)));
     Ok(volumes)
-}
-
-/// Returns the selector of a volume's records in all slots.
-pub(super) fn by_name(volume: &str) -> By {
-    By::Custom {
-        index: NAME_INDEX.to_owned(),
-        value: volume.to_owned(),
-    }
-}
-
-fn by_service(service: &str) -> By {
-    By::Custom {
-        index: SERVICE_INDEX.to_owned(),
-        value: service.to_owned(),
-    }
 }
 
 /// Returns the records in which the service of this name has copies.
@@ -157,10 +111,8 @@ pub(super) fn of_service(
     source: &impl Source,
     service: &str,
 ) -> Result<Vec<LocalVolume>, StoreError> {
-    let resources = source.find::<Resource>(by_service(service))?;
-    Ok(Vec::from_iter(
-        resources.iter().filter_map(|it| records::read(it)),
-    ))
+    let found = source.find_records(Query::volumes_of(service))?;
+    Ok(found.into_iter().map(|stored| stored.record).collect())
 }
 
 /// The claim of a slot to be among those that run. The strongest sorts first.
@@ -195,9 +147,8 @@ pub(crate) fn slots_with_data(
         return Ok(slots);
     }
     let name = &service.spec().annotations().name;
-    view.each::<Resource>(by_service(name), |resource| {
-        if let Some(volume) = records::read::<LocalVolume>(resource)
-            && let Some(copy) = copies_of(&volume, name).first()
+    for volume in of_service(view, name)? {
+        if let Some(copy) = copies_of(&volume, name).first()
             && let Some(replica) = Replica::of_service(service, volume.slot)
             && replica.writes(&volume.name)
         {
@@ -205,6 +156,6 @@ pub(crate) fn slots_with_data(
             let strongest = slots.entry(volume.slot).or_insert(data);
             *strongest = data.min(*strongest);
         }
-    })?;
+    }
     Ok(slots)
 }

@@ -289,7 +289,7 @@ pub(crate) fn before_new_spec(
     let Some(pin) = pin::dropped_by(&*tx, service.spec(), next)? else {
         return Ok(());
     };
-    pin::delete(tx, &pin.service)?;
+    tx.delete_record::<VolumePin>(&pin.service)?;
     let has_settled = |task: &Task| {
         task::observed_state(task) == RUNNING
             && task::time_in_state(task, now) > task::monitor_period(service)
@@ -365,7 +365,7 @@ impl Slot {
             pin: None,
         };
         if !slot.replica.constraints.is_empty()
-            && let Some(pin) = pin::get(source, &slot.replica.service)?
+            && let Some(pin) = source.get_record::<VolumePin>(&slot.replica.service)?
             && let Some(node) = source.get::<Node>(&pin.node_id)?
             && pin::applies(&pin, &slot.replica, &node)
         {

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BinaryHeap};
 use std::sync::Arc;
 
 use super::spec::Replica;
-use super::{pin, stored, tasks};
+use super::{stored, tasks};
+use crate::api::admin::VolumePin;
 use crate::api::naming::node_display_name;
 use crate::api::task::RUNNING;
 use crate::api::types::{Node, Service, Task};
@@ -96,7 +97,7 @@ pub(crate) fn apply(tx: &mut Tx, chore: &Chore) -> Result<(), StoreError> {
         }
         Chore::DropPin(service) => {
             if tx.count::<Service>(By::Name(service.clone()))? == 0 {
-                pin::delete(tx, service)?;
+                tx.delete_record::<VolumePin>(service)?;
             }
         }
     }

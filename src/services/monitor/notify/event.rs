@@ -9,7 +9,7 @@ use crate::api::admin::Finding;
 use crate::api::findings::format_remedies;
 use crate::api::naming::is_unprintable;
 use crate::api::time::rfc3339_secs;
-use crate::api::types::{Resource, Service};
+use crate::api::types::Service;
 use crate::services::model::rollout::records;
 use crate::storage::{By, ReadTx, StoreError};
 
@@ -45,8 +45,7 @@ impl Rollback {
             if service.meta().updated_at.unwrap_or_default().seconds < since {
                 continue;
             }
-            let stored = view.get::<Resource>(&service.id)?;
-            for update in stored.as_deref().map(records::read).unwrap_or_default() {
+            for update in records::get(view, &service.id)?.updates {
                 if update.outcome == records::ROLLED_BACK && update.ended_unix_seconds >= since {
                     let image = update.to_image.split('@').next().unwrap_or_default();
                     rollbacks.push(Rollback {

@@ -4,25 +4,15 @@
 //! the record, the next leader would either repeat the alarm or never send its end.
 
 use crate::api::admin::{Finding, OpenFindings};
-use crate::api::types::Resource;
-use crate::services::model::records::{self, Record};
-use crate::storage::{ReadTx, Store};
+use crate::storage::{ReadTx, Source as _, Store};
 
-const ID: &str = "open-findings";
 /// Limits that keep the record within one transaction. A new leader repeats further findings.
 const FINDINGS_MAX: usize = 200;
 const MESSAGE_CHARS_MAX: usize = 400;
 
-impl Record for OpenFindings {
-    const KIND: &'static str = "swarmmanager.open-findings";
-    const TYPE_URL: &'static str = "type.googleapis.com/swarmmanager.v1.OpenFindings";
-    const DESCRIPTION: &'static str = "findings that were sent as notifications and have not ended";
-}
-
 /// Returns the recorded findings. A read error is ignored, because the workload scan reports it.
 pub(crate) fn read(view: &ReadTx) -> Vec<Finding> {
-    let resource = view.get::<Resource>(ID).unwrap_or_default();
-    let record = resource.and_then(|it| records::read::<OpenFindings>(&it));
+    let record = view.record_or_default::<OpenFindings>(());
     record.unwrap_or_default().findings
 }
 
@@ -40,7 +30,7 @@ pub(crate) async fn write(store: &Store, open: Vec<Finding>) {
     if record.findings == store.view(read) {
         return;
     }
-    if let Err(error) = store.update(|tx| records::put(tx, ID, &record)).await {
+    if let Err(error) = store.update(|tx| tx.put_record(&record, ())).await {
         tracing::debug!(%error, "cannot record the open findings");
     }
 }

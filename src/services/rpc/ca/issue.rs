@@ -5,9 +5,9 @@ use std::collections::VecDeque;
 use parking_lot::Mutex;
 use tonic::{Response, Status};
 
-use super::history::History;
 use super::tokens::AdmissionError;
 use super::{CaService, pairing, store_status, tokens};
+use crate::api::admin::CaHistory;
 use crate::api::ids::new_id;
 use crate::api::pair::METADATA_ENGINE_TOKEN;
 use crate::api::time;
@@ -85,7 +85,7 @@ impl CaService {
         let renew = |tx: &mut Tx| -> Result<_, AdmissionError> {
             let stored = tx.get::<Node>(&node_id)?;
             let stored = stored.ok_or_else(|| AdmissionError::UnknownNode(node_id.clone()))?;
-            History::record_replaced_certificate(tx, &stored)?;
+            CaHistory::record_replaced_certificate(tx, &stored)?;
             let mut node = Node::clone(&stored);
             request_certificate(&mut node, csr, State::Renew);
             Ok(tx.update(node)?)
@@ -195,7 +195,7 @@ fn admit_in_tx(
     let (role, token) = match role_of_token(&cluster, &request.token) {
         Some(role) => (role, None),
         None => {
-            if let Some(rotated_at) = History::load(tx)?.rotated_at(&request.token) {
+            if let Some(rotated_at) = CaHistory::load(tx)?.rotated_at(&request.token) {
                 return Err(AdmissionError::UnusableToken(format!(
                     "{}: this one was replaced at {}; see `swarmctl cluster tokens`",
                     AdmissionError::InvalidToken,

@@ -1,32 +1,22 @@
 //! Scoped join tokens: tokens with an expiry, a use limit and node labels.
 //!
-//! Each token is a `Resource` with a [`StoredJoinToken`] payload, so Engine managers replicate
-//! it like any other object. Its text has the standard `SWMTKN` format, so unmodified nodes can
-//! join with it. The store keeps a hash of the secret and derives the resource ID from that hash,
-//! so checking a token is one lookup.
+//! A token's text has the standard `SWMTKN` format, so unmodified nodes can join with it. Its
+//! [`StoredJoinToken`] record keeps a hash of the secret, and the token's ID derives from that
+//! hash, so checking a token is one lookup.
 //!
 //! A use is counted in the transaction that creates the node, so the limit is exact. Tokens become
 //! invalid when the root CA is rotated. A token's secret is never stored or logged.
 
 use crate::api::admin::{JoinToken as TokenInfo, JoinedNode, StoredJoinToken};
 use crate::api::time;
-use crate::api::types::{Annotations, Cluster, NodeRole, Resource};
+use crate::api::types::{Annotations, Cluster, NodeRole};
 use crate::identity::JoinToken;
 use crate::identity::enroll::token::{same_digest, token_id};
 use crate::services::leader::reconcile::update_in_batches;
-use crate::services::model::records::{self, Record};
-use crate::storage::{By, Store, StoreError, Tx};
+use crate::storage::{Query, Source as _, Store, StoreError, Tx};
 
-/// The reserved resource kind of scoped tokens.
-pub(crate) const KIND: &str = "swarmmanager.join-token";
 /// Number of most recently joined nodes that a token records.
 const JOINED_MAX: usize = 50;
-
-impl Record for StoredJoinToken {
-    const KIND: &'static str = KIND;
-    const TYPE_URL: &'static str = "type.googleapis.com/swarmmanager.v1.StoredJoinToken";
-    const DESCRIPTION: &'static str = "join tokens with an expiry, a use limit and node labels";
-}
 
 /// A rejected certificate request. `Display` is the wire message, which follows SwarmKit's.
 #[derive(Debug, thiserror::Error)]
@@ -82,11 +72,6 @@ impl State {
     }
 }
 
-/// Decodes the token in a resource, if it holds one.
-pub(crate) fn read(resource: &Resource) -> Option<StoredJoinToken> {
-    records::read(resource).filter(|stored: &StoredJoinToken| stored.token.is_some())
-}
-
 /// A presented token that is currently valid.
 pub(super) struct ValidToken {
     info: TokenInfo,
@@ -125,7 +110,7 @@ impl ValidToken {
             node_id: node_id.to_owned(),
             joined_unix_seconds: now_unix_s,
         });
-        records::put(tx, &self.info.id, &self.stored)?;
+        tx.put_record(&self.stored, &self.info.id)?;
         Ok(self.info.id)
     }
 }
@@ -139,10 +124,8 @@ pub(super) fn find(
 ) -> Result<ValidToken, AdmissionError> {
     let token = JoinToken::parse(text).map_err(|_| AdmissionError::InvalidToken)?;
     let digest = token.secret_digest();
-    let resource = tx.get::<Resource>(&token_id(&digest))?;
-    let stored = resource
-        .as_deref()
-        .and_then(read)
+    let stored = tx
+        .get_record::<StoredJoinToken>(&token_id(&digest))?
         .filter(|stored| same_digest(&digest, &stored.secret_sha256))
         .ok_or(AdmissionError::InvalidToken)?;
     let info = stored.token.clone().unwrap_or_default();
@@ -159,13 +142,13 @@ pub(super) fn find(
     )))
 }
 
-/// Deletes unreadable tokens, and tokens created under a root CA other than `root_hash`. A rotation
-/// back to their root CA would otherwise make the latter valid again.
+/// Deletes the tokens created under a root CA other than `root_hash`. A rotation back to their root
+/// CA would otherwise make them valid again.
 pub(super) async fn delete_stale(store: &Store, root_hash: &str) -> Result<(), StoreError> {
-    let mut stale = store.view(|view| view.find::<Resource>(By::Kind(KIND.to_owned())))?;
-    stale.retain(|resource| read(resource).is_none_or(|token| token.root != root_hash));
-    let ids = stale.iter().map(|resource| resource.id.clone()).collect();
-    let delete = |tx: &mut Tx, id: &String| records::delete::<StoredJoinToken>(tx, id);
+    let mut stale = store.view(|view| view.find_records(Query::<StoredJoinToken>::all()))?;
+    stale.retain(|token| token.record.root != root_hash);
+    let ids = stale.into_iter().map(|token| token.id).collect();
+    let delete = |tx: &mut Tx, id: &String| tx.delete_record::<StoredJoinToken>(id);
     update_in_batches(store, ids, "remove stale join token", delete).await?;
     Ok(())
 }

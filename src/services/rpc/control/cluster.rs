@@ -17,6 +17,7 @@ use super::{
     ControlService, METADATA_ABORT_ROTATION, METADATA_FORCE, fetch_for_update, present, required,
     set_version,
 };
+use crate::api::admin::CaHistory;
 use crate::api::labels::AFFINITY_LABEL;
 use crate::api::network::{DEFAULT_ADDRESS_POOL, DEFAULT_SUBNET_SIZE, DEFAULT_VXLAN_PORT};
 use crate::api::types::*;
@@ -27,7 +28,6 @@ use crate::services::controllers::keys::root_key::ca_keys_mut;
 use crate::services::members::find_engine_manager;
 use crate::services::model::cluster::DEFAULT_HEARTBEAT_PERIOD;
 use crate::services::rpc::ca::change;
-use crate::services::rpc::ca::history::History;
 use crate::services::rpc::ca::progress::lacks_rotation_support;
 use crate::storage::{By, ReadTx, StoreObject as _, Tx};
 
@@ -235,7 +235,7 @@ fn rotate_requested_tokens(
         (rotation.manager_join_token, &mut tokens.manager),
     ] {
         if requested {
-            History::record_rotated_token(tx, token)?;
+            CaHistory::record_rotated_token(tx, token)?;
             let new = JoinToken::generate(root_ca.digest(), cluster.fips);
             *token = new.map_err(ControlError::internal)?.as_str().to_owned();
         }

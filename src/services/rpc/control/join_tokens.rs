@@ -1,7 +1,5 @@
 //! RPCs for scoped join tokens, which have an expiry, a use limit and node labels, unlike the
-//! cluster's worker and manager tokens. [`tokens`] describes how they are stored and checked.
-
-use std::sync::Arc;
+//! cluster's worker and manager tokens. `rpc::ca::tokens` describes how they are checked.
 
 use tonic::{Request, Response, Status};
 
@@ -10,13 +8,12 @@ use super::lookup::load_root_ca;
 use super::{ControlService, fetch_for_update, required};
 use crate::api::admin::join_tokens_server::JoinTokens;
 use crate::api::admin::*;
-use crate::api::types::{Cluster, NodeRole, Resource};
+use crate::api::types::{Cluster, NodeRole};
 use crate::identity::JoinToken as TokenText;
 use crate::identity::enroll::token::token_id;
 use crate::services::members;
-use crate::services::model::records;
-use crate::services::rpc::ca::tokens::{self, State};
-use crate::storage::{By, Tx};
+use crate::services::rpc::ca::tokens::State;
+use crate::storage::{By, Query, Source as _, Tx};
 
 /// Maximum lifetime of a token.
 const LIFETIME_SECONDS_MAX: u64 = 365 * 86_400;
@@ -58,9 +55,10 @@ impl JoinTokens for ControlService {
         let response = self.list(move |tx| {
             let cluster = tx.get::<Cluster>(&cluster_id)?.unwrap_or_default();
             let root_hash = &cluster.root_ca().ca_cert_hash;
-            let resources = tx.find::<Resource>(By::Kind(tokens::KIND.to_owned()))?;
-            let stored = resources.iter().filter_map(|each| tokens::read(each));
-            let mut tokens = Vec::from_iter(stored.map(|token| describe(&token, root_hash, now)));
+            let mut stored = tx.find_records(Query::<StoredJoinToken>::all())?;
+            stored.retain(|it| it.record.token.is_some());
+            let tokens = stored.iter().map(|it| describe(&it.record, root_hash, now));
+            let mut tokens = Vec::from_iter(tokens);
             tokens.sort_by_cached_key(|token| (token.created_unix_seconds, token.id.clone()));
             Ok(ListJoinTokensResponse { tokens })
         });
@@ -147,7 +145,7 @@ fn create(
         root: cluster.root_ca().ca_cert_hash.clone(),
     };
     purge_unusable(tx, &stored.root, now)?;
-    records::put(tx, &id, &stored)?;
+    tx.put_record(&stored, &id)?;
     Ok(CreateJoinTokenResponse {
         token: Some(describe(&stored, &stored.root, now)),
         text: text.as_str().to_owned(),
@@ -157,26 +155,16 @@ fn create(
 /// Deletes unusable tokens after their retention, or earlier if the cluster has `TOKENS_MAX`
 /// tokens. Fails if there is still no space for a new token.
 fn purge_unusable(tx: &mut Tx, root_hash: &str, now: i64) -> ControlResult<()> {
-    let resources = tx.find::<Resource>(By::Kind(tokens::KIND.to_owned()))?;
-    // Each token with the time at which it became unusable.
-    let mut unusable: Vec<(i64, &Arc<Resource>)> = Vec::new();
-    for resource in &resources {
-        match tokens::read(resource) {
-            Some(stored) if State::of(&stored, root_hash, now) != State::Usable => {
-                unusable.push((unusable_since(&stored), resource));
-            }
-            Some(_) => {}
-            // An unreadable record cannot admit a node. Time 0 makes it the first to be deleted.
-            None => unusable.push((0, resource)),
-        }
-    }
-    unusable.sort_by_key(|(since, _)| *since);
-    let mut remaining = resources.len();
-    for (since, resource) in unusable.into_iter().take(PURGED_MAX) {
+    let mut tokens = tx.find_records(Query::<StoredJoinToken>::all())?;
+    let mut remaining = tokens.len();
+    tokens.retain(|token| State::of(&token.record, root_hash, now) != State::Usable);
+    tokens.sort_by_cached_key(|token| unusable_since(&token.record));
+    for token in tokens.iter().take(PURGED_MAX) {
+        let since = unusable_since(&token.record);
         if remaining < TOKENS_MAX && now.saturating_sub(since) < RETENTION_SECONDS {
             break;
         }
-        tx.delete::<Resource>(&resource.id)?;
+        tx.delete_record::<StoredJoinToken>(&token.id)?;
         remaining -= 1;
     }
     if remaining >= TOKENS_MAX {
@@ -204,12 +192,11 @@ fn unusable_since(stored: &StoredJoinToken) -> i64 {
 fn revoke(tx: &mut Tx, cluster_id: &str, id: &str, now: i64) -> ControlResult<JoinToken> {
     let cluster = fetch_for_update::<Cluster>(tx, cluster_id)?;
     let not_found = || ControlError::not_found("join token", id);
-    let resource = tx.get::<Resource>(id)?.ok_or_else(not_found)?;
-    let mut stored = tokens::read(&resource).ok_or_else(not_found)?;
-    let token = stored.token.get_or_insert_default();
+    let mut stored = tx.record_or_default::<StoredJoinToken>(id)?;
+    let token = stored.token.as_mut().ok_or_else(not_found)?;
     if token.revoked_unix_seconds == 0 {
         token.revoked_unix_seconds = now;
-        records::put(tx, id, &stored)?;
+        tx.put_record(&stored, id)?;
     }
     Ok(describe(&stored, &cluster.root_ca().ca_cert_hash, now))
 }

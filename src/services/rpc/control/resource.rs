@@ -16,8 +16,7 @@ use super::{
 };
 use crate::api::types::*;
 use crate::api::{ids, naming};
-use crate::services::model::records;
-use crate::storage::{By, ReadTx, StoreError, StoreObject, Tx};
+use crate::storage::{By, ReadTx, StoreError, StoreObject, Tx, records};
 
 const NAMES_IN_ERROR_MAX: usize = 10;
 

@@ -26,7 +26,7 @@ use crate::api::admin::{
     RebalanceResponse, ServiceProgress, SimulateServiceRequest, SimulateServiceResponse,
 };
 use crate::api::task::monitor_period;
-use crate::api::types::{Resource, Service, ServiceSpec, Task};
+use crate::api::types::{Service, ServiceSpec, Task};
 use crate::services::controllers::scheduler::SchedulerView;
 use crate::services::leader::reconcile::Now;
 use crate::services::model::cluster::default_cluster;
@@ -168,10 +168,9 @@ impl Orchestration for Explainer {
     ) -> Result<Response<ListUpdatesResponse>, Status> {
         let response = self.run_with_context(move |context| {
             let id = required(&request.get_ref().service_id)?;
-            // Fails if the service does not exist. Its update history is a resource with its ID.
+            // Fails if the service does not exist.
             fetch::<Service>(context.view, id)?;
-            let history = context.view.get::<Resource>(id)?;
-            let updates = history.as_deref().map(records::read).unwrap_or_default();
+            let updates = records::get(context.view, id)?.updates;
             Ok(ListUpdatesResponse { updates })
         });
         Ok(Response::new(response.await?))

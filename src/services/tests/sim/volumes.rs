@@ -29,7 +29,6 @@ use crate::api::types::{
     UpdateVolumeRequest, Volume, VolumeAccessMode, VolumeSpec,
 };
 use crate::services::model::csi::stored;
-use crate::services::model::records;
 use crate::storage::By;
 
 /// Number of times that the clean-up waits for [`REACTION_TIME`] before it gives up.
@@ -162,7 +161,7 @@ impl Operator<'_> {
         let written = self.0.managers.store.update(|tx| {
             let mut record = stored::get(&*tx, id)?;
             record.is_always_unstaged = false;
-            records::put(tx, id, &record)
+            tx.put_record(&record, id)
         });
         written.await.expect("write the record");
         self.0.model.lock().host(node_id).mounts.leave_staged(name);

@@ -14,7 +14,6 @@ use crate::services::controllers::csi::controller::Capabilities;
 use crate::services::controllers::csi::worker::{CALL_TIMEOUT, LINGER, RETRY_MAX};
 use crate::services::model::csi::state::{self, Blocked};
 use crate::services::model::csi::stored;
-use crate::services::model::records;
 
 const NONE: [&str; 0] = [];
 
@@ -409,7 +408,7 @@ async fn forced_removal_ends_the_calls_and_later_reports_are_ignored() {
 async fn inherited_volume_gets_its_record_and_is_unpublished_without_the_driver() {
     let mut f = Fixture::without_leader().await;
     f.create(inherited(&[("n1", State::Published)])).await;
-    f.update(|tx| records::put(tx, "gone", &ClusterVolumeState::default()))
+    f.update(|tx| tx.put_record(&ClusterVolumeState::default(), "gone"))
         .await;
     f.inject("connect", Fault::Refuse);
     f.change_leader().await;

@@ -29,13 +29,14 @@ use crate::api::release::is_owned;
 use crate::api::task::{self, ASSIGNED, COMPLETE, FAILED, RUNNING, is_timed};
 use crate::api::types::service_spec::Mode;
 use crate::api::types::update_status::UpdateState;
-use crate::api::types::{Node, Resource, Service, Task, UpdateStatus, Version};
+use crate::api::types::{Node, Service, Task, UpdateStatus, Version};
 use crate::services::leader::reconcile::{Now, Reconciler, update_in_batches};
 use crate::services::model::cron::{NEVER, Schedule};
-use crate::services::model::records::{self, Record};
 use crate::services::model::tasks::eligibility::{Eligibility, NodeRequirements};
 use crate::services::model::tasks::lifecycle::SlotKey;
-use crate::storage::{By, EventBatch, Interest, ReadTx, Source, Store, StoreError, Table, Tx};
+use crate::storage::{
+    By, EventBatch, Interest, Query, ReadTx, Source, Store, StoreError, Table, Tx,
+};
 
 const LATE_SECS_MAX: i64 = 3600;
 
@@ -43,17 +44,8 @@ const LATE_SECS_MAX: i64 = 3600;
 /// continues from the present instead of waiting for that time.
 const AHEAD_SECS_MAX: i64 = 24 * 3600;
 
-/// The ID of a job's record is this prefix followed by the job's ID.
-const RECORD_ID_PREFIX: &str = "schedule-";
-
 /// The wake-up time of a job that is examined on the next tick.
 const NEXT_TICK: i64 = i64::MIN;
-
-impl Record for ScheduleState {
-    const KIND: &'static str = "swarmmanager.schedule";
-    const TYPE_URL: &'static str = "type.googleapis.com/swarmmanager.v1.ScheduleState";
-    const DESCRIPTION: &'static str = "served and missed times of scheduled jobs";
-}
 
 /// The control loop for scheduled jobs. While there are any, it compares their wake-up times with
 /// the wall clock on each full second, a *tick*, so that it follows changes of the clock.
@@ -80,10 +72,11 @@ impl Reconciler for JobTimer {
     fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
         self.next_tick = Some(now.instant);
         view.each::<Service>(By::All, |service| self.wake_if_timed(service))?;
-        view.each::<Resource>(By::Kind(ScheduleState::KIND.to_owned()), |record| {
-            let id = record.id.trim_start_matches(RECORD_ID_PREFIX);
-            self.wake_times.insert(id.to_owned(), NEXT_TICK);
-        })
+        for id in view.record_ids(Query::<ScheduleState>::all())? {
+            let service_id = ScheduleState::service_id(&id);
+            self.wake_times.insert(service_id.to_owned(), NEXT_TICK);
+        }
+        Ok(())
     }
 
     fn observe(&mut self, batch: &EventBatch, _now: Now) {
@@ -140,21 +133,19 @@ impl JobTimer {
 /// Ends and starts the runs of a job. Returns when to examine it again, or `None` if only after it
 /// has changed. Deletes the record of a service that is removed or no longer timed.
 fn examine(tx: &mut Tx, id: &str, now: Timestamp) -> Result<Option<i64>, StoreError> {
-    let record_id = format!("{RECORD_ID_PREFIX}{id}");
     let stored = tx.get::<Service>(id)?.unwrap_or_default();
     // A service that has just lost its release command still has the job.
     if is_owned(&stored) || (stored.spec.is_some() && !task::is_job(&stored)) {
         return Ok(release::advance(tx, &stored, now)?.then_some(NEXT_TICK));
     }
     if !is_timed(&stored) {
-        return records::delete::<ScheduleState>(tx, &record_id).map(|()| None);
+        return tx.delete_record::<ScheduleState>(id).map(|()| None);
     }
     // A start then changes the schedule, so the times that have passed are not missed.
     let text = task::schedule(&stored)
         .filter(|_| !task::is_stopped(&stored))
         .unwrap_or(NEVER);
-    let record = tx.get::<Resource>(&record_id)?.unwrap_or_default();
-    let old_state: ScheduleState = records::read(&record).unwrap_or_default();
+    let old_state = tx.record_or_default::<ScheduleState>(id)?;
     let (mut service, mut state) = (Service::clone(&stored), old_state.clone());
     if state.served > now.seconds.saturating_add(AHEAD_SECS_MAX) {
         (state.served, state.missed) = (now.seconds, 0);
@@ -188,7 +179,7 @@ fn examine(tx: &mut Tx, id: &str, now: Timestamp) -> Result<Option<i64>, StoreEr
     };
     let is_resting = !is_busy && task::is_idle(&service);
     if state != old_state {
-        records::put(tx, &record_id, &state)?;
+        tx.put_record(&state, id)?;
     }
     if service != *stored {
         tx.update(service)?;
@@ -355,10 +346,4 @@ pub(crate) fn set_idle(job: &mut Service, now: Timestamp) {
         completed_at: Some(now),
         message: message.to_owned(),
     });
-}
-
-/// Returns the record of a scheduled job, or `None` if it has none yet.
-pub(crate) fn read_state(view: &ReadTx, id: &str) -> Result<Option<ScheduleState>, StoreError> {
-    let record = view.get::<Resource>(&format!("{RECORD_ID_PREFIX}{id}"))?;
-    Ok(record.as_deref().and_then(records::read))
 }

@@ -11,10 +11,9 @@ use ring::digest::{Context, SHA256};
 
 use crate::api::admin::LocalVolume;
 use crate::api::pair;
-use crate::api::types::{Node, Resource, Volume};
+use crate::api::types::{Node, Volume};
 use crate::services::model::cluster::default_cluster;
-use crate::services::model::records::{self, Record as _};
-use crate::storage::{By, Store, StoreError};
+use crate::storage::{By, Query, Source as _, Store, StoreError};
 
 /// Returns a digest of the layout. Blocks.
 pub(super) fn digest(store: &Store) -> Result<String, StoreError> {
@@ -28,10 +27,9 @@ pub(super) fn digest(store: &Store) -> Result<String, StoreError> {
         view.each::<Node>(By::All, |node| {
             add(&(&node.id, node.role, pair::engine_id(node)));
         })?;
-        view.each::<Resource>(By::Kind(LocalVolume::KIND.to_owned()), |resource| {
-            let volume = records::read::<LocalVolume>(resource).unwrap_or_default();
-            for copy in volume.copies.iter().filter(|copy| !copy.is_hint) {
-                add(&(&resource.id, &copy.service, &copy.node_id));
+        view.each_record(Query::<LocalVolume>::all(), |volume| {
+            for copy in volume.record.copies.iter().filter(|copy| !copy.is_hint) {
+                add(&(&volume.id, &copy.service, &copy.node_id));
             }
         })?;
         view.each::<Volume>(By::All, |volume| {

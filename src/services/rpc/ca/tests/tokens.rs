@@ -9,12 +9,9 @@ use crate::api::admin::join_tokens_server::JoinTokens as _;
 use crate::api::admin::*;
 use crate::api::types::control_server::Control;
 use crate::api::types::{KeyRotation, Resource, RootRotation, UpdateClusterRequest};
-use crate::services::model::records;
-use crate::services::model::records::payload;
-use crate::services::rpc::ca::tokens::{KIND, read};
 use crate::services::rpc::control::{ControlOptions, ControlService};
 use crate::services::testutil::group::FakeGroup;
-use crate::storage::By;
+use crate::storage::{By, Source as _};
 
 struct Fixture {
     ca: CaFixture,
@@ -305,14 +302,17 @@ async fn invalid_token_requests_are_rejected() {
 async fn token_count_is_limited() {
     let fixture = Fixture::new().await;
     let (first, _) = fixture.create(token_request()).await;
-    let stored = fixture.ca.store.view(|view| view.get::<Resource>(&first));
-    let stored = read(&stored.unwrap().unwrap()).unwrap();
+    let stored = fixture
+        .ca
+        .store
+        .view(|view| view.get_record::<StoredJoinToken>(&first));
+    let stored = stored.unwrap().unwrap();
     let fill = |tx: &mut crate::storage::Tx| {
         // Together with the first token, these reach the limit of 1,000.
         for number in 1..1000 {
             let mut copy = stored.clone();
             copy.token.get_or_insert_default().id = format!("t{number}");
-            records::put(tx, &copy.token.as_ref().unwrap().id, &copy)?;
+            tx.put_record(&copy, &copy.token.as_ref().unwrap().id)?;
         }
         Ok::<_, StoreError>(())
     };
@@ -347,17 +347,11 @@ async fn expired_tokens_are_listed_for_a_week() {
 async fn invalid_payload_is_ignored() {
     let fixture = Fixture::new().await;
     let (id, text) = fixture.create(token_request()).await;
-    let corrupt = |tx: &mut crate::storage::Tx| {
-        let stored = tx.get::<Resource>(&id)?.unwrap();
-        let mut resource = Resource::clone(&stored);
-        resource.payload = payload(&StoredJoinToken::default());
-        assert_eq!(resource.kind, KIND);
-        tx.update(resource).map(drop)
-    };
+    let corrupt = |tx: &mut crate::storage::Tx| tx.put_record(&StoredJoinToken::default(), &id);
     fixture.ca.store.update(corrupt).await.unwrap();
     assert_eq!(fixture.join(&text).await.unwrap_err(), INVALID_TOKEN);
     assert!(fixture.list().await.is_empty());
-    // Creating a token deletes the `Resource` object with the invalid payload.
+    // Creating a token deletes the record with the invalid payload.
     fixture.create(token_request()).await;
     assert_eq!(fixture.ca.store.len(Table::Resource), 1);
 }

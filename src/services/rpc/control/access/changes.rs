@@ -17,10 +17,9 @@ use crate::api::naming::{STACK_LABEL, lower};
 use crate::api::types::*;
 use crate::api::{network, pair};
 use crate::raft::MemberView;
-use crate::services::model::records::is_reserved;
 use crate::services::model::registries::{all_logins, login_registry};
 use crate::services::rpc::control::error::{ControlError, ControlResult};
-use crate::storage::{Action, AnyObject, By, Change, Table, Tx};
+use crate::storage::{Action, AnyObject, By, Change, Table, Tx, records};
 
 /// The beginning of the labels that Engines interpret.
 const SYSTEM_LABELS: &str = "com.docker.swarm.";
@@ -70,9 +69,7 @@ impl Authorizer<'_> {
         match table {
             Table::Service | Table::Network | Table::Secret | Table::Config => {}
             // The manager's own records about those objects.
-            Table::Resource | Table::Extension if is_reserved(object.kind().unwrap_or(&*name)) => {
-                return Ok(());
-            }
+            _ if records::is_internal(object) => return Ok(()),
             _ => return Err(self.scope.deny(format!("{kind} {name}"))),
         }
         for version in change.versions() {

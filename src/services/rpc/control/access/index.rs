@@ -15,14 +15,13 @@ use super::names::{self, Namespace, Pattern, stack_of};
 use super::totals::{self, Tasks, Total};
 use crate::api::admin::VolumesWithOptions;
 use crate::api::task::{COMPLETE, RUNNING};
-use crate::api::types::{Config, Network, Resource, Secret, Service};
+use crate::api::types::{Config, Network, Secret, Service};
 use crate::runtime::blocking;
-use crate::services::model::records::{self, Record as _};
 use crate::services::rpc::control::error::{ControlError, ControlResult};
 use crate::services::rpc::control::lookup::referenced_ids;
 use crate::storage::{
-    Action, AnyObject, By, Change, Interest, ReadTx, RecvError, Store, StoreError, StoreObject,
-    Subscription, Table, Tx,
+    Action, AnyObject, By, Change, Interest, Query, ReadTx, RecordTable, RecvError, Source as _,
+    Store, StoreError, StoreObject, Stored, Subscription, Table, Tx,
 };
 
 const TURN_TIMEOUT: Duration = Duration::from_secs(15);
@@ -128,14 +127,10 @@ pub(crate) struct Index {
 
 impl Index {
     fn load(store: &Store) -> Result<Index, StoreError> {
-        let tables = [
-            Table::Service,
-            Table::Network,
-            Table::Secret,
-            Table::Config,
-            Table::Resource,
-        ];
-        let (view, events) = store.view_and_watch(&tables.map(Interest::Table), ReadTx::clone);
+        let tables = [Table::Service, Table::Network, Table::Secret, Table::Config];
+        let mut interests = Vec::from(tables.map(Interest::Table));
+        interests.push(Interest::Records(RecordTable::VolumesWithOptions));
+        let (view, events) = store.view_and_watch(&interests, ReadTx::clone);
         let mut index = Index {
             store: store.clone(),
             events,
@@ -145,16 +140,16 @@ impl Index {
             totals: BTreeMap::new(),
             dropping: BTreeSet::new(),
         };
-        index.add_all::<Service>(&view, By::All)?;
-        index.add_all::<Network>(&view, By::All)?;
-        index.add_all::<Secret>(&view, By::All)?;
-        index.add_all::<Config>(&view, By::All)?;
-        index.add_all::<Resource>(&view, By::Kind(VolumesWithOptions::KIND.into()))?;
+        index.add_all::<Service>(&view)?;
+        index.add_all::<Network>(&view)?;
+        index.add_all::<Secret>(&view)?;
+        index.add_all::<Config>(&view)?;
+        view.each_record(Query::all(), |it| index.apply_volumes(Sign::Add, &it))?;
         Ok(index)
     }
 
-    fn add_all<T: StoreObject>(&mut self, view: &ReadTx, by: By) -> Result<(), StoreError> {
-        view.each::<T>(by, |object| {
+    fn add_all<T: StoreObject>(&mut self, view: &ReadTx) -> Result<(), StoreError> {
+        view.each::<T>(By::All, |object| {
             self.apply(Sign::Add, &T::into_any(object.clone()))
         })
     }
@@ -190,18 +185,23 @@ impl Index {
                     self.dropping.remove(&service.id);
                 }
             }
-            AnyObject::Resource(resource) => {
-                let record: VolumesWithOptions = records::read(resource).unwrap_or_default();
-                for name in &record.names {
-                    self.apply_name(
-                        sign,
-                        &Namespace::VolumesWithOptions,
-                        &Pattern::parse(name),
-                        object,
-                    );
+            _ => {
+                if let Some(volumes) = Stored::of(object) {
+                    self.apply_volumes(sign, &volumes);
                 }
             }
-            _ => {}
+        }
+    }
+
+    fn apply_volumes(&mut self, sign: Sign, volumes: &Stored<VolumesWithOptions>) {
+        for name in volumes.record.names.iter().map(|name| Pattern::parse(name)) {
+            self.apply_name(
+                sign,
+                &Namespace::VolumesWithOptions,
+                &name,
+                &volumes.id,
+                None,
+            );
         }
     }
 

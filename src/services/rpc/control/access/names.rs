@@ -9,8 +9,7 @@ use crate::api::naming::{STACK_LABEL, lower};
 use crate::api::template::{Context, Expander, plain};
 use crate::api::types::*;
 use crate::api::{ids, network};
-use crate::services::model::records::{self, Record};
-use crate::storage::{By, Change, StoreError, Tx};
+use crate::storage::{Change, StoreError, Tx};
 
 /// A set of names that all stacks share.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -168,12 +167,6 @@ pub(super) fn taken_by(service: &Service) -> Vec<(Namespace, Pattern)> {
     taken
 }
 
-impl Record for VolumesWithOptions {
-    const KIND: &'static str = "swarmmanager.volumes-with-options";
-    const TYPE_URL: &'static str = "type.googleapis.com/swarmmanager.v1.VolumesWithOptions";
-    const DESCRIPTION: &'static str = "names of volumes that were mounted with driver options";
-}
-
 /// Records the volumes with options of the changed services, before and after each change: an
 /// earlier release or a Docker Engine may have stored them. The records are never deleted.
 pub(crate) fn record_volumes_with_options(
@@ -196,15 +189,8 @@ pub(crate) fn record_volumes_with_options(
 }
 
 fn record_once(tx: &mut Tx, names: Vec<String>) -> Result<(), StoreError> {
-    // The digest goes into the record's name, because IDs are not encrypted on disk.
-    let digest = ring::digest::digest(&ring::digest::SHA256, names.join("/").as_bytes());
-    let digest = data_encoding::HEXLOWER.encode(digest.as_ref());
-    let name = format!("{}.{digest:.32}", VolumesWithOptions::KIND);
-    if tx.count::<Resource>(By::Name(name.clone()))? == 0 {
-        let mut resource = records::resource(&ids::new_id(), &VolumesWithOptions { names });
-        resource.annotations.get_or_insert_default().name = name;
-        records::ensure_kind::<VolumesWithOptions>(tx)?;
-        tx.create(resource)?;
+    match tx.create_record(&VolumesWithOptions { names }, &ids::new_id()) {
+        Err(StoreError::NameConflict) => Ok(()),
+        result => result,
     }
-    Ok(())
 }

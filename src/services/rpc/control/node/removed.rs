@@ -21,21 +21,20 @@ use crate::api::types::node_spec::Membership;
 use crate::api::types::node_status::State;
 use crate::api::types::{
     BlacklistedCertificate, Certificate, Cluster, IssuanceStatus, Node, NodeDescription, NodeRole,
-    NodeSpec, NodeStatus, RemoveNodeRequest, Resource,
+    NodeSpec, NodeStatus, RemoveNodeRequest,
 };
 use crate::api::{pair, time};
 use crate::identity::pki::root_ca::DEFAULT_NODE_LIFETIME;
 use crate::identity::{Caller, Clock};
 use crate::runtime::blocking;
 use crate::services::model::cluster;
-use crate::services::model::records::{self, Record};
 use crate::services::model::volumes::stored;
-use crate::services::rpc::ca::history::{History, certificate_not_after};
+use crate::services::rpc::ca::history::certificate_not_after;
 use crate::services::rpc::ca::rotation::request_renewal;
 use crate::services::rpc::control::error::{ControlError, ControlResult};
 use crate::services::rpc::control::lookup::{default_cluster, load_root_ca};
 use crate::services::rpc::control::{ControlService, fetch_for_update, required};
-use crate::storage::{By, Interest, ReadTx, Store, StoreError, Table, Tx};
+use crate::storage::{Interest, Query, ReadTx, Source as _, Store, StoreError, Table, Tx};
 
 /// Maximum length of the cluster's revocation list. A full list takes about 400 kB.
 pub(crate) const LISTED_REVOCATIONS_MAX: usize = 10_000;
@@ -43,12 +42,6 @@ pub(crate) const LISTED_REVOCATIONS_MAX: usize = 10_000;
 const REVOCATION_GRACE_SECONDS: i64 = 7 * 86_400;
 /// Maximum number of revocations to purge per transaction.
 const PURGED_REVOCATIONS_MAX: usize = 50;
-
-impl Record for StoredRemovedNode {
-    const KIND: &'static str = "swarmmanager.removed-node";
-    const TYPE_URL: &'static str = "type.googleapis.com/swarmmanager.v1.StoredRemovedNode";
-    const DESCRIPTION: &'static str = "audit and restore data of removed nodes";
-}
 
 /// A request to remove a node.
 #[derive(Default)]
@@ -86,7 +79,7 @@ pub(super) fn revoke(
         }),
         node: restorable_fields(node).encode_to_vec(),
     };
-    Ok(records::put(tx, &node.id, &stored)?)
+    Ok(tx.put_record(&stored, &node.id)?)
 }
 
 /// Returns the time by which all certificates of a node have expired, including replaced ones.
@@ -98,7 +91,7 @@ fn revocation_expiry(tx: &Tx, cluster: &Cluster, current: Option<i64>) -> Contro
         let lifetime_secs = lifetime.max(DEFAULT_NODE_LIFETIME).as_secs();
         time::now().seconds.saturating_add_unsigned(lifetime_secs)
     });
-    let seconds = current.max(History::load(tx)?.latest_replaced_expiry);
+    let seconds = current.max(CaHistory::load(tx)?.latest_replaced_expiry);
     Ok(Timestamp { seconds, nanos: 0 })
 }
 
@@ -116,14 +109,14 @@ pub(crate) fn purge_expired_revocations(tx: &mut Tx, cluster: &mut Cluster) -> C
         entry.expiry.is_some_and(|at| at.seconds <= expiry_cutoff)
     });
     for (id, _) in expired.take(PURGED_REVOCATIONS_MAX) {
-        records::delete::<StoredRemovedNode>(tx, &id)?;
+        tx.delete_record::<StoredRemovedNode>(&id)?;
     }
     Ok(())
 }
 
-/// Returns the removed node in `resource`, if its revocation overflowed.
-fn read_if_overflowed(resource: &Resource) -> Option<RemovedNode> {
-    let info = records::read::<StoredRemovedNode>(resource)?.info?;
+/// Returns the removed node in a record, if its revocation overflowed.
+fn if_overflowed(stored: StoredRemovedNode) -> Option<RemovedNode> {
+    let info = stored.info?;
     (info.certificate_expires_unix_seconds != 0).then_some(info)
 }
 
@@ -142,10 +135,8 @@ pub(crate) fn removed_node_predicate(
         Status::unavailable(format!("cannot check certificate revocation: {error}"))
     };
     move |node_id| {
-        let record = store.view(|tx| tx.get::<Resource>(node_id));
-        if let Some(record) = record.as_ref().map_err(unavailable)?
-            && read_if_overflowed(record).is_some()
-        {
+        let record = store.view(|tx| tx.record_or_default(node_id));
+        if if_overflowed(record.map_err(|error| unavailable(&error))?).is_some() {
             return Ok(true);
         }
         let (cluster, changes) = &mut *cache.lock();
@@ -160,9 +151,7 @@ pub(crate) fn removed_node_predicate(
 
 fn list_overflowed_revocations(tx: &ReadTx) -> Result<Vec<RemovedNode>, StoreError> {
     let mut nodes = Vec::new();
-    tx.each::<Resource>(By::Kind(StoredRemovedNode::KIND.to_owned()), |resource| {
-        nodes.extend(read_if_overflowed(resource))
-    })?;
+    tx.each_record(Query::all(), |it| nodes.extend(if_overflowed(it.record)))?;
     Ok(nodes)
 }
 
@@ -177,9 +166,9 @@ pub(super) async fn purge_expired_overflowed(store: &Store, now: Timestamp) -> C
     for node in nodes.into_iter().filter(is_expired) {
         let purge = |tx: &mut Tx| -> Result<(), StoreError> {
             // The node may have been restored and removed again since the scan.
-            let current = tx.get::<Resource>(&node.node_id)?;
-            if current.as_deref().and_then(read_if_overflowed).as_ref() == Some(&node) {
-                tx.delete::<Resource>(&node.node_id)?;
+            let current = tx.get_record::<StoredRemovedNode>(&node.node_id)?;
+            if current.and_then(if_overflowed).as_ref() == Some(&node) {
+                tx.delete_record::<StoredRemovedNode>(&node.node_id)?;
             }
             Ok(())
         };
@@ -268,9 +257,7 @@ impl Nodes for ControlService {
             let cluster = tx.get::<Cluster>(&cluster_id)?.unwrap_or_default();
             let mut nodes = list_overflowed_revocations(tx)?;
             for (id, revocation) in &cluster.blacklisted_certificates {
-                let resource = tx.get::<Resource>(id)?;
-                let stored = resource.and_then(|resource| records::read(&resource));
-                nodes.push(describe(id, revocation, stored));
+                nodes.push(describe(id, revocation, tx.get_record(id.as_str())?));
             }
             nodes.sort_by_cached_key(|node| (node.removed_unix_seconds, node.node_id.clone()));
             nodes.reverse();
@@ -343,11 +330,10 @@ fn describe(
 fn restore(tx: &mut Tx, id: &str, clock: &Clock) -> ControlResult<RemovedNode> {
     let mut cluster = default_cluster(tx)?;
 
-    let resource = tx.get::<Resource>(id)?;
-    let stored: Option<StoredRemovedNode> = resource.as_deref().and_then(records::read);
+    let stored = tx.get_record::<StoredRemovedNode>(id)?;
     let removed = match cluster.blacklisted_certificates.remove(id) {
         Some(revocation) => Some(describe(id, &revocation, stored.clone())),
-        None => resource.as_deref().and_then(read_if_overflowed),
+        None => stored.clone().and_then(if_overflowed),
     };
     let removed = removed.ok_or_else(|| ControlError::not_found("removed node", id))?;
     let encoded = stored.as_ref().map(|stored| stored.node.as_slice());
@@ -375,7 +361,7 @@ fn restore(tx: &mut Tx, id: &str, clock: &Clock) -> ControlResult<RemovedNode> {
         tx.update(engine)?;
     }
     tx.update(cluster)?;
-    records::delete::<StoredRemovedNode>(tx, id)?;
+    tx.delete_record::<StoredRemovedNode>(id)?;
     tx.create(node)?;
     super::orphans::await_reports_again(tx, id)?;
     Ok(removed)

@@ -17,6 +17,7 @@ use super::validate::release::check_volumes;
 use super::validate::{affinity, limits, service};
 use super::versions::base_name;
 use super::{ControlService, fetch, required};
+use crate::api::admin::{CredentialVersion, StoredUpdates};
 use crate::api::labels::RELEASE_OF_LABEL;
 use crate::api::naming::runtime_name;
 use crate::api::network::{attachments, is_ingress, needs_ingress};
@@ -28,7 +29,6 @@ use crate::services::controllers::orchestrator::jobs::schedule::set_idle;
 use crate::services::model::registries;
 use crate::services::model::release;
 use crate::services::model::rollout::hold;
-use crate::services::model::rollout::records::delete_history;
 use crate::services::model::rollout::status::show_if_stopped;
 use crate::services::model::rollout::stored::show_as_docker;
 use crate::services::model::volumes::pin;
@@ -113,8 +113,8 @@ pub(super) fn prepare_removal(tx: &mut Tx, service: &Service) -> ControlResult<(
         tx.delete::<Service>(&job.id)?;
     }
     pin::record_removal(tx, service)?;
-    registries::delete_record(tx, &service.id)?;
-    Ok(delete_history(tx, &service.id)?)
+    tx.delete_record::<CredentialVersion>(&service.id)?;
+    Ok(tx.delete_record::<StoredUpdates>(&service.id)?)
 }
 
 impl Scan for ListServicesRequest {

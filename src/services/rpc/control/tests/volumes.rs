@@ -16,7 +16,6 @@ use crate::api::naming::STACK_LABEL;
 use crate::api::{time, warnings};
 use crate::services::leader::reconcile::Reconciler as _;
 use crate::services::model::history::query;
-use crate::services::model::records;
 use crate::services::monitor::diagnose_store;
 
 fn volume_spec(name: &str) -> VolumeSpec {
@@ -302,7 +301,7 @@ async fn disk_of_a_service_without_tasks_is_not_removed() {
             owner: owner.into(),
             ..Default::default()
         };
-        let put = |tx: &mut Tx| records::put(tx, &id, &record);
+        let put = |tx: &mut Tx| tx.put_record(&record, &id);
         f.store.update(put).await.unwrap();
         let result = f.remove_volume(false).await;
         assert_eq!(result.contains("by service db;"), is_kept, "{result}");
@@ -319,7 +318,7 @@ async fn disk_that_is_being_adopted_for_a_service_is_not_removed() {
         may_exist: true,
         ..Default::default()
     };
-    let put = |tx: &mut Tx| records::put(tx, &id, &record);
+    let put = |tx: &mut Tx| tx.put_record(&record, &id);
     f.store.update(put).await.unwrap();
     let result = f.remove_volume(false).await;
     assert!(result.contains("by service db;"), "{result}");
@@ -531,7 +530,7 @@ async fn doctor_follows_a_volume_until_it_is_attached() {
         ..Default::default()
     };
     let id = f.volume().id;
-    let put = |tx: &mut Tx| records::put(tx, &id, &record);
+    let put = |tx: &mut Tx| tx.put_record(&record, &id);
     f.store.update(put).await.unwrap();
     for check in [WAIT, "volume_failed"] {
         f.assert_finding(check, &["quota exceeded", "plugin disk"]);
@@ -573,7 +572,7 @@ async fn doctor_offers_the_data_of_a_removed_service() {
         ..Default::default()
     };
     let id = f.volume().id;
-    let put = |tx: &mut Tx| records::put(tx, &id, &record);
+    let put = |tx: &mut Tx| tx.put_record(&record, &id);
     f.store.update(put).await.unwrap();
     f.add_task("new", "", TaskState::Pending).await;
     let ways = ["--group g", "removed service old", "rm --force v`"];

@@ -12,7 +12,6 @@ use crate::api::types::{
     VolumeAttachment, VolumeInfo, VolumePublishStatus, VolumeSecret, VolumeSpec,
 };
 use crate::services::model::csi::state::release;
-use crate::services::model::records;
 
 const NODES: &[(&str, NodeState)] = &[("n1", NodeState::Unknown), ("n2", NodeState::Unknown)];
 
@@ -237,7 +236,7 @@ async fn restored_node_is_not_told_to_unmount_during_the_detach() {
         stale_mount_node_ids: vec!["n1".to_owned()],
         ..Default::default()
     };
-    let stored = harness.store.update(|tx| records::put(tx, "v", &record));
+    let stored = harness.store.update(|tx| tx.put_record(&record, "v"));
     stored.await.unwrap();
     let (first, _, _) = harness.open_assignments().await;
     assert_eq!(first.changes.len(), 0);
