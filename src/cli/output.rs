@@ -134,6 +134,11 @@ pub fn message_json<M: Name>(message: &M) -> anyhow::Result<serde_json::Value> {
         .get_message_by_name(&M::full_name())
         .ok_or_else(|| anyhow::anyhow!("unknown protobuf message {}", M::NAME))?;
     let dynamic = DynamicMessage::decode(descriptor, message.encode_to_vec().as_slice())?;
+    dynamic_json(&dynamic)
+}
+
+/// Converts a message of any type as [`message_json`] does.
+pub fn dynamic_json(dynamic: &DynamicMessage) -> anyhow::Result<serde_json::Value> {
     let options = SerializeOptions::new().stringify_64_bit_integers(false);
     Ok(dynamic.serialize_with_options(serde_json::value::Serializer, &options)?)
 }

@@ -18,8 +18,8 @@ use swarm_manager::api::raftpb::{ConfChange, ConfChangeType};
 use swarm_manager::api::types::service_spec::Mode;
 use swarm_manager::api::types::store_action::Target;
 use swarm_manager::api::types::{
-    Annotations, InternalRaftRequest, RaftMember, ReplicatedService, Secret, SecretSpec, Snapshot,
-    StoreAction, StoreActionKind,
+    Annotations, Extension, InternalRaftRequest, RaftMember, ReplicatedService, Resource, Secret,
+    SecretSpec, Snapshot, StoreAction, StoreActionKind,
 };
 use swarm_manager::storage::crypto::seal::DekRing;
 use swarm_manager::storage::dir::state_dir::StateDir;
@@ -532,6 +532,49 @@ fn one_key_on_standard_input_opens_several_directories() {
     };
     let output = with_key(&["diff", first, second]);
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
+}
+
+#[test]
+fn undecodable_records_are_shown_under_their_tables_and_reported() {
+    let temp = tempfile::tempdir().expect("create a temporary directory");
+    let (first, second) = (temp.path().join("first"), temp.path().join("second"));
+    let ring = create_manager_with_secret(&first, None);
+    copy(&first, &second);
+    let targets = ["drain", "later"].into_iter().flat_map(|table| {
+        let kind = format!("swarmmanager.{table}");
+        let annotations = Some(Annotations {
+            name: kind.clone(),
+            ..Default::default()
+        });
+        let extension = Extension {
+            id: table.into(),
+            annotations: annotations.clone(),
+            ..Default::default()
+        };
+        let mut row = Resource {
+            id: format!("{table}-1"),
+            annotations,
+            kind,
+            ..Default::default()
+        };
+        row.payload.get_or_insert_default().value = vec![0xff];
+        [Target::Extension(extension), Target::Resource(row)]
+    });
+    let create = |target| action(StoreActionKind::StoreActionCreate, target);
+    let action = targets.map(create).collect();
+    append_request(&second, &ring, InternalRaftRequest { id: 2, action });
+
+    let (a, b) = (path_text(&first), path_text(&second));
+    let text = |arguments: &[&str]| single_spaced_lines(&stdout(&swarm_db(arguments))).join("\n");
+    assert_contains(&text(&["ls", b, "drain"]), "drain-1 cannot be decoded");
+    assert_contains(&text(&["inspect", b]), "\nresource 1\n");
+    let diff = text(&["diff", a, b]);
+    assert_contains(&diff, "added drain - drain-1");
+    assert_contains(&diff, "\ndrain 0 1 0 0 0");
+    let output = swarm_db(&["verify", b, "--index"]);
+    assert_eq!(output.status.code(), Some(EXIT_CORRUPT));
+    assert_contains(&stdout(&output), "drain-1: drain record is unreadable");
+    assert_contains(&stdout(&output), "has no table swarmmanager.later");
 }
 
 #[test]

@@ -1,102 +1,75 @@
-//! The managers' own records, which are stored inside resources and nodes.
+//! One-line summaries of records and pairs.
 
-use serde::Serialize;
-
-use swarm_manager::api::admin::{ClusterVolumeState, LocalVolume, VolumePin};
+use swarm_manager::api::admin::*;
 use swarm_manager::api::pair;
-use swarm_manager::api::time::rfc3339_secs;
-use swarm_manager::api::types::Resource;
+use swarm_manager::api::time::rfc3339_secs as time;
+use swarm_manager::api::types::Node;
 use swarm_manager::services::model::history::Row;
 use swarm_manager::services::model::history::query::{actor_text, object_of};
-use swarm_manager::services::model::records::read;
 use swarm_manager::storage::inspect::{ObjectLine, line};
-use swarm_manager::storage::{AnyObject, Table};
+use swarm_manager::storage::{AnyObject, Record, RecordTable, StoreObject as _, Stored, Table};
 
 /// Maximum number of nodes in the summary of a volume.
 const LISTED_MAX: usize = 2;
 
-/// A kind of record that is listed like a table.
-#[derive(Clone, Copy, PartialEq, Serialize, strum_macros::IntoStaticStr)]
-#[serde(rename_all = "kebab-case")]
-#[strum(serialize_all = "kebab-case")]
-pub enum RecordKind {
-    ClusterVolume,
-    History,
-    LocalVolume,
-    Pair,
+/// The table in which all records are encoded.
+pub const RAW_TABLE: Table = Table::Resource;
+
+/// Summarizes an object or a record. The summary has no secrets, and no errors that may quote one.
+pub fn summarize(object: &AnyObject) -> ObjectLine {
+    let mut line = line(object);
+    if let Some(table) = RecordTable::of(object) {
+        line.name.clone_from(&line.id);
+        line.detail = describe(table, object, &mut line).unwrap_or("cannot be decoded".into());
+    }
+    line
 }
 
-impl RecordKind {
-    pub const ALL: [RecordKind; 4] = [
-        RecordKind::ClusterVolume,
-        RecordKind::History,
-        RecordKind::LocalVolume,
-        RecordKind::Pair,
-    ];
-
-    pub fn name(self) -> &'static str {
-        self.into()
-    }
-
-    /// Returns the table of the objects that hold such records.
-    pub fn table(self) -> Table {
-        match self {
-            RecordKind::ClusterVolume | RecordKind::History | RecordKind::LocalVolume => {
-                Table::Resource
-            }
-            RecordKind::Pair => Table::Node,
-        }
-    }
+/// Summarizes the pair to which the node of an Engine belongs.
+pub fn pair_line(object: &AnyObject) -> Option<ObjectLine> {
+    let mut line = line(object);
+    line.detail = format!("swarmd {}", pair::swarmd_id(Node::from_any(object)?)?);
+    Some(line)
 }
 
-/// Summarizes the record that an object holds, if any. The summary has no secrets. A pair is
-/// represented by its Engine's node.
-pub fn summarize(object: &AnyObject) -> Option<(RecordKind, ObjectLine)> {
-    match object {
-        AnyObject::Resource(resource) if object.is_history() => {
-            Some((RecordKind::History, history_line(resource)?))
-        }
-        AnyObject::Resource(resource) => {
-            if let Some(state) = read::<ClusterVolumeState>(resource) {
-                let line = ObjectLine {
-                    name: resource.id.clone(),
-                    detail: attachments_text(&state),
-                    ..line(object)
-                };
-                return Some((RecordKind::ClusterVolume, line));
-            }
-            if let Some(pin) = read::<VolumePin>(resource) {
-                let line = ObjectLine {
-                    name: format!("constraints/{}", pin.service),
-                    detail: match pin.node_id.as_str() {
-                        "" => "not pinned".to_owned(),
-                        node_id => format!("pinned to {node_id}"),
-                    },
-                    ..line(object)
-                };
-                return Some((RecordKind::LocalVolume, line));
-            }
-            let volume: LocalVolume = read(resource)?;
-            let line = ObjectLine {
-                name: format!("{}/{}", volume.name, volume.slot),
-                detail: copies_text(&volume),
-                ..line(object)
-            };
-            Some((RecordKind::LocalVolume, line))
-        }
-        AnyObject::Node(engine) => {
-            let line = ObjectLine {
-                detail: format!("swarmd {}", pair::swarmd_id(engine)?),
-                ..line(object)
-            };
-            Some((RecordKind::Pair, line))
-        }
-        _ => None,
-    }
+fn read<R: Record>(object: &AnyObject) -> Option<R> {
+    Some(Stored::of(object)?.record)
 }
 
-fn history_line(resource: &Resource) -> Option<ObjectLine> {
-    let row = Row::decode(resource)?;
+/// Returns the detail of a record's `line`, and names the line if the record's ID is a hash.
+fn describe(table: RecordTable, row: &AnyObject, line: &mut ObjectLine) -> Option<String> {
+    use RecordTable as T;
+    Some(match table {
+        T::CaHistory => format!("{} rotated tokens", read::<CaHistory>(row)?.tokens.len()),
+        T::ClusterVolume => attachments_text(&read(row)?),
+        T::CredentialVersion => read::<CredentialVersion>(row)?.registry,
+        T::Drain => "since ".to_owned() + &time(read::<NodeDrain>(row)?.started_unix_seconds),
+        T::History => describe_history(Row::new(row.id(), read(row)?)?, line)?,
+        T::JoinToken => read::<StoredJoinToken>(row)?.token?.role,
+        T::LocalVolume => {
+            let volume: LocalVolume = read(row)?;
+            line.name = format!("{}/{}", volume.name, volume.slot);
+            copies_text(&volume)
+        }
+        T::NetworkKeys => format!("{} exposed", read::<NetworkKeyRotation>(row)?.exposed_keys),
+        T::OpenFindings => format!("{} open", read::<OpenFindings>(row)?.findings.len()),
+        T::RemovedNode => read::<StoredRemovedNode>(row)?.info?.name,
+        T::RootKey => read::<RootKeyReencryption>(row).map(|_| String::new())?,
+        T::Schedule => read::<ScheduleState>(row)?.schedule,
+        T::Updates => format!("{} ended", read::<StoredUpdates>(row)?.updates.len()),
+        T::VolumePin => {
+            let pin: VolumePin = read(row)?;
+            line.name = pin.service;
+            match pin.node_id.as_str() {
+                "" => "not pinned".to_owned(),
+                node_id => format!("pinned to {node_id}"),
+            }
+        }
+        T::VolumesWithOptions => read::<VolumesWithOptions>(row)?.names.join(", "),
+    })
+}
+
+fn describe_history(row: Row, summary: &mut ObjectLine) -> Option<String> {
     let (subject, detail) = match &row {
         Row::Change(_, change) => {
             let mut detail = change.verb.clone();
@@ -122,13 +95,10 @@ fn history_line(resource: &Resource) -> Option<ObjectLine> {
         }
     };
     let record = row.record();
-    Some(ObjectLine {
-        id: resource.id.clone(),
-        name: format!("{subject}@{}", record.index),
-        detail,
-        version: record.index,
-        updated: rfc3339_secs(record.time.unwrap_or_default().seconds),
-    })
+    summary.name = format!("{subject}@{}", record.index);
+    summary.version = record.index;
+    summary.updated = time(record.time.unwrap_or_default().seconds);
+    Some(detail)
 }
 
 fn attachments_text(state: &ClusterVolumeState) -> String {
@@ -153,11 +123,10 @@ mod tests {
     use std::sync::Arc;
 
     use prost::Message as _;
-    use swarm_manager::api::admin::VolumeCopy;
-    use swarm_manager::api::types::Node;
+    use swarm_manager::api::types::Resource;
 
     use super::*;
-    use crate::redact::object_json;
+    use crate::redact::{object_json, raw_json};
 
     fn resource(id: &str, kind: &str, message: &str, value: Vec<u8>) -> AnyObject {
         let type_url = format!("type.googleapis.com/swarmmanager.v1.{message}");
@@ -169,9 +138,23 @@ mod tests {
         }))
     }
 
-    fn summary(object: &AnyObject) -> Option<String> {
-        let (kind, line) = summarize(object)?;
-        Some(format!("{} {}: {}", kind.name(), line.name, line.detail))
+    fn text(line: ObjectLine) -> String {
+        format!("{}: {}", line.name, line.detail)
+    }
+
+    #[test]
+    fn hashes_of_tokens_are_hidden_in_both_forms() {
+        let token = StoredJoinToken {
+            secret_sha256: b"needle".to_vec(),
+            ..Default::default()
+        };
+        let object = resource("t", "join-token", "StoredJoinToken", token.encode_to_vec());
+        let hash = |show| object_json(&object, show).unwrap()["payload"]["secretSha256"].take();
+        assert_eq!([hash(false), hash(true)], ["<hidden>", "bmVlZGxl"]);
+        assert_eq!(
+            raw_json(&object, false).unwrap()["payload"]["value"],
+            "<hidden>"
+        );
     }
 
     #[test]
@@ -189,10 +172,7 @@ mod tests {
         volume.copies.extend([copy("n2"), copy("n1")]);
         volume.copies[1].left_behind = true;
         let object = resource("v", "local-volume", "LocalVolume", volume.encode_to_vec());
-        assert_eq!(
-            summary(&object).unwrap(),
-            "local-volume data/1: db on n2, db left on n1"
-        );
+        assert_eq!(text(summarize(&object)), "data/1: db on n2, db left on n1");
         let json = object_json(&object, false).unwrap();
         assert_eq!(json["payload"]["copies"][0]["nodeId"], "n2");
     }
@@ -206,8 +186,8 @@ mod tests {
         engine.description.get_or_insert_default().hostname = "host".into();
         pair::link(&mut swarmd, &mut engine);
         let [swarmd, engine] = [swarmd, engine].map(|node| AnyObject::Node(Arc::new(node)));
-        assert_eq!(summary(&swarmd), None);
-        assert_eq!(summary(&engine).unwrap(), "pair host: swarmd s");
+        assert_eq!(pair_line(&swarmd), None);
+        assert_eq!(text(pair_line(&engine).unwrap()), "host: swarmd s");
         let json = object_json(&engine, false).unwrap();
         assert_eq!(
             json["pair"],
@@ -226,7 +206,7 @@ mod tests {
                 b"needle".to_vec(),
             ),
         ] {
-            assert_eq!(summary(&object), None);
+            assert!(!text(summarize(&object)).contains("needle"));
             let value = |show| object_json(&object, show).unwrap()["payload"]["value"].take();
             assert_eq!(value(false), "<hidden>");
             assert_eq!(value(true), "bmVlZGxl");

@@ -1,21 +1,22 @@
 //! Redaction of secrets in JSON output: secret and config payloads, keys, join tokens, external CA
 //! settings, registry credentials and environment variable values.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use swarm_manager::api::admin::HistoryRecord;
+use swarm_manager::api::admin::{HistoryRecord, StoredRemovedNode};
 use swarm_manager::api::pair;
 use swarm_manager::api::types::Resource;
 use swarm_manager::cli::output;
 use swarm_manager::services::model::history::query::object_of;
-use swarm_manager::services::model::records;
 use swarm_manager::services::model::registries::login_registry;
+use swarm_manager::storage::records::{Stored, decode_dynamic};
 use swarm_manager::storage::{AnyObject, Table};
 
 /// The placeholder for redacted values.
 const HIDDEN: &str = "<hidden>";
 /// JSON fields that are redacted at any depth.
-const SECRET_FIELDS: [&str; 8] = [
+const SECRET_FIELDS: [&str; 9] = [
+    "secretSha256",
     "caKey",
     "signingCaKey",
     "joinTokens",
@@ -26,11 +27,43 @@ const SECRET_FIELDS: [&str; 8] = [
     "keys",
 ];
 
-/// Converts an object to protobuf's canonical JSON, redacted unless `show_secrets` is set. The
-/// login to a registry always is. The records in a resource or node are decoded.
+/// Converts an object or a record to protobuf's canonical JSON, redacted unless `show_secrets` is
+/// set. The login to a registry always is.
 pub fn object_json(object: &AnyObject, show_secrets: bool) -> anyhow::Result<Value> {
+    let decoded = decode_dynamic(object).and_then(|it| output::dynamic_json(&it.ok()?).ok());
+    let Some(mut payload) = decoded else {
+        return raw_json(object, show_secrets);
+    };
+    let embedded = |inner: Option<AnyObject>, bytes: &[u8]| match inner {
+        Some(inner) => raw_json(&inner, show_secrets),
+        None => Ok(opaque(bytes, show_secrets)),
+    };
+    if let Some(Stored { record, .. }) = Stored::<HistoryRecord>::of(object)
+        && !record.object.is_empty()
+    {
+        payload["object"] = embedded(object_of(&record), &record.object)?;
+    } else if let Some(Stored { record, .. }) = Stored::<StoredRemovedNode>::of(object) {
+        let node = AnyObject::decode(Table::Node, &record.node);
+        payload["node"] = embedded(node.ok(), &record.node)?;
+    }
+    if !show_secrets {
+        redact(&mut payload, false);
+    }
+    let meta = object.meta().map(output::message_json).transpose()?;
+    Ok(json!({ "id": object.id(), "meta": meta, "payload": payload }))
+}
+
+/// Converts an object like [`object_json`], but leaves a record in its stored encoding.
+pub fn raw_json(object: &AnyObject, show_secrets: bool) -> anyhow::Result<Value> {
     let mut json = match object {
-        AnyObject::Resource(resource) => resource_json(resource, show_secrets)?,
+        AnyObject::Resource(resource) => {
+            let mut envelope = Resource::clone(resource);
+            let payload = envelope.payload.take().unwrap_or_default();
+            let mut json = output::message_json(&envelope)?;
+            json["payload"]["@type"] = payload.type_url.into();
+            json["payload"]["value"] = opaque(&payload.value, show_secrets);
+            json
+        }
         _ => output::object_json(object)?,
     };
     if let AnyObject::Node(node) = object {
@@ -46,33 +79,13 @@ pub fn object_json(object: &AnyObject, show_secrets: bool) -> anyhow::Result<Val
     Ok(json)
 }
 
-/// Converts a resource. Bytes that cannot be decoded cannot be redacted either, so they count as
-/// secret.
-fn resource_json(resource: &Resource, show_secrets: bool) -> anyhow::Result<Value> {
-    let opaque = |bytes: &[u8]| {
-        if show_secrets {
-            Value::from(data_encoding::BASE64.encode(bytes))
-        } else {
-            Value::from(HIDDEN)
-        }
-    };
-    let Ok(mut json) = output::message_json(resource) else {
-        let mut envelope = resource.clone();
-        let payload = envelope.payload.take().unwrap_or_default();
-        let mut json = output::message_json(&envelope)?;
-        json["payload"]["@type"] = payload.type_url.into();
-        json["payload"]["value"] = opaque(&payload.value);
-        return Ok(json);
-    };
-    if let Some(record) = records::read::<HistoryRecord>(resource)
-        && !record.object.is_empty()
-    {
-        json["payload"]["object"] = match object_of(&record) {
-            Some(AnyObject::Resource(_)) | None => opaque(&record.object),
-            Some(object) => object_json(&object, show_secrets)?,
-        };
+/// Converts bytes that are not decoded. They cannot be redacted, so they count as secret.
+fn opaque(bytes: &[u8], show_secrets: bool) -> Value {
+    if show_secrets {
+        Value::from(data_encoding::BASE64.encode(bytes))
+    } else {
+        Value::from(HIDDEN)
     }
-    Ok(json)
 }
 
 /// Redacts a value recursively. `data` fields are redacted only if `has_payload` is set.
@@ -110,7 +123,6 @@ fn redact_env(value: &mut Value) {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
 
     use super::*;
 

@@ -24,7 +24,6 @@ use crate::api::types::node_status::State;
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::{Network, Node, NodeRole, Service};
 use crate::api::{naming, pair};
-use crate::services::controllers::orchestrator::jobs::schedule;
 use crate::services::model::cluster::default_cluster;
 use crate::services::model::cron;
 use crate::services::model::diagnosis::Diagnosis;

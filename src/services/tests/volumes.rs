@@ -16,7 +16,9 @@ use crate::api::admin::{
 use crate::api::roles::Role;
 use crate::api::types::control_server::Control;
 use crate::api::types::update_service_request::Rollback;
-use crate::api::types::{CreateServiceRequest, Resource, Service, UpdateServiceRequest};
+use crate::api::types::{
+    CreateServiceRequest, Resource, Service, Task, TaskState, UpdateServiceRequest,
+};
 use crate::api::{task, warnings};
 use crate::identity::testutil::TestCluster;
 use crate::services::model::volumes::homes::UNUSED_MAX;
@@ -326,4 +328,32 @@ fn long_constraints_are_a_pin_of_bounded_size() {
     let pin = world.store.view(|view| view.get_record::<VolumePin>("db"));
     let pin = pin.unwrap().unwrap();
     assert!(pin.constraints.concat().len() < 100, "{pin:?}");
+}
+
+#[test]
+fn undecodable_record_holds_back_only_its_own_task() {
+    let mut world = World::with_nodes(&["n1"], /* history_limit */ 5);
+    run(
+        &mut world,
+        "default-affinity require\nservice db volume=data delay=0s",
+    );
+    world.stop();
+    let id = LocalVolume::id_of(("data", 1));
+    let mut row = world.get::<Resource>(&id).unwrap();
+    row.payload.get_or_insert_default().value = vec![0xff];
+    world.put(row.clone());
+    world.change_leader();
+
+    run(&mut world, "node n2\nnode n1 down\nadvance 1m");
+    run(
+        &mut world,
+        "update db image=v2\nservice other volume=more\nadvance 10s",
+    );
+    run(&mut world, "update other image=v2\nadvance 20s");
+    let on_n2 = By::NodeId("n2".into());
+    let mut tasks = world.store.view(|view| view.find::<Task>(on_n2)).unwrap();
+    tasks.retain(|task| task.status().state() >= TaskState::Running);
+    let started = Vec::from_iter(tasks.iter().map(|task| task.service_id.as_str()));
+    assert_eq!(started, ["other", "other"], "{}", world.trace);
+    assert_eq!(world.get::<Resource>(&id).unwrap().payload, row.payload);
 }

@@ -39,7 +39,8 @@ impl Report {
         self.fault_count == 0
     }
 
-    fn add(&mut self, table: Table, id: &str, place: &str, kind: FaultKind) {
+    /// Counts a fault, and lists it unless the list is full.
+    pub fn add(&mut self, table: Table, id: &str, place: &str, kind: FaultKind) {
         self.fault_count += 1;
         if self.faults.len() < LISTED_FAULTS_MAX {
             self.faults.push(Fault {

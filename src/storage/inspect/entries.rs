@@ -12,6 +12,7 @@ use serde::Serialize;
 use crate::api::raftpb;
 use crate::api::types::RaftMember;
 use crate::storage::log::{LogError, Overlay, RaftLog};
+use crate::storage::records::encoding::table_name_of_row;
 use crate::storage::store::proposal::{self, RawAction};
 use crate::storage::tables::{Action, AnyObject};
 
@@ -147,7 +148,7 @@ fn action_line(action: &RawAction) -> ActionLine {
             Some(Action::Remove) => "remove",
             None => "unknown",
         },
-        table: target.map_or("", |(table, _)| table.name()),
+        table: target.map_or("", |it| table_name_of_row(it.0, || object.clone())),
         id: object.as_ref().map_or("", AnyObject::id).to_owned(),
         bytes: target.map_or(0, |(_, payload)| payload.len()),
         object,

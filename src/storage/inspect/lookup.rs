@@ -4,7 +4,7 @@
 use std::ops::ControlFlow;
 
 use super::check::entry_owner;
-use crate::api::types::{NodeRole, TaskState, node_spec};
+use crate::api::types::{NodeRole, Task, TaskState, node_spec};
 use crate::storage::db::{ColumnFamily, View};
 use crate::storage::tables::keys::{self, Index};
 use crate::storage::tables::{self, AnyObject, Table, check_selector, records, rows};
@@ -62,18 +62,12 @@ pub(crate) fn each_in_index(
 ) -> Result<(), LookupError> {
     let by = check_lookup(table, index, value)?;
     if tables::is_unindexed(table, &by) {
-        return Ok(each_object(
-            view,
-            Table::Task,
-            |object: Result<AnyObject, StoreError>| match &object {
-                Ok(AnyObject::Task(task))
-                    if value.is_some() && !tables::task_matches(task, &by) =>
-                {
-                    ControlFlow::Continue(())
-                }
-                _ => f(object),
-            },
-        )?);
+        let is_selected = |task: &Task| value.is_none() || tables::task_matches(task, &by);
+        let visit = |object: Result<AnyObject, StoreError>| match &object {
+            Ok(AnyObject::Task(task)) if !is_selected(task) => ControlFlow::Continue(()),
+            _ => f(object),
+        };
+        return Ok(each_object(view, Table::Task, |_| true, visit)?);
     }
     let unhashed = match value {
         Some(_) => by.key_prefix(table).ok_or(StoreError::InvalidFindBy)?,
@@ -115,15 +109,16 @@ pub(crate) fn each_in_index(
     Ok(())
 }
 
-/// Calls `f` with each object in a table, in ID order.
+/// Calls `f` with each object in a table whose row key `is_wanted`, in ID order.
 pub(crate) fn each_object(
     view: &View,
     table: Table,
+    is_wanted: impl Fn(&[u8]) -> bool,
     mut f: impl Visitor,
 ) -> Result<(), StoreError> {
     let mut cursor = rows::scan(view, table);
     while let Some((key, sealed)) = cursor.next_row()? {
-        if f(rows::open_object(view.db(), key, sealed)).is_break() {
+        if is_wanted(key) && f(rows::open_object(view.db(), key, sealed)).is_break() {
             break;
         }
     }

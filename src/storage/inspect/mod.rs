@@ -26,21 +26,22 @@ use super::db::{Db, View};
 use super::dir::state_dir::{StateDir, StateDirError};
 use super::log::{Overlay, RESTORED_MARKER, RaftLog};
 use super::membership::Membership;
+use super::records::RecordTable;
 use super::recovery::damaged::{self, Condition};
 use super::recovery::{self, OpenError, RaftStoreOptions, ReadOnlyStores};
 use super::snapshot::{self, OutgoingSnapshot};
 use super::tables::diff::diff_table;
-use super::tables::keys::Index;
+use super::tables::keys::{Index, is_history_row};
 use super::tables::rows;
 use super::{AnyObject, Store, StoreError, Table};
-use lookup::{LookupError, Visitor};
+use lookup::LookupError;
 use verify::{ProgressFn, Verification};
 
 pub use super::membership::GroupMember;
 pub use super::tables::diff::{DiffSummary, Difference, Side};
 pub use entries::{EntryLine, MemberChange};
 pub use listing::{ObjectLine, line};
-pub use lookup::{check_lookup, index_by_name};
+pub use lookup::{Visitor, check_lookup, index_by_name};
 pub use report::{DbReport, LogReport, MemberReport, Part, Report, StartupStatus};
 pub use stats::Stats;
 
@@ -195,12 +196,15 @@ impl Inspection {
 
     /// Streams a table's objects, or their read errors, to `f` in ID order. Returns an error if the
     /// scan itself fails.
-    pub fn each_object(
-        &self,
-        table: Table,
-        f: impl FnMut(Result<AnyObject, StoreError>) -> ControlFlow<()>,
-    ) -> Result<(), StoreError> {
-        lookup::each_object(&self.view()?, table, f)
+    pub fn each_object(&self, table: Table, f: impl Visitor) -> Result<(), StoreError> {
+        lookup::each_object(&self.view()?, table, |_| true, f)
+    }
+
+    /// Streams, like [`Inspection::each_object`], the rows among which the records of `table` are.
+    /// It needs no index, and decrypts the many rows of the history only for that table.
+    pub fn each_record_row(&self, table: RecordTable, f: impl Visitor) -> Result<(), StoreError> {
+        let is_wanted = |key: &[u8]| is_history_row(key) == (table == RecordTable::History);
+        lookup::each_object(&self.view()?, Table::Resource, is_wanted, f)
     }
 
     /// Reads an object by ID.
@@ -254,7 +258,7 @@ impl Inspection {
 }
 
 /// Calls `f` with each difference between the objects of two directories, in table and ID order,
-/// until it breaks. Returns a summary of each table that was compared in full.
+/// until it breaks. Returns a summary of each table that has rows and was compared in full.
 pub fn diff(
     first: &Inspection,
     second: &Inspection,
@@ -264,5 +268,6 @@ pub fn diff(
     let summaries = Table::ALL
         .into_iter()
         .map(|table| diff_table(table, &first, &second, &mut f));
-    summaries.map_while(Result::transpose).collect()
+    let summaries: Result<Vec<_>, _> = summaries.map_while(Result::transpose).collect();
+    Ok(summaries?.concat())
 }

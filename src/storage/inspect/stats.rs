@@ -13,12 +13,14 @@ use crate::storage::db::{ColumnFamily, Db};
 use crate::storage::dir::files::total_file_bytes;
 use crate::storage::dir::state_dir::StateDir;
 use crate::storage::log::{Overlay, RaftLog};
+use crate::storage::records::encoding::table_name_of_row;
 use crate::storage::recovery::{self, ReadOnlyStores};
 use crate::storage::tables::{Table, rows};
 
 /// Disk usage of a state directory.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
 pub struct Stats {
+    /// The tables that have rows.
     pub tables: Vec<TableStats>,
     pub families: Vec<FamilyStats>,
     /// `None` if the raft log cannot be read.
@@ -66,7 +68,7 @@ pub struct FamilyStats {
 }
 
 /// Usage of the raft log.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
 pub struct LogStats {
     pub first: u64,
     pub last: u64,
@@ -80,7 +82,7 @@ pub struct LogStats {
 }
 
 /// The changes to one table in the raft log.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 pub struct TableChanges {
     pub table: &'static str,
     pub changes: u64,
@@ -116,8 +118,7 @@ pub(crate) fn compute(dir: &StateDir, stores: &ReadOnlyStores) -> Result<Stats, 
     };
     if let Ok(db) = &stores.db {
         for table in Table::ALL {
-            let rows = table_stats(db, table, &mut stats)?;
-            stats.tables.push(rows);
+            add_table_stats(db, table, &mut stats)?;
         }
         for family in ColumnFamily::ALL {
             stats.families.push(family_stats(db, family)?);
@@ -131,27 +132,21 @@ fn log_stats(log: &RaftLog<Overlay>) -> LogStats {
     let mut stats = LogStats {
         first: log.first_index(),
         last: log.last_index(),
-        entries: 0,
-        entry_bytes: 0,
         file_bytes: log.size_bytes(),
-        changes: Vec::from(Table::ALL.map(|table| TableChanges {
-            table: table.name(),
-            changes: 0,
-            bytes: 0,
-        })),
+        ..LogStats::default()
     };
+    let mut changes: BTreeMap<_, TableChanges> = BTreeMap::new();
     for line in entries::lines(log, stats.first..=stats.last, 0) {
         stats.entries += 1;
         stats.entry_bytes += line.bytes as u64;
-        for action in line.actions {
-            let mut tables = stats.changes.iter_mut();
-            if let Some(totals) = tables.find(|totals| totals.table == action.table) {
-                totals.changes += 1;
-                totals.bytes += action.bytes as u64;
-            }
+        for action in line.actions.iter().filter(|it| !it.table.is_empty()) {
+            let totals = changes.entry(action.table).or_default();
+            totals.table = action.table;
+            totals.changes += 1;
+            totals.bytes += action.bytes as u64;
         }
     }
-    stats.changes.retain(|table| table.changes > 0);
+    stats.changes.extend(changes.into_values());
     stats
 }
 
@@ -170,34 +165,35 @@ fn reclaimable(dir: &StateDir, stats: &Stats) -> Reclaimable {
     }
 }
 
-/// Measures a table, and updates `all.largest` and `all.unreadable_rows` with its rows.
-fn table_stats(db: &Arc<Db>, table: Table, all: &mut Stats) -> Result<TableStats, StoreError> {
-    let mut stats = TableStats {
-        table: table.name(),
-        ..TableStats::default()
-    };
+/// Adds the rows of a table to `all`, each record under the name of its own table.
+fn add_table_stats(db: &Arc<Db>, table: Table, all: &mut Stats) -> Result<(), StoreError> {
+    let mut tables: BTreeMap<_, TableStats> = BTreeMap::new();
     let view = db.view();
     let mut cursor = rows::scan(&view, table);
     while let Some((key, sealed)) = cursor.next_row()? {
+        let name = table_name_of_row(table, || rows::open_object(db, key, sealed).ok());
+        let stats = tables.entry(name).or_default();
+        stats.table = name;
         stats.rows += 1;
         stats.sealed_bytes += (key.len() + sealed.len()) as u64;
         match rows::payload_len(sealed) {
             Some(bytes) => {
                 stats.live_bytes += bytes;
                 stats.largest_bytes = stats.largest_bytes.max(bytes);
-                record_if_large(&mut all.largest, table, key, bytes);
+                record_if_large(&mut all.largest, name, key, bytes);
             }
             None => all.unreadable_rows += 1,
         }
     }
-    Ok(stats)
+    all.tables.extend(tables.into_values());
+    Ok(())
 }
 
-fn record_if_large(largest: &mut Vec<LargeObject>, table: Table, key: &[u8], bytes: u64) {
+fn record_if_large(largest: &mut Vec<LargeObject>, table: &'static str, key: &[u8], bytes: u64) {
     let position = largest.partition_point(|other| other.bytes >= bytes);
     if position < LARGEST_OBJECTS_MAX {
         let object = LargeObject {
-            table: table.name(),
+            table,
             id: String::from_utf8_lossy(key.get(1..).unwrap_or_default()).into_owned(),
             bytes,
         };

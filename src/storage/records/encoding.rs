@@ -9,7 +9,7 @@ use crate::api::ids;
 use crate::api::types::{Annotations, Extension, IndexEntry, Resource};
 use crate::api::unknown::{self, DESCRIPTORS};
 use crate::storage::error::StoreError;
-use crate::storage::tables::{AnyObject, StoreObject as _};
+use crate::storage::tables::{AnyObject, StoreObject as _, Table};
 
 /// The ID of the history's extension, and the label in which it has the salt of the history's IDs.
 pub(in crate::storage) const HISTORY_EXTENSION_ID: &str = "history";
@@ -77,6 +77,15 @@ pub fn table_name(object: &AnyObject) -> &'static str {
         AnyObject::Extension(_) if is_internal(object) => "schema",
         _ => RecordTable::of(object).map_or(object.table().name(), RecordTable::name),
     }
+}
+
+/// Returns the [`table_name`] of a row of `table`. Calls `decode` only if the name depends on it.
+pub(crate) fn table_name_of_row(
+    table: Table,
+    decode: impl FnOnce() -> Option<AnyObject>,
+) -> &'static str {
+    let object = table.encodes_records().then(decode).flatten();
+    object.as_ref().map_or(table.name(), table_name)
 }
 
 /// Builds the extension that declares a table.

@@ -1,5 +1,6 @@
 //! Read-only transactions, also called views.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::overlay::Overlay;
@@ -87,6 +88,16 @@ impl ReadTx {
         f: impl FnMut(Arc<T>) -> Result<(), E>,
     ) -> Result<(), E> {
         self.reader().try_each(&by, f)
+    }
+
+    /// Streams like [`ReadTx::each`] until `f` breaks.
+    pub(crate) fn each_until<T: StoreObject>(
+        &self,
+        by: By,
+        mut f: impl FnMut(Arc<T>) -> ControlFlow<()>,
+    ) -> Result<(), StoreError> {
+        self.any::<T>(by, |object| Ok(f(object).is_break()))
+            .map(drop)
     }
 
     /// Returns the IDs of the matching records, including those that cannot be decoded.

@@ -3,6 +3,7 @@
 //! Raft logs are not compared.
 
 use std::cmp::Ordering;
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use serde::Serialize;
@@ -13,6 +14,7 @@ use super::table::Table;
 use crate::api::unknown::UnknownFields;
 use crate::storage::StoreError;
 use crate::storage::db::{Rows, View};
+use crate::storage::records::encoding::table_name_of_row;
 
 /// An object that differs between the two databases.
 #[derive(Debug, Clone, PartialEq)]
@@ -58,30 +60,34 @@ impl DiffSummary {
     }
 }
 
-/// Calls `f` with each difference in a table, in ID order. Returns `None` if `f` stops early.
+/// Calls `f` with each difference in a table, in ID order. Returns a summary for each
+/// [name](table_name_of_row) that its rows have, or `None` if `f` stops early.
 pub(in crate::storage) fn diff_table(
     table: Table,
     first: &View,
     second: &View,
     f: &mut impl FnMut(Table, Difference) -> ControlFlow<()>,
-) -> Result<Option<DiffSummary>, StoreError> {
-    let mut summary = DiffSummary {
-        table: table.name(),
-        ..DiffSummary::default()
-    };
+) -> Result<Option<Vec<DiffSummary>>, StoreError> {
+    let mut summaries = BTreeMap::new();
     let (mut old_rows, mut new_rows) = (rows::scan(first, table), rows::scan(second, table));
     let mut old = next_row(first, &mut old_rows)?;
     let mut new = next_row(second, &mut new_rows)?;
     loop {
         let order = match (&old, &new) {
-            (None, None) => return Ok(Some(summary)),
+            (None, None) => return Ok(Some(summaries.into_values().collect())),
             (Some(_), None) => Ordering::Less,
             (None, Some(_)) => Ordering::Greater,
             (Some((old, _)), Some((new, _))) => old.cmp(new),
         };
         let old_row = old.take_if(|_| order.is_le());
         let new_row = new.take_if(|_| order.is_ge());
-        for difference in compare(&old_row, &new_row, &mut summary) {
+        let name = table_name_of_row(table, || {
+            let (key, row) = new_row.as_ref().or(old_row.as_ref())?;
+            row.as_ref().ok()?.decode(key).ok()
+        });
+        let summary: &mut DiffSummary = summaries.entry(name).or_default();
+        summary.table = name;
+        for difference in compare(&old_row, &new_row, summary) {
             if f(table, difference).is_break() {
                 return Ok(None);
             }

@@ -5,6 +5,7 @@ mod batches;
 mod corruption;
 mod costs;
 mod model;
+mod records;
 mod rules;
 mod selectors;
 pub(super) mod support;

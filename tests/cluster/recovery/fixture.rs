@@ -136,9 +136,20 @@ async fn backups_of_0_3_0_are_restored() {
 /// Asserts that `state` is intact, and that a manager continues the rollouts of [`RELEASE_0_4_0`].
 fn assert_serves_rollouts(node: &mut Swarmd) {
     assert_contains(&offline(node, "verify state --index"), "no corruption");
-    let records = offline(node, "ls state resource");
-    assert_contains(&records, "swarmmanager.drain");
-    assert_contains(&records, "swarmmanager.open-findings");
+    assert_contains(&offline(node, "ls state drain"), "since 20");
+    assert_contains(
+        &offline(node, "get state open-findings open-findings"),
+        "pending",
+    );
+    assert_contains(&offline(node, "ls state resource"), "swarmmanager.drain");
+    for command in ["inspect state", "stats state"] {
+        let report = offline(node, command);
+        assert_contains(&report, "\ndrain ");
+        assert!(
+            !report.contains("\nresource") && !report.contains("\nextension"),
+            "{report}"
+        );
+    }
     node.start_and_wait_ready();
     assert_contains(&node.ctl(&["service", "ls"]), "0/0 (stopped)");
     let explanation = node.ctl(&["service", "explain", "shop_app"]);

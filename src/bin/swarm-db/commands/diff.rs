@@ -10,12 +10,13 @@ use serde_json::Value;
 use super::{Outcome, continue_if};
 use crate::directory::Directory;
 use crate::print::{self, Document, Format, List};
-use crate::records::{RecordKind, summarize};
+use crate::records::summarize;
 use crate::redact::object_json;
 use swarm_manager::cells;
 use swarm_manager::cli::output::table;
 use swarm_manager::cli::unlock::{self, UnlockArgs};
-use swarm_manager::storage::inspect::{DiffSummary, Difference, Inspection, diff, line};
+use swarm_manager::storage::inspect::{DiffSummary, Difference, Inspection, diff};
+use swarm_manager::storage::records::{RecordTable, table_name};
 use swarm_manager::storage::{AnyObject, Table};
 
 const COLUMNS: [&str; 5] = ["CHANGE", "TABLE", "ID", "NAME", "FIELDS"];
@@ -53,15 +54,12 @@ pub struct Args {
 }
 
 /// One object that differs.
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 struct DiffRow {
     /// `added`, `removed`, `changed` or `unreadable`.
     #[serde(rename = "what")]
     change: &'static str,
     table: &'static str,
-    /// The kind of the record in a resource. `name` is then the record's.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    record: Option<RecordKind>,
     id: String,
     name: String,
     /// The differing fields of a changed object.
@@ -165,44 +163,38 @@ fn cells(row: &DiffRow) -> Vec<String> {
     let paths = row.fields.iter().map(|field| field.path.clone());
     let paths = print::join_first(LISTED_FIELDS_MAX, paths);
     let fields = row.reason.as_ref().unwrap_or(&paths);
-    match row.record {
-        Some(kind) => cells![row.change, kind.name(), "-", row.name, fields],
-        None => cells![row.change, row.table, row.id, row.name, fields],
-    }
+    // The ID of a record only repeats its name, or is a hash of it.
+    let is_record = RecordTable::ALL.iter().any(|it| it.name() == row.table);
+    let id = if is_record { "-" } else { &row.id };
+    cells![row.change, row.table, id, row.name, fields]
 }
 
 fn to_row(table: Table, difference: &Difference, show_secrets: bool) -> anyhow::Result<DiffRow> {
     let make_row = |change, object: &AnyObject| {
-        let (record, summary) = match summarize(object) {
-            Some((kind, summary)) if table == Table::Resource => (Some(kind), summary),
-            _ => (None, line(object)),
-        };
+        let summary = summarize(object);
         DiffRow {
             change,
-            table: table.name(),
-            record,
+            table: table_name(object),
             id: summary.id,
             name: summary.name,
-            fields: Vec::new(),
-            reason: None,
+            ..DiffRow::default()
         }
     };
     Ok(match difference {
         Difference::Added(object) => make_row("added", object),
         Difference::Removed(object) => make_row("removed", object),
-        Difference::Changed { old, new } => DiffRow {
-            fields: changed_fields(old, new, show_secrets)?,
-            reason: (old == new).then(|| "fields that this release does not know".into()),
-            ..make_row("changed", new)
-        },
+        Difference::Changed { old, new } => {
+            let mut row = make_row("changed", new);
+            row.fields = changed_fields(old, new, show_secrets)?;
+            let unknown = || "fields that this release does not know".into();
+            row.reason = row.fields.is_empty().then(unknown);
+            row
+        }
         Difference::Unreadable { side, reason } => DiffRow {
             change: "unreadable",
             table: table.name(),
-            record: None,
-            id: String::new(),
-            name: String::new(),
-            fields: Vec::new(),
             reason: Some(format!("{side:?} directory: {reason}")),
+            ..DiffRow::default()
         },
     })
 }

@@ -1,11 +1,29 @@
-//! The output of `swarm-db verify --index`, which checks the indexes against the objects.
+//! `swarm-db verify --index`, which checks the indexes and decodes what the objects contain.
 
 use std::fmt::Write as _;
+use std::ops::ControlFlow;
 
 use serde_json::{Map, Value, json};
 
-use swarm_manager::storage::Table;
-use swarm_manager::storage::inspect::check::Report;
+use swarm_manager::storage::inspect::Inspection;
+use swarm_manager::storage::inspect::check::{FaultKind, Report};
+use swarm_manager::storage::{StoreError, Table, records};
+
+/// Checks the indexes and the records. The store's own check leaves out the latter, because a
+/// record from a later release must not fail a backup or a salvage.
+pub fn check(inspection: &Inspection) -> Result<Report, StoreError> {
+    let mut report = inspection.check()?;
+    inspection.each_object(crate::records::RAW_TABLE, |row| {
+        if let Ok(row) = row
+            && let Some(Err(reason)) = records::decode_dynamic(&row)
+        {
+            let place = format!("{} record", records::table_name(&row));
+            report.add(row.table(), row.id(), &place, FaultKind::Unreadable(reason));
+        }
+        ControlFlow::Continue(())
+    })?;
+    Ok(report)
+}
 
 pub fn json(report: &Report) -> Value {
     let objects =

@@ -9,10 +9,10 @@ use super::{Outcome, continue_if};
 use crate::directory::{Directory, ReadArgs};
 use crate::docker::Summary;
 use crate::print::{self, Document, Format, List};
-use crate::records::summarize;
 use swarm_manager::cells;
 use swarm_manager::cli::output::{error_chain, table};
 use swarm_manager::storage::inspect::{DbReport, Inspection, LogReport, ObjectLine, Part, Report};
+use swarm_manager::storage::records::table_name;
 use swarm_manager::storage::{AnyObject, StoreError, Table};
 
 #[derive(clap::Args)]
@@ -115,7 +115,9 @@ fn print_text(
         write!(out, "\nMembers\n{}", table(&columns, rows))?;
     }
     let count_rows = |kind| count_objects(inspection, kind).map_err(|error| error.to_string());
-    let counts = Vec::from_iter(Kind::all().map(|kind| (kind, count_rows(kind))));
+    let mut counts = Vec::from_iter(Kind::all().map(|kind| (kind, count_rows(kind))));
+    let is_raw = |kind| matches!(kind, Kind::Objects(table) if table.encodes_records());
+    counts.retain(|(kind, count)| *count != Ok(0) || !is_raw(*kind));
     let rows = counts.iter().map(|(kind, count)| {
         let count = count.as_ref().map_or_else(String::clone, u64::to_string);
         vec![kind.name().to_owned(), count]
@@ -160,37 +162,37 @@ fn print_objects(
 /// Leaves out the parts of a name that other columns show, such as the ID in the name of a task.
 fn abbreviate(kind: Kind, line: &ObjectLine) -> ObjectLine {
     let mut line = line.clone();
-    if let Kind::Objects(Table::Task | Table::Resource) = kind
+    if kind == Kind::Objects(Table::Task)
         && let Some(name) = line.name.strip_suffix(&format!(".{}", line.id))
     {
-        line.name = if name == line.detail { "" } else { name }.to_owned();
+        line.name = name.to_owned();
     }
     line
 }
 
-/// Returns the line or error of a row, if it is listed under `kind`. A resource that is listed as
-/// a record is not listed again, and an unreadable row is listed under its table.
+/// Returns the line or error of a row, if it is listed under `kind`. The encoding of records is not
+/// listed, and an unreadable row is listed under its table.
 fn line_under(
     kind: Kind,
     row: Result<AnyObject, StoreError>,
 ) -> Option<Result<ObjectLine, StoreError>> {
     match (kind, row) {
-        (Kind::Objects(Table::Resource), Ok(object)) if summarize(&object).is_some() => None,
+        (Kind::Objects(table), Ok(object)) if table_name(&object) != table.name() => None,
         (_, Ok(object)) => kind.line(&object).map(Ok),
         (Kind::Objects(_), Err(error)) => Some(Err(error)),
-        (Kind::Records(_), Err(_)) => None,
+        (_, Err(_)) => None,
     }
 }
 
 /// Counts the rows that are listed under `kind`.
 fn count_objects(inspection: &Inspection, kind: Kind) -> Result<u64, StoreError> {
     if let Kind::Objects(table) = kind
-        && table != Table::Resource
+        && !table.encodes_records()
     {
         return inspection.count(table);
     }
     let mut count = 0;
-    inspection.each_object(kind.table(), |row| {
+    kind.scan(inspection, |row| {
         count += u64::from(line_under(kind, row).is_some());
         ControlFlow::Continue(())
     })?;
@@ -219,7 +221,7 @@ fn list_objects(
     mut print: impl FnMut(&ObjectLine) -> io::Result<()>,
 ) -> io::Result<Listing> {
     let (mut listing, mut print_result) = (Listing::default(), Ok(()));
-    let scan_result = inspection.each_object(kind.table(), |object| {
+    let scan_result = kind.scan(inspection, |object| {
         let Some(line) = line_under(kind, object) else {
             return ControlFlow::Continue(());
         };

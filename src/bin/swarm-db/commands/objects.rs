@@ -8,11 +8,13 @@ use anyhow::{Context as _, bail};
 use super::{Outcome, continue_if};
 use crate::directory::{Directory, ReadArgs};
 use crate::print::{self, List};
-use crate::records::{RecordKind, summarize};
-use crate::redact::object_json;
+use crate::records::{RAW_TABLE, pair_line, summarize};
+use crate::redact::{object_json, raw_json};
 use swarm_manager::cells;
-use swarm_manager::storage::inspect::{Inspection, ObjectLine, check_lookup, index_by_name, line};
-use swarm_manager::storage::{AnyObject, StoreError, Table};
+use swarm_manager::storage::inspect::{
+    Inspection, ObjectLine, Visitor, check_lookup, index_by_name, line,
+};
+use swarm_manager::storage::{AnyObject, RecordTable, StoreError, Table};
 
 /// Columns of a list of objects.
 const COLUMNS: [&str; 5] = ["ID", "NAME", "DETAIL", "VERSION", "UPDATED"];
@@ -21,26 +23,39 @@ const COLUMNS: [&str; 5] = ["ID", "NAME", "DETAIL", "VERSION", "UPDATED"];
 #[derive(Clone, Copy, PartialEq)]
 pub enum Kind {
     Objects(Table),
-    Records(RecordKind),
+    Records(RecordTable),
+    /// The Engines that are paired with a `swarmd`.
+    Pairs,
 }
 
 impl Kind {
     pub fn all() -> impl Iterator<Item = Kind> {
         let tables = Table::ALL.into_iter().map(Kind::Objects);
-        tables.chain(RecordKind::ALL.map(Kind::Records))
+        let records = RecordTable::ALL.iter().copied().map(Kind::Records);
+        tables.chain(records).chain([Kind::Pairs])
     }
 
     pub fn name(self) -> &'static str {
         match self {
             Kind::Objects(table) => table.name(),
-            Kind::Records(kind) => kind.name(),
+            Kind::Records(table) => table.name(),
+            Kind::Pairs => "pair",
         }
     }
 
     pub fn table(self) -> Table {
         match self {
             Kind::Objects(table) => table,
-            Kind::Records(kind) => kind.table(),
+            Kind::Records(_) => RAW_TABLE,
+            Kind::Pairs => Table::Node,
+        }
+    }
+
+    /// Calls `visit` with each row that may be of this kind, in ID order.
+    pub fn scan(self, inspection: &Inspection, visit: impl Visitor) -> Result<(), StoreError> {
+        match self {
+            Kind::Records(table) => inspection.each_record_row(table, visit),
+            _ => inspection.each_object(self.table(), visit),
         }
     }
 
@@ -48,20 +63,15 @@ impl Kind {
     pub fn line(self, object: &AnyObject) -> Option<ObjectLine> {
         match self {
             Kind::Objects(_) => Some(line(object)),
-            Kind::Records(wanted) => {
-                let (kind, line) = summarize(object)?;
-                (kind == wanted).then_some(line)
-            }
+            Kind::Records(table) => (RecordTable::of(object)? == table).then(|| summarize(object)),
+            Kind::Pairs => pair_line(object),
         }
     }
 
-    /// Returns the position in [`COLUMNS`] at which a table starts. The ID of a record in a
-    /// resource only repeats its name, or is a hash of it.
+    /// Returns the position in [`COLUMNS`] at which a table starts. The ID of a record only
+    /// repeats its name, or is a hash of it.
     fn first_column(self) -> usize {
-        match self {
-            Kind::Records(RecordKind::Pair) | Kind::Objects(_) => 0,
-            Kind::Records(_) => 1,
-        }
+        usize::from(matches!(self, Kind::Records(_)))
     }
 
     pub fn columns(self) -> &'static [&'static str] {
@@ -78,8 +88,10 @@ impl Kind {
 pub struct CommonArgs {
     #[command(flatten)]
     read: ReadArgs,
-    /// Table: cluster, config, extension, network, node, resource, secret, service, task or
-    /// volume. Or a kind of record: cluster-volume, history, local-volume or pair
+    /// Table: cluster, config, network, node, secret, service, task, volume, ca-history,
+    /// cluster-volume, credential-version, drain, history, join-token, local-volume, network-keys,
+    /// open-findings, removed-node, root-key, schedule, updates, volume-pin, volumes-with-options
+    /// or pair. The tables resource and extension show how records are encoded
     #[arg(value_parser = parse_kind, value_name = "TABLE")]
     kind: Kind,
 }
@@ -152,7 +164,7 @@ impl ListArgs {
     fn for_each_selected(
         &self,
         inspection: &Inspection,
-        mut visit: impl FnMut(Result<AnyObject, StoreError>) -> ControlFlow<()>,
+        mut visit: impl Visitor,
     ) -> anyhow::Result<()> {
         let table = self.common.kind.table();
         if let Some(id) = &self.id {
@@ -165,7 +177,7 @@ impl ListArgs {
             let index = index_by_name(index)?;
             inspection.each_in_index(table, index, self.value.as_deref(), visit)?;
         } else {
-            inspection.each_object(table, visit)?;
+            self.common.kind.scan(inspection, visit)?;
         }
         Ok(())
     }
@@ -176,12 +188,12 @@ fn each_named(
     inspection: &Inspection,
     kind: Kind,
     name: &str,
-    mut visit: impl FnMut(Result<AnyObject, StoreError>) -> ControlFlow<()>,
+    mut visit: impl Visitor,
 ) -> anyhow::Result<()> {
     let has_name = |object: &AnyObject| kind.line(object).is_some_and(|line| line.name == name);
     match kind {
         Kind::Objects(table) => inspection.each_named(table, name, visit)?,
-        Kind::Records(_) => inspection.each_object(kind.table(), |object| match object {
+        _ => kind.scan(inspection, |object| match object {
             Ok(object) if !has_name(&object) => ControlFlow::Continue(()),
             other => visit(other),
         })?,
@@ -229,7 +241,10 @@ pub fn list(args: &ListArgs) -> anyhow::Result<Outcome> {
 pub fn get(args: &GetArgs) -> anyhow::Result<Outcome> {
     let inspection = args.common.open()?;
     let object = find(&inspection, args.common.kind, &args.object)?;
-    let json = object_json(&object, args.show_secrets)?;
+    let json = match args.common.kind {
+        Kind::Objects(_) => raw_json(&object, args.show_secrets)?,
+        _ => object_json(&object, args.show_secrets)?,
+    };
     print::document(args.common.read.format, &json)?;
     Ok(Outcome::Success)
 }

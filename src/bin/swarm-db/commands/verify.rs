@@ -34,7 +34,7 @@ const ADVICE_NO_DATA_LOST: &str = "the corrupt log entries are already applied a
 pub struct Args {
     #[command(flatten)]
     read: ReadArgs,
-    /// Also check the indexes against the objects
+    /// Also check the indexes against the objects, and that this release can decode all records
     #[arg(long)]
     index: bool,
 }
@@ -93,7 +93,8 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     {
         verification.add_fault(Part::NodeFiles, &args.read.dir, None, error_chain(&error));
     }
-    let index = args.index.then(|| inspection.check()).transpose()?;
+    let check = || index_report::check(&inspection);
+    let index = args.index.then(check).transpose()?;
     let index_is_clean = index.as_ref().is_none_or(|index| index.is_clean());
     let is_clean = verification.is_clean() && index_is_clean;
     let output = Output {

@@ -13,15 +13,14 @@ use std::time::Duration;
 use prost::Message as _;
 
 use crate::api::admin::HistoryRecord;
-use crate::api::naming::HISTORY_ID_PREFIX;
 use crate::api::time;
 use crate::services::leader::reconcile::read;
 use crate::services::model::cluster::default_cluster;
 use crate::services::model::history::row::{HORIZON_ID, Part, Row, Verb};
 use crate::services::model::history::{
-    Settings, each_change, hash_in, id_prefix, is_confidential, stack_horizon_id,
+    Settings, hash_in, id_prefix, is_confidential, stack_horizon_id,
 };
-use crate::storage::{Query, ReadTx, Source as _, Store, StoreError, Stored, Tx};
+use crate::storage::{Query, ReadTx, Source as _, Store, StoreError, Tx};
 use budget::{Content, Cutoffs, Usage};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -167,20 +166,17 @@ impl Survey {
         // In reverse, data is deleted before the records through which it can be purged, and an
         // expired horizon before a new one takes its ID.
         for part in [Part::Changes, Part::Data, Part::StackHorizons] {
-            view.try_each_record(
-                Query::history(part.prefix()),
-                |Stored { id, record, .. }| {
-                    match Row::new(&id, record) {
-                        Some(Row::Change(verb, record)) => {
-                            survey.visit_change(view, &mut object, id, verb, record)
-                        }
-                        Some(Row::Data(record)) => survey.visit_data(view, id, &record),
-                        Some(Row::Horizon(record)) => survey.visit_horizon(view, id, &record),
-                        None => Ok(()),
+            view.try_each_record(part.query(), |row| {
+                match Row::new(&row.id, row.record) {
+                    Some(Row::Change(verb, record)) => {
+                        survey.visit_change(view, &mut object, row.id, verb, record)?
                     }
-                    .map(ControlFlow::Continue)
-                },
-            )?;
+                    Some(Row::Data(record)) => survey.visit_data(view, row.id, &record)?,
+                    Some(Row::Horizon(record)) => survey.visit_horizon(view, row.id, &record)?,
+                    None => {}
+                }
+                Ok(ControlFlow::Continue(()))
+            })?;
         }
         Ok(survey)
     }
@@ -364,9 +360,9 @@ fn row_bytes(record: &HistoryRecord) -> u64 {
 
 fn newest_change(view: &ReadTx, hash: &str) -> Result<Option<HistoryRecord>, StoreError> {
     let mut newest = None;
-    each_change(view, Part::Changes.prefix() + hash, |record| {
-        newest = Some(record);
-        ControlFlow::Break(())
+    view.try_each_record(Query::history(Part::Changes.prefix() + hash), |row| {
+        newest = Some(row.record);
+        Ok(ControlFlow::Break(()))
     })?;
     Ok(newest)
 }
@@ -403,22 +399,16 @@ fn drop_spec(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Deletes the rows whose IDs start with one of `prefixes`, last to first, and returns their
+/// Deletes the rows that `queries` select, last to first, and returns their
 /// number. `note` runs in the transaction of the first deletion: no row goes without it, and a
 /// nearly full disk accepts it.
 async fn erase_rows(
     store: &Store,
-    prefixes: Vec<String>,
+    queries: Vec<Query<HistoryRecord>>,
     note: impl FnOnce(&mut Tx) -> Result<(), StoreError> + Send,
 ) -> Result<usize, StoreError> {
-    let find = move |view: &ReadTx| -> Result<Vec<String>, StoreError> {
-        let mut ids = Vec::new();
-        for prefix in prefixes {
-            ids.extend(view.record_ids(Query::history(prefix))?);
-        }
-        Ok(ids)
-    };
-    let ids = read(store, find).await?;
+    let find = move |view: &ReadTx| queries.into_iter().map(|it| view.record_ids(it)).collect();
+    let ids = read::<Vec<_>>(store, find).await?.concat();
     let mut batch = store.batch();
     let mut note = Some(note);
     for id in ids.iter().rev() {
@@ -443,11 +433,11 @@ pub(crate) async fn erase(
     note: impl FnOnce(&mut Tx) -> Result<(), StoreError> + Send,
 ) -> Result<usize, StoreError> {
     let prefix = |part| store.view(|view| id_prefix(view, part, kind, name));
-    let prefixes = vec![prefix(Part::Changes)?, prefix(Part::Data)?];
-    erase_rows(store, prefixes, note).await
+    let prefixes = [prefix(Part::Changes)?, prefix(Part::Data)?];
+    erase_rows(store, prefixes.map(Query::history).into(), note).await
 }
 
 /// Deletes the whole history, and returns the number of its rows.
 pub(crate) async fn erase_all(store: &Store) -> Result<usize, StoreError> {
-    erase_rows(store, vec![HISTORY_ID_PREFIX.to_owned()], |_| Ok(())).await
+    erase_rows(store, vec![Query::all()], |_| Ok(())).await
 }

@@ -1,6 +1,6 @@
 //! The history of the changes that clients make; see `docs/reference/history.md`.
 //!
-//! A [`HistoryRecord`] is written in the transaction of its change, so the two commit together or
+//! A history record is written in the transaction of its change, so the two commit together or
 //! not at all. The store neither indexes nor caches these records. They are found by their
 //! ID alone, which is a path:
 //!
@@ -22,13 +22,10 @@ mod record;
 pub(crate) mod row;
 mod settings;
 
-use std::ops::ControlFlow;
-
-use crate::api::admin::HistoryRecord;
 use crate::api::naming::{STACK_LABEL, lower};
 use crate::api::types::Service;
 use crate::identity::pki::cert::sha256;
-use crate::storage::{AnyObject, Query, ReadTx, Source, StoreError};
+use crate::storage::{AnyObject, ReadTx, Source, StoreError};
 use row::Part;
 
 pub(crate) use record::{append, record, record_rollback, retain};
@@ -58,16 +55,6 @@ pub(crate) fn hash_in(id: &str) -> &str {
 
 pub(crate) fn stack_horizon_id(view: &ReadTx, stack: &str) -> Result<String, StoreError> {
     Ok(id_prefix(view, Part::StackHorizons, "stack", stack)? + "horizon")
-}
-
-/// Calls `f` with each change whose ID starts with `prefix`, until it breaks. The prefix must lie
-/// within [`Part::Changes`].
-pub(crate) fn each_change(
-    view: &ReadTx,
-    prefix: String,
-    mut f: impl FnMut(HistoryRecord) -> ControlFlow<()>,
-) -> Result<(), StoreError> {
-    view.try_each_record(Query::history(prefix), |row| Ok(f(row.record)))
 }
 
 /// Returns the kind, name and ID of each secret and config that a service uses.

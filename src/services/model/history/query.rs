@@ -8,14 +8,16 @@ use prost::Message as _;
 
 use super::record::{describe, is_current};
 use super::row::{HORIZON_ID, Part, Verb};
-use super::{PURGES, each_change, id_prefix, references, stack_horizon_id, stack_of};
+use super::{PURGES, id_prefix, references, stack_horizon_id, stack_of};
 use crate::api::admin::*;
 use crate::api::change::rescale;
 use crate::api::naming::lower;
 use crate::api::time::timestamp_nanos;
 use crate::api::types::{Config, Network, Secret, Service};
 use crate::services::model::registries::adopt_credential;
-use crate::storage::{AnyObject, By, Query, ReadTx, Source as _, StoreError, StoreObject, Table};
+use crate::storage::{
+    AnyObject, By, Query, ReadTx, Source as _, StoreError, StoreObject, Stored, Table,
+};
 
 const KINDS: [&str; 9] = [
     "service", "secret", "config", "network", "node", "cluster", "token", "registry", "volume",
@@ -61,22 +63,14 @@ pub(crate) fn records_of(
 ) -> Result<Vec<HistoryRecord>, StoreError> {
     let prefix = id_prefix(view, Part::Changes, kind, name)?;
     let mut records = Vec::new();
-    each_change(view, prefix, |record| {
+    view.try_each_record(Query::history(prefix), |row| {
         if records.len() == limit {
-            return ControlFlow::Break(());
+            return Ok(ControlFlow::Break(()));
         }
-        records.push(record);
-        ControlFlow::Continue(())
+        records.push(row.record);
+        Ok(ControlFlow::Continue(()))
     })?;
     Ok(records)
-}
-
-/// Calls `f` with every record.
-fn each_record(view: &ReadTx, mut f: impl FnMut(HistoryRecord)) -> Result<(), StoreError> {
-    each_change(view, Part::Changes.prefix(), |record| {
-        f(record);
-        ControlFlow::Continue(())
-    })
 }
 
 fn without_object(record: HistoryRecord) -> HistoryRecord {
@@ -148,7 +142,7 @@ pub fn list(view: &ReadTx, request: &ListHistoryRequest) -> Result<Vec<HistoryRe
         }
     };
     if request.object.is_empty() {
-        each_record(view, add)?;
+        view.each_record(Part::Changes.query(), |row| add(row.record))?;
     } else {
         let (kinds, name) = parse(&request.object);
         for kind in kinds.iter().chain([&PURGES]) {
@@ -476,7 +470,7 @@ pub(crate) fn stack_objects<T: StoreObject>(
 /// Returns the records of each object that has ever belonged to a stack. Reads the whole history.
 fn stack_histories(view: &ReadTx, stack: &str) -> Result<Vec<Vec<HistoryRecord>>, StoreError> {
     let mut objects = BTreeSet::new();
-    each_record(view, |record| {
+    view.each_record(Part::Changes.query(), |Stored { record, .. }| {
         // A cluster volume outlives its stack, and its data cannot be restored.
         let is_volume = record.kind == Table::Volume.name();
         if record.stack == stack && !is_volume && Verb::of(&record) != Verb::Purge {

@@ -2,6 +2,7 @@
 
 use crate::api::admin::HistoryRecord;
 use crate::api::naming::HISTORY_ID_PREFIX;
+use crate::storage::Query;
 
 /// The ID of the horizon that applies to all stacks.
 pub(crate) const HORIZON_ID: &str = "history/horizon";
@@ -18,6 +19,11 @@ impl Part {
     /// Returns the start of the IDs in this part.
     pub(crate) fn prefix(self) -> String {
         [HISTORY_ID_PREFIX, self.directory()].concat()
+    }
+
+    /// Selects all rows in this part.
+    pub(crate) fn query(self) -> Query<HistoryRecord> {
+        Query::history(self.prefix())
     }
 
     fn directory(self) -> &'static str {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::finder::Found;
+use super::Found;
 use crate::api::constraint::Constraint;
 use crate::api::naming::{node_display_name, short_task_name};
 use crate::api::task;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use prost_types::Timestamp;
 
-use super::{Cause, HomeFault, Lack, Stage, Wait, cluster_volumes, placement};
+use super::{Cause, Found, HomeFault, Lack, Stage, Wait, cluster_volumes, placement};
 use crate::api::failures::{self, Failures};
 use crate::api::labels::{DEFERRED_LABEL, LACK_LABEL};
 use crate::api::release::{is_attempt, owner_name};
@@ -36,9 +36,6 @@ use crate::storage::{By, ReadTx, StoreError};
 const EXAMINED_NODES_MAX: usize = 500_000;
 /// Maximum number of down nodes whose removal is suggested for their addresses.
 const DOWN_NODES_MAX: usize = 5;
-
-/// A cause and its remedies.
-pub(super) type Found = (Cause, Vec<Remedy>);
 
 /// A survey in the scheduler's model, which returns `None` while no model is loaded.
 type Surveyor<'a> = &'a dyn Fn(&Task) -> Option<Survey>;

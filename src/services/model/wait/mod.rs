@@ -31,6 +31,9 @@ use crate::api::time;
 use crate::api::types::{Node, Task, TaskState};
 pub(crate) use finder::Waits;
 
+/// A cause and its remedies.
+type Found = (Cause, Vec<Remedy>);
+
 /// Time that a task may wait for the allocator or the scheduler.
 pub(crate) const PENDING_MAX: Duration = Duration::from_secs(30);
 /// Time allowed for one step of a start, such as the pull of the image or the move of a volume.

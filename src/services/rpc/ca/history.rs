@@ -15,14 +15,9 @@ use crate::storage::{Source as _, StoreError, Tx};
 const TOKENS_MAX: usize = 16;
 
 impl CaHistory {
-    /// Reads the record, which is empty until something is replaced.
-    pub fn load(tx: &Tx) -> Result<CaHistory, StoreError> {
-        tx.record_or_default(())
-    }
-
     /// Records that the certificate of `node` is being replaced.
     pub(crate) fn record_replaced_certificate(tx: &mut Tx, node: &Node) -> Result<(), StoreError> {
-        let mut history = CaHistory::load(tx)?;
+        let mut history = tx.record_or_default::<CaHistory>(())?;
         let expiry = certificate_not_after(node).unwrap_or_default();
         if expiry <= history.latest_replaced_expiry {
             return Ok(());
@@ -33,7 +28,7 @@ impl CaHistory {
 
     /// Records that a join token is being rotated.
     pub(crate) fn record_rotated_token(tx: &mut Tx, token: &str) -> Result<(), StoreError> {
-        let mut history = CaHistory::load(tx)?;
+        let mut history = tx.record_or_default::<CaHistory>(())?;
         if history.tokens.len() >= TOKENS_MAX {
             history.tokens.remove(0);
         }

@@ -21,7 +21,7 @@ use crate::identity::Caller;
 use crate::identity::enroll::token::same_token;
 use crate::identity::pki::cert::{Digest, sha256};
 use crate::services::server::quota::Holder;
-use crate::storage::Tx;
+use crate::storage::{Source as _, Tx};
 
 /// The number of admissions that are remembered.
 const ADMISSIONS_MAX: usize = 1024;
@@ -195,7 +195,8 @@ fn admit_in_tx(
     let (role, token) = match role_of_token(&cluster, &request.token) {
         Some(role) => (role, None),
         None => {
-            if let Some(rotated_at) = CaHistory::load(tx)?.rotated_at(&request.token) {
+            let history = tx.record_or_default::<CaHistory>(())?;
+            if let Some(rotated_at) = history.rotated_at(&request.token) {
                 return Err(AdmissionError::UnusableToken(format!(
                     "{}: this one was replaced at {}; see `swarmctl cluster tokens`",
                     AdmissionError::InvalidToken,

@@ -164,7 +164,8 @@ impl Index {
     }
 
     fn apply(&mut self, sign: Sign, object: &AnyObject) {
-        if let Some(stack) = object.annotations().and_then(stack_of) {
+        let stack = object.annotations().and_then(stack_of);
+        if let Some(stack) = stack {
             for (total, amount) in totals::amounts(object) {
                 let key = (stack.clone(), total);
                 let sum = self.totals.remove(&key).unwrap_or(0) + sign as i128 * amount;
@@ -177,7 +178,7 @@ impl Index {
             AnyObject::Service(service) => {
                 self.apply_tasks(sign, service);
                 for (namespace, pattern) in names::taken_by(service) {
-                    self.apply_name(sign, &namespace, &pattern, object);
+                    self.apply_name(sign, &namespace, &pattern, &service.id, stack.cloned());
                 }
                 if sign == Sign::Add && is_dropping_references(service) {
                     self.dropping.insert(service.id.clone());
@@ -194,14 +195,9 @@ impl Index {
     }
 
     fn apply_volumes(&mut self, sign: Sign, volumes: &Stored<VolumesWithOptions>) {
-        for name in volumes.record.names.iter().map(|name| Pattern::parse(name)) {
-            self.apply_name(
-                sign,
-                &Namespace::VolumesWithOptions,
-                &name,
-                &volumes.id,
-                None,
-            );
+        let namespace = Namespace::VolumesWithOptions;
+        for name in &volumes.record.names {
+            self.apply_name(sign, &namespace, &Pattern::parse(name), &volumes.id, None);
         }
     }
 
@@ -267,19 +263,19 @@ impl Index {
         sign: Sign,
         namespace: &Namespace,
         pattern: &Pattern,
-        user: &AnyObject,
+        user_id: &str,
+        stack: Option<String>,
     ) {
         let taken = self.taken.entry(namespace.clone()).or_default();
         let names = match pattern {
             Pattern::Exact(_) => &mut taken.exact,
             Pattern::Prefix(_) => &mut taken.prefixes,
         };
-        let stack = user.annotations().and_then(stack_of).cloned();
         let users = names.entry(pattern.start().to_owned()).or_default();
         let ids = users.entry(stack.clone()).or_default();
         match sign {
-            Sign::Add => ids.insert(user.id().to_owned()),
-            Sign::Subtract => ids.remove(user.id()),
+            Sign::Add => ids.insert(user_id.to_owned()),
+            Sign::Subtract => ids.remove(user_id),
         };
         if ids.is_empty() {
             users.remove(&stack);

@@ -91,7 +91,8 @@ fn revocation_expiry(tx: &Tx, cluster: &Cluster, current: Option<i64>) -> Contro
         let lifetime_secs = lifetime.max(DEFAULT_NODE_LIFETIME).as_secs();
         time::now().seconds.saturating_add_unsigned(lifetime_secs)
     });
-    let seconds = current.max(CaHistory::load(tx)?.latest_replaced_expiry);
+    let history = tx.record_or_default::<CaHistory>(())?;
+    let seconds = current.max(history.latest_replaced_expiry);
     Ok(Timestamp { seconds, nanos: 0 })
 }
 
