@@ -45,6 +45,8 @@ const EXTRA_ELECTIONS_MAX: usize = 1;
 const DEMOTION_SECS_MAX: i64 = 5;
 /// Number of committed log entries that a follower may lack.
 const LAG_ENTRIES_MAX: u64 = 5000;
+/// Twice the time for which constant deploys can delay a backup.
+const UNSAVED_SECS_MAX: i64 = 30 * MINUTE;
 const DISK_WARNING_BYTES: u64 = 1 << 30;
 /// Backups fail below this much free space. Writes fail below 96 MiB.
 const DISK_CRITICAL_BYTES: u64 = 256 << 20;
@@ -751,6 +753,12 @@ impl Checks<'_> {
             let (age, interval) = (format_duration(age), format_duration(interval));
             let message =
                 format!("manager {name} has had no backup for {age} (due every {interval})");
+            self.add(Kind::BackupStale, Warning, name, message, fix);
+        } else if let Some(age @ UNSAVED_SECS_MAX..) = manager.unsaved_age_secs()
+            && !backups.outdated
+        {
+            let age = format_duration(age);
+            let message = format!("manager {name} has no backup of the changes of the last {age}");
             self.add(Kind::BackupStale, Warning, name, message, fix);
         }
     }

@@ -65,6 +65,12 @@ impl Manager {
         let last = self.status.backups.as_ref()?.last_unix_seconds;
         (last > 0).then(|| self.now.saturating_sub(last))
     }
+
+    /// Returns the seconds since the oldest change that the latest backup lacks.
+    pub(crate) fn unsaved_age_secs(&self) -> Option<i64> {
+        let since = self.status.backups.as_ref()?.unsaved_since_unix_seconds;
+        (since > 0).then(|| self.now.saturating_sub(since).max(0))
+    }
 }
 
 impl From<StatusResponse> for Facts {

@@ -118,6 +118,11 @@ impl Gauges {
                 backups.last_bytes as f64,
             )?;
             self.set(
+                "swarm_backup_unsaved_age_seconds",
+                "Age of the oldest change that awaits a scheduled backup, or 0",
+                facts.local.unsaved_age_secs().unwrap_or(0) as f64,
+            )?;
+            self.set(
                 "swarm_backup_failed",
                 "1 if the last backup attempt failed",
                 !backups.error.is_empty(),

@@ -69,7 +69,7 @@ pub(super) enum Kind {
     /// Warning. The last attempt, or its `--backup-command`, failed.
     BackupFailed,
     /// Warning. No scheduled backup succeeded for two intervals (at least 10 minutes), or the last
-    /// backup predates the root CA or unlock key.
+    /// backup predates the root CA or unlock key, or lacks a change that is 30 minutes old.
     BackupStale,
     /// Note. No manager has scheduled backups.
     BackupOff,

@@ -313,6 +313,21 @@ fn backup_is_stale_after_two_intervals() {
 }
 
 #[test]
+fn backup_is_stale_if_it_lacks_an_old_change() {
+    let findings_after = |minutes: i64| {
+        findings(|facts| {
+            facts.local.status.backups = Some(BackupSchedule {
+                interval_seconds: DAY as u64,
+                last_unix_seconds: 9 * DAY,
+                unsaved_since_unix_seconds: 10 * DAY - 60 * minutes,
+                ..Default::default()
+            });
+        })
+    };
+    assert_eq!([29, 30].map(findings_after), ["", "warning backup_stale"]);
+}
+
+#[test]
 fn manager_that_cannot_notify_is_reported() {
     // Arguments: the errors of this manager's receivers and of a peer's, if they have any.
     let findings_with = |local: Option<&[&str]>, peer: Option<&[&str]>| {

@@ -482,6 +482,53 @@ fn newest_backup_follows_the_nodes_and_the_homes_of_data() {
 }
 
 #[test]
+fn deploy_is_backed_up_after_a_crash_once_the_disk_has_room() {
+    let dir = tempfile::tempdir().unwrap();
+    let backups = dir.path().join("backups");
+    let Some(disk) = SmallDisk::mount(&backups, "512m") else {
+        return;
+    };
+    let mut node = Swarmd::start(&["--backup-dir", path_text(&backups)]);
+    let unsaved_since = |node: &Swarmd| {
+        node.ctl_json(&["backup", "ls"])["schedule"]["unsavedSinceUnixSeconds"].as_i64()
+    };
+    let wait_for_unsaved = |node: &Swarmd| {
+        wait_for("the change is noticed", TIMEOUT, || {
+            unsaved_since(node).ok_or("all is saved".to_owned())
+        })
+    };
+    let wait_for_backup = |node: &Swarmd, text: &str| {
+        wait_for("the newest backup is current", TIMEOUT, || {
+            let listing = node.ctl_json(&["backup", "ls"]);
+            let newest = listing["backups"].as_array().and_then(|all| all.last());
+            let newest = newest.filter(|info| info["state"] == "complete");
+            let path = newest.ok_or("no backup")?["path"].as_str().unwrap();
+            let rows = output_text(&swarm_db(&["ls", path, "service"]));
+            let is_current = rows.contains(text) && unsaved_since(node).is_none();
+            is_current.then_some(()).ok_or(rows)
+        })
+    };
+    wait_for_backup(&node, "");
+
+    node.ctl(&["service", "create", "-d", "--name=web", "web:1"]);
+    let since = wait_for_unsaved(&node);
+    node.kill();
+    node.start_and_wait_ready();
+    assert_eq!(wait_for_unsaved(&node), since);
+    // With enough space, the backup would begin 10 s after the change.
+    wait_for("the backup is overdue", TIMEOUT, || {
+        assert_eq!(unsaved_since(&node), Some(since));
+        let age = jiff::Timestamp::now().as_second() - since;
+        (age > 13).then_some(()).ok_or(age.to_string())
+    });
+    disk.resize_leaving_free(2 << 30);
+    wait_for_backup(&node, "web");
+
+    node.ctl(&["service", "update", "-d", "--image=web:1", "web"]);
+    assert_eq!(unsaved_since(&node), None);
+}
+
+#[test]
 fn scheduled_backup_without_space_or_access_is_a_finding() {
     let dir = tempfile::tempdir().unwrap();
     let full = dir.path().join("full");

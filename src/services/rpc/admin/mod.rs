@@ -287,6 +287,7 @@ fn backup_schedule(backups: &Backups) -> BackupSchedule {
         unprotected: state.unprotected,
         stays_on_host: state.stays_on_host,
         outdated: backups.is_outdated(),
+        unsaved_since_unix_seconds: backups.unsaved_since().unwrap_or_default(),
     }
 }
 

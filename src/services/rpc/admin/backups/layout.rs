@@ -1,9 +1,10 @@
 //! The *layout* of a cluster: the part of its state that must agree with the hosts.
 //!
-//! Restoring yesterday's backup loses today's deploys, and the operator repeats them. A change of the
-//! layout is worse to lose. If a database has moved since the backup, the restored cluster starts it
-//! on its old copy. A node that has joined since is rejected, and one that was removed, or a join
-//! token that was rotated, is admitted again. So each change of the layout makes a backup due.
+//! If a backup lacks a deploy, the operator repeats it. A change of the layout is worse to lose. If a
+//! database has moved since the backup, the restored cluster starts it on its old copy. A node that
+//! has joined since is rejected, and one that was removed, or a join token that was rotated, is
+//! admitted again. Outdated network keys split the overlays. So each change of the layout makes a
+//! backup due at once.
 
 use std::fmt::Debug;
 
@@ -39,10 +40,37 @@ pub(super) fn digest(store: &Store) -> Result<String, StoreError> {
         default_cluster(view)
     })?;
     let cluster = cluster.unwrap_or_default();
+    add(&cluster.encryption_key_lamport_clock);
     let (root, tokens) = (cluster.root_ca(), cluster.root_ca().join_tokens());
     // The stored key changes with its passphrase, which the operator may then discard.
     hash.update(&root.ca_key);
     hash.update(tokens.worker.as_bytes());
     hash.update(tokens.manager.as_bytes());
     Ok(data_encoding::HEXLOWER.encode(hash.finish().as_ref()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::types::Cluster;
+    use crate::services::controllers::keys::network::rotate;
+    use crate::services::model::cluster::DEFAULT_CLUSTER;
+    use crate::storage::testutil::TestStore;
+
+    #[tokio::test]
+    async fn rotation_of_the_network_keys_changes_the_layout() {
+        let store = TestStore::new();
+        let mut cluster = Cluster {
+            id: "c".into(),
+            ..Default::default()
+        };
+        let spec = cluster.spec.get_or_insert_default();
+        spec.annotations.get_or_insert_default().name = DEFAULT_CLUSTER.into();
+        let stored = store.update(|tx| tx.create(cluster)).await.unwrap();
+        let before = digest(&store).unwrap();
+        let mut cluster = Cluster::clone(&stored);
+        rotate(&mut cluster);
+        store.update(|tx| tx.update(cluster)).await.unwrap();
+        assert_ne!(digest(&store).unwrap(), before);
+    }
 }

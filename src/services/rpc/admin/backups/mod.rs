@@ -7,7 +7,8 @@
 //!
 //! A rotation of the root CA or the unlock key makes a scheduled backup due at once: nodes would not
 //! trust a manager that is restored from an earlier one, or its key may have been discarded. So
-//! does a change of the nodes or of the places of their data; see the module `layout`.
+//! does a change of the nodes or of the places of their data; see the module `layout`. Any other
+//! change by a client does so after a short delay; see `unsaved`.
 //!
 //! A failure does not affect the manager. It is shown in the status, and a failed scheduled backup
 //! is also logged and retried. A `--backup-command` that has not succeeded runs again at the next
@@ -18,6 +19,7 @@ mod layout;
 mod schedule;
 mod stopped;
 mod unprotected;
+mod unsaved;
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -34,6 +36,7 @@ use crate::identity::{SecurityConfig, UnlockKey};
 use crate::raft::Handle;
 use crate::runtime::{TaskSet, blocking};
 use crate::services::model::cluster::default_cluster;
+use crate::services::model::history::row::{Part, Row};
 use crate::storage::backup::throttle::{self, IoThrottle};
 use crate::storage::backup::{
     self, Backup, BackupError, BackupStatus, ListedBackup, Passphrase, Plan, Progress, SourceInfo,
@@ -42,8 +45,10 @@ use crate::storage::backup::{
 use crate::storage::db::DbError;
 use crate::storage::dir::files;
 use crate::storage::dir::safety::Marker;
-use crate::storage::dir::state_dir::{StateDir, create_dir};
-use crate::storage::{Store, StoreError, Table};
+use crate::storage::dir::state_dir::{StateDir, StateDirError, create_dir, require_free};
+use crate::storage::{
+    Interest, ReadTx, RecordTable, Source as _, Store, StoreError, Stored, Table,
+};
 
 pub use stopped::{OfflineBackupOptions, back_up_stopped};
 
@@ -64,6 +69,8 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(60);
 const RESCAN_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval for noticing new ones, as in a directory that was mounted late.
 const IDLE_RESCAN_INTERVAL: Duration = Duration::from_secs(300);
+/// The free space that a backup after a deploy must leave. Doctor warns of a disk that has less.
+const SPARE_BYTES_MIN: u64 = 1 << 30;
 const PASSPHRASE_FILE_BYTES_MAX: u64 = 4096;
 
 /// The backup settings of a manager.
@@ -121,6 +128,8 @@ pub(crate) struct BackupState {
     pub unprotected: Vec<String>,
     /// Whether the default directory is on a local disk, and no command copies backups from it.
     pub stays_on_host: bool,
+    /// The Unix time at which the layout was found to differ from that of `newest`.
+    layout_changed_unix_s: Option<i64>,
 }
 
 /// The dependencies of [`Backups`].
@@ -145,6 +154,7 @@ pub(crate) struct Backups {
     /// Held while a backup is written.
     backup_lock: Arc<tokio::sync::Mutex<()>>,
     state: Mutex<BackupState>,
+    unsaved: Mutex<unsaved::Unsaved>,
     /// Notified after a backup was written or removed.
     changed: tokio::sync::Notify,
     stop: CancellationToken,
@@ -158,6 +168,7 @@ impl Backups {
             parts,
             backup_lock: Arc::default(),
             state: Mutex::default(),
+            unsaved: Mutex::default(),
             changed: tokio::sync::Notify::new(),
             stop: tasks.stop_token(),
         });
@@ -182,6 +193,13 @@ impl Backups {
     pub(crate) fn is_outdated(&self) -> bool {
         let saved = self.state().newest.map(|newest| newest.credentials);
         saved.is_some_and(|saved| !saved.is_empty() && !saved.starts_with(&self.credentials()))
+    }
+
+    /// Returns the Unix time of the oldest change that the latest backup lacks. Changes are followed
+    /// only if backups are scheduled.
+    pub(crate) fn unsaved_since(&self) -> Option<i64> {
+        let layout = self.state.lock().layout_changed_unix_s;
+        layout.into_iter().chain(self.unsaved.lock().since()).min()
     }
 
     /// Returns `requested` or the configured directory, which must be absolute.
@@ -307,7 +325,14 @@ impl Backups {
         while !self.has_joined() {
             sleep(POLL_INTERVAL).await;
         }
-        let (mut failures, mut budget) = (0, schedule::Budget::default());
+        futures::future::join(self.watch_history(), self.repeat(directory, interval)).await;
+    }
+
+    /// Makes a backup whenever one is due. Returns only at a shutdown.
+    async fn repeat(self: &Arc<Self>, directory: PathBuf, interval: Duration) {
+        let mut failures = 0;
+        // With one budget, a busy CI would delay the backup after a database has moved.
+        let (mut layout_budget, mut deploy_budget) = Default::default();
         loop {
             let (now, started) = (unix_now(), Instant::now());
             let newest = self.state().newest.map(|newest| newest.created_unix_s);
@@ -333,7 +358,8 @@ impl Backups {
                     failures = 0;
                     continue;
                 }
-                () = self.wait_for_change(&mut budget), if failures == 0 => {}
+                () = self.wait_for_change(&mut layout_budget), if failures == 0 => {}
+                () = self.wait_for_deploy(&mut deploy_budget, &directory), if failures == 0 => {}
             }
             match self.create(None, None, |_| {}).await {
                 // If only the command failed, more backups would only fill the disk.
@@ -377,6 +403,8 @@ impl Backups {
                 let started = Instant::now();
                 let (current, _) = blocking(move || (backups.fingerprint().ok(), guard)).await;
                 if current != self.state().newest.map(|newest| newest.credentials) {
+                    let changed_at = &mut self.state.lock().layout_changed_unix_s;
+                    changed_at.get_or_insert_with(unix_now);
                     break;
                 }
                 searched_index = index;
@@ -389,6 +417,53 @@ impl Backups {
             sleep(POLL_INTERVAL).await;
         }
         sleep(SETTLE_TIME).await;
+    }
+
+    /// Waits until clients' changes call for a backup, and both the disk and `budget` allow one.
+    async fn wait_for_deploy(&self, budget: &mut schedule::Budget, directory: &Path) {
+        loop {
+            sleep(POLL_INTERVAL).await;
+            let is_due = self.unsaved.lock().is_due(unix_now());
+            if is_due && self.has_spare_space(directory).await && budget.try_spend(Instant::now()) {
+                return;
+            }
+        }
+    }
+
+    /// Returns false if a disk is known to be short. The backup itself reports any other problem.
+    async fn has_spare_space(&self, directory: &Path) -> bool {
+        let bytes = self.state().newest.map_or(0, |newest| newest.bytes);
+        let (state_dir, directory) = (self.parts.state_dir.path().to_owned(), directory.to_owned());
+        blocking(move || {
+            let target = require_free(&directory, bytes.saturating_add(SPARE_BYTES_MIN));
+            let source = backup::require_reserve(&state_dir, 0);
+            !matches!(target, Err(StateDirError::NoSpace { .. }))
+                && !matches!(source, Err(BackupError::NoSpace(_)))
+        })
+        .await
+    }
+
+    /// Keeps `unsaved` current. Never returns.
+    async fn watch_history(self: &Arc<Self>) {
+        let interests = [Interest::Records(RecordTable::History)];
+        loop {
+            // The lock makes a shutdown wait until the scan has released the store.
+            let (backups, guard) = (self.clone(), self.backup_lock.clone().lock_owned().await);
+            let (view, mut events) = self.parts.store.view_and_watch(&interests, ReadTx::clone);
+            let add = move |row: Stored<_>| backups.unsaved.lock().add(&row.record);
+            let scan = move || (view.each_record(Part::Changes.query(), add), guard);
+            if let (Err(error), _) = blocking(scan).await {
+                tracing::warn!(%error, "cannot find the changes since the last backup");
+            }
+            while let Ok(batch) = events.recv().await {
+                for row in batch.changes.iter().filter_map(|change| change.records().1) {
+                    if let Some(Row::Change(_, change)) = Row::new(&row.id, row.record) {
+                        self.unsaved.lock().add(&change);
+                    }
+                }
+            }
+            sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// Keeps the list of unprotected backups current. Never returns. No request waits for this,
@@ -472,6 +547,9 @@ impl Backups {
             .rfind(|backup| backup.is_complete() && backup.name.node_id == self.parts.node_id);
         if let Some(BackupStatus::Complete { header, .. }) = newest.map(|backup| &backup.status) {
             self.state.lock().newest = Some(*header.clone());
+            // After the restore of an older backup, new changes reuse the indexes of this one.
+            let applied = header.applied.min(self.parts.store.applied());
+            self.unsaved.lock().mark_saved(applied);
         }
     }
 
@@ -559,6 +637,8 @@ impl Backups {
                 );
                 if self.parts.options.directory.as_deref() == Some(directory) {
                     state.newest = Some(written.header.clone());
+                    state.layout_changed_unix_s = None;
+                    self.unsaved.lock().mark_saved(written.header.applied);
                 }
                 state.error = None;
             }
