@@ -1,7 +1,8 @@
 //! The `swarmmanager.*` labels, which hold what SwarmKit's objects have no field for.
 //!
 //! One table gives each label's name, objects, type and default. The Control API validates labels
-//! against it, and `docs/reference/labels.md` is generated from it.
+//! against it, and `docs/reference/labels.md` is generated from it. The names of internal labels are
+//! private to `api`. Those of tasks are in [`crate::services::model::facts`].
 
 use std::time::Duration;
 
@@ -20,7 +21,6 @@ pub(crate) enum Object {
     Service,
     /// The container spec of a service.
     Container,
-    Task,
     #[strum(serialize = "secret, config")]
     SecretOrConfig,
 }
@@ -53,9 +53,9 @@ pub(crate) struct Label {
 macro_rules! table {
     ($(
         $(#[doc = $doc:literal])+
-        $constant:ident = $name:literal, [$($object:ident),+], $value:expr, $default:expr;
+        $vis:vis $constant:ident = $name:literal, [$($object:ident),+], $value:expr, $default:expr;
     )+) => {
-        $($(#[doc = $doc])+ pub const $constant: &str = $name;)+
+        $($(#[doc = $doc])+ $vis const $constant: &str = $name;)+
 
         const TABLE: &[Label] = &[$(Label {
             name: $name,
@@ -70,141 +70,83 @@ macro_rules! table {
 
 table! {
     /// The times at which a job runs, such as `CRON_TZ=Europe/Berlin 0 3 * * *`, or `never`.
-    SCHEDULE_LABEL = "swarmmanager.schedule", [Service], Type::Schedule, None;
+    pub SCHEDULE_LABEL = "swarmmanager.schedule", [Service], Type::Schedule, None;
 
     /// The time after which a job's run is stopped and has failed. `0s` sets no limit. It also
     /// applies to a release command, for which the default is `1h`.
-    RUN_DEADLINE_LABEL = "swarmmanager.run-deadline", [Service], Type::Duration, None;
+    pub RUN_DEADLINE_LABEL = "swarmmanager.run-deadline", [Service], Type::Duration, None;
 
     /// The time without progress after which an update has failed. `0s` sets no limit.
-    UPDATE_DEADLINE_LABEL = "swarmmanager.update-deadline", [Service], Type::Duration, None;
+    pub UPDATE_DEADLINE_LABEL = "swarmmanager.update-deadline", [Service], Type::Duration, None;
 
     /// A command that must succeed once before a new task template is rolled out, such as
     /// `./manage.py migrate`. It is split into words, which replace the container's arguments.
-    RELEASE_COMMAND_LABEL = "swarmmanager.release-command", [Service], Type::Text, None;
+    pub RELEASE_COMMAND_LABEL = "swarmmanager.release-command", [Service], Type::Text, None;
 
     /// Up to 16 services of the same stack, such as `db,cache`, that must be ready before a task
     /// starts.
-    AFTER_LABEL = "swarmmanager.after", [Service], Type::Text, None;
+    pub AFTER_LABEL = "swarmmanager.after", [Service], Type::Text, None;
 
     /// Whether the service has no tasks, as after `swarmctl stack stop`.
-    STOPPED_LABEL = "swarmmanager.stopped",
+    pub STOPPED_LABEL = "swarmmanager.stopped",
         [Service], Type::Choice(&["true", "false"]), Some("false");
 
     /// The limit up to which the restart delay doubles after each failure.
-    DELAY_MAX_LABEL = "swarmmanager.restart-delay-max", [Service], Type::Duration, None;
+    pub DELAY_MAX_LABEL = "swarmmanager.restart-delay-max", [Service], Type::Duration, None;
 
     /// The tie between a task and the node with its local volumes. The cluster's label is the
     /// default for services, and a service's label overrides that of its containers.
-    AFFINITY_LABEL = "swarmmanager.volume-affinity",
+    pub AFFINITY_LABEL = "swarmmanager.volume-affinity",
         [Service, Container, Cluster], Type::Choice(&["prefer", "require", "none"]), None;
 
     /// Extra time before a node on an unreliable link is marked down.
-    HEARTBEAT_GRACE_LABEL = "swarmmanager.heartbeat-grace", [Node], Type::Duration, None;
+    pub HEARTBEAT_GRACE_LABEL = "swarmmanager.heartbeat-grace", [Node], Type::Duration, None;
 
     /// During a rotation, the ID of the last version that worked, which is then not deleted.
-    FALLBACK_LABEL = "swarmmanager.fallback", [SecretOrConfig], Type::Text, None;
+    pub FALLBACK_LABEL = "swarmmanager.fallback", [SecretOrConfig], Type::Text, None;
 
     /// The highest replica count or job concurrency of a service.
-    MAX_REPLICAS_LABEL = "swarmmanager.max-replicas", [Cluster], Type::Number, Some("100000");
+    pub MAX_REPLICAS_LABEL = "swarmmanager.max-replicas", [Cluster], Type::Number, Some("100000");
 
     /// Whether the secrets and configs of stacks are immutable, as with Docker.
-    IMMUTABLE_STACK_DATA_LABEL = "swarmmanager.immutable-stack-data",
+    pub IMMUTABLE_STACK_DATA_LABEL = "swarmmanager.immutable-stack-data",
         [Cluster], Type::Choice(&["true", "false"]), Some("false");
 
     /// The time for which the failed tasks of removed slots are kept.
-    FAILED_TASK_RETENTION_LABEL = "swarmmanager.failed-task-retention",
+    pub FAILED_TASK_RETENTION_LABEL = "swarmmanager.failed-task-retention",
         [Cluster], Type::Duration, Some("5m");
 
     /// The time for which `swarmctl node drain` keeps running tasks whose replacements are not
     /// ready. `0s` stops them at once, as Docker does.
-    DRAIN_DEADLINE_LABEL = "swarmmanager.drain-deadline", [Cluster], Type::Duration, Some("2m");
+    pub DRAIN_DEADLINE_LABEL = "swarmmanager.drain-deadline", [Cluster], Type::Duration, Some("2m");
 
     /// The time after which a down worker without runnable tasks is removed. `0s` removes none.
-    DOWN_NODE_RETENTION_LABEL = "swarmmanager.down-node-retention",
+    pub DOWN_NODE_RETENTION_LABEL = "swarmmanager.down-node-retention",
         [Cluster], Type::Duration, Some("0s");
 
     /// The number of specs that the history keeps per object.
-    HISTORY_SPECS_LABEL = "swarmmanager.history-specs", [Cluster], Type::Number, Some("50");
+    pub HISTORY_SPECS_LABEL = "swarmmanager.history-specs", [Cluster], Type::Number, Some("50");
 
     /// The size limit of the history, in bytes.
-    HISTORY_BYTES_LABEL = "swarmmanager.history-bytes", [Cluster], Type::Number, Some("134217728");
+    pub HISTORY_BYTES_LABEL = "swarmmanager.history-bytes",
+        [Cluster], Type::Number, Some("134217728");
 
     /// The time for which a removed object stays in the history.
-    HISTORY_RETENTION_LABEL = "swarmmanager.history-retention",
+    pub HISTORY_RETENTION_LABEL = "swarmmanager.history-retention",
         [Cluster], Type::Duration, Some("720h");
 
     /// The time for which the value of a removed secret is kept. `0s` keeps none.
-    HISTORY_SECRET_RETENTION_LABEL = "swarmmanager.history-secret-retention",
+    pub HISTORY_SECRET_RETENTION_LABEL = "swarmmanager.history-secret-retention",
         [Cluster], Type::Duration, Some("24h");
 
     /// On the job that runs a release command, the ID of the service that owns it.
-    RELEASE_OF_LABEL = "swarmmanager.release-of", [Service], Type::Internal, None;
+    pub(super) RELEASE_OF_LABEL = "swarmmanager.release-of", [Service], Type::Internal, None;
 
     /// On an old version, the name that it had. Also the key of the index of old versions.
-    VERSION_OF_LABEL = "swarmmanager.version-of", [SecretOrConfig], Type::Internal, None;
+    pub(super) VERSION_OF_LABEL = "swarmmanager.version-of", [SecretOrConfig], Type::Internal, None;
 
     /// On an old version that was removed, but that a rollback needs. Clients do not see it.
-    REMOVED_LABEL = "swarmmanager.removed", [SecretOrConfig], Type::Internal, None;
-
-    /// The number of consecutive failures among the task's predecessors.
-    FAILURES_LABEL = "swarmmanager.failures", [Task], Type::Internal, None;
-
-    /// The error of the last of these failures.
-    LAST_ERROR_LABEL = "swarmmanager.last-error", [Task], Type::Internal, None;
-
-    /// The longest time for which the task, or one that it replaced during an update, was running.
-    LONGEST_RUN_LABEL = "swarmmanager.longest-run", [Task], Type::Internal, None;
-
-    /// On a task with the restart condition `on-failure` whose predecessor exited with code 0.
-    ONE_SHOT_LABEL = "swarmmanager.one-shot", [Task], Type::Internal, None;
-
-    /// On a task that got the last good spec, because no task of a later one had been ready, or
-    /// its predecessor's spec, because the service's was waiting for its release command.
-    LAST_GOOD_LABEL = "swarmmanager.last-good-spec", [Task], Type::Internal, None;
-
-    /// On the first task of a slot, for as long as it waits for its service's dependencies.
-    FIRST_TASK_LABEL = "swarmmanager.first-task", [Task], Type::Internal, None;
-
-    /// On a task of an update that gets no address and no node until the dependencies are ready.
-    DEFERRED_LABEL = "swarmmanager.deferred", [Task], Type::Internal, None;
-
-    /// On a task that held its slot when its service was stopped. A start fills that slot again.
-    SUSPENDED_LABEL = "swarmmanager.suspended", [Task], Type::Internal, None;
-
-    /// On a task whose container was lost, as in a restart of its Engine. The value is
-    /// `unstarted` if the task had not been running.
-    INTERRUPTED_LABEL = "swarmmanager.interrupted", [Task], Type::Internal, None;
-
-    /// A warning from the scheduler. While the task runs, it is shown as the error, which is the
-    /// only text of a status that `docker service ps` prints.
-    NOTE_LABEL = "swarmmanager.note", [Task], Type::Internal, None;
-
-    /// The thing that the allocator lacks for the task, as a code such as `free-address`.
-    LACK_LABEL = "swarmmanager.lacks", [Task], Type::Internal, None;
-
-    /// The restart delay of one replacement task, instead of the policy's: a backoff, or what is
-    /// left of the delay when a node is marked down.
-    DELAY_LABEL = "swarmmanager.restart-delay", [Task], Type::Internal, None;
-
-    /// On a task that must be replaced, because its volumes were released or given to another node.
-    RELEASED_LABEL = "swarmmanager.volumes-released", [Task], Type::Internal, None;
-
-    /// On a task that was created while its predecessor ran: that task's ID, the cause, the order,
-    /// and the IDs of the nodes that rejected earlier attempts.
-    REPLACES_LABEL = "swarmmanager.replaces", [Task], Type::Internal, None;
-
-    /// On a task that release 0.3 created for a move, the ID of the task that it replaces.
-    MOVED_TASK_LABEL = "swarmmanager.moved-task", [Task], Type::Internal, None;
-
-    /// On a task that release 0.3 created for a move, the ID of the replaced task's node.
-    MOVED_NODE_LABEL = "swarmmanager.moved-node", [Task], Type::Internal, None;
-
-    /// The reason for which a manager stopped the task, as a code such as `update`.
-    STOP_REASON_LABEL = "swarmmanager.stop-reason", [Task], Type::Internal, None;
-
-    /// The same reason, as a clause that completes "stopped because".
-    STOP_DETAIL_LABEL = "swarmmanager.stop-detail", [Task], Type::Internal, None;
+    pub(super) REMOVED_LABEL = "swarmmanager.removed", [SecretOrConfig], Type::Internal, None;
 }
 
 fn find(name: &str) -> Option<&'static Label> {
@@ -216,11 +158,6 @@ pub(crate) fn settings(object: Object) -> impl Iterator<Item = &'static Label> +
     TABLE
         .iter()
         .filter(move |label| label.value != Type::Internal && label.objects.contains(&object))
-}
-
-/// Returns whether only managers set the label.
-pub fn is_internal(name: &str) -> bool {
-    find(name).is_some_and(|label| label.value == Type::Internal)
 }
 
 /// Parses the value of a label, or its default if the value is missing or invalid.
@@ -259,6 +196,7 @@ pub(crate) fn is_true(annotations: &Annotations, name: &str) -> bool {
 mod tests {
     use super::*;
     use crate::reference::{self, code_list};
+    use crate::services::model::facts;
 
     #[test]
     fn names_are_unique_and_defaults_are_valid() {
@@ -306,7 +244,10 @@ mod tests {
     #[test]
     fn reference_is_current() {
         let header = ["Label", "On", "Value", "Default", "Meaning"];
-        let rows = TABLE.iter().map(reference_row);
+        let of_tasks = facts::REFERENCE.iter().map(|&(name, description)| {
+            [&format!("`{name}`"), "task", "internal", "", description].map(str::to_owned)
+        });
+        let rows = TABLE.iter().map(reference_row).chain(of_tasks);
         reference::check("labels", &reference::table(header, rows));
     }
 }

@@ -8,7 +8,8 @@
 //! * [`ids`], [`naming`], [`time`]: object IDs, names and timestamps.
 //! * [`constraint`], [`generic`], [`image_ref`], [`template`]: placement constraints, generic
 //!   resources, image references and templates.
-//! * [`task`], [`failures`]: task states, and the causes of task exits.
+//! * [`task`]: the states of tasks and nodes, and the modes of services.
+//! * [`versions`]: the marks of old secrets and configs.
 //! * [`change`], [`release`]: the kinds of service updates, and the commands that precede them.
 //! * [`network`], [`pair`]: network objects, and the link between `swarmd` and its host's Engine.
 //! * [`findings`]: the severities of doctor's findings.
@@ -24,7 +25,6 @@
 pub mod change;
 pub mod constraint;
 pub mod defaults;
-pub mod failures;
 pub mod findings;
 pub mod generic;
 pub mod ids;
@@ -44,6 +44,7 @@ pub mod template;
 pub mod time;
 pub mod unknown;
 pub(crate) mod validate;
+pub mod versions;
 pub mod warnings;
 
 /// Package `docker.swarmkit.v1`: objects, specs and services of the swarm API.

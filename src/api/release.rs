@@ -5,12 +5,18 @@
 //! job and its tasks. The owner stores it in `job_status`, which only jobs use otherwise, so that
 //! telling whether a service is held takes no further read.
 
+use std::collections::BTreeMap;
+
 use super::labels::{RELEASE_COMMAND_LABEL, RELEASE_OF_LABEL};
+use super::naming::STACK_LABEL;
 use super::task::is_job;
-use super::types::{Annotations, JobStatus, Service, ServiceSpec, Task, Version};
+use super::types::{Annotations, IndexEntry, JobStatus, Service, ServiceSpec, Task, Version};
 
 /// The end of the name of an owned job. No client can create a service whose name has a dot.
 const JOB_SUFFIX: &str = ".release";
+
+/// The custom index of owned jobs by the name of their stack.
+pub(crate) const STACK_INDEX: &str = RELEASE_OF_LABEL;
 
 /// Returns the text of a spec's release command.
 pub fn command(spec: &ServiceSpec) -> Option<&String> {
@@ -62,4 +68,26 @@ pub fn is_owned(service: &Service) -> bool {
 /// Returns true for a task that runs a release command.
 pub fn is_attempt(task: &Task) -> bool {
     owner_id(task.service_annotations()).is_some()
+}
+
+/// Returns the annotations of the job of `owner`, given the labels that the job inherits.
+pub(crate) fn job_annotations(
+    owner: &Service,
+    mut labels: BTreeMap<String, String>,
+) -> Annotations {
+    labels.insert(RELEASE_OF_LABEL.to_owned(), owner.id.clone());
+    let index = labels.get(STACK_LABEL).map(|stack| IndexEntry {
+        key: STACK_INDEX.to_owned(),
+        val: stack.clone(),
+    });
+    Annotations {
+        name: job_name(&owner.spec().annotations().name),
+        labels,
+        indices: Vec::from_iter(index),
+    }
+}
+
+/// Returns true if the label filters of a list ask for owned jobs.
+pub(crate) fn selects_owned(filters: &BTreeMap<String, String>) -> bool {
+    filters.contains_key(RELEASE_OF_LABEL)
 }

@@ -13,16 +13,13 @@ use std::time::Duration;
 
 use prost_types::Timestamp;
 
-use crate::api::labels::{
-    self, DELAY_LABEL, INTERRUPTED_LABEL, LONGEST_RUN_LABEL, NOTE_LABEL, RUN_DEADLINE_LABEL,
-    SCHEDULE_LABEL,
-};
+use crate::api::labels::{self, RUN_DEADLINE_LABEL, SCHEDULE_LABEL};
 use crate::api::rollout::Phase;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{
-    Node, Resources, Service, Task, TaskSpec, TaskState, TaskStatus, Version, mount, node_status,
+    Node, Resources, Service, Task, TaskSpec, TaskState, Version, mount, node_status,
 };
 use crate::api::{defaults, stack, time};
 
@@ -46,73 +43,6 @@ pub(crate) fn observed_state(task: &Task) -> i32 {
 /// Returns true if the observed state is past RUNNING.
 pub fn is_terminal(task: &Task) -> bool {
     observed_state(task) > RUNNING
-}
-
-/// Status message with which SwarmKit and release 0.2 mark an evicted task as REJECTED.
-pub(crate) const EVICTED_MESSAGE: &str = "task rejected by constraint enforcer";
-
-/// Status error of an evicted task, as in SwarmKit.
-const EVICTED_ERROR: &str = "assigned node no longer meets constraints";
-
-/// Stop reason of an evicted task.
-const EVICTED_REASON: &str = "constraint";
-
-/// Stop reason of a task that was evicted because of a cluster volume.
-const VOLUME_EVICTED_REASON: &str = "cluster-volume";
-
-/// The value of [`INTERRUPTED_LABEL`] on a task that had not been running.
-const UNSTARTED: &str = "unstarted";
-
-/// Returns true if the task was evicted because it no longer fits its node, or must give up a
-/// cluster volume. An eviction does not count as a failure.
-pub(crate) fn was_evicted(task: &Task) -> bool {
-    matches!(
-        stop_reason(task),
-        Some(EVICTED_REASON | VOLUME_EVICTED_REASON)
-    ) || (observed_state(task) == REJECTED && task.status().message == EVICTED_MESSAGE)
-}
-
-fn stop_reason(task: &Task) -> Option<&str> {
-    let reason = task.annotations().labels.get(labels::STOP_REASON_LABEL);
-    reason.map(String::as_str)
-}
-
-/// Returns true if the task ended because its Engine or host restarted, whatever its exit code.
-pub(crate) fn was_interrupted(task: &Task) -> bool {
-    task.annotations().labels.contains_key(INTERRUPTED_LABEL)
-}
-
-/// Returns true if the task's container vanished before it ran, as with `docker container prune`.
-pub(crate) fn was_lost_unstarted(task: &Task) -> bool {
-    let value = task.annotations().labels.get(INTERRUPTED_LABEL);
-    value.is_some_and(|value| value == UNSTARTED)
-}
-
-/// Marks a task whose end is about to be stored.
-pub(crate) fn mark_interrupted(task: &mut Task) {
-    let value = if observed_state(task) < RUNNING {
-        UNSTARTED
-    } else {
-        ""
-    };
-    let labels = &mut task.annotations.get_or_insert_default().labels;
-    labels.insert(INTERRUPTED_LABEL.to_owned(), value.to_owned());
-}
-
-/// Returns true if the task has an internal label that needs no value.
-pub(crate) fn has_mark(task: &Task, label: &str) -> bool {
-    task.annotations().labels.contains_key(label)
-}
-
-pub(crate) fn mark(task: &mut Task, label: &str) {
-    let labels = &mut task.annotations.get_or_insert_default().labels;
-    labels.insert(label.to_owned(), String::new());
-}
-
-/// Removes a label, and returns true if the task had it.
-pub(crate) fn unmark(task: &mut Task, label: &str) -> bool {
-    let annotations = task.annotations.as_mut();
-    annotations.is_some_and(|it| it.labels.remove(label).is_some())
 }
 
 pub fn reservations(task: &Task) -> &Resources {
@@ -209,52 +139,6 @@ pub(crate) fn time_in_state(task: &Task, now: Timestamp) -> Duration {
 /// even for a container that never became healthy, if it then exited with code 0; COMPLETE follows
 /// within milliseconds.
 pub const SETTLING_TIME: Duration = Duration::from_millis(500);
-
-/// Returns how long a task that has exited was running, or how long a task that it replaced during
-/// an update was, whichever is longer. Any leader can thus tell whether a slot has outlasted the
-/// update's monitor period.
-pub(crate) fn longest_run(task: &Task) -> Duration {
-    labels::duration(task.annotations(), LONGEST_RUN_LABEL).unwrap_or_default()
-}
-
-/// Raises the task's [`longest_run`] to `run`, rounded down to milliseconds.
-pub(crate) fn record_run(task: &mut Task, run: Duration) {
-    let run = Duration::new(run.as_secs(), run.subsec_millis() * 1_000_000);
-    if run > longest_run(task) {
-        let labels = &mut task.annotations.get_or_insert_default().labels;
-        let run = humantime::format_duration(run).to_string();
-        labels.insert(LONGEST_RUN_LABEL.to_owned(), run);
-    }
-}
-
-/// Returns the task with a status that its agent reported. A repeated RUNNING keeps the time of the
-/// first. An exit records the length of the run by the agent's clock, since the report may be late.
-pub(crate) fn with_status(mut task: Task, mut status: TaskStatus) -> Task {
-    let old = task.status.take().unwrap_or_default();
-    if old.state == RUNNING && status.state == RUNNING {
-        (status.timestamp, status.applied_at) = (old.timestamp, old.applied_at);
-    } else if old.state == RUNNING
-        && task.desired_state == RUNNING
-        && !was_interrupted(&task)
-        && let Some((start, end)) = old.timestamp.zip(status.timestamp)
-    {
-        let run = time::between(&start, &end);
-        record_run(&mut task, time::to_std_or_zero(Some(&run)));
-    }
-    if let Some(note) = task.annotations().labels.get(NOTE_LABEL)
-        && status.state == RUNNING
-    {
-        status.err.clone_from(note);
-    }
-    if status.state == SHUTDOWN && was_evicted(&task) {
-        status.err = match task.annotations().labels.get(labels::STOP_DETAIL_LABEL) {
-            Some(detail) if stop_reason(&task) == Some(VOLUME_EVICTED_REASON) => detail.clone(),
-            _ => EVICTED_ERROR.to_owned(),
-        };
-    }
-    task.status = Some(status);
-    task
-}
 
 /// Returns the creation time as a sort key, in Unix nanoseconds.
 pub(crate) fn creation_key(task: &Task) -> Option<i128> {
@@ -418,37 +302,10 @@ pub fn restart_delay(task: &Task) -> Duration {
     delay.unwrap_or_else(|| time::to_std_or_zero(Some(&defaults::RESTART_DELAY)))
 }
 
-/// Returns the delay before this replacement task starts.
-pub(crate) fn start_delay(task: &Task) -> Duration {
-    own_delay(task).unwrap_or_else(|| restart_delay(task))
-}
-
-/// Returns the delay stored in [`DELAY_LABEL`], if the task has one.
-pub(crate) fn own_delay(task: &Task) -> Option<Duration> {
-    labels::duration(task.annotations(), DELAY_LABEL)
-}
-
-pub(crate) fn set_own_delay(task: &mut Task, delay: Duration) {
-    let labels = &mut task.annotations.get_or_insert_default().labels;
-    let delay = humantime::format_duration(delay).to_string();
-    labels.insert(DELAY_LABEL.to_owned(), delay);
-}
-
-/// Returns a task as its node may see it. An Engine puts a task's labels on its container, and the
-/// manager's own can quote a failed command.
-pub(crate) fn without_internal_labels(mut task: Arc<Task>) -> Arc<Task> {
-    if task
-        .annotations()
-        .labels
-        .keys()
-        .any(|key| labels::is_internal(key))
-    {
-        let annotations = Arc::make_mut(&mut task).annotations.get_or_insert_default();
-        annotations
-            .labels
-            .retain(|key, _| !labels::is_internal(key));
-    }
-    task
+/// Returns whether the task's spec has a health check. The test `NONE` turns the check off.
+pub(crate) fn has_health_check(task: &Task) -> bool {
+    let check = task.spec().container().healthcheck.as_ref();
+    check.is_some_and(|check| check.test != ["NONE"])
 }
 
 #[cfg(test)]
@@ -509,28 +366,6 @@ mod tests {
             nanos: 0,
         })));
         assert_eq!(restart_delay(&task), Duration::ZERO);
-    }
-
-    #[test]
-    fn run_is_measured_by_the_agent_from_its_first_report() {
-        let report = |task: &Task, state, seconds| {
-            let status = TaskStatus {
-                state,
-                timestamp: Some(Timestamp { seconds, nanos: 0 }),
-                applied_at: Some(time::now()),
-                ..TaskStatus::default()
-            };
-            with_status(task.clone(), status)
-        };
-        let new = Task {
-            desired_state: RUNNING,
-            ..Task::default()
-        };
-        let running = report(&report(&new, RUNNING, 10), RUNNING, 15);
-        assert_eq!(longest_run(&report(&running, FAILED, 17)).as_secs(), 7);
-        // The task never ran, or the agent's clock was set back.
-        assert_eq!(longest_run(&report(&new, FAILED, 17)), Duration::ZERO);
-        assert_eq!(longest_run(&report(&running, FAILED, 3)), Duration::ZERO);
     }
 
     #[test]

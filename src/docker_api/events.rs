@@ -16,7 +16,6 @@ use tonic::{Code, Status, Streaming};
 use super::filters::Filters;
 use super::models::{self, Fields, Writer};
 use super::state::LocalNode;
-use crate::api::labels::{REMOVED_LABEL, VERSION_OF_LABEL};
 use crate::api::pair;
 use crate::api::rollout::Phase;
 use crate::api::types::control_client::ControlClient;
@@ -27,6 +26,7 @@ use crate::api::types::{
     Annotations, ListClustersRequest, Version, WatchActionKind, WatchMessage, WatchRequest,
     service_spec, watch_message,
 };
+use crate::api::versions::{former_name, is_hidden};
 use crate::api::{naming, time};
 use crate::services::rpc::control::METADATA_APPLIED_INDEX;
 
@@ -174,7 +174,7 @@ impl Recorder {
                 return None;
             }
             action = WatchActionKind::WatchActionRemove;
-            annotations.name = annotations.labels.remove(VERSION_OF_LABEL)?;
+            annotations.name = former_name(&annotations.labels)?.clone();
         }
         let after = tracked_values(&object);
         let name = |annotations: Option<Annotations>| annotations.unwrap_or_default().name;
@@ -228,8 +228,7 @@ fn hidden_version(object: &mut Object) -> Option<&mut Annotations> {
         Object::Config(config) => config.spec.as_mut()?.annotations.as_mut()?,
         _ => return None,
     };
-    let is_hidden = annotations.labels.contains_key(REMOVED_LABEL);
-    is_hidden.then_some(annotations)
+    is_hidden(&annotations.labels).then_some(annotations)
 }
 
 /// Returns the cluster's ID and the leader's applied index.

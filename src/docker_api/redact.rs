@@ -4,9 +4,9 @@
 //! credentials tend to end up: commands, driver options, and the errors that quote them.
 
 use crate::api::admin::Scope;
-use crate::api::failures::redact_error;
 use crate::api::labels::RELEASE_COMMAND_LABEL;
 use crate::api::types::*;
+use crate::services::model::tasks::failures::redact_error;
 
 const HIDDEN_ERROR: &str = "error hidden from this role";
 

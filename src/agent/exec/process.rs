@@ -23,8 +23,9 @@ use tokio_util::task::AbortOnDropHandle;
 use super::Progress;
 use super::output::Output;
 use crate::agent::machine::{Step, TaskError};
+use crate::api::task::has_health_check;
 use crate::api::types::{LogContext, LogStream, Task};
-use crate::api::{failures, naming, time};
+use crate::api::{naming, time};
 use crate::runtime::blocking;
 use crate::spawn;
 
@@ -259,7 +260,7 @@ fn unsupported_feature(task: &Task) -> Option<&'static str> {
     let mut networks = task.networks.iter().map(|attachment| attachment.network());
     let has_network = networks.any(|network| network.spec().annotations().name != "host");
     let has_template = spec.env.iter().any(|entry| entry.contains("{{"));
-    let has_health_check = is_set(&spec.healthcheck) && failures::has_health_check(task);
+    let has_health_check = is_set(&spec.healthcheck) && has_health_check(task);
     let has_swap_limit = resources.swap_bytes.is_some() || resources.memory_swappiness.is_some();
     let features = [
         ("secrets", !spec.secrets.is_empty()),

@@ -10,7 +10,6 @@ use tonic::Request;
 use crate::context::Context;
 use crate::resolve::{self, Names};
 use crate::view::{self, InspectArgs, ListArgs, ListRow, capitalize};
-use swarm_manager::api::failures::Failures;
 use swarm_manager::api::naming::short_task_name;
 use swarm_manager::api::task::{is_completed_job_task, is_terminal, slot_order_key};
 use swarm_manager::api::time;
@@ -18,6 +17,7 @@ use swarm_manager::api::types::*;
 use swarm_manager::cells;
 use swarm_manager::cli::output::{Row, print_line};
 use swarm_manager::cli::units::age;
+use swarm_manager::services::model::tasks::failures::Failures;
 
 #[derive(Subcommand)]
 pub enum Command {

@@ -6,10 +6,10 @@ use axum::body::Body;
 use futures::StreamExt as _;
 use serde_json::Value;
 
-use crate::api::labels::is_internal;
 use crate::docker_api::Error;
 use crate::docker_api::proxy::event_lines;
 use crate::docker_api::redact::blank_env;
+use crate::services::model::facts::is_internal;
 
 /// The members of a JSON object that are shown.
 pub(super) struct Shown {

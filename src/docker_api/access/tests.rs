@@ -15,7 +15,6 @@ use tower::ServiceExt as _;
 
 use super::{engine, load};
 use crate::api::admin::Scope;
-use crate::api::labels::NOTE_LABEL;
 use crate::api::types::{Cluster, Config, Secret, Service, Task, TaskState};
 use crate::api::unknown::DESCRIPTORS;
 use crate::docker_api::models::{Swarm, ToJson};
@@ -23,6 +22,7 @@ use crate::docker_api::proxy::decode;
 use crate::docker_api::redact::Redact;
 use crate::docker_api::{Error, Result, access};
 use crate::identity::origin::Origin;
+use crate::services::model::facts::TaskFacts;
 
 const METHODS: [&str; 8] = [
     "GET", "HEAD", "POST", "PUT", "DELETE", "PATCH", "OPTIONS", "get",
@@ -233,8 +233,7 @@ fn errors_that_may_quote_a_spec_are_hidden() {
         ),
     ] {
         let mut task = Task::default();
-        let labels = &mut task.annotations.get_or_insert_default().labels;
-        labels.insert(NOTE_LABEL.into(), "left the data".into());
+        TaskFacts::edit(&mut task, |facts| facts.note = Some("left the data".into()));
         let status = task.status.get_or_insert_default();
         (status.state, status.err) = (state as i32, error.into());
         assert_eq!(redacted(task).status().err, shown);

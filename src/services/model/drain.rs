@@ -14,7 +14,7 @@ use std::time::Duration;
 use prost_types::Timestamp;
 
 use super::cluster::DEFAULT_CLUSTER;
-use super::volumes::tasks::is_released;
+use super::facts::{TaskFacts, was_evicted};
 use crate::api::admin::NodeDrain;
 use crate::api::labels::{self, DRAIN_DEADLINE_LABEL};
 use crate::api::release::is_attempt;
@@ -60,8 +60,8 @@ pub(crate) fn spares(source: &impl Source, task: &Task) -> Result<bool, StoreErr
     Ok(task::is_serving(task)
         && (task.job_iteration.is_none() || is_attempt(task))
         && (task.slot == 0 || task::restart_condition(task) != RestartCondition::None)
-        && !task::was_evicted(task)
-        && !is_released(task)
+        && !was_evicted(task)
+        && !TaskFacts::is_released(task)
         && in_progress(source, &task.node_id)?.is_some())
 }
 

@@ -9,6 +9,7 @@ pub mod csi;
 pub(crate) mod diagnosis;
 pub(crate) mod drain;
 pub(crate) mod engine_key;
+pub mod facts;
 pub mod filters;
 pub mod history;
 pub(crate) mod masking;

@@ -6,8 +6,8 @@
 
 use prost::Message;
 
+use super::facts::EVICTED_MESSAGE;
 use crate::api::naming::is_unprintable;
-use crate::api::task::EVICTED_MESSAGE;
 use crate::api::types::generic_resource::Resource;
 use crate::api::types::task_status::RuntimeStatus;
 use crate::api::types::{NodeDescription, Task, TaskStatus};

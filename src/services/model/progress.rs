@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use prost_types::Timestamp;
 
+use super::facts::{StopKind, TaskFacts};
 use super::rollout::is_outdated;
 use super::tasks::eligibility::{Eligibility, NodeRequirements};
+use super::tasks::failures::{Failures, has_succeeded};
 use super::tasks::history::has_exited;
 use super::tasks::lifecycle::SlotKey;
-use super::tasks::stop::has_ended_unasked;
-use crate::api::failures::{Failures, has_succeeded};
 use crate::api::release::is_held;
 use crate::api::task::{self, ASSIGNED, COMPLETE, READY, REMOVE, RUNNING};
 use crate::api::types::service_spec::Mode;
@@ -357,7 +357,7 @@ fn find_ends(view: &ReadTx, service: &Service, nodes: &Nodes) -> Result<Vec<Slot
         if has_slot(task) && !fills_slot(task) && task::is_terminal(task) {
             let candidate = SlotEnd {
                 // A task can outlive a newer one, such as the successor from a failed update.
-                order: if has_ended_unasked(task) {
+                order: if TaskFacts::stop(task) == Some(StopKind::Terminated) {
                     [task::status_time_key(task), task::creation_key(task)]
                 } else {
                     task::slot_order_key(task)

@@ -12,7 +12,6 @@ use super::workload::ServiceFacts;
 use crate::api::admin::{
     Fault, Finding, KeepReason, MemberStatus, SplitBrainPeer, StatusResponse, Validity,
 };
-use crate::api::failures::{self, CRASH_LOOP_FAILURES};
 use crate::api::findings::Severity::{self, Critical, Note, Warning};
 use crate::api::naming::{node_display_name, short_task_name};
 use crate::api::rollout::Phase;
@@ -24,10 +23,12 @@ use crate::api::types::node_status::State;
 use crate::api::{release, stack};
 use crate::raft::{QuorumStatus, RECENT_MINUTES, Voter, check_removal};
 use crate::services::model::diagnosis::Diagnosis;
+use crate::services::model::facts::Lack;
 use crate::services::model::remedy::{
     ManagerRemedy, NodeRef, Quoted, Rejoin, Remedy, Report, Retry, TaskRemedy,
 };
-use crate::services::model::wait::{Cause, Lack};
+use crate::services::model::tasks::failures::{self, CRASH_LOOP_FAILURES};
+use crate::services::model::wait::Cause;
 use crate::services::rpc::dispatcher::Duplicate;
 use crate::storage::dir::files::parent_of;
 

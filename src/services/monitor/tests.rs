@@ -14,10 +14,10 @@ use crate::api::admin::{
     BackupSchedule, ConsistencyReport, Fault, MemberStateHash, MemberStatus, NetworkUsage,
     NotifyStatus, StatusResponse, Validity,
 };
-use crate::api::failures::Failures;
 use crate::api::naming::STACK_LABEL;
 use crate::api::time;
 use crate::api::types::*;
+use crate::services::model::tasks::failures::Failures;
 use crate::storage::Store;
 use crate::storage::testutil::TestStore;
 

@@ -10,7 +10,7 @@ use tonic::Request;
 use crate::api::admin::ListUpdatesRequest;
 use crate::api::admin::orchestration_server::Orchestration as _;
 use crate::api::defaults::update_config;
-use crate::api::labels::{DELAY_LABEL, DELAY_MAX_LABEL};
+use crate::api::labels::DELAY_MAX_LABEL;
 use crate::api::task::{self, FAILED, READY, RUNNING};
 use crate::api::time;
 use crate::api::types::assignment::Item;
@@ -25,6 +25,7 @@ use crate::api::types::{
     Config, ContainerSpec, GlobalService, Node, ReplicatedService, ResourceRequirements, Resources,
     RestartPolicy, Secret, Service, Task, TaskSpec, UpdateConfig, Version,
 };
+use crate::services::model::facts::start_delay;
 use crate::services::rpc::dispatcher::assignments::{AssignmentSet, DependencySource};
 use crate::services::rpc::explain::Explainer;
 use crate::services::testutil::objects::{node, service};
@@ -234,7 +235,7 @@ fn shortened_delay_after_a_node_failure_is_not_a_backoff() {
     world.report(&failing.id, FAILED, "");
     world.settle();
     let next = find_by_desired_state(&world, READY).expect("the task was replaced again");
-    assert_eq!(task::start_delay(&next), 60 * SECOND);
+    assert_eq!(start_delay(&next), 60 * SECOND);
 }
 
 /// The backoff survives leader changes and resets after a task has run long enough.
@@ -253,7 +254,7 @@ fn crash_loop_backs_off() {
             .as_ref()
             .expect("the task has labels")
             .labels;
-        assert_eq!(labels[DELAY_LABEL], format!("{delay_s}s"));
+        assert_eq!(labels["swarmmanager.restart-delay"], format!("{delay_s}s"));
         world.change_leader();
         world.advance(delay_s * SECOND - SECOND / 2);
         assert!(

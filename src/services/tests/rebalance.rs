@@ -13,7 +13,7 @@ use crate::api::types::service_spec::Mode;
 use crate::api::types::update_config::UpdateOrder;
 use crate::api::types::{Node, ReplicatedService, Service, UpdateConfig};
 use crate::services::model::drain;
-use crate::services::model::tasks::stop::reason_of;
+use crate::services::model::facts::reason_of;
 use crate::services::rpc::explain::Explainer;
 use crate::services::testutil::objects::{node, service};
 use crate::services::testutil::{Agents, World};

@@ -31,8 +31,8 @@ use crate::services::controllers::orchestrator::jobs::JobOrchestrator;
 use crate::services::controllers::orchestrator::reaper::Reaper;
 use crate::services::controllers::orchestrator::replicated::ReplicatedOrchestrator;
 use crate::services::controllers::scheduler::{SchedulerLoop, SchedulerView};
-use crate::services::model::tasks::lifecycle::IdSource;
-use crate::services::model::tasks::stop::reason_of;
+use crate::services::model::facts::reason_of;
+use crate::services::model::tasks::lifecycle::{IdSource, with_status};
 use crate::storage::testutil::TestStore;
 use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, Store, StoreError, Subscription, Tx,
@@ -423,7 +423,7 @@ impl World {
                 ..TaskStatus::default()
             };
             crate::services::model::volumes::tasks::before_report(tx, &task, &status)?;
-            tx.update(task::with_status(Task::clone(&task), status))
+            tx.update(with_status(Task::clone(&task), status))
                 .map(|_| ())
         });
     }

@@ -14,9 +14,10 @@ use crate::context::Context;
 use crate::errors::error_line;
 use crate::resolve::{self, service_name};
 use crate::service::{self, flags::container_mut, wait::WaitOptions};
-use swarm_manager::api::labels::{FALLBACK_LABEL, VERSION_OF_LABEL};
+use swarm_manager::api::labels::FALLBACK_LABEL;
 use swarm_manager::api::task::{is_job, schedule};
 use swarm_manager::api::types::ServiceSpec;
+use swarm_manager::api::versions::former_name;
 use swarm_manager::cli::output::print_line;
 
 #[derive(clap::Args)]
@@ -39,7 +40,7 @@ pub struct Args {
 
 pub async fn run(context: &mut Context, kind: Kind, args: Args) -> Result<()> {
     let (all, name) = (kind.list(context).await?, &args.name);
-    let is_current = |entry: &&Entry| !entry.labels.contains_key(VERSION_OF_LABEL);
+    let is_current = |entry: &&Entry| former_name(&entry.labels).is_none();
     let current = all
         .iter()
         .filter(is_current)
@@ -74,7 +75,7 @@ pub async fn run(context: &mut Context, kind: Kind, args: Args) -> Result<()> {
 
 /// Returns the fallback of an unfinished rotation, or else the version that `current` replaced.
 fn previous_version<'a>(current: &Entry, all: &'a [Entry]) -> Option<&'a Entry> {
-    let is_old = |entry: &&Entry| entry.labels.get(VERSION_OF_LABEL) == Some(&current.name);
+    let is_old = |entry: &&Entry| former_name(&entry.labels) == Some(&current.name);
     if let Some(id) = current.labels.get(FALLBACK_LABEL) {
         // A `deploy` client can set the label, also to an object of another stack.
         let fallback = all.iter().find(|entry| entry.id == *id);
@@ -172,9 +173,9 @@ mod tests {
         for (fallback, is_accepted) in [("s1", true), ("s2", true), ("b1", false), ("b2", false)] {
             let all = [
                 entry("s2", "shop_key", FALLBACK_LABEL, fallback),
-                entry("s1", "shop_key.s1", VERSION_OF_LABEL, "shop_key"),
+                entry("s1", "shop_key.s1", "swarmmanager.version-of", "shop_key"),
                 entry("b2", "bank_key", FALLBACK_LABEL, "b1"),
-                entry("b1", "bank_key.b1", VERSION_OF_LABEL, "bank_key"),
+                entry("b1", "bank_key.b1", "swarmmanager.version-of", "bank_key"),
             ];
             let found = previous_version(&all[0], &all).map(|entry| entry.id.as_str());
             assert_eq!(found, is_accepted.then_some(fallback));

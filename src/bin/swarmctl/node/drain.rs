@@ -13,12 +13,12 @@ use super::spec::update_spec;
 use crate::context::Context;
 use crate::progress::Progress;
 use crate::resolve;
-use swarm_manager::api::failures::Failures;
 use swarm_manager::api::naming::{node_display_name, short_task_name};
 use swarm_manager::api::task::{has_stopped, is_completed_job_task, is_down, is_runnable};
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::*;
 use swarm_manager::cli::output::{print_line, sanitize};
+use swarm_manager::services::model::tasks::failures::Failures;
 use swarm_manager::services::model::volumes::spec::{Affinity, local_volumes};
 use swarm_manager::services::rpc::control::{METADATA_PREPARE_FIRST, METADATA_START_FIRST};
 

@@ -13,10 +13,10 @@ use crate::progress::Progress;
 use crate::resolve;
 use swarm_manager::api::admin::service_progress::Phase;
 use swarm_manager::api::admin::{GetProgressRequest, ServiceProgress};
-use swarm_manager::api::failures::CRASH_LOOP_FAILURES;
 use swarm_manager::api::rollout;
 use swarm_manager::api::task::{is_idle, is_job, monitor_period};
 use swarm_manager::api::types::*;
+use swarm_manager::services::model::tasks::failures::CRASH_LOOP_FAILURES;
 
 /// Interval for polling the manager.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(200);

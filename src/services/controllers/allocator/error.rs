@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use crate::services::model::wait::Lack;
+use crate::services::model::facts::Lack;
 
 /// The reason why a network, service, task or node cannot be allocated. Networks and services are
 /// identified by name, except in `NetworkNotFound` and `DuplicateIngress`, which hold an ID.

@@ -50,7 +50,7 @@ use crate::services::leader::LeaderService;
 use crate::services::leader::reconcile::{Now, Reconciler, read, update_in_batches};
 use crate::services::leader::scan::{TaskLoader, load_alone, scanning_loop};
 use crate::services::members::local_subnets;
-use crate::services::model::wait::Lack;
+use crate::services::model::facts::Lack;
 use crate::storage::{Change, EventBatch, Interest, ReadTx, Store, StoreError, Table};
 
 /// Time from a change of the ledger to the next audit, which rebuilds the ledger from the store and

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use prost_types::Timestamp;
 
-use crate::api::labels::{DEFERRED_LABEL, LACK_LABEL};
 use crate::api::network::needs_ingress;
 use crate::api::network::trim_attachments;
 use crate::api::release::is_held;
@@ -13,10 +12,9 @@ use crate::api::types::{
     Endpoint, EndpointSpec, Network, NetworkAttachment, NetworkAttachmentConfig, Node, Service,
     Task, TaskState, TaskStatus,
 };
+use crate::services::model::facts::{Lack, Succession, TaskFacts};
 use crate::services::model::rollout::fallback;
-use crate::services::model::tasks::succession::Succession;
 use crate::services::model::tasks::{lifecycle, replace};
-use crate::services::model::wait::Lack;
 use crate::storage::tables::Schema as _;
 use crate::storage::{StoreError, Tx};
 
@@ -91,7 +89,7 @@ impl TaskInput {
 fn needs_allocation(task: &Task) -> bool {
     task::observed_state(task) == NEW
         && task.desired_state <= COMPLETE
-        && !task::has_mark(task, DEFERRED_LABEL)
+        && !TaskFacts::is_deferred(task)
 }
 
 /// Returns whether the task of a standalone container (one outside any service) has been accepted
@@ -253,9 +251,7 @@ impl Update {
                     .and_then(|service| service.endpoint.clone())
                     .map(|endpoint| fallback::endpoint_of(&task, endpoint));
                 task.endpoint = endpoint.or(task.endpoint);
-                if let Some(annotations) = &mut task.annotations {
-                    annotations.labels.remove(LACK_LABEL);
-                }
+                TaskFacts::edit(&mut task, |facts| facts.lack = None);
                 task.status = Some(TaskStatus {
                     state: PENDING,
                     timestamp: Some(now),
@@ -281,8 +277,8 @@ impl Update {
                     let status = task.status.get_or_insert_default();
                     let previous = std::mem::replace(&mut status.err, error.clone());
                     status.timestamp = Some(now);
-                    let labels = &mut task.annotations.get_or_insert_default().labels;
-                    let old_lack = labels.insert(LACK_LABEL.into(), <&str>::from(lack).into());
+                    let old_lack = TaskFacts::lack(task);
+                    TaskFacts::edit(task, |facts| facts.lack = Some(*lack));
                     (previous != *error || old_lack.is_none()) && needs_allocation(task)
                 })?;
                 if let Some(network_id) = full_network_id {

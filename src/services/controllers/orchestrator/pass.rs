@@ -18,13 +18,12 @@ use crate::services::leader::reconcile::{
     read, read_tasks, skip_object_error, update_in_batches, update_items,
 };
 use crate::services::model::drain;
+use crate::services::model::facts::{Cause, StopReason, was_evicted};
 use crate::services::model::rollout::dependencies::Readiness;
 use crate::services::model::tasks::lifecycle::{self, SlotKey, TaskFactory};
 use crate::services::model::tasks::replace::{self, Replacement};
 use crate::services::model::tasks::restart::RestartContext;
 use crate::services::model::tasks::start::{self, DelayedStart, StartOutcome};
-use crate::services::model::tasks::stop::StopReason;
-use crate::services::model::tasks::succession::Cause;
 use crate::services::model::tasks::suspend;
 use crate::services::model::volumes::tasks::{Binding, binding};
 use crate::storage::{Batch, By, ReadTx, Store, StoreError, Tx};
@@ -222,7 +221,7 @@ fn must_leave_node<M: ServiceMode>(tx: &Tx, task: &Task) -> Result<bool, StoreEr
     let Some(node) = tx.get::<Node>(&task.node_id)? else {
         return Ok(true);
     };
-    if task::was_evicted(task) || task::is_drained(&node) {
+    if was_evicted(task) || task::is_drained(&node) {
         return Ok(true);
     }
     // A global task stays on a disconnected node even if it has not been accepted.

@@ -17,19 +17,17 @@ use super::resume::Search;
 use super::review::Reviews;
 use super::updater::{UpdateResults, Updates};
 use crate::api::admin::NodeDrain;
-use crate::api::failures::seems_finished;
 use crate::api::task::{self, ASSIGNED, READY};
 use crate::api::types::{Cluster, Node, Service, Task, node_status};
 use crate::services::leader::reconcile::{Now, Reconciler};
 use crate::services::leader::scan::{TaskLoader, load_alone};
 use crate::services::model::cluster::{DEFAULT_CLUSTER, default_cluster};
+use crate::services::model::facts::{Cause, StopKind, Succession, TaskFacts, was_evicted};
 use crate::services::model::rollout::fallback;
+use crate::services::model::tasks::failures::seems_finished;
 use crate::services::model::tasks::history::RestartHistory;
 use crate::services::model::tasks::lifecycle::{IdSource, TaskFactory};
 use crate::services::model::tasks::start::{DelayedStart, DelayedStarts};
-use crate::services::model::tasks::stop::has_ended_unasked;
-use crate::services::model::tasks::succession::{Cause, Succession};
-use crate::services::model::volumes::tasks::is_released;
 use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, ReadTx, RecordTable, Store, StoreError, Table,
 };
@@ -330,11 +328,11 @@ impl<M: ServiceMode> Orchestrator<M> {
         }
         // If an update has called off this move, the task on the drained node needs another one.
         if !task::is_runnable(task)
-            && !has_ended_unasked(task)
+            && TaskFacts::stop(task) != Some(StopKind::Terminated)
             && let Some(succession) = Succession::of(task)
             && (succession.cause == Cause::Drain || task::observed_state(task) < task::RUNNING)
         {
-            self.pending.tasks.insert(succession.predecessor_id);
+            self.pending.tasks.insert(succession.predecessor_id.into());
         }
     }
 
@@ -384,7 +382,7 @@ impl<M: ServiceMode> Orchestrator<M> {
         let allowed = self.tasks_allowed_by_node.get(&task.node_id).copied();
         let must_leave_node = match allowed.unwrap_or(TasksAllowed::None) {
             _ if task.node_id.is_empty() => false,
-            _ if task::was_evicted(task) || is_released(task) => true,
+            _ if was_evicted(task) || TaskFacts::is_released(task) => true,
             TasksAllowed::None | TasksAllowed::Required => true,
             TasksAllowed::Accepted => !M::NODE_BOUND && task::observed_state(task) == ASSIGNED,
             TasksAllowed::All => false,

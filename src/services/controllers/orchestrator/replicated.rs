@@ -17,11 +17,11 @@ use crate::api::task::{self, REMOVE};
 use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::{read, read_tasks, update_items};
 use crate::services::model::csi::owners;
+use crate::services::model::facts::{StopKind, StopReason, TaskFacts};
 use crate::services::model::rollout::is_in_progress;
 use crate::services::model::tasks::lifecycle;
 use crate::services::model::tasks::restart::keeps_slot;
 use crate::services::model::tasks::slots::{self, Slots};
-use crate::services::model::tasks::stop::{StopReason, is_removed_on_request};
 use crate::services::model::tasks::suspend::is_suspended_slot;
 use crate::services::model::volumes::stored::{SlotData, slots_with_data};
 use crate::storage::{Action, Batch, By, ReadTx, Store, StoreError, StoreObject as _};
@@ -55,7 +55,8 @@ impl ServiceMode for ReplicatedMode {
     /// Queues the service for reconciliation if a deleted task may have occupied one of its slots.
     fn queue_for_task(pending: &mut Pending, task: &Task, action: Action) {
         let occupied_slot = task::is_runnable(task) || task.desired_state == REMOVE;
-        if (action == Action::Remove && occupied_slot) || is_removed_on_request(task) {
+        let is_removed = TaskFacts::stop(task) == Some(StopKind::TaskRemoved);
+        if (action == Action::Remove && occupied_slot) || is_removed {
             pending.services.insert(task.service_id.clone());
         }
     }

@@ -13,6 +13,7 @@ use super::updater::slot::{Vacancy, vacancy_reason};
 use crate::api::task::{self, COMPLETE, READY};
 use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::Now;
+use crate::services::model::facts::start_delay;
 use crate::services::model::tasks::history::{RestartHistory, RestartRecord};
 use crate::services::model::tasks::lifecycle::SlotKey;
 use crate::services::model::tasks::start::DelayedStart;
@@ -101,7 +102,7 @@ impl Search {
             unfinished.pending.tasks.insert(task.id.clone());
         }
         if task.desired_state == READY && task::observed_state(task) <= COMPLETE {
-            let delay = task::start_delay(task).saturating_sub(task::time_in_state(task, now.wall));
+            let delay = start_delay(task).saturating_sub(task::time_in_state(task, now.wall));
             self.unstarted
                 .push((SlotKey::of(task, service), task.id.clone(), delay));
         }

@@ -14,7 +14,6 @@ use tokio::time::Instant;
 
 use super::jobs::schedule::{RunStatus, run_status, set_failed};
 use crate::api::admin::stored_rollout::Proof;
-use crate::api::failures::has_succeeded;
 use crate::api::rollout::Phase;
 use crate::api::task::{self, COMPLETE, FAILED, READY, REMOVE};
 use crate::api::types::{Service, Task};
@@ -22,6 +21,7 @@ use crate::services::leader::reconcile::{read, update_in_batches};
 use crate::services::model::rollout::evidence::{Evidence, awaits_success_status};
 use crate::services::model::rollout::status::{self, StatusChange};
 use crate::services::model::rollout::{is_in_progress, is_paused, stored, write_status};
+use crate::services::model::tasks::failures::has_succeeded;
 use crate::storage::{ReadTx, Store, StoreError, StoreObject as _, Tx};
 
 /// Time from an event to the review that it causes, so that many events share one. It grows with

@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use prost_types::Timestamp;
 
-use crate::api::labels::NOTE_LABEL;
 use crate::api::task::{self, ASSIGNED, PENDING, SHUTDOWN};
 use crate::api::types::{GenericResource, Node, Task, TaskStatus, VolumeAttachment};
 use crate::services::leader::reconcile::update_in_batches;
 use crate::services::model::csi::{claims, owners};
+use crate::services::model::facts::TaskFacts;
 use crate::services::model::filters::Requirements;
 use crate::services::model::tasks::lifecycle::{self, EditOutcome};
 use crate::services::model::tasks::replace;
@@ -172,8 +172,7 @@ fn assign(task: &mut Task, placement: &Placement, status: TaskStatus) -> bool {
         .clone_from(&placement.generic);
     task.volumes.clone_from(&placement.volumes);
     if let Some(note) = &placement.volume_note {
-        let labels = &mut task.annotations.get_or_insert_default().labels;
-        labels.insert(NOTE_LABEL.to_owned(), note.clone());
+        TaskFacts::edit(task, |facts| facts.note = Some(note.clone().into()));
     }
     task.status = Some(status);
     task::is_runnable(task)

@@ -15,9 +15,9 @@ use super::placement::{Candidates, SortKeyInputs};
 use super::queue::{ArrivalNumber, Blocked, Group};
 use super::state::State;
 use super::volumes::{Target, cluster_waiting_reason, is_tied, target, waiting_reason};
+use crate::services::model::facts::Order;
 use crate::services::model::filters::nodes::{NodeIndex, Nodes};
 use crate::services::model::filters::{Filter, Requirements};
-use crate::services::model::tasks::succession::Order;
 use crate::services::model::volumes::decision::list;
 
 /// Maximum placements per pass, which keeps a pass and its commit to a fraction of a second. A

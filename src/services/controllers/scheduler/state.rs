@@ -23,9 +23,9 @@ use crate::api::release::is_attempt;
 use crate::api::task::{self, PENDING, READY, REJECTED, RUNNING};
 use crate::api::types::{GenericResource, Node, Service, Task};
 use crate::services::model::csi::claims::{self, Claim};
+use crate::services::model::facts::{Cause, Order, Succession};
 use crate::services::model::filters::Requirements;
 use crate::services::model::filters::nodes::{HashMap, NodeIndex, Nodes, TaskUsage};
-use crate::services::model::tasks::succession::{Cause, Order, Succession};
 use crate::services::model::volumes::homes::Homes;
 use crate::storage::{Action, AnyObject, Change, Stored};
 
@@ -61,7 +61,7 @@ pub struct State {
 
 #[derive(Debug)]
 struct Successor {
-    succession: Succession,
+    succession: Succession<'static>,
     /// The task's whole usage and generic resources, including what its predecessor holds.
     usage: TaskUsage,
     generic: Vec<GenericResource>,
@@ -260,12 +260,12 @@ impl State {
         let usage = TaskUsage::of(intern(&self.spec_versions, &task.service_id), task);
         let generic = task.assigned_generic_resources.clone();
         if task.desired_state == READY
-            && let Some(succession) = Succession::of(task)
+            && let Some(succession) = Succession::of(task).map(Succession::into_owned)
         {
             // The task may have named another predecessor before.
             self.forget_successor(&id);
             self.successor_ids
-                .insert(succession.predecessor_id.clone(), Arc::clone(&id));
+                .insert(succession.predecessor_id.to_string(), Arc::clone(&id));
             self.successors.insert(
                 Arc::clone(&id),
                 Successor {
@@ -286,9 +286,9 @@ impl State {
         let Some(Successor { succession, .. }) = self.successors.remove(task_id) else {
             return false;
         };
-        let newest = self.successor_ids.get(&succession.predecessor_id);
+        let newest = self.successor_ids.get(&*succession.predecessor_id);
         if newest.is_some_and(|id| **id == *task_id) {
-            self.successor_ids.remove(&succession.predecessor_id);
+            self.successor_ids.remove(&*succession.predecessor_id);
         }
         true
     }
@@ -342,7 +342,10 @@ impl State {
     }
 
     /// Returns a successor's link to its predecessor and that task's node, unless it is stopping.
-    pub(super) fn predecessor_of(&self, task_id: &str) -> Option<(&Succession, NodeIndex)> {
+    pub(super) fn predecessor_of(
+        &self,
+        task_id: &str,
+    ) -> Option<(&Succession<'static>, NodeIndex)> {
         let succession = &self.successors.get(task_id)?.succession;
         let (index, usage) = self.placed(&succession.predecessor_id)?;
         usage.active.then_some((succession, index))
@@ -351,19 +354,14 @@ impl State {
     /// Like [`State::predecessor_of`], for any task that may share the place of another. If an old
     /// task crashes during its successor's pull, its restart gets a node after that successor. The
     /// two still never run together, so the restart is placed as if it were the later one.
-    pub(super) fn partner_of(&self, task_id: &str) -> Option<(Succession, NodeIndex)> {
+    pub(super) fn partner_of(&self, task_id: &str) -> Option<(Succession<'static>, NodeIndex)> {
         if let Some((succession, index)) = self.predecessor_of(task_id) {
             return Some((succession.clone(), index));
         }
         let successor_id = self.successor_ids.get(task_id)?;
         let order = self.successors.get(successor_id)?.succession.order;
         let (index, _) = self.placed(successor_id)?;
-        let reversed = Succession {
-            predecessor_id: successor_id.to_string(),
-            cause: Cause::Update,
-            order,
-            rejected_on: Vec::new(),
-        };
+        let reversed = Succession::new(successor_id.to_string(), Cause::Update, order);
         (order != Order::StartFirst).then_some((reversed, index))
     }
 

@@ -24,16 +24,16 @@ use super::state::State;
 use super::volumes::{Target, is_reconnecting, target};
 use crate::api::task;
 use crate::api::types::node_status;
+use crate::services::model::facts::{Cause, Order, Succession};
 use crate::services::model::filters::Requirements;
 use crate::services::model::filters::nodes::{NodeIndex, NodeInfo};
-use crate::services::model::tasks::succession::{Cause, Order, Succession};
 
 /// A successor without a node, whose predecessor has not been told to stop.
 struct Waiting {
     id: Arc<str>,
     service: Arc<str>,
     requirements: Arc<Requirements>,
-    succession: Succession,
+    succession: Succession<'static>,
     /// The predecessor's node.
     from: NodeIndex,
     scope: Scope,
@@ -87,16 +87,11 @@ impl State {
             let Some(task) = self.queued_successor(id, requirements, &inputs) else {
                 return true;
             };
-            let Succession {
-                cause,
-                order,
-                rejected_on,
-                ..
-            } = &task.succession;
-            if (*cause, *order) == (Cause::Update, Order::StartFirst) && rejected_on.is_empty() {
+            let Succession { cause, order, .. } = task.succession;
+            if (cause, order) == (Cause::Update, Order::StartFirst) && !task.succession.is_retry() {
                 return true;
             }
-            if *order == Order::Exclusive && self.has_place_soon(&task) {
+            if order == Order::Exclusive && self.has_place_soon(&task) {
                 held.insert(*arrival, task.id);
                 return false;
             }
@@ -173,7 +168,7 @@ impl State {
             // For any other node, the old task would have to stop before the pull.
             (_, Order::Exclusive) => true,
             _ => {
-                task.succession.rejected_on.is_empty()
+                !task.succession.is_retry()
                     && !inputs.faulty.contains_key(&task.from)
                     && task.requirements.spread.is_empty()
                     && others_here <= fewest_tasks
@@ -190,15 +185,15 @@ impl State {
         inputs: &SortKeyInputs,
         ranking: &mut Ranking<'_>,
     ) -> Option<(NodeIndex, Placement)> {
-        let rejected_on = &task.succession.rejected_on;
-        let mut avoided = Vec::from_iter(rejected_on.iter().filter_map(|id| self.nodes.find(id)));
+        let rejected_on = task.succession.rejected_on.iter().flatten();
+        let mut avoided = Vec::from_iter(rejected_on.filter_map(|id| self.nodes.find(id)));
         avoided.extend((task.succession.cause == Cause::Rebalance).then_some(task.from));
         let own_node = in_place.is_some().then_some(task.from);
         loop {
             let candidates = ranking.nodes.iter().copied().chain(own_node);
             let best = candidates.min_by_key(|&index| {
                 // After a rejection, the node on which the service is known to work comes first.
-                let is_proven = index == task.from && !rejected_on.is_empty();
+                let is_proven = index == task.from && task.succession.is_retry();
                 let failures = inputs.faulty.get(&index).copied();
                 let risk = (avoided.contains(&index), !is_proven, failures);
                 let has_volume = matches!(&task.scope, Scope::Any(ties) if ties.contains(&index));
@@ -242,7 +237,7 @@ impl State {
         requirements: &Arc<Requirements>,
     ) -> Option<Placement> {
         let (succession, index) = self.partner_of(id)?;
-        let old_id = succession.predecessor_id.as_str();
+        let old_id = &*succession.predecessor_id;
         let info = self.room_without(index, service, requirements, [old_id])?;
         let (node, _) = self.nodes.node_and_info(index)?;
         let reservations = &self.nodes.reservations;
@@ -285,9 +280,7 @@ impl State {
     /// Returns true if a node has room for `task` once the tasks that are stopping there have ended,
     /// and the predecessors of `others` too.
     fn fits_after(&self, task: &Waiting, index: NodeIndex, others: &[&Waiting]) -> bool {
-        let holders = others
-            .iter()
-            .map(|it| it.succession.predecessor_id.as_str());
+        let holders = others.iter().map(|it| &*it.succession.predecessor_id);
         let gone = holders.chain(self.stopping_on(index));
         task.scope.allows(index)
             && self

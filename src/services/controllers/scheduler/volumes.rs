@@ -89,7 +89,7 @@ fn is_available(
         Some((_, Some(Filter::Resource | Filter::HostPort | Filter::MaxReplicas))) => {
             let old_id = state
                 .predecessor_of(task_id)
-                .map(|(it, _)| it.predecessor_id.as_str());
+                .map(|(it, _)| &*it.predecessor_id);
             state.stopping_on(index).next().is_some()
                 || state
                     .room_without(index, &inputs.service, requirements, old_id)

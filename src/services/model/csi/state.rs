@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use super::stored;
 use crate::api::admin::ClusterVolumeState;
-use crate::api::labels::VERSION_OF_LABEL;
 use crate::api::task::{has_stopped, is_runnable};
 use crate::api::types::volume_access_mode::Scope;
 use crate::api::types::volume_publish_status::State;
 use crate::api::types::{Node, NodeCsiInfo, Secret, Task, Volume, VolumePublishStatus};
+use crate::api::versions::former_name;
 use crate::services::model::csi::full_name;
 use crate::storage::{By, Source, StoreError, Tx};
 
@@ -68,7 +68,7 @@ pub(crate) fn current_secret(
     let Some(listed) = source.get::<Secret>(id)? else {
         return Ok(None);
     };
-    let current = match listed.spec().annotations().labels.get(VERSION_OF_LABEL) {
+    let current = match former_name(&listed.spec().annotations().labels) {
         Some(name) => source.find::<Secret>(By::Name(name.clone()))?.pop(),
         None => None,
     };

@@ -23,7 +23,6 @@ use self::nodes::{HostPort, NodeIndex, NodeInfo, Nodes, TaskUsage, host_ports};
 use crate::api::constraint::label_after_prefix;
 use crate::api::constraint::{Constraint, matches_all, parse_all};
 use crate::api::generic;
-use crate::api::labels::REPLACES_LABEL;
 use crate::api::naming::is_host_image;
 use crate::api::task::is_ready;
 use crate::api::types::generic_resource::Resource;
@@ -33,6 +32,7 @@ use crate::api::types::placement_preference::Preference;
 use crate::api::types::task_spec::Runtime;
 use crate::api::types::{GenericResource, Node, Placement, Platform, Task, TaskSpec, node_status};
 use crate::services::model::csi::claims::{self, Claim};
+use crate::services::model::facts::TaskFacts;
 
 /// Maximum number of spread preferences that are applied. A spec may list any number, and each
 /// costs memory per node.
@@ -165,7 +165,7 @@ impl Requirements {
         let mut requirements = Requirements::of_spec(task.spec());
         requirements.host_ports = host_ports(task);
         requirements.claims = claims::of_task(task);
-        requirements.is_successor = task.annotations().labels.contains_key(REPLACES_LABEL);
+        requirements.is_successor = TaskFacts::succession(task).is_some();
         for attachment in &task.networks {
             let driver = &attachment.network().driver_state().name;
             if !driver.is_empty() {

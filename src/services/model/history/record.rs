@@ -10,7 +10,7 @@ use super::{PURGES, id_prefix, references, stack_of};
 use super::{Settings, is_confidential};
 use crate::api::admin::{HistoryRecord, LocalVolume, StoredJoinToken};
 use crate::api::change::{ChangeKind, has_same_mounts, release};
-use crate::api::labels::{STOPPED_LABEL, VERSION_OF_LABEL};
+use crate::api::labels::STOPPED_LABEL;
 use crate::api::naming::node_display_name;
 use crate::api::pair;
 use crate::api::release::{command, is_owned};
@@ -18,6 +18,7 @@ use crate::api::rollout::Phase;
 use crate::api::stack::set_stopped;
 use crate::api::task::{is_stopped, replicas};
 use crate::api::types::*;
+use crate::api::versions::former_name;
 use crate::identity::pki::cert::sha256;
 use crate::services::model::registries::{login_registry, only_credentials};
 use crate::storage::store::proposal::MAX_REQUEST_BYTES;
@@ -172,8 +173,7 @@ pub(crate) fn retain(tx: &mut Tx, object: &AnyObject) -> Result<(), StoreError> 
     if is_confidential(kind) && settings.secret_retention.is_zero() {
         return Ok(());
     }
-    let former_name = annotations.labels.get(VERSION_OF_LABEL);
-    let name = former_name.unwrap_or(&annotations.name);
+    let name = former_name(&annotations.labels).unwrap_or(&annotations.name);
     let row = HistoryRecord {
         index: tx.stamp().version,
         time: Some(tx.stamp().now),
@@ -371,7 +371,7 @@ pub(super) fn is_current(object: &AnyObject) -> bool {
         AnyObject::Volume(volume) => !volume.pending_delete,
         AnyObject::Secret(_) | AnyObject::Config(_) => object
             .annotations()
-            .is_none_or(|annotations| !annotations.labels.contains_key(VERSION_OF_LABEL)),
+            .is_none_or(|annotations| former_name(&annotations.labels).is_none()),
         _ => true,
     }
 }

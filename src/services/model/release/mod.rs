@@ -7,10 +7,9 @@ pub(crate) mod spec;
 
 use std::sync::Arc;
 
-use super::tasks::stop::{StopReason, reason_of};
-use crate::api::labels::RELEASE_OF_LABEL;
+use super::facts::{StopKind, TaskFacts};
 use crate::api::naming::STACK_LABEL;
-use crate::api::release::{hold, is_attempt, is_held, job_name, owner_id};
+use crate::api::release::{STACK_INDEX, hold, is_attempt, is_held, job_name, owner_id};
 use crate::api::task;
 use crate::api::types::{Annotations, Node, Service, Task};
 use crate::storage::{By, Source, StoreError};
@@ -72,7 +71,7 @@ pub(crate) fn turn_holder(
         return Ok(None);
     };
     let jobs = source.find::<Service>(By::Custom {
-        index: RELEASE_OF_LABEL.to_owned(),
+        index: STACK_INDEX.to_owned(),
         value: stack.clone(),
     })?;
     let mut ids = Vec::from_iter(jobs.iter().map(|job| job.id.as_str()));
@@ -115,5 +114,5 @@ pub(crate) fn has_succeeded(source: &impl Source, job: &Service) -> Result<bool,
 fn may_be_running(source: &impl Source, attempt: &Task) -> Result<bool, StoreError> {
     let node = source.get::<Node>(&attempt.node_id)?;
     Ok(task::may_be_running(attempt, node.as_deref())
-        && reason_of(attempt).is_none_or(|(code, _)| code != StopReason::Cancelled.code()))
+        && TaskFacts::stop(attempt) != Some(StopKind::Cancelled))
 }

@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use crate::api::labels::{self, AFFINITY_LABEL, RELEASE_OF_LABEL, RUN_DEADLINE_LABEL};
+use crate::api::labels::{self, AFFINITY_LABEL, RUN_DEADLINE_LABEL};
 use crate::api::naming::STACK_LABEL;
-use crate::api::release::{command, job_name};
+use crate::api::release::{command, job_annotations};
 use crate::api::template::{self, Context, Expander};
 use crate::api::time;
 use crate::api::types::endpoint_spec::ResolutionMode;
@@ -18,8 +18,8 @@ use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::task_spec::Runtime;
 use crate::api::types::{
-    Annotations, ContainerSpec, EndpointSpec, HealthConfig, IndexEntry, ReplicatedJob,
-    RestartPolicy, Service, ServiceSpec, TaskSpec,
+    Annotations, ContainerSpec, EndpointSpec, HealthConfig, ReplicatedJob, RestartPolicy, Service,
+    ServiceSpec, TaskSpec,
 };
 
 const ATTEMPTS: u64 = 3;
@@ -99,18 +99,7 @@ pub(crate) fn retire(spec: &mut ServiceSpec) {
 
 /// Returns the job's name and labels, and the index entry by which the jobs of a stack are found.
 pub(crate) fn annotations(owner: &Service) -> Annotations {
-    let own = owner.spec().annotations();
-    let mut labels = inherited(&own.labels);
-    labels.insert(RELEASE_OF_LABEL.to_owned(), owner.id.clone());
-    let index = labels.get(STACK_LABEL).map(|stack| IndexEntry {
-        key: RELEASE_OF_LABEL.to_owned(),
-        val: stack.clone(),
-    });
-    Annotations {
-        name: job_name(&own.name),
-        labels,
-        indices: Vec::from_iter(index),
-    }
+    job_annotations(owner, inherited(&owner.spec().annotations().labels))
 }
 
 fn inherited(labels: &BTreeMap<String, String>) -> BTreeMap<String, String> {

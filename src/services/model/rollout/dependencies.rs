@@ -18,17 +18,16 @@ use std::time::Duration;
 use prost_types::Timestamp;
 
 use super::is_paused;
-use crate::api::failures::seems_finished;
-use crate::api::labels::FIRST_TASK_LABEL;
 use crate::api::release::is_attempt;
 use crate::api::rollout::Phase;
 use crate::api::stack;
 use crate::api::task::{self, READY, SETTLING_TIME};
 use crate::api::time::{self, timestamp_nanos};
 use crate::api::types::{Node, Service, Task, TaskState};
+use crate::services::model::facts::{Succession, TaskFacts};
 use crate::services::model::release;
+use crate::services::model::tasks::failures::seems_finished;
 use crate::services::model::tasks::lifecycle::SlotKey;
-use crate::services::model::tasks::succession::Succession;
 use crate::storage::{By, Source, StoreError};
 
 const RESTART_WAIT_MAX: Duration = Duration::from_secs(2 * 60);
@@ -126,7 +125,7 @@ impl Readiness {
         if task.desired_state != READY || !stack::has_dependencies(service.spec()) {
             return Ok(None);
         }
-        let time_left = if task.job_iteration.is_some() || task::has_mark(task, FIRST_TASK_LABEL) {
+        let time_left = if task.job_iteration.is_some() || TaskFacts::is_first(task) {
             None
         } else if Phase::of(service).is_unfinished_rollback() {
             Some(Duration::ZERO)

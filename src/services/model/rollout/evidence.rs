@@ -11,13 +11,14 @@ use prost_types::Timestamp;
 use super::outdated::differs;
 use super::policy::Policy;
 use crate::api::admin::stored_rollout::Proof;
-use crate::api::failures::{Failures, has_succeeded};
 use crate::api::release::is_held;
 use crate::api::rollout::Phase;
 use crate::api::task::{self, COMPLETE, FAILED, READY, RUNNING};
 use crate::api::types::node_status::State;
 use crate::api::types::{Node, Service, Task, TaskState};
+use crate::services::model::facts::TaskFacts;
 use crate::services::model::tasks::eligibility::is_eligible;
+use crate::services::model::tasks::failures::has_succeeded;
 use crate::services::model::tasks::history::is_own_failure;
 use crate::services::model::tasks::lifecycle::{SlotKey, group_by};
 use crate::storage::{By, Source, StoreError};
@@ -85,8 +86,8 @@ impl Evidence {
                 slot.has_succeeded |= task.id == last.id && has_succeeded(task);
                 slot.has_passed |= slot.is_serving
                     || has_succeeded(task)
-                    || task::longest_run(task) >= policy.monitor;
-                slot.has_failed |= is_own_failure(task) || Failures::before(task).is_some();
+                    || TaskFacts::longest_run(task) >= policy.monitor;
+                slot.has_failed |= is_own_failure(task) || TaskFacts::failures(task).is_some();
             }
             slots.push(slot);
         }

@@ -1,15 +1,14 @@
 //! *Fallbacks*: the tasks to which [`target`](super::target) has given an earlier spec than their
 //! service's.
 
-use crate::api::labels::LAST_GOOD_LABEL;
 use crate::api::network::is_ingress_port;
 use crate::api::task;
 use crate::api::types::{Endpoint, PortConfig, Task};
-use crate::services::model::tasks::succession::Succession;
+use crate::services::model::facts::{Origin, Succession, TaskFacts};
 
 /// Returns true if the task was given an earlier spec instead of the service's.
 pub(crate) fn is_fallback(task: &Task) -> bool {
-    task::has_mark(task, LAST_GOOD_LABEL)
+    TaskFacts::origin(task) == Origin::EarlierSpec
 }
 
 /// Returns true for a fallback that stands in for a task that has ended. An update treats it like a

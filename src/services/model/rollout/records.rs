@@ -7,12 +7,12 @@ use prost_types::Timestamp;
 
 use super::status::StatusChange;
 use crate::api::admin::{StoredUpdates, UpdateRecord};
-use crate::api::failures::{self, Failures};
-use crate::api::labels::DEFERRED_LABEL;
 use crate::api::naming::{node_name, short_task_name};
 use crate::api::rollout::Phase;
 use crate::api::task;
 use crate::api::types::{Node, Service, Task};
+use crate::services::model::facts::TaskFacts;
+use crate::services::model::tasks::failures::{self, Failures};
 use crate::services::model::tasks::history::has_exited;
 use crate::storage::{Source, StoreError, Tx};
 
@@ -67,7 +67,7 @@ pub(crate) fn failure_cause(task: &Task) -> String {
         None if task::observed_state(task) == task::RUNNING => {
             "started too late for the update deadline".to_owned()
         }
-        None if task::has_mark(task, DEFERRED_LABEL) => {
+        None if TaskFacts::is_deferred(task) => {
             "its dependencies were not ready at the update deadline".to_owned()
         }
         None if !task::is_terminal(task) => {

@@ -19,15 +19,13 @@ use super::outdated::{differs, differs_on_any_node};
 use super::policy::blocks_replacement;
 use super::{has_unfinished_update, hold, stored, task_of_previous_spec};
 use crate::api::admin::stored_rollout::Proof;
-use crate::api::labels::LAST_GOOD_LABEL;
 use crate::api::network::is_ingress_port;
 use crate::api::types::{EndpointSpec, Node, Service, Task};
 use crate::api::{release, task};
 use crate::services::model::drain;
+use crate::services::model::facts::{Origin, Succession, TaskFacts, was_evicted};
 use crate::services::model::tasks::eligibility::is_eligible;
 use crate::services::model::tasks::lifecycle::{SlotKey, TaskFactory};
-use crate::services::model::tasks::succession::Succession;
-use crate::services::model::tasks::suspend::is_suspended;
 use crate::storage::{Source, StoreError, StoreObject as _};
 
 /// The tasks that a service should have.
@@ -90,7 +88,7 @@ impl Target {
             Target::Current => Some(factory.successor(service, old)),
             Target::Earlier(earlier) => {
                 let mut task = factory.successor(earlier, old);
-                task::mark(&mut task, LAST_GOOD_LABEL);
+                TaskFacts::edit(&mut task, |facts| facts.origin = Origin::EarlierSpec);
                 Some(task)
             }
             Target::Nothing => None,
@@ -134,7 +132,7 @@ pub(crate) fn of(
 fn kept_while_held(service: &Service, old: &Task, occasion: Occasion<'_>) -> Option<Service> {
     let hold = release::hold(service)?;
     // If the hold began during a stop, the migration may count on the old release being down.
-    if is_suspended(old) && old.version() <= hold {
+    if TaskFacts::is_suspended(old) && old.version() <= hold {
         return None;
     }
     // A node that was down for several releases must not bring back code for a former schema.
@@ -160,7 +158,7 @@ fn last_good_for(
             Succession::of(old).is_some() || release::is_held(service),
         ),
         // Once the update has ended, its constraints would evict the new task too.
-        Occasion::Restart(..) if task::was_evicted(old) && !has_unfinished_update(service) => {
+        Occasion::Restart(..) if was_evicted(old) && !has_unfinished_update(service) => {
             return Ok(None);
         }
         Occasion::Restart(_, slot) => (

@@ -8,14 +8,13 @@ use std::collections::{HashMap, VecDeque};
 
 use prost_types::Timestamp;
 
+use super::failures::has_succeeded;
 use super::lifecycle::SlotKey;
-use super::succession::has_retry_left;
-use super::suspend::is_suspended;
-use crate::api::failures::has_succeeded;
-use crate::api::task::{self, was_evicted, was_interrupted};
+use crate::api::task;
 use crate::api::time::{duration_nanos, timestamp_nanos};
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::{Task, Version};
+use crate::services::model::facts::{TaskFacts, has_retry_left, was_evicted, was_interrupted};
 
 /// Maximum number of restart times kept per slot. A policy that allows more restarts than this
 /// within its window is effectively unlimited.
@@ -82,7 +81,7 @@ impl RestartHistory {
     /// `max_attempts` applies only to the program's own failures, and not, for example, to a task
     /// whose node is down or drained.
     pub(crate) fn should_restart(&mut self, task: &Task, key: &SlotKey) -> bool {
-        if was_evicted(task) || (is_suspended(task) && !has_succeeded(task)) {
+        if was_evicted(task) || (TaskFacts::is_suspended(task) && !has_succeeded(task)) {
             return true;
         }
         let condition_allows = match task::restart_condition(task) {
@@ -202,6 +201,7 @@ fn window_ns(task: &Task) -> Option<i128> {
 mod tests {
     use super::*;
     use crate::api::types::{Meta, RestartPolicy, TaskSpec, TaskStatus};
+    use crate::services::model::facts::EVICTED_MESSAGE;
 
     const SECOND: i128 = 1_000_000_000;
 
@@ -352,7 +352,7 @@ mod tests {
         let mut evicted = task(1, 0, 0, once());
         let status = evicted.status.get_or_insert_default();
         status.state = task::REJECTED;
-        status.message = task::EVICTED_MESSAGE.to_owned();
+        status.message = EVICTED_MESSAGE.to_owned();
         let mut history = RestartHistory::default();
         let tasks = [evicted.clone(), task(1, 10, 0, once())];
         history.rebuild(&key(), tasks.iter().filter_map(RestartRecord::of).collect());

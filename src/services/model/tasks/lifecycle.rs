@@ -6,16 +6,17 @@ use std::sync::Arc;
 use prost_types::Timestamp;
 use tracing::warn;
 
-use super::stop::StopReason;
-use crate::api::failures::inherit_one_shot;
+use super::failures::inherit_one_shot;
 use crate::api::ids::new_id;
-use crate::api::labels::FIRST_TASK_LABEL;
 use crate::api::task::{
-    COMPLETE, NEW, ORPHANED, READY, RUNNING, has_mark, is_disconnected, is_down, is_drained,
-    is_global, is_job, is_terminal, iteration, mark, observed_state, unmark, was_evicted,
+    COMPLETE, NEW, ORPHANED, READY, RUNNING, SHUTDOWN, is_disconnected, is_down, is_drained,
+    is_global, is_job, is_terminal, iteration, observed_state,
 };
 use crate::api::time;
 use crate::api::types::{Cluster, Endpoint, Meta, Node, Service, Task, TaskStatus};
+use crate::services::model::facts::{
+    StopKind, StopReason, TaskFacts, record_run, was_evicted, was_interrupted,
+};
 use crate::services::model::volumes::tasks::{Verdict, before_edit};
 use crate::storage::{By, StoreError, Tx};
 
@@ -136,9 +137,7 @@ impl TaskFactory {
         let mut task = self.new_task(service, key.slot, &key.node_id);
         task.desired_state = READY;
         inherit_one_shot(&mut task, old);
-        if has_mark(old, FIRST_TASK_LABEL) {
-            mark(&mut task, FIRST_TASK_LABEL);
-        }
+        TaskFacts::edit(&mut task, |facts| facts.is_first = TaskFacts::is_first(old));
         task
     }
 }
@@ -213,7 +212,7 @@ pub(crate) fn start_now(tx: &mut Tx, id: &str) -> Result<EditOutcome, StoreError
         let is_prepared = task.desired_state < RUNNING;
         if is_prepared {
             task.desired_state = if is_job { COMPLETE } else { RUNNING };
-            unmark(task, FIRST_TASK_LABEL);
+            TaskFacts::edit(task, |facts| facts.is_first = false);
         }
         is_prepared
     })
@@ -254,10 +253,42 @@ fn describe_outage(node: &Node) -> String {
     format!("{} is down{since}{message}", node.id)
 }
 
+/// Status error of an evicted task, as in SwarmKit.
+const EVICTED_ERROR: &str = "assigned node no longer meets constraints";
+
+/// Returns the task with a status that its agent reported. A repeated RUNNING keeps the time of the
+/// first. An exit records the length of the run by the agent's clock, since the report may be late.
+pub(crate) fn with_status(mut task: Task, mut status: TaskStatus) -> Task {
+    let old = task.status.take().unwrap_or_default();
+    if old.state == RUNNING && status.state == RUNNING {
+        (status.timestamp, status.applied_at) = (old.timestamp, old.applied_at);
+    } else if old.state == RUNNING
+        && task.desired_state == RUNNING
+        && !was_interrupted(&task)
+        && let Some((start, end)) = old.timestamp.zip(status.timestamp)
+    {
+        let run = time::between(&start, &end);
+        record_run(&mut task, time::to_std_or_zero(Some(&run)));
+    }
+    if let Some(note) = TaskFacts::note(&task).filter(|_| status.state == RUNNING) {
+        status.err = note.into_owned();
+    }
+    if status.state == SHUTDOWN && was_evicted(&task) {
+        status.err = match (TaskFacts::stop(&task), TaskFacts::stop_detail(&task)) {
+            (Some(StopKind::ClusterVolume), Some(detail)) => detail.into_owned(),
+            _ => EVICTED_ERROR.to_owned(),
+        };
+    }
+    task.status = Some(status);
+    task
+}
+
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
-    use crate::api::task::{REMOVE, SHUTDOWN, status_time};
+    use crate::api::task::{FAILED, REMOVE, status_time};
     use crate::api::types::{
         Annotations, ClusterSpec, Driver, EndpointSpec, TaskDefaults, Version,
     };
@@ -336,6 +367,37 @@ mod tests {
         let task = without_cluster.new_task(&Service::default(), 0, "node");
         assert_eq!(task.endpoint, Some(Endpoint::default()));
         assert_eq!((task.node_id.as_str(), task.log_driver), ("node", None));
+    }
+
+    #[test]
+    fn run_is_measured_by_the_agent_from_its_first_report() {
+        let report = |task: &Task, state, seconds| {
+            let status = TaskStatus {
+                state,
+                timestamp: Some(Timestamp { seconds, nanos: 0 }),
+                applied_at: Some(time::now()),
+                ..TaskStatus::default()
+            };
+            with_status(task.clone(), status)
+        };
+        let new = Task {
+            desired_state: RUNNING,
+            ..Task::default()
+        };
+        let running = report(&report(&new, RUNNING, 10), RUNNING, 15);
+        assert_eq!(
+            TaskFacts::longest_run(&report(&running, FAILED, 17)).as_secs(),
+            7
+        );
+        // The task never ran, or the agent's clock was set back.
+        assert_eq!(
+            TaskFacts::longest_run(&report(&new, FAILED, 17)),
+            Duration::ZERO
+        );
+        assert_eq!(
+            TaskFacts::longest_run(&report(&running, FAILED, 3)),
+            Duration::ZERO
+        );
     }
 
     #[tokio::test]

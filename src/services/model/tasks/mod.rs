@@ -5,6 +5,7 @@
 //! [`restart`], and a running task through [`replace`].
 
 pub(crate) mod eligibility;
+pub mod failures;
 pub(crate) mod history;
 pub mod lifecycle;
 pub(crate) mod predecessors;
@@ -12,6 +13,4 @@ pub(crate) mod replace;
 pub(crate) mod restart;
 pub(crate) mod slots;
 pub(crate) mod start;
-pub(crate) mod stop;
-pub(crate) mod succession;
 pub(crate) mod suspend;

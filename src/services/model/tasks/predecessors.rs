@@ -17,9 +17,9 @@ use std::sync::Arc;
 
 use super::eligibility::NodeRequirements;
 use super::lifecycle::SlotKey;
-use super::succession::{Cause, Order, Succession};
 use crate::api::task::{self, ASSIGNED, ORPHANED, RUNNING};
 use crate::api::types::{Node, Service, Task};
+use crate::services::model::facts::{Cause, Order, Succession};
 use crate::services::model::rollout;
 use crate::services::model::rollout::fallback;
 use crate::services::model::volumes::spec::write_to_same_volume;

@@ -25,13 +25,13 @@ use prost_types::Timestamp;
 use super::lifecycle::{self, SlotKey, TaskFactory};
 use super::predecessors;
 use super::start::{self, DelayedStart, DueStart, StartCondition, StartOutcome};
-use super::stop::StopReason;
-use super::succession::{Cause, Order, Succession};
-use crate::api::labels::DEFERRED_LABEL;
 use crate::api::stack;
 use crate::api::task::{self, READY, REMOVE, RUNNING, SHUTDOWN};
 use crate::api::types::node_status::State;
 use crate::api::types::{Node, Service, Task};
+use crate::services::model::facts::{
+    Cause, Order, StopReason, Succession, TaskFacts, record_run, was_evicted,
+};
 use crate::services::model::filters::Requirements;
 use crate::services::model::progress::is_unplaceable;
 use crate::services::model::rollout::dependencies::Readiness;
@@ -62,10 +62,10 @@ pub(crate) fn begin(
     let Some(mut new) = successor(tx, service, old, factory)? else {
         return Ok(None);
     };
-    task::set_own_delay(&mut new, Duration::ZERO);
+    TaskFacts::edit(&mut new, |facts| facts.own_delay = Some(Duration::ZERO));
     plan(tx, service, old, &new, cause)?.record(&mut new);
     if cause == Cause::Update && stack::has_dependencies(service.spec()) {
-        task::mark(&mut new, DEFERRED_LABEL);
+        TaskFacts::edit(&mut new, |facts| facts.is_deferred = true);
     }
     if !is_outdated(&*tx, service, old)? {
         inherit_run(&mut new, old, service, factory.now);
@@ -110,7 +110,7 @@ pub(super) fn plan(
     old: &Task,
     new: &Task,
     cause: Cause,
-) -> Result<Succession, StoreError> {
+) -> Result<Succession<'static>, StoreError> {
     let drain = drain::in_progress(tx, &old.node_id)?;
     let cause = drain.as_ref().map_or(cause, |_| Cause::Drain);
     let is_exclusive = has_exclusive_volume(service, old, new);
@@ -129,21 +129,16 @@ pub(super) fn plan(
     } else {
         Order::StopFirst
     };
-    Ok(Succession {
-        predecessor_id: old.id.clone(),
-        cause,
-        order,
-        rejected_on: Vec::new(),
-    })
+    Ok(Succession::new(old.id.clone(), cause, order))
 }
 
 /// Credits `new` with the time for which `old`, of the same spec, has run during an update. A slot
 /// that has outlasted the monitor period then cannot fail the update.
 pub(super) fn inherit_run(new: &mut Task, old: &Task, service: &Service, now: Timestamp) {
     if rollout::is_in_progress(service) {
-        task::record_run(new, task::longest_run(old));
+        record_run(new, TaskFacts::longest_run(old));
         if task::observed_state(old) == RUNNING {
-            task::record_run(new, task::time_in_state(old, now));
+            record_run(new, task::time_in_state(old, now));
         }
     }
 }
@@ -162,12 +157,9 @@ pub(super) fn pass_on_successor(
             && let Some(mut succession) = Succession::of(new)
             && succession.predecessor_id == old.id
         {
-            succession.predecessor_id.clone_from(&stand_in.id);
+            succession.predecessor_id = stand_in.id.as_str().into();
             succession.cause = Cause::Update;
-            lifecycle::edit(tx, &new.id, |new| {
-                succession.record(new);
-                true
-            })?;
+            lifecycle::edit(tx, &new.id, |new| succession.record(new))?;
         }
     }
     Ok(())
@@ -180,7 +172,7 @@ pub(crate) struct Replacement {
     new: Arc<Task>,
     /// `None` if `new` does not name `old`, because a leader of Docker or release 0.3 created it, or
     /// because `old` stands in for the task that it names.
-    succession: Option<Succession>,
+    succession: Option<Succession<'static>>,
 }
 
 impl Replacement {
@@ -200,10 +192,10 @@ impl Replacement {
             && is_kept(&old)
         {
             return Ok(Some(Replacement {
+                succession: Some(succession.into_owned()),
                 service,
                 old,
                 new,
-                succession: Some(succession),
             }));
         }
         let slot = SlotKey::of(&new, &service).tasks(|by| source.find::<Task>(by))?;
@@ -271,7 +263,7 @@ impl Replacement {
         let is_open =
             |node: Arc<Node>| node.status().state() == State::Ready && !task::is_drained(&node);
         Ok(task::observed_state(&self.new) == state
-            && !task::was_evicted(&self.new)
+            && !was_evicted(&self.new)
             && tx.get::<Node>(&self.new.node_id)?.is_some_and(is_open))
     }
 
@@ -397,8 +389,9 @@ fn await_dependencies(
     let service = tx.get::<Service>(&task.service_id)?.unwrap_or_default();
     let is_covered = replacement.map_or(Ok(false), |it| it.is_covered_update(&*tx))?;
     let awaited = readiness.awaited_by(&*tx, &service, &task, is_covered)?;
-    if task::has_mark(&task, DEFERRED_LABEL) && (awaited.is_none() || !is_covered) {
-        lifecycle::edit(tx, id, |task| task::unmark(task, DEFERRED_LABEL))?;
+    if TaskFacts::is_deferred(&task) && (awaited.is_none() || !is_covered) {
+        let resume = |task: &mut Task| TaskFacts::edit(task, |facts| facts.is_deferred = false);
+        lifecycle::edit(tx, id, resume)?;
     }
     let Some(awaited) = awaited else {
         return Ok(None);
@@ -487,10 +480,7 @@ pub(crate) fn after_assignment(tx: &mut Tx, id: &str, is_in_place: bool) -> Resu
             }
             Order::StartFirst if is_in_place => {
                 succession.order = Order::StopFirst;
-                lifecycle::edit(tx, id, |new| {
-                    succession.record(new);
-                    true
-                })?;
+                lifecycle::edit(tx, id, |new| succession.record(new))?;
                 note_early_stop(tx, &new.service_id)?;
             }
             _ => {}
@@ -498,7 +488,7 @@ pub(crate) fn after_assignment(tx: &mut Tx, id: &str, is_in_place: bool) -> Resu
     }
     // The orchestrator would start the task a moment later, but an Engine pauses for a second when
     // a task changes while it is being prepared. Dependencies are left to the orchestrator.
-    if task::own_delay(&new) == Some(Duration::ZERO) && !stack::may_have_dependencies(&new) {
+    if TaskFacts::own_delay(&new) == Some(Duration::ZERO) && !stack::may_have_dependencies(&new) {
         start::try_start(tx, id)?;
     }
     Ok(())

@@ -6,23 +6,24 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::api::failures::{Failures, has_succeeded};
 use crate::api::labels::{self, DELAY_MAX_LABEL};
 use crate::api::task::{self, COMPLETE, READY, REJECTED, RUNNING, SHUTDOWN};
 use crate::api::types::{Node, Service, Task};
 use crate::api::{stack, time};
 use crate::services::model::cluster::{GRACE_PERIODS_MIN, heartbeat_period};
+use crate::services::model::facts::{
+    Cause, Interruption, StopReason, Succession, TaskFacts, has_retry_left, start_delay,
+};
 use crate::services::model::rollout;
 use crate::services::model::rollout::fallback::{is_fallback, is_stand_in};
 use crate::services::model::rollout::target::{self, Goal, Occasion, is_outdated};
+use crate::services::model::tasks::failures::{Failures, has_succeeded};
 use crate::services::model::tasks::history::{
     RestartHistory, generation, has_exited, is_own_failure,
 };
 use crate::services::model::tasks::lifecycle::{self, SlotKey, TaskFactory};
 use crate::services::model::tasks::replace;
 use crate::services::model::tasks::start::DelayedStart;
-use crate::services::model::tasks::stop::StopReason;
-use crate::services::model::tasks::succession::{Cause, Succession, has_retry_left};
 use crate::services::model::volumes::tasks::{Binding, binding};
 use crate::storage::{StoreError, Tx};
 
@@ -80,11 +81,11 @@ pub(crate) fn restart(
     let history = &mut context.history;
     let policy_allows = history.should_restart(task, &key);
     let counts_as_exit = is_own_failure(task);
+    let is_retried =
+        has_retry_left(task) || TaskFacts::interruption(task) == Some(Interruption::BeforeStart);
     // The restart policy is about the program, which a task that had to wait has not got to run.
     let is_unused = (Succession::of(task).is_some() || stack::has_dependencies(service.spec()))
-        && (has_retry_left(task)
-            || task::was_lost_unstarted(task)
-            || (task.desired_state == READY && !counts_as_exit));
+        && (is_retried || (task.desired_state == READY && !counts_as_exit));
     if !is_unaccepted && !is_misplaced && !is_unused && !policy_allows {
         return Ok(None);
     }
@@ -100,19 +101,18 @@ pub(crate) fn restart(
     };
     if let Some(old) = kept {
         let mut succession = replace::plan(tx, service, old, &replacement, Cause::Update)?;
-        succession.rejected_on = Succession::of(task).map_or_else(Vec::new, |it| it.rejected_on);
+        succession.rejected_on = Succession::of(task).map_or([None, None], |it| it.rejected_on);
         if task::observed_state(task) == REJECTED {
-            succession.rejected_on.insert(0, task.node_id.clone());
+            succession.rejected_on.rotate_right(1);
+            succession.rejected_on[0] = Some(task.node_id.as_str().into());
         }
         succession.record(&mut replacement);
     }
-    let own_delay = (has_retry_left(task) || task::was_lost_unstarted(task))
+    let own_delay = is_retried
         .then_some(Duration::ZERO)
         .or_else(|| next_backoff(task, service))
         .or_else(|| delay_after_node_failure(task, node.as_deref()?, context.factory));
-    if let Some(delay) = own_delay {
-        task::set_own_delay(&mut replacement, delay);
-    }
+    TaskFacts::edit(&mut replacement, |facts| facts.own_delay = own_delay);
     // Carry the count of consecutive failures over to the replacement, unless it has a new spec.
     let has_same_spec = if is_fallback(&replacement) {
         keeps_spec
@@ -166,7 +166,7 @@ fn next_backoff(task: &Task, service: &Service) -> Option<Duration> {
     let policy_delay = task::restart_delay(task);
     // A delay below the policy's is what remained after a node failure, not a backoff.
     let is_backing_off = |delay: &Duration| *delay >= policy_delay && lifetime(task) < delay_max;
-    let Some(previous_delay) = task::own_delay(task).filter(is_backing_off) else {
+    let Some(previous_delay) = TaskFacts::own_delay(task).filter(is_backing_off) else {
         return Some(policy_delay);
     };
     let doubled = previous_delay.max(BACKOFF_BASE).saturating_mul(2);
@@ -186,8 +186,7 @@ fn delay_after_node_failure(task: &Task, node: &Node, factory: &TaskFactory) -> 
 fn lifetime(task: &Task) -> Duration {
     let created = task.meta().created_at.unwrap_or_default();
     let ended = task::status_time(task).unwrap_or_default();
-    time::to_std_or_zero(Some(&time::between(&created, &ended)))
-        .saturating_sub(task::start_delay(task))
+    time::to_std_or_zero(Some(&time::between(&created, &ended))).saturating_sub(start_delay(task))
 }
 
 /// Returns true if the slot needs no replacement, because it has a task that has not been told to

@@ -13,15 +13,14 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::failures::inherit_one_shot;
 use super::lifecycle::{self, SlotKey, TaskFactory};
 use super::predecessors;
-use super::suspend::is_suspended;
-use crate::api::failures::inherit_one_shot;
-use crate::api::labels::FIRST_TASK_LABEL;
 use crate::api::release::is_attempt;
 use crate::api::stack;
 use crate::api::task::{self, READY};
 use crate::api::types::{Service, Task};
+use crate::services::model::facts::{TaskFacts, was_evicted};
 use crate::services::model::release;
 use crate::services::model::rollout;
 use crate::services::model::rollout::target::{self, Occasion, Target};
@@ -81,7 +80,7 @@ pub(crate) fn try_start(tx: &mut Tx, id: &str) -> Result<StartOutcome, StoreErro
     let Some(service) = tx.get::<Service>(&task.service_id)? else {
         return Ok(StartOutcome::Done);
     };
-    if task::was_evicted(&task) {
+    if was_evicted(&task) {
         return Ok(StartOutcome::Refused);
     }
     if task::is_stopped(&service) {
@@ -158,13 +157,12 @@ pub(crate) fn create(
     }
     if stack::has_dependencies(service.spec()) || is_attempt(&task) {
         task.desired_state = READY;
-        task::set_own_delay(&mut task, Duration::ZERO);
+        TaskFacts::edit(&mut task, |facts| facts.own_delay = Some(Duration::ZERO));
     }
     // An update may add a dependency while the task waits for something else.
-    if task.desired_state == READY
-        && last.is_none_or(|last| is_suspended(last) || task::has_mark(last, FIRST_TASK_LABEL))
-    {
-        task::mark(&mut task, FIRST_TASK_LABEL);
+    let before = last.map(|last| TaskFacts::of(last));
+    if task.desired_state == READY && before.is_none_or(|it| it.is_suspended || it.is_first) {
+        TaskFacts::edit(&mut task, |facts| facts.is_first = true);
     }
     if let Some(last) = last {
         inherit_one_shot(&mut task, last);

@@ -7,19 +7,14 @@
 use std::sync::Arc;
 
 use super::lifecycle::{self, SlotKey};
-use super::stop::StopReason;
-use crate::api::labels::SUSPENDED_LABEL;
 use crate::api::task::{self, REMOVE, SHUTDOWN};
 use crate::api::types::{Service, Task};
+use crate::services::model::facts::{StopReason, TaskFacts};
 use crate::storage::{By, Source, StoreError, Tx};
-
-pub(crate) fn is_suspended(task: &Task) -> bool {
-    task::has_mark(task, SUSPENDED_LABEL)
-}
 
 /// Returns true if a slot has had no new task since its service was stopped.
 pub(crate) fn is_suspended_slot(tasks: &[Arc<Task>]) -> bool {
-    task::last_in_slot(tasks).is_some_and(|last| is_suspended(last))
+    task::last_in_slot(tasks).is_some_and(|last| TaskFacts::is_suspended(last))
 }
 
 /// Returns the IDs of the tasks that a stop has yet to [`suspend`]. A job keeps its results.
@@ -36,7 +31,7 @@ pub(crate) fn remaining(
         let is_scaled_away = slot.iter().any(|task| task.desired_state == REMOVE)
             && !slot.iter().any(|task| task::is_runnable(task));
         let last = task::last_in_slot(&slot).filter(|_| !is_scaled_away);
-        for task in slot.iter().filter(|task| !is_suspended(task)) {
+        for task in slot.iter().filter(|task| !TaskFacts::is_suspended(task)) {
             if task::is_runnable(task) || last.is_some_and(|last| last.id == task.id) {
                 ids.push(task.id.clone());
             }
@@ -54,7 +49,7 @@ pub(crate) fn suspend(tx: &mut Tx, service_id: &str, id: &str) -> Result<(), Sto
                 task.desired_state = SHUTDOWN;
                 StopReason::Stopped.record(task);
             }
-            task::mark(task, SUSPENDED_LABEL);
+            TaskFacts::edit(task, |facts| facts.is_suspended = true);
             true
         })?;
     }

@@ -21,6 +21,7 @@ use crate::api::release;
 use crate::api::task::{self, RUNNING};
 use crate::api::types::{Cluster, Node, Service, Task};
 use crate::services::model::cluster::default_cluster;
+use crate::services::model::facts::TaskFacts;
 use crate::services::model::remedy::NodeNames;
 use crate::storage::{By, Change, Query, ReadTx, Source as _, StoreError, Stored};
 
@@ -358,7 +359,7 @@ impl Homes {
     pub(crate) fn observe_task(&mut self, task: &Task) {
         if !task::is_runnable(task)
             || task::observed_state(task) > RUNNING
-            || tasks::is_released(task)
+            || TaskFacts::is_released(task)
         {
             return self.forget(&task.id);
         }

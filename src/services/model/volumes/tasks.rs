@@ -14,12 +14,12 @@ use super::pin;
 use super::spec::{Affinity, Policy, Replica, Scale};
 use super::stored;
 use crate::api::admin::{LocalVolume, VolumePin};
-use crate::api::labels::RELEASED_LABEL;
 use crate::api::naming::node_display_name;
 use crate::api::rollout::Phase;
 use crate::api::task::{self, FAILED, ORPHANED, REJECTED, RUNNING, SHUTDOWN};
 use crate::api::time;
 use crate::api::types::{Node, Service, ServiceSpec, Task, TaskState, TaskStatus};
+use crate::services::model::facts::TaskFacts;
 use crate::storage::{By, Source, StoreError, Tx};
 
 /// Number of copies above which a record takes only homes that no other record holds. A volume that
@@ -42,11 +42,6 @@ pub(crate) enum Binding {
     Misplaced,
 }
 
-/// Returns true if the task's home was released or given to another node.
-pub(crate) fn is_released(task: &Task) -> bool {
-    task.annotations().labels.contains_key(RELEASED_LABEL)
-}
-
 /// Returns true if an agent has been told to start the task, and neither side has ended it.
 pub(crate) fn is_started(task: &Task) -> bool {
     task::is_placed(task)
@@ -56,7 +51,7 @@ pub(crate) fn is_started(task: &Task) -> bool {
 }
 
 pub(crate) fn binding(source: &impl Source, task: &Task) -> Result<Binding, StoreError> {
-    if is_released(task) {
+    if TaskFacts::is_released(task) {
         return Ok(Binding::Misplaced);
     }
     // A job's run is not kept on a down node: the services that it follows may move.
@@ -107,7 +102,7 @@ pub(crate) fn before_edit(tx: &mut Tx, old: &Task, new: &Task) -> Result<Verdict
 }
 
 fn before_start(tx: &mut Tx, task: &Task) -> Result<Verdict, StoreError> {
-    if is_released(task) {
+    if TaskFacts::is_released(task) {
         return Ok(Verdict::Refuse);
     }
     let Some(slot) = Slot::read(&*tx, task)? else {
@@ -133,7 +128,7 @@ fn before_start(tx: &mut Tx, task: &Task) -> Result<Verdict, StoreError> {
 /// If the slot has a home and runs tasks on two nodes, as in a start-first move, the records stay
 /// as they are. Otherwise each task would take the home from the other in turn.
 pub(super) fn adopt(tx: &mut Tx, task: &Task) -> Result<(), StoreError> {
-    if !is_started(task) || is_released(task) {
+    if !is_started(task) || TaskFacts::is_released(task) {
         return Ok(());
     }
     let Some(slot) = Slot::read(&*tx, task)? else {
@@ -257,10 +252,8 @@ pub(crate) fn release_if_homeless(tx: &mut Tx, task: &Task) -> Result<(), StoreE
 }
 
 pub(super) fn mark_released(tx: &mut Tx, task: &Task) -> Result<(), StoreError> {
-    if !is_released(task) {
-        let mut task = task.clone();
-        let labels = &mut task.annotations.get_or_insert_default().labels;
-        labels.insert(RELEASED_LABEL.to_owned(), true.to_string());
+    let mut task = task.clone();
+    if TaskFacts::edit(&mut task, |facts| facts.is_released = true) {
         tx.update(task)?;
     }
     Ok(())

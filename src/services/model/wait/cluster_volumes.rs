@@ -11,8 +11,8 @@ use crate::api::types::volume_publish_status::State;
 use crate::api::types::{Node, Service, Task, Volume};
 use crate::services::model::csi::claims::{self, Cause, Claim, Obstacle, User};
 use crate::services::model::csi::{owners, state, stored};
+use crate::services::model::facts::Succession;
 use crate::services::model::remedy::{NodeRef, Remedy};
-use crate::services::model::tasks::succession::Succession;
 use crate::services::model::volumes::decision::Decision;
 use crate::storage::{By, ReadTx, StoreError};
 
@@ -253,7 +253,7 @@ fn closest_candidate<'a>(
         // The task that this one replaces gives the volume up once nothing else is in the way.
         let old_id = Succession::of(task).map(|it| it.predecessor_id);
         let is_held_for_task = matches!(holders.as_slice(), [only]
-            if task::is_runnable(only) && Some(&only.id) == old_id.as_ref());
+            if task::is_runnable(only) && old_id.as_deref() == Some(&only.id));
         let users = Vec::from_iter(holders.iter().map(|task| User::of(task, &volume.id)));
         let refusals = nodes
             .iter()

@@ -7,14 +7,13 @@ use std::time::Duration;
 
 use prost_types::Timestamp;
 
-use super::{Cause, Found, HomeFault, Lack, Stage, Wait, cluster_volumes, placement};
-use crate::api::failures::{self, Failures};
-use crate::api::labels::{DEFERRED_LABEL, LACK_LABEL};
+use super::{Cause, Found, HomeFault, Stage, Wait, cluster_volumes, placement};
 use crate::api::release::{is_attempt, owner_name};
 use crate::api::task::{self, ASSIGNED, READY, is_ready};
 use crate::api::types::{Network, Node, Service, Task};
 use crate::api::{stack, time};
 use crate::services::model::diagnosis::{self, Outage};
+use crate::services::model::facts::{Lack, TaskFacts, start_delay};
 use crate::services::model::filters::Requirements;
 use crate::services::model::filters::nodes::Nodes;
 use crate::services::model::filters::survey::{Survey, survey};
@@ -23,9 +22,10 @@ use crate::services::model::release;
 use crate::services::model::remedy::{NodeRef, Quoted, Remedy, Report, Retry, TaskRemedy};
 use crate::services::model::rollout::dependencies::{Readiness, State};
 use crate::services::model::rollout::{Goal, is_paused};
+use crate::services::model::tasks::failures::Failures;
 use crate::services::model::tasks::lifecycle::SlotKey;
-use crate::services::model::tasks::predecessors;
 use crate::services::model::tasks::replace::Replacement;
+use crate::services::model::tasks::{failures, predecessors};
 use crate::services::model::volumes::decision::Decision;
 use crate::services::model::volumes::homes::Homes;
 use crate::services::model::volumes::spec::Replica;
@@ -236,7 +236,7 @@ impl<'a> Waits<'a> {
     }
 
     fn for_allocator(&self, service: &Service, task: &Task) -> Result<Found, StoreError> {
-        if task::has_mark(task, DEFERRED_LABEL)
+        if TaskFacts::is_deferred(task)
             && let Some(found) = self.for_dependency(service, task)?
         {
             return Ok(found);
@@ -244,8 +244,7 @@ impl<'a> Waits<'a> {
         if !is_refused(task) {
             return Ok((Cause::Allocator, Vec::new()));
         }
-        let label = task.annotations().labels.get(LACK_LABEL);
-        let lack = label.and_then(|text| text.parse().ok());
+        let lack = TaskFacts::lack(task);
         let remedies = match lack {
             Some(Lack::FreeAddress) => self.free_addresses(task)?,
             Some(Lack::RequestedAddress) => vec![Remedy::Task(TaskRemedy::ChangeAddress)],
@@ -482,7 +481,7 @@ impl<'a> Waits<'a> {
     }
 
     fn delay_left(&self, task: &Task) -> Duration {
-        task::start_delay(task).saturating_sub(self.elapsed(task.meta().created_at))
+        start_delay(task).saturating_sub(self.elapsed(task.meta().created_at))
     }
 
     /// Returns the wait for the restart delay. `ended` is the last task of the slot that has ended.

@@ -16,9 +16,10 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use strum_macros::{EnumString, IntoStaticStr, VariantArray};
+use strum_macros::{IntoStaticStr, VariantArray};
 
 use super::diagnosis::Outage;
+use super::facts::{Lack, start_delay};
 use super::filters::survey::Survey;
 use super::filters::{Filter, text};
 use super::progress::RESPONSE_MAX;
@@ -83,18 +84,6 @@ impl Stage {
             _ => Stage::Starting,
         }
     }
-}
-
-/// The thing that the allocator lacks for a task. Only the leader's memory shows it, so the
-/// allocator stores it in a label of the task.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, EnumString, IntoStaticStr)]
-#[strum(serialize_all = "kebab-case")]
-pub(crate) enum Lack {
-    FreeAddress,
-    RequestedAddress,
-    Port,
-    Ingress,
-    Network,
 }
 
 /// The thing that a task waits for.
@@ -405,7 +394,7 @@ impl fmt::Display for Wait {
             Cause::RestartDelay { left, .. } => write!(
                 f,
                 "waiting for the restart delay of {}: {} s left",
-                humantime::format_duration(task::start_delay(&self.task)),
+                humantime::format_duration(start_delay(&self.task)),
                 left.as_secs_f64().ceil()
             ),
             Cause::OtherReplica(task) => write!(

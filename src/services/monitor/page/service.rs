@@ -7,12 +7,13 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 
 use super::wait_style;
+use crate::api::naming;
 use crate::api::task::{self, RUNNING};
 use crate::api::time;
 use crate::api::types::{Service, Task};
-use crate::api::{failures, naming};
 use crate::services::model::history::query::{actor_text, records_of};
 use crate::services::model::release;
+use crate::services::model::tasks::failures;
 use crate::services::model::wait::{Wait, Waits};
 use crate::storage::{By, ReadTx, StoreError};
 

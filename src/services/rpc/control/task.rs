@@ -10,7 +10,6 @@ use super::error::ControlResult;
 use super::list::filter::{NameFilters, Values, enum_matches, first_or_all, labels_match};
 use super::list::{Emit, Scan};
 use super::{ControlService, fetch, fetch_for_update, required};
-use crate::api::labels::NOTE_LABEL;
 use crate::api::naming::{STACK_LABEL, runtime_name, task_name};
 use crate::api::release::is_held;
 use crate::api::stack::may_have_dependencies;
@@ -19,10 +18,10 @@ use crate::api::task::{
 };
 use crate::api::time;
 use crate::api::types::*;
+use crate::services::model::facts::{StopReason, TaskFacts};
 use crate::services::model::progress::{is_slow, is_unplaceable};
 use crate::services::model::rollout::is_outdated;
 use crate::services::model::tasks::lifecycle;
-use crate::services::model::tasks::stop::StopReason;
 use crate::services::model::wait::{PENDING_MAX, Waits};
 use crate::storage::{By, ReadTx, Tx};
 
@@ -159,8 +158,7 @@ fn with_wait(
         let mut task = Task::clone(&task);
         let error = wait.error();
         // The note marks the error as a manager's, which a client of any role may read.
-        let labels = &mut task.annotations.get_or_insert_default().labels;
-        labels.insert(NOTE_LABEL.to_owned(), error.clone());
+        TaskFacts::edit(&mut task, |facts| facts.note = Some(error.clone().into()));
         task.status.get_or_insert_default().err = error;
         return Ok(task);
     }

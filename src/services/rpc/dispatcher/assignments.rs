@@ -35,9 +35,7 @@ use super::registry::session::OpenStream;
 use super::settings::ASSIGNMENT_EVENTS_MAX;
 use super::volumes::{self, Step, UNSTAGE_SUFFIX};
 use crate::api::presence;
-use crate::api::task::{
-    READY, is_completed_job_task, is_runnable, is_terminal, without_internal_labels,
-};
+use crate::api::task::{READY, is_completed_job_task, is_runnable, is_terminal};
 use crate::api::types::assignment::Item;
 use crate::api::types::assignment_change::AssignmentAction;
 use crate::api::types::assignments_message::Type as MessageType;
@@ -48,6 +46,7 @@ use crate::api::types::{
 use crate::identity::auth::audit::warn_limited;
 use crate::runtime::blocking;
 use crate::services::model::csi::state::{can_unmount_released, current_secret, status};
+use crate::services::model::facts::without_internal_labels;
 use crate::services::model::registries;
 use crate::storage::{
     Action, By, Change, EventBatch, Interest, ReadTx, RecvError, Store, StoreError, Subscription,

@@ -16,8 +16,8 @@ use super::feed::{Feed, FeedSender, feed};
 use super::registry::session::OpenStream;
 use super::settings::ASSIGNMENT_EVENTS_MAX;
 use crate::api::presence;
-use crate::api::task::without_internal_labels;
 use crate::api::types::{Task, TaskState, TasksMessage};
+use crate::services::model::facts::without_internal_labels;
 use crate::storage::{Action, By, Change, Interest, RecvError, Subscription};
 
 /// Starts a task stream for a session.

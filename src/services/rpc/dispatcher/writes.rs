@@ -19,6 +19,8 @@ use crate::api::types::node_status::State as NodeState;
 use crate::api::types::{Node, NodeDescription, NodeStatus, Task, TaskState, TaskStatus};
 use crate::api::{task, time};
 use crate::services::model::csi::state::confirm_unpublished;
+use crate::services::model::facts::{Interruption, TaskFacts};
+use crate::services::model::tasks::lifecycle::with_status;
 use crate::services::model::volumes::tasks::before_report;
 use crate::storage::metrics::observe;
 use crate::storage::{StoreError, Tx};
@@ -232,9 +234,13 @@ pub(crate) fn updated_task(
     let is_interrupted = is_interruption(task, &status, context);
     let mut task = task.clone();
     if is_interrupted {
-        task::mark_interrupted(&mut task);
+        let interruption = match stored_state {
+            ..task::RUNNING => Interruption::BeforeStart,
+            _ => Interruption::WhileRunning,
+        };
+        TaskFacts::edit(&mut task, |facts| facts.interruption = Some(interruption));
     }
-    Some(task::with_status(task, status))
+    Some(with_status(task, status))
 }
 
 /// Returns true if `status` reports an end that a restart of the task's Engine has caused. After a

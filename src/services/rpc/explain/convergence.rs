@@ -3,7 +3,6 @@
 use super::ExplainContext;
 use crate::api::admin::ServiceProgress;
 use crate::api::admin::service_progress::Phase;
-use crate::api::failures::Failures;
 use crate::api::naming::{node_display_name, short_task_name};
 use crate::api::task;
 use crate::api::types::node_status::State;
@@ -13,6 +12,7 @@ use crate::services::model::release;
 use crate::services::model::rollout::policy::blocks_replacement;
 use crate::services::model::rollout::{is_in_progress, is_paused};
 use crate::services::model::tasks::eligibility::{Eligibility, NodeRequirements};
+use crate::services::model::tasks::failures::Failures;
 use crate::services::model::wait::Wait;
 use crate::services::rpc::control::ControlResult;
 use crate::storage::By;

@@ -5,7 +5,6 @@ use std::cmp::Reverse;
 use super::ExplainContext;
 use super::task::explain as explain_task;
 use crate::api::admin::{ExplainServiceResponse, WaitingTasks};
-use crate::api::failures::{self, Failures};
 use crate::api::naming::short_task_name;
 use crate::api::release::is_held;
 use crate::api::task;
@@ -15,6 +14,7 @@ use crate::services::model::progress::Nodes;
 use crate::services::model::remedy::TaskRemedy;
 use crate::services::model::rollout::status::show_if_stopped;
 use crate::services::model::rollout::{dependencies, describe_skipped_nodes, is_paused};
+use crate::services::model::tasks::failures::{self, Failures};
 use crate::services::model::tasks::history::has_exited;
 use crate::services::rpc::control::ControlResult;
 

@@ -4,15 +4,15 @@ use std::sync::Arc;
 
 use super::ExplainContext;
 use crate::api::admin::TaskExplanation;
-use crate::api::failures::{self, Failures};
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::{Node, Service, Task, TaskState};
 use crate::api::{naming, task};
+use crate::services::model::facts::{StopKind, TaskFacts};
 use crate::services::model::filters::text;
 use crate::services::model::remedy::{Remedy, TaskRemedy};
+use crate::services::model::tasks::failures::{self, Failures};
 use crate::services::model::tasks::history::has_exited;
 use crate::services::model::tasks::lifecycle::SlotKey;
-use crate::services::model::tasks::stop::{StopReason, reason_of};
 use crate::services::model::volumes::decision::Decision;
 use crate::services::model::wait::{Stage, Wait};
 use crate::services::rpc::control::ControlResult;
@@ -61,8 +61,8 @@ pub(super) fn explain(
     if let Some(remedy) = engine_error.and_then(|error| TaskRemedy::for_engine_error(&error)) {
         explanation.help.push(remedy.to_string());
     }
-    if let Some((reason, detail)) = reason_of(task)
-        && reason != StopReason::Terminated.code()
+    if let Some(detail) = TaskFacts::stop_detail(task)
+        && TaskFacts::stop(task) != Some(StopKind::Terminated)
     {
         explanation.summary += &format!("; stopped because {detail}");
     }

@@ -3,7 +3,6 @@ use tokio::time::sleep;
 use super::fixture::{Fault, Fixture, settle, task, volume};
 use crate::api::admin::ClusterVolumeState;
 use crate::api::csi;
-use crate::api::labels::VERSION_OF_LABEL;
 use crate::api::types::volume_access_mode::{AccessType, MountVolume, Scope, Sharing};
 use crate::api::types::volume_publish_status::State;
 use crate::api::types::{
@@ -337,7 +336,7 @@ async fn requests_have_one_capability_current_secrets_and_no_empty_messages() {
     f.create(secret("s1", "token.s1", "revoked")).await;
     f.change("s1", |old: &mut Secret| {
         let annotations = old.spec.as_mut().unwrap().annotations.as_mut().unwrap();
-        annotations.labels = [(VERSION_OF_LABEL.into(), "token".into())].into();
+        annotations.labels = [("swarmmanager.version-of".into(), "token".into())].into();
     })
     .await;
     f.create(secret("s2", "token", "value")).await;

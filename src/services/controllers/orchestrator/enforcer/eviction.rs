@@ -7,9 +7,9 @@ use crate::api::constraint::{self, Constraint};
 use crate::api::generic;
 use crate::api::task::{self, ASSIGNED, COMPLETE, READY};
 use crate::api::types::{Node, Resources, Service, Task};
+use crate::services::model::facts::{Order, Succession, was_evicted};
 use crate::services::model::filters::nodes::TaskUsage;
 use crate::services::model::rollout::has_unfinished_update;
-use crate::services::model::tasks::succession::{Order, Succession};
 use crate::storage::{By, ReadTx, StoreError};
 
 /// A selector of tasks to evict. It caches the parsed constraints of each service.
@@ -101,7 +101,7 @@ impl Evictor {
             let shares = |it: &Succession| it.order != Order::StartFirst || !task::is_placed(task);
             let succession =
                 Succession::of(task).filter(|it| task.desired_state == READY && shares(it));
-            let place = succession.map_or_else(|| task.id.clone(), |it| it.predecessor_id);
+            let place = succession.map_or_else(|| task.id.clone(), |it| it.predecessor_id.into());
             let old = kept.get(&place).copied();
             if self.may_stay(task, node) && try_reserve(&mut available, task, old) {
                 kept.insert(place, task);
@@ -139,7 +139,7 @@ impl Evictor {
 
 /// Returns true if the task has not terminated, been told to stop or been evicted.
 pub(super) fn is_evictable(task: &Task) -> bool {
-    task::is_runnable(task) && task::observed_state(task) < COMPLETE && !task::was_evicted(task)
+    task::is_runnable(task) && task::observed_state(task) < COMPLETE && !was_evicted(task)
 }
 
 /// Subtracts the task's reservation from `available`. Returns `false` and changes nothing if it

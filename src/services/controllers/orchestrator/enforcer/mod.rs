@@ -20,8 +20,8 @@ use crate::api::types::node_spec::Availability;
 use crate::api::types::{Node, Task};
 use crate::services::leader::reconcile::{Now, Reconciler, read, update_in_batches};
 use crate::services::leader::scan::{TaskLoader, load_alone};
+use crate::services::model::facts::StopReason;
 use crate::services::model::tasks::lifecycle;
-use crate::services::model::tasks::stop::StopReason;
 use crate::storage::{
     Action, AnyObject, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx,
 };

@@ -14,8 +14,8 @@ use crate::api::types::volume_spec::VolumeAvailability;
 use crate::api::types::{Task, Volume};
 use crate::services::leader::reconcile::{Now, Reconciler, read, update_in_batches};
 use crate::services::model::csi::claims::{attach_error, has_failed_attach};
+use crate::services::model::facts::StopReason;
 use crate::services::model::tasks::lifecycle;
-use crate::services::model::tasks::stop::StopReason;
 use crate::storage::{Action, By, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx};
 
 /// The enforcer's state between passes.
@@ -108,17 +108,14 @@ fn enforce(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
     };
     let is_waiting = task::observed_state(&task) == ASSIGNED;
     for attachment in &task.volumes {
-        let reason = match tx.get::<Volume>(&attachment.id)? {
+        let loss = match tx.get::<Volume>(&attachment.id)? {
             Some(volume) if is_drained(&volume) => {
-                StopReason::VolumeDrained(volume.spec().annotations().name.clone())
+                format!("{} is drained", volume.spec().annotations().name)
             }
-            None if is_waiting => StopReason::VolumeRemoved(attachment.source.clone()),
+            None if is_waiting => format!("{} was removed", attachment.source),
             _ => continue,
         };
-        let evict = |task: &mut Task| {
-            reason.record(task);
-            true
-        };
+        let evict = |task: &mut Task| StopReason::ClusterVolume(loss).record(task);
         return lifecycle::edit(tx, id, evict).map(drop);
     }
     let error = attach_error(&*tx, &task.volumes, &task.node_id)?;

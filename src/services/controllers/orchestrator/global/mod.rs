@@ -24,12 +24,12 @@ use crate::api::task::{self, REMOVE, SHUTDOWN};
 use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::{read, update_in_batches, update_item};
 use crate::services::model::drain;
+use crate::services::model::facts::{StopKind, StopReason, TaskFacts};
 use crate::services::model::rollout::{Goal, is_in_progress, is_outdated};
 use crate::services::model::tasks::eligibility::{Eligibility, NodeRequirements, is_eligible};
 use crate::services::model::tasks::lifecycle::{self, SlotKey, TaskFactory};
 use crate::services::model::tasks::restart::{RestartContext, keeps_slot, restart};
 use crate::services::model::tasks::start::DelayedStart;
-use crate::services::model::tasks::stop::{StopReason, is_removed_on_request};
 use crate::services::model::tasks::{slots, start};
 use crate::storage::{Action, Batch, By, ReadTx, Store, StoreError, Tx};
 
@@ -59,7 +59,8 @@ impl ServiceMode for GlobalMode {
     /// Queues the node of a task that is removed while it occupies its slot there.
     fn queue_for_task(pending: &mut Pending, task: &Task, action: Action) {
         let is_deleted_early = action == Action::Remove && task::is_runnable(task);
-        if task.slot == 0 && (is_deleted_early || is_removed_on_request(task)) {
+        let is_removed = || TaskFacts::stop(task) == Some(StopKind::TaskRemoved);
+        if task.slot == 0 && (is_deleted_early || is_removed()) {
             pending.nodes.insert(task.node_id.clone());
         }
     }

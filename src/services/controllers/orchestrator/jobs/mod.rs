@@ -27,9 +27,9 @@ use crate::api::types::node_status::State;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{Cluster, Node, ReplicatedJob, Service, Task, Version};
 use crate::services::leader::reconcile::{read, update_in_batches};
+use crate::services::model::facts::StopReason;
 use crate::services::model::rollout::is_outdated;
 use crate::services::model::tasks::lifecycle;
-use crate::services::model::tasks::stop::StopReason;
 use crate::storage::{Action, Batch, By, ReadTx, Store, StoreError, Tx};
 
 pub(super) use progress::slot_state;

@@ -14,12 +14,12 @@ use crate::api::task::{self, SHUTDOWN};
 use crate::api::time;
 use crate::api::types::{JobStatus, Service, Version};
 use crate::identity::pki::cert::sha256;
+use crate::services::model::facts::StopReason;
 use crate::services::model::release::{self, spec};
 use crate::services::model::rollout::dependencies::Readiness;
 use crate::services::model::rollout::status::StatusChange;
 use crate::services::model::rollout::{self, Goal};
 use crate::services::model::tasks::lifecycle;
-use crate::services::model::tasks::stop::StopReason;
 use crate::storage::{StoreError, Tx};
 
 /// The way in which a run ends.

@@ -23,7 +23,6 @@ use tracing::info;
 
 use super::release;
 use crate::api::admin::ScheduleState;
-use crate::api::failures;
 use crate::api::naming::short_task_name;
 use crate::api::release::is_owned;
 use crate::api::task::{self, ASSIGNED, COMPLETE, FAILED, RUNNING, is_timed};
@@ -33,6 +32,7 @@ use crate::api::types::{Node, Service, Task, UpdateStatus, Version};
 use crate::services::leader::reconcile::{Now, Reconciler, update_in_batches};
 use crate::services::model::cron::{NEVER, Schedule};
 use crate::services::model::tasks::eligibility::{Eligibility, NodeRequirements};
+use crate::services::model::tasks::failures;
 use crate::services::model::tasks::lifecycle::SlotKey;
 use crate::storage::{
     By, EventBatch, Interest, Query, ReadTx, Source, Store, StoreError, Table, Tx,

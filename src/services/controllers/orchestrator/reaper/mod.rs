@@ -26,9 +26,9 @@ use crate::api::types::{Cluster, Node, Service, Task, TaskState};
 use crate::services::leader::reconcile::{Now, Reconciler, read, update_items};
 use crate::services::leader::scan::{TaskLoader, load_alone};
 use crate::services::model::cluster::default_cluster;
+use crate::services::model::facts::TaskFacts;
 use crate::services::model::tasks::history::{RestartHistory, generation, is_own_failure};
 use crate::services::model::tasks::lifecycle::{self, SlotKey};
-use crate::services::model::tasks::suspend::is_suspended;
 use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx,
 };
@@ -503,7 +503,7 @@ fn plan_slots<'a>(
                 || orphans.contains(&task.id) || failures.contains(&task.id)
                 // While a spec is held, the slot's next task is made from this one.
                 || (is_last && release::command(service.spec()).is_some())
-                || (is_suspended(task) && (is_last || task::is_stopped(&service)))
+                || (TaskFacts::is_suspended(task) && (is_last || task::is_stopped(&service)))
                 || (is_last && (task.job_iteration.is_some() || occupies_slot()))
         };
         plans.push((slot, plan_slot(tasks, limit, must_keep)));

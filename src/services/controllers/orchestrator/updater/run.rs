@@ -27,6 +27,7 @@ use crate::api::task::{self, RUNNING, SETTLING_TIME};
 use crate::api::types::update_config::FailureAction;
 use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::Now;
+use crate::services::model::facts::TaskFacts;
 use crate::services::model::rollout::fallback::is_stand_in;
 use crate::services::model::rollout::is_outdated;
 use crate::services::model::rollout::policy::{self, Policy};
@@ -233,7 +234,7 @@ impl Run {
 
     /// Returns true if the stored task shows that its slot has outlasted the monitor period.
     fn has_passed(&self, task: &Task) -> bool {
-        task::longest_run(task) >= self.policy.monitor
+        TaskFacts::longest_run(task) >= self.policy.monitor
     }
 
     /// Starts the settling time of a running task, unless it has begun. Its monitor period cannot

@@ -5,20 +5,19 @@
 
 use std::sync::Arc;
 
-use crate::api::failures::has_succeeded;
 use crate::api::rollout::started_at;
 use crate::api::task::{self, ORPHANED, RUNNING, SHUTDOWN};
 use crate::api::time::timestamp_nanos;
 use crate::api::types::node_status::State;
 use crate::api::types::{Node, Service, Task};
+use crate::services::model::facts::{Cause, StopReason};
 use crate::services::model::rollout::is_outdated;
 use crate::services::model::rollout::policy::{changes_resolution_mode, is_in_progress};
 use crate::services::model::tasks::eligibility::is_eligible;
+use crate::services::model::tasks::failures::has_succeeded;
 use crate::services::model::tasks::history::is_own_failure;
 use crate::services::model::tasks::lifecycle::{self, SlotKey, TaskFactory};
 use crate::services::model::tasks::replace::{self, is_kept, without_move};
-use crate::services::model::tasks::stop::StopReason;
-use crate::services::model::tasks::succession::Cause;
 use crate::storage::{ReadTx, StoreError, Tx};
 
 /// The state of a slot after a step.

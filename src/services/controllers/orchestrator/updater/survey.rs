@@ -8,11 +8,11 @@ use std::collections::hash_map::{Entry, HashMap};
 use std::sync::Arc;
 
 use super::slot::{Vacancy, is_retried, vacancy_reason};
-use crate::api::failures::Failures;
 use crate::api::rollout::started_at;
 use crate::api::task::{self, RUNNING};
 use crate::api::time::timestamp_nanos;
 use crate::api::types::{Node, Service, Task};
+use crate::services::model::facts::TaskFacts;
 use crate::services::model::rollout::is_outdated;
 use crate::services::model::rollout::policy::{self, Policy};
 use crate::services::model::tasks::history::is_own_failure;
@@ -141,7 +141,7 @@ impl Survey {
             }
             // Unless it is a restart, assume that the update stopped its predecessor.
             Vacancy::Unknown
-                if self.is_from_this_update(task) && Failures::before(task).is_none() =>
+                if self.is_from_this_update(task) && TaskFacts::failures(task).is_none() =>
             {
                 self.starting.push((task.id.clone(), key))
             }
@@ -166,12 +166,12 @@ impl Survey {
         task: &Arc<Task>,
         key: &SlotKey,
     ) -> Result<(), StoreError> {
-        if task::longest_run(task) >= Policy::of(&self.service, self.slot_count).monitor {
+        if TaskFacts::longest_run(task) >= Policy::of(&self.service, self.slot_count).monitor {
             return Ok(());
         }
         let mut failed = Arc::clone(task);
         if !is_own_failure(task) {
-            if Failures::before(task).is_none() {
+            if TaskFacts::failures(task).is_none() {
                 return Ok(());
             }
             // Record the predecessor that failed. If it has been deleted, `task` stands in for it.

@@ -12,9 +12,9 @@ use super::names::{self, Namespace, Pattern, stack_of};
 use super::totals::{self, Tasks, Total};
 use super::{fields, settings};
 use crate::api::admin::Scope;
-use crate::api::labels::REMOVED_LABEL;
 use crate::api::naming::{STACK_LABEL, lower};
 use crate::api::types::*;
+use crate::api::versions::is_hidden;
 use crate::api::{network, pair};
 use crate::raft::MemberView;
 use crate::services::model::registries::{all_logins, login_registry};
@@ -390,8 +390,7 @@ impl Authorizer<'_> {
 /// label.
 fn is_hidden_version(object: &AnyObject) -> bool {
     let labels = object.annotations().map(|annotations| &annotations.labels);
-    matches!(object.table(), Table::Secret | Table::Config)
-        && labels.is_some_and(|labels| labels.contains_key(REMOVED_LABEL))
+    matches!(object.table(), Table::Secret | Table::Config) && labels.is_some_and(is_hidden)
 }
 
 /// Returns the ports at which a service could pose as a registry. Any name may lead to a node, and

@@ -10,9 +10,10 @@ use super::fields::{ALLOWED, Bound, NAME_BYTES};
 use super::totals::Total;
 use super::*;
 use crate::api::admin::Actor;
-use crate::api::labels::{RELEASE_COMMAND_LABEL, REMOVED_LABEL, SCHEDULE_LABEL};
+use crate::api::labels::{RELEASE_COMMAND_LABEL, SCHEDULE_LABEL};
 use crate::api::types::*;
 use crate::api::unknown::DESCRIPTORS;
+use crate::api::versions::is_hidden;
 use crate::raft::MemberView;
 use crate::services::model::registries::new_login;
 use crate::services::rpc::control::tests::{
@@ -617,7 +618,7 @@ async fn removed_config_stays_for_the_rollback_of_a_completed_update() {
         .unwrap();
     let hidden = fixture.get::<Config>("c").unwrap();
     let labels = &hidden.spec().annotations().labels;
-    assert!(labels.contains_key(REMOVED_LABEL));
+    assert!(is_hidden(labels));
 }
 
 fn of_stack(stack: &str) -> Option<Annotations> {

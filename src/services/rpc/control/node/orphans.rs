@@ -13,7 +13,7 @@ use prost::Message;
 use crate::api::types::{Node, Task, TaskState, TaskStatus};
 use crate::api::{task, time};
 use crate::runtime::blocking;
-use crate::services::model::tasks::stop::StopReason;
+use crate::services::model::facts::StopReason;
 use crate::services::rpc::control::error::{ControlError, ControlResult};
 use crate::storage::{By, ProposeError, ReadTx, Store, StoreError, Tx};
 
@@ -109,7 +109,8 @@ pub(crate) fn await_reports_again(tx: &mut Tx, node_id: &str) -> Result<(), Stor
             ..Task::clone(task)
         };
         if let Some(volume) = task.volumes.first() {
-            StopReason::VolumeDetached(volume.source.clone()).record(&mut task);
+            let loss = format!("{} was released when its node was removed", volume.source);
+            StopReason::ClusterVolume(loss).record(&mut task);
         }
         tx.update(task)?;
     }

@@ -18,10 +18,9 @@ use super::validate::{affinity, limits, service};
 use super::versions::base_name;
 use super::{ControlService, fetch, required};
 use crate::api::admin::{CredentialVersion, StoredUpdates};
-use crate::api::labels::RELEASE_OF_LABEL;
 use crate::api::naming::runtime_name;
 use crate::api::network::{attachments, is_ingress, needs_ingress};
-use crate::api::release::is_owned;
+use crate::api::release::{is_owned, selects_owned};
 use crate::api::types::*;
 use crate::api::{defaults, ids, pair, task, time};
 use crate::runtime::blocking;
@@ -157,7 +156,7 @@ fn asks_for_owned(filters: &list_services_request::Filters, job: &Service) -> bo
     let mut names = filters.names.iter().chain(&filters.name_prefixes);
     names.any(|it| it.eq_ignore_ascii_case(name))
         || filters.id_prefixes.contains(&job.id)
-        || filters.labels.contains_key(RELEASE_OF_LABEL)
+        || selects_owned(&filters.labels)
 }
 
 /// Adds an endpoint's published ports to the port index, which detects conflicts between services.

@@ -7,9 +7,10 @@ use std::sync::Arc;
 use tonic::Response;
 
 use crate::api::change::{ChangeKind, has_same_mounts};
-use crate::api::labels::{AFFINITY_LABEL, STOPPED_LABEL, VERSION_OF_LABEL};
+use crate::api::labels::{AFFINITY_LABEL, STOPPED_LABEL};
 use crate::api::types::volume_access_mode::Sharing;
 use crate::api::types::{Node, Secret, Service, ServiceSpec, Volume, mount};
+use crate::api::versions::former_name;
 use crate::api::{pair, release, stack, task, warnings};
 use crate::runtime::blocking;
 use crate::services::model::csi;
@@ -432,11 +433,7 @@ fn replaced_secrets(
             .get(&before.secret_name)
             .is_some_and(|id| **id != before.secret_id)
             && let Some(secret) = view.get::<Secret>(&before.secret_id)?
-            && secret
-                .spec()
-                .annotations()
-                .labels
-                .contains_key(VERSION_OF_LABEL)
+            && former_name(&secret.spec().annotations().labels).is_some()
         {
             names.insert(before.secret_name.as_str());
         }

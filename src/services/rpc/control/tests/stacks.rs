@@ -5,7 +5,6 @@ use update_service_request::Rollback;
 use super::*;
 use crate::api::labels::{
     AFTER_LABEL, IMMUTABLE_STACK_DATA_LABEL, RELEASE_COMMAND_LABEL, SCHEDULE_LABEL, STOPPED_LABEL,
-    VERSION_OF_LABEL,
 };
 use crate::api::naming::STACK_LABEL;
 use crate::api::task::{is_idle, iteration};
@@ -107,7 +106,7 @@ async fn old_version_stays_while_a_spec_or_a_live_task_uses_it() {
     let old = env.get::<Config>(&a.id).unwrap();
     let old = old.spec().annotations();
     assert_eq!(old.name, format!("{}.{}", &name[..51], &a.id[..12]));
-    assert_eq!(old.labels[VERSION_OF_LABEL], name);
+    assert_eq!(old.labels["swarmmanager.version-of"], name);
     assert_eq!(collect(env).await, "ab");
 
     // References to the old version stay valid, for an update and for a rollback.
@@ -147,7 +146,7 @@ async fn removal_takes_all_versions_unless_one_is_in_use() {
         Vec::from_iter(ok(response).configs.into_iter().map(|config| config.id))
     };
     assert_eq!(list(SHOP).await, [b.id.as_str()]);
-    let old_ones = [SHOP[0], (VERSION_OF_LABEL, "")];
+    let old_ones = [SHOP[0], ("swarmmanager.version-of", "")];
     assert_eq!(list(&old_ones).await, [a.id.as_str()]);
 
     assert_eq!(
@@ -175,7 +174,7 @@ async fn refused_change_of_data_changes_nothing() {
     };
     let before = env.all::<Config>();
     let other_stack: &[(&str, &str)] = &[(STACK_LABEL, "other")];
-    let forged: &[(&str, &str)] = &[SHOP[0], (VERSION_OF_LABEL, "plain")];
+    let forged: &[(&str, &str)] = &[SHOP[0], ("swarmmanager.version-of", "plain")];
     let docker_error = "only updates to Labels are allowed: the data differs";
     for (config, name, labels, data, expected) in [
         (&plain, "plain", SHOP, "b", docker_error),

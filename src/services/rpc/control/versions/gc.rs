@@ -9,10 +9,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Versioned, base_name, label};
-use crate::api::labels::{FALLBACK_LABEL, VERSION_OF_LABEL};
+use super::{Versioned, base_name, label, version_of};
+use crate::api::labels::FALLBACK_LABEL;
 use crate::api::task::{RUNNING, data_references, is_terminal};
 use crate::api::types::{Config, Secret, Service, TaskSpec, Volume};
+use crate::api::versions::FORMER_NAME_INDEX;
 use crate::services::leader::reconcile::{Now, Reconciler, read, update_in_batches};
 use crate::services::model::history;
 use crate::storage::{
@@ -87,7 +88,7 @@ fn may_release_version(change: &Arc<Change>) -> bool {
 /// Returns the IDs of the unused old versions. Reads tasks only if nothing else uses a version.
 fn find_unused<T: Versioned>(view: &ReadTx) -> Result<Vec<String>, StoreError> {
     let mut by_name: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    let (index, value) = (VERSION_OF_LABEL.to_owned(), String::new());
+    let (index, value) = (FORMER_NAME_INDEX.to_owned(), String::new());
     view.each::<T>(By::CustomPrefix { index, value }, |old| {
         let ids = by_name.entry(base_name(&**old).to_owned()).or_default();
         ids.push(old.id().to_owned());
@@ -128,7 +129,7 @@ fn secrets_of(volume: &Volume) -> impl Iterator<Item = &str> {
 /// Deletes a version that was unused, unless it has since got its name back or a new user.
 fn delete<T: Versioned>(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
     let stored = tx.get::<T>(id)?;
-    let old = stored.filter(|stored| label(&**stored, VERSION_OF_LABEL).is_some());
+    let old = stored.filter(|stored| version_of(&**stored).is_some());
     let lists_it = |volume: &Arc<Volume>| secrets_of(volume).any(|listed| listed == id);
     if let Some(old) = old
         && tx.count::<Service>((T::REFERENCED_BY)(id.to_owned()))? == 0

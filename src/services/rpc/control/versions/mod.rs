@@ -20,10 +20,11 @@ use super::list::filter::labels_match;
 use super::validate::labels;
 use super::{create_named, set_version};
 use crate::api::ids;
-use crate::api::labels::{IMMUTABLE_STACK_DATA_LABEL, REMOVED_LABEL, VERSION_OF_LABEL, is_true};
+use crate::api::labels::{IMMUTABLE_STACK_DATA_LABEL, is_true};
 use crate::api::naming::STACK_LABEL;
 use crate::api::task::data_references;
-use crate::api::types::{Annotations, Cluster, IndexEntry, Secret, Service, Version};
+use crate::api::types::{Annotations, Cluster, Secret, Service, Version};
+use crate::api::versions::{FORMER_NAME_INDEX, former_name, is_hidden, mark_hidden, mark_old};
 use crate::services::model::registries::login_registry;
 use crate::storage::store::proposal::MAX_REQUEST_BYTES;
 use crate::storage::{By, Source, StoreError, StoreObject, Tx};
@@ -95,7 +96,7 @@ pub(super) fn update<T: Versioned>(
     let name = &annotations.name;
     let data = requested.data_mut();
     let is_same_data = data.is_empty() || bool::from(stored.data_mut().ct_eq(data.as_slice()));
-    let is_old = label(&stored, VERSION_OF_LABEL).is_some();
+    let is_old = version_of(&stored).is_some();
     if is_old && !(is_rotation && is_same_data) {
         return Err(immutable("an old version cannot be changed"));
     }
@@ -141,19 +142,10 @@ fn retire<T: Versioned>(tx: &mut Tx, mut object: T, successor: &T) -> ControlRes
              but the limit is {TWO_VERSIONS_BYTES_MAX}; give the new one another name"
         )));
     }
-    rename_as_old(&mut object);
+    let id = object.id().to_owned();
+    mark_old(object.annotations_mut(), &id);
     tx.update(object)?;
     Ok(())
-}
-
-fn rename_as_old<T: Versioned>(object: &mut T) {
-    let name = base_name(&*object).to_owned();
-    // At most 64 characters, like any name.
-    let old_name = format!("{name:.51}.{:.12}", object.id());
-    let (annotations, key) = (object.annotations_mut(), VERSION_OF_LABEL.to_owned());
-    annotations.name = old_name;
-    annotations.labels.insert(key.clone(), name.clone());
-    annotations.indices.push(IndexEntry { key, val: name });
 }
 
 /// Removes `object` and its old versions. Fails if the spec of a service uses any. Those that the
@@ -174,7 +166,9 @@ pub(super) fn remove<T: Versioned>(
     let needed = BTreeSet::from_iter(needed.map(String::as_str));
     for version in versions {
         if needed.contains(version.id()) {
-            hide(tx, Arc::unwrap_or_clone(version))?;
+            let mut hidden = T::clone(&version);
+            mark_hidden(hidden.annotations_mut(), version.id());
+            tx.update(hidden)?;
         } else {
             tx.delete::<T>(version.id())?;
         }
@@ -199,15 +193,6 @@ fn check_unused<T: Versioned>(tx: &Tx, name: &str, versions: &[Arc<T>]) -> Contr
     )))
 }
 
-fn hide<T: Versioned>(tx: &mut Tx, mut object: T) -> Result<(), StoreError> {
-    if label(&object, VERSION_OF_LABEL).is_none() {
-        rename_as_old(&mut object);
-    }
-    let labels = &mut object.annotations_mut().labels;
-    labels.insert(REMOVED_LABEL.to_owned(), "true".to_owned());
-    tx.update(object).map(drop)
-}
-
 /// Deletes the hidden versions of `name`, although a rollback needs them. Returns whether one
 /// remains, because a rollback has brought it back into use.
 pub(super) fn purge_hidden<T: Versioned>(tx: &mut Tx, name: &str) -> Result<bool, StoreError> {
@@ -228,20 +213,25 @@ pub(super) fn old_versions<T: Versioned>(
     source: &impl Source,
     name: &str,
 ) -> Result<Vec<Arc<T>>, StoreError> {
-    let (index, value) = (VERSION_OF_LABEL.to_owned(), name.to_owned());
+    let (index, value) = (FORMER_NAME_INDEX.to_owned(), name.to_owned());
     let mut versions = source.find::<T>(By::Custom { index, value })?;
-    versions.retain(|old| label(&**old, VERSION_OF_LABEL) == Some(name));
+    versions.retain(|old| version_of(&**old) == Some(name));
     Ok(versions)
 }
 
 fn is_removed<T: Versioned>(object: &T) -> bool {
-    label(object, REMOVED_LABEL).is_some()
+    object.annotations().is_some_and(|it| is_hidden(&it.labels))
+}
+
+/// Returns the former name of an old version.
+fn version_of<T: Versioned>(object: &T) -> Option<&str> {
+    former_name(&object.annotations()?.labels).map(String::as_str)
 }
 
 /// Returns the name by which services refer to any version of the object.
 pub(super) fn base_name<T: Versioned>(object: &T) -> &str {
     let own_name = object.annotations().map_or("", |own| own.name.as_str());
-    label(object, VERSION_OF_LABEL).unwrap_or(own_name)
+    version_of(object).unwrap_or(own_name)
 }
 
 /// Returns whether a list with these label filters includes an object with `labels`. The list of a
@@ -251,9 +241,9 @@ pub(super) fn is_listed(
     filters: &BTreeMap<String, String>,
     labels: &BTreeMap<String, String>,
 ) -> bool {
-    let omits_old = filters.contains_key(STACK_LABEL) && !filters.contains_key(VERSION_OF_LABEL);
-    let is_omitted = omits_old && labels.contains_key(VERSION_OF_LABEL);
-    labels_match(filters, labels) && !is_omitted && !labels.contains_key(REMOVED_LABEL)
+    let omits_old = filters.contains_key(STACK_LABEL) && former_name(filters).is_none();
+    let is_omitted = omits_old && former_name(labels).is_some();
+    labels_match(filters, labels) && !is_omitted && !is_hidden(labels)
 }
 
 fn label<'a, T: StoreObject>(object: &'a T, key: &str) -> Option<&'a str> {

@@ -207,7 +207,7 @@ async fn only_a_stop_interrupts_the_preparation_of_a_task_with_a_network() {
 async fn internal_labels_do_not_reach_a_node() {
     let harness = Harness::leading(Settings::default(), ONE_NODE).await;
     let mut restarted = task("t1", "n1", TaskState::Assigned);
-    let failures = crate::api::failures::Failures {
+    let failures = crate::services::model::tasks::failures::Failures {
         count: 1,
         error: "exec: secret command".into(),
     };

@@ -3,7 +3,6 @@
 use super::assignments::{changes, secret};
 use super::*;
 use crate::api::admin::ClusterVolumeState;
-use crate::api::labels::VERSION_OF_LABEL;
 use crate::api::types::assignment::Item;
 use crate::api::types::update_volume_status_request::VolumeStatusUpdate;
 use crate::api::types::volume_publish_status::State;
@@ -120,7 +119,7 @@ async fn volume_is_sent_with_the_current_version_of_its_secret() {
     let retire = |old: &mut crate::api::types::Secret| {
         let spec = old.spec.get_or_insert_default();
         let labels = &mut spec.annotations.get_or_insert_default().labels;
-        labels.insert(VERSION_OF_LABEL.to_owned(), "new".to_owned());
+        labels.insert("swarmmanager.version-of".to_owned(), "new".to_owned());
     };
     harness.change("key", retire).await;
     harness.set_volume_state(State::PendingNodeUnpublish).await;

@@ -15,10 +15,10 @@ use super::releases::settings;
 use crate::api::change::ChangeKind;
 use crate::api::naming::STACK_LABEL;
 use crate::api::release::{command, is_attempt, is_held, owner_name};
-use crate::api::task::{is_stopped, was_interrupted};
+use crate::api::task::is_stopped;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, Task, TaskSpec, TaskState, Version};
-use crate::services::model::tasks::stop::reason_of;
+use crate::services::model::facts::{reason_of, was_interrupted};
 use crate::storage::{Action, AnyObject, Change};
 
 /// A service ID, and a version of its spec or the number of one of its runs.

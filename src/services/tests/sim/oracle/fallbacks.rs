@@ -9,7 +9,7 @@ use crate::api::release::{is_attempt, is_held};
 use crate::api::time;
 use crate::api::types::Task;
 use crate::api::types::update_status::UpdateState;
-use crate::services::model::tasks::stop::reason_of;
+use crate::services::model::facts::reason_of;
 
 /// The time within which a leader records that a spec has been tried.
 const NOTED_AFTER: Duration = Duration::from_secs(3);

@@ -19,9 +19,7 @@ use crate::api::task::{SETTLING_TIME, is_job, is_stopped};
 use crate::api::types::node_status::State;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, Task, TaskState};
-use crate::services::model::tasks::stop::reason_of;
-use crate::services::model::tasks::succession::Succession;
-use crate::services::model::tasks::suspend::is_suspended;
+use crate::services::model::facts::{Succession, TaskFacts, reason_of};
 use crate::storage::{Action, AnyObject, Change, EventBatch, StoreObject as _};
 
 /// The longest time for which a restart or a move waits for a dependency.
@@ -168,7 +166,10 @@ fn ends_slot(task: &Task, change: &Change, facts: &Facts) -> bool {
         let mut slot = facts.slot_of(task).iter().rev();
         return !slot.any(|it| facts.tasks.contains_key(&it.id));
     }
-    is_suspended(task) && change.old::<Task>().is_some_and(|old| !is_suspended(old))
+    TaskFacts::is_suspended(task)
+        && change
+            .old::<Task>()
+            .is_some_and(|old| !TaskFacts::is_suspended(old))
 }
 
 /// Returns true if a task may have to wait for a predecessor, for another release command, or for

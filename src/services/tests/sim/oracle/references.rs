@@ -6,8 +6,8 @@ use std::time::Duration;
 use super::super::{Hosts, Rule, Trace};
 use super::backlog::{Backlog, PROMPTLY};
 use super::facts::{Facts, file_ids, has_ended, is_wanted};
-use crate::api::labels::VERSION_OF_LABEL;
 use crate::api::types::{Annotations, Task};
+use crate::api::versions::former_name;
 
 /// The time within which a call to a disk service that works again has been repeated.
 const RETRY_TIME: Duration = Duration::from_secs(400);
@@ -39,7 +39,7 @@ pub(super) fn judge_deletion(id: &str, file: &Annotations, facts: &Facts, trace:
         .tasks
         .values()
         .filter(|task| is_wanted(task) && !has_ended(task));
-    if file.labels.contains_key(VERSION_OF_LABEL)
+    if former_name(&file.labels).is_some()
         && tasks.any(|task| {
             facts.service_of(task).is_some() && file_ids(task.spec()).any(|used| used == id)
         })
@@ -56,7 +56,7 @@ pub(super) fn survey(facts: &Facts, hosts: &Hosts, backlog: &mut Backlog) {
     for (id, file) in facts
         .files
         .iter()
-        .filter(|(_, it)| it.labels.contains_key(VERSION_OF_LABEL))
+        .filter(|(_, it)| former_name(&it.labels).is_some())
     {
         let specs = facts
             .services

@@ -19,7 +19,7 @@ use crate::api::stack::set_stopped;
 use crate::api::task::{is_job, is_stopped};
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, ServiceSpec, Task, TaskState};
-use crate::services::model::tasks::stop::reason_of;
+use crate::services::model::facts::reason_of;
 use crate::storage::{Action, AnyObject, EventBatch};
 
 /// The time after which a container has outlasted the monitor periods that scripts use.

@@ -14,7 +14,7 @@ use super::placement::fits;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::{Node, Task, TaskState};
-use crate::services::model::tasks::stop::reason_of;
+use crate::services::model::facts::reason_of;
 use crate::storage::{Action, AnyObject, Change, StoreObject as _};
 
 #[derive(Default)]

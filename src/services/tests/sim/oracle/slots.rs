@@ -14,14 +14,13 @@ use super::facts::{
     is_unfinished, is_wanted, meets_constraints, replicas,
 };
 use crate::api::release::{hold, is_held};
-use crate::api::task::{is_job, is_stopped, was_interrupted};
+use crate::api::task::{is_job, is_stopped};
 use crate::api::time;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State;
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::{Node, Service, Task, TaskState};
-use crate::services::model::tasks::stop::reason_of;
-use crate::services::model::tasks::suspend::is_suspended;
+use crate::services::model::facts::{TaskFacts, reason_of, was_interrupted};
 
 #[derive(Default)]
 pub(super) struct Restarts {
@@ -293,7 +292,7 @@ fn survey_history(service: &Service, facts: &Facts, backlog: &mut Backlog) {
             && task.desired_state == TaskState::Shutdown as i32
             && !facts.orphaned.contains(&task.id)
 // The tasks that a stop has marked stay until the slot is filled again.
-&& !(is_suspended(task) && facts.slot_of(task).last().is_some_and(|it| is_suspended(it)))
+&& !(TaskFacts::is_suspended(task) && facts.slot_of(task).last().is_some_and(|it| TaskFacts::is_suspended(it)))
         {
             let count = counts.entry(&facts.life(task).slot).or_default();
             *count += 1;

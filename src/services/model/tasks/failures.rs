@@ -1,16 +1,16 @@
 //! The causes of task exits, and the failure count of a crash loop.
 //!
-//! When the orchestrator restarts a task, it stores the count and the last error in the labels of
+//! When the orchestrator restarts a task, it stores the count and the last error in the facts of
 //! the replacement task, so both survive leader changes and the deletion of old tasks.
 
 use std::fmt;
 use std::time::Duration;
 
-use super::labels::{FAILURES_LABEL, LAST_ERROR_LABEL, NOTE_LABEL, ONE_SHOT_LABEL};
-use super::task;
-use super::types::restart_policy::RestartCondition;
-use super::types::task_status::RuntimeStatus;
-use super::types::{Task, TaskState};
+use crate::api::task;
+use crate::api::types::restart_policy::RestartCondition;
+use crate::api::types::task_status::RuntimeStatus;
+use crate::api::types::{Task, TaskState};
+use crate::services::model::facts::{TaskFacts, was_interrupted};
 
 /// Number of consecutive failures that counts as a crash loop.
 pub const CRASH_LOOP_FAILURES: u64 = 3;
@@ -44,11 +44,9 @@ impl Failures {
 
     /// Returns the failures that preceded `task`, whatever its state.
     pub(crate) fn before(task: &Task) -> Option<Failures> {
-        let labels = &task.annotations.as_ref()?.labels;
-        Some(Failures {
-            count: labels.get(FAILURES_LABEL)?.parse().ok()?,
-            error: labels.get(LAST_ERROR_LABEL)?.clone(),
-        })
+        let count = TaskFacts::failures(task)?;
+        let error = TaskFacts::last_error(task)?.into_owned();
+        Some(Failures { count, error })
     }
 
     /// Returns the failures up to and including a task that has exited.
@@ -59,11 +57,11 @@ impl Failures {
         }
     }
 
-    /// Stores the failures in the labels of a replacement task.
+    /// Stores the failures in the facts of a replacement task.
     pub(crate) fn record(self, replacement: &mut Task) {
-        let labels = &mut replacement.annotations.get_or_insert_default().labels;
-        labels.insert(FAILURES_LABEL.to_owned(), self.count.to_string());
-        labels.insert(LAST_ERROR_LABEL.to_owned(), self.error);
+        TaskFacts::edit(replacement, |facts| {
+            (facts.failures, facts.last_error) = (Some(self.count), Some(self.error.into()));
+        });
     }
 }
 
@@ -79,7 +77,7 @@ impl fmt::Display for Failures {
 /// Returns a task's error with its exit code, or an empty string if it has neither. Exit code 0
 /// counts as an error too, unless the task belongs to a job.
 pub fn cause(task: &Task) -> String {
-    if task::was_interrupted(task) {
+    if was_interrupted(task) {
         return "ended with a restart of its Engine".to_owned();
     }
     let status = task.status();
@@ -87,7 +85,7 @@ pub fn cause(task: &Task) -> String {
     if error.is_empty() && status.state() == TaskState::Complete && task.job_iteration.is_none() {
         // An Engine stops an unhealthy container, but reports no error if the container then exits
         // with code 0.
-        let hint = if has_health_check(task) {
+        let hint = if task::has_health_check(task) {
             ", possibly after failing its health check"
         } else {
             ""
@@ -110,15 +108,12 @@ pub fn cause(task: &Task) -> String {
 /// replaces it with `placeholder`. A node's error can quote any part of the spec, such as a command
 /// or the options of a mount, so only known beginnings are kept.
 pub(crate) fn redact_error(task: &mut Task, placeholder: &str) {
-    let note = task
-        .annotations
-        .as_ref()
-        .and_then(|it| it.labels.get(NOTE_LABEL));
+    let is_note = TaskFacts::note(task).as_deref() == Some(&task.status().err);
     // A manager writes the note, and the errors until the task is assigned.
     if let Some(status) = &mut task.status
         && status.state >= task::ASSIGNED
         && !status.err.is_empty()
-        && note != Some(&status.err)
+        && !is_note
     {
         let error = &mut status.err;
         match error.find(')') {
@@ -138,7 +133,7 @@ pub(crate) fn has_succeeded(task: &Task) -> bool {
     seems_finished(task)
         && (task.job_iteration.is_some()
             || task::restart_condition(task) == RestartCondition::None
-            || is_one_shot(task))
+            || TaskFacts::is_one_shot(task))
 }
 
 /// Returns true if the task has exited with code 0, and nothing suggests that it was meant to run
@@ -146,7 +141,7 @@ pub(crate) fn has_succeeded(task: &Task) -> bool {
 pub(crate) fn seems_finished(task: &Task) -> bool {
     let may_exit = || match task::restart_condition(task) {
         RestartCondition::None => true,
-        RestartCondition::OnFailure => task::longest_run(task) < SERVER_RUN_MIN,
+        RestartCondition::OnFailure => TaskFacts::longest_run(task) < SERVER_RUN_MIN,
         RestartCondition::Any => false,
     };
     task::is_completed_job_task(task) || (has_exited_cleanly(task) && may_exit())
@@ -156,25 +151,14 @@ pub(crate) fn seems_finished(task: &Task) -> bool {
 /// in between changes nothing, so a migration that needs a second attempt still succeeds.
 pub(crate) fn inherit_one_shot(task: &mut Task, previous: &Task) {
     let is_command = has_exited_cleanly(previous)
-        || (is_one_shot(previous) && task::observed_state(previous) != task::RUNNING);
+        || (TaskFacts::is_one_shot(previous) && task::observed_state(previous) != task::RUNNING);
     if is_command && task::restart_condition(task) == RestartCondition::OnFailure {
-        let labels = &mut task.annotations.get_or_insert_default().labels;
-        labels.insert(ONE_SHOT_LABEL.to_owned(), String::new());
+        TaskFacts::edit(task, |facts| facts.is_one_shot = true);
     }
-}
-
-fn is_one_shot(task: &Task) -> bool {
-    task.annotations().labels.contains_key(ONE_SHOT_LABEL)
 }
 
 fn has_exited_cleanly(task: &Task) -> bool {
     task::observed_state(task) == task::COMPLETE
-        && !task::was_interrupted(task)
-        && !has_health_check(task)
-}
-
-/// Returns whether the task's spec has a health check. The test `NONE` turns the check off.
-pub(crate) fn has_health_check(task: &Task) -> bool {
-    let check = task.spec().container().healthcheck.as_ref();
-    check.is_some_and(|check| check.test != ["NONE"])
+        && !was_interrupted(task)
+        && !task::has_health_check(task)
 }
