@@ -37,7 +37,6 @@ pub mod pair;
 pub(crate) mod presence;
 pub mod release;
 pub mod roles;
-pub mod rollout;
 pub mod stack;
 pub mod task;
 pub mod template;

@@ -1,16 +1,13 @@
 //! Release commands, as they appear in the objects of the API.
 //!
 //! A spec is *held* until its release command has succeeded. The command runs as a job, which the
-//! service *owns*. A *hold* is a number that ties the two together: it is the spec version of the
-//! job and its tasks. The owner stores it in `job_status`, which only jobs use otherwise, so that
-//! telling whether a service is held takes no further read.
+//! service *owns*. This module has the names and labels that tie the two together.
 
 use std::collections::BTreeMap;
 
 use super::labels::{RELEASE_COMMAND_LABEL, RELEASE_OF_LABEL};
 use super::naming::STACK_LABEL;
-use super::task::is_job;
-use super::types::{Annotations, IndexEntry, JobStatus, Service, ServiceSpec, Task, Version};
+use super::types::{Annotations, IndexEntry, Service, ServiceSpec, Task};
 
 /// The end of the name of an owned job. No client can create a service whose name has a dot.
 const JOB_SUFFIX: &str = ".release";
@@ -21,27 +18,6 @@ pub(crate) const STACK_INDEX: &str = RELEASE_OF_LABEL;
 /// Returns the text of a spec's release command.
 pub fn command(spec: &ServiceSpec) -> Option<&String> {
     spec.annotations().labels.get(RELEASE_COMMAND_LABEL)
-}
-
-/// Returns the hold of the service's spec, or `None` if the spec may be rolled out.
-pub fn hold(service: &Service) -> Option<u64> {
-    let hold = service.job_status.as_ref()?.job_iteration?.index;
-    (!is_job(service) && command(service.spec()).is_some()).then_some(hold)
-}
-
-/// Returns true if the service's spec waits for its release command.
-pub fn is_held(service: &Service) -> bool {
-    hold(service).is_some()
-}
-
-/// Sets or clears the hold. Does nothing for a job.
-pub(crate) fn set_hold(service: &mut Service, hold: Option<u64>) {
-    if !is_job(service) {
-        service.job_status = hold.map(|index| JobStatus {
-            job_iteration: Some(Version { index }),
-            last_execution: None,
-        });
-    }
 }
 
 /// Returns the name of the job that runs the release command of the service with this name.

@@ -47,7 +47,7 @@ pub(crate) fn dependency_candidates(spec: &ServiceSpec) -> Vec<[String; 2]> {
         .collect()
 }
 
-pub(crate) fn is_stopped(spec: &ServiceSpec) -> bool {
+pub fn is_stopped(spec: &ServiceSpec) -> bool {
     let value = spec.annotations().labels.get(STOPPED_LABEL);
     value.is_some_and(|value| value == "true")
 }

@@ -13,15 +13,12 @@ use std::time::Duration;
 
 use prost_types::Timestamp;
 
-use crate::api::labels::{self, RUN_DEADLINE_LABEL, SCHEDULE_LABEL};
-use crate::api::rollout::Phase;
+use crate::api::labels::SCHEDULE_LABEL;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::service_spec::Mode;
-use crate::api::types::{
-    Node, Resources, Service, Task, TaskSpec, TaskState, Version, mount, node_status,
-};
-use crate::api::{defaults, stack, time};
+use crate::api::types::{Node, Resources, Service, Task, TaskSpec, TaskState, mount, node_status};
+use crate::api::{defaults, time};
 
 pub(crate) const NEW: i32 = TaskState::New as i32;
 pub(crate) const PENDING: i32 = TaskState::Pending as i32;
@@ -157,7 +154,7 @@ pub(crate) fn last_in_slot(tasks: &[Arc<Task>]) -> Option<&Arc<Task>> {
     tasks.max_by_key(|task| slot_order_key(task))
 }
 
-pub fn mode(service: &Service) -> Option<&Mode> {
+fn mode(service: &Service) -> Option<&Mode> {
     service.spec.as_ref()?.mode.as_ref()
 }
 
@@ -177,46 +174,10 @@ pub fn is_global(service: &Service) -> bool {
     matches!(mode(service), Some(Mode::Global(_) | Mode::GlobalJob(_)))
 }
 
-/// Returns a job's current iteration, or `None` for other modes.
-pub fn iteration(service: &Service) -> Option<Version> {
-    let iteration = service.job_status().job_iteration;
-    is_job(service).then(|| iteration.unwrap_or_default())
-}
-
-/// Returns true if the task does not belong to its job's current iteration.
-pub(crate) fn is_stale_iteration(task: &Task, service: &Service) -> bool {
-    task.job_iteration != iteration(service)
-}
-
 /// Returns the schedule of a job, or `None` for any other service.
 pub fn schedule(service: &Service) -> Option<&str> {
     let text = service.spec().annotations().labels.get(SCHEDULE_LABEL)?;
     is_job(service).then_some(text.as_str())
-}
-
-/// Returns the time after which a job's run is stopped, or `None` for any other service.
-pub(crate) fn run_deadline(service: &Service) -> Option<Duration> {
-    labels::deadline(service.spec().annotations(), RUN_DEADLINE_LABEL).filter(|_| is_job(service))
-}
-
-/// Returns true for a job with a schedule or a deadline, and for that of a release command.
-pub(crate) fn is_timed(service: &Service) -> bool {
-    schedule(service).is_some()
-        || run_deadline(service).is_some()
-        || super::release::is_owned(service)
-}
-
-/// Returns true if an operator has stopped the service.
-pub fn is_stopped(service: &Service) -> bool {
-    stack::is_stopped(service.spec())
-}
-
-/// Returns true for a service that gets no tasks: one that is stopped, or a job until its next run.
-/// A failure ends only the run of a timed job: an ordinary global job still runs on the nodes that
-/// join later, as in Docker.
-pub fn is_idle(service: &Service) -> bool {
-    let phase = Phase::of(service);
-    is_stopped(service) || phase == Phase::Idle || (phase == Phase::Failed && is_timed(service))
 }
 
 /// Returns the replica count of a replicated service, or 0 for other modes.
@@ -225,15 +186,6 @@ pub fn replicas(service: &Service) -> u64 {
         Some(Mode::Replicated(replicated)) => replicated.replicas,
         _ => 0,
     }
-}
-
-/// Returns the time for which a new task of the service must run to count as stable.
-pub fn monitor_period(service: &Service) -> Duration {
-    let config = match Phase::of(service) {
-        Phase::RolledBack => service.spec().rollback(),
-        _ => service.spec().update(),
-    };
-    time::to_std_or_zero(Some(&config.monitor.unwrap_or(defaults::UPDATE_MONITOR)))
 }
 
 /// Returns true if the node (`None` if removed) loses its tasks. Paused, unknown and disconnected

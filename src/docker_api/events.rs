@@ -17,7 +17,6 @@ use super::filters::Filters;
 use super::models::{self, Fields, Writer};
 use super::state::LocalNode;
 use crate::api::pair;
-use crate::api::rollout::Phase;
 use crate::api::types::control_client::ControlClient;
 use crate::api::types::object::Object;
 use crate::api::types::watch_client::WatchClient;
@@ -28,6 +27,7 @@ use crate::api::types::{
 };
 use crate::api::versions::{former_name, is_hidden};
 use crate::api::{naming, time};
+use crate::services::model::workload::Phase;
 use crate::services::rpc::control::METADATA_APPLIED_INDEX;
 
 /// The number of past events kept for `?since=`, and the most that a subscriber may fall behind.

@@ -15,9 +15,10 @@ use crate::resolve;
 use crate::service::wait::{self, POLL_INTERVAL, WaitOptions};
 use swarm_manager::api::admin::service_progress::Phase;
 use swarm_manager::api::stack;
-use swarm_manager::api::task::{is_job, is_stopped};
+use swarm_manager::api::task::is_job;
 use swarm_manager::api::types::{Service, UpdateServiceRequest};
 use swarm_manager::cli::output;
+use swarm_manager::services::model::workload::{Goal, Workload};
 
 /// The default timeout of a stop, which leaves a release command its default hour.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
@@ -73,7 +74,7 @@ async fn stop(context: &mut Context, args: &Args, services: &[Service]) -> Resul
             loop {
                 let (progress, current) = wait::load(context, &service.id).await?;
                 ensure!(
-                    is_stopped(&current),
+                    Workload::of(&current).goal == Goal::Stopped,
                     "cannot stop stack {name}: service {} was started again, as by a deploy",
                     resolve::service_name(service)
                 );
@@ -135,7 +136,7 @@ async fn start(context: &mut Context, args: &Args, services: &[Service]) -> Resu
 async fn set_stopped(context: &mut Context, id: &str, stopped: bool) -> Result<Service> {
     retry_transient(RETRY_TIMEOUT, async || {
         let mut service = resolve::service(context, id).await?;
-        if is_stopped(&service) == stopped {
+        if stack::is_stopped(service.spec()) == stopped {
             return Ok(service);
         }
         stack::set_stopped(service.spec.get_or_insert_default(), stopped);

@@ -8,6 +8,7 @@ use jiff::tz::{self, TimeZone};
 use crate::api::task;
 use crate::api::types::Service;
 use crate::api::validate::{Invalid, nearest};
+use crate::services::model::workload::{Goal, Workload};
 
 const ZONE_PREFIX: &str = "CRON_TZ=";
 
@@ -23,9 +24,8 @@ const LAST_CYCLE: i64 = (croner::YEAR_UPPER_LIMIT as i64 - 30 - 1970) * 31_556_9
 /// Returns the first time after `now` at which a service runs, if it is a scheduled job.
 pub fn next_run(service: &Service, now: i64) -> Option<i64> {
     let schedule = Schedule::parse(task::schedule(service)?).ok()?;
-    schedule
-        .next_after(now)
-        .filter(|_| !task::is_stopped(service))
+    let is_enabled = Workload::of(service).goal != Goal::Stopped;
+    schedule.next_after(now).filter(|_| is_enabled)
 }
 
 /// The times at which a job runs.

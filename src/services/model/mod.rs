@@ -22,3 +22,4 @@ pub(crate) mod rollout;
 pub mod tasks;
 pub mod volumes;
 pub(crate) mod wait;
+pub mod workload;

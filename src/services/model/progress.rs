@@ -16,7 +16,7 @@ use super::tasks::eligibility::{Eligibility, NodeRequirements};
 use super::tasks::failures::{Failures, has_succeeded};
 use super::tasks::history::has_exited;
 use super::tasks::lifecycle::SlotKey;
-use crate::api::release::is_held;
+use super::workload::{Workload, is_stale_iteration, iteration};
 use crate::api::task::{self, ASSIGNED, COMPLETE, READY, REMOVE, RUNNING};
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{Node, Service, Task, TaskState};
@@ -103,7 +103,8 @@ impl Progress {
                 paused.unwrap_or_default(),
             )
         };
-        let (slots, concurrency) = match task::mode(service) {
+        let Workload { mode, goal, .. } = Workload::of(service);
+        let (slots, concurrency) = match mode {
             Some(Mode::ReplicatedJob(job)) => (job.total_completions, job.max_concurrent),
             Some(Mode::Global(_) | Mode::GlobalJob(_)) => {
                 let requirements = NodeRequirements::of(service);
@@ -114,16 +115,12 @@ impl Progress {
             }
             _ => (task::replicas(service), u64::MAX),
         };
-        let concurrency = if task::is_idle(service) {
-            0
-        } else {
-            concurrency
-        };
+        let concurrency = if goal.has_tasks() { concurrency } else { 0 };
         let is_completed = |state| is_job && state == COMPLETE;
         let completed = counts.sum(|_, state| is_completed(state));
         let key = (
             service.id.clone(),
-            task::iteration(service).map(|version| version.index),
+            iteration(service).map(|version| version.index),
         );
         let on_down_nodes = view.running_on_down_nodes()?.get(&key).unwrap_or(&0);
         Ok(Progress {
@@ -154,7 +151,7 @@ fn count_job_tasks(
     let requirements = NodeRequirements::of(job);
     let (mut counts, mut node_ids) = (TaskCounts::default(), HashSet::new());
     view.each::<Task>(By::ServiceId(job.id.clone()), |task| {
-        if !task::is_stale_iteration(task, job) {
+        if !is_stale_iteration(task, job) {
             counts.add(task);
             if fills_slot(task) || nodes.is_eligible(task, &requirements) {
                 node_ids.insert(task.node_id.clone());
@@ -219,7 +216,7 @@ impl TaskScan {
             let is_old = task::time_in_state(task, now) >= stable_after;
             scan.add(service, task, nodes.of_task(task), is_old, now);
         })?;
-        if progress.unfilled() > 0 || task::is_idle(service) {
+        if progress.unfilled() > 0 || !Workload::of(service).goal.has_tasks() {
             scan.add_ended(view, service, nodes)?;
         }
         Ok(scan)
@@ -250,8 +247,7 @@ impl TaskScan {
         if !is_active(task, service) {
             return;
         }
-        if matches!(task::mode(service), Some(Mode::Global(_))) && node.is_some_and(task::is_paused)
-        {
+        if task::is_global(service) && !task::is_job(service) && node.is_some_and(task::is_paused) {
             self.paused_nodes.insert(task.node_id.clone());
             self.running_on_paused += u64::from(is_running);
             return;
@@ -259,7 +255,7 @@ impl TaskScan {
         if is_outdated(service, task, node) {
             return;
         }
-        self.updated += u64::from(is_running && !is_held(service));
+        self.updated += u64::from(is_running && Workload::of(service).hold.is_none());
         self.is_unstable |= is_running && !is_old;
         if is_refused(task) {
             self.blocked.get_or_insert_with(|| task.clone());
@@ -308,7 +304,7 @@ impl TaskScan {
 pub(crate) fn is_active(task: &Task, service: &Service) -> bool {
     task::is_runnable(task)
         && !task::is_completed_job_task(task)
-        && !task::is_stale_iteration(task, service)
+        && !is_stale_iteration(task, service)
 }
 
 /// Returns true if the allocator or the scheduler has refused the task for now.
@@ -349,7 +345,7 @@ fn find_ends(view: &ReadTx, service: &Service, nodes: &Nodes) -> Result<Vec<Slot
     let requirements = NodeRequirements::of(service);
     let has_slot = |task: &Task| {
         task.desired_state < REMOVE
-            && !task::is_stale_iteration(task, service)
+            && !is_stale_iteration(task, service)
             && (!task::is_global(service) || nodes.is_eligible(task, &requirements))
     };
     let mut last_by_slot: HashMap<SlotKey, SlotEnd> = HashMap::new();

@@ -14,7 +14,6 @@ use crate::api::admin::{
 };
 use crate::api::findings::Severity::{self, Critical, Note, Warning};
 use crate::api::naming::{node_display_name, short_task_name};
-use crate::api::rollout::Phase;
 use crate::api::task::has_failed;
 use crate::api::time::rfc3339_secs;
 use crate::api::types::TaskState;
@@ -29,6 +28,7 @@ use crate::services::model::remedy::{
 };
 use crate::services::model::tasks::failures::{self, CRASH_LOOP_FAILURES};
 use crate::services::model::wait::Cause;
+use crate::services::model::workload::{Phase, Workload, phase_message};
 use crate::services::rpc::dispatcher::Duplicate;
 use crate::storage::dir::files::parent_of;
 
@@ -121,7 +121,7 @@ pub(crate) struct Problem {
 #[cfg(test)]
 pub(crate) fn diagnose_store(view: &crate::storage::ReadTx, now: i64) -> Vec<Problem> {
     let mut facts = Facts {
-        workload: super::Workload::read(view, now).unwrap().into(),
+        workload: super::WorkloadFacts::read(view, now).unwrap().into(),
         ..Facts::default()
     };
     facts.local.status.leader_raft_id = 1;
@@ -1144,7 +1144,7 @@ impl Checks<'_> {
             return;
         };
         let name = service.name();
-        let is_held = release::is_held(&service.service);
+        let is_held = Workload::of(&service.service).hold.is_some();
         let (kind, remedy) = match state {
             Phase::RollingBack | Phase::RollbackPaused => (
                 "rollback",
@@ -1193,8 +1193,7 @@ impl Checks<'_> {
         let finding = self.add(Kind::UpdateBlocked, Warning, name, message, fix);
         if has_command_failed {
             // A command that never started, as with a mistyped image, has no log.
-            let status = service.service.update_status();
-            finding.task_error.clone_from(&status.message);
+            finding.task_error = phase_message(&service.service).to_owned();
         } else if let Some(task) = &service.scan.last_exit
             && state.is_paused()
         {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::workload::Workload;
+use super::workload::WorkloadFacts;
 use crate::api::admin::{
     ConsistencyReport, HostFacts, ManagerFacts, MemberStatus, NetworkUsage, NotifyStatus,
     StatusResponse, Validity,
@@ -18,7 +18,7 @@ pub(super) struct Facts {
     /// The other managers that responded. Empty for `/metrics`, as Prometheus scrapes each manager.
     pub peers: Vec<Manager>,
     /// The nodes, services and tasks. Empty if the store is locked or unreadable.
-    pub workload: Arc<Workload>,
+    pub workload: Arc<WorkloadFacts>,
     /// The reason why the store is unreadable.
     pub store_error: Option<String>,
 }

@@ -62,7 +62,7 @@ use facts::Facts;
 use notify::Notifier;
 #[cfg(test)]
 pub(crate) use page::service::detail as page_detail;
-use workload::Workload;
+use workload::WorkloadFacts;
 
 /// The longest that an unresponsive manager delays a diagnosis. It allows for a new connection on
 /// a link that loses packets.
@@ -90,7 +90,7 @@ pub(crate) struct Collector {
     peer_channels: Mutex<BTreeMap<String, Channel>>,
     manager_facts: Cache<ManagerFacts>,
     missing_plugins: Cache<BTreeMap<String, String>>,
-    workload: Cache<Result<Arc<Workload>, StoreError>>,
+    workload: Cache<Result<Arc<WorkloadFacts>, StoreError>>,
     tasks_by_node: Cache<Arc<page::TasksByNode>>,
     /// The ID and the detail document of the service that was requested last.
     service_detail: Cache<(String, Result<String, StoreError>)>,
@@ -197,7 +197,7 @@ impl Collector {
         };
         if let Some(sources) = self.sources() {
             let store = sources.admin.store.clone();
-            let read = move || store.view(|view| Workload::read(view, time::now().seconds));
+            let read = move || store.view(|view| WorkloadFacts::read(view, time::now().seconds));
             match self.workload.get(move || read().map(Arc::new)).await {
                 Ok(workload) => facts.workload = workload,
                 Err(error) => facts.store_error = Some(error.to_string()),

@@ -8,7 +8,7 @@ use prost_types::Timestamp;
 
 use super::facts::Facts;
 use super::gauges::Gauges;
-use super::workload::{NodeFacts, ServiceFacts, Workload};
+use super::workload::{NodeFacts, ServiceFacts, WorkloadFacts};
 use super::{checks, page};
 use crate::api::admin::{
     BackupSchedule, ConsistencyReport, Fault, MemberStateHash, MemberStatus, NetworkUsage,
@@ -354,7 +354,7 @@ fn engine_manager_endangers_data() {
             facts.local.status.members[1].engine = is_engine;
             let mut service = ServiceFacts::default();
             service.data.is_stateful = is_stateful;
-            facts.workload = Arc::new(Workload {
+            facts.workload = Arc::new(WorkloadFacts {
                 services: [("db".to_owned(), service)].into(),
                 ..Default::default()
             });
@@ -378,7 +378,7 @@ fn manager_that_would_start_a_stopped_service_is_reported() {
             let spec = Arc::make_mut(&mut db.service).spec.get_or_insert_default();
             spec.annotations.get_or_insert_default().name = "db".to_owned();
             crate::api::stack::set_stopped(spec, is_stopped);
-            facts.workload = Arc::new(Workload {
+            facts.workload = Arc::new(WorkloadFacts {
                 services: [("db".to_owned(), db)].into(),
                 ..Default::default()
             });
@@ -407,7 +407,7 @@ fn failed_and_missed_runs_are_reported() {
     let change = |facts: &mut Facts| {
         let mut job = ServiceFacts::default();
         (job.schedule.failure, job.schedule.missed) = ("exit 1".to_owned(), DAY);
-        facts.workload = Arc::new(Workload {
+        facts.workload = Arc::new(WorkloadFacts {
             services: [("job".to_owned(), job)].into(),
             ..Default::default()
         });
@@ -432,7 +432,7 @@ fn findings_of_one_check_are_bounded() {
             },
         )
     };
-    let workload = Arc::new(Workload {
+    let workload = Arc::new(WorkloadFacts {
         nodes: (0..1000).map(down).collect(),
         ..Default::default()
     });
@@ -463,7 +463,7 @@ fn findings_of_one_stack_do_not_displace_those_of_another() {
         (name, job)
     };
     let crowd = (0..100).map(|number| failed_job("app", number));
-    let workload = Arc::new(Workload {
+    let workload = Arc::new(WorkloadFacts {
         services: crowd.chain([failed_job("shop", 0)]).collect(),
         ..Default::default()
     });
@@ -526,7 +526,7 @@ async fn add_task(store: &Store, state: TaskState, seconds: i64) -> Arc<Task> {
 
 fn facts_at(store: &Store, now: i64) -> Facts {
     Facts {
-        workload: Arc::new(store.view(|view| Workload::read(view, now)).unwrap()),
+        workload: Arc::new(store.view(|view| WorkloadFacts::read(view, now)).unwrap()),
         ..healthy()
     }
 }
@@ -807,7 +807,7 @@ fn manager_whose_engine_is_down_is_not_to_be_removed() {
         swarmd_id: Some("m2".into()),
         ..Default::default()
     };
-    facts.workload = Arc::new(Workload {
+    facts.workload = Arc::new(WorkloadFacts {
         nodes: [("e2".to_owned(), engine)].into(),
         ..Default::default()
     });
@@ -826,7 +826,7 @@ fn former_manager_is_told_to_rejoin() {
         is_manager: true,
         ..Default::default()
     };
-    facts.workload = Arc::new(Workload {
+    facts.workload = Arc::new(WorkloadFacts {
         nodes: [("e4".to_owned(), engine)].into(),
         ..Default::default()
     });

@@ -17,7 +17,6 @@ use super::drivers::{self, VolumeFacts};
 use crate::api::admin::ScheduleState;
 use crate::api::network::DEFAULT_ADDRESS_POOL;
 use crate::api::release;
-use crate::api::rollout::Phase;
 use crate::api::task::{self, COMPLETE, FAILED, REJECTED, REMOVE, RUNNING};
 use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State;
@@ -34,6 +33,7 @@ use crate::services::model::rollout::has_unfinished_update;
 use crate::services::model::volumes::homes::Homes;
 use crate::services::model::volumes::spec::Affinity;
 use crate::services::model::wait::{PendingReason, Wait, Waits};
+use crate::services::model::workload::{Goal, Phase, Workload};
 use crate::services::rpc::dispatcher::Duplicate;
 use crate::storage::tables::counts::TaskCounts;
 use crate::storage::{By, ReadTx, Source as _, StoreError};
@@ -48,7 +48,7 @@ const FULL_SCAN_TASKS_MAX: u64 = 10_000;
 const WAITS_MAX: usize = 10;
 
 #[derive(Default)]
-pub(super) struct Workload {
+pub(super) struct WorkloadFacts {
     /// The time of the summary.
     pub now: i64,
     /// By ID. A pair is one node.
@@ -176,15 +176,15 @@ impl ServiceFacts {
 
     /// Returns the phase of an unfinished update or rollback.
     pub(crate) fn rollout(&self) -> Option<Phase> {
-        (has_unfinished_update(&self.service) && !task::is_stopped(&self.service))
-            .then(|| Phase::of(&self.service))
+        let Workload { goal, phase, .. } = Workload::of(&self.service);
+        (has_unfinished_update(&self.service) && goal != Goal::Stopped).then_some(phase)
     }
 }
 
-impl Workload {
+impl WorkloadFacts {
     /// Summarizes `view` at `now`, in Unix seconds.
-    pub(crate) fn read(view: &ReadTx, now: i64) -> Result<Workload, StoreError> {
-        let mut workload = Workload {
+    pub(crate) fn read(view: &ReadTx, now: i64) -> Result<WorkloadFacts, StoreError> {
+        let mut workload = WorkloadFacts {
             now,
             tasks: view.task_totals().clone(),
             faulty_volumes: drivers::faulty_volumes(view)?,
@@ -295,11 +295,12 @@ fn service_facts(
         service: service.clone(),
         ..Default::default()
     };
-    if task::is_stopped(service) {
+    let Workload { goal, is_timed, .. } = Workload::of(service);
+    if goal == Goal::Stopped {
         return Ok(facts);
     }
     facts.ignored_dependencies = dependencies::ignored(view, service)?;
-    if task::is_timed(service) {
+    if is_timed {
         facts.schedule = view.record_or_default::<ScheduleState>(&service.id)?;
         facts.next_run = cron::next_run(service, now);
     }
@@ -307,7 +308,7 @@ fn service_facts(
     let is_job = task::is_job(service);
     // Counting a job reads its tasks, and a finished one has none that are desired or running.
     let unfinished = counts.sum(|desired, state| desired < REMOVE && state != COMPLETE);
-    if task::is_idle(service) || (is_job && unfinished == 0 && counts.total() > 0) {
+    if goal == Goal::Idle || (is_job && unfinished == 0 && counts.total() > 0) {
         return Ok(facts);
     }
     facts.progress = Progress::of(view, service, nodes)?;

@@ -14,9 +14,10 @@ use crate::api::types::{
     ContainerSpec, GlobalJob, JobStatus, ReplicatedJob, Resource, RestartPolicy, Service,
     ServiceSpec, node_status, task_spec,
 };
-use crate::services::controllers::orchestrator::jobs::schedule::{JobTimer, set_idle};
+use crate::services::controllers::orchestrator::jobs::schedule::JobTimer;
+use crate::services::model::rollout::status::set_idle;
 use crate::services::testutil::objects::{node, service};
-use crate::services::testutil::{ReconcilerDriver, START_UNIX_SECS, World};
+use crate::services::testutil::{ReconcilerDriver, START_UNIX_SECS, World, is_idle};
 use crate::storage::{By, Source as _};
 
 const EVERY_10_S: &str = "*/10 * * * * *";
@@ -147,7 +148,7 @@ fn runs_start_on_time_and_earlier_ones_are_kept_up_to_the_limit() {
         assert_eq!(fixture.runs(), (1, 10));
         fixture.advance(55);
         assert_eq!((fixture.runs(), fixture.task_runs()), ((6, 60), expected));
-        assert!(task::is_idle(&fixture.job()));
+        assert!(is_idle(&fixture.job()));
         assert_eq!((fixture.missed(), &*fixture.state().failure), (None, ""));
     }
 }
@@ -288,10 +289,10 @@ fn global_run_waits_for_nodes_to_register_with_a_new_leader() {
     };
     set_state(&fixture.0, node_status::State::Unknown);
     fixture.outage(60);
-    assert!(!task::is_idle(&fixture.job()));
+    assert!(!is_idle(&fixture.job()));
     set_state(&fixture.0, node_status::State::Ready);
     fixture.advance(2);
-    assert!(task::is_idle(&fixture.job()));
+    assert!(is_idle(&fixture.job()));
     assert_eq!(fixture.task_runs(), [1, 1]);
 }
 

@@ -7,7 +7,6 @@ use std::time::Duration;
 use crate::api::admin::StoredUpdates;
 use crate::api::admin::stored_rollout::Proof;
 use crate::api::defaults::update_config;
-use crate::api::rollout::Phase;
 use crate::api::task::{self, RUNNING};
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::service_spec::Mode;
@@ -18,6 +17,7 @@ use crate::api::types::{
     ContainerSpec, ReplicatedService, Resource, RestartPolicy, Service, TaskSpec, UpdateConfig,
     Version,
 };
+use crate::services::model::workload::Phase;
 use crate::services::testutil::objects::service;
 use crate::services::testutil::{World, image};
 

@@ -33,6 +33,7 @@ use crate::services::controllers::orchestrator::replicated::ReplicatedOrchestrat
 use crate::services::controllers::scheduler::{SchedulerLoop, SchedulerView};
 use crate::services::model::facts::reason_of;
 use crate::services::model::tasks::lifecycle::{IdSource, with_status};
+use crate::services::model::workload::{Goal, Workload};
 use crate::storage::testutil::TestStore;
 use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, Store, StoreError, Subscription, Tx,
@@ -561,4 +562,16 @@ pub(crate) fn describe_change(old: &Task, task: &Task) -> String {
 pub(crate) fn state_name(state: i32) -> String {
     crate::api::types::TaskState::try_from(state)
         .map_or(state.to_string(), |state| state.as_str_name().to_owned())
+}
+
+pub(crate) fn is_stopped(service: &Service) -> bool {
+    Workload::of(service).goal == Goal::Stopped
+}
+
+pub(crate) fn is_idle(service: &Service) -> bool {
+    !Workload::of(service).goal.has_tasks()
+}
+
+pub(crate) fn is_held(service: &Service) -> bool {
+    Workload::of(service).hold.is_some()
 }

@@ -12,7 +12,7 @@ use swarm_manager::api::naming::{STACK_LABEL, is_host_image, node_name};
 use swarm_manager::api::network;
 use swarm_manager::api::pair::{self, ENGINE_PORT};
 use swarm_manager::api::release;
-use swarm_manager::api::task::{data_references, is_down, is_stopped, schedule};
+use swarm_manager::api::task::{data_references, is_down, schedule};
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::port_config::Protocol;
 use swarm_manager::api::types::volume_access_mode::Scope;
@@ -20,6 +20,7 @@ use swarm_manager::api::types::volume_publish_status::State as PublishState;
 use swarm_manager::api::types::{Cluster, Network, Node, Service, Volume};
 use swarm_manager::services::model::csi::full_name;
 use swarm_manager::services::model::volumes::spec::{has_affinity, lacks_setting};
+use swarm_manager::services::model::workload::{Goal, Workload};
 
 use super::drivers::DriverUse;
 use super::steps::{Direction, State, is_manager, is_swarmd, is_unreachable, raft_addr};
@@ -386,13 +387,13 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
     findings.add(
         Severity::Blocker,
         "Engines would start the stopped services",
-        inventory.service_names(is_stopped),
+        inventory.service_names(|it| Workload::of(it).goal == Goal::Stopped),
         "Run `swarmctl stack start STACK`, or remove them.",
     );
     findings.add(
         Severity::Blocker,
         "Engines would roll out services whose release command has not succeeded",
-        inventory.service_names(release::is_held),
+        inventory.service_names(|it| Workload::of(it).hold.is_some()),
         "Wait for the command, or run `swarmctl service rollback SERVICE`.",
     );
     findings.add(

@@ -9,11 +9,11 @@ use swarm_manager::api::findings::Severity;
 use swarm_manager::api::labels::AFFINITY_LABEL;
 use swarm_manager::api::naming::node_display_name;
 use swarm_manager::api::pair::stale_mount_command;
-use swarm_manager::api::rollout::Phase;
 use swarm_manager::api::task::{has_stopped, is_runnable};
 use swarm_manager::api::types::{Service, TaskState};
 use swarm_manager::cli::output::{Format, print_line, sanitize};
 use swarm_manager::cli::passphrase::PassphraseArgs;
+use swarm_manager::services::model::workload::Phase;
 use swarm_manager::storage::backup::PACKAGED_BACKUP_DIR;
 
 use super::checks::{self, Inventory};

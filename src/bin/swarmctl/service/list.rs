@@ -14,6 +14,7 @@ use swarm_manager::api::{task, time};
 use swarm_manager::cli::output::Row;
 use swarm_manager::docker_api::{container_of, mode_name};
 use swarm_manager::services::model::cron;
+use swarm_manager::services::model::workload::{Goal, Workload, last_run};
 use swarm_manager::services::rpc::control::METADATA_PROGRESS;
 
 #[derive(serde::Serialize)]
@@ -97,7 +98,7 @@ pub async fn run(context: &mut Context, args: &ListArgs) -> anyhow::Result<()> {
 
 fn row<'a>(service: Service, status: &ServiceStatus, args: &'a ListArgs) -> ServiceRow<'a> {
     let update = match service.update_status().state() {
-        _ if task::is_stopped(&service) => "stopped",
+        _ if Workload::of(&service).goal == Goal::Stopped => "stopped",
         _ if task::is_job(&service) => "",
         UpdateState::Unknown => "",
         UpdateState::Updating => "updating",
@@ -107,7 +108,7 @@ fn row<'a>(service: Service, status: &ServiceStatus, args: &'a ListArgs) -> Serv
         UpdateState::RollbackPaused => "rollback paused",
         UpdateState::RollbackCompleted => "rolled back",
     };
-    let last_run = task::schedule(&service).and(service.job_status().last_execution);
+    let last_run = task::schedule(&service).and(last_run(&service));
     let next_run = cron::next_run(&service, time::now().seconds);
     let mut spec = service.spec.unwrap_or_default();
     let annotations = spec.annotations.take().unwrap_or_default();

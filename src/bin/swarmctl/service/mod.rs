@@ -20,11 +20,11 @@ use crate::task;
 use crate::view::{InspectArgs, ListArgs};
 use flags::{CreateFlags, UpdateFlags};
 use swarm_manager::api::defaults;
-use swarm_manager::api::rollout::Phase;
 use swarm_manager::api::task::is_job;
 use swarm_manager::api::types::update_service_request::Rollback;
 use swarm_manager::api::types::*;
 use swarm_manager::cli::output::print_line;
+use swarm_manager::services::model::workload::Phase;
 use wait::{EngineLeads, WaitOptions};
 
 #[derive(Subcommand)]

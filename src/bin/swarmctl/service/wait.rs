@@ -13,10 +13,10 @@ use crate::progress::Progress;
 use crate::resolve;
 use swarm_manager::api::admin::service_progress::Phase;
 use swarm_manager::api::admin::{GetProgressRequest, ServiceProgress};
-use swarm_manager::api::rollout;
-use swarm_manager::api::task::{is_idle, is_job, monitor_period};
+use swarm_manager::api::task::is_job;
 use swarm_manager::api::types::*;
 use swarm_manager::services::model::tasks::failures::CRASH_LOOP_FAILURES;
+use swarm_manager::services::model::workload::{self, Workload, monitor_period};
 
 /// Interval for polling the manager.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -63,7 +63,7 @@ impl WaitOptions {
         context: &mut Context,
         requested: &Service,
     ) -> anyhow::Result<()> {
-        if self.detach == Some(true) || is_idle(requested) {
+        if self.detach == Some(true) || !Workload::of(requested).goal.has_tasks() {
             return Ok(());
         }
         let name = resolve::service_name(requested);
@@ -89,9 +89,9 @@ impl WaitOptions {
             // Failures from before the wait do not end it, since their cause may be gone.
             fewest_failures = fewest_failures.min(failures);
             let is_crash_loop = failures > fewest_failures && failures >= CRASH_LOOP_FAILURES;
-            let detail = match (phase, rollout::Phase::of(&service)) {
+            let detail = match (phase, workload::Phase::of(&service)) {
                 (Phase::Monitoring, _) if !is_crash_loop => format!("monitoring for {period:?}"),
-                (_, rollout::Phase::RollingBack) if progress.obstacle.is_empty() => {
+                (_, workload::Phase::RollingBack) if progress.obstacle.is_empty() => {
                     "rolling back".into()
                 }
                 _ => progress.obstacle,
@@ -137,7 +137,7 @@ impl WaitOptions {
 
     /// Prints the outcome of the update, and the paused or down nodes that a global service skips.
     fn report(&self, service: &Service, skipped: &[String]) {
-        let has_outcome = rollout::Phase::of(service) != rollout::Phase::Unchanged;
+        let has_outcome = workload::Phase::of(service) != workload::Phase::Unchanged;
         if let Some(status) = service
             .update_status
             .as_ref()
@@ -157,8 +157,8 @@ async fn ensure_update_not_failed(
     requested: &Service,
     current: &Service,
 ) -> anyhow::Result<()> {
-    use rollout::Phase::*;
-    let phases = [requested, current].map(rollout::Phase::of);
+    use workload::Phase::*;
+    let phases = [requested, current].map(workload::Phase::of);
     // A completed rollback has its own history record, newer than that of the failed update.
     let (outcome, newer_records) = match phases {
         [_, Failed] => bail!(current.update_status().message.clone()),

@@ -6,7 +6,6 @@ use prost_types::Timestamp;
 
 use crate::api::network::needs_ingress;
 use crate::api::network::trim_attachments;
-use crate::api::release::is_held;
 use crate::api::task::{self, COMPLETE, NEW, PENDING, RUNNING};
 use crate::api::types::{
     Endpoint, EndpointSpec, Network, NetworkAttachment, NetworkAttachmentConfig, Node, Service,
@@ -15,6 +14,7 @@ use crate::api::types::{
 use crate::services::model::facts::{Lack, Succession, TaskFacts};
 use crate::services::model::rollout::fallback;
 use crate::services::model::tasks::{lifecycle, replace};
+use crate::services::model::workload::Workload;
 use crate::storage::tables::Schema as _;
 use crate::storage::{StoreError, Tx};
 
@@ -50,7 +50,7 @@ impl ServiceInput {
             endpoint: service.endpoint.clone(),
         };
         // While a spec is held, the tasks that serve keep their ports and virtual IPs.
-        if let Some(allocated) = service.endpoint.as_ref().filter(|_| is_held(service)) {
+        if let (Some(allocated), Some(_)) = (&service.endpoint, Workload::of(service).hold) {
             let vips = allocated.virtual_ips.iter();
             input.network_ids = vips.map(|vip| vip.network_id.clone()).collect();
             input.spec.clone_from(&allocated.spec);

@@ -26,6 +26,7 @@ use crate::services::model::tasks::restart::RestartContext;
 use crate::services::model::tasks::start::{self, DelayedStart, StartOutcome};
 use crate::services::model::tasks::suspend;
 use crate::services::model::volumes::tasks::{Binding, binding};
+use crate::services::model::workload::{is_stale_iteration, iteration};
 use crate::storage::{Batch, By, ReadTx, Store, StoreError, Tx};
 
 /// Maximum number of tasks created per service and pass, so that a large service does not delay the
@@ -204,7 +205,7 @@ fn repair_if_needed<M: ServiceMode>(
     }
     let slot = task.slot;
     debug!(task = id, service = service.id, slot, "replacing task");
-    if task::is_stale_iteration(&task, &service) {
+    if is_stale_iteration(&task, &service) {
         return lifecycle::raise_desired(tx, id, REMOVE, &StopReason::NextIteration).map(|_| None);
     }
     M::repair_task(tx, &task, &service, context)
@@ -263,8 +264,7 @@ fn create_in_slot(
     factory: &TaskFactory,
 ) -> Result<bool, StoreError> {
     let service = tx.get::<Service>(&earlier_copy.id)?;
-    let same_iteration =
-        |service: &Service| task::iteration(service) == task::iteration(earlier_copy);
+    let same_iteration = |service: &Service| iteration(service) == iteration(earlier_copy);
     let Some(service) = service.filter(|service| same_iteration(service)) else {
         return Ok(false);
     };

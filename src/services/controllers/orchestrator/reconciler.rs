@@ -28,6 +28,7 @@ use crate::services::model::tasks::failures::seems_finished;
 use crate::services::model::tasks::history::RestartHistory;
 use crate::services::model::tasks::lifecycle::{IdSource, TaskFactory};
 use crate::services::model::tasks::start::{DelayedStart, DelayedStarts};
+use crate::services::model::workload::{Goal, Workload};
 use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, ReadTx, RecordTable, Store, StoreError, Table,
 };
@@ -287,7 +288,7 @@ impl<M: ServiceMode> Orchestrator<M> {
         let owns = M::owns(service);
         match action {
             Action::Create | Action::Update if owns => {
-                if task::is_stopped(service) {
+                if Workload::of(service).goal == Goal::Stopped {
                     self.updates.cancel(&service.id);
                 }
                 self.services.insert(service.id.clone());

@@ -24,6 +24,7 @@ use crate::services::model::tasks::restart::keeps_slot;
 use crate::services::model::tasks::slots::{self, Slots};
 use crate::services::model::tasks::suspend::is_suspended_slot;
 use crate::services::model::volumes::stored::{SlotData, slots_with_data};
+use crate::services::model::workload::{Goal, Workload};
 use crate::storage::{Action, Batch, By, ReadTx, Store, StoreError, StoreObject as _};
 
 /// The control loop that orchestrates replicated services.
@@ -83,7 +84,7 @@ impl ServiceMode for ReplicatedMode {
         let Some((service, tasks)) = loading.await? else {
             return Ok(());
         };
-        if task::is_stopped(&service) {
+        if Workload::of(&service).goal == Goal::Stopped {
             return suspend_tasks(store, &service).await;
         }
         let slots = match tasks {

@@ -12,16 +12,16 @@ use std::time::Duration;
 use prost_types::Timestamp;
 use tokio::time::Instant;
 
-use super::jobs::schedule::{RunStatus, run_status, set_failed};
+use super::jobs::schedule::{RunStatus, run_status};
 use crate::api::admin::stored_rollout::Proof;
-use crate::api::rollout::Phase;
 use crate::api::task::{self, COMPLETE, FAILED, READY, REMOVE};
 use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::{read, update_in_batches};
 use crate::services::model::rollout::evidence::{Evidence, awaits_success_status};
-use crate::services::model::rollout::status::{self, StatusChange};
+use crate::services::model::rollout::status::{self, StatusChange, set_failed};
 use crate::services::model::rollout::{is_in_progress, is_paused, stored, write_status};
 use crate::services::model::tasks::failures::has_succeeded;
+use crate::services::model::workload::{Goal, Phase, Workload};
 use crate::storage::{ReadTx, Store, StoreError, StoreObject as _, Tx};
 
 /// Time from an event to the review that it causes, so that many events share one. It grows with
@@ -183,7 +183,7 @@ fn judge(
     service: &Service,
     now: Timestamp,
 ) -> Result<(Option<Outcome>, Next), StoreError> {
-    if task::is_stopped(service) {
+    if Workload::of(service).goal == Goal::Stopped {
         return Ok((None, Next::Never));
     }
     // A write is skipped if the service has changed meanwhile, so another review follows each.
@@ -223,8 +223,8 @@ fn judge(
 /// Returns true for a job with a failed task and no active one, unless the job timer ends its runs.
 fn may_have_failed(view: &ReadTx, service: &Service) -> bool {
     let counts = view.task_counts_of_service(&service.id);
-    Phase::of(service) == Phase::Running
-        && !task::is_timed(service)
+    let workload = Workload::of(service);
+    (workload.phase == Phase::Running && !workload.is_timed)
         && counts.sum(|desired, state| desired < REMOVE && state >= FAILED) > 0
         && counts.sum(|desired, state| desired <= COMPLETE && state != COMPLETE) == 0
 }
@@ -249,7 +249,7 @@ fn record(
             };
             return write_status(tx, judged, &change, now);
         }
-        Outcome::Succeeded => service.update_status = Some(status::succeeded(now)),
+        Outcome::Succeeded => status::set_succeeded(&mut service, now),
         Outcome::JobFailed(failure) => set_failed(&mut service, failure, now),
     }
     tx.update(service).map(drop)

@@ -6,6 +6,7 @@
 use crate::api::task;
 use crate::api::types::{Service, Task};
 use crate::services::model::rollout::{is_in_progress, is_outdated};
+use crate::services::model::workload::{Goal, Workload};
 
 /// The check for one service. Its tasks can be added in any order.
 #[derive(Debug, Default)]
@@ -36,7 +37,7 @@ impl SteadyCheck {
         let has_runnable_task = |slot| slots.binary_search(slot).is_ok();
         let is_steady = !self.has_outdated_task
             && !is_in_progress(service)
-            && !task::is_stopped(service)
+            && Workload::of(service).goal != Goal::Stopped
             && slots.len() as u64 <= task::replicas(service)
             && slots.is_sorted_by(|a, b| a < b) // No slot has two runnable tasks.
             && self.stopped_slots.iter().all(has_runnable_task);

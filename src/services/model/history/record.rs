@@ -14,13 +14,13 @@ use crate::api::labels::STOPPED_LABEL;
 use crate::api::naming::node_display_name;
 use crate::api::pair;
 use crate::api::release::{command, is_owned};
-use crate::api::rollout::Phase;
 use crate::api::stack::set_stopped;
-use crate::api::task::{is_stopped, replicas};
+use crate::api::task::replicas;
 use crate::api::types::*;
 use crate::api::versions::former_name;
 use crate::identity::pki::cert::sha256;
 use crate::services::model::registries::{login_registry, only_credentials};
+use crate::services::model::workload::{Goal, Phase, Workload};
 use crate::storage::store::proposal::MAX_REQUEST_BYTES;
 use crate::storage::{
     Action, AnyObject, By, Change, Query, Record, RecordTable, StoreError, StoreObject as _,
@@ -243,7 +243,7 @@ fn record_existing(
 fn service_verb(old: &Service, new: &Service) -> Verb {
     match ChangeKind::of(old.spec(), new.spec()) {
         ChangeKind::None | ChangeKind::Credentials => Verb::Renew,
-        ChangeKind::Stop if is_stopped(new) => Verb::Stop,
+        ChangeKind::Stop if Workload::of(new).goal == Goal::Stopped => Verb::Stop,
         ChangeKind::Stop => Verb::Start,
         _ if Phase::of(new) == Phase::RollingBack => Verb::Rollback,
         ChangeKind::Restart => Verb::Force,
@@ -300,8 +300,8 @@ fn summary(before: &AnyObject, after: &AnyObject) -> Vec<String> {
             add(was != image, &format!("image {without_digest}"));
             let (was, count) = (replicas(old), replicas(new));
             add(was != count, &format!("replicas {was} to {count}"));
-            add(!is_stopped(old) && is_stopped(new), "stopped");
-            add(is_stopped(old) && !is_stopped(new), "started");
+            let [was, is] = [old, new].map(|it| Workload::of(it).goal == Goal::Stopped);
+            add(was != is, if is { "stopped" } else { "started" });
             let used = BTreeSet::from_iter(references(old));
             for reference @ (kind, name, _) in references(new) {
                 add(!used.contains(&reference), &format!("{kind} {name}"));

@@ -8,8 +8,9 @@ pub(crate) mod spec;
 use std::sync::Arc;
 
 use super::facts::{StopKind, TaskFacts};
+use super::workload::{Goal, Workload, is_stale_iteration};
 use crate::api::naming::STACK_LABEL;
-use crate::api::release::{STACK_INDEX, hold, is_attempt, is_held, job_name, owner_id};
+use crate::api::release::{STACK_INDEX, is_attempt, job_name, owner_id};
 use crate::api::task;
 use crate::api::types::{Annotations, Node, Service, Task};
 use crate::storage::{By, Source, StoreError};
@@ -38,13 +39,14 @@ pub(crate) fn owner_of(
 /// Returns true if the owner waits for the job's current run. A newer update, a rollback or a stop
 /// ends that.
 pub(crate) fn is_awaited(job: &Service, owner: &Service) -> bool {
-    !task::is_idle(owner) && is_held(owner) && hold(owner) == job.spec_version.map(|it| it.index)
+    let Workload { goal, hold, .. } = Workload::of(owner);
+    goal == Goal::Held && hold == job.spec_version.map(|it| it.index)
 }
 
 /// Returns the attempts of the job's current run.
 pub(crate) fn attempts(source: &impl Source, job: &Service) -> Result<Vec<Arc<Task>>, StoreError> {
     let mut tasks = source.find::<Task>(By::ServiceId(job.id.clone()))?;
-    tasks.retain(|task| !task::is_stale_iteration(task, job));
+    tasks.retain(|task| !is_stale_iteration(task, job));
     Ok(tasks)
 }
 
@@ -98,7 +100,7 @@ pub(crate) fn turn_holder(
 pub(crate) fn needs_attempt(source: &impl Source, job: &Service) -> Result<bool, StoreError> {
     let owner = owner_of(source, job.spec().annotations())?;
     Ok(owner.is_some_and(|owner| is_awaited(job, &owner))
-        && !task::is_idle(job)
+        && Workload::of(job).goal.has_tasks()
         && !has_succeeded(source, job)?)
 }
 

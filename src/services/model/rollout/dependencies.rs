@@ -19,15 +19,16 @@ use prost_types::Timestamp;
 
 use super::is_paused;
 use crate::api::release::is_attempt;
-use crate::api::rollout::Phase;
 use crate::api::stack;
 use crate::api::task::{self, READY, SETTLING_TIME};
 use crate::api::time::{self, timestamp_nanos};
+use crate::api::types::service_spec::Mode;
 use crate::api::types::{Node, Service, Task, TaskState};
 use crate::services::model::facts::{Succession, TaskFacts};
 use crate::services::model::release;
 use crate::services::model::tasks::failures::seems_finished;
 use crate::services::model::tasks::lifecycle::SlotKey;
+use crate::services::model::workload::{Goal, Phase, Workload};
 use crate::storage::{By, Source, StoreError};
 
 const RESTART_WAIT_MAX: Duration = Duration::from_secs(2 * 60);
@@ -176,14 +177,15 @@ fn awaited(
         awaited
             .name
             .clone_from(&dependency.spec().annotations().name);
-        if task::is_stopped(&dependency) {
-            awaited.state = State::Stopped;
-        } else if task::is_replicated(&dependency) && task::replicas(&dependency) == 0 {
-            awaited.state = State::ScaledToZero;
-        } else {
-            awaited.state = State::NotReady;
-            awaited.changes_in = ready_in(source, &dependency, waiting, at)?;
-        }
+        let Workload { goal, mode, .. } = Workload::of(&dependency);
+        awaited.state = match (goal, mode) {
+            (Goal::Stopped, _) => State::Stopped,
+            (_, Some(Mode::Replicated(mode))) if mode.replicas == 0 => State::ScaledToZero,
+            (Goal::Run | Goal::Held | Goal::Idle, _) => {
+                awaited.changes_in = ready_in(source, &dependency, waiting, at)?;
+                State::NotReady
+            }
+        };
         if awaited.changes_in != Some(Duration::ZERO)
             && why_ignored(source, service, dependency, &mut awaited.watched)?.is_none()
         {

@@ -11,8 +11,6 @@ use prost_types::Timestamp;
 use super::outdated::differs;
 use super::policy::Policy;
 use crate::api::admin::stored_rollout::Proof;
-use crate::api::release::is_held;
-use crate::api::rollout::Phase;
 use crate::api::task::{self, COMPLETE, FAILED, READY, RUNNING};
 use crate::api::types::node_status::State;
 use crate::api::types::{Node, Service, Task, TaskState};
@@ -21,6 +19,7 @@ use crate::services::model::tasks::eligibility::is_eligible;
 use crate::services::model::tasks::failures::has_succeeded;
 use crate::services::model::tasks::history::is_own_failure;
 use crate::services::model::tasks::lifecycle::{SlotKey, group_by};
+use crate::services::model::workload::{Phase, Workload};
 use crate::storage::{By, Source, StoreError};
 
 /// The facts about a spec that the service's tasks show at one time.
@@ -52,7 +51,7 @@ impl Evidence {
         service: &Service,
         now: Timestamp,
     ) -> Result<Evidence, StoreError> {
-        let policy = Policy::of(service, 0);
+        let (policy, hold) = (Policy::of(service, 0), Workload::of(service).hold);
         let tasks = source.find::<Task>(By::ServiceId(service.id.clone()))?;
         let was_tried = tasks.iter().any(|task| has_tried_later_spec(service, task));
         let (mut slots, mut waits) = (Vec::new(), Vec::new());
@@ -73,7 +72,7 @@ impl Evidence {
                 let node = source.get::<Node>(&task.node_id)?;
                 let node = node.as_deref();
                 // No task speaks for a held spec, even if only the release command is new.
-                if is_held(service) || differs(service, task, node) {
+                if hold.is_some() || differs(service, task, node) {
                     slot.has_outdated_task |= task::is_runnable(task);
                     runs_outdated_task |= task::is_runnable(task) && is_active(node);
                     continue;

@@ -6,12 +6,12 @@
 
 use prost_types::Timestamp;
 
-use super::{is_paused, records, status, stored};
+use super::{records, status, stored};
 use crate::api::admin::stored_rollout::Proof;
 use crate::api::change::{ChangeKind, normalize};
-use crate::api::release::{command, hold, is_held, set_hold};
-use crate::api::rollout::Phase;
+use crate::api::release::command;
 use crate::api::types::{Service, ServiceSpec};
+use crate::services::model::workload::{Phase, Workload};
 use crate::storage::{Source, StoreError, Tx};
 
 /// Returns the hold that `spec` gets as the next spec of the `old` service, or as a new service.
@@ -23,7 +23,7 @@ pub(crate) fn for_spec(tx: &Tx, old: Option<&Service>, spec: &ServiceSpec) -> Op
         (template, command(spec).cloned())
     };
     match old {
-        Some(old) if release(old.spec()) == release(spec) => hold(old),
+        Some(old) if release(old.spec()) == release(spec) => Workload::of(old).hold,
         _ => Some(tx.stamp().version),
     }
 }
@@ -31,16 +31,9 @@ pub(crate) fn for_spec(tx: &Tx, old: Option<&Service>, spec: &ServiceSpec) -> Op
 /// Returns true if the service's command has failed, and this change is no request to try again.
 /// Scaling during an incident, for example, must not repeat a half-applied migration.
 pub(super) fn stays_paused(service: &Service, change: ChangeKind, new_hold: Option<u64>) -> bool {
-    let keeps_hold = new_hold.is_some() && new_hold == hold(service);
-    keeps_hold && is_paused(service) && matches!(change, ChangeKind::Stop | ChangeKind::Scale)
-}
-
-/// Gives the service's spec a hold or none. A hold whose command has failed is tried again.
-pub(crate) fn apply(service: &mut Service, hold: Option<u64>, now: Timestamp) {
-    set_hold(service, hold);
-    if is_held(service) {
-        service.update_status = Some(status::held(service, now));
-    }
+    let Workload { hold, phase, .. } = Workload::of(service);
+    let keeps_hold = new_hold.is_some() && new_hold == hold;
+    keeps_hold && phase.is_paused() && matches!(change, ChangeKind::Stop | ChangeKind::Scale)
 }
 
 /// Remembers the hold of the service's spec, which is about to become the previous one.
@@ -48,7 +41,7 @@ pub(super) fn keep_for_rollback(tx: &mut Tx, service: &Service) -> Result<(), St
     if command(service.spec()).is_none() {
         return Ok(());
     }
-    set_previous(tx, service, hold(service))
+    set_previous(tx, service, Workload::of(service).hold)
 }
 
 /// Exchanges the holds, after a rollback has made `service` of `before`.
@@ -58,7 +51,7 @@ pub(crate) fn follow_rollback(
     service: &mut Service,
     now: Timestamp,
 ) -> Result<(), StoreError> {
-    apply(service, previous(&*tx, before)?, now);
+    status::set_hold(service, previous(&*tx, before)?, now);
     keep_for_rollback(tx, before)
 }
 
@@ -73,20 +66,22 @@ pub(crate) fn lift(
         set_previous(tx, service, None)?;
     }
     let mut released = service.clone();
-    set_hold(&mut released, None);
+    status::clear_hold(&mut released);
     // The command may have changed the data in a way that the last good spec cannot read.
     if lifted > service.previous_spec_version.unwrap_or_default().index
         && stored::proof(&*tx, &released)? == Proof::Untried
     {
         stored::set_proof(tx, service, Proof::Tried)?;
     }
-    if hold(service) != Some(lifted) {
+    if Workload::of(service).hold != Some(lifted) {
         return Ok(());
     }
     // The first tasks of a service are no update, and clients must wait for them to run.
-    let is_update =
-        tx.task_counts(&service.id).total() > 0 || Phase::of(service).is_unfinished_rollback();
-    released.update_status = is_update.then(|| status::restarted(service, now));
+    if Phase::of(service).is_unfinished_rollback() {
+        status::restart(&mut released, now);
+    } else {
+        status::reset(&mut released, tx.task_counts(&service.id).total() > 0, now);
+    }
     tx.update(released).map(drop)
 }
 

@@ -23,9 +23,9 @@ use prost_types::Timestamp;
 use tracing::warn;
 
 use super::volumes::tasks::before_new_spec;
+use super::workload::Phase;
 use crate::api::admin::stored_rollout::Proof;
 use crate::api::naming::node_name;
-use crate::api::rollout::Phase;
 use crate::api::task;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{Endpoint, Node, Service, Task};
@@ -36,9 +36,8 @@ pub(crate) use policy::{
     changes_resolution_mode, has_unfinished_update, is_in_progress, is_paused, is_rolling_back,
     is_start_first,
 };
-pub(crate) use status::swap_specs;
 pub(crate) use stored::{may_roll_back, replace_spec};
-pub(crate) use target::{Goal, is_outdated};
+pub(crate) use target::is_outdated;
 
 /// Maximum number of nodes that an update's status message lists as skipped for being paused.
 const SKIPPED_NODES_MAX: usize = 10;
@@ -123,8 +122,8 @@ pub(crate) fn write_status(
         }
         None => describe_skipped_nodes(before, |by| tx.find::<Task>(by), |id| tx.get::<Node>(id))?,
     };
-    if let (Some(detail), Some(status)) = (detail, &mut service.update_status) {
-        status.message = format!("{}; {detail}", status.message);
+    if let Some(detail) = detail {
+        status::add_detail(&mut service, &detail);
     }
     records::append(tx, before, &service, change, failed_task.as_deref(), now)?;
     if is_rolling_back(&service) {

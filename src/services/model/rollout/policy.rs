@@ -2,15 +2,14 @@
 
 use std::time::Duration;
 
-use super::Goal;
 use crate::api::change::ChangeKind;
 use crate::api::labels::{self, UPDATE_DEADLINE_LABEL};
-use crate::api::rollout::Phase;
 use crate::api::task::SETTLING_TIME;
 use crate::api::types::update_config::{FailureAction, UpdateOrder};
 use crate::api::types::{Service, UpdateConfig};
 use crate::api::{defaults, time};
 use crate::services::model::volumes::spec::Affinity;
+use crate::services::model::workload::{Goal, Phase, Workload};
 
 /// The update or rollback configuration of a service, with defaults filled in.
 #[derive(Debug, Clone, PartialEq)]
@@ -111,8 +110,9 @@ pub(crate) fn is_paused(service: &Service) -> bool {
 /// Returns true if no further task may be replaced. With the failure action `continue`, the paused
 /// state only reports that tasks failed, and replacement goes on.
 pub(crate) fn blocks_replacement(service: &Service) -> bool {
-    Goal::of(service) != Goal::Spec
-        || (is_paused(service) && config(service).failure_action() != FailureAction::Continue)
+    let Workload { goal, phase, .. } = Workload::of(service);
+    goal != Goal::Run
+        || (phase.is_paused() && config(service).failure_action() != FailureAction::Continue)
 }
 
 /// Returns true if two versions of a service have the same settings and goal, and both or neither
@@ -120,7 +120,7 @@ pub(crate) fn blocks_replacement(service: &Service) -> bool {
 pub(crate) fn same_target(a: &Service, b: &Service) -> bool {
     ChangeKind::of(a.spec(), b.spec()).keeps_settings()
         && is_rolling_back(a) == is_rolling_back(b)
-        && Goal::of(a) == Goal::of(b)
+        && Workload::of(a).goal == Workload::of(b).goal
 }
 
 /// Returns true if an update or rollback is in progress.

@@ -8,12 +8,12 @@ use prost_types::Timestamp;
 use super::status::StatusChange;
 use crate::api::admin::{StoredUpdates, UpdateRecord};
 use crate::api::naming::{node_name, short_task_name};
-use crate::api::rollout::Phase;
 use crate::api::task;
 use crate::api::types::{Node, Service, Task};
 use crate::services::model::facts::TaskFacts;
 use crate::services::model::tasks::failures::{self, Failures};
 use crate::services::model::tasks::history::has_exited;
+use crate::services::model::workload::{Phase, phase_message, started_at};
 use crate::storage::{Source, StoreError, Tx};
 
 /// Number of updates kept per service.
@@ -100,13 +100,12 @@ fn new_record(
             ..
         }
     );
-    let status = after.update_status.clone().unwrap_or_default();
     UpdateRecord {
         from_version: before.previous_spec_version.unwrap_or_default().index,
         to_version: before.spec_version.unwrap_or_default().index,
         from_image: before.previous_spec().task().container().image.clone(),
         to_image: before.spec().task().container().image.clone(),
-        started_unix_seconds: status.started_at.map_or(0, |at| at.seconds),
+        started_unix_seconds: started_at(after).map_or(0, |at| at.seconds),
         ended_unix_seconds: now.seconds,
         outcome: match Phase::of(after) {
             Phase::Completed if has_failed => FAILED,
@@ -119,7 +118,7 @@ fn new_record(
             _ => "",
         }
         .to_owned(),
-        message: status.message,
+        message: phase_message(after).to_owned(),
         ..UpdateRecord::default()
     }
 }

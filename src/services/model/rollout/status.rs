@@ -1,4 +1,5 @@
-//! Transitions of a service's `update_status`. Messages keep SwarmKit's wording as a prefix.
+//! All writes of a service's `update_status` and `job_status`, which hold its [`Phase`], its hold
+//! and the run of a job. Messages keep SwarmKit's wording as a prefix.
 //!
 //! An `UpdateService` call with new settings clears the status, unless a rollout is unfinished. If
 //! the status is missing when an update ends, a newer one has superseded it and no outcome is
@@ -9,11 +10,12 @@ use prost_types::Timestamp;
 use super::{hold, policy};
 use crate::api::network::{attachments, find_port_conflict};
 use crate::api::release::job_name;
-use crate::api::rollout::Phase;
-use crate::api::stack;
 use crate::api::types::update_status::UpdateState;
-use crate::api::types::{Network, Service, UpdateStatus};
+use crate::api::types::{JobStatus, Network, Service, UpdateStatus, Version};
+use crate::api::{stack, task};
+use crate::services::model::cron::{NEVER, Schedule};
 use crate::services::model::registries::adopt_credential;
+use crate::services::model::workload::{Goal, Phase, Workload, iteration, last_run};
 use crate::storage::{By, StoreError, Tx};
 
 /// The end of the message of an update in which an old task had to stop earlier than usual.
@@ -153,7 +155,7 @@ impl StatusChange {
 }
 
 /// Returns the status of an update that begins.
-pub(super) fn begun(now: Timestamp) -> UpdateStatus {
+fn begun(now: Timestamp) -> UpdateStatus {
     UpdateStatus {
         state: UpdateState::Updating as i32,
         message: "update in progress".to_owned(),
@@ -162,25 +164,45 @@ pub(super) fn begun(now: Timestamp) -> UpdateStatus {
     }
 }
 
-/// Returns the status with which the service's update or rollback begins anew.
-pub(super) fn restarted(service: &Service, now: Timestamp) -> UpdateStatus {
-    if !Phase::of(service).is_unfinished_rollback() {
-        return begun(now);
+/// Begins an update, or else leaves the service pending.
+pub(super) fn reset(service: &mut Service, is_update: bool, now: Timestamp) {
+    service.update_status = is_update.then(|| begun(now));
+}
+
+/// Begins the service's update or rollback anew, and returns its status.
+pub(super) fn restart(service: &mut Service, now: Timestamp) -> &mut UpdateStatus {
+    let mut status = begun(now);
+    if Phase::of(service).is_unfinished_rollback() {
+        status.set_state(UpdateState::RollbackStarted);
+        status.message = "rollback in progress".to_owned();
     }
-    UpdateStatus {
-        state: UpdateState::RollbackStarted as i32,
-        message: "rollback in progress".to_owned(),
-        ..begun(now)
+    service.update_status.insert(status)
+}
+
+/// Gives the service the status that it had `before` a change.
+pub(crate) fn restore(service: &mut Service, before: &Service) {
+    service.update_status.clone_from(&before.update_status);
+}
+
+/// Appends `detail` to the message of the status.
+pub(super) fn add_detail(service: &mut Service, detail: &str) {
+    service.update_status.get_or_insert_default().message += &format!("; {detail}");
+}
+
+/// Gives the service's spec a hold or none. A hold whose command has failed is tried again.
+pub(crate) fn set_hold(service: &mut Service, hold: Option<u64>, now: Timestamp) {
+    if !task::is_job(service) {
+        service.job_status = hold.map(|index| job_status(index, None));
+    }
+    if Workload::of(service).hold.is_some() {
+        let logs = logs_command(service);
+        restart(service, now).message = format!("waiting for the release command; see `{logs}`");
     }
 }
 
-/// Returns the status of a service that waits for its release command.
-pub(super) fn held(service: &Service, now: Timestamp) -> UpdateStatus {
-    let logs = logs_command(service);
-    UpdateStatus {
-        message: format!("waiting for the release command; see `{logs}`"),
-        ..restarted(service, now)
-    }
+/// Removes the hold, and leaves the phase as it is.
+pub(super) fn clear_hold(service: &mut Service) {
+    service.job_status = service.job_status.filter(|_| task::is_job(service));
 }
 
 fn logs_command(service: &Service) -> String {
@@ -188,44 +210,69 @@ fn logs_command(service: &Service) -> String {
     format!("docker service logs {job}")
 }
 
-/// Returns the status of a service whose tasks have all succeeded. The `docker` CLI would otherwise
-/// wait for them to run.
-pub(crate) fn succeeded(now: Timestamp) -> UpdateStatus {
-    UpdateStatus {
+/// Marks a service whose tasks have all succeeded. The `docker` CLI would otherwise wait for them
+/// to run.
+pub(crate) fn set_succeeded(service: &mut Service, now: Timestamp) {
+    complete(service, "all tasks have succeeded", now);
+}
+
+fn complete<'a>(service: &'a mut Service, message: &str, now: Timestamp) -> &'a mut UpdateStatus {
+    service.update_status.insert(UpdateStatus {
         state: UpdateState::Completed as i32,
-        message: "all tasks have succeeded".to_owned(),
+        message: message.to_owned(),
         started_at: Some(now),
         completed_at: Some(now),
-    }
+    })
 }
 
 /// Gives a stopped service the status that clients see, which ends the `docker` CLI's wait for its
 /// tasks. The stored status stays as it was, so that the rollout continues after a start.
 pub(crate) fn show_if_stopped(service: &mut Service) {
-    if stack::is_stopped(service.spec()) {
-        service.update_status = Some(UpdateStatus {
-            message: "service is stopped".to_owned(),
-            ..succeeded(service.meta().updated_at.unwrap_or_default())
-        });
+    if Workload::of(service).goal == Goal::Stopped {
+        let since = service.meta().updated_at.unwrap_or_default();
+        complete(service, "service is stopped", since);
     }
+}
+
+/// Removes the statuses that Docker would not have. Clients take a service with a hold for a job.
+pub(super) fn show_as_docker(service: &mut Service) {
+    clear_hold(service);
+    if Phase::of(service) == Phase::Unchanged {
+        service.update_status = None;
+    }
+}
+
+/// Returns SwarmKit's name for the service's phase, such as `ROLLBACK_STARTED`, if it has one.
+pub(crate) fn state_name(service: &Service) -> Option<&'static str> {
+    let state = service.update_status().state();
+    (state != UpdateState::Unknown).then(|| state.as_str_name())
 }
 
 /// Sets the status after an update that keeps the settings. A paused update or rollback is tried
 /// again. The outcome of a finished one is cleared: the `docker` CLI would take `completed` for the
 /// outcome of its own update, and report success for a service that is in a crash loop.
 pub(super) fn resume(service: &mut Service, now: Timestamp) {
-    service.update_status = Some(match Phase::of(service) {
-        Phase::Paused | Phase::RollbackPaused => restarted(service, now),
-        Phase::Completed | Phase::RolledBack => UpdateStatus {
-            message: "update changed nothing".to_owned(),
-            ..UpdateStatus::default()
-        },
-        _ => return,
+    if Phase::of(service).is_paused() {
+        restart(service, now);
+    } else if matches!(Phase::of(service), Phase::Completed | Phase::RolledBack) {
+        let status = service.update_status.insert(UpdateStatus::default());
+        status.message = "update changed nothing".to_owned();
+    }
+}
+
+/// Begins a rollback that a client has requested. The service must have a previous spec.
+pub(crate) fn roll_back(service: &mut Service, now: Timestamp) {
+    swap_specs(service);
+    // A job is rerun without the updater, so a rollback status would never be completed.
+    service.update_status = (!task::is_job(service)).then(|| UpdateStatus {
+        state: UpdateState::RollbackStarted as i32,
+        message: "manually requested rollback".into(),
+        ..begun(now)
     });
 }
 
 /// Exchanges the spec and the previous spec. Neither credentials nor a stop are rolled back.
-pub(crate) fn swap_specs(service: &mut Service) {
+fn swap_specs(service: &mut Service) {
     std::mem::swap(&mut service.spec, &mut service.previous_spec);
     if let (Some(restored), Some(newer)) = (&mut service.spec, &mut service.previous_spec) {
         adopt_credential(restored, newer);
@@ -282,4 +329,47 @@ fn rollback_blocker(tx: &Tx, service: &Service) -> Result<Option<String>, StoreE
 
 fn failure_message(outcome: &str, task_id: &str) -> String {
     format!("{outcome} due to failure or early termination of task {task_id}")
+}
+
+/// Begins an iteration of a job. `time` is `None` if the run has yet to start.
+pub(crate) fn set_run(job: &mut Service, iteration: u64, time: Option<Timestamp>) {
+    (job.job_status, job.update_status) = (Some(job_status(iteration, time)), None);
+}
+
+/// Starts the next iteration for `time` if the service is a job.
+pub(crate) fn start_run(service: &mut Service, time: Timestamp) {
+    if let Some(last) = iteration(service).filter(|_| service.job_status.is_some()) {
+        set_run(service, last.index + 1, Some(time));
+    }
+}
+
+/// Sets the time of a job's current run, from which its deadline counts.
+pub(crate) fn set_last_run(job: &mut Service, time: Timestamp) {
+    job.job_status.get_or_insert_default().last_execution = Some(time);
+}
+
+/// Makes a job wait for its next run; see [`Phase::Idle`].
+pub(crate) fn set_idle(job: &mut Service, now: Timestamp) {
+    let schedule = Schedule::parse(task::schedule(job).unwrap_or(NEVER));
+    let message = if schedule.is_ok_and(|schedule| schedule.is_never()) {
+        "no run is scheduled"
+    } else {
+        "waiting for the next scheduled run"
+    };
+    complete(job, message, now).started_at = last_run(job).or(Some(now));
+}
+
+/// Gives a job the status that ends a client's wait for its run with an error.
+pub(crate) fn set_failed(job: &mut Service, failure: &str, now: Timestamp) {
+    set_idle(job, now);
+    let status = job.update_status.get_or_insert_default();
+    status.set_state(UpdateState::Paused);
+    status.message = format!("the last run failed; {failure}");
+}
+
+fn job_status(index: u64, last_execution: Option<Timestamp>) -> JobStatus {
+    JobStatus {
+        job_iteration: Some(Version { index }),
+        last_execution,
+    }
 }

@@ -13,11 +13,10 @@ use super::{hold, records, status, task_of_previous_spec};
 use crate::api::admin::stored_rollout::Proof;
 use crate::api::admin::{StoredRollout, StoredUpdates};
 use crate::api::change::ChangeKind;
-use crate::api::release::{is_held, set_hold};
-use crate::api::rollout::Phase;
 use crate::api::types::{Service, ServiceSpec};
 use crate::api::{stack, task};
 use crate::services::model::registries::adopt_credential;
+use crate::services::model::workload::{Goal, Phase, Workload};
 use crate::storage::{Source, StoreError, Tx};
 
 impl Proof {
@@ -33,7 +32,7 @@ pub(crate) fn proof(source: &impl Source, service: &Service) -> Result<Proof, St
     let stored = records::get(source, &service.id)?;
     let proof = current(&stored, service).proof();
     // A held spec must not become the target of a rollback, even if it has a good one's template.
-    if is_held(service) && !proof.is_lacking() {
+    if Workload::of(service).hold.is_some() && !proof.is_lacking() {
         return Ok(Proof::Untried);
     }
     if proof != Proof::Unknown || task::is_job(service) {
@@ -72,11 +71,10 @@ pub(crate) fn replace_spec(
     now: Timestamp,
 ) -> Result<(), StoreError> {
     let change = ChangeKind::of(service.spec(), &spec);
-    let (is_repeated, was_stopped) = (change.keeps_settings(), task::is_stopped(service));
+    let (is_repeated, old) = (change.keeps_settings(), Workload::of(service));
     let mut old_proof = proof(&*tx, service)?;
     let new_hold = hold::for_spec(tx, Some(&*service), &spec);
-    let kept_status =
-        hold::stays_paused(service, change, new_hold).then(|| service.update_status.clone());
+    let paused = hold::stays_paused(service, change, new_hold).then(|| service.clone());
     if is_repeated {
         if !stack::is_stopped(&spec) {
             status::resume(service, now);
@@ -86,8 +84,8 @@ pub(crate) fn replace_spec(
             old_proof = old_proof.max(Evidence::read(&*tx, service, now)?.proof);
         }
         // The new spec may outdate no task, and those of the unfinished rollout must be monitored.
-        let is_unfinished = old_proof.is_lacking() || Phase::of(service).is_unfinished_update();
-        service.update_status = is_unfinished.then(|| status::begun(now));
+        let is_unfinished = old_proof.is_lacking() || old.phase.is_unfinished_update();
+        status::reset(service, is_unfinished, now);
         if !old_proof.is_lacking() || service.previous_spec.is_none() {
             hold::keep_for_rollback(tx, service)?;
             service.previous_spec = service.spec.take();
@@ -100,13 +98,14 @@ pub(crate) fn replace_spec(
     }
     service.spec = Some(spec);
     service.spec_version = service.meta().version;
-    match kept_status {
-        Some(status) => service.update_status = status,
-        None => hold::apply(service, new_hold, now),
+    match paused {
+        Some(before) => status::restore(service, &before),
+        None => status::set_hold(service, new_hold, now),
     }
     if awaits_success_status(&*tx, service) && Evidence::read(&*tx, service, now)?.has_succeeded {
-        service.update_status = Some(status::succeeded(now));
+        status::set_succeeded(service, now);
     }
+    let was_stopped = old.goal == Goal::Stopped;
     let proof = match old_proof {
         _ if is_repeated => old_proof,
         Proof::Unknown => Proof::Unknown,
@@ -136,11 +135,7 @@ pub(crate) fn show_as_docker(
     if current(&records::get(source, &service.id)?, service).is_repeated {
         service.previous_spec.clone_from(&service.spec);
     }
-    // Clients take a service with a job status for a job.
-    set_hold(service, None);
-    if Phase::of(service) == Phase::Unchanged {
-        service.update_status = None;
-    }
+    status::show_as_docker(service);
     Ok(())
 }
 

@@ -1,6 +1,6 @@
 //! The spec that a slot should run.
 //!
-//! [`Goal::of`] answers for a service as a whole, and [`of`] for one of its slots. Whatever creates
+//! The [`Goal`] answers for a service as a whole, and [`of`] for one of its slots. Whatever creates
 //! or outdates a task asks them, so a new reason to withhold a spec is one more answer here.
 //!
 //! After a deploy with a mistyped image, the old tasks run on. If they were restarted with the new
@@ -17,42 +17,21 @@ use std::sync::Arc;
 use super::evidence::has_tried_later_spec;
 use super::outdated::{differs, differs_on_any_node};
 use super::policy::blocks_replacement;
-use super::{has_unfinished_update, hold, stored, task_of_previous_spec};
+use super::{has_unfinished_update, hold, status, stored, task_of_previous_spec};
 use crate::api::admin::stored_rollout::Proof;
 use crate::api::network::is_ingress_port;
+use crate::api::task;
 use crate::api::types::{EndpointSpec, Node, Service, Task};
-use crate::api::{release, task};
 use crate::services::model::drain;
 use crate::services::model::facts::{Origin, Succession, TaskFacts, was_evicted};
 use crate::services::model::tasks::eligibility::is_eligible;
 use crate::services::model::tasks::lifecycle::{SlotKey, TaskFactory};
+use crate::services::model::workload::{Goal, Workload};
 use crate::storage::{Source, StoreError, StoreObject as _};
-
-/// The tasks that a service should have.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Goal {
-    /// Tasks of its spec.
-    Spec,
-    /// The tasks that it has, because its spec waits for the release command.
-    Held,
-    NoTasks,
-}
-
-impl Goal {
-    pub(crate) fn of(service: &Service) -> Goal {
-        if task::is_idle(service) {
-            Goal::NoTasks
-        } else if release::is_held(service) {
-            Goal::Held
-        } else {
-            Goal::Spec
-        }
-    }
-}
 
 /// Returns true if an update must replace the task. `node` is the task's node, if known.
 pub(crate) fn is_outdated(service: &Service, task: &Task, node: Option<&Node>) -> bool {
-    differs(service, task, node) && Goal::of(service) != Goal::Held
+    differs(service, task, node) && Workload::of(service).goal != Goal::Held
 }
 
 /// The reason for which a slot needs a task. A slice has all tasks of the slot.
@@ -107,9 +86,9 @@ pub(crate) fn of(
     service: &Service,
     occasion: Occasion<'_>,
 ) -> Result<Target, StoreError> {
-    let goal = Goal::of(service);
+    let goal = Workload::of(service).goal;
     let old = match occasion {
-        _ if goal == Goal::NoTasks => return Ok(Target::Nothing),
+        _ if !goal.has_tasks() => return Ok(Target::Nothing),
         // The successor of a job's task would do its work a second time.
         Occasion::Successor(_) if task::is_job(service) => return Ok(Target::Nothing),
         Occasion::Vacancy(slot) => task::last_in_slot(slot).map(|last| &**last),
@@ -123,14 +102,14 @@ pub(crate) fn of(
         return Ok(Target::Earlier(Box::new(earlier)));
     }
     Ok(match goal {
-        Goal::Spec => Target::Current,
-        Goal::Held | Goal::NoTasks => Target::Nothing,
+        Goal::Run => Target::Current,
+        Goal::Held | Goal::Idle | Goal::Stopped => Target::Nothing,
     })
 }
 
 /// Returns the service with the spec of `old`, if the service is held and that spec may go on.
 fn kept_while_held(service: &Service, old: &Task, occasion: Occasion<'_>) -> Option<Service> {
-    let hold = release::hold(service)?;
+    let hold = Workload::of(service).hold?;
     // If the hold began during a stop, the migration may count on the old release being down.
     if TaskFacts::is_suspended(old) && old.version() <= hold {
         return None;
@@ -155,7 +134,7 @@ fn last_good_for(
         // The task with that spec may have been deleted, but its successors tell of it.
         Occasion::Vacancy(slot) => (
             last_good(source, service, slot)?,
-            Succession::of(old).is_some() || release::is_held(service),
+            Succession::of(old).is_some() || Workload::of(service).hold.is_some(),
         ),
         // Once the update has ended, its constraints would evict the new task too.
         Occasion::Restart(..) if was_evicted(old) && !has_unfinished_update(service) => {
@@ -215,7 +194,7 @@ fn with_previous_spec(service: &Service) -> Service {
 /// Returns the service with the template of `task`, and those of its ports that it can still have.
 fn with_spec_of(service: &Service, task: &Task) -> Service {
     let mut earlier = service.clone();
-    release::set_hold(&mut earlier, None);
+    status::clear_hold(&mut earlier);
     earlier.spec_version = task.spec_version;
     let spec = earlier.spec.get_or_insert_default();
     spec.task.clone_from(&task.spec);
@@ -232,7 +211,7 @@ fn with_spec_of(service: &Service, task: &Task) -> Service {
 /// Returns the endpoint that is in effect. The allocator leaves that of a held service as it is.
 fn published_endpoint(service: &Service) -> &EndpointSpec {
     match &service.endpoint {
-        Some(allocated) if release::is_held(service) => allocated.spec(),
+        Some(allocated) if Workload::of(service).hold.is_some() => allocated.spec(),
         _ => service.spec().endpoint(),
     }
 }

@@ -1,10 +1,10 @@
 //! The nodes on which a global service runs: those that the scheduler's static filters accept.
 
-use crate::api::release::is_held;
 use crate::api::task;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::{Node, Service, node_status};
 use crate::services::model::filters::{Filter, Requirements};
+use crate::services::model::workload::Workload;
 
 /// The eligibility of a node for a global service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,7 +29,8 @@ pub(crate) struct NodeRequirements {
 impl NodeRequirements {
     /// Returns the conditions of the service's spec or, while that is held, of the previous one.
     pub(crate) fn of(service: &Service) -> NodeRequirements {
-        let serving = service.previous_spec.as_ref().filter(|_| is_held(service));
+        let hold = Workload::of(service).hold;
+        let serving = hold.and(service.previous_spec.as_ref());
         NodeRequirements {
             requirements: Requirements::of_spec(serving.unwrap_or(service.spec()).task()),
             is_job: task::is_job(service),

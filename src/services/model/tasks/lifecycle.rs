@@ -10,7 +10,7 @@ use super::failures::inherit_one_shot;
 use crate::api::ids::new_id;
 use crate::api::task::{
     COMPLETE, NEW, ORPHANED, READY, RUNNING, SHUTDOWN, is_disconnected, is_down, is_drained,
-    is_global, is_job, is_terminal, iteration, observed_state,
+    is_global, is_job, is_terminal, observed_state,
 };
 use crate::api::time;
 use crate::api::types::{Cluster, Endpoint, Meta, Node, Service, Task, TaskStatus};
@@ -18,6 +18,7 @@ use crate::services::model::facts::{
     StopKind, StopReason, TaskFacts, record_run, was_evicted, was_interrupted,
 };
 use crate::services::model::volumes::tasks::{Verdict, before_edit};
+use crate::services::model::workload::iteration;
 use crate::storage::{By, StoreError, Tx};
 
 /// Groups tasks by `key`, preserving their order within each group.

@@ -40,6 +40,7 @@ use crate::services::model::rollout::outdated::differs;
 use crate::services::model::rollout::target::{self, Occasion};
 use crate::services::model::volumes::spec::has_exclusive_volume;
 use crate::services::model::volumes::tasks::{Binding, binding};
+use crate::services::model::workload::Workload;
 use crate::services::model::{drain, rollout};
 use crate::storage::{By, Source, StoreError, Tx};
 
@@ -183,7 +184,8 @@ impl Replacement {
             return Ok(None);
         };
         let service = source.get::<Service>(&new.service_id)?;
-        let Some(service) = service.filter(|it| !task::is_job(it) && !task::is_stopped(it)) else {
+        let service = service.filter(|it| !task::is_job(it) && Workload::of(it).goal.has_tasks());
+        let Some(service) = service else {
             return Ok(None);
         };
         // This runs after each change of a successor, so avoid the search of the slot if possible.

@@ -16,7 +16,7 @@ use crate::services::model::facts::{
 };
 use crate::services::model::rollout;
 use crate::services::model::rollout::fallback::{is_fallback, is_stand_in};
-use crate::services::model::rollout::target::{self, Goal, Occasion, is_outdated};
+use crate::services::model::rollout::target::{self, Occasion, is_outdated};
 use crate::services::model::tasks::failures::{Failures, has_succeeded};
 use crate::services::model::tasks::history::{
     RestartHistory, generation, has_exited, is_own_failure,
@@ -25,6 +25,7 @@ use crate::services::model::tasks::lifecycle::{self, SlotKey, TaskFactory};
 use crate::services::model::tasks::replace;
 use crate::services::model::tasks::start::DelayedStart;
 use crate::services::model::volumes::tasks::{Binding, binding};
+use crate::services::model::workload::{Goal, Workload, is_stale_iteration};
 use crate::storage::{StoreError, Tx};
 
 /// Minimum delay that the backoff doubles. Without it, a zero delay would never grow.
@@ -70,7 +71,7 @@ pub(crate) fn restart(
     let target = target::of(&*tx, service, Occasion::Restart(task, &slot))?;
     let keeps_spec = target.keeps_spec_of(task);
     // The successor of an update in progress may never start, so it does not fill the slot.
-    let is_filled = if keeps_spec && Goal::of(service) == Goal::Spec {
+    let is_filled = if keeps_spec && Workload::of(service).goal == Goal::Run {
         is_moving(task, &slot)
     } else {
         has_successor(tx, service, &slot)?
@@ -194,9 +195,7 @@ fn lifetime(task: &Task) -> Duration {
 /// stand-in for the old task does not end the attempts to start the new spec.
 fn has_successor(tx: &Tx, service: &Service, slot: &[Arc<Task>]) -> Result<bool, StoreError> {
     for task in slot {
-        if !task::is_runnable(task)
-            || task::is_terminal(task)
-            || task::is_stale_iteration(task, service)
+        if !task::is_runnable(task) || task::is_terminal(task) || is_stale_iteration(task, service)
         {
             continue;
         }

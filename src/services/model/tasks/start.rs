@@ -24,6 +24,7 @@ use crate::services::model::facts::{TaskFacts, was_evicted};
 use crate::services::model::release;
 use crate::services::model::rollout;
 use crate::services::model::rollout::target::{self, Occasion, Target};
+use crate::services::model::workload::{Goal, Workload, is_stale_iteration};
 use crate::storage::{StoreError, Tx};
 
 /// Upper bound of a delay, which keeps deadlines within the range of the clock.
@@ -83,7 +84,7 @@ pub(crate) fn try_start(tx: &mut Tx, id: &str) -> Result<StartOutcome, StoreErro
     if was_evicted(&task) {
         return Ok(StartOutcome::Refused);
     }
-    if task::is_stopped(&service) {
+    if Workload::of(&service).goal == Goal::Stopped {
         return Ok(StartOutcome::Blocked(DelayedStart {
             task_id: id.to_owned(),
             until: StartCondition::Changed(vec![task]),
@@ -139,8 +140,7 @@ pub(crate) fn create(
     slot: &[Arc<Task>],
     factory: &TaskFactory,
 ) -> Result<bool, StoreError> {
-    let is_occupant =
-        |old: &Arc<Task>| task::is_runnable(old) && !task::is_stale_iteration(old, service);
+    let is_occupant = |old: &Arc<Task>| task::is_runnable(old) && !is_stale_iteration(old, service);
     if slot.iter().any(is_occupant) {
         return Ok(true);
     }

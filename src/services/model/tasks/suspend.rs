@@ -10,6 +10,7 @@ use super::lifecycle::{self, SlotKey};
 use crate::api::task::{self, REMOVE, SHUTDOWN};
 use crate::api::types::{Service, Task};
 use crate::services::model::facts::{StopReason, TaskFacts};
+use crate::services::model::workload::{Goal, Workload};
 use crate::storage::{By, Source, StoreError, Tx};
 
 /// Returns true if a slot has had no new task since its service was stopped.
@@ -43,7 +44,7 @@ pub(crate) fn remaining(
 /// Stops and marks a task, unless its service has been started again.
 pub(crate) fn suspend(tx: &mut Tx, service_id: &str, id: &str) -> Result<(), StoreError> {
     let service = tx.get::<Service>(service_id)?;
-    if service.is_some_and(|it| task::is_stopped(&it)) {
+    if service.is_some_and(|it| Workload::of(&it).goal == Goal::Stopped) {
         lifecycle::edit(tx, id, |task| {
             if task::is_runnable(task) {
                 task.desired_state = SHUTDOWN;

@@ -23,6 +23,7 @@ use crate::api::types::{Cluster, Node, Service, Task};
 use crate::services::model::cluster::default_cluster;
 use crate::services::model::facts::TaskFacts;
 use crate::services::model::remedy::NodeNames;
+use crate::services::model::workload::Workload;
 use crate::storage::{By, Change, Query, ReadTx, Source as _, StoreError, Stored};
 
 /// Number of entries that are kept although no service uses them. They may exceed it by a tenth.
@@ -790,7 +791,7 @@ impl Homes {
             let follows_command = release::owner_name(&facts.replica.service).is_some()
                 && owner
                     .and_then(|it| it.service.as_deref())
-                    .is_some_and(release::is_held);
+                    .is_some_and(|it| Workload::of(it).hold.is_some());
             let is_pending =
                 replicas > 0 && !follows_command && writer_in(slot).is_some_and(is_stateful);
             return Vec::from_iter(is_pending.then(|| neighbor("", NeighborData::Pending)));

@@ -15,11 +15,11 @@ use super::spec::{Affinity, Policy, Replica, Scale};
 use super::stored;
 use crate::api::admin::{LocalVolume, VolumePin};
 use crate::api::naming::node_display_name;
-use crate::api::rollout::Phase;
 use crate::api::task::{self, FAILED, ORPHANED, REJECTED, RUNNING, SHUTDOWN};
 use crate::api::time;
 use crate::api::types::{Node, Service, ServiceSpec, Task, TaskState, TaskStatus};
 use crate::services::model::facts::TaskFacts;
+use crate::services::model::workload::{Phase, monitor_period};
 use crate::storage::{By, Source, StoreError, Tx};
 
 /// Number of copies above which a record takes only homes that no other record holds. A volume that
@@ -193,7 +193,7 @@ fn confirm_home(tx: &mut Tx, task: &Task, end: &TaskStatus) -> Result<(), StoreE
     };
     let service = tx.get::<Service>(&task.service_id)?.unwrap_or_default();
     if let Some((start, end)) = task.status().timestamp.zip(end.timestamp)
-        && time::to_std_or_zero(Some(&time::between(&start, &end))) < task::monitor_period(&service)
+        && time::to_std_or_zero(Some(&time::between(&start, &end))) < monitor_period(&service)
     {
         return Ok(());
     }
@@ -285,7 +285,7 @@ pub(crate) fn before_new_spec(
     tx.delete_record::<VolumePin>(&pin.service)?;
     let has_settled = |task: &Task| {
         task::observed_state(task) == RUNNING
-            && task::time_in_state(task, now) > task::monitor_period(service)
+            && task::time_in_state(task, now) > monitor_period(service)
     };
     for mut volume in stored::of_service(&*tx, &pin.service)? {
         let mut copies = stored::copies_of(&volume, &pin.service);

@@ -21,7 +21,6 @@ use crate::services::model::progress::{self, is_active, is_refused, is_slow};
 use crate::services::model::release;
 use crate::services::model::remedy::{NodeRef, Quoted, Remedy, Report, Retry, TaskRemedy};
 use crate::services::model::rollout::dependencies::{Readiness, State};
-use crate::services::model::rollout::{Goal, is_paused};
 use crate::services::model::tasks::failures::Failures;
 use crate::services::model::tasks::lifecycle::SlotKey;
 use crate::services::model::tasks::replace::Replacement;
@@ -29,6 +28,7 @@ use crate::services::model::tasks::{failures, predecessors};
 use crate::services::model::volumes::decision::Decision;
 use crate::services::model::volumes::homes::Homes;
 use crate::services::model::volumes::spec::Replica;
+use crate::services::model::workload::Workload;
 use crate::storage::{By, ReadTx, StoreError};
 
 /// Maximum number of nodes that are examined for all pending tasks together. The waits of further
@@ -172,7 +172,7 @@ impl<'a> Waits<'a> {
     /// Returns what a held service waits for: the end of its release command, or whatever keeps
     /// that from running. Returns `None` for any other service, and between runs.
     pub(crate) fn of_held(&self, service: &Service) -> Result<Option<Wait>, StoreError> {
-        if Goal::of(service) != Goal::Held || is_paused(service) {
+        if !Workload::of(service).awaits_command() {
             return Ok(None);
         }
         let Some(job) = release::job_of(self.view, service)? else {

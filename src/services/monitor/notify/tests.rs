@@ -16,7 +16,7 @@ use super::outbox::{MESSAGES_MAX, RETRY_DELAY_MAX, SEND_TIMEOUT};
 use super::receiver::{Receiver, Rejection};
 use super::*;
 use crate::services::monitor::tests::{healthy, without_quorum};
-use crate::services::monitor::workload::{NodeFacts, ServiceFacts, Workload};
+use crate::services::monitor::workload::{NodeFacts, ServiceFacts, WorkloadFacts};
 
 const MINUTE: u64 = 60;
 const HOUR: u64 = 60 * MINUTE;
@@ -151,7 +151,7 @@ fn host_away(availability: Availability) -> Observation {
         availability,
         ..Default::default()
     };
-    facts.workload = Arc::new(Workload {
+    facts.workload = Arc::new(WorkloadFacts {
         nodes: [("n3".to_owned(), node)].into(),
         ..Default::default()
     });
@@ -231,7 +231,7 @@ fn rollback_is_sent_once_and_survives_the_loss_of_its_leader() {
 fn manager_without_a_quorum_reports_nothing_from_its_store() {
     let mut job = ServiceFacts::default();
     job.schedule.failure = "exit 1".to_owned();
-    let workload = Arc::new(Workload {
+    let workload = Arc::new(WorkloadFacts {
         services: [("job".to_owned(), job)].into(),
         ..Default::default()
     });

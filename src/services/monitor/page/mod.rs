@@ -14,12 +14,13 @@ use super::facts::{Facts, Manager};
 use super::workload::ServiceFacts;
 use crate::api::admin::MemberStatus;
 use crate::api::naming::STACK_LABEL;
-use crate::api::release::is_held;
-use crate::api::task::{ASSIGNED, COMPLETE, RUNNING, is_stopped};
+use crate::api::task::{ASSIGNED, COMPLETE, RUNNING, is_job};
 use crate::api::types::{Node, Task};
 use crate::raft::QuorumStatus;
+use crate::services::model::rollout::status::state_name;
 use crate::services::model::volumes::spec::Affinity;
 use crate::services::model::wait::Wait;
+use crate::services::model::workload::{Goal, Workload, last_run};
 use crate::storage::{By, ReadTx, StoreError};
 
 /// The path, content type and content of each asset.
@@ -153,10 +154,10 @@ fn backup_json(manager: &Manager) -> Option<Value> {
 }
 
 fn service_json(service: &ServiceFacts) -> Value {
-    let is_held = is_held(&service.service);
+    let Workload { goal, hold, .. } = Workload::of(&service.service);
     let waits = service.waits.iter();
-    let waits =
-        waits.filter(|(_, wait)| is_held || wait.is_overdue() || wait.pending_reason().is_some());
+    let waits = waits
+        .filter(|(_, wait)| hold.is_some() || wait.is_overdue() || wait.pending_reason().is_some());
     let waits = waits.map(|(count, wait)| {
         let (text, style) = (wait.to_string(), wait_style(wait));
         json!({ "count": count, "text": text, "style": style })
@@ -168,13 +169,12 @@ fn service_json(service: &ServiceFacts) -> Value {
         .filter(|_| !service.is_meant_to_move());
     let left = left.map(|(_, left)| json!({ "label": "without its data", "text": left.text }));
     let rollout = service.rollout().map(|_| {
-        let state = service.service.update_status().state();
-        json!({ "state": state.as_str_name().to_lowercase(), "updated": service.scan.updated })
+        let state = state_name(&service.service).unwrap_or_default();
+        json!({ "state": state.to_lowercase(), "updated": service.scan.updated })
     });
-    let job_status = service.service.job_status.as_ref();
-    let job = job_status.filter(|_| !is_held).map(|job| {
+    let job = is_job(&service.service).then(|| {
         json!({
-            "last": job.last_execution.map(|time| time.seconds),
+            "last": last_run(&service.service).map(|time| time.seconds),
             "failed": !service.schedule.failure.is_empty(),
             "next": service.next_run,
         })
@@ -186,7 +186,7 @@ fn service_json(service: &ServiceFacts) -> Value {
         "desired": service.expected_running(),
         "running": service.progress.running,
         "down": service.is_down(),
-        "stopped": is_stopped(&service.service),
+        "stopped": goal == Goal::Stopped,
         "job": job,
         "waits": Value::from_iter(waits),
         "data": Value::from_iter(left),

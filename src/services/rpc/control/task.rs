@@ -11,7 +11,6 @@ use super::list::filter::{NameFilters, Values, enum_matches, first_or_all, label
 use super::list::{Emit, Scan};
 use super::{ControlService, fetch, fetch_for_update, required};
 use crate::api::naming::{STACK_LABEL, runtime_name, task_name};
-use crate::api::release::is_held;
 use crate::api::stack::may_have_dependencies;
 use crate::api::task::{
     READY, REMOVE, has_stopped, is_runnable, is_terminal, time_in_state, writes_to_mount,
@@ -23,6 +22,7 @@ use crate::services::model::progress::{is_slow, is_unplaceable};
 use crate::services::model::rollout::is_outdated;
 use crate::services::model::tasks::lifecycle;
 use crate::services::model::wait::{PENDING_MAX, Waits};
+use crate::services::model::workload::Workload;
 use crate::storage::{By, ReadTx, Tx};
 
 /// Number of stored tasks above which a pending task keeps the scheduler's short error. The details
@@ -200,5 +200,5 @@ fn is_up_to_date(
         id => tx.get::<Node>(id)?,
     };
     // While a spec is held, a client that counts these tasks must go on waiting.
-    Ok(!is_held(service) && !is_outdated(service, task, node.as_deref()))
+    Ok(Workload::of(service).hold.is_none() && !is_outdated(service, task, node.as_deref()))
 }

@@ -14,6 +14,7 @@ use crate::services::model::rollout::{is_in_progress, is_paused};
 use crate::services::model::tasks::eligibility::{Eligibility, NodeRequirements};
 use crate::services::model::tasks::failures::Failures;
 use crate::services::model::wait::Wait;
+use crate::services::model::workload::{Goal, Workload};
 use crate::services::rpc::control::ControlResult;
 use crate::storage::By;
 
@@ -25,7 +26,7 @@ pub(super) fn assess(
     service: &Service,
 ) -> ControlResult<ServiceProgress> {
     let nodes = Nodes::read(context.view)?;
-    if task::is_stopped(service) {
+    if Workload::of(service).goal == Goal::Stopped {
         return assess_stop(context, service, &nodes);
     }
     let (progress, scan) = context.progress(service, &nodes)?;

@@ -25,7 +25,6 @@ use crate::api::admin::{
     GetProgressRequest, ListUpdatesRequest, ListUpdatesResponse, RebalanceRequest,
     RebalanceResponse, ServiceProgress, SimulateServiceRequest, SimulateServiceResponse,
 };
-use crate::api::task::monitor_period;
 use crate::api::types::{Service, ServiceSpec, Task};
 use crate::services::controllers::scheduler::SchedulerView;
 use crate::services::leader::reconcile::Now;
@@ -34,6 +33,7 @@ use crate::services::model::progress::{Nodes, Progress, TaskScan};
 use crate::services::model::rollout::records;
 use crate::services::model::tasks::lifecycle::{IdSource, TaskFactory};
 use crate::services::model::wait::Waits;
+use crate::services::model::workload::monitor_period;
 use crate::storage::{ProposeError, ReadTx, Store, StoreError};
 
 const CONCURRENT_REQUESTS_MAX: usize = 2;

@@ -6,16 +6,15 @@ use super::ExplainContext;
 use super::task::explain as explain_task;
 use crate::api::admin::{ExplainServiceResponse, WaitingTasks};
 use crate::api::naming::short_task_name;
-use crate::api::release::is_held;
 use crate::api::task;
-use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, Task};
 use crate::services::model::progress::Nodes;
 use crate::services::model::remedy::TaskRemedy;
-use crate::services::model::rollout::status::show_if_stopped;
+use crate::services::model::rollout::status::{show_if_stopped, state_name};
 use crate::services::model::rollout::{dependencies, describe_skipped_nodes, is_paused};
 use crate::services::model::tasks::failures::{self, Failures};
 use crate::services::model::tasks::history::has_exited;
+use crate::services::model::workload::{Workload, phase_message};
 use crate::services::rpc::control::ControlResult;
 
 /// Maximum number of groups to explain. Each may require a scan of all nodes.
@@ -31,22 +30,18 @@ pub(super) fn explain(
     let nodes = Nodes::read(context.view)?;
     let (progress, scan) = context.progress(service, &nodes)?;
     let unfilled = progress.unfilled();
-    let update = service.update_status.clone().unwrap_or_default();
 
     let mut explanation = ExplainServiceResponse {
         service_id: service.id.clone(),
         name: service.spec().annotations().name.clone(),
         desired: progress.desired,
         running: progress.running,
-        update_state: match update.state() {
-            UpdateState::Unknown => String::new(),
-            state => state.as_str_name().to_owned(),
-        },
-        update_message: update.message,
+        update_state: state_name(service).unwrap_or_default().to_owned(),
+        update_message: phase_message(service).to_owned(),
         unfilled,
         ..ExplainServiceResponse::default()
     };
-    if unfilled > 0 && is_held(service) {
+    if unfilled > 0 && Workload::of(service).hold.is_some() {
         explanation.unfilled_reason =
             "they get tasks once the release command has succeeded".to_owned();
     } else if unfilled > 0 {
@@ -101,7 +96,7 @@ fn unfilled_reason(ended: Option<&Task>) -> String {
 
 fn summary(service: &Service, explanation: &ExplainServiceResponse, completed: u64) -> String {
     let mut summary = match (explanation.running, explanation.desired) {
-        _ if task::is_idle(service) => service.update_status().message.clone(),
+        _ if !Workload::of(service).goal.has_tasks() => phase_message(service).to_owned(),
         (_, 0) if task::is_global(service) && completed == 0 => {
             "no active node satisfies its constraints and can run its image".to_owned()
         }

@@ -17,6 +17,7 @@ use crate::api::types::{Service, ServiceSpec, Task, Version};
 use crate::services::controllers::scheduler::survey::DryRunModel;
 use crate::services::model::filters::Requirements;
 use crate::services::model::filters::text;
+use crate::services::model::workload::Workload;
 use crate::services::rpc::control::ControlResult;
 use crate::storage::By;
 
@@ -76,7 +77,7 @@ pub(super) fn run(
 /// Returns the desired task count, and the slot (replica number) and node ID of each task to
 /// simulate. Tasks of a global service have slot 0; all others have an empty node ID.
 fn slots_to_simulate(service: &Service, model: &DryRunModel) -> (u64, Vec<(u64, String)>) {
-    let desired = match task::mode(service) {
+    let desired = match Workload::of(service).mode {
         Some(Mode::ReplicatedJob(job)) => match job.max_concurrent {
             0 => job.total_completions,
             max => job.total_completions.min(max),

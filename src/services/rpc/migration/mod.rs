@@ -24,7 +24,6 @@ use crate::api::admin::*;
 use crate::api::naming::{is_docker_engine, node_name};
 use crate::api::pair;
 use crate::api::release;
-use crate::api::task;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::{Node, NodeRole, Service, node_status};
 use crate::api::unknown::UnknownFields;
@@ -38,6 +37,7 @@ use crate::services::leader::scan::SharedScan;
 use crate::services::leader::{LeaderService, Ready, Term};
 use crate::services::members::find_engine_manager;
 use crate::services::model::engine_key::{self, Replacement};
+use crate::services::model::workload::{Goal, Workload};
 use crate::services::server::store_status;
 use crate::storage::snapshot::OutgoingSnapshot;
 use crate::storage::{By, Store, StoreError, Tx};
@@ -209,18 +209,16 @@ impl MigrationService {
     async fn remove_owned_jobs(&self) -> Result<(), Status> {
         let services = read(&self.store, |view| view.find::<Service>(By::All)).await;
         let mut services = services.map_err(store_status)?;
-        if let Some(stopped) = services.iter().find(|it| task::is_stopped(it)) {
+        let goal = |service: &Service| Workload::of(service).goal;
+        if let Some(stopped) = services.iter().find(|it| goal(it) == Goal::Stopped) {
             let name = &stopped.spec().annotations().name;
             return Err(Status::failed_precondition(format!(
                 "cannot promote the Engines: they would start the stopped service {name}; start \
                  or remove it first"
             )));
         }
-        services.retain(|it| release::is_held(it) || release::is_owned(it));
-        if let Some(busy) = services
-            .iter()
-            .find(|it| release::is_held(it) || !task::is_idle(it))
-        {
+        services.retain(|it| goal(it) == Goal::Held || release::is_owned(it));
+        if let Some(busy) = services.iter().find(|it| goal(it).has_tasks()) {
             let name = &busy.spec().annotations().name;
             return Err(Status::failed_precondition(format!(
                 "cannot promote the Engines: a release command has not finished; see `swarmctl \
@@ -230,7 +228,7 @@ impl MigrationService {
         let ids = Vec::from_iter(services.iter().map(|job| job.id.clone()));
         let removed = update_in_batches(&self.store, ids, "remove a job", |tx, id: &String| {
             let job = tx.get::<Service>(id)?;
-            if job.is_some_and(|job| task::is_idle(&job)) {
+            if job.is_some_and(|job| !Workload::of(&job).goal.has_tasks()) {
                 tx.delete::<Service>(id)?;
             }
             Ok(())

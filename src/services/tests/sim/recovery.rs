@@ -15,14 +15,15 @@ use super::oracle::{
 };
 use super::{Model, REACTION_TIME, Rule, Simulation, live_containers};
 use crate::api::labels::{self, AFTER_LABEL, RELEASE_COMMAND_LABEL, UPDATE_DEADLINE_LABEL};
-use crate::api::release::{command, is_attempt, is_held, is_owned};
-use crate::api::task::{is_job, is_stopped};
+use crate::api::release::{command, is_attempt, is_owned};
+use crate::api::task::is_job;
 use crate::api::time;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Node, Service, Task, TaskState};
 use crate::services::model::remedy::{Remedy, TaskRemedy};
+use crate::services::testutil::{is_held, is_stopped};
 
 /// Number of times that the check waits for [`REACTION_TIME`] before it gives up.
 const ROUNDS_MAX: usize = 80;

@@ -11,10 +11,11 @@ use super::{REACTION_TIME, Rule, Simulation, doctor};
 use crate::api::admin::orchestration_server::Orchestration as _;
 use crate::api::admin::{ExplainServiceRequest, GetProgressRequest};
 use crate::api::labels::{self, RUN_DEADLINE_LABEL, UPDATE_DEADLINE_LABEL};
-use crate::api::release::{is_held, job_name};
+use crate::api::release::job_name;
 use crate::api::types::Service;
 use crate::api::types::update_config::FailureAction;
 use crate::api::types::update_status::UpdateState;
+use crate::services::testutil::is_held;
 
 /// Time without a change after which an update is blocked. It exceeds every delay and monitor period.
 const BLOCKED_AFTER: Duration = Duration::from_secs(30);

@@ -16,7 +16,6 @@ use crate::api::admin::service_progress::Phase;
 use crate::api::findings::Severity;
 use crate::api::naming::STACK_LABEL;
 use crate::api::stack;
-use crate::api::task::is_stopped;
 use crate::api::types::control_server::Control;
 use crate::api::types::{
     Annotations, Config, ConfigReference, ConfigSpec, CreateConfigRequest, CreateNetworkRequest,
@@ -25,6 +24,7 @@ use crate::api::types::{
     SecretSpec, Service, ServiceSpec, UpdateConfigRequest, UpdateSecretRequest, config_reference,
     secret_reference,
 };
+use crate::services::testutil::is_stopped;
 use crate::storage::{By, StoreObject};
 
 /// The name of the only secret, which services share. Each service has a config of its own.

@@ -25,12 +25,13 @@ use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::{read, update_in_batches, update_item};
 use crate::services::model::drain;
 use crate::services::model::facts::{StopKind, StopReason, TaskFacts};
-use crate::services::model::rollout::{Goal, is_in_progress, is_outdated};
+use crate::services::model::rollout::{is_in_progress, is_outdated};
 use crate::services::model::tasks::eligibility::{Eligibility, NodeRequirements, is_eligible};
 use crate::services::model::tasks::lifecycle::{self, SlotKey, TaskFactory};
 use crate::services::model::tasks::restart::{RestartContext, keeps_slot, restart};
 use crate::services::model::tasks::start::DelayedStart;
 use crate::services::model::tasks::{slots, start};
+use crate::services::model::workload::{Goal, Workload, is_stale_iteration};
 use crate::storage::{Action, Batch, By, ReadTx, Store, StoreError, Tx};
 
 /// Limits on the tasks created in one transaction (a *chunk*), which keep its raft entry below the
@@ -191,7 +192,7 @@ impl ServiceMode for GlobalMode {
 
 /// Returns true for a global service, or a global job that is not waiting for its schedule.
 fn needs_tasks(service: &Service) -> bool {
-    GlobalMode::owns(service) && !task::is_idle(service)
+    GlobalMode::owns(service) && Workload::of(service).goal.has_tasks()
 }
 
 /// The changes that one service needs.
@@ -214,7 +215,7 @@ fn plan(
     pass: &mut Pass<GlobalMode>,
 ) -> Plan {
     let mut plan = Plan::default();
-    let is_stale = |task: &Arc<Task>| task::is_stale_iteration(task, service);
+    let is_stale = |task: &Arc<Task>| is_stale_iteration(task, service);
     let (mut stale, current): (Vec<_>, _) = tasks.into_iter().partition(is_stale);
     stale.retain(|task| is_expired(task, service, pass.factory.cluster.as_deref()));
     plan.tasks_to_remove
@@ -228,7 +229,7 @@ fn plan(
         match requirements.eligibility(&node) {
             // These tasks may have a spec that allows the node. If not, they are evicted or
             // repaired.
-            Eligibility::Ineligible if Goal::of(service) == Goal::Held => {}
+            Eligibility::Ineligible if Workload::of(service).goal == Goal::Held => {}
             Eligibility::Ineligible => plan.tasks_to_stop.extend(runnable_ids(&tasks)),
             Eligibility::Paused => {}
             Eligibility::Unsupported(_) => {

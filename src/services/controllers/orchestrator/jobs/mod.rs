@@ -30,6 +30,7 @@ use crate::services::leader::reconcile::{read, update_in_batches};
 use crate::services::model::facts::StopReason;
 use crate::services::model::rollout::is_outdated;
 use crate::services::model::tasks::lifecycle;
+use crate::services::model::workload::{Goal, Workload, iteration};
 use crate::storage::{Action, Batch, By, ReadTx, Store, StoreError, Tx};
 
 pub(super) use progress::slot_state;
@@ -50,7 +51,7 @@ impl ServiceMode for JobMode {
     const NAME: &'static str = "jobs-orchestrator";
 
     fn owns(service: &Service) -> bool {
-        matches!(task::mode(service), Some(Mode::ReplicatedJob(_)))
+        matches!(Workload::of(service).mode, Some(Mode::ReplicatedJob(_)))
     }
 
     /// Queues the task's slot so that its state is recomputed. An update to a task that is still in
@@ -80,12 +81,14 @@ impl ServiceMode for JobMode {
         let Some(service) = store.view(|view| view.get::<Service>(service_id))? else {
             return Ok(());
         };
-        let Some(Mode::ReplicatedJob(job)) = task::mode(&service) else {
-            return Ok(());
+        let Workload { mode, goal, .. } = Workload::of(&service);
+        let job = match (&mode, goal) {
+            (Some(Mode::ReplicatedJob(job)), Goal::Run | Goal::Held) => job,
+            (Some(Mode::ReplicatedJob(_)), Goal::Idle | Goal::Stopped) => {
+                return stop_unwanted_tasks(store, &service).await;
+            }
+            _ => return Ok(()),
         };
-        if task::is_idle(&service) {
-            return stop_unwanted_tasks(store, &service).await;
-        }
         let spec_version = service.spec_version.unwrap_or_default().index;
         if task::schedule(&service).is_some()
             && pass.mode.checked_specs.get(service_id) != Some(&spec_version)
@@ -95,7 +98,7 @@ impl ServiceMode for JobMode {
                 .checked_specs
                 .insert(service.id.clone(), spec_version);
         }
-        let iteration = task::iteration(&service).unwrap_or_default().index;
+        let iteration = iteration(&service).unwrap_or_default().index;
         let mut progress = match cached.filter(|progress| progress.iteration() == iteration) {
             Some(mut progress) => {
                 refresh_slots(store, pass, &service, &mut progress, changed_slots).await?;
@@ -116,11 +119,10 @@ pub(super) async fn stop_unwanted_tasks(
     store: &Store,
     service: &Arc<Service>,
 ) -> Result<(), StoreError> {
-    if task::is_stopped(service) {
-        return suspend_tasks(store, service).await;
-    }
-    if !task::is_idle(service) && task::schedule(service).is_none() {
-        return Ok(());
+    match Workload::of(service).goal {
+        Goal::Stopped => return suspend_tasks(store, service).await,
+        Goal::Run | Goal::Held if task::schedule(service).is_none() => return Ok(()),
+        Goal::Run | Goal::Held | Goal::Idle => {}
     }
     let job = Arc::clone(service);
     let task_ids = read(store, move |view| {
@@ -146,15 +148,15 @@ fn is_unwanted(task: &Task, job: &Service) -> bool {
     let run = |iteration: Option<Version>| iteration.unwrap_or_default().index;
     task::is_runnable(task)
         && !task::is_terminal(task)
-        && run(task.job_iteration) <= run(task::iteration(job))
-        && (task::is_idle(job) || is_replaceable())
+        && run(task.job_iteration) <= run(iteration(job))
+        && (!Workload::of(job).goal.has_tasks() || is_replaceable())
 }
 
 fn stop_if_unwanted(tx: &mut Tx, id: &str, job: &Service) -> Result<(), StoreError> {
     let Some(task) = tx.get::<Task>(id)?.filter(|task| is_unwanted(task, job)) else {
         return Ok(());
     };
-    if task::is_idle(job) {
+    if !Workload::of(job).goal.has_tasks() {
         return lifecycle::raise_desired(tx, id, SHUTDOWN, &StopReason::Deadline).map(drop);
     }
     if !task::is_placed(&task) {
@@ -174,7 +176,7 @@ async fn load_iteration(
     pass: &mut Pass<JobMode>,
     service: &Arc<Service>,
 ) -> Result<JobProgress, StoreError> {
-    let iteration = task::iteration(service).unwrap_or_default().index;
+    let iteration = iteration(service).unwrap_or_default().index;
     let (job, cluster) = (Arc::clone(service), pass.factory.cluster.clone());
     let scanned = read(store, move |view| scan(view, &job, cluster.as_deref()));
     let (mut progress, stale_task_ids) = scanned.await?;
@@ -203,7 +205,7 @@ pub(super) fn is_expired(task: &Task, service: &Service, cluster: Option<&Cluste
     let limit = cluster.map_or(0, |cluster| {
         cluster.spec().orchestration().task_history_retention_limit
     });
-    let current = task::iteration(service).unwrap_or_default().index;
+    let current = iteration(service).unwrap_or_default().index;
     let age = current.saturating_sub(task.job_iteration.unwrap_or_default().index);
     let is_kept = task::schedule(service).is_some()
         && (task::is_terminal(task) || !task::is_runnable(task))
@@ -217,7 +219,7 @@ fn scan(
     service: &Service,
     cluster: Option<&Cluster>,
 ) -> Result<(JobProgress, Vec<String>), StoreError> {
-    let iteration = task::iteration(service).unwrap_or_default().index;
+    let iteration = iteration(service).unwrap_or_default().index;
     let mut progress = JobProgress::new(iteration);
     let mut stale_task_ids = Vec::new();
     view.each::<Task>(By::ServiceId(service.id.clone()), |task| {

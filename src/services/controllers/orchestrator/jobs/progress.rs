@@ -10,6 +10,7 @@ use crate::api::task::{self, COMPLETE, FAILED};
 use crate::api::types::{ReplicatedJob, Service, Task};
 use crate::services::model::tasks::history::RestartHistory;
 use crate::services::model::tasks::lifecycle::SlotKey;
+use crate::services::model::workload::is_stale_iteration;
 
 /// The state of an occupied slot. If several variants apply to the slot's tasks, the one listed
 /// last takes precedence.
@@ -117,7 +118,7 @@ pub(crate) fn slot_state(
     service: &Service,
     history: &mut RestartHistory,
 ) -> Option<SlotState> {
-    let is_current = |task: &&Arc<Task>| !task::is_stale_iteration(task, service);
+    let is_current = |task: &&Arc<Task>| !is_stale_iteration(task, service);
     let current = || tasks.iter().filter(is_current);
     if current().any(|task| task::is_runnable(task) && task::observed_state(task) != COMPLETE) {
         return Some(SlotState::Active);

@@ -7,19 +7,20 @@
 use prost_types::Timestamp;
 use tracing::{info, warn};
 
-use super::schedule::{RunStatus, run_status, set_failed, set_idle};
+use super::schedule::{RunStatus, run_status};
 use crate::api::ids::{ID_LEN, to_base36};
-use crate::api::release::{command, hold, is_owned};
+use crate::api::release::{command, is_owned};
 use crate::api::task::{self, SHUTDOWN};
 use crate::api::time;
-use crate::api::types::{JobStatus, Service, Version};
+use crate::api::types::{Service, Version};
 use crate::identity::pki::cert::sha256;
 use crate::services::model::facts::StopReason;
 use crate::services::model::release::{self, spec};
 use crate::services::model::rollout::dependencies::Readiness;
-use crate::services::model::rollout::status::StatusChange;
-use crate::services::model::rollout::{self, Goal};
+use crate::services::model::rollout::status::{StatusChange, set_failed, set_idle};
+use crate::services::model::rollout::{self, status};
 use crate::services::model::tasks::lifecycle;
+use crate::services::model::workload::{Workload, iteration, last_run};
 use crate::storage::{StoreError, Tx};
 
 /// The way in which a run ends.
@@ -43,7 +44,7 @@ pub(super) fn advance(tx: &mut Tx, service: &Service, now: Timestamp) -> Result<
         match release::job_of(&*tx, service)? {
             // During a run, the job is examined on every tick itself. Between runs it may not be,
             // although a node that was down can return with an attempt that must end first.
-            Some(job) => return Ok(advance(tx, &job, now)? && task::is_idle(&job)),
+            Some(job) => return Ok(advance(tx, &job, now)? && !Workload::of(&job).goal.has_tasks()),
             None => begin_run_if_due(tx, service, None)?,
         }
         return Ok(false);
@@ -53,7 +54,7 @@ pub(super) fn advance(tx: &mut Tx, service: &Service, now: Timestamp) -> Result<
     let Some(owner) = release::owner_of(&*tx, job.spec().annotations())? else {
         return tx.delete::<Service>(&job.id).map(|()| false);
     };
-    if !task::is_idle(job) {
+    if Workload::of(job).goal.has_tasks() {
         return follow_run(tx, &owner, job, now).map(|()| true);
     }
     // An attempt that has exceeded the deadline takes a while to stop.
@@ -69,23 +70,15 @@ pub(super) fn advance(tx: &mut Tx, service: &Service, now: Timestamp) -> Result<
 }
 
 fn begin_run_if_due(tx: &mut Tx, owner: &Service, old: Option<&Service>) -> Result<(), StoreError> {
-    if Goal::of(owner) != Goal::Held || rollout::is_paused(owner) {
+    if !Workload::of(owner).awaits_command() {
         return Ok(());
     }
     info!(service = owner.id, "preparing the release command");
-    let index = old
-        .and_then(task::iteration)
-        .map_or(0, |last| last.index + 1);
-    let mut job = Service {
-        spec: Some(spec::for_run(owner)),
-        spec_version: hold(owner).map(|index| Version { index }),
-        job_status: Some(JobStatus {
-            job_iteration: Some(Version { index }),
-            last_execution: None,
-        }),
-        update_status: None,
-        ..old.cloned().unwrap_or_default()
-    };
+    let index = old.and_then(iteration).map_or(0, |last| last.index + 1);
+    let mut job = old.cloned().unwrap_or_default();
+    job.spec = Some(spec::for_run(owner));
+    job.spec_version = Workload::of(owner).hold.map(|index| Version { index });
+    status::set_run(&mut job, index, None);
     if old.is_some() {
         return tx.update(job).map(drop);
     }
@@ -115,14 +108,13 @@ fn follow_run(
             .iter()
             .any(|it| task::has_failed(it))
     {
-        let run = job.job_status.get_or_insert_default();
-        run.last_execution.get_or_insert(now);
+        status::set_last_run(&mut job, last_run(stored).unwrap_or(now));
     }
     let outcome = match run_status(&*tx, &job)? {
         _ if !is_running && release::has_succeeded(&*tx, &job)? => Some(Outcome::Succeeded),
         RunStatus::Ended { failure } => Some(Outcome::Failed(failure)),
         _ if !is_running && !is_awaited => Some(Outcome::Cancelled),
-        _ if job.job_status().last_execution.is_none() => late_start(tx, owner, &job, now)?,
+        _ if last_run(&job).is_none() => late_start(tx, owner, &job, now)?,
         _ => overdue(&job, now),
     };
     if let Some(outcome) = outcome {
@@ -169,7 +161,7 @@ fn late_start(
 }
 
 fn overdue(job: &Service, now: Timestamp) -> Option<Outcome> {
-    let elapsed = time::to_std(&time::between(&job.job_status().last_execution?, &now))?;
+    let elapsed = time::to_std(&time::between(&last_run(job)?, &now))?;
     let deadline = spec::deadline(job.spec().annotations()).filter(|it| elapsed > *it)?;
     let deadline = humantime::format_duration(deadline);
     Some(Outcome::Failed(format!(

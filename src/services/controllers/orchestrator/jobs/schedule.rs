@@ -1,7 +1,7 @@
 //! Scheduled jobs: the control loop that starts and ends their runs.
 //!
 //! A *run* is an iteration of the job, and the orchestrators create its tasks as for any other.
-//! Between runs the job is *idle* ([`task::is_idle`]) and gets no tasks, not even on a new node. A
+//! Between runs the job is *idle* ([`Goal::Idle`]) and gets no tasks, not even on a new node. A
 //! run starts in the transaction that records the time which it *serves*, so no leader serves that
 //! time again.
 //!
@@ -25,15 +25,18 @@ use super::release;
 use crate::api::admin::ScheduleState;
 use crate::api::naming::short_task_name;
 use crate::api::release::is_owned;
-use crate::api::task::{self, ASSIGNED, COMPLETE, FAILED, RUNNING, is_timed};
+use crate::api::task::{self, ASSIGNED, COMPLETE, FAILED, RUNNING};
 use crate::api::types::service_spec::Mode;
-use crate::api::types::update_status::UpdateState;
-use crate::api::types::{Node, Service, Task, UpdateStatus, Version};
+use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::{Now, Reconciler, update_in_batches};
 use crate::services::model::cron::{NEVER, Schedule};
+use crate::services::model::rollout::status::{set_failed, set_idle, start_run};
 use crate::services::model::tasks::eligibility::{Eligibility, NodeRequirements};
 use crate::services::model::tasks::failures;
 use crate::services::model::tasks::lifecycle::SlotKey;
+use crate::services::model::workload::{
+    Goal, Workload, is_stale_iteration, last_run, run_deadline,
+};
 use crate::storage::{
     By, EventBatch, Interest, Query, ReadTx, Source, Store, StoreError, Table, Tx,
 };
@@ -124,7 +127,7 @@ impl Reconciler for JobTimer {
 
 impl JobTimer {
     fn wake_if_timed(&mut self, service: &Service) {
-        if is_timed(service) || release::has_command(service) {
+        if Workload::of(service).is_timed || release::has_command(service) {
             self.wake_times.insert(service.id.clone(), NEXT_TICK);
         }
     }
@@ -138,12 +141,13 @@ fn examine(tx: &mut Tx, id: &str, now: Timestamp) -> Result<Option<i64>, StoreEr
     if is_owned(&stored) || (stored.spec.is_some() && !task::is_job(&stored)) {
         return Ok(release::advance(tx, &stored, now)?.then_some(NEXT_TICK));
     }
-    if !is_timed(&stored) {
+    let Workload { goal, is_timed, .. } = Workload::of(&stored);
+    if !is_timed {
         return tx.delete_record::<ScheduleState>(id).map(|()| None);
     }
     // A start then changes the schedule, so the times that have passed are not missed.
     let text = task::schedule(&stored)
-        .filter(|_| !task::is_stopped(&stored))
+        .filter(|_| goal != Goal::Stopped)
         .unwrap_or(NEVER);
     let old_state = tx.record_or_default::<ScheduleState>(id)?;
     let (mut service, mut state) = (Service::clone(&stored), old_state.clone());
@@ -177,7 +181,7 @@ fn examine(tx: &mut Tx, id: &str, now: Timestamp) -> Result<Option<i64>, StoreEr
             None
         }
     };
-    let is_resting = !is_busy && task::is_idle(&service);
+    let is_resting = !is_busy && !Workload::of(&service).goal.has_tasks();
     if state != old_state {
         tx.put_record(&state, id)?;
     }
@@ -193,15 +197,15 @@ fn examine(tx: &mut Tx, id: &str, now: Timestamp) -> Result<Option<i64>, StoreEr
 
 /// Returns the job's deadline if a run is in progress and has exceeded it.
 fn exceeded_deadline(job: &Service, state: &ScheduleState, now: i64) -> Option<Duration> {
-    let requested = job.job_status().last_execution.unwrap_or_default().seconds;
+    let requested = last_run(job).unwrap_or_default().seconds;
     let elapsed = now.saturating_sub(requested.max(state.started));
     let elapsed = Duration::from_secs(u64::try_from(elapsed).ok()?);
-    task::run_deadline(job).filter(|deadline| !task::is_idle(job) && elapsed > *deadline)
+    run_deadline(job).filter(|deadline| Workload::of(job).goal.has_tasks() && elapsed > *deadline)
 }
 
 /// Makes the job idle. `failure` is empty if the run has succeeded.
 fn end_run(job: &mut Service, state: &mut ScheduleState, failure: String, now: Timestamp) {
-    if state.missed <= job.job_status().last_execution.unwrap_or_default().seconds {
+    if state.missed <= last_run(job).unwrap_or_default().seconds {
         state.missed = 0;
     }
     if failure.is_empty() {
@@ -210,14 +214,6 @@ fn end_run(job: &mut Service, state: &mut ScheduleState, failure: String, now: T
         set_failed(job, &failure, now);
     }
     state.failure = failure;
-}
-
-/// Gives a job the status that ends a client's wait for its run with an error.
-pub(crate) fn set_failed(job: &mut Service, failure: &str, now: Timestamp) {
-    set_idle(job, now);
-    let status = job.update_status.get_or_insert_default();
-    status.set_state(UpdateState::Paused);
-    status.message = format!("the last run failed; {failure}");
 }
 
 /// Serves or misses the times up to `now`. Returns the first time that remains. `is_busy` means
@@ -259,6 +255,7 @@ pub(crate) enum RunStatus {
 
 /// Determines the status of a job's current run from its tasks.
 pub(crate) fn run_status(source: &impl Source, job: &Service) -> Result<RunStatus, StoreError> {
+    let workload = Workload::of(job);
     // The counts spare reading the tasks of a long run on every tick.
     let is_active = |desired: i32, state: i32| desired <= COMPLETE && state != COMPLETE;
     let is_on_node = |state: i32| (ASSIGNED..=RUNNING).contains(&state);
@@ -269,7 +266,7 @@ pub(crate) fn run_status(source: &impl Source, job: &Service) -> Result<RunStatu
     if counts.sum(is_active) > 0 {
         return Ok(RunStatus::Unplaced);
     }
-    if task::is_idle(job) && counts.sum(|_, state| is_on_node(state)) == 0 {
+    if !workload.goal.has_tasks() && counts.sum(|_, state| is_on_node(state)) == 0 {
         return Ok(RunStatus::Idle);
     }
     // The task that decides each slot: the one that completed, or else the last.
@@ -282,12 +279,12 @@ pub(crate) fn run_status(source: &impl Source, job: &Service) -> Result<RunStatu
         {
             return Ok(RunStatus::Running);
         }
-        if !task::is_stale_iteration(task, job) {
+        if !is_stale_iteration(task, job) {
             let key = SlotKey::of(task, job);
             slots.insert((key.slot, key.node_id), task);
         }
     }
-    if task::is_idle(job) {
+    if !workload.goal.has_tasks() {
         return Ok(RunStatus::Idle);
     }
     // The orchestrator fills a slot again if its task was stopped without completing or failing.
@@ -295,7 +292,7 @@ pub(crate) fn run_status(source: &impl Source, job: &Service) -> Result<RunStatu
         let last = slots.get(&(slot, node_id.to_owned()));
         last.is_some_and(|task| matches!(task::observed_state(task), COMPLETE | FAILED..))
     };
-    let has_ended = if let Some(Mode::ReplicatedJob(mode)) = task::mode(job) {
+    let has_ended = if let Some(Mode::ReplicatedJob(mode)) = workload.mode {
         mode.max_concurrent == 0 || (0..mode.total_completions).all(|slot| has_result(slot, ""))
     } else {
         // This also waits for the nodes that have yet to register with a new leader.
@@ -309,7 +306,8 @@ pub(crate) fn run_status(source: &impl Source, job: &Service) -> Result<RunStatu
     }
     let has_no_node = slots.is_empty() && task::is_global(job);
     // An ordinary global job gets another task when a drained or down node returns.
-    let is_final = |task: &Task| task::has_failed(task) || is_timed(job) || !task::is_global(job);
+    let is_final =
+        |task: &Task| task::has_failed(task) || workload.is_timed || !task::is_global(job);
     slots.retain(|_, task| !task::is_completed_job_task(task) && is_final(task));
     let failure = match slots.into_values().min_by_key(|task| &task.id) {
         Some(task) if !task::has_failed(task) => format!("{} was stopped", short_task_name(task)),
@@ -318,32 +316,4 @@ pub(crate) fn run_status(source: &impl Source, job: &Service) -> Result<RunStatu
         None => String::new(),
     };
     Ok(RunStatus::Ended { failure })
-}
-
-/// Starts a new iteration for `time` if the service is a job.
-pub(crate) fn start_run(service: &mut Service, time: Timestamp) {
-    if task::is_job(service)
-        && let Some(job) = &mut service.job_status
-    {
-        let iteration = job.job_iteration.unwrap_or_default().index + 1;
-        job.job_iteration = Some(Version { index: iteration });
-        job.last_execution = Some(time);
-        service.update_status = None;
-    }
-}
-
-/// Makes a job wait for its next run; see [`task::is_idle`].
-pub(crate) fn set_idle(job: &mut Service, now: Timestamp) {
-    let schedule = Schedule::parse(task::schedule(job).unwrap_or(NEVER));
-    let message = if schedule.is_ok_and(|schedule| schedule.is_never()) {
-        "no run is scheduled"
-    } else {
-        "waiting for the next scheduled run"
-    };
-    job.update_status = Some(UpdateStatus {
-        state: UpdateState::Completed as i32,
-        started_at: job.job_status().last_execution.or(Some(now)),
-        completed_at: Some(now),
-        message: message.to_owned(),
-    });
 }

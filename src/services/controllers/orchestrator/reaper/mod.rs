@@ -29,6 +29,7 @@ use crate::services::model::cluster::default_cluster;
 use crate::services::model::facts::TaskFacts;
 use crate::services::model::tasks::history::{RestartHistory, generation, is_own_failure};
 use crate::services::model::tasks::lifecycle::{self, SlotKey};
+use crate::services::model::workload::{Goal, Workload, is_stale_iteration};
 use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx,
 };
@@ -479,7 +480,7 @@ fn plan_slots<'a>(
     let mut plans = Vec::with_capacity(slots.len());
     for (slot, mut tasks) in slots.iter().zip(tasks_of_each_slot(view, &service, slots)?) {
         // Tasks of other job iterations are removed by the orchestrator.
-        tasks.retain(|task| !task::is_stale_iteration(task, &service));
+        tasks.retain(|task| !is_stale_iteration(task, &service));
         // The slot of a removed node needs no history.
         let node_removed = task::is_global(&service) && view.get::<Node>(&slot.node_id)?.is_none();
         let limit = if node_removed { 0 } else { limit };
@@ -503,7 +504,8 @@ fn plan_slots<'a>(
                 || orphans.contains(&task.id) || failures.contains(&task.id)
                 // While a spec is held, the slot's next task is made from this one.
                 || (is_last && release::command(service.spec()).is_some())
-                || (TaskFacts::is_suspended(task) && (is_last || task::is_stopped(&service)))
+                || (TaskFacts::is_suspended(task)
+                    && (is_last || Workload::of(&service).goal == Goal::Stopped))
                 || (is_last && (task.job_iteration.is_some() || occupies_slot()))
         };
         plans.push((slot, plan_slot(tasks, limit, must_keep)));

@@ -6,7 +6,7 @@
 //! - After reconciling a service, the orchestrator has it *surveyed*, that is, scanned for outdated
 //!   slots ([`UpdateResults::survey`]).
 //! - Outdated slots start a [`Run`], the state machine of one update. It replaces them a few at a
-//!   time, monitors the new tasks and records the outcome in the service's `update_status`.
+//!   time, monitors the new tasks and records the outcome as the service's [`Phase`].
 //! - A run acts through *steps* of one transaction each. In each orchestrator pass,
 //!   [`Updates::plan`] takes the steps that are due, `execute` performs them and
 //!   [`Updates::settle`] passes their results to the runs.
@@ -34,12 +34,12 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use crate::api::rollout::Phase;
 use crate::api::task::{self, RUNNING};
 use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::{Now, read_tasks, update_in_batches};
 use crate::services::model::rollout::{is_in_progress, policy, write_status};
 use crate::services::model::tasks::lifecycle::TaskFactory;
+use crate::services::model::workload::Phase;
 use crate::storage::{Action, By, ReadTx, Store, StoreError, Tx};
 use run::{Run, Step};
 use slot::Progress;

@@ -5,7 +5,6 @@
 
 use std::sync::Arc;
 
-use crate::api::rollout::started_at;
 use crate::api::task::{self, ORPHANED, RUNNING, SHUTDOWN};
 use crate::api::time::timestamp_nanos;
 use crate::api::types::node_status::State;
@@ -18,6 +17,7 @@ use crate::services::model::tasks::failures::has_succeeded;
 use crate::services::model::tasks::history::is_own_failure;
 use crate::services::model::tasks::lifecycle::{self, SlotKey, TaskFactory};
 use crate::services::model::tasks::replace::{self, is_kept, without_move};
+use crate::services::model::workload::started_at;
 use crate::storage::{ReadTx, StoreError, Tx};
 
 /// The state of a slot after a step.

@@ -24,13 +24,13 @@ use crate::api::release::{is_owned, selects_owned};
 use crate::api::types::*;
 use crate::api::{defaults, ids, pair, task, time};
 use crate::runtime::blocking;
-use crate::services::controllers::orchestrator::jobs::schedule::set_idle;
 use crate::services::model::registries;
 use crate::services::model::release;
 use crate::services::model::rollout::hold;
-use crate::services::model::rollout::status::show_if_stopped;
+use crate::services::model::rollout::status::{set_hold, set_idle, set_run, show_if_stopped};
 use crate::services::model::rollout::stored::show_as_docker;
 use crate::services::model::volumes::pin;
+use crate::services::model::workload::Workload;
 use crate::storage::{By, ReadTx, StoreError, Tx};
 use ports::{PortClaim, PortIndex};
 
@@ -98,7 +98,7 @@ impl ControlService {
 pub(super) fn prepare_removal(tx: &mut Tx, service: &Service) -> ControlResult<()> {
     if let Some(owner) = release::owner_of(&*tx, service.spec().annotations())? {
         // The job would be created again, and run the command a second time.
-        if release::is_awaited(service, &owner) && !task::is_idle(service) {
+        if release::is_awaited(service, &owner) && Workload::of(service).goal.has_tasks() {
             return Err(ControlError::precondition(format!(
                 "cannot remove job {}: service {} waits for this release command; roll that \
                  service back or remove it",
@@ -187,20 +187,17 @@ pub(super) fn create(
     let mut service = Service {
         id,
         spec_version: Some(Version { index }),
-        job_status: service::is_job(&spec).then(JobStatus::default),
         spec: Some(spec),
         ..Default::default()
     };
-    let is_scheduled = task::schedule(&service).is_some();
-    if let Some(job) = &mut service.job_status {
-        job.job_iteration = Some(Version::default());
-        job.last_execution = (!is_scheduled).then(time::now);
-    }
-    if is_scheduled {
+    if task::schedule(&service).is_some() {
+        set_run(&mut service, 0, None);
         set_idle(&mut service, time::now());
+    } else if task::is_job(&service) {
+        set_run(&mut service, 0, Some(time::now()));
     }
     let first_hold = hold::for_spec(tx, None, service.spec());
-    hold::apply(&mut service, first_hold, time::now());
+    set_hold(&mut service, first_hold, time::now());
     check_volumes(tx, &service)?;
     let spec = service.spec();
     limits::check(tx, spec, None)?;

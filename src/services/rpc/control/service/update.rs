@@ -16,19 +16,17 @@ use super::{
     check_ingress_available, check_networks, check_secrets_and_configs, claim_ports, warnings,
 };
 use crate::api::change::ChangeKind;
-use crate::api::release::{command, is_held};
-use crate::api::rollout::Phase;
+use crate::api::release::command;
 use crate::api::types::update_service_request::Rollback;
-use crate::api::types::update_status::UpdateState;
 use crate::api::types::*;
-use crate::api::{stack, task, time};
-use crate::services::controllers::orchestrator::jobs::schedule::{
-    RunStatus, run_status, set_idle, start_run,
-};
+use crate::api::{task, time};
+use crate::services::controllers::orchestrator::jobs::schedule::{RunStatus, run_status};
 use crate::services::model::registries::{adopt_credential, record_credential};
-use crate::services::model::rollout;
+use crate::services::model::rollout::status::{set_idle, start_run};
+use crate::services::model::rollout::{self, status};
 use crate::services::model::volumes::pin;
 use crate::services::model::volumes::tasks::before_new_spec;
+use crate::services::model::workload::{Goal, Phase, Workload};
 use crate::services::rpc::control::error::{ControlError, ControlResult};
 use crate::services::rpc::control::validate::{affinity, limits, release, service};
 use crate::services::rpc::control::{
@@ -106,8 +104,7 @@ pub(crate) fn update(
     check_secrets_and_configs(tx, &change.spec)?;
     check_immutable_fields(&old, &change.spec)?;
     let version = expected_version(&service, change.version);
-    let old_status = service.update_status.clone();
-    let was_scheduled = task::schedule(&service).is_some();
+    let before = tx.get::<Service>(&service.id)?.unwrap_or_default();
     let keeps_run = !change.rollback
         && matches!(
             ChangeKind::of(&old, &change.spec),
@@ -115,7 +112,6 @@ pub(crate) fn update(
         );
     before_new_spec(tx, &service, new, time::now())?;
     if change.rollback {
-        let before = service.clone();
         roll_back(&mut service)?;
         rollout::hold::follow_rollback(tx, &before, &mut service, time::now())?;
         adopt_credential(service.spec.get_or_insert_default(), &change.spec);
@@ -133,20 +129,22 @@ pub(crate) fn update(
     } else {
         rollout::replace_spec(tx, &mut service, change.spec, time::now())?;
     }
-    if task::schedule(&service).is_none() && !was_scheduled {
+    if task::schedule(&service).is_none() && task::schedule(&before).is_none() {
+        let Workload { goal, is_timed, .. } = Workload::of(&service);
         // Every other update reruns an ordinary job.
         if !keeps_run {
             start_run(&mut service, time::now());
-        } else if stack::is_stopped(&old) && task::is_timed(&service) && !task::is_idle(&service) {
+        } else if is_timed && (Workload::of(&before).goal, goal) == (Goal::Stopped, Goal::Run) {
             // The run continues, and the time for which it was stopped must not use up its
             // deadline.
-            service.job_status.get_or_insert_default().last_execution = Some(time::now());
+            status::set_last_run(&mut service, time::now());
         }
     } else {
-        service.update_status = old_status;
+        status::restore(&mut service, &before);
+        let Workload { goal, phase, .. } = Workload::of(&service);
         if !change.rollback && service.spec().task().force_update > old.task().force_update {
             force_run(tx, &mut service)?;
-        } else if Phase::of(&service) != Phase::Running || task::is_stopped(&service) {
+        } else if phase != Phase::Running || goal == Goal::Stopped {
             // A client that waits for this update must not see the failure of an earlier run.
             set_idle(&mut service, time::now());
         }
@@ -154,7 +152,8 @@ pub(crate) fn update(
     // Scaling and rollbacks that run no command stay possible.
     let is_release =
         || !change.rollback && ChangeKind::of(&old, service.spec()) == ChangeKind::Release;
-    if command(service.spec()).is_some() && (is_held(&service) || is_release()) {
+    let hold = Workload::of(&service).hold;
+    if command(service.spec()).is_some() && (hold.is_some() || is_release()) {
         release::check_volumes(tx, &service)?;
     }
     limits::check(tx, service.spec(), Some(&old))?;
@@ -163,8 +162,7 @@ pub(crate) fn update(
     if change.rollback {
         pin::check_return(tx, &service)?;
     }
-    let stored = tx.get::<Service>(&service.id)?;
-    record_credential(tx, &service, stored.as_deref())?;
+    record_credential(tx, &service, Some(&before))?;
     set_version(&mut service, version);
     Ok(tx.update(service)?)
 }
@@ -210,7 +208,7 @@ fn expected_version(service: &Service, given: Version) -> Version {
 /// Starts a run of a scheduled job, unless one is in progress. A run that only waits for a node
 /// continues instead, with the new spec.
 fn force_run(tx: &Tx, job: &mut Service) -> ControlResult<()> {
-    if task::is_stopped(job) {
+    if Workload::of(job).goal == Goal::Stopped {
         return Err(ControlError::precondition(format!(
             "cannot run job {}: it is stopped; {}",
             job.spec().annotations().name,
@@ -219,7 +217,7 @@ fn force_run(tx: &Tx, job: &mut Service) -> ControlResult<()> {
     }
     match run_status(tx, job)? {
         RunStatus::Idle | RunStatus::Ended { .. } => start_run(job, time::now()),
-        RunStatus::Unplaced if !task::is_idle(job) => {}
+        RunStatus::Unplaced if Workload::of(job).goal.has_tasks() => {}
         RunStatus::Unplaced | RunStatus::Running => {
             return Err(ControlError::precondition(format!(
                 "cannot run job {0}: its last run has not ended; see `docker service ps {0}`",
@@ -238,13 +236,6 @@ pub(in crate::services) fn roll_back(service: &mut Service) -> ControlResult<()>
             service.id
         )));
     }
-    rollout::swap_specs(service);
-    // A job is rerun without the updater, so a rollback status would never be completed.
-    service.update_status = (!task::is_job(service)).then(|| UpdateStatus {
-        state: UpdateState::RollbackStarted as i32,
-        message: "manually requested rollback".into(),
-        started_at: Some(time::now()),
-        ..Default::default()
-    });
+    status::roll_back(service, time::now());
     Ok(())
 }

@@ -11,13 +11,13 @@ use crate::api::labels::{AFFINITY_LABEL, STOPPED_LABEL};
 use crate::api::types::volume_access_mode::Sharing;
 use crate::api::types::{Node, Secret, Service, ServiceSpec, Volume, mount};
 use crate::api::versions::former_name;
-use crate::api::{pair, release, stack, task, warnings};
+use crate::api::{pair, stack, task, warnings};
 use crate::runtime::blocking;
 use crate::services::model::csi;
 use crate::services::model::csi::{claims, owners};
 use crate::services::model::diagnosis;
 use crate::services::model::remedy::Remedy;
-use crate::services::model::rollout::{dependencies, is_paused};
+use crate::services::model::rollout::dependencies;
 use crate::services::model::volumes::decision::{Decision, Home, by_node, list};
 use crate::services::model::volumes::homes::Homes;
 use crate::services::model::volumes::spec::{
@@ -25,6 +25,7 @@ use crate::services::model::volumes::spec::{
 };
 use crate::services::model::volumes::{pin, stored};
 use crate::services::model::wait::cluster_volumes;
+use crate::services::model::workload::{Goal, Workload};
 use crate::storage::{By, ReadTx, Store, StoreError, StoreObject as _};
 
 /// Maximum number of a service's slots that are examined.
@@ -64,23 +65,24 @@ pub(super) async fn respond<T>(
 /// Warns if an update starts a stopped service, as a deploy does, or has no effect until a start.
 fn describe_stop(old: &Service, new: &Service) -> Option<String> {
     let name = &new.spec().annotations().name;
-    if !task::is_stopped(old) {
-        return None;
-    }
-    if !task::is_stopped(new) {
-        return Some(format!(
+    match (Workload::of(old).goal, Workload::of(new).goal) {
+        (Goal::Stopped, Goal::Stopped) => {
+            let is_changed = !ChangeKind::of(old.spec(), new.spec()).keeps_settings();
+            is_changed.then(|| format!("service {name} stays stopped; {}", start_remedy(new)))
+        }
+        (Goal::Stopped, _) => Some(format!(
             "service {name} was stopped, and this update starts it"
-        ));
+        )),
+        _ => None,
     }
-    let is_changed = !ChangeKind::of(old.spec(), new.spec()).keeps_settings();
-    is_changed.then(|| format!("service {name} stays stopped; {}", start_remedy(new)))
 }
 
 /// Warns if an update has not retried a failed release command. A deploy that brings only a new
 /// replica count cannot be told from scaling.
 fn describe_failed_command(service: &Service) -> Option<String> {
     let name = &service.spec().annotations().name;
-    (release::is_held(service) && is_paused(service) && !task::is_stopped(service)).then(|| {
+    let Workload { goal, phase, .. } = Workload::of(service);
+    (goal == Goal::Held && phase.is_paused()).then(|| {
         format!(
             "service {name} stays paused and gets no new replicas, because its release command \
              has failed; to run that again: docker service update --force {name}"

@@ -8,9 +8,9 @@ use update_status::UpdateState;
 use super::*;
 use crate::api::admin::registries_server::Registries;
 use crate::api::admin::{CreateLoginRequest, ListLoginsRequest, RemoveLoginRequest};
-use crate::api::task::iteration;
 use crate::services::leader::reconcile::Reconciler as _;
 use crate::services::model::registries::credential_for;
+use crate::services::model::workload::iteration;
 
 /// Encodes `USER:PASSWORD@HOST` as the docker CLI does.
 fn credential(text: &str) -> String {

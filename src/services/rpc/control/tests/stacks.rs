@@ -7,8 +7,9 @@ use crate::api::labels::{
     AFTER_LABEL, IMMUTABLE_STACK_DATA_LABEL, RELEASE_COMMAND_LABEL, SCHEDULE_LABEL, STOPPED_LABEL,
 };
 use crate::api::naming::STACK_LABEL;
-use crate::api::task::{is_idle, iteration};
 use crate::services::leader::reconcile::Reconciler as _;
+use crate::services::model::workload::iteration;
+use crate::services::testutil::is_idle;
 
 const SHOP: &[(&str, &str)] = &[(STACK_LABEL, "shop")];
 

@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use crate::api::labels::{AFTER_LABEL, RELEASE_COMMAND_LABEL, STOPPED_LABEL};
 use crate::api::naming::{is_docker_engine, node_display_name};
-use crate::api::task::is_stopped;
 use crate::api::types::{Node, Service};
 use crate::services::members::Group;
+use crate::services::model::workload::{Goal, Workload};
 use crate::services::rpc::control::error::{ControlError, ControlResult};
 use crate::storage::{Action, Change, Tx};
 
@@ -39,7 +39,7 @@ fn added_label(change: &Change) -> Option<&'static str> {
         .filter(|_| change.action != Action::Remove)?;
     let has = |service: &Service, label: &str| {
         if label == STOPPED_LABEL {
-            return is_stopped(service);
+            return Workload::of(service).goal == Goal::Stopped;
         }
         service.spec().annotations().labels.contains_key(label)
     };

@@ -14,11 +14,11 @@ use super::facts::{Facts, has_ended, is_active, is_paused, is_serving, is_to_run
 use super::releases::settings;
 use crate::api::change::ChangeKind;
 use crate::api::naming::STACK_LABEL;
-use crate::api::release::{command, is_attempt, is_held, owner_name};
-use crate::api::task::is_stopped;
+use crate::api::release::{command, is_attempt, owner_name};
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, Task, TaskSpec, TaskState, Version};
 use crate::services::model::facts::{reason_of, was_interrupted};
+use crate::services::testutil::{is_held, is_stopped};
 use crate::storage::{Action, AnyObject, Change};
 
 /// A service ID, and a version of its spec or the number of one of its runs.

@@ -5,11 +5,12 @@ use std::time::Duration;
 use super::super::host::task_name;
 use super::super::{Hosts, Rule, Trace, process_of};
 use super::facts::{Facts, is_serving, is_wanted};
-use crate::api::release::{is_attempt, is_held};
+use crate::api::release::is_attempt;
 use crate::api::time;
 use crate::api::types::Task;
 use crate::api::types::update_status::UpdateState;
 use crate::services::model::facts::reason_of;
+use crate::services::testutil::is_held;
 
 /// The time within which a leader records that a spec has been tried.
 const NOTED_AFTER: Duration = Duration::from_secs(3);

@@ -12,12 +12,13 @@ use super::facts::{
 use super::slots::is_served;
 use crate::api::labels::{self, RUN_DEADLINE_LABEL, SCHEDULE_LABEL};
 use crate::api::release::is_owned;
-use crate::api::task::{is_job, is_stopped};
+use crate::api::task::is_job;
 use crate::api::time;
 use crate::api::types::node_status::State;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{Service, Task, TaskState};
 use crate::services::model::facts::{reason_of, was_interrupted};
+use crate::services::testutil::is_stopped;
 
 /// Returns the seconds between two scheduled times. In scripts, they divide a minute.
 fn period(job: &Service) -> Option<i64> {

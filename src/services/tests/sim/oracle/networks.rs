@@ -9,13 +9,14 @@ use super::super::{Hosts, Rule, Trace};
 use super::backlog::{Backlog, PROMPTLY};
 use super::facts::{Facts, has_ended, is_active, is_wanted};
 use super::order::are_dependencies_ready;
-use crate::api::release::{is_held, is_owned};
+use crate::api::release::is_owned;
 use crate::api::types::port_config::PublishMode;
 use crate::api::types::{
     EndpointSpec, NetworkAttachment, PortConfig, Service, Task, TaskSpec, TaskState,
 };
 use crate::services::controllers::allocator::Allocator;
 use crate::services::model::rollout::fallback::is_fallback;
+use crate::services::testutil::is_held;
 
 /// The addresses of a subnet that nothing can hold: the first, the last and the gateway.
 const RESERVED_ADDRESSES: u64 = 3;

@@ -16,10 +16,11 @@ use super::facts::{
 use crate::api::labels::SCHEDULE_LABEL;
 use crate::api::release::{is_owned, owner_id};
 use crate::api::stack::set_stopped;
-use crate::api::task::{is_job, is_stopped};
+use crate::api::task::is_job;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, ServiceSpec, Task, TaskState};
 use crate::services::model::facts::reason_of;
+use crate::services::testutil::is_stopped;
 use crate::storage::{Action, AnyObject, EventBatch};
 
 /// The time after which a container has outlasted the monitor periods that scripts use.

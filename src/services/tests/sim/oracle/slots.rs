@@ -13,14 +13,15 @@ use super::facts::{
     COMMIT_TIME_MAX, Facts, Revision, has_ended, has_platform, is_current, is_open, is_serving,
     is_unfinished, is_wanted, meets_constraints, replicas,
 };
-use crate::api::release::{hold, is_held};
-use crate::api::task::{is_job, is_stopped};
+use crate::api::task::is_job;
 use crate::api::time;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State;
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::{Node, Service, Task, TaskState};
 use crate::services::model::facts::{TaskFacts, reason_of, was_interrupted};
+use crate::services::model::workload::Workload;
+use crate::services::testutil::{is_held, is_stopped};
 
 #[derive(Default)]
 pub(super) struct Restarts {
@@ -275,8 +276,10 @@ fn outlasts_hold(task: &Task, service: &Service, facts: &Facts) -> bool {
     let mut changes = facts.revisions_of(task).windows(2);
     task.desired_state != TaskState::Remove as i32
         && !is_former
-        && !changes
-            .any(|it| is_stopped(&it[0].service) && hold(&it[0].service) != hold(&it[1].service))
+        && !changes.any(|it| {
+            is_stopped(&it[0].service)
+                && Workload::of(&it[0].service).hold != Workload::of(&it[1].service).hold
+        })
 }
 
 fn survey_history(service: &Service, facts: &Facts, backlog: &mut Backlog) {

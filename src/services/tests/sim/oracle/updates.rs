@@ -18,13 +18,14 @@ use super::facts::{
     is_serving, is_unfinished, is_wanted, replicas,
 };
 use crate::api::labels::{self, UPDATE_DEADLINE_LABEL};
-use crate::api::release::{command, is_held};
-use crate::api::task::{is_job, is_stopped};
+use crate::api::release::command;
+use crate::api::task::is_job;
 use crate::api::types::update_config::{FailureAction, UpdateOrder};
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, Task, TaskState, UpdateConfig};
 use crate::api::{defaults, time};
 use crate::services::model::facts::{reason_of, was_interrupted};
+use crate::services::testutil::{is_held, is_stopped};
 
 /// The number of nodes that may reject a slot's tasks before the slot has failed.
 const REJECTIONS_MAX: usize = 3;
