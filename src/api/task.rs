@@ -74,12 +74,6 @@ pub fn is_completed_job_task(task: &Task) -> bool {
     task.job_iteration.is_some() && observed_state(task) == COMPLETE
 }
 
-/// Returns true if the task must be stopped and perhaps replaced: it is runnable, but has
-/// terminated or must leave its node. This never applies to a completed job task.
-pub(crate) fn needs_repair(task: &Task, must_leave_node: bool) -> bool {
-    is_runnable(task) && !is_completed_job_task(task) && (is_terminal(task) || must_leave_node)
-}
-
 /// Returns true if the task's agent has reported its end, or it was never assigned.
 ///
 /// A down node, a timer or the removal of its service says nothing about a container. The only
@@ -99,15 +93,6 @@ pub(crate) fn writes_to_mount(task: &Task) -> bool {
     mounts.any(|mount| {
         mount.r#type == mount::Type::Cluster as i32 || (!mount.readonly && !mount.source.is_empty())
     })
-}
-
-/// Returns true if the task is running, or may have started without the manager knowing yet. A task
-/// that was told to stop does not count if its node is down or removed (`None`).
-pub(crate) fn may_be_running(task: &Task, node: Option<&Node>) -> bool {
-    if is_runnable(task) {
-        return task.desired_state > READY && !is_terminal(task);
-    }
-    !has_stopped(task) && node.is_some_and(|node| !is_down(node))
 }
 
 /// Returns true if the scheduler has assigned the task. A global task has a node ID before that.
@@ -131,11 +116,6 @@ pub(crate) fn time_in_state(task: &Task, now: Timestamp) -> Duration {
     let since = status_time(task).unwrap_or_default();
     time::to_std(&time::between(&since, &now)).unwrap_or_default()
 }
-
-/// Time for which a task must stay RUNNING before it replaces another. An Engine reports RUNNING
-/// even for a container that never became healthy, if it then exited with code 0; COMPLETE follows
-/// within milliseconds.
-pub const SETTLING_TIME: Duration = Duration::from_millis(500);
 
 /// Returns the creation time as a sort key, in Unix nanoseconds.
 pub(crate) fn creation_key(task: &Task) -> Option<i128> {
@@ -192,16 +172,6 @@ pub fn replicas(service: &Service) -> u64 {
 /// nodes keep theirs.
 pub(crate) fn is_down_drained_or_removed(node: Option<&Node>) -> bool {
     node.is_none_or(|node| is_down(node) || is_drained(node))
-}
-
-/// Returns true if the task's node is down, drained or removed, or if the node disconnected before
-/// it accepted the task.
-pub(crate) fn has_lost_node(task: &Task, node: Option<&Node>) -> bool {
-    is_down_drained_or_removed(node) || is_unaccepted_on_disconnected_node(task, node)
-}
-
-pub(crate) fn is_unaccepted_on_disconnected_node(task: &Task, node: Option<&Node>) -> bool {
-    observed_state(task) == ASSIGNED && node.is_some_and(is_disconnected)
 }
 
 /// Returns true if the node has missed a heartbeat but is not down yet.

@@ -5,8 +5,88 @@ use std::sync::Arc;
 
 use serde_json::Value as Json;
 
-use super::parse::{Branch, Node, Operand, Pipeline, Template, Term};
-use super::{EXPANDED_BYTES_MAX, Expander, NESTING_MAX, STEP_WORK, TemplateError, WORK_MAX};
+use super::lex::{LEFT_DELIMITER, TemplateError};
+use super::parse::{Branch, NESTING_MAX, Node, Operand, Pipeline, Template, Term, parse};
+
+/// Work budget per expander, in bytes: each byte produced costs one, and each evaluation step costs
+/// [`STEP_WORK`]. Far more than any real spec needs, yet well under a second of CPU time.
+const WORK_MAX: usize = 32 * 1_048_576;
+
+/// Fixed cost of evaluating a syntax tree node or argument.
+const STEP_WORK: usize = 64;
+
+/// Maximum size of one expansion. A larger spec field would not fit in a raft log entry.
+pub(super) const EXPANDED_BYTES_MAX: usize = 1_048_576;
+
+/// The values available to a template.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Context {
+    pub service_id: String,
+    pub service_name: String,
+    pub service_labels: BTreeMap<String, String>,
+    pub node_id: String,
+    pub node_hostname: String,
+    pub node_os: String,
+    pub node_architecture: String,
+    pub task_id: String,
+    /// Name of the task (see [`crate::api::naming::task_name`]).
+    pub task_name: String,
+    /// Slot as a decimal number, or the node's ID for a task without a slot.
+    pub task_slot: String,
+}
+
+impl Context {
+    /// Creates a context for validation: the service's name and labels, and placeholders otherwise.
+    pub(crate) fn placeholder(
+        service_name: impl Into<String>,
+        service_labels: BTreeMap<String, String>,
+    ) -> Context {
+        Context {
+            service_id: "serviceid".into(),
+            service_name: service_name.into(),
+            service_labels,
+            node_id: "nodeid".into(),
+            node_hostname: "nodeHostname".into(),
+            node_os: "os".into(),
+            node_architecture: "architecture".into(),
+            task_id: String::new(),
+            task_name: "taskname".into(),
+            task_slot: "1".into(),
+        }
+    }
+}
+
+/// A template expander with a fixed context and work budget.
+pub(crate) struct Expander<'a> {
+    context: &'a Context,
+    /// The context's service labels, shared so that evaluation does not copy them.
+    labels: Arc<BTreeMap<String, String>>,
+    /// The size of `labels` when printed.
+    label_bytes: usize,
+    /// The unspent part of [`WORK_MAX`].
+    work_left: usize,
+}
+
+impl<'a> Expander<'a> {
+    pub(crate) fn new(context: &'a Context) -> Expander<'a> {
+        let labels = context.service_labels.iter();
+        Expander {
+            context,
+            label_bytes: labels.map(|(key, value)| key.len() + value.len() + 2).sum(),
+            labels: Arc::new(context.service_labels.clone()),
+            work_left: WORK_MAX,
+        }
+    }
+
+    /// Expands a template. Returns `None` if it is within the limits, but its output is unknown.
+    pub(crate) fn expand(&mut self, text: &str) -> Result<Option<String>, TemplateError> {
+        if !text.contains(LEFT_DELIMITER) {
+            return Ok(Some(text.to_owned()));
+        }
+        let template = parse(text, &[])?;
+        run(&template, self, None)
+    }
+}
 
 /// The name under which an Engine parses a template, and by which it can call itself.
 const ROOT_NAME: &str = "expansion";

@@ -1,6 +1,9 @@
 //! The template lexer: splits input into text and actions (`{{...}}`), and actions into tokens.
 
-use super::TemplateError;
+/// A template syntax or evaluation error.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("template: {0}")]
+pub struct TemplateError(pub(crate) String);
 
 pub(super) const LEFT_DELIMITER: &str = "{{";
 const RIGHT_DELIMITER: &str = "}}";

@@ -3,8 +3,13 @@
 
 use std::collections::BTreeMap;
 
-use super::lex::{self, Piece, Token};
-use super::{NESTING_MAX, TemplateError, VARIABLES_MAX};
+use super::lex::{self, Piece, TemplateError, Token};
+
+/// Maximum nesting depth of blocks and parentheses.
+pub(super) const NESTING_MAX: usize = 64;
+
+/// Maximum number of variables in scope. Lookup is linear.
+const VARIABLES_MAX: usize = 256;
 
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Node {

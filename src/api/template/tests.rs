@@ -1,5 +1,6 @@
 //! Tests of template expansion, errors and limits.
 
+use super::eval::EXPANDED_BYTES_MAX;
 use super::*;
 use crate::api::types::{Driver, Mount, mount};
 

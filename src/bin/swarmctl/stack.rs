@@ -18,6 +18,7 @@ use swarm_manager::api::stack;
 use swarm_manager::api::task::is_job;
 use swarm_manager::api::types::{Service, UpdateServiceRequest};
 use swarm_manager::cli::output;
+use swarm_manager::services::model::rollout::dependencies::stop_order;
 use swarm_manager::services::model::workload::{Goal, Workload};
 
 /// The default timeout of a stop, which leaves a release command its default hour.
@@ -66,7 +67,7 @@ async fn stop(context: &mut Context, args: &Args, services: &[Service]) -> Resul
     let mut display = Progress::new("services stopped");
     let (mut done, total) = (0, services.len() as u64);
     let mut unreported = Vec::new();
-    for group in stack::stop_order(services) {
+    for group in stop_order(services) {
         for service in &group {
             set_stopped(context, &service.id, true).await?;
         }
@@ -111,7 +112,7 @@ async fn stop(context: &mut Context, args: &Args, services: &[Service]) -> Resul
 async fn start(context: &mut Context, args: &Args, services: &[Service]) -> Result<()> {
     let (name, started) = (&args.stack, Instant::now());
     let mut requested = Vec::new();
-    for service in stack::stop_order(services).into_iter().rev().flatten() {
+    for service in stop_order(services).into_iter().rev().flatten() {
         requested.push(set_stopped(context, &service.id, false).await?);
     }
     for service in requested.iter().filter(|service| !is_job(service)) {

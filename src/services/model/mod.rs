@@ -18,7 +18,7 @@ pub(crate) mod progress;
 pub mod registries;
 pub(crate) mod release;
 pub mod remedy;
-pub(crate) mod rollout;
+pub mod rollout;
 pub mod tasks;
 pub mod volumes;
 pub(crate) mod wait;

@@ -14,6 +14,7 @@ use crate::api::types::update_config::UpdateOrder;
 use crate::api::types::{Node, ReplicatedService, Service, UpdateConfig};
 use crate::services::model::drain;
 use crate::services::model::facts::reason_of;
+use crate::services::model::tasks::lifecycle::SETTLING_TIME;
 use crate::services::rpc::explain::Explainer;
 use crate::services::testutil::objects::{node, service};
 use crate::services::testutil::{Agents, World};
@@ -196,7 +197,7 @@ fn move_keeps_old_task_if_the_new_one_exits_at_once() {
         if changes_leader {
             world.change_leader();
         }
-        world.advance(task::SETTLING_TIME / 2);
+        world.advance(SETTLING_TIME / 2);
         world.report(&new.id, task::COMPLETE, "");
         world.agents = Agents::Normal;
         world.advance(Duration::from_secs(30));

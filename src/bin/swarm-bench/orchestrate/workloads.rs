@@ -14,12 +14,12 @@ use crate::testbed::Testbed;
 use crate::timing::percentiles;
 use swarm_manager::api::labels::AFTER_LABEL;
 use swarm_manager::api::naming::STACK_LABEL;
-use swarm_manager::api::task::SETTLING_TIME;
 use swarm_manager::api::types::update_status::UpdateState;
 use swarm_manager::api::types::{
     ListServicesRequest, ListTasksRequest, Task, TaskState, list_tasks_request,
 };
 use swarm_manager::cli::output::Row as _;
+use swarm_manager::services::model::tasks::lifecycle::SETTLING_TIME;
 
 /// A subnet with a million addresses.
 const LARGE_SUBNET: &str = "10.128.0.0/12";

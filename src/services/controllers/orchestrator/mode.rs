@@ -16,7 +16,7 @@ use crate::api::task;
 use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::read;
 use crate::services::model::tasks::history::RestartHistory;
-use crate::services::model::tasks::lifecycle::TaskFactory;
+use crate::services::model::tasks::lifecycle::{TaskFactory, has_lost_node, needs_repair};
 use crate::services::model::tasks::restart::{RestartContext, restart};
 use crate::services::model::tasks::start::{DelayedStart, DueStart};
 use crate::storage::{Action, Batch, By, Store, StoreError, Tx};
@@ -61,7 +61,7 @@ pub(crate) trait ServiceMode: Debug + Default + Send + Sync + 'static {
             for node_id in nodes {
                 let (node, tasks) = read_node_and_tasks(store, node_id).await?;
                 for task in tasks {
-                    if task::needs_repair(&task, task::has_lost_node(&task, node.as_deref())) {
+                    if needs_repair(&task, has_lost_node(&task, node.as_deref())) {
                         pass.pending.tasks.insert(task.id.clone());
                     }
                 }

@@ -189,7 +189,7 @@ fn repair_if_needed<M: ServiceMode>(
     let Some(task) = tx.get::<Task>(id)? else {
         return Ok(None);
     };
-    if !task::needs_repair(&task, must_leave_node::<M>(tx, &task)?) {
+    if !lifecycle::needs_repair(&task, must_leave_node::<M>(tx, &task)?) {
         return Ok(None);
     }
     let service = tx.get::<Service>(&task.service_id)?;
@@ -232,7 +232,7 @@ fn must_leave_node<M: ServiceMode>(tx: &Tx, task: &Task) -> Result<bool, StoreEr
     Ok(match binding(tx, task)? {
         Binding::Required => false,
         Binding::Misplaced => true,
-        Binding::Free | Binding::Preferred => task::has_lost_node(task, Some(&node)),
+        Binding::Free | Binding::Preferred => lifecycle::has_lost_node(task, Some(&node)),
     })
 }
 

@@ -26,7 +26,7 @@ use crate::services::model::facts::{Cause, StopKind, Succession, TaskFacts, was_
 use crate::services::model::rollout::fallback;
 use crate::services::model::tasks::failures::seems_finished;
 use crate::services::model::tasks::history::RestartHistory;
-use crate::services::model::tasks::lifecycle::{IdSource, TaskFactory};
+use crate::services::model::tasks::lifecycle::{IdSource, TaskFactory, needs_repair};
 use crate::services::model::tasks::start::{DelayedStart, DelayedStarts};
 use crate::services::model::workload::{Goal, Workload};
 use crate::storage::{
@@ -388,7 +388,7 @@ impl<M: ServiceMode> Orchestrator<M> {
             TasksAllowed::Accepted => !M::NODE_BOUND && task::observed_state(task) == ASSIGNED,
             TasksAllowed::All => false,
         };
-        task::needs_repair(task, must_leave_node)
+        needs_repair(task, must_leave_node)
     }
 
     fn update_pending_since(&mut self, now: Now) {

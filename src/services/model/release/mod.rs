@@ -8,6 +8,7 @@ pub(crate) mod spec;
 use std::sync::Arc;
 
 use super::facts::{StopKind, TaskFacts};
+use super::tasks::lifecycle;
 use super::workload::{Goal, Workload, is_stale_iteration};
 use crate::api::naming::STACK_LABEL;
 use crate::api::release::{STACK_INDEX, is_attempt, job_name, owner_id};
@@ -115,6 +116,6 @@ pub(crate) fn has_succeeded(source: &impl Source, job: &Service) -> Result<bool,
 /// end.
 fn may_be_running(source: &impl Source, attempt: &Task) -> Result<bool, StoreError> {
     let node = source.get::<Node>(&attempt.node_id)?;
-    Ok(task::may_be_running(attempt, node.as_deref())
+    Ok(lifecycle::may_be_running(attempt, node.as_deref())
         && TaskFacts::stop(attempt) != Some(StopKind::Cancelled))
 }

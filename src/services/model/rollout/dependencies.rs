@@ -7,27 +7,29 @@
 //!
 //! The length of the wait depends on its cost. The first task of a slot, a job's task and an update
 //! whose old task still serves can wait for as long as it takes. A restart or a move waits only for
-//! [`RESTART_WAIT_MAX`], since a web server without its cache may be better than none. A rollback
+//! `RESTART_WAIT_MAX`, since a web server without its cache may be better than none. A rollback
 //! does not wait.
 
-use std::collections::{BTreeSet, HashMap};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use prost_types::Timestamp;
 
-use super::is_paused;
-use crate::api::release::is_attempt;
+use super::policy::is_paused;
+use crate::api::labels::AFTER_LABEL;
+use crate::api::release::{command, is_attempt};
 use crate::api::stack;
-use crate::api::task::{self, READY, SETTLING_TIME};
+use crate::api::task::{self, READY};
 use crate::api::time::{self, timestamp_nanos};
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{Node, Service, Task, TaskState};
 use crate::services::model::facts::{Succession, TaskFacts};
 use crate::services::model::release;
 use crate::services::model::tasks::failures::seems_finished;
-use crate::services::model::tasks::lifecycle::SlotKey;
+use crate::services::model::tasks::lifecycle::{SETTLING_TIME, SlotKey};
 use crate::services::model::workload::{Goal, Phase, Workload};
 use crate::storage::{By, Source, StoreError};
 
@@ -328,4 +330,97 @@ fn remaining(period: Duration, start: Option<Timestamp>, now: Timestamp) -> Dura
     let rest = time::to_std(&time::between(&now, &end));
     rest.filter(|rest| *rest <= period + CLOCK_SKEW_MAX)
         .unwrap_or_default()
+}
+
+/// Returns true if the task's service had dependencies when the task was created, or if it runs a
+/// release command, which has those of its owner.
+pub(crate) fn may_have_dependencies(task: &Task) -> bool {
+    task.service_annotations().labels.contains_key(AFTER_LABEL) || is_attempt(task)
+}
+
+/// Groups the services of one stack in the order in which to stop them.
+///
+/// A service needs everything that its dependencies need, and itself. Sorting by the number of
+/// needed services therefore puts dependents first, and keeps the members of a cycle together.
+/// Services with a release command, and their dependents, precede all others: a running migration
+/// needs its database even if no label says so.
+pub fn stop_order(services: &[Service]) -> Vec<Vec<&Service>> {
+    let servers = services.iter().filter(|service| !task::is_job(service));
+    let by_name: HashMap<&String, &Service> = servers
+        .map(|it| (&it.spec().annotations().name, it))
+        .collect();
+    let mut groups: BTreeMap<_, Vec<&Service>> = BTreeMap::new();
+    for service in services {
+        let (mut needed, mut queue) = (BTreeSet::from([&service.id]), vec![service]);
+        let mut has_command = false;
+        while let Some(next) = queue.pop() {
+            has_command |= command(next.spec()).is_some();
+            for names in stack::dependency_candidates(next.spec()) {
+                if let Some(dependency) = names.iter().find_map(|name| by_name.get(name).copied())
+                    && needed.insert(&dependency.id)
+                {
+                    queue.push(dependency);
+                }
+            }
+        }
+        groups
+            .entry(Reverse((has_command, needed.len())))
+            .or_default()
+            .push(service);
+    }
+    groups.into_values().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::labels::RELEASE_COMMAND_LABEL;
+    use crate::api::naming::STACK_LABEL;
+
+    fn service(name: &str, labels: &[(&str, &str)]) -> Service {
+        let mut service = Service {
+            id: name.to_owned(),
+            ..Service::default()
+        };
+        let annotations = service
+            .spec
+            .get_or_insert_default()
+            .annotations
+            .get_or_insert_default();
+        annotations.name = format!("shop_{name}");
+        for (key, value) in labels.iter().chain(&[(STACK_LABEL, "shop")]) {
+            annotations
+                .labels
+                .insert(key.to_string(), value.to_string());
+        }
+        service
+    }
+
+    fn order(services: &[Service]) -> Vec<String> {
+        let groups = stop_order(services).into_iter();
+        groups
+            .map(|group| Vec::from_iter(group.iter().map(|it| it.id.as_str())).join(" "))
+            .collect()
+    }
+
+    #[test]
+    fn service_with_a_release_command_stops_before_unrelated_ones() {
+        let services = [
+            service("db", &[]),
+            service("web", &[(RELEASE_COMMAND_LABEL, "migrate")]),
+            service("proxy", &[(AFTER_LABEL, "web")]),
+        ];
+        assert_eq!(order(&services), ["proxy", "web", "db"]);
+    }
+
+    #[test]
+    fn dependents_stop_first_and_a_cycle_stops_together() {
+        let services = [
+            service("db", &[]),
+            service("a", &[(AFTER_LABEL, "b, shop_db")]),
+            service("proxy", &[(AFTER_LABEL, "a,missing")]),
+            service("b", &[(AFTER_LABEL, "a")]),
+        ];
+        assert_eq!(order(&services), ["proxy", "a b", "db"]);
+    }
 }

@@ -12,7 +12,7 @@ use crate::api::change::{ChangeKind, normalize};
 use crate::api::release::command;
 use crate::api::types::{Service, ServiceSpec};
 use crate::services::model::workload::{Phase, Workload};
-use crate::storage::{Source, StoreError, Tx};
+use crate::storage::{Source as _, StoreError, Tx};
 
 /// Returns the hold that `spec` gets as the next spec of the `old` service, or as a new service.
 pub(crate) fn for_spec(tx: &Tx, old: Option<&Service>, spec: &ServiceSpec) -> Option<u64> {
@@ -51,7 +51,7 @@ pub(crate) fn follow_rollback(
     service: &mut Service,
     now: Timestamp,
 ) -> Result<(), StoreError> {
-    status::set_hold(service, previous(&*tx, before)?, now);
+    status::set_hold(service, records::previous_hold(&*tx, before)?, now);
     keep_for_rollback(tx, before)
 }
 
@@ -62,7 +62,7 @@ pub(crate) fn lift(
     lifted: u64,
     now: Timestamp,
 ) -> Result<(), StoreError> {
-    if previous(&*tx, service)? == Some(lifted) {
+    if records::previous_hold(&*tx, service)? == Some(lifted) {
         set_previous(tx, service, None)?;
     }
     let mut released = service.clone();
@@ -83,15 +83,6 @@ pub(crate) fn lift(
         status::reset(&mut released, tx.task_counts(&service.id).total() > 0, now);
     }
     tx.update(released).map(drop)
-}
-
-/// Returns the hold of the service's previous spec.
-pub(super) fn previous(source: &impl Source, service: &Service) -> Result<Option<u64>, StoreError> {
-    if command(service.previous_spec()).is_none() {
-        return Ok(None);
-    }
-    let hold = records::get(source, &service.id)?.previous_hold;
-    Ok((hold != 0).then_some(hold))
 }
 
 fn set_previous(tx: &mut Tx, service: &Service, hold: Option<u64>) -> Result<(), StoreError> {

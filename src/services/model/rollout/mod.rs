@@ -6,7 +6,7 @@
 //! `stored` keeps the result, since old tasks are deleted. From these, `target` tells which spec a
 //! slot should run.
 
-pub(crate) mod dependencies;
+pub mod dependencies;
 pub(crate) mod evidence;
 pub(crate) mod fallback;
 pub(crate) mod hold;
@@ -22,37 +22,92 @@ use std::sync::Arc;
 use prost_types::Timestamp;
 use tracing::warn;
 
+use super::registries::adopt_credential;
 use super::volumes::tasks::before_new_spec;
-use super::workload::Phase;
+use super::workload::{Goal, Phase, Workload};
 use crate::api::admin::stored_rollout::Proof;
+use crate::api::change::ChangeKind;
 use crate::api::naming::node_name;
-use crate::api::task;
 use crate::api::types::service_spec::Mode;
-use crate::api::types::{Endpoint, Node, Service, Task};
+use crate::api::types::{Node, Service, ServiceSpec, Task};
+use crate::api::{stack, task};
 use crate::storage::{By, StoreError, Tx};
+use evidence::{Evidence, awaits_success_status};
+use outdated::{has_new_template, task_of_previous_spec};
 use status::StatusChange;
 
 pub(crate) use policy::{
     changes_resolution_mode, has_unfinished_update, is_in_progress, is_paused, is_rolling_back,
     is_start_first,
 };
-pub(crate) use stored::{may_roll_back, replace_spec};
+pub(crate) use stored::may_roll_back;
 pub(crate) use target::is_outdated;
 
 /// Maximum number of nodes that an update's status message lists as skipped for being paused.
 const SKIPPED_NODES_MAX: usize = 10;
 
-/// Returns a task with the fields of the previous spec that decide whether it is outdated.
-fn task_of_previous_spec(service: &Service) -> Task {
-    let previous = service.previous_spec();
-    Task {
-        spec: previous.task.clone(),
-        endpoint: Some(Endpoint {
-            spec: previous.endpoint.clone(),
-            ..Endpoint::default()
-        }),
-        ..Task::default()
+/// Sets the spec, and stores its rollout. The caller must store the service. The old spec becomes
+/// the target of a rollback, unless it has the same settings or its tasks have not proven it.
+pub(crate) fn replace_spec(
+    tx: &mut Tx,
+    service: &mut Service,
+    spec: ServiceSpec,
+    now: Timestamp,
+) -> Result<(), StoreError> {
+    let change = ChangeKind::of(service.spec(), &spec);
+    let (is_repeated, old) = (change.keeps_settings(), Workload::of(service));
+    let mut old_proof = stored::proof(&*tx, service)?;
+    let new_hold = hold::for_spec(tx, Some(&*service), &spec);
+    let paused = hold::stays_paused(service, change, new_hold).then(|| service.clone());
+    if is_repeated {
+        if !stack::is_stopped(&spec) {
+            status::resume(service, now);
+        }
+    } else {
+        if old_proof.is_lacking() {
+            old_proof = old_proof.max(Evidence::read(&*tx, service, now)?.proof);
+        }
+        // The new spec may outdate no task, and those of the unfinished rollout must be monitored.
+        let is_unfinished = old_proof.is_lacking() || old.phase.is_unfinished_update();
+        status::reset(service, is_unfinished, now);
+        if !old_proof.is_lacking() || service.previous_spec.is_none() {
+            hold::keep_for_rollback(tx, service)?;
+            service.previous_spec = service.spec.take();
+            service.previous_spec_version = service.spec_version;
+        }
     }
+    if let Some(previous) = &mut service.previous_spec {
+        adopt_credential(previous, &spec);
+        stack::set_stopped(previous, false);
+    }
+    service.spec = Some(spec);
+    service.spec_version = service.meta().version;
+    match paused {
+        Some(before) => status::restore(service, &before),
+        None => status::set_hold(service, new_hold, now),
+    }
+    if awaits_success_status(&*tx, service) && Evidence::read(&*tx, service, now)?.has_succeeded {
+        status::set_succeeded(service, now);
+    }
+    let was_stopped = old.goal == Goal::Stopped;
+    let proof = match old_proof {
+        _ if is_repeated => old_proof,
+        Proof::Unknown => Proof::Unknown,
+        // The data of a stopped service may have been moved or converted for the new spec, so the
+        // old spec must not start again.
+        _ if was_stopped && change != ChangeKind::Scale && has_new_template(service) => {
+            Proof::Tried
+        }
+        Proof::Good if has_new_template(service) => Proof::Untried,
+        _ if has_new_template(service) => old_proof,
+        // Ordinary scaling needs no write: a rebuild gives the same result while there are tasks.
+        _ if Phase::of(service) == Phase::Pending && task::replicas(service) > 0 => Proof::Unknown,
+        _ => Proof::Good,
+    };
+    stored::edit(tx, service, |rollout| {
+        rollout.set_proof(proof);
+        rollout.is_repeated = is_repeated && change != ChangeKind::Stop;
+    })
 }
 
 /// Begins the update if restarting `task` is the first use of a new spec. Otherwise restarts could
@@ -125,7 +180,9 @@ pub(crate) fn write_status(
     if let Some(detail) = detail {
         status::add_detail(&mut service, &detail);
     }
-    records::append(tx, before, &service, change, failed_task.as_deref(), now)?;
+    let has_failed = matches!(change, StatusChange::Complete { has_failed, .. } if *has_failed);
+    let failed_task = failed_task.as_deref();
+    records::append(tx, before, &service, has_failed, failed_task, now)?;
     if is_rolling_back(&service) {
         hold::follow_rollback(tx, before, &mut service, now)?;
     }

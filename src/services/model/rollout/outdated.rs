@@ -5,7 +5,7 @@
 
 use crate::api::change::normalize;
 use crate::api::constraint;
-use crate::api::types::{Node, Service, Task, TaskSpec};
+use crate::api::types::{Endpoint, Node, Service, Task, TaskSpec};
 
 /// Returns true if the task lacks the service's spec. `node` is the task's node, if known. If only
 /// the placement has changed and that node satisfies the new constraints, the task can stay.
@@ -63,6 +63,24 @@ fn satisfies_constraints(desired: &TaskSpec, node: Option<&Node>) -> bool {
     node.is_some_and(|node| constraint::matches_all(&constraint::from_spec(Some(desired)), node))
 }
 
+/// Returns a task with the fields of the previous spec that decide whether it is outdated.
+pub(super) fn task_of_previous_spec(service: &Service) -> Task {
+    let previous = service.previous_spec();
+    Task {
+        spec: previous.task.clone(),
+        endpoint: Some(Endpoint {
+            spec: previous.endpoint.clone(),
+            ..Endpoint::default()
+        }),
+        ..Task::default()
+    }
+}
+
+/// Returns true if the spec has another task template or endpoint than the previous one.
+pub(super) fn has_new_template(service: &Service) -> bool {
+    service.previous_spec.is_some() && differs(service, &task_of_previous_spec(service), None)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -70,8 +88,8 @@ mod tests {
     use crate::api::types::container_spec::PullOptions;
     use crate::api::types::task_spec::Runtime;
     use crate::api::types::{
-        Annotations, ContainerSpec, Endpoint, EndpointSpec, Mount, Placement, ServiceSpec,
-        TaskState, TaskStatus, Version,
+        Annotations, ContainerSpec, EndpointSpec, Mount, Placement, ServiceSpec, TaskState,
+        TaskStatus, Version,
     };
     use crate::services::model::tasks::lifecycle::{IdSource, TaskFactory};
     use crate::services::testutil::objects;

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use crate::api::change::ChangeKind;
 use crate::api::labels::{self, UPDATE_DEADLINE_LABEL};
-use crate::api::task::SETTLING_TIME;
 use crate::api::types::update_config::{FailureAction, UpdateOrder};
 use crate::api::types::{Service, UpdateConfig};
 use crate::api::{defaults, time};
+use crate::services::model::tasks::lifecycle::SETTLING_TIME;
 use crate::services::model::volumes::spec::Affinity;
 use crate::services::model::workload::{Goal, Phase, Workload};
 

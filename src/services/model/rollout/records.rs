@@ -5,9 +5,9 @@
 
 use prost_types::Timestamp;
 
-use super::status::StatusChange;
 use crate::api::admin::{StoredUpdates, UpdateRecord};
 use crate::api::naming::{node_name, short_task_name};
+use crate::api::release::command;
 use crate::api::task;
 use crate::api::types::{Node, Service, Task};
 use crate::services::model::facts::TaskFacts;
@@ -26,19 +26,19 @@ pub(crate) const ROLLED_BACK: &str = "rolled back";
 pub(super) const FAILED: &str = "failed";
 
 /// Appends the outcome of an update. `before` and `after` are the service before and after the
-/// status change that ends the update.
+/// status change that ends the update. `has_failed` means that every slot has failed.
 pub(crate) fn append(
     tx: &mut Tx,
     before: &Service,
     after: &Service,
-    change: &StatusChange,
+    has_failed: bool,
     failed_task: Option<&Task>,
     now: Timestamp,
 ) -> Result<(), StoreError> {
     let mut stored = get(&*tx, &after.id)?;
     let updates = &mut stored.updates;
     let last = updates.last().cloned().unwrap_or_default();
-    let mut record = new_record(before, after, change, now);
+    let mut record = new_record(before, after, has_failed, now);
     if record.from_version == 0 && record.from_image.is_empty() {
         // An automatic rollback clears `previous_spec`. The rollback starts from the spec that the
         // failed update was moving to, which the last record has.
@@ -87,19 +87,7 @@ pub(crate) fn get(source: &impl Source, service_id: &str) -> Result<StoredUpdate
     source.record_or_default(service_id)
 }
 
-fn new_record(
-    before: &Service,
-    after: &Service,
-    change: &StatusChange,
-    now: Timestamp,
-) -> UpdateRecord {
-    let has_failed = matches!(
-        change,
-        StatusChange::Complete {
-            has_failed: true,
-            ..
-        }
-    );
+fn new_record(before: &Service, after: &Service, has_failed: bool, now: Timestamp) -> UpdateRecord {
     UpdateRecord {
         from_version: before.previous_spec_version.unwrap_or_default().index,
         to_version: before.spec_version.unwrap_or_default().index,
@@ -121,4 +109,16 @@ fn new_record(
         message: phase_message(after).to_owned(),
         ..UpdateRecord::default()
     }
+}
+
+/// Returns the hold of the service's previous spec.
+pub(super) fn previous_hold(
+    source: &impl Source,
+    service: &Service,
+) -> Result<Option<u64>, StoreError> {
+    if command(service.previous_spec()).is_none() {
+        return Ok(None);
+    }
+    let hold = get(source, &service.id)?.previous_hold;
+    Ok((hold != 0).then_some(hold))
 }

@@ -7,7 +7,7 @@
 
 use prost_types::Timestamp;
 
-use super::{hold, policy};
+use super::{policy, records};
 use crate::api::network::{attachments, find_port_conflict};
 use crate::api::release::job_name;
 use crate::api::types::update_status::UpdateState;
@@ -305,7 +305,7 @@ fn rollback_blocker(tx: &Tx, service: &Service) -> Result<Option<String>, StoreE
         return Ok(Some("no previous spec is available".to_owned()));
     };
     // Only the operator may decide to run an old migration on the newer schema.
-    if hold::previous(tx, service)?.is_some() {
+    if records::previous_hold(tx, service)?.is_some() {
         return Ok(Some(
             "the previous spec's release command has not succeeded".to_owned(),
         ));

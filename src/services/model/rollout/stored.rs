@@ -1,22 +1,17 @@
-//! The stored [`Proof`] of a service's spec, and its effect on the next update.
+//! The stored [`Proof`] of a service's spec.
 //!
 //! The record shares a row with the update history, and a new service has none. It describes one
 //! version of the spec, so a rollback makes it stale, as does an update under a leader of release
 //! 0.3 or of Docker. A record that is missing, stale or unreadable is rebuilt from the service.
 //! That restarts nothing, because the record outdates no task.
 
-use prost_types::Timestamp;
-
-use super::evidence::{Evidence, awaits_success_status};
-use super::outdated::differs;
-use super::{hold, records, status, task_of_previous_spec};
+use super::outdated::has_new_template;
+use super::{records, status};
 use crate::api::admin::stored_rollout::Proof;
 use crate::api::admin::{StoredRollout, StoredUpdates};
-use crate::api::change::ChangeKind;
-use crate::api::types::{Service, ServiceSpec};
-use crate::api::{stack, task};
-use crate::services::model::registries::adopt_credential;
-use crate::services::model::workload::{Goal, Phase, Workload};
+use crate::api::task;
+use crate::api::types::Service;
+use crate::services::model::workload::{Phase, Workload};
 use crate::storage::{Source, StoreError, Tx};
 
 impl Proof {
@@ -62,70 +57,6 @@ pub(crate) fn may_roll_back(tx: &Tx, service: &Service) -> Result<bool, StoreErr
         || (has_tasks(tx, service) && proof(tx, service)?.is_lacking()))
 }
 
-/// Sets the spec, and stores its rollout. The caller must store the service. The old spec becomes
-/// the target of a rollback, unless it has the same settings or its tasks have not proven it.
-pub(crate) fn replace_spec(
-    tx: &mut Tx,
-    service: &mut Service,
-    spec: ServiceSpec,
-    now: Timestamp,
-) -> Result<(), StoreError> {
-    let change = ChangeKind::of(service.spec(), &spec);
-    let (is_repeated, old) = (change.keeps_settings(), Workload::of(service));
-    let mut old_proof = proof(&*tx, service)?;
-    let new_hold = hold::for_spec(tx, Some(&*service), &spec);
-    let paused = hold::stays_paused(service, change, new_hold).then(|| service.clone());
-    if is_repeated {
-        if !stack::is_stopped(&spec) {
-            status::resume(service, now);
-        }
-    } else {
-        if old_proof.is_lacking() {
-            old_proof = old_proof.max(Evidence::read(&*tx, service, now)?.proof);
-        }
-        // The new spec may outdate no task, and those of the unfinished rollout must be monitored.
-        let is_unfinished = old_proof.is_lacking() || old.phase.is_unfinished_update();
-        status::reset(service, is_unfinished, now);
-        if !old_proof.is_lacking() || service.previous_spec.is_none() {
-            hold::keep_for_rollback(tx, service)?;
-            service.previous_spec = service.spec.take();
-            service.previous_spec_version = service.spec_version;
-        }
-    }
-    if let Some(previous) = &mut service.previous_spec {
-        adopt_credential(previous, &spec);
-        stack::set_stopped(previous, false);
-    }
-    service.spec = Some(spec);
-    service.spec_version = service.meta().version;
-    match paused {
-        Some(before) => status::restore(service, &before),
-        None => status::set_hold(service, new_hold, now),
-    }
-    if awaits_success_status(&*tx, service) && Evidence::read(&*tx, service, now)?.has_succeeded {
-        status::set_succeeded(service, now);
-    }
-    let was_stopped = old.goal == Goal::Stopped;
-    let proof = match old_proof {
-        _ if is_repeated => old_proof,
-        Proof::Unknown => Proof::Unknown,
-        // The data of a stopped service may have been moved or converted for the new spec, so the
-        // old spec must not start again.
-        _ if was_stopped && change != ChangeKind::Scale && has_new_template(service) => {
-            Proof::Tried
-        }
-        Proof::Good if has_new_template(service) => Proof::Untried,
-        _ if has_new_template(service) => old_proof,
-        // Ordinary scaling needs no write: a rebuild gives the same result while there are tasks.
-        _ if Phase::of(service) == Phase::Pending && task::replicas(service) > 0 => Proof::Unknown,
-        _ => Proof::Good,
-    };
-    edit(tx, service, |rollout| {
-        rollout.set_proof(proof);
-        rollout.is_repeated = is_repeated && change != ChangeKind::Stop;
-    })
-}
-
 /// Makes a service look as it would in Docker if its last update changed nothing. Image updaters
 /// such as Shepherd compare the previous spec with the spec, to learn whether they found a new image.
 pub(crate) fn show_as_docker(
@@ -152,7 +83,7 @@ fn current(stored: &StoredUpdates, service: &Service) -> StoredRollout {
 }
 
 /// Applies `change` to the rollout of the service's spec, and writes it if it differs.
-fn edit(
+pub(super) fn edit(
     tx: &mut Tx,
     service: &Service,
     change: impl FnOnce(&mut StoredRollout),
@@ -164,11 +95,6 @@ fn edit(
         return Ok(());
     }
     tx.put_record(&stored, &service.id)
-}
-
-/// Returns true if the spec has another task template or endpoint than the previous one.
-fn has_new_template(service: &Service) -> bool {
-    service.previous_spec.is_some() && differs(service, &task_of_previous_spec(service), None)
 }
 
 fn has_tasks(source: &impl Source, service: &Service) -> bool {

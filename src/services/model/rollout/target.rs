@@ -15,9 +15,9 @@
 use std::sync::Arc;
 
 use super::evidence::has_tried_later_spec;
-use super::outdated::{differs, differs_on_any_node};
-use super::policy::blocks_replacement;
-use super::{has_unfinished_update, hold, status, stored, task_of_previous_spec};
+use super::outdated::{differs, differs_on_any_node, task_of_previous_spec};
+use super::policy::{blocks_replacement, has_unfinished_update};
+use super::{records, status, stored};
 use crate::api::admin::stored_rollout::Proof;
 use crate::api::network::is_ingress_port;
 use crate::api::task;
@@ -177,7 +177,7 @@ fn last_good(
     if previous.endpoint().mode != published_endpoint(service).mode
         || slot.iter().any(|task| has_tried_later_spec(service, task))
         || stored::proof(source, service)? != Proof::Untried
-        || hold::previous(source, service)?.is_some()
+        || records::previous_hold(source, service)?.is_some()
     {
         return Ok(None);
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use prost_types::Timestamp;
 use tracing::warn;
@@ -9,8 +10,9 @@ use tracing::warn;
 use super::failures::inherit_one_shot;
 use crate::api::ids::new_id;
 use crate::api::task::{
-    COMPLETE, NEW, ORPHANED, READY, RUNNING, SHUTDOWN, is_disconnected, is_down, is_drained,
-    is_global, is_job, is_terminal, observed_state,
+    ASSIGNED, COMPLETE, NEW, ORPHANED, READY, RUNNING, SHUTDOWN, has_stopped,
+    is_completed_job_task, is_disconnected, is_down, is_down_drained_or_removed, is_drained,
+    is_global, is_job, is_runnable, is_terminal, observed_state,
 };
 use crate::api::time;
 use crate::api::types::{Cluster, Endpoint, Meta, Node, Service, Task, TaskStatus};
@@ -20,6 +22,14 @@ use crate::services::model::facts::{
 use crate::services::model::volumes::tasks::{Verdict, before_edit};
 use crate::services::model::workload::iteration;
 use crate::storage::{By, StoreError, Tx};
+
+/// Time for which a task must stay RUNNING before it replaces another. An Engine reports RUNNING
+/// even for a container that never became healthy, if it then exited with code 0; COMPLETE follows
+/// within milliseconds.
+pub const SETTLING_TIME: Duration = Duration::from_millis(500);
+
+/// Status error of an evicted task, as in SwarmKit.
+const EVICTED_ERROR: &str = "assigned node no longer meets constraints";
 
 /// Groups tasks by `key`, preserving their order within each group.
 pub(crate) fn group_by<K: Ord>(
@@ -254,9 +264,6 @@ fn describe_outage(node: &Node) -> String {
     format!("{} is down{since}{message}", node.id)
 }
 
-/// Status error of an evicted task, as in SwarmKit.
-const EVICTED_ERROR: &str = "assigned node no longer meets constraints";
-
 /// Returns the task with a status that its agent reported. A repeated RUNNING keeps the time of the
 /// first. An exit records the length of the run by the agent's clock, since the report may be late.
 pub(crate) fn with_status(mut task: Task, mut status: TaskStatus) -> Task {
@@ -284,10 +291,33 @@ pub(crate) fn with_status(mut task: Task, mut status: TaskStatus) -> Task {
     task
 }
 
+/// Returns true if the task must be stopped and perhaps replaced: it is runnable, but has
+/// terminated or must leave its node. This never applies to a completed job task.
+pub(crate) fn needs_repair(task: &Task, must_leave_node: bool) -> bool {
+    is_runnable(task) && !is_completed_job_task(task) && (is_terminal(task) || must_leave_node)
+}
+
+/// Returns true if the task is running, or may have started without the manager knowing yet. A task
+/// that was told to stop does not count if its node is down or removed (`None`).
+pub(crate) fn may_be_running(task: &Task, node: Option<&Node>) -> bool {
+    if is_runnable(task) {
+        return task.desired_state > READY && !is_terminal(task);
+    }
+    !has_stopped(task) && node.is_some_and(|node| !is_down(node))
+}
+
+/// Returns true if the task's node is down, drained or removed, or if the node disconnected before
+/// it accepted the task.
+pub(crate) fn has_lost_node(task: &Task, node: Option<&Node>) -> bool {
+    is_down_drained_or_removed(node) || is_unaccepted_on_disconnected_node(task, node)
+}
+
+pub(crate) fn is_unaccepted_on_disconnected_node(task: &Task, node: Option<&Node>) -> bool {
+    observed_state(task) == ASSIGNED && node.is_some_and(is_disconnected)
+}
+
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
     use crate::api::task::{FAILED, REMOVE, status_time};
     use crate::api::types::{

@@ -16,7 +16,7 @@
 use std::sync::Arc;
 
 use super::eligibility::NodeRequirements;
-use super::lifecycle::SlotKey;
+use super::lifecycle::{SlotKey, may_be_running};
 use crate::api::task::{self, ASSIGNED, ORPHANED, RUNNING};
 use crate::api::types::{Node, Service, Task};
 use crate::services::model::facts::{Cause, Order, Succession};
@@ -109,7 +109,7 @@ fn may_run_beside(
     let node = source.get::<Node>(&predecessor.node_id)?;
     let may_share_node = task.node_id.is_empty() || task.node_id == predecessor.node_id;
     if task::is_runnable(predecessor) || !may_share_node {
-        return Ok(task::may_be_running(predecessor, node.as_deref()));
+        return Ok(may_be_running(predecessor, node.as_deref()));
     }
     Ok(match node {
         Some(_) => !is_orphaned,
@@ -188,7 +188,7 @@ fn in_other_resolution_mode(
         let will_stop = !task::is_runnable(&other)
             || (rollout::is_outdated(service, &other, node)
                 && node.is_some_and(|node| requirements.can_create_on(node)));
-        if will_stop && task::may_be_running(&other, node) {
+        if will_stop && may_be_running(&other, node) {
             return Ok(Some(other));
         }
     }

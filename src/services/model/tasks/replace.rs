@@ -12,7 +12,7 @@
 //!    [`restart`](super::restart) creates another successor.
 //! 4. With stop-first, [`advance`] stops the old task, and [starts](start) the successor once the
 //!    old task's end is reported. With start-first, it stops the old task once the successor has
-//!    *settled*: stayed running for [`task::SETTLING_TIME`] on a node that is ready.
+//!    *settled*: stayed running for [`lifecycle::SETTLING_TIME`] on a node that is ready.
 //!
 //! Until the old task is told to stop, the replacement can be called off, as by a rollback or by
 //! activating a drained node. Every step reads only stored objects, so any leader can take the next.
@@ -34,7 +34,7 @@ use crate::services::model::facts::{
 };
 use crate::services::model::filters::Requirements;
 use crate::services::model::progress::is_unplaceable;
-use crate::services::model::rollout::dependencies::Readiness;
+use crate::services::model::rollout::dependencies::{Readiness, may_have_dependencies};
 use crate::services::model::rollout::fallback::{is_fallback, is_stand_in};
 use crate::services::model::rollout::outdated::differs;
 use crate::services::model::rollout::target::{self, Occasion};
@@ -490,7 +490,7 @@ pub(crate) fn after_assignment(tx: &mut Tx, id: &str, is_in_place: bool) -> Resu
     }
     // The orchestrator would start the task a moment later, but an Engine pauses for a second when
     // a task changes while it is being prepared. Dependencies are left to the orchestrator.
-    if TaskFacts::own_delay(&new) == Some(Duration::ZERO) && !stack::may_have_dependencies(&new) {
+    if TaskFacts::own_delay(&new) == Some(Duration::ZERO) && !may_have_dependencies(&new) {
         start::try_start(tx, id)?;
     }
     Ok(())

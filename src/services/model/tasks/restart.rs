@@ -65,7 +65,7 @@ pub(crate) fn restart(
     let node = tx.get::<Node>(&task.node_id)?;
     // A task that its node did not accept before disconnecting is replaced regardless of the
     // restart policy, and without delay.
-    let is_unaccepted = task::is_unaccepted_on_disconnected_node(task, node.as_deref());
+    let is_unaccepted = lifecycle::is_unaccepted_on_disconnected_node(task, node.as_deref());
     let key = SlotKey::of(task, service);
     let slot = key.tasks(|by| tx.find::<Task>(by))?;
     let target = target::of(&*tx, service, Occasion::Restart(task, &slot))?;

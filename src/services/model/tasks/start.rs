@@ -229,7 +229,7 @@ impl DelayedStarts {
         match start.until {
             StartCondition::Elapsed(delay) => scheduled.due = Some(now + delay.min(DELAY_MAX)),
             StartCondition::Settled => {
-                scheduled.due = Some(now + task::SETTLING_TIME);
+                scheduled.due = Some(now + lifecycle::SETTLING_TIME);
                 scheduled.is_settling = true;
             }
             StartCondition::Changed(tasks) => {

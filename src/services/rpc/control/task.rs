@@ -11,7 +11,6 @@ use super::list::filter::{NameFilters, Values, enum_matches, first_or_all, label
 use super::list::{Emit, Scan};
 use super::{ControlService, fetch, fetch_for_update, required};
 use crate::api::naming::{STACK_LABEL, runtime_name, task_name};
-use crate::api::stack::may_have_dependencies;
 use crate::api::task::{
     READY, REMOVE, has_stopped, is_runnable, is_terminal, time_in_state, writes_to_mount,
 };
@@ -19,6 +18,7 @@ use crate::api::time;
 use crate::api::types::*;
 use crate::services::model::facts::{StopReason, TaskFacts};
 use crate::services::model::progress::{is_slow, is_unplaceable};
+use crate::services::model::rollout::dependencies::may_have_dependencies;
 use crate::services::model::rollout::is_outdated;
 use crate::services::model::tasks::lifecycle;
 use crate::services::model::wait::{PENDING_MAX, Waits};

@@ -24,6 +24,7 @@ use crate::api::types::{
     SecretSpec, Service, ServiceSpec, UpdateConfigRequest, UpdateSecretRequest, config_reference,
     secret_reference,
 };
+use crate::services::model::rollout::dependencies::stop_order;
 use crate::services::testutil::is_stopped;
 use crate::storage::{By, StoreObject};
 
@@ -71,7 +72,7 @@ impl Operator<'_> {
     /// Stops a stack with the requests of `swarmctl stack stop`.
     pub(super) async fn stop_stack(self, name: &str) -> Result<()> {
         let (services, deadline) = (self.stack(name), Instant::now() + STOP_TIMEOUT);
-        for group in stack::stop_order(&services) {
+        for group in stop_order(&services) {
             for service in &group {
                 self.set_stopped(service, true).await?;
             }

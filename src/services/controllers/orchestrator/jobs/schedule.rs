@@ -33,7 +33,7 @@ use crate::services::model::cron::{NEVER, Schedule};
 use crate::services::model::rollout::status::{set_failed, set_idle, start_run};
 use crate::services::model::tasks::eligibility::{Eligibility, NodeRequirements};
 use crate::services::model::tasks::failures;
-use crate::services::model::tasks::lifecycle::SlotKey;
+use crate::services::model::tasks::lifecycle::{SlotKey, may_be_running};
 use crate::services::model::workload::{
     Goal, Workload, is_stale_iteration, last_run, run_deadline,
 };
@@ -275,7 +275,7 @@ pub(crate) fn run_status(source: &impl Source, job: &Service) -> Result<RunStatu
     tasks.sort_by_key(|task| (task::is_completed_job_task(task), task::creation_key(task)));
     for task in &tasks {
         if is_active(task.desired_state, task::observed_state(task))
-            || task::may_be_running(task, source.get::<Node>(&task.node_id)?.as_deref())
+            || may_be_running(task, source.get::<Node>(&task.node_id)?.as_deref())
         {
             return Ok(RunStatus::Running);
         }

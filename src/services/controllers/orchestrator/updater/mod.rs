@@ -16,7 +16,7 @@
 //! - No more slots are in progress than the policy allows, including those a previous leader began.
 //! - A slot has at most one old task that is still running and one new task that is starting.
 //! - A new task replaces the old one, and frees its slot's share of the parallelism, only once it
-//!   has *settled*: stayed running for [`task::SETTLING_TIME`] on a node that is ready.
+//!   has *settled*: stayed running for `SETTLING_TIME` on a node that is ready.
 //! - A slot that has outlasted the monitor period no longer fails the update, under any leader.
 //! - An update completes only after its tasks have run for the monitor period, apart from the
 //!   failures that the policy tolerates.

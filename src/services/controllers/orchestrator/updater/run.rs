@@ -22,7 +22,7 @@ use super::metrics::{self, GaugeGuard};
 use super::monitor::Monitor;
 use super::slot::Progress;
 use super::survey::Survey;
-use crate::api::task::{self, RUNNING, SETTLING_TIME};
+use crate::api::task::{self, RUNNING};
 use crate::api::types::update_config::FailureAction;
 use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::Now;
@@ -32,7 +32,7 @@ use crate::services::model::rollout::is_outdated;
 use crate::services::model::rollout::policy::{self, Policy};
 use crate::services::model::rollout::status::StatusChange;
 use crate::services::model::tasks::history::is_own_failure;
-use crate::services::model::tasks::lifecycle::SlotKey;
+use crate::services::model::tasks::lifecycle::{SETTLING_TIME, SlotKey};
 use crate::services::model::workload::Phase;
 use crate::storage::Action;
 

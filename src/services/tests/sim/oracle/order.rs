@@ -15,11 +15,12 @@ use super::facts::{
 use super::slots::restart_delay;
 use crate::api::labels::AFTER_LABEL;
 use crate::api::release::is_attempt;
-use crate::api::task::{SETTLING_TIME, is_job};
+use crate::api::task::is_job;
 use crate::api::types::node_status::State;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, Task, TaskState};
 use crate::services::model::facts::{Succession, TaskFacts, reason_of};
+use crate::services::model::tasks::lifecycle::SETTLING_TIME;
 use crate::services::testutil::is_stopped;
 use crate::storage::{Action, AnyObject, Change, EventBatch, StoreObject as _};
 

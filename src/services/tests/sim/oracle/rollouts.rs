@@ -9,13 +9,14 @@ use super::backlog::{Backlog, PROMPTLY};
 use super::facts::{
     Facts, Revision, has_platform, is_current, is_open, is_serving, is_wanted, replicas, share_slot,
 };
-use crate::api::task::{SETTLING_TIME, is_job};
+use crate::api::task::is_job;
 use crate::api::time;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, Task, TaskState};
 use crate::services::model::facts::reason_of;
 use crate::services::model::tasks::failures::has_succeeded;
+use crate::services::model::tasks::lifecycle::SETTLING_TIME;
 use crate::storage::{Action, AnyObject, EventBatch};
 
 /// The longest time from the updater's reading of a node to the commit of its decision.
