@@ -134,24 +134,23 @@ pub(crate) fn last_in_slot(tasks: &[Arc<Task>]) -> Option<&Arc<Task>> {
     tasks.max_by_key(|task| slot_order_key(task))
 }
 
-fn mode(service: &Service) -> Option<&Mode> {
-    service.spec.as_ref()?.mode.as_ref()
-}
-
 /// Returns true for a replicated service that is not a job.
 pub(crate) fn is_replicated(service: &Service) -> bool {
-    matches!(mode(service), Some(Mode::Replicated(_)))
+    matches!(service.spec().mode, Some(Mode::Replicated(_)))
 }
 
 /// Returns true for a replicated or global job.
 pub fn is_job(service: &Service) -> bool {
-    let mode = mode(service);
+    let mode = service.spec().mode;
     matches!(mode, Some(Mode::ReplicatedJob(_) | Mode::GlobalJob(_)))
 }
 
 /// Returns true for a global service or job.
 pub fn is_global(service: &Service) -> bool {
-    matches!(mode(service), Some(Mode::Global(_) | Mode::GlobalJob(_)))
+    matches!(
+        service.spec().mode,
+        Some(Mode::Global(_) | Mode::GlobalJob(_))
+    )
 }
 
 /// Returns the schedule of a job, or `None` for any other service.
@@ -162,7 +161,7 @@ pub fn schedule(service: &Service) -> Option<&str> {
 
 /// Returns the replica count of a replicated service, or 0 for other modes.
 pub fn replicas(service: &Service) -> u64 {
-    match mode(service) {
+    match service.spec().mode {
         Some(Mode::Replicated(replicated)) => replicated.replicas,
         _ => 0,
     }

@@ -7,7 +7,6 @@ use super::volumes::spec::{Affinity, Replica, names_node};
 use crate::api::constraint::Constraint;
 use crate::api::task;
 use crate::api::types::Service;
-use crate::api::types::node_status::State;
 
 /// A problem of one task.
 #[derive(Debug, Clone)]
@@ -99,7 +98,7 @@ impl Outage {
                 Remedy::StartNode { node },
             ));
         }
-        let is_ready = stored.status().state() == State::Ready;
+        let is_ready = task::is_ready(stored);
         let (state, remedy) = if task::is_drained(stored) {
             ("drained", Remedy::ActivateNode { node })
         } else if task::is_paused(stored) {

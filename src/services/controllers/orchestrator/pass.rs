@@ -273,6 +273,6 @@ fn create_in_slot(
         slot,
         node_id: String::new(),
     };
-    let in_slot = key.tasks(|by| tx.find::<Task>(by))?;
+    let in_slot = key.tasks(&*tx)?;
     start::create(tx, &service, &key, &in_slot, factory)
 }

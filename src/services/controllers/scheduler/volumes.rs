@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::placement::SortKeyInputs;
 use super::state::State;
 use crate::api::task;
-use crate::api::types::{Node, node_status};
+use crate::api::types::Node;
 use crate::services::model::csi::claims::{Cause, Obstacle};
 use crate::services::model::filters::nodes::{NodeIndex, Nodes};
 use crate::services::model::filters::{Filter, Requirements};
@@ -169,7 +169,7 @@ fn find<'a>(state: &'a State, node_id: &str) -> Option<(NodeIndex, &'a Arc<Node>
 
 /// Returns true if an active node is neither ready nor down, as after a leader change.
 pub(super) fn is_reconnecting(node: &Node) -> bool {
-    node.status().state() != node_status::State::Ready && closure(node).is_none()
+    !task::is_ready(node) && closure(node).is_none()
 }
 
 /// Returns the lasting reason for which a node takes no tasks.

@@ -275,7 +275,7 @@ fn ready_in(
     }
     let mut least: Option<Duration> = None;
     source.any::<Task>(By::ServiceId(service.id.clone()), |task| {
-        let slot = || SlotKey::of(&task, service).tasks(|by| source.find::<Task>(by));
+        let slot = || SlotKey::of(&task, service).tasks(source);
         let time = if seems_finished(&task) {
             let is_last = task::last_in_slot(&slot()?).is_some_and(|last| last.id == task.id);
             is_last.then_some(Duration::ZERO)

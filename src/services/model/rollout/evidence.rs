@@ -12,7 +12,6 @@ use super::outdated::differs;
 use super::policy::Policy;
 use crate::api::admin::stored_rollout::Proof;
 use crate::api::task::{self, COMPLETE, FAILED, READY, RUNNING};
-use crate::api::types::node_status::State;
 use crate::api::types::{Node, Service, Task, TaskState};
 use crate::services::model::facts::TaskFacts;
 use crate::services::model::tasks::eligibility::is_eligible;
@@ -134,7 +133,7 @@ pub(super) fn has_tried_later_spec(service: &Service, task: &Task) -> bool {
 
 /// Returns how long a running task has run. A node that is not ready may be withholding its exit.
 fn known_run(task: &Task, node: Option<&Node>, now: Timestamp) -> Duration {
-    let ready_node = node.filter(|node| node.status().state() == State::Ready);
+    let ready_node = node.filter(|node| task::is_ready(node));
     ready_node.map_or(Duration::ZERO, |_| task::time_in_state(task, now))
 }
 

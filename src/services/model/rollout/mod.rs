@@ -17,8 +17,6 @@ pub(crate) mod status;
 pub(crate) mod stored;
 pub(crate) mod target;
 
-use std::sync::Arc;
-
 use prost_types::Timestamp;
 use tracing::warn;
 
@@ -31,7 +29,7 @@ use crate::api::naming::node_name;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{Node, Service, ServiceSpec, Task};
 use crate::api::{stack, task};
-use crate::storage::{By, StoreError, Tx};
+use crate::storage::{By, Source, StoreError, Tx};
 use evidence::{Evidence, awaits_success_status};
 use outdated::{has_new_template, task_of_previous_spec};
 use status::StatusChange;
@@ -175,7 +173,7 @@ pub(crate) fn write_status(
             );
             Some(cause).filter(|cause| !cause.is_empty())
         }
-        None => describe_skipped_nodes(before, |by| tx.find::<Task>(by), |id| tx.get::<Node>(id))?,
+        None => describe_skipped_nodes(&*tx, before)?,
     };
     if let Some(detail) = detail {
         status::add_detail(&mut service, &detail);
@@ -198,17 +196,16 @@ pub(crate) fn write_status(
 
 /// Lists the nodes that a global service's update skipped because their availability is `pause`.
 pub(crate) fn describe_skipped_nodes(
+    source: &impl Source,
     service: &Service,
-    find_tasks: impl FnOnce(By) -> Result<Vec<Arc<Task>>, StoreError>,
-    get_node: impl Fn(&str) -> Result<Option<Arc<Node>>, StoreError>,
 ) -> Result<Option<String>, StoreError> {
-    if !task::is_global(service) || task::is_job(service) {
+    if !matches!(Workload::of(service).mode, Some(Mode::Global(_))) {
         return Ok(None);
     }
     let mut names = Vec::new();
-    for task in find_tasks(By::ServiceId(service.id.clone()))? {
+    for task in source.find::<Task>(By::ServiceId(service.id.clone()))? {
         if task::is_runnable(&task)
-            && let Some(node) = get_node(&task.node_id)?
+            && let Some(node) = source.get::<Node>(&task.node_id)?
             && task::is_paused(&node)
             && is_outdated(service, &task, Some(&node))
         {

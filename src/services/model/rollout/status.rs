@@ -86,19 +86,12 @@ impl StatusChange {
         let rolling_back = phase.is_unfinished_rollback();
         let mut service = before.clone();
         let status = service.update_status.get_or_insert_default();
-        let paused = if rolling_back {
-            "rollback paused"
+        let (paused_state, paused) = if rolling_back {
+            (UpdateState::RollbackPaused, "rollback paused")
         } else {
-            "update paused"
+            (UpdateState::Paused, "update paused")
         };
-        let mut pause = |message: String| {
-            status.set_state(if rolling_back {
-                UpdateState::RollbackPaused
-            } else {
-                UpdateState::Paused
-            });
-            status.message = message;
-        };
+        let mut pause = |message| (status.state, status.message) = (paused_state as i32, message);
         match self {
             StatusChange::Begin => *status = begun(now),
             StatusChange::Complete { failures, .. } => {
@@ -283,16 +276,15 @@ fn swap_specs(service: &mut Service) {
     service.spec_version = service.meta().version;
 }
 
-/// Returns the service with a status that says that a slot has stopped first, or `None` if it says
-/// so already or the update has ended.
-pub(crate) fn with_stop_first_note(service: &Service) -> Option<Service> {
-    if !policy::is_in_progress(service) || has_stop_first_note(service) {
-        return None;
+/// Adds to the status of an update in progress that a slot has stopped first, unless it says so.
+pub(crate) fn note_early_stop(tx: &mut Tx, service_id: &str) -> Result<(), StoreError> {
+    let stored = tx.get::<Service>(service_id)?.unwrap_or_default();
+    if policy::is_in_progress(&stored) && !has_stop_first_note(&stored) {
+        let mut service = Service::clone(&stored);
+        service.update_status.get_or_insert_default().message += STOP_FIRST_NOTE;
+        tx.update(service)?;
     }
-    let mut service = service.clone();
-    let status = service.update_status.as_mut()?;
-    status.message.push_str(STOP_FIRST_NOTE);
-    Some(service)
+    Ok(())
 }
 
 fn has_stop_first_note(service: &Service) -> bool {

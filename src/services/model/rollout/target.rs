@@ -146,7 +146,7 @@ fn last_good_for(
         ),
         // While an update is paused, a drain does not wait for a spec that no node could prepare.
         Occasion::Successor(_) if blocks_replacement(service) && drain::spares(source, old)? => {
-            let slot = SlotKey::of(old, service).tasks(|by| source.find::<Task>(by))?;
+            let slot = SlotKey::of(old, service).tasks(source)?;
             (last_good(source, service, &slot)?, false)
         }
         Occasion::Successor(_) => return Ok(None),

@@ -2,7 +2,7 @@
 
 use crate::api::task;
 use crate::api::types::node_spec::Availability;
-use crate::api::types::{Node, Service, node_status};
+use crate::api::types::{Node, Service};
 use crate::services::model::filters::{Filter, Requirements};
 use crate::services::model::workload::Workload;
 
@@ -55,8 +55,7 @@ impl NodeRequirements {
     /// Returns true if the service may create a task on the node. Jobs require a ready node,
     /// because an unreachable one would prevent completion.
     pub(crate) fn can_create_on(&self, node: &Node) -> bool {
-        let state = node.status.as_ref().map(|status| status.state);
-        let is_ready = state == Some(node_status::State::Ready as i32);
+        let is_ready = task::is_ready(node);
         self.eligibility(node) == Eligibility::Eligible && (is_ready || !self.is_job)
     }
 }

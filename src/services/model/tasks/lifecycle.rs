@@ -21,7 +21,7 @@ use crate::services::model::facts::{
 };
 use crate::services::model::volumes::tasks::{Verdict, before_edit};
 use crate::services::model::workload::iteration;
-use crate::storage::{By, StoreError, Tx};
+use crate::storage::{By, Source, StoreError, Tx};
 
 /// Time for which a task must stay RUNNING before it replaces another. An Engine reports RUNNING
 /// even for a container that never became healthy, if it then exited with code 0; COMPLETE follows
@@ -54,12 +54,9 @@ pub struct SlotKey {
 }
 
 impl SlotKey {
-    /// Returns all tasks of the slot, including stopped ones. `find` queries the store.
-    pub fn tasks(
-        &self,
-        find: impl FnOnce(By) -> Result<Vec<Arc<Task>>, StoreError>,
-    ) -> Result<Vec<Arc<Task>>, StoreError> {
-        let mut tasks = find(if self.node_id.is_empty() {
+    /// Returns all tasks of the slot, including stopped ones.
+    pub(crate) fn tasks(&self, source: &impl Source) -> Result<Vec<Arc<Task>>, StoreError> {
+        let mut tasks = source.find::<Task>(if self.node_id.is_empty() {
             By::Slot {
                 service_id: self.service_id.clone(),
                 slot: self.slot,

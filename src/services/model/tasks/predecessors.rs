@@ -35,7 +35,7 @@ pub(crate) fn awaited(
     service: &Service,
     task: &Task,
 ) -> Result<Vec<Arc<Task>>, StoreError> {
-    let slot = SlotKey::of(task, service).tasks(|by| source.find::<Task>(by))?;
+    let slot = SlotKey::of(task, service).tasks(source)?;
     awaited_given_slot(source, service, task, &slot)
 }
 
@@ -144,7 +144,7 @@ fn retired_writers(
                 service_id,
                 ..SlotKey::of(task, service)
             };
-            slot.tasks(|by| source.find::<Task>(by))?
+            slot.tasks(source)?
         };
         others.retain(|other| {
             let is_retired = other.service_id != service.id

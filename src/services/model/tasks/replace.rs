@@ -27,7 +27,6 @@ use super::predecessors;
 use super::start::{self, DelayedStart, DueStart, StartCondition, StartOutcome};
 use crate::api::stack;
 use crate::api::task::{self, READY, REMOVE, RUNNING, SHUTDOWN};
-use crate::api::types::node_status::State;
 use crate::api::types::{Node, Service, Task};
 use crate::services::model::facts::{
     Cause, Order, StopReason, Succession, TaskFacts, record_run, was_evicted,
@@ -37,6 +36,7 @@ use crate::services::model::progress::is_unplaceable;
 use crate::services::model::rollout::dependencies::{Readiness, may_have_dependencies};
 use crate::services::model::rollout::fallback::{is_fallback, is_stand_in};
 use crate::services::model::rollout::outdated::differs;
+use crate::services::model::rollout::status::note_early_stop;
 use crate::services::model::rollout::target::{self, Occasion};
 use crate::services::model::volumes::spec::has_exclusive_volume;
 use crate::services::model::volumes::tasks::{Binding, binding};
@@ -94,7 +94,7 @@ pub(crate) fn begin_move(
     cause: Cause,
     factory: &TaskFactory,
 ) -> Result<Option<Arc<Task>>, StoreError> {
-    let slot = SlotKey::of(old, service).tasks(|by| tx.find::<Task>(by))?;
+    let slot = SlotKey::of(old, service).tasks(&*tx)?;
     if slot
         .iter()
         .any(|it| it.id != old.id && task::is_runnable(it))
@@ -200,7 +200,7 @@ impl Replacement {
                 new,
             }));
         }
-        let slot = SlotKey::of(&new, &service).tasks(|by| source.find::<Task>(by))?;
+        let slot = SlotKey::of(&new, &service).tasks(source)?;
         for old in slot.into_iter().filter(|old| is_kept(old) && old.id != id) {
             let is_older = is_stand_in(&old) || task::creation_key(&old) < task::creation_key(&new);
             if is_older && differs(&service, &old, source.get::<Node>(&old.node_id)?.as_deref()) {
@@ -262,8 +262,7 @@ impl Replacement {
     /// Returns true if the successor is in `state` and may stay on its node. A node without a
     /// session, as after a leader change, may be withholding the task's end.
     fn has_reached(&self, tx: &Tx, state: i32) -> Result<bool, StoreError> {
-        let is_open =
-            |node: Arc<Node>| node.status().state() == State::Ready && !task::is_drained(&node);
+        let is_open = |node: Arc<Node>| task::is_ready(&node) && !task::is_drained(&node);
         Ok(task::observed_state(&self.new) == state
             && !was_evicted(&self.new)
             && tx.get::<Node>(&self.new.node_id)?.is_some_and(is_open))
@@ -272,12 +271,7 @@ impl Replacement {
     /// Waits for a change to either task or to one of the `others`.
     fn wait(&self, mut others: Vec<Arc<Task>>) -> StartOutcome {
         others.extend([Arc::clone(&self.old), Arc::clone(&self.new)]);
-        self.wait_until(StartCondition::Changed(others))
-    }
-
-    fn wait_until(&self, until: StartCondition) -> StartOutcome {
-        let task_id = self.new.id.clone();
-        StartOutcome::Blocked(DelayedStart { task_id, until })
+        start::retry_at(&self.new.id, StartCondition::Changed(others))
     }
 
     fn stop_first(&self, tx: &mut Tx, reason: &StopReason) -> Result<StartOutcome, StoreError> {
@@ -330,7 +324,7 @@ impl Replacement {
             });
         }
         if !has_settled {
-            return Ok(self.wait_until(StartCondition::Settled));
+            return Ok(start::retry_at(&self.new.id, StartCondition::Settled));
         }
         lifecycle::raise_desired(tx, &self.old.id, SHUTDOWN, reason)?;
         Ok(StartOutcome::Done)
@@ -492,14 +486,6 @@ pub(crate) fn after_assignment(tx: &mut Tx, id: &str, is_in_place: bool) -> Resu
     // a task changes while it is being prepared. Dependencies are left to the orchestrator.
     if TaskFacts::own_delay(&new) == Some(Duration::ZERO) && !may_have_dependencies(&new) {
         start::try_start(tx, id)?;
-    }
-    Ok(())
-}
-
-fn note_early_stop(tx: &mut Tx, service_id: &str) -> Result<(), StoreError> {
-    let service = tx.get::<Service>(service_id)?;
-    if let Some(service) = service.and_then(|it| rollout::status::with_stop_first_note(&it)) {
-        tx.update(service)?;
     }
     Ok(())
 }

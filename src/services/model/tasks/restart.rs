@@ -67,7 +67,7 @@ pub(crate) fn restart(
     // restart policy, and without delay.
     let is_unaccepted = lifecycle::is_unaccepted_on_disconnected_node(task, node.as_deref());
     let key = SlotKey::of(task, service);
-    let slot = key.tasks(|by| tx.find::<Task>(by))?;
+    let slot = key.tasks(&*tx)?;
     let target = target::of(&*tx, service, Occasion::Restart(task, &slot))?;
     let keeps_spec = target.keeps_spec_of(task);
     // The successor of an update in progress may never start, so it does not fill the slot.

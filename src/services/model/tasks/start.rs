@@ -72,6 +72,12 @@ pub(crate) enum StartOutcome {
     Refused,
 }
 
+/// Returns the outcome of a start that must be tried again once `until` is met.
+pub(super) fn retry_at(task_id: &str, until: StartCondition) -> StartOutcome {
+    let task_id = task_id.to_owned();
+    StartOutcome::Blocked(DelayedStart { task_id, until })
+}
+
 /// Starts a task if it is still prepared and waits for no predecessor.
 pub(crate) fn try_start(tx: &mut Tx, id: &str) -> Result<StartOutcome, StoreError> {
     let task = tx.get::<Task>(id)?;
@@ -85,10 +91,7 @@ pub(crate) fn try_start(tx: &mut Tx, id: &str) -> Result<StartOutcome, StoreErro
         return Ok(StartOutcome::Refused);
     }
     if Workload::of(&service).goal == Goal::Stopped {
-        return Ok(StartOutcome::Blocked(DelayedStart {
-            task_id: id.to_owned(),
-            until: StartCondition::Changed(vec![task]),
-        }));
+        return Ok(retry_at(id, StartCondition::Changed(vec![task])));
     }
     let mut blockers = predecessors::awaited(&*tx, &service, &task)?;
     if blockers.is_empty() && is_attempt(&task) {
@@ -101,10 +104,7 @@ pub(crate) fn try_start(tx: &mut Tx, id: &str) -> Result<StartOutcome, StoreErro
     if task.node_id.is_empty() {
         blockers.push(task);
     }
-    Ok(StartOutcome::Blocked(DelayedStart {
-        task_id: id.to_owned(),
-        until: StartCondition::Changed(blockers),
-    }))
+    Ok(retry_at(id, StartCondition::Changed(blockers)))
 }
 
 fn start(tx: &mut Tx, id: &str) -> Result<StartOutcome, StoreError> {
@@ -127,7 +127,7 @@ fn start_attempt(tx: &mut Tx, job: &Service, task: Arc<Task>) -> Result<StartOut
     } else {
         return start(tx, &task_id);
     };
-    Ok(StartOutcome::Blocked(DelayedStart { task_id, until }))
+    Ok(retry_at(&task_id, until))
 }
 
 /// Stores a task for the slot `key`, unless one of its tasks in `slot` is runnable (for a job, one

@@ -475,7 +475,7 @@ impl<'a> Waits<'a> {
         if self.delay_left(task).is_zero() {
             return self.for_dependency(service, task);
         }
-        let mut earlier = SlotKey::of(task, service).tasks(|by| self.view.find::<Task>(by))?;
+        let mut earlier = SlotKey::of(task, service).tasks(self.view)?;
         earlier.retain(|other| other.id != task.id);
         Ok(Some(self.for_delay(task, task::last_in_slot(&earlier))))
     }

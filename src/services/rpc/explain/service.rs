@@ -65,7 +65,7 @@ pub(super) fn explain(
         }
     }
     let view = context.view;
-    let skipped = describe_skipped_nodes(service, |by| view.find(by), |id| view.get(id))?;
+    let skipped = describe_skipped_nodes(view, service)?;
     if let Some(skipped) = skipped {
         explanation.summary += &format!("; the update {skipped}");
     }

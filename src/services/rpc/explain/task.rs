@@ -138,7 +138,7 @@ fn other_tasks_in_slot(context: &ExplainContext<'_>, task: &Task) -> ControlResu
         return Ok(Vec::new());
     };
     let slot = SlotKey::of(task, &service);
-    let mut others = slot.tasks(|by| context.view.find::<Task>(by))?;
+    let mut others = slot.tasks(context.view)?;
     others.retain(|other| other.id != task.id);
     Ok(others)
 }

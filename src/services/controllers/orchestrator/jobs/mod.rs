@@ -23,7 +23,6 @@ use super::mode::{Pass, Pending, ServiceMode};
 use super::pass::{CREATIONS_MAX, create_in_slots, suspend_tasks};
 use super::reconciler::Orchestrator;
 use crate::api::task::{self, READY, REMOVE, SHUTDOWN};
-use crate::api::types::node_status::State;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{Cluster, Node, ReplicatedJob, Service, Task, Version};
 use crate::services::leader::reconcile::{read, update_in_batches};
@@ -164,7 +163,7 @@ fn stop_if_unwanted(tx: &mut Tx, id: &str, job: &Service) -> Result<(), StoreErr
     }
     // A node without a session may have started the task.
     let node = tx.get::<Node>(&task.node_id)?;
-    if node.is_some_and(|node| node.status().state() == State::Ready) {
+    if node.is_some_and(|node| task::is_ready(&node)) {
         lifecycle::raise_desired(tx, id, SHUTDOWN, &StopReason::Update)?;
     }
     Ok(())

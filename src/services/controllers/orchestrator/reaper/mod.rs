@@ -561,7 +561,7 @@ fn tasks_of_each_slot(
         if !task::is_global(service) {
             slot.node_id.clear();
         }
-        slot.tasks(|by| view.find(by))
+        slot.tasks(view)
     });
     tasks.collect()
 }

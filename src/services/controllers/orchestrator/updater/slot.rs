@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use crate::api::task::{self, ORPHANED, RUNNING, SHUTDOWN};
 use crate::api::time::timestamp_nanos;
-use crate::api::types::node_status::State;
 use crate::api::types::{Node, Service, Task};
 use crate::services::model::facts::{Cause, StopReason};
 use crate::services::model::rollout::is_outdated;
@@ -49,7 +48,7 @@ pub(crate) fn advance(
     settled_id: Option<&str>,
     factory: &TaskFactory,
 ) -> Result<Progress, StoreError> {
-    let tasks = key.tasks(|by| tx.find::<Task>(by))?;
+    let tasks = key.tasks(&*tx)?;
     let mut runnable = tasks.clone();
     runnable.retain(|task| task::is_runnable(task));
     let mut runnable = without_move(&*tx, service, runnable)?;
@@ -91,7 +90,7 @@ pub(crate) fn follow_restart(
     service: &Service,
     key: &SlotKey,
 ) -> Result<Progress, StoreError> {
-    let mut runnable = key.tasks(|by| tx.find::<Task>(by))?;
+    let mut runnable = key.tasks(&*tx)?;
     runnable.retain(|task| task::is_runnable(task));
     let runnable = without_move(&*tx, service, runnable)?;
     match best_up_to_date(tx, service, &runnable)? {
@@ -158,7 +157,7 @@ fn keep_and_stop_others(
     let is_running = task::observed_state(new_task) == RUNNING;
     // A node without a session, as after a leader change, may be withholding the task's exit.
     let node = tx.get::<Node>(&new_task.node_id)?;
-    let is_reporting = node.is_some_and(|node| node.status().state() == State::Ready);
+    let is_reporting = node.is_some_and(|node| task::is_ready(&node));
     let has_settled = is_running && is_reporting && settled_id == Some(task_id.as_str());
     shut_down(tx, service, &others, !has_settled)?;
     Ok(if has_settled {
@@ -247,7 +246,7 @@ pub(crate) enum Vacancy {
 
 /// Classifies a slot by its newest task that was assigned to a node and has been told to stop.
 pub(crate) fn vacancy_reason(view: &ReadTx, key: &SlotKey) -> Result<Vacancy, StoreError> {
-    let tasks = key.tasks(|by| view.find::<Task>(by))?;
+    let tasks = key.tasks(view)?;
     let placed = tasks
         .into_iter()
         .filter(|task| !task::is_runnable(task) && task::is_placed(task));
