@@ -19,7 +19,7 @@ use swarm_manager::api::types::service_spec::Mode;
 use swarm_manager::api::types::store_action::Target;
 use swarm_manager::api::types::{
     Annotations, Extension, InternalRaftRequest, RaftMember, ReplicatedService, Resource, Secret,
-    SecretSpec, Snapshot, StoreAction, StoreActionKind,
+    SecretSpec, Snapshot, StoreAction, StoreActionKind, Task,
 };
 use swarm_manager::storage::crypto::seal::DekRing;
 use swarm_manager::storage::dir::state_dir::StateDir;
@@ -575,6 +575,32 @@ fn undecodable_records_are_shown_under_their_tables_and_reported() {
     assert_eq!(output.status.code(), Some(EXIT_CORRUPT));
     assert_contains(&stdout(&output), "drain-1: drain record is unreadable");
     assert_contains(&stdout(&output), "has no table swarmmanager.later");
+}
+
+#[test]
+fn undecodable_task_labels_are_reported() {
+    let temp = tempfile::tempdir().expect("create a temporary directory");
+    let dir = temp.path().join("state");
+    let ring = create_manager_with_secret(&dir, None);
+    let mut task = Task {
+        id: "t1".into(),
+        ..Default::default()
+    };
+    let labels = [("failures", "2"), ("lacks", "luck"), ("window", "night")];
+    let labels = labels.map(|(name, value)| (format!("swarmmanager.{name}"), value.to_owned()));
+    task.annotations.get_or_insert_default().labels = labels.into();
+    let action = vec![action(
+        StoreActionKind::StoreActionCreate,
+        Target::Task(task),
+    )];
+    append_request(&dir, &ring, InternalRaftRequest { id: 2, action });
+
+    let output = swarm_db(&["verify", path_text(&dir), "--index"]);
+    assert_eq!(output.status.code(), Some(EXIT_CORRUPT));
+    let text = stdout(&output);
+    assert_contains(&text, "task t1: label swarmmanager.lacks is unreadable");
+    assert_contains(&text, "task t1: label swarmmanager.window is unreadable");
+    assert_contains(&text, "\n2 faults\n");
 }
 
 #[test]

@@ -5,12 +5,13 @@ use std::ops::ControlFlow;
 
 use serde_json::{Map, Value, json};
 
+use swarm_manager::services::model::facts::unreadable_labels;
 use swarm_manager::storage::inspect::Inspection;
 use swarm_manager::storage::inspect::check::{FaultKind, Report};
-use swarm_manager::storage::{StoreError, Table, records};
+use swarm_manager::storage::{AnyObject, StoreError, Table, records};
 
-/// Checks the indexes and the records. The store's own check leaves out the latter, because a
-/// record from a later release must not fail a backup or a salvage.
+/// Checks the indexes, the records and the labels of tasks. The store itself checks only the
+/// indexes, because data from a later release must not fail a backup or a salvage.
 pub fn check(inspection: &Inspection) -> Result<Report, StoreError> {
     let mut report = inspection.check()?;
     inspection.each_object(crate::records::RAW_TABLE, |row| {
@@ -19,6 +20,15 @@ pub fn check(inspection: &Inspection) -> Result<Report, StoreError> {
         {
             let place = format!("{} record", records::table_name(&row));
             report.add(row.table(), row.id(), &place, FaultKind::Unreadable(reason));
+        }
+        ControlFlow::Continue(())
+    })?;
+    inspection.each_object(Table::Task, |row| {
+        if let Ok(AnyObject::Task(task)) = &row {
+            for label in unreadable_labels(task) {
+                let kind = FaultKind::Unreadable("unknown name or value".to_owned());
+                report.add(Table::Task, &task.id, &format!("label {label}"), kind);
+            }
         }
         ControlFlow::Continue(())
     })?;
