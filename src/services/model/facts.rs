@@ -26,12 +26,14 @@ const RETRIES_MAX: usize = 2;
 /// Status message with which SwarmKit and release 0.2 mark an evicted task as REJECTED.
 pub(crate) const EVICTED_MESSAGE: &str = "task rejected by constraint enforcer";
 
+const STOP_LABEL: &str = "swarmmanager.stop-reason";
+
 /// Defines [`TaskFacts`]. A row has a field, its label, a function that decodes the label's value,
 /// and one that encodes the field, with `None` for no label. Its doc is the text in the reference.
 macro_rules! facts {
     ($(
         $(#[doc = $doc:literal])+
-        $field:ident: $type:ty = $label:literal, $decode:expr, $encode:expr;
+        $field:ident: $type:ty = $label:expr, $decode:expr, $encode:expr;
     )+) => {
         /// The facts about one task. The default is a task without labels.
         #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -131,7 +133,7 @@ facts! {
     moved_node: Option<Cow<'a, str>> = "swarmmanager.moved-node", borrow, display;
 
     /// The reason for which a manager stopped the task, as a code such as `update`.
-    stop: Option<StopKind> = "swarmmanager.stop-reason", parse, display;
+    stop: Option<StopKind> = STOP_LABEL, parse, display;
 
     /// The same reason, as a clause that completes "stopped because".
     stop_detail: Option<Cow<'a, str>> = "swarmmanager.stop-detail", borrow, display;
@@ -393,11 +395,10 @@ impl StopReason {
 
     /// Records the reason and returns true, unless the task has one, even of an unknown kind.
     pub(crate) fn record(&self, task: &mut Task) -> bool {
-        TaskFacts::edit(task, |facts| {
-            if facts.stop.is_none() && facts.stop_detail.is_none() {
-                (facts.stop, facts.stop_detail) = (Some(self.into()), Some(self.detail().into()));
-            }
-        })
+        let record = |facts: &mut TaskFacts<'_>| {
+            (facts.stop, facts.stop_detail) = (Some(self.into()), Some(self.detail().into()));
+        };
+        !task.annotations().labels.contains_key(STOP_LABEL) && TaskFacts::edit(task, record)
     }
 }
 
@@ -437,7 +438,7 @@ pub(crate) fn start_delay(task: &Task) -> Duration {
 #[cfg(test)]
 pub(crate) fn reason_of(task: &Task) -> Option<(&str, &str)> {
     let label = |name: &str| task.annotations().labels.get(name).map(String::as_str);
-    label("swarmmanager.stop-reason").zip(label("swarmmanager.stop-detail"))
+    label(STOP_LABEL).zip(label("swarmmanager.stop-detail"))
 }
 
 #[cfg(test)]
@@ -514,7 +515,7 @@ mod tests {
 
     #[test]
     fn labels_of_a_later_release_are_reported_and_survive_edits() {
-        let detail = ("stop-detail", "its time window closed");
+        let stop = ("stop-reason", "window");
         for label in [
             ("window", "night"),
             ("failures", "-1"),
@@ -526,15 +527,16 @@ mod tests {
             ("replaces", ""),
             ("replaces", "t1 canary stop-first"),
             ("replaces", "t1 update stop-first n3 n2 n1"),
-            ("stop-reason", "window"),
         ] {
-            let mut task = labelled(&[label, detail, ("deferred", "")]);
+            let mut task = labelled(&[label, stop, ("deferred", "")]);
             let unreadable = Vec::from_iter(unreadable_labels(&task));
-            assert_eq!(unreadable, [format!("{PREFIX}{}", label.0)]);
+            let mut expected = [label.0, stop.0].map(|name| format!("{PREFIX}{name}"));
+            expected.sort();
+            assert_eq!(unreadable, expected);
             TaskFacts::edit(&mut task, |it| (it.is_deferred, it.lack) = (false, None));
             record_run(&mut task, Duration::ZERO);
             StopReason::Scale.record(&mut task);
-            assert_eq!(task, labelled(&[label, detail]));
+            assert_eq!(task, labelled(&[label, stop]));
         }
     }
 }
