@@ -160,8 +160,8 @@ pub(crate) fn create(
         TaskFacts::edit(&mut task, |facts| facts.own_delay = Some(Duration::ZERO));
     }
     // An update may add a dependency while the task waits for something else.
-    let before = last.map(|last| TaskFacts::of(last));
-    if task.desired_state == READY && before.is_none_or(|it| it.is_suspended || it.is_first) {
+    let is_unused = |old: &Arc<Task>| TaskFacts::is_suspended(old) || TaskFacts::is_first(old);
+    if task.desired_state == READY && last.is_none_or(is_unused) {
         TaskFacts::edit(&mut task, |facts| facts.is_first = true);
     }
     if let Some(last) = last {

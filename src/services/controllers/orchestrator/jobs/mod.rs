@@ -50,7 +50,7 @@ impl ServiceMode for JobMode {
     const NAME: &'static str = "jobs-orchestrator";
 
     fn owns(service: &Service) -> bool {
-        matches!(Workload::of(service).mode, Some(Mode::ReplicatedJob(_)))
+        matches!(service.spec().mode, Some(Mode::ReplicatedJob(_)))
     }
 
     /// Queues the task's slot so that its state is recomputed. An update to a task that is still in
