@@ -1018,9 +1018,11 @@ impl Checks<'_> {
             self.add(Kind::VolumeMissed, Warning, name, message, remedies.clone());
         }
         // A release command needs that order, and rules out the remedy.
-        if service.data.overlaps_in_updates && release::command(service.service.spec()).is_none() {
+        if let Some(overlap) = service.data.overlap
+            && release::command(service.service.spec()).is_none()
+        {
             let message = format!(
-                "service {name} updates start-first, so two tasks will share its volume, which \
+                "service {name} {overlap}, so two tasks will share its volume, which \
                  corrupts a database"
             );
             let fix = [Remedy::Require {

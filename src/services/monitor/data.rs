@@ -3,7 +3,7 @@
 use crate::api::types::{Cluster, Service};
 use crate::services::model::diagnosis::Diagnosis;
 use crate::services::model::volumes::homes::{Homes, LeftData};
-use crate::services::model::volumes::spec::{self, Affinity, Replica};
+use crate::services::model::volumes::spec::{self, Affinity, Overlap, Replica};
 
 /// Maximum number of diagnoses of one kind that are kept for a service.
 const DIAGNOSES_MAX: usize = 5;
@@ -16,8 +16,8 @@ pub(super) struct DataFacts {
     /// The data of another service that a scheduled job or a running reader does not see.
     pub missed: Option<Diagnosis>,
     pub is_stateful: bool,
-    /// Whether an update runs two stateful tasks on one volume.
-    pub overlaps_in_updates: bool,
+    /// The rollout that runs two stateful tasks on one volume.
+    pub overlap: Option<Overlap>,
     /// Whether a stateful task may leave its data only because the cluster has no default affinity.
     pub is_unprotected: bool,
     /// Whether a stateful task would wait for its node only because of the cluster's default.
@@ -33,7 +33,7 @@ impl DataFacts {
         DataFacts {
             missed: Diagnosis::of_missed_data(homes, service),
             is_stateful,
-            overlaps_in_updates: is_stateful && spec::updates_start_first(service.spec()),
+            overlap: Overlap::of(service.spec()).filter(|_| is_stateful),
             is_unprotected: homes.nodes().len() > 1 && spec::lacks_setting(service, cluster),
             waits_by_default: homes.nodes().len() > 1
                 && Affinity::of_cluster(cluster) == Some(Affinity::Require)

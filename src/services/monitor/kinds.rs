@@ -146,7 +146,7 @@ pub(super) enum Kind {
     /// service reads a volume that is written on another node. If that is intended, give it or the
     /// writer the volume affinity `none`.
     VolumeMissed,
-    /// Warning. A stateful service without a release command updates start-first.
+    /// Warning. A stateful service without a release command updates or rolls back start-first.
     VolumeShared,
     /// Warning. There are stateful services, and the cluster has no default affinity.
     VolumeUnprotected,

@@ -222,10 +222,25 @@ pub(crate) fn follows_default(service: &Service, cluster: &Cluster) -> bool {
         && !names_node(service.spec().task())
 }
 
-/// Returns true if an update or a rollback starts a task before it stops the old one.
-pub(crate) fn updates_start_first(spec: &ServiceSpec) -> bool {
-    let orders = [spec.update().order(), spec.rollback().order()];
-    orders.contains(&UpdateOrder::StartFirst) && Affinity::labelled(spec) != Some(Affinity::Require)
+/// A rollout that starts a task before it stops the old one.
+#[derive(Debug, Clone, Copy, strum_macros::Display)]
+pub(crate) enum Overlap {
+    #[strum(to_string = "updates start-first")]
+    Update,
+    #[strum(to_string = "rolls back start-first")]
+    Rollback,
+}
+
+impl Overlap {
+    /// Returns the rollout in which a service's tasks overlap; the update if they do in both.
+    pub(crate) fn of(spec: &ServiceSpec) -> Option<Overlap> {
+        match (spec.update().order(), spec.rollback().order()) {
+            _ if Affinity::labelled(spec) == Some(Affinity::Require) => None,
+            (UpdateOrder::StartFirst, _) => Some(Overlap::Update),
+            (_, UpdateOrder::StartFirst) => Some(Overlap::Rollback),
+            _ => None,
+        }
+    }
 }
 
 /// Returns true if the service's tasks return to the nodes that hold their volumes, if only in a

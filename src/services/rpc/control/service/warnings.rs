@@ -20,9 +20,7 @@ use crate::services::model::remedy::Remedy;
 use crate::services::model::rollout::dependencies;
 use crate::services::model::volumes::decision::{Decision, Home, by_node, list};
 use crate::services::model::volumes::homes::Homes;
-use crate::services::model::volumes::spec::{
-    Affinity, Policy, Replica, Scale, updates_start_first,
-};
+use crate::services::model::volumes::spec::{Affinity, Overlap, Policy, Replica, Scale};
 use crate::services::model::volumes::{pin, stored};
 use crate::services::model::wait::cluster_volumes;
 use crate::services::model::workload::{Goal, Workload};
@@ -120,9 +118,9 @@ fn collect(
     };
     let (name, volumes) = (&replica.service, replica.writable.join(", "));
     if replica.is_stateful(&policy) {
-        if updates_start_first(service.spec()) {
+        if let Some(overlap) = Overlap::of(service.spec()) {
             texts.push(format!(
-                "service {name} updates start-first, so two tasks will share volume {volumes}, \
+                "service {name} {overlap}, so two tasks will share volume {volumes}, \
                  which corrupts a database; to stop first, add the label {AFFINITY_LABEL}=require"
             ));
         }
@@ -171,20 +169,25 @@ fn cluster_mounts(
             ));
         }
         let is_exclusive = |volume: &Arc<Volume>| claims::is_exclusive(volume, claim.is_writer);
-        if updates_start_first(spec) && volumes.iter().any(is_exclusive) {
+        if let Some(overlap) = Overlap::of(spec)
+            && volumes.iter().any(is_exclusive)
+        {
             let service = name.clone();
             texts.push(format!(
-                "service {name} updates start-first, but cannot share cluster volume {source}, so \
+                "service {name} {overlap}, but cannot share cluster volume {source}, so \
                  each old task stops first; {}",
                 Remedy::StopFirst { service }
             ));
         }
         let is_shared = |it: &Arc<Volume>| it.spec().access_mode().sharing() == Sharing::All;
         let is_sole_writer = claim.is_writer && task::replicas(service) == 1;
-        if updates_start_first(spec) && is_sole_writer && volumes.iter().any(is_shared) {
+        if let Some(overlap) = Overlap::of(spec)
+            && is_sole_writer
+            && volumes.iter().any(is_shared)
+        {
             let service = name.clone();
             texts.push(format!(
-                "service {name} updates start-first, so two tasks will share cluster volume \
+                "service {name} {overlap}, so two tasks will share cluster volume \
                  {source}, which corrupts a database; {}",
                 Remedy::StopFirst { service }
             ));
