@@ -12,7 +12,7 @@ use super::config::ManagerConfig;
 use super::recovery::monitor::has_leader;
 use super::startup::StartedMember;
 use crate::api::types::resource_allocator_server::ResourceAllocatorServer;
-use crate::api::types::{Node, Peer, WeightedPeer};
+use crate::api::types::{Peer, WeightedPeer};
 use crate::raft::membership::Members;
 use crate::raft::transport::handshake::{self, Capabilities};
 use crate::raft::transport::server::{PeerService, RaftRpc, SecureDialBack};
@@ -59,7 +59,6 @@ use crate::services::rpc::watch::WatchService;
 use crate::services::server::MESSAGE_BYTES_MAX;
 use crate::services::server::health::{HealthService, Liveness};
 use crate::services::server::proxy::LeaderLookup;
-use crate::storage::Store;
 use crate::storage::inspect::state_hash::StateHashes;
 
 /// The services of one manager.
@@ -208,10 +207,7 @@ impl Services {
             .add_service(peer.server())
             .add_service(self.admin.consistency.server())
             .add_service(self.raft.raft_server())
-            .add_service(
-                self.raft
-                    .membership_server(Arc::new(node_exists(&self.admin.store))),
-            )
+            .add_service(self.raft.membership_server(Arc::new(self.control.clone())))
     }
 
     /// Returns the routes of the control socket.
@@ -345,15 +341,6 @@ fn start_admin(
         leader_lookup: LeaderLookup::new(group, config.election_timeout(), move || {
             explain_no_leader(diagnostics.status())
         }),
-    }
-}
-
-/// Returns a predicate that tests whether a node exists. It returns true on a read error.
-pub(super) fn node_exists(store: &Store) -> impl Fn(&str) -> bool + Send + Sync + 'static {
-    let store = store.clone();
-    move |node_id| {
-        let node = store.view(|tx| tx.get::<Node>(node_id));
-        !matches!(node, Ok(None))
     }
 }
 

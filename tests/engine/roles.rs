@@ -5,7 +5,7 @@ use crate::harness::engine::Engine;
 use crate::harness::lan::Lan;
 use crate::harness::members::{clone_node, id_of, rejoin};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{TIMEOUT, engine_available, stdout, wait_for};
+use crate::harness::{TIMEOUT, assert_contains, engine_available, stdout, wait_for};
 
 /// Creates a swarm on a new host. Returns its Engine, its IP address and the manager token.
 fn start_engine_manager(lan: &Lan) -> (Engine, String, String) {
@@ -17,12 +17,22 @@ fn start_engine_manager(lan: &Lan) -> (Engine, String, String) {
 }
 
 #[test]
-fn engine_cannot_be_promoted() {
+fn engine_cannot_become_a_manager() {
     if !engine_available() {
         return;
     }
-    let host = Lan::new().add_host();
-    let (manager, engine) = (Swarmd::start_on(&host, &[]), Engine::start_on(&host));
+    let lan = Lan::new();
+    let manager = Swarmd::start_on(&lan.add_host(), &[]);
+    let engine = Engine::start_on(&lan.add_host());
+    let nodes = manager.ctl(&["node", "ls", "--quiet"]);
+    let token = manager.token("manager");
+    let join = engine.docker_output(&["swarm", "join", "--token", &token, &manager.remote()]);
+    assert_contains(
+        &stdout(join).unwrap_err(),
+        "a Docker Engine cannot be a manager",
+    );
+    assert_eq!(manager.ctl(&["node", "ls", "--quiet"]), nodes);
+
     let id = engine.join(&manager);
     let error = stdout(manager.ctl_output(&["node", "promote", &id])).unwrap_err();
     assert!(

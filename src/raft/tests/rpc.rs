@@ -1,5 +1,6 @@
 //! The raft services, called over a connection.
 
+use futures::future::BoxFuture;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::Code;
 use tonic::transport::{Channel, Server};
@@ -15,6 +16,7 @@ use crate::api::types::{
     StreamRaftMessageRequest,
 };
 use crate::raft::testutil::Recording;
+use crate::raft::transport::admission;
 use crate::raft::transport::handshake::{self, Capabilities};
 use crate::raft::transport::server::{DialBack, METADATA_NO_RETRY, PeerService, RaftRpc};
 use crate::storage::dir::state_dir::StateDir;
@@ -137,7 +139,7 @@ async fn serve_with(node: TestMember, allow_engines: bool) -> TestServer {
             "node2",
         )))
         .add_service(rpc.raft_server())
-        .add_service(rpc.membership_server(Arc::new(|node_id: &str| node_id != "removed")))
+        .add_service(rpc.membership_server(Arc::new(AllButRemoved)))
         .add_service(peer.server())
         .serve_with_incoming(TcpListenerStream::new(listener));
     tokio::spawn(server);
@@ -201,6 +203,18 @@ fn chunk(index: u64, bytes: usize) -> Option<Message> {
         }),
         ..message(MessageType::MsgSnap, 5)
     })
+}
+
+struct AllButRemoved;
+
+impl admission::Nodes for AllButRemoved {
+    fn exists(&self, node_id: &str) -> bool {
+        node_id != "removed"
+    }
+
+    fn remove_unregistered<'a>(&'a self, _: &'a str) -> BoxFuture<'a, ()> {
+        Box::pin(async {})
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

@@ -196,15 +196,21 @@ fn check_all_reachable(views: &[MemberView], joiner: &str) -> Result<(), Status>
     Ok(())
 }
 
-/// A predicate for whether the cluster has a node with this ID.
-pub(crate) type NodeExists = dyn Fn(&str) -> bool + Send + Sync;
+/// The cluster's node objects, as far as admission needs them.
+pub(crate) trait Nodes: Send + Sync {
+    /// Returns whether the cluster has a node with this ID, or true if that cannot be read.
+    fn exists(&self, node_id: &str) -> bool;
+
+    /// Removes a node that has never registered. A failure is left to garbage collection.
+    fn remove_unregistered<'a>(&'a self, node_id: &'a str) -> BoxFuture<'a, ()>;
+}
 
 /// The `RaftMembership` service of one member.
 pub(crate) struct MembershipService {
     pub(super) member: Handle,
     pub(super) epoch: u64,
     pub(super) dial_back: Arc<dyn DialBack>,
-    pub(super) node_exists: Arc<NodeExists>,
+    pub(super) nodes: Arc<dyn Nodes>,
     pub(super) allow_engine_managers: bool,
     /// Serializes joins and leaves, which may take several configuration changes.
     pub(super) change_lock: tokio::sync::Mutex<()>,
@@ -295,6 +301,8 @@ impl MembershipService {
             return Ok(raft_id);
         }
         if !self.allow_engine_managers {
+            // The Engine discards its identity after this error, without telling the cluster.
+            self.nodes.remove_unregistered(node_id).await;
             return Err(permanent_rejection(
                 "a Docker Engine cannot be a manager of this cluster; join with a worker token, or \
                  start every swarmd manager with --allow-engine-managers"
@@ -347,7 +355,7 @@ impl MembershipService {
         let addr = joiner_address(&request.get_ref().addr, caller.remote_addr)?;
         let may_repeat = is_engine
             && self.member.configuration().len() == 2
-            && (self.node_exists)(&caller.node_id);
+            && self.nodes.exists(&caller.node_id);
         match self.members_of(&caller.node_id).pop() {
             // Only a leader could record another address.
             Some(engine) if may_repeat && engine.addr == addr => {
@@ -410,7 +418,7 @@ impl RaftMembership for MembershipService {
         self.check_leader().map_err(rejection)?;
         let caller = Caller::of(&request)?;
         self.check_epoch(&request)?;
-        if !(self.node_exists)(&caller.node_id) {
+        if !self.nodes.exists(&caller.node_id) {
             return Err(permanent_rejection(format!(
                 "the cluster has no node {}: it was removed, or a recovery went back to before it \
                  joined; run `swarmd leave --force` and join with a token",

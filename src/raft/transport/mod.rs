@@ -10,7 +10,7 @@
 //!
 //! Addresses come from the committed configuration and from the [`handshake`].
 
-pub(super) mod admission;
+pub(crate) mod admission;
 pub(crate) mod handshake;
 mod peer;
 mod resumable;

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::admission::{MembershipService, NodeExists, unknown_status};
+use super::admission::{MembershipService, Nodes, unknown_status};
 use super::handshake::{self, Capabilities, Hello, PeerDirectory, Rejection};
 use super::resumable::{self, PartialSnapshot, ReceiveSlot};
 use super::snapshot::{ChunkError, validate_next_chunk};
@@ -113,13 +113,13 @@ impl RaftRpc {
     /// nodes that exist: a removed node's certificate is normally denied, but that entry expires.
     pub(crate) fn membership_server(
         &self,
-        node_exists: Arc<NodeExists>,
+        nodes: Arc<dyn Nodes>,
     ) -> RaftMembershipServer<MembershipService> {
         RaftMembershipServer::new(MembershipService {
             member: self.member.clone(),
             epoch: self.directory.epoch().id,
             dial_back: self.dial_back.clone(),
-            node_exists,
+            nodes,
             allow_engine_managers: self.allow_engine_managers,
             change_lock: Default::default(),
         })

@@ -12,6 +12,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use prost_types::Timestamp;
 
 use super::orphans::{self, OrphanOutcome};
@@ -23,8 +24,10 @@ use crate::api::types::node_spec::Membership;
 use crate::api::types::node_status::State;
 use crate::api::types::{Cluster, Node, NodeRole, Task, TaskState};
 use crate::api::{pair, time};
+use crate::raft::transport::admission;
 use crate::services::members::{self, Group};
 use crate::services::model::cluster::default_cluster;
+use crate::services::rpc::control::ControlService;
 use crate::services::rpc::control::error::ControlResult;
 use crate::storage::{By, Store, Tx};
 
@@ -84,6 +87,34 @@ pub(crate) async fn sweep(
         }
     }
     purge_expired_overflowed(store, now).await
+}
+
+impl admission::Nodes for ControlService {
+    fn exists(&self, node_id: &str) -> bool {
+        !matches!(self.store.view(|tx| tx.get::<Node>(node_id)), Ok(None))
+    }
+
+    fn remove_unregistered<'a>(&'a self, node_id: &'a str) -> BoxFuture<'a, ()> {
+        let members = self.members.members();
+        let removal = Removal {
+            unix_seconds: time::now().seconds,
+            ..Removal::default()
+        };
+        let remove_node = move |tx: &mut Tx| -> ControlResult<()> {
+            if tx
+                .get::<Node>(node_id)?
+                .is_some_and(|node| node.description.is_none())
+            {
+                remove(tx, node_id, members.as_deref(), &removal)?;
+            }
+            Ok(())
+        };
+        Box::pin(async move {
+            if let Err(error) = self.store.update(remove_node).await {
+                tracing::warn!(node_id, %error, "cannot remove refused node");
+            }
+        })
+    }
 }
 
 /// Returns the cluster's retention for down workers, if set.
