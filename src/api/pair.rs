@@ -25,6 +25,9 @@ pub const ENGINE_PORT: u16 = 2377;
 /// The [`join_addr`] of an Engine whose data directory cannot be read. Not a valid address.
 pub(crate) const JOIN_ADDR_UNKNOWN: &str = "unknown";
 
+/// The status message of the former node of a paired Engine.
+pub(crate) const MESSAGE_RETIRED: &str = "the Engine has joined again as a new node";
+
 const KEY_PREFIX: &str = "swarmmanager.pair.";
 const ENGINE_KEY: &str = "swarmmanager.pair.engine";
 const SWARMD_KEY: &str = "swarmmanager.pair.swarmd";
@@ -67,6 +70,11 @@ pub fn swarmd_id(node: &Node) -> Option<&str> {
 /// is itself a manager, both are raft members and are shown.
 pub fn hidden_swarmd_id(engine: &Node) -> Option<&str> {
     swarmd_id(engine).filter(|_| is_worker(engine))
+}
+
+/// Returns whether a node is down because its Engine now has another node ID.
+pub(crate) fn is_retired(node: &Node) -> bool {
+    node.status().message == MESSAGE_RETIRED
 }
 
 /// Returns whether a node is a worker and is not being promoted.

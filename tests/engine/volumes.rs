@@ -70,6 +70,46 @@ fn start(lan: &Lan, affinity: &str) -> [Machine; 3] {
     [manager, home, other]
 }
 
+#[test]
+fn homes_follow_the_volumes_of_a_paired_engine() {
+    const SORTED_STATES: &str = "docker node ls --format {{.Status}} | sort | xargs";
+    const HOMES: &str = "swarmctl volume ls | grep current | cut -d' ' -f1 | sort -u | xargs";
+    if !engine_available() {
+        return;
+    }
+    let mut host = Machine::start(&Lan::new(), Setup::Pair);
+    // No node misses a heartbeat during this test.
+    host.sh("docker swarm init --dispatcher-heartbeat 10m");
+    deploy(&host, "require");
+    host.create_service("lost", "--network host --mount src=lost,dst=/data");
+    host.wait_output("docker ps -q | wc -l", "3");
+    host.wait_output(STARTS, "1");
+
+    // The Engine loses its node ID and one of the volumes.
+    host.sh("docker service scale -d lost=0");
+    host.wait_output("docker volume rm lost", "lost");
+    host.power_off();
+    std::fs::remove_dir_all(host.engine.swarm_dir()).unwrap();
+    host.boot_at(host.host.ip);
+    host.wait_output(STARTS, "2");
+    wait_for_both_services(&host);
+    assert_eq!(host.sh(SORTED_STATES), "Down Ready");
+    host.sh("docker service scale -d lost=1");
+    host.wait_output(
+        "docker service ps --no-trunc lost | grep -c 'waiting for volume lost'",
+        "1",
+    );
+
+    // A home is forgotten once both its service and its volume are gone.
+    host.sh("docker stack rm shop");
+    assert_eq!(host.sh(HOMES), "lost shop_data");
+    host.wait_output(
+        "docker container prune -f >/dev/null; docker volume rm shop_data",
+        "shop_data",
+    );
+    host.wait_output(HOMES, "lost");
+}
+
 mod slow {
     use super::*;
 

@@ -22,7 +22,7 @@ use axum::Router;
 use axum::extract::Request;
 use axum::response::Response;
 
-pub(super) use events::lines as event_lines;
+pub(crate) use events::lines as event_lines;
 pub use upstream::Upstream;
 pub(super) use upstream::decode;
 

@@ -21,15 +21,15 @@ use tonic::{Code, Status};
 use super::launch::{Launch, find_manager};
 use super::mounts::{self, text};
 use super::settings::Settings;
-use crate::api::admin::PairEngineRequest;
 use crate::api::admin::nodes_client::NodesClient;
+use crate::api::admin::{ForgetVolumeRequest, PairEngineRequest};
 use crate::api::pair::{self, JOIN_ADDR_UNKNOWN, METADATA_ENGINE_TOKEN};
 use crate::api::types::control_client::ControlClient;
 use crate::api::types::node_ca_client::NodeCaClient;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::{IssueNodeCertificateRequest, ListClustersRequest};
 use crate::docker_api::engine_config::EngineConfig;
-use crate::docker_api::proxy::Upstream;
+use crate::docker_api::proxy::{Upstream, event_lines};
 use crate::identity::enroll::join::request_kek;
 use crate::identity::tls::connect::connect_manager;
 use crate::identity::{Clock, SecurityConfig, UnlockKey};
@@ -41,9 +41,9 @@ use crate::services::server::bind_remote;
 use crate::storage::dir::remedy::shell_word;
 use crate::storage::dir::state_dir::StateDir;
 
-/// An event stream that is held open only to notice the Engine's exit. The filter selects the rare
-/// `daemon` events.
-const QUIET_EVENTS_URI: &str = "/events?filters=%7B%22type%22:%5B%22daemon%22%5D%7D";
+/// The stream of the Engine's events with the type `volume` and the action `destroy`.
+const VOLUME_REMOVALS_URI: &str =
+    "/events?filters=%7B%22type%22:%5B%22volume%22%5D,%22event%22:%5B%22destroy%22%5D%7D";
 
 /// A failure to pair that is not reported like the others.
 #[derive(Debug, thiserror::Error)]
@@ -68,6 +68,9 @@ struct SwarmInfo {
     /// From the enclosing object.
     #[serde(skip)]
     data_root: PathBuf,
+    /// From the enclosing object.
+    #[serde(skip)]
+    daemon_id: String,
     control_available: bool,
     remote_managers: Option<Vec<Value>>,
 }
@@ -245,6 +248,14 @@ impl Pairing {
             settings.initial_availability = Some(swarmd.spec().availability);
             settings.save(&self.state_dir)?;
         }
+        // If the state directory has moved to another host, the former Engine may still be running.
+        let is_same_daemon = settings.engine_daemon_id == swarm.daemon_id;
+        let (former_engine_id, volume_names) = match &settings.engine_id {
+            Some(id) if is_same_daemon && *id != swarm.node_id => {
+                (id.clone(), self.named_volumes().await?)
+            }
+            _ => Default::default(),
+        };
         let mut request = tonic::Request::new(PairEngineRequest {
             engine_id: swarm.node_id.clone(),
             activate: settings.engine_joining,
@@ -252,6 +263,8 @@ impl Pairing {
             initial_availability: settings.initial_availability.unwrap_or_default(),
             local_addr: local_addr.to_string(),
             advertised_ip: advertise.ip().to_string(),
+            former_engine_id,
+            volume_names,
         });
         request.set_timeout(RPC_TIMEOUT);
         self.migrating
@@ -267,7 +280,7 @@ impl Pairing {
         match paired {
             Ok(()) => {
                 self.check_knows_a_manager(&swarm, local_addr).await?;
-                self.save_engine_id(swarm.node_id)
+                self.save_engine_id(swarm)
             }
             Err(status) if status.code() == Code::NotFound => bail!(self.other_swarm_message()),
             Err(status)
@@ -315,7 +328,7 @@ impl Pairing {
         let swarm = self
             .join(config, manager, advertise, &token, &availability)
             .await?;
-        self.save_engine_id(swarm.node_id).map(Some)
+        self.save_engine_id(swarm).map(Some)
     }
 
     /// Makes the Engine leave if it is a worker of this node's cluster.
@@ -329,12 +342,43 @@ impl Pairing {
         Ok(())
     }
 
-    /// Waits until the Engine exits. Returns at once if it is unreachable.
-    pub(crate) async fn wait_for_engine_exit(&self) {
-        if let Ok(response) = self.engine.stream(QUIET_EVENTS_URI).await {
-            let mut events = response.into_body().into_data_stream();
-            while let Some(Ok(_)) = events.next().await {}
+    /// Tells `manager` of each volume that is removed, until the Engine exits. Returns at once if
+    /// the Engine is unreachable.
+    pub(crate) async fn watch_engine(&self, manager: Option<Channel>) {
+        let Ok(response) = self.engine.stream(VOLUME_REMOVALS_URI).await else {
+            return;
+        };
+        let mut events = event_lines(response.into_body());
+        while let Some(line) = events.next().await {
+            let event: Value = serde_json::from_str(&line).unwrap_or_default();
+            let name = text(&event["Actor"]["ID"]);
+            if let Some(manager) = &manager
+                && !is_anonymous(name)
+                && let Err(error) = self.forget_volume(manager.clone(), name).await
+            {
+                tracing::warn!(name, %error, "cannot report removed volume");
+            }
         }
+    }
+
+    async fn forget_volume(&self, manager: Channel, name: &str) -> anyhow::Result<()> {
+        let mut request = tonic::Request::new(ForgetVolumeRequest {
+            name: name.to_owned(),
+            node_id: Settings::load(&self.state_dir)?
+                .engine_id
+                .unwrap_or_default(),
+        });
+        request.set_timeout(RPC_TIMEOUT);
+        NodesClient::new(manager).forget_volume(request).await?;
+        Ok(())
+    }
+
+    async fn named_volumes(&self) -> anyhow::Result<Vec<String>> {
+        let list = self.engine.get("/volumes").await?;
+        let volumes = list["Volumes"].as_array().into_iter().flatten();
+        let volumes = volumes.filter(|volume| volume["Driver"] == "local");
+        let names = volumes.map(|volume| text(&volume["Name"]).to_owned());
+        Ok(names.filter(|name| !is_anonymous(name)).collect())
     }
 
     /// Replaces the tasks that mount a dead Docker socket. Returns the names of the other
@@ -420,11 +464,12 @@ impl Pairing {
         self.swarm_info().await
     }
 
-    fn save_engine_id(&self, engine_id: String) -> anyhow::Result<String> {
+    fn save_engine_id(&self, swarm: SwarmInfo) -> anyhow::Result<String> {
         let mut settings = Settings::load(&self.state_dir)?;
-        (settings.engine_id, settings.engine_joining) = (Some(engine_id.clone()), false);
+        (settings.engine_id, settings.engine_joining) = (Some(swarm.node_id.clone()), false);
+        settings.engine_daemon_id = swarm.daemon_id;
         settings.save(&self.state_dir)?;
-        Ok(engine_id)
+        Ok(swarm.node_id)
     }
 
     /// Returns the address that the Engine joined through, unless `dockerd` has restarted since.
@@ -452,6 +497,7 @@ impl Pairing {
         let swarm = SwarmInfo::deserialize(&info["Swarm"]);
         Ok(SwarmInfo {
             data_root: text(&info["DockerRootDir"]).into(),
+            daemon_id: text(&info["ID"]).into(),
             ..swarm.context("cannot decode the Engine's swarm state")?
         })
     }
@@ -463,6 +509,11 @@ impl Pairing {
             self.engine.socket().display()
         )
     }
+}
+
+/// Returns whether a volume has a name as the Engine generates them.
+fn is_anonymous(name: &str) -> bool {
+    name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 /// Returns whether a call failed because it reached no leader in time.

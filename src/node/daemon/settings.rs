@@ -31,6 +31,8 @@ pub(crate) struct Settings {
     pub join_addr: Option<String>,
     /// The node ID of the Docker Engine that is paired with this node; see `pairing`.
     pub engine_id: Option<String>,
+    /// The ID of that Engine's installation, which outlives its swarm state.
+    pub engine_daemon_id: String,
     /// The data root of that Engine, for `swarm-db renew-certs`.
     pub engine_data_root: Option<PathBuf>,
     /// Set from just before the Engine joins until the pair is recorded. The Engine joins with

@@ -140,9 +140,10 @@ impl StatusTask<'_> {
             }
             failures = 0;
             self.respond(&mut reply, Ok(()));
+            let channel = self.node.manager().map(|running| running.channel.clone());
             tokio::select! {
                 Ok(()) = manager.changed() => {}
-                () = pairing.wait_for_engine_exit() => tokio::time::sleep(RETRY_DELAY).await,
+                () = pairing.watch_engine(channel) => tokio::time::sleep(RETRY_DELAY).await,
                 () = tokio::time::sleep(RECHECK_INTERVAL) => {}
                 () = tokio::time::sleep(MIGRATION_RECHECK_INTERVAL), if pairing.is_migrating() => {}
             }

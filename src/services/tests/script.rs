@@ -30,6 +30,7 @@
 //! | `redeploy NAME` | removes a service and creates it again |
 //! | `revert NAME` | rolls a service back through the Control API |
 //! | `release VOLUME [NODE]`, `replace OLD NEW` | releases a volume, or replaces a node |
+//! | `volume-rm VOLUME NODE` | reports that a volume was removed from a node |
 //! | `old-record VOLUME SLOT SERVICE NODE` | writes a volume's record as release 0.2 did |
 //! | `placed` | lists the nodes of the runnable tasks, or why they have none |
 //! | `advance DURATION` | advances the clock |
@@ -156,7 +157,8 @@ impl Runner for World {
                 self.put(cluster);
             }
             "volumes" => return self.volumes(),
-            "deploy" | "redeploy" | "revert" | "release" | "replace" | "old-record" | "placed" => {
+            "deploy" | "redeploy" | "revert" | "release" | "replace" | "old-record" | "placed"
+            | "volume-rm" => {
                 return super::volumes::run_command(self, command);
             }
             "advance" => self.advance(parse_duration(&next_arg()?)?),

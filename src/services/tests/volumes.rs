@@ -10,8 +10,8 @@ use tonic::{Request, Status};
 use crate::api::admin::nodes_server::Nodes;
 use crate::api::admin::orchestration_server::Orchestration as _;
 use crate::api::admin::{
-    LocalVolume, RebalanceRequest, RebalanceResponse, ReleaseVolumeRequest, TransferVolumesRequest,
-    VolumeCopy, VolumePin,
+    ForgetVolumeRequest, LocalVolume, RebalanceRequest, RebalanceResponse, ReleaseVolumeRequest,
+    TransferVolumesRequest, VolumeCopy, VolumePin,
 };
 use crate::api::roles::Role;
 use crate::api::types::control_server::Control;
@@ -110,6 +110,14 @@ pub(super) fn run_command(world: &mut World, command: &Command) -> Result<String
                 .runtime
                 .block_on(Nodes::release_volume(&control, request));
             response.map(|response| describe("released", &response.into_inner().released))
+        }
+        ("volume-rm", [name, node_id]) => {
+            let (name, node_id) = (name.clone(), node_id.clone());
+            let request = Request::new(ForgetVolumeRequest { name, node_id });
+            let response = world
+                .runtime
+                .block_on(Nodes::forget_volume(&control, request));
+            response.map(|_| Vec::new())
         }
         ("replace", [from, to]) => {
             let request = Request::new(TransferVolumesRequest {

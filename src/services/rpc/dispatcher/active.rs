@@ -265,7 +265,7 @@ impl ActiveTerm {
         join_all(acks).await;
     }
 
-    /// Applies cluster updates and node removals.
+    /// Applies cluster updates, and the removal or retirement of nodes.
     async fn watch_store(&self, mut events: Subscription) -> anyhow::Result<()> {
         loop {
             match events.recv().await {
@@ -284,6 +284,10 @@ impl ActiveTerm {
                     self.set_cluster_info(cluster)
                 }
                 (AnyObject::Node(node), Action::Remove) => self.registry.lock().remove(&node.id),
+                (AnyObject::Node(node), Action::Update) if pair::is_retired(node) => {
+                    let deadline = Instant::now() + self.time_until_orphaning(node);
+                    self.with_registry(|registry| registry.add_down(&node.id, deadline));
+                }
                 _ => {}
             }
         }

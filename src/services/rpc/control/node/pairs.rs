@@ -6,6 +6,7 @@ use std::sync::Arc;
 use crate::api::admin::PairEngineRequest;
 use crate::api::naming::is_docker_engine;
 use crate::api::pair::{self, hidden_swarmd_id, is_worker};
+use crate::api::types::node_status::State;
 use crate::api::types::{Node, NodeRole};
 use crate::raft::MemberView;
 use crate::services::members;
@@ -78,6 +79,18 @@ pub(super) fn create(
     pair::set_addresses(&mut engine, join_addr, local_addr);
     tx.update(swarmd)?;
     tx.update(engine)?;
+    Ok(())
+}
+
+/// Marks the former node of an Engine as down. That node will never report again, so waiting for
+/// its deadline would only delay the restart of its tasks, after a reboot by two minutes.
+pub(super) fn retire(tx: &mut Tx, former_id: &str) -> ControlResult<()> {
+    if let Some(mut node) = tx.get::<Node>(former_id)?.map(Arc::unwrap_or_clone) {
+        let status = node.status.get_or_insert_default();
+        status.set_state(State::Down);
+        status.message = pair::MESSAGE_RETIRED.to_owned();
+        tx.update(node)?;
+    }
     Ok(())
 }
 

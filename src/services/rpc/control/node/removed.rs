@@ -213,8 +213,16 @@ impl Nodes for ControlService {
         let manager_id = Caller::of(&request)?.node_id;
         let request = request.into_inner();
         required(&request.engine_id)?;
-        let create = move |tx: &mut Tx| super::pairs::create(tx, &manager_id, &request);
+        let pair = request.clone();
+        let create = move |tx: &mut Tx| super::pairs::create(tx, &manager_id, &pair);
         self.update(create).await?;
+        let former_id = request.former_engine_id.clone();
+        if !former_id.is_empty() && former_id != request.engine_id {
+            // In the other order, a task with the affinity `prefer` would leave its data.
+            super::volumes::inherit(self, request).await?;
+            self.update(move |tx| super::pairs::retire(tx, &former_id))
+                .await?;
+        }
         Ok(Response::new(PairEngineResponse {}))
     }
 
@@ -301,6 +309,14 @@ impl Nodes for ControlService {
         let control = self.acting_for(&request)?;
         let result = super::volumes::release(&control, request.into_inner()).await;
         control.finish("release_volume", result.map(Response::new))
+    }
+
+    async fn forget_volume(
+        &self,
+        request: Request<ForgetVolumeRequest>,
+    ) -> Result<Response<ForgetVolumeResponse>, Status> {
+        super::volumes::forget(self, request.into_inner()).await?;
+        Ok(Response::new(ForgetVolumeResponse {}))
     }
 
     async fn transfer_volumes(

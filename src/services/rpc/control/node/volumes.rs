@@ -1,11 +1,12 @@
 //! The requests that move the homes of stateful tasks: releasing a volume and replacing a node.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::cluster_volumes;
 use crate::api::admin::{
-    LocalVolume, ReleaseVolumeRequest, ReleaseVolumeResponse, TransferVolumesRequest,
-    TransferVolumesResponse,
+    ForgetVolumeRequest, LocalVolume, PairEngineRequest, ReleaseVolumeRequest,
+    ReleaseVolumeResponse, TransferVolumesRequest, TransferVolumesResponse,
 };
 use crate::api::naming::node_display_name;
 use crate::api::task::{self, RUNNING};
@@ -25,6 +26,8 @@ enum Edit {
     Keep,
     Drop,
     MoveTo(Box<Node>),
+    /// The data stays on its host, which now has this node ID.
+    SetNodeId(String),
 }
 
 /// Releases the local and the cluster volume of a name. Fails if it can release neither.
@@ -107,6 +110,49 @@ pub(super) async fn transfer(
     })
 }
 
+/// Gives an Engine that has joined again the copies of its former node, if it still has their
+/// volumes. A task whose volume is gone keeps waiting, because it would start empty.
+pub(super) async fn inherit(
+    control: &ControlService,
+    request: PairEngineRequest,
+) -> ControlResult<()> {
+    let names = BTreeSet::from_iter(request.volume_names);
+    let matches = move |volume: &LocalVolume, copy: &DataCopy| {
+        copy.node_id == request.former_engine_id && names.contains(&volume.name)
+    };
+    let keys = find(control, matches.clone()).await?;
+    let edited = edit_all(control, keys, move |_, volume, copy| {
+        if !matches(volume, copy) {
+            return Ok(Edit::Keep);
+        }
+        Ok(Edit::SetNodeId(request.engine_id.clone()))
+    });
+    edited.await.map(drop)
+}
+
+/// Drops the copies in a volume that was removed from its node.
+///
+/// An existing service keeps its home. To restore a database, an operator stops it, removes the
+/// volume and fills a new one on the same host, and the database must then return there. A home
+/// also stays while an older copy exists, which would otherwise become the home with its stale data.
+pub(super) async fn forget(
+    control: &ControlService,
+    request: ForgetVolumeRequest,
+) -> ControlResult<()> {
+    let matches = move |volume: &LocalVolume, copy: &DataCopy| {
+        volume.name == request.name && copy.node_id == request.node_id
+    };
+    let keys = find(control, matches.clone()).await?;
+    let edited = edit_all(control, keys, move |tx, volume, copy| {
+        let is_needed = matches!(copy.role, Role::Home | Role::TentativeHome)
+            && (stored::copies_of(volume, &copy.service).len() > 1
+                || tx.count::<Service>(By::Name(copy.service.clone()))? > 0);
+        let is_forgotten = matches(volume, copy) && !is_needed;
+        Ok(if is_forgotten { Edit::Drop } else { Edit::Keep })
+    });
+    edited.await.map(drop)
+}
+
 /// Returns the names and slots of the records that have a matching copy. They are sorted by slot,
 /// so that the volumes of a replica tend to change together.
 async fn find(
@@ -168,6 +214,14 @@ fn edit(
             match choose(tx, &old, &copy)? {
                 Edit::Keep => copies.push(copy),
                 Edit::Drop => changed.push(copy),
+                Edit::SetNodeId(node_id) => {
+                    copies.push(DataCopy {
+                        node_id,
+                        first_task: None,
+                        ..copy.clone()
+                    });
+                    changed.push(copy);
+                }
                 Edit::MoveTo(node) => {
                     copies.push(DataCopy {
                         node_id: node.id.clone(),

@@ -177,6 +177,7 @@ impl Registry {
     /// Adds a down node whose tasks are orphaned at `deadline`.
     pub(crate) fn add_down(&mut self, node_id: &str, deadline: Instant) {
         let entry = ensure_entry(&mut self.entries, node_id);
+        entry.end_session(EndReason::Expired);
         entry.set_presence(Presence::Down);
         self.deadlines.set(entry, Some(deadline));
     }
