@@ -12,7 +12,7 @@ use std::time::Duration;
 use prost_types::Timestamp;
 use tokio::time::Instant;
 
-use super::jobs::schedule::{RunStatus, run_status};
+use super::jobs::run::{RunStatus, run_status};
 use crate::api::admin::stored_rollout::Proof;
 use crate::api::task::{self, COMPLETE, FAILED, READY, REMOVE};
 use crate::api::types::{Service, Task};

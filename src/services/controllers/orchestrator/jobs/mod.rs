@@ -10,6 +10,7 @@
 
 mod progress;
 mod release;
+pub(crate) mod run;
 pub(crate) mod schedule;
 #[cfg(test)]
 mod tests;

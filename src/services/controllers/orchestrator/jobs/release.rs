@@ -7,7 +7,7 @@
 use prost_types::Timestamp;
 use tracing::{info, warn};
 
-use super::schedule::{RunStatus, run_status};
+use super::run::{RunStatus, run_status};
 use crate::api::ids::{ID_LEN, to_base36};
 use crate::api::release::{command, is_owned};
 use crate::api::task::{self, SHUTDOWN};

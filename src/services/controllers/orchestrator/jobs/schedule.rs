@@ -22,23 +22,17 @@ use tokio::time::Instant;
 use tracing::info;
 
 use super::release;
+use super::run::{RunStatus, run_status};
 use crate::api::admin::ScheduleState;
-use crate::api::naming::short_task_name;
 use crate::api::release::is_owned;
-use crate::api::task::{self, ASSIGNED, COMPLETE, FAILED, RUNNING};
-use crate::api::types::service_spec::Mode;
-use crate::api::types::{Node, Service, Task};
+use crate::api::task;
+use crate::api::types::Service;
 use crate::services::leader::reconcile::{Now, Reconciler, update_in_batches};
 use crate::services::model::cron::{NEVER, Schedule};
 use crate::services::model::rollout::status::{set_failed, set_idle, start_run};
-use crate::services::model::tasks::eligibility::{Eligibility, NodeRequirements};
-use crate::services::model::tasks::failures;
-use crate::services::model::tasks::lifecycle::{SlotKey, may_be_running};
-use crate::services::model::workload::{
-    Goal, Workload, is_stale_iteration, last_run, run_deadline,
-};
+use crate::services::model::workload::{Goal, Workload, last_run, run_deadline};
 use crate::storage::{
-    By, EventBatch, Interest, Query, ReadTx, Source, Store, StoreError, Table, Tx,
+    By, EventBatch, Interest, Query, ReadTx, Source as _, Store, StoreError, Table, Tx,
 };
 
 const LATE_SECS_MAX: i64 = 3600;
@@ -239,81 +233,4 @@ fn serve(
         _ => return Some(first),
     }
     schedule.next_after(state.served)
-}
-
-/// The status of a job's current run.
-pub(crate) enum RunStatus {
-    /// The job is idle, and none of its tasks may be running.
-    Idle,
-    /// A task may be running, or the orchestrator will create one.
-    Running,
-    /// No task is running, and some wait for a node.
-    Unplaced,
-    /// `failure` says why the run has failed, and is empty if every slot has completed.
-    Ended { failure: String },
-}
-
-/// Determines the status of a job's current run from its tasks.
-pub(crate) fn run_status(source: &impl Source, job: &Service) -> Result<RunStatus, StoreError> {
-    let workload = Workload::of(job);
-    // The counts spare reading the tasks of a long run on every tick.
-    let is_active = |desired: i32, state: i32| desired <= COMPLETE && state != COMPLETE;
-    let is_on_node = |state: i32| (ASSIGNED..=RUNNING).contains(&state);
-    let counts = source.task_counts(&job.id);
-    if counts.sum(|desired, state| is_active(desired, state) && state >= ASSIGNED) > 0 {
-        return Ok(RunStatus::Running);
-    }
-    if counts.sum(is_active) > 0 {
-        return Ok(RunStatus::Unplaced);
-    }
-    if !workload.goal.has_tasks() && counts.sum(|_, state| is_on_node(state)) == 0 {
-        return Ok(RunStatus::Idle);
-    }
-    // The task that decides each slot: the one that completed, or else the last.
-    let mut slots = HashMap::new();
-    let mut tasks = source.find::<Task>(By::ServiceId(job.id.clone()))?;
-    tasks.sort_by_key(|task| (task::is_completed_job_task(task), task::creation_key(task)));
-    for task in &tasks {
-        if is_active(task.desired_state, task::observed_state(task))
-            || may_be_running(task, source.get::<Node>(&task.node_id)?.as_deref())
-        {
-            return Ok(RunStatus::Running);
-        }
-        if !is_stale_iteration(task, job) {
-            let key = SlotKey::of(task, job);
-            slots.insert((key.slot, key.node_id), task);
-        }
-    }
-    if !workload.goal.has_tasks() {
-        return Ok(RunStatus::Idle);
-    }
-    // The orchestrator fills a slot again if its task was stopped without completing or failing.
-    let has_result = |slot: u64, node_id: &str| {
-        let last = slots.get(&(slot, node_id.to_owned()));
-        last.is_some_and(|task| matches!(task::observed_state(task), COMPLETE | FAILED..))
-    };
-    let has_ended = if let Some(Mode::ReplicatedJob(mode)) = workload.mode {
-        mode.max_concurrent == 0 || (0..mode.total_completions).all(|slot| has_result(slot, ""))
-    } else {
-        // This also waits for the nodes that have yet to register with a new leader.
-        let requirements = NodeRequirements::of(job);
-        source.find::<Node>(By::All)?.iter().all(|node| {
-            requirements.eligibility(node) != Eligibility::Eligible || has_result(0, &node.id)
-        })
-    };
-    if !has_ended {
-        return Ok(RunStatus::Running);
-    }
-    let has_no_node = slots.is_empty() && task::is_global(job);
-    // An ordinary global job gets another task when a drained or down node returns.
-    let is_final =
-        |task: &Task| task::has_failed(task) || workload.is_timed || !task::is_global(job);
-    slots.retain(|_, task| !task::is_completed_job_task(task) && is_final(task));
-    let failure = match slots.into_values().min_by_key(|task| &task.id) {
-        Some(task) if !task::has_failed(task) => format!("{} was stopped", short_task_name(task)),
-        Some(task) => format!("{}: {}", short_task_name(task), failures::cause(task)),
-        None if has_no_node => "no node is eligible".to_owned(),
-        None => String::new(),
-    };
-    Ok(RunStatus::Ended { failure })
 }

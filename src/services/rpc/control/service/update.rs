@@ -20,7 +20,7 @@ use crate::api::release::command;
 use crate::api::types::update_service_request::Rollback;
 use crate::api::types::*;
 use crate::api::{task, time};
-use crate::services::controllers::orchestrator::jobs::schedule::{RunStatus, run_status};
+use crate::services::controllers::orchestrator::jobs::run::{RunStatus, run_status};
 use crate::services::model::registries::{adopt_credential, record_credential};
 use crate::services::model::rollout::status::{set_idle, start_run};
 use crate::services::model::rollout::{self, status};

@@ -1,6 +1,5 @@
 //! The refusal of a release command that cannot run, or that would endanger the service's data.
 
-use super::service::is_job;
 use crate::api::labels::{AFFINITY_LABEL, RELEASE_COMMAND_LABEL};
 use crate::api::release::{command, owner_id, owner_name};
 use crate::api::types::task_spec::Runtime;
@@ -14,7 +13,7 @@ use crate::services::rpc::control::error::{ControlError, ControlResult};
 use crate::storage::{StoreError, Tx};
 
 /// Checks the command, and the kind of service that has it. Also refuses the spec of an owned job.
-pub(super) fn check_spec(spec: &ServiceSpec) -> ControlResult<()> {
+pub(super) fn check_spec(spec: &ServiceSpec, is_job: bool) -> ControlResult<()> {
     let name = &spec.annotations().name;
     if let Some(owner) = owner_id(spec.annotations()).and(owner_name(name)) {
         return Err(ControlError::invalid(format!(
@@ -25,7 +24,7 @@ pub(super) fn check_spec(spec: &ServiceSpec) -> ControlResult<()> {
     let Some(text) = command(spec) else {
         return Ok(());
     };
-    let reason = if is_job(spec) {
+    let reason = if is_job {
         "a job has no rollout; remove the label, and make the command part of the job".to_owned()
     } else if matches!(spec.task().runtime, Some(Runtime::Generic(_))) {
         "the service has no container; remove the label".to_owned()

@@ -56,7 +56,7 @@ fn has_only_plain_templates(spec: &ServiceSpec) -> bool {
 
 pub(crate) fn check(spec: &ServiceSpec) -> ControlResult<()> {
     let (annotations, task) = (spec.annotations(), spec.task());
-    release::check_spec(spec)?;
+    release::check_spec(spec, is_job(spec))?;
     validate::dns_name(&annotations.name)?;
     check_resources(task.resources())?;
     check_restart(task.restart())?;
@@ -159,7 +159,7 @@ fn check_mode(spec: &ServiceSpec) -> ControlResult<()> {
 }
 
 /// Returns whether the spec describes a replicated or global job.
-pub(crate) fn is_job(spec: &ServiceSpec) -> bool {
+fn is_job(spec: &ServiceSpec) -> bool {
     matches!(
         spec.mode,
         Some(service_spec::Mode::ReplicatedJob(_) | service_spec::Mode::GlobalJob(_))
