@@ -52,7 +52,7 @@ pub struct Config {
     pub seed: u64,
     /// The directory whose file system is checked for free space.
     pub state_dir: PathBuf,
-    /// Free bytes below which only deletions are accepted; 0 disables the check. The default fits
+    /// Free bytes below which clients cannot create objects; 0 disables the check. The default fits
     /// two raft log files and one RocksDB memtable.
     pub reserve_bytes: u64,
     /// Log size in bytes above which the log is compacted early.

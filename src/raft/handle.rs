@@ -551,7 +551,7 @@ impl Proposer for Handle {
             leader_term: self.shared.leader_term(),
             commit: self.shared.commit.load(Ordering::Acquire),
             last: self.shared.last.load(Ordering::Acquire),
-            is_low_on_disk: self.shared.inbox.is_restricted(),
+            shortage: self.shared.inbox.shortage(),
         })
     }
 

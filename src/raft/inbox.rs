@@ -17,8 +17,9 @@ use crate::raft::error::RaftError;
 use crate::raft::membership::conf_change::Change;
 use crate::raft::storage::{DiskError, HistoryPart};
 use crate::storage::crypto::seal::DekRing;
-use crate::storage::store::proposal::{self, HistoryError, MAX_REQUEST_BYTES, RawAction};
-use crate::storage::{Action, Proposal, ProposeError, Table};
+use crate::storage::store::proposal::{HistoryError, MAX_REQUEST_BYTES};
+use crate::storage::store::shortage::Shortage;
+use crate::storage::{Proposal, ProposeError};
 
 /// The most queued proposals. The store's limit on transactions in flight is lower, so writers wait
 /// in the store instead of failing here.
@@ -34,11 +35,13 @@ const MESSAGES_MAX: usize = 4096;
 const BATCH_MESSAGES_MAX: usize = 1024;
 const REQUESTS_MAX: usize = 4096;
 
-/// A limit on new proposals while disk space is short.
+/// The limits on writes while disk space is short.
+#[derive(Default)]
 pub(crate) struct Restriction {
-    pub error: ProposeError,
-    /// Whether requests that free space are exempt, and may use the disk's reserve.
-    pub allows_deletions: bool,
+    /// The error of every proposal, while a write finds the disk full.
+    pub error: Option<ProposeError>,
+    /// Passed on to transactions, which decide what is worth the remaining space.
+    pub shortage: Option<Shortage>,
 }
 
 /// An input other than a proposal or a peer message.
@@ -135,7 +138,7 @@ pub(crate) struct WakeOn {
 struct State {
     /// The raft term whose proposals are accepted.
     term: Option<u64>,
-    restriction: Option<Restriction>,
+    restriction: Restriction,
     proposals: VecDeque<Proposal>,
     proposal_bytes: usize,
     messages: VecDeque<Message>,
@@ -179,10 +182,8 @@ impl Inbox {
         if state.closed || state.stopping {
             return Err(ProposeError::Stopped);
         }
-        if let Some(restriction) = &state.restriction
-            && !(restriction.allows_deletions && frees_space(&proposal.data))
-        {
-            return Err(restriction.error.clone());
+        if let Some(error) = &state.restriction.error {
+            return Err(error.clone());
         }
         if state.term != Some(proposal.term) {
             return Err(ProposeError::LostLeadership);
@@ -247,12 +248,12 @@ impl Inbox {
     }
 
     /// Sets or lifts the restriction on new proposals.
-    pub(crate) fn restrict(&self, restriction: Option<Restriction>) {
+    pub(crate) fn restrict(&self, restriction: Restriction) {
         self.state.lock().restriction = restriction;
     }
 
-    pub(crate) fn is_restricted(&self) -> bool {
-        self.state.lock().restriction.is_some()
+    pub(crate) fn shortage(&self) -> Option<Shortage> {
+        self.state.lock().restriction.shortage
     }
 
     pub(crate) fn is_stopping(&self) -> bool {
@@ -308,21 +309,6 @@ impl Inbox {
             self.wake.notify_one();
         }
     }
-}
-
-/// Returns whether an encoded request removes an object or changes the cluster's settings, which
-/// limit the history. It must create nothing but the records of that change.
-fn frees_space(data: &[u8]) -> bool {
-    let frees = |change: &RawAction| {
-        change.action == Some(Action::Remove) || matches!(change.target, Some((Table::Cluster, _)))
-    };
-    let is_creation = |change: &RawAction| {
-        let is_record = matches!(change.target, Some((table, _)) if table.encodes_records());
-        change.action == Some(Action::Create) && !is_record
-    };
-    proposal::decode(data.to_vec().into()).is_ok_and(|request| {
-        request.actions.iter().any(frees) && !request.actions.iter().any(is_creation)
-    })
 }
 
 impl State {
@@ -478,13 +464,13 @@ mod tests {
     fn restriction_and_stop_reject_only_new_proposals() {
         let inbox = inbox_for_term(1);
         inbox.propose(proposal(1, 1)).unwrap();
-        inbox.restrict(Some(Restriction {
-            error: ProposeError::DiskFull("x".into()),
-            allows_deletions: true,
-        }));
+        inbox.restrict(Restriction {
+            error: Some(ProposeError::DiskFull("x".into())),
+            shortage: None,
+        });
         let full = Err(ProposeError::DiskFull("x".into()));
         assert_eq!(inbox.propose(proposal(1, 1)), full);
-        inbox.restrict(None);
+        inbox.restrict(Restriction::default());
         inbox.stop();
         assert_eq!(inbox.propose(proposal(1, 1)), Err(ProposeError::Stopped));
         let batch = inbox.wait(EVERYTHING, Instant::now());

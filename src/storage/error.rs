@@ -49,6 +49,10 @@ impl StoreError {
         StoreError::Disk(FailureKind::Corruption, message)
     }
 
+    pub(crate) fn is_refused_for_space(&self) -> bool {
+        matches!(self, StoreError::Propose(ProposeError::DiskFull(_)))
+    }
+
     pub(crate) fn inaccessible(message: String) -> StoreError {
         StoreError::Disk(FailureKind::Inaccessible, message)
     }

@@ -295,7 +295,7 @@ impl Proposer for TestProposer {
             leader_term: state.term,
             commit: state.last_index - held,
             last: state.last_index,
-            is_low_on_disk: false,
+            shortage: None,
         })
     }
 

@@ -33,6 +33,7 @@ mod releases;
 mod roles;
 mod rollouts;
 mod rotation;
+mod single_server;
 mod stack_order;
 mod stacks;
 mod stalls;

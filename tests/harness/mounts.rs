@@ -1,7 +1,9 @@
 //! Read-only directories, and small or stalling disks for single tests. Without mount privileges a
 //! test is skipped, or fails in CI.
 
+use std::fs::{File, Permissions};
 use std::io::Write as _;
+use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -29,7 +31,7 @@ pub fn report_skipped(reason: &str) {
     if let Some(path) = std::env::var_os("SWARM_TEST_SKIP_LOG") {
         let thread = std::thread::current();
         let test = thread.name().unwrap_or_default();
-        let mut log = std::fs::File::options()
+        let mut log = File::options()
             .append(true)
             .open(path)
             .expect("open the skip log");
@@ -73,7 +75,7 @@ pub fn run_with_read_only_dir(dir: &Path, command: &[&str]) -> Option<Output> {
     }
 }
 
-/// A size-limited tmpfs.
+/// A small file system: a tmpfs, or ext4 on a loop device.
 pub struct SmallDisk(PathBuf);
 
 impl SmallDisk {
@@ -104,6 +106,48 @@ impl SmallDisk {
         }
     }
 
+    /// Mounts ext4 of `size`, such as `4G`, with the default reserve of 5% for root. Its image is a
+    /// sparse file without a name. Returns `None` without privileges.
+    pub fn mount_ext4(path: &Path, size: &str) -> Option<SmallDisk> {
+        let script = r#"mkdir -p "$0"; truncate -s "$1" "$0.img"
+            mkfs.ext4 -q -b 4096 -N 4096 -J size=4 "$0.img"; mount -o loop "$0.img" "$0"
+            rm -r "$0.img" "$0/lost+found"; chmod 700 "$0""#;
+        let mounted = Command::new("sh")
+            .args(["-ec", script])
+            .arg(path)
+            .arg(size)
+            .status();
+        if !mounted.is_ok_and(|status| status.success()) {
+            skip("needs root and a loop device to mount ext4");
+            return None;
+        }
+        Some(SmallDisk(path.to_owned()))
+    }
+
+    /// Takes every block that the user `uid` can get.
+    pub fn fill_as(&self, uid: u32) {
+        let filler = open_filler(&self.0);
+        filler
+            .set_permissions(Permissions::from_mode(0o666))
+            .expect("share the filler");
+        // On ext4, an allocation that fails keeps the blocks that it got.
+        let mut command = Command::new("fallocate");
+        command
+            .args(["-l", "100G", "/dev/stdin"])
+            .env("LC_ALL", "C");
+        let output = command.stdin(filler).uid(uid).gid(uid).output();
+        let error = super::failure_stderr(&output.expect("fallocate starts"));
+        super::assert_contains(&error, "No space left");
+    }
+
+    /// Frees `bytes` of the space that was filled.
+    pub fn free(&self, bytes: u64) {
+        let filler = open_filler(&self.0);
+        let size = filler.metadata().expect("stat the filler").len();
+        filler.set_len(size - bytes).expect("shrink the filler");
+        filler.sync_all().expect("sync the filler");
+    }
+
     /// Fills the disk, leaving `free_bytes` bytes.
     pub fn fill_leaving(&self, free_bytes: u64) {
         fill(&self.0, free_bytes);
@@ -118,13 +162,17 @@ impl SmallDisk {
 /// The name of the file that takes up a disk's free space.
 const FILLER: &str = "filler";
 
-/// Grows a filler file until `free_bytes` bytes remain on the file system mounted at `disk`.
-pub fn fill(disk: &Path, free_bytes: u64) {
-    let file = std::fs::OpenOptions::new()
+fn open_filler(disk: &Path) -> File {
+    let file = File::options()
         .create(true)
         .append(true)
-        .open(disk.join(FILLER))
-        .expect("open the filler");
+        .open(disk.join(FILLER));
+    file.expect("open the filler")
+}
+
+/// Grows a filler file until `free_bytes` bytes remain on the file system mounted at `disk`.
+pub fn fill(disk: &Path, free_bytes: u64) {
+    let file = open_filler(disk);
     // Other processes write and delete meanwhile, so the free space is measured before each step.
     // A step that fails is undone as a whole; small ones make progress beside any writer.
     const STEP_BYTES: u64 = 4 << 20;

@@ -1,7 +1,7 @@
 //! Tracking of low and exhausted disk space.
 //!
-//! With less free space than `Config::reserve_bytes`, only deletions and cluster settings are
-//! accepted. If a write to the log or the store finds the disk full, all proposals are rejected and
+//! With less free space than `Config::reserve_bytes`, transactions are told of a [`Shortage`].
+//! If a write to the log or the store finds the disk full, all proposals are rejected and
 //! the transactions in flight fail; those already in the log are still applied later. Reads continue
 //! in both cases, and a leader transfers leadership. A leader that cannot write its log stops
 //! sending messages instead, and is replaced after an election timeout.
@@ -9,6 +9,7 @@
 use crate::raft::inbox::{ApplyProgress, Restriction};
 use crate::storage::ProposeError;
 use crate::storage::dir::state_dir;
+use crate::storage::store::shortage::Shortage;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -22,12 +23,12 @@ pub(super) enum Event {
     Resumed,
 }
 
-/// The current space shortages, each with its description.
+/// The current space shortages. A failed write has its error message.
 pub(super) struct DiskSpace {
     dir: PathBuf,
     reserve_bytes: u64,
     next_poll: Instant,
-    below_reserve: Option<String>,
+    below_reserve: Option<Shortage>,
     log_full: Option<String>,
     store_full: Option<String>,
     /// The last seen [`ApplyProgress::disk_full_count`].
@@ -48,16 +49,17 @@ impl DiskSpace {
     }
 
     /// Returns the restriction on new proposals.
-    pub(crate) fn restriction(&self) -> Option<Restriction> {
+    pub(crate) fn restriction(&self) -> Restriction {
         let full = self.log_full.as_ref().or(self.store_full.as_ref());
-        Some(Restriction {
-            error: ProposeError::DiskFull(full.or(self.below_reserve.as_ref())?.clone()),
-            allows_deletions: full.is_none(),
-        })
+        Restriction {
+            error: full.cloned().map(ProposeError::DiskFull),
+            shortage: self.below_reserve,
+        }
     }
 
     pub(crate) fn error(&self) -> Option<ProposeError> {
-        self.restriction().map(|restriction| restriction.error)
+        let Restriction { error, shortage } = self.restriction();
+        error.or(shortage.map(Shortage::refusal))
     }
 
     pub(crate) fn is_log_full(&self) -> bool {
@@ -87,19 +89,15 @@ impl DiskSpace {
         } else {
             resume_at
         };
-        let shortage = (free < required).then(|| {
-            format!(
-                "{} MiB free at {}; writes stop below {} MiB and resume at {} MiB: free some \
-                 space, or remove unused objects and run `swarmctl cluster update --history-size 1m`",
-                free >> 20,
-                self.dir.display(),
-                stop_below >> 20,
-                resume_at >> 20
-            )
+        let shortage = (free < required).then_some(Shortage {
+            free_mib: free >> 20,
+            resume_mib: resume_at >> 20,
         });
         match (&shortage, &self.below_reserve) {
-            (Some(reason), None) => tracing::error!(%reason, "low disk space; rejecting writes"),
-            (None, Some(_)) => tracing::info!("disk space recovered; accepting writes"),
+            (Some(_), None) => {
+                tracing::error!(free, dir = ?self.dir, "low disk space; rejecting new objects")
+            }
+            (None, Some(_)) => tracing::info!("disk space recovered; accepting all writes"),
             _ => {}
         }
         std::mem::replace(&mut self.below_reserve, shortage) != self.below_reserve
@@ -149,16 +147,16 @@ mod tests {
         // Writes stop below the reserve of 100 MiB, and resume at a quarter above it.
         for (mib, restricted) in [(100, false), (99, true), (124, true), (125, false)] {
             space.observe_free_bytes(mib << 20);
-            assert_eq!(space.restriction().is_some(), restricted, "{mib} MiB");
+            assert_eq!(space.error().is_some(), restricted, "{mib} MiB");
         }
     }
 
     #[test]
-    fn deletions_are_allowed_until_a_write_fails() {
+    fn proposals_are_accepted_until_a_write_fails() {
         let mut space = DiskSpace::new("/state".into(), 100, Instant::now());
         space.observe_free_bytes(99);
-        assert!(space.restriction().unwrap().allows_deletions);
+        assert!(space.restriction().error.is_none());
         space.observe_log(Some("full".into()));
-        assert!(!space.restriction().unwrap().allows_deletions);
+        assert!(space.restriction().error.is_some());
     }
 }

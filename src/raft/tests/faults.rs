@@ -165,7 +165,7 @@ fn member_can_be_stopped_while_raft_log_is_out_of_space() {
 }
 
 #[test]
-fn writes_are_rejected_below_the_disk_reserve() {
+fn shortage_is_reported_below_the_disk_reserve() {
     let (hard_state, entries) = initial_log(&[raft_member(1)]);
     let mut config = Config::new(1, std::env::temp_dir());
     config.tick = TICK;
@@ -184,22 +184,13 @@ fn writes_are_rejected_below_the_disk_reserve() {
         let role = leadership.wait_for(|role| role.term().is_some()).await;
         role.unwrap().term().unwrap()
     });
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        let proposal = Proposal {
-            request_id: 1,
-            data: vec![1],
-            term,
-        };
-        match member.propose(proposal) {
-            Err(ProposeError::DiskFull(reason)) => {
-                assert!(reason.contains("writes stop below"), "{reason}");
-                break;
-            }
-            other => assert!(Instant::now() < deadline, "{other:?}"),
-        }
-        std::thread::yield_now();
-    }
+    assert!(member.position().unwrap().shortage.is_some());
+    let proposal = Proposal {
+        request_id: 1,
+        data: vec![1],
+        term,
+    };
+    assert_eq!(member.propose(proposal), Ok(()));
     block_on(member.stop()).unwrap();
 }
 

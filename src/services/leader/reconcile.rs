@@ -99,8 +99,11 @@ pub trait Reconciler: Send + 'static {
 /// Initial delay before reloading after a failed write. It doubles up to [`RETRY_MAX`].
 const RETRY_MIN: Duration = Duration::from_secs(1);
 
-/// Maximum retry delay, reached when writes keep failing, as on a full disk.
+/// Maximum retry delay, reached when writes keep failing.
 const RETRY_MAX: Duration = Duration::from_secs(60);
+
+/// Maximum retry delay on a full disk, where an operator waits for the effect of making room.
+const DISK_FULL_RETRY_MAX: Duration = Duration::from_secs(4);
 
 /// Maximum number of changes buffered during a load. Each keeps two versions of its object alive.
 /// Further changes stay in the subscription, whose backpressure then slows bulk writes down.
@@ -165,7 +168,11 @@ async fn run<R: Reconciler>(
                 if started.elapsed() > RETRY_MAX {
                     backoff.reset();
                 }
-                wait_to_retry(R::NAME, failure, backoff.next_delay()).await?;
+                let mut delay = backoff.next_delay();
+                if failure.is_refused_for_space() {
+                    delay = delay.min(DISK_FULL_RETRY_MAX);
+                }
+                wait_to_retry(R::NAME, failure, delay).await?;
             }
         }
         let subscription = subscribe(store, &reconciler);

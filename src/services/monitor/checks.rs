@@ -49,7 +49,7 @@ const LAG_ENTRIES_MAX: u64 = 5000;
 /// Twice the time for which constant deploys can delay a backup.
 const UNSAVED_SECS_MAX: i64 = 30 * MINUTE;
 const DISK_WARNING_BYTES: u64 = 1 << 30;
-/// Backups fail below this much free space. Writes fail below 96 MiB.
+/// Backups fail below this much free space. New objects are refused below 96 MiB.
 const DISK_CRITICAL_BYTES: u64 = 256 << 20;
 /// A certificate is reported once less than this share of its lifetime is left. A healthy node
 /// renews before it falls below 20%.

@@ -260,7 +260,7 @@ impl FactSources {
         ManagerFacts {
             status: Some(self.admin.local_status()),
             unix_seconds: time::now().seconds,
-            disk_free_bytes: state_dir::free_bytes(&self.admin.state_dir).ok(),
+            disk_free_bytes: state_dir::available_bytes(&self.admin.state_dir).ok(),
             node_certificate: Some(Validity {
                 not_before,
                 not_after,

@@ -26,6 +26,7 @@ use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use rustix::fs::{FlockOperation, flock};
@@ -298,11 +299,37 @@ impl StateDir {
     }
 }
 
-/// Returns the bytes available to this user on the file system of `path`.
+/// Returns the bytes that this process can still write to the file system of `path`.
+///
+/// By default, ext4 reserves 5% of its blocks for root, so a manager has room after a database has
+/// filled the disk. On other file systems, even root cannot use a block that is not "available".
 pub(crate) fn free_bytes(path: &Path) -> Result<u64, StateDirError> {
-    let stats = rustix::fs::statvfs(path)
-        .map_err(|errno| StateDirError::io("query the free space of", path, errno.into()))?;
-    Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
+    /// The most free blocks that ext4 keeps even from root; see `reserved_clusters` in the kernel's
+    /// Documentation/admin-guide/ext4.rst.
+    const EXT4_INTERNAL_BLOCKS: u64 = 4096;
+    /// Root in a user namespace, as in an unprivileged LXC container, cannot use those blocks.
+    static IS_HOST_ROOT: LazyLock<bool> = LazyLock::new(|| {
+        let is_mapped = fs::read_to_string("/proc/self/uid_map")
+            .is_ok_and(|map| map.split_whitespace().ne(["0", "0", "4294967295"]));
+        rustix::process::geteuid().is_root() && !is_mapped
+    });
+    let stats = statvfs(path)?;
+    let is_ext4 = || rustix::fs::statfs(path).is_ok_and(|fs| fs.f_type == libc::EXT4_SUPER_MAGIC);
+    let mut blocks = stats.f_bavail;
+    if *IS_HOST_ROOT && is_ext4() {
+        blocks = blocks.max(stats.f_bfree.saturating_sub(EXT4_INTERNAL_BLOCKS));
+    }
+    Ok(blocks.saturating_mul(stats.f_frsize))
+}
+
+/// Returns the bytes that any user can still write to the file system of `path`, as `df` shows.
+pub(crate) fn available_bytes(path: &Path) -> Result<u64, StateDirError> {
+    statvfs(path).map(|stats| stats.f_bavail.saturating_mul(stats.f_frsize))
+}
+
+fn statvfs(path: &Path) -> Result<rustix::fs::StatVfs, StateDirError> {
+    rustix::fs::statvfs(path)
+        .map_err(|errno| StateDirError::io("query the free space of", path, errno.into()))
 }
 
 /// Fails unless `needed` bytes are available on the file system of `path`.

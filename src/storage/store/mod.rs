@@ -16,6 +16,7 @@ mod overlay;
 mod pipeline;
 pub mod proposal;
 pub(super) mod read;
+pub(crate) mod shortage;
 mod source;
 pub(crate) mod summary;
 mod tx;
@@ -256,7 +257,7 @@ impl Store {
         let stamp = tx_start.object_version.map(|version| Stamp {
             version,
             now: time::now(),
-            is_low_on_disk: position.is_some_and(|position| position.is_low_on_disk),
+            shortage: position.and_then(|position| position.shortage),
         });
         (Tx::new(state, overlay, Mode::Propose(stamp)), tx_start)
     }

@@ -14,6 +14,7 @@ use prost::encoding::{
     encoded_len_varint, key_len, skip_field,
 };
 
+use super::shortage::Shortage;
 use crate::api::types::StoreActionKind;
 use crate::storage::ProposeError;
 pub(crate) use crate::storage::error::MAX_REQUEST_BYTES;
@@ -39,8 +40,8 @@ pub(crate) struct Position {
     pub commit: u64,
     /// Index of the last entry in the local log.
     pub last: u64,
-    /// Whether proposals are restricted for lack of disk space.
-    pub is_low_on_disk: bool,
+    /// Set while the disk is nearly full.
+    pub shortage: Option<Shortage>,
 }
 
 /// An error reading past changes from the log.

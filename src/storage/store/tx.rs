@@ -14,6 +14,7 @@ use prost_types::Timestamp;
 use super::overlay::{Overlay, TxChange};
 use super::proposal::{self, REQUEST_ID_BYTES};
 use super::read::{Reader, State};
+use super::shortage::Shortage;
 use super::source::Source;
 use crate::api::naming::lower;
 use crate::api::types::{Resource, Version};
@@ -38,8 +39,8 @@ pub(crate) enum Mode {
 pub(crate) struct Stamp {
     pub version: u64,
     pub now: Timestamp,
-    /// Whether the leader is so short of disk space that it accepts only what frees some.
-    pub is_low_on_disk: bool,
+    /// Set while the leader's disk is nearly full.
+    pub shortage: Option<Shortage>,
 }
 
 /// The sequence number of a transaction's own entries in an [`Overlay`]. Pending transactions,
@@ -225,8 +226,7 @@ impl Tx {
         let old = old.as_ref().and_then(encoding::row_of::<R>);
         let new = encoding::row(record, id, old)?;
         match old {
-            // The history is rewritten to free space, and a nearly full disk accepts only
-            // transactions that remove something.
+            // The event of an update would keep the old row in memory, with its data.
             Some(_) if R::TABLE == RecordTable::History => self.delete::<Resource>(&new.id)?,
             Some(&Resource { meta, .. }) => return self.update(Resource { meta, ..new }).map(drop),
             None => {}
@@ -285,6 +285,12 @@ impl Tx {
     /// Validates a create. The order of the checks determines which error is returned.
     fn check_create(&self, object: &AnyObject) -> Result<(), StoreError> {
         let table = object.table();
+        if let Some(shortage) = self.stamp().shortage
+            && shortage.is_below_floor()
+            && table == Table::Task
+        {
+            return Err(shortage.refusal().into());
+        }
         self.check_kind(object)?;
         if table.has_unique_names() && !object.is_history() {
             let name = object.name().unwrap_or_default();

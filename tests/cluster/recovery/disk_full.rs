@@ -1,6 +1,8 @@
 //! Managers on a full disk reject writes, serve reads, and resume when space is freed.
 
-use crate::harness::members::{config_spec, kill_together, start_joiner, wait_converged};
+use crate::harness::members::{
+    assert_store_consistent, config_spec, kill_together, start_joiner, wait_converged,
+};
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, assert_contains, output_text, wait_for};
@@ -11,7 +13,7 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 /// Large enough for a manager's files and its *reserve*: the 96 MiB of free space below which it
-/// rejects writes.
+/// rejects new objects.
 const DISK_SIZE: &str = "256m";
 
 async fn try_create_config(
@@ -85,7 +87,7 @@ async fn writes_stop_at_the_reserve_and_resume() {
     try_create_config(&mut client, "obsolete")
         .await
         .expect("create a config");
-    // Below the reserve, only deletions are accepted.
+    // Below the reserve, objects can be removed but not created.
     disk.fill_leaving(90 << 20);
     create_until_refused(&mut client, "refused").await;
     node.ctl(&["config", "rm", "obsolete"]);
@@ -205,4 +207,89 @@ fn worker_waits_for_disk_space_at_startup() {
     worker.wait_line("waiting for disk space");
     disk.remove_filler();
     worker.wait_ready();
+}
+
+mod counted {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicU64, Ordering};
+    use std::time::{Duration, Instant};
+
+    use super::*;
+    use crate::harness::{pace_writer, scaled};
+
+    /// Increments a label of the cluster, and returns the new count. No shortage rules out this
+    /// write, so it runs into the full disk. Panics if the count is below `acknowledged`.
+    async fn increment(
+        client: &mut ControlClient<Channel>,
+        acknowledged: u64,
+    ) -> tonic::Result<u64> {
+        let response = client.list_clusters(ListClustersRequest::default()).await?;
+        let cluster = response.into_inner().clusters.remove(0);
+        let mut spec = cluster.spec().clone();
+        let labels = &mut spec.annotations.get_or_insert_default().labels;
+        let count: u64 = labels.get("count").map_or(0, |it| it.parse().unwrap());
+        assert!(count >= acknowledged, "write {acknowledged} was lost");
+        labels.insert("count".into(), (count + 1).to_string());
+        let padding =
+            (0..rand::random_range(10_000..60_000)).map(|_| rand::random_range('a'..='z'));
+        labels.insert("padding".into(), padding.collect());
+        let request = UpdateClusterRequest {
+            cluster_version: cluster.meta().version,
+            cluster_id: cluster.id,
+            spec: Some(spec),
+            rotation: Some(Default::default()),
+        };
+        client.update_cluster(request).await?;
+        Ok(count + 1)
+    }
+
+    fn wait_for_increase(description: &str, counter: &AtomicU64) {
+        let before = counter.load(Ordering::SeqCst);
+        wait_for(description, TIMEOUT, || {
+            let count = counter.load(Ordering::SeqCst);
+            (count > before + 2).then_some(()).ok_or(count.to_string())
+        });
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn disk_that_fills_to_the_last_byte_loses_no_write() {
+        const ROOT: u32 = 0;
+        let mut node = Swarmd::prepare(&[]);
+        let Some(disk) = SmallDisk::mount_ext4(&node.state_dir(), "1G") else {
+            return;
+        };
+        node.start_and_wait_ready();
+        let counters = Arc::new([AtomicU64::new(0), AtomicU64::new(0)]);
+        let (mut client, shared) = (node.control().await, counters.clone());
+        let writer = tokio::spawn(async move {
+            let [acknowledged, failures] = &*shared;
+            loop {
+                match increment(&mut client, acknowledged.load(Ordering::SeqCst)).await {
+                    Ok(count) => acknowledged.store(count, Ordering::SeqCst),
+                    Err(_) => {
+                        failures.fetch_add(1, Ordering::SeqCst);
+                        pace_writer().await;
+                    }
+                }
+            }
+        });
+        let [acknowledged, failures] = &*counters;
+        wait_for_increase("writes succeed", acknowledged);
+        for _ in 0..scaled(20) {
+            disk.fill_as(ROOT);
+            wait_for_increase("writes fail", failures);
+            disk.remove_filler();
+            let freed_at = Instant::now();
+            wait_for_increase("writes resume", acknowledged);
+            let elapsed = freed_at.elapsed();
+            println!("resumed after {elapsed:.1?}");
+            assert!(elapsed < Duration::from_secs(15));
+        }
+        node.kill();
+        assert_store_consistent(&node, "after the disk was full");
+        node.start_and_wait_ready();
+        wait_for_increase("writes succeed after a restart", acknowledged);
+        writer.abort();
+        assert!(writer.await.is_err_and(|error| error.is_cancelled()));
+    }
 }

@@ -43,26 +43,58 @@ pub(crate) async fn run<M: ServiceMode>(
     mut pass: Pass<M>,
 ) -> Result<Pass<M>, StoreError> {
     remove_ownerless_tasks(&store, &mut pass).await?;
-    pass.delayed_starts = start_tasks(&store, &mut pass).await?;
-    let steps = std::mem::take(&mut pass.update_steps);
-    pass.update_results = updater::execute(&store, steps, &pass.factory).await?;
-
-    let nodes = std::mem::take(&mut pass.pending.nodes);
-    if !nodes.is_empty() {
-        M::reconcile_nodes(&store, &mut pass, nodes).await?;
+    let mut refusal = Refusal::default();
+    refusal.defer(advance_tasks(&store, &mut pass).await)?;
+    reconcile_services(&store, &mut pass, &mut refusal).await?;
+    if let Refusal(Some(error)) = refusal {
+        return Err(error);
     }
-    let replacements = repair_tasks(&store, &mut pass).await?;
-    pass.delayed_starts.extend(replacements);
-    reconcile_services(&store, &mut pass).await?;
     let reviews = std::mem::take(&mut pass.reviews);
     pass.reviews = review::perform(&store, reviews, pass.factory.now).await?;
     Ok(pass)
+}
+
+/// A write that was refused for lack of disk space, and fails its pass only at the end.
+///
+/// On a nearly full disk, tasks can be stopped but not created. A service that waits for a new task
+/// must not keep the operator from scaling down another.
+#[derive(Default)]
+struct Refusal(Option<StoreError>);
+
+impl Refusal {
+    /// Keeps `result` if it is such a refusal, and returns any other error.
+    fn defer(&mut self, result: Result<(), StoreError>) -> Result<(), StoreError> {
+        match result {
+            Err(error) if error.is_refused_for_space() => self.0 = Some(error),
+            result => result?,
+        }
+        Ok(())
+    }
+}
+
+/// Starts, updates and repairs single tasks.
+async fn advance_tasks<M: ServiceMode>(
+    store: &Store,
+    pass: &mut Pass<M>,
+) -> Result<(), StoreError> {
+    pass.delayed_starts = start_tasks(store, pass).await?;
+    let steps = std::mem::take(&mut pass.update_steps);
+    pass.update_results = updater::execute(store, steps, &pass.factory).await?;
+
+    let nodes = std::mem::take(&mut pass.pending.nodes);
+    if !nodes.is_empty() {
+        M::reconcile_nodes(store, pass, nodes).await?;
+    }
+    let replacements = repair_tasks(store, pass).await?;
+    pass.delayed_starts.extend(replacements);
+    Ok(())
 }
 
 /// Reconciles the queued services in round-robin order. Those not reached stay queued.
 async fn reconcile_services<M: ServiceMode>(
     store: &Store,
     pass: &mut Pass<M>,
+    refusal: &mut Refusal,
 ) -> Result<(), StoreError> {
     let mut lower_ids = std::mem::take(&mut pass.pending.services);
     let higher_ids = lower_ids.split_off(&std::mem::take(&mut pass.first_service_id));
@@ -70,7 +102,7 @@ async fn reconcile_services<M: ServiceMode>(
     let end_index = store.applied() + PASS_ENTRIES_MAX;
     let mut batch = store.batch();
     for service_id in &mut service_ids {
-        M::reconcile(store, &mut batch, pass, &service_id).await?;
+        refusal.defer(M::reconcile(store, &mut batch, pass, &service_id).await)?;
         if store.applied() >= end_index {
             break;
         }

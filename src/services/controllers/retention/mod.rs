@@ -368,7 +368,6 @@ fn newest_change(view: &ReadTx, hash: &str) -> Result<Option<HistoryRecord>, Sto
 }
 
 /// Applies edits in reverse order, so that an interruption leaves each object its newest records.
-/// Every step includes a deletion, without which a nearly full disk would refuse it.
 async fn apply(
     store: &Store,
     edits: VecDeque<Edit>,
@@ -400,8 +399,7 @@ fn drop_spec(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
 }
 
 /// Deletes the rows that `queries` select, last to first, and returns their
-/// number. `note` runs in the transaction of the first deletion: no row goes without it, and a
-/// nearly full disk accepts it.
+/// number. `note` runs in the transaction of the first deletion: no row goes without it.
 async fn erase_rows(
     store: &Store,
     queries: Vec<Query<HistoryRecord>>,

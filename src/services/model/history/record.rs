@@ -496,7 +496,7 @@ fn change_id(tx: &Tx, kind: &str, name: &str, index: u64) -> Result<String, Stor
 
 fn fits(tx: &Tx, record: &HistoryRecord) -> bool {
     tx.request_bytes() + record.object.len() + RESERVED_BYTES <= MAX_REQUEST_BYTES
-        && (record.object.len() <= LOW_DISK_BYTES_MAX || !tx.stamp().is_low_on_disk)
+        && (record.object.len() <= LOW_DISK_BYTES_MAX || tx.stamp().shortage.is_none())
 }
 
 fn has_history(tx: &Tx, kind: &str, name: &str) -> Result<bool, StoreError> {

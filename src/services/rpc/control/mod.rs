@@ -338,6 +338,7 @@ impl ControlService {
                 access::authorize(scope, tx, index, managers)?;
             }
             let changes = tx.changed();
+            validate::disk::check(tx, &changes)?;
             validate::managers::check(tx, &changes, &*self.members)?;
             access::record_volumes_with_options(tx, &changes)?;
             if self.is_recording(tx)? {

@@ -3,6 +3,7 @@
 pub(super) mod affinity;
 pub(super) mod cluster;
 mod container;
+pub(super) mod disk;
 pub(super) mod labels;
 pub(super) mod limits;
 pub(super) mod managers;
