@@ -240,6 +240,9 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Cluster(cluster::Command::CheckStop) => {
             return cluster::check_stop::run(&cli.socket).await;
         }
+        Command::Doctor(doctor::Args {
+            bundle: Some(path), ..
+        }) => return doctor::bundle::write(&cli.socket, path).await,
         Command::Migrate(args) => return migrate::run(&cli.socket, format, args).await,
         _ => {}
     }

@@ -16,12 +16,11 @@ use axum::serve::Listener;
 use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
-use prometheus::{IntGauge, TextEncoder};
+use prometheus::IntGauge;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::gauges::Gauges;
 use super::{Collector, page};
 use crate::runtime::blocking;
 use crate::storage::dir::files::disk_usage;
@@ -159,13 +158,7 @@ const LOCKED: &str = "locked: this node waits for its unlock key";
 
 async fn scrape(State(collector): State<Weak<Collector>>) -> Result<Response, Unavailable> {
     let collector = collector.upgrade().ok_or(STOPPED)?;
-    let gauges = Gauges::new(&collector.local_facts().await)?;
-    if let Some(sources) = collector.sources() {
-        gauges.add_dispatcher(&sources.dispatcher)?;
-        gauges.add_caches(&sources.admin.store)?;
-    }
-    let mut text = gauges.encode()?;
-    TextEncoder::new().encode_utf8(&prometheus::gather(), &mut text)?;
+    let text = collector.metrics().await?;
     Ok(([(header::CONTENT_TYPE, prometheus::TEXT_FORMAT)], text).into_response())
 }
 

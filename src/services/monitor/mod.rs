@@ -232,6 +232,18 @@ impl Collector {
         facts
     }
 
+    /// Returns this manager's metrics in the text format of Prometheus.
+    async fn metrics(&self) -> prometheus::Result<String> {
+        let gauges = gauges::Gauges::new(&self.local_facts().await)?;
+        if let Some(sources) = self.sources() {
+            gauges.add_dispatcher(&sources.dispatcher)?;
+            gauges.add_caches(&sources.admin.store)?;
+        }
+        let mut text = gauges.encode()?;
+        prometheus::TextEncoder::new().encode_utf8(&prometheus::gather(), &mut text)?;
+        Ok(text)
+    }
+
     /// Counts the tasks per node. The result is empty if the manager is locked or the read fails.
     async fn tasks_by_node(&self) -> Arc<page::TasksByNode> {
         let Some(sources) = self.sources() else {
@@ -332,8 +344,15 @@ impl Monitoring for Collector {
 
     async fn diagnose(
         &self,
-        _: Request<DiagnoseRequest>,
+        request: Request<DiagnoseRequest>,
     ) -> Result<Response<DiagnoseResponse>, Status> {
+        let mut metrics = String::new();
+        if request.get_ref().with_metrics {
+            metrics = self
+                .metrics()
+                .await
+                .unwrap_or_else(|error| format!("# {error}"));
+        }
         let facts = self.cluster_facts().await;
         let unchecked = facts
             .raft_status()
@@ -343,6 +362,7 @@ impl Monitoring for Collector {
             .filter(|member| !member.engine)
             .filter(|member| member.reachable && facts.manager(&member.node_id).is_none());
         Ok(Response::new(DiagnoseResponse {
+            metrics,
             findings: checks::diagnose(&facts),
             unchecked_managers: unchecked.map(|member| member.name.clone()).collect(),
         }))

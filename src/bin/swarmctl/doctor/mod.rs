@@ -1,6 +1,10 @@
 //! The `swarmctl doctor` command.
 
+pub mod bundle;
+mod redact;
+
 use std::io::IsTerminal as _;
+use std::path::PathBuf;
 
 use console::style;
 use serde_json::{Value, json};
@@ -26,6 +30,10 @@ const EXIT_CRITICAL: i32 = 5;
 
 #[derive(clap::Args)]
 pub struct Args {
+    /// Write versions, settings, status, findings, metrics and recent logs to a new file, for a bug
+    /// report. It holds no secret, token, key or environment value
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["notify_test", "quiet"])]
+    pub bundle: Option<PathBuf>,
     /// Check nothing, but send a test notification from this manager
     #[arg(long)]
     notify_test: bool,
@@ -64,7 +72,10 @@ pub async fn report(
     least: Severity,
 ) -> anyhow::Result<Vec<Finding>> {
     let mut client = MonitoringClient::new(channel);
-    let response = client.diagnose(DiagnoseRequest {}).await?.into_inner();
+    let response = client
+        .diagnose(DiagnoseRequest::default())
+        .await?
+        .into_inner();
     let mut findings = response.findings;
     findings.retain(|finding| finding.severity() >= least);
     if format == Format::Json {
