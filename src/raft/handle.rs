@@ -119,8 +119,9 @@ pub struct Status {
     /// Whether this member knows that a disk was rolled back, so that its group may lack some of
     /// its committed entries.
     pub is_rolled_back: bool,
-    /// Whether this member's log or database is corrupt.
-    pub is_corrupt: bool,
+    /// The state directory, if its data is corrupt or rolled back. Every manager names it in the
+    /// remedy.
+    pub damaged_dir: Option<String>,
     /// The number of new leaders that this member has seen in the last minutes.
     pub recent_elections: u32,
     /// The slowest write and fsync of the log in that time.

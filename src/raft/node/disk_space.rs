@@ -10,7 +10,7 @@ use crate::raft::inbox::{ApplyProgress, Restriction};
 use crate::storage::ProposeError;
 use crate::storage::dir::state_dir;
 use crate::storage::store::shortage::Shortage;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// The minimum interval between free space checks. Writes cannot use up the reserve this quickly.
@@ -46,6 +46,10 @@ impl DiskSpace {
             store_full: None,
             store_full_count: 0,
         }
+    }
+
+    pub(crate) fn dir(&self) -> &Path {
+        &self.dir
     }
 
     /// Returns the restriction on new proposals.

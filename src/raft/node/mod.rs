@@ -1069,6 +1069,7 @@ impl<L: LogStore> Node<L> {
 
     fn publish_status(&self) {
         let raft = &self.raw.raft;
+        let is_damaged = self.corruption().is_some() || self.rollback.error().is_some();
         let status = Status {
             raft_id: raft.id,
             term: raft.term,
@@ -1089,7 +1090,7 @@ impl<L: LogStore> Node<L> {
                 .collect(),
             wedged: self.watchdog.is_wedged() && self.disk_error().is_none(),
             storage_error: self.storage_error(),
-            is_corrupt: self.corruption().is_some(),
+            damaged_dir: is_damaged.then(|| self.disk_space.dir().display().to_string()),
             is_rolled_back: self.rollback.error().is_some(),
             recent_elections: self.recent.elections(),
             slowest_recent_write: self.recent.slowest_write(),

@@ -29,6 +29,7 @@ use tokio::sync::Semaphore;
 
 use super::handle::Handle;
 use super::membership::Members;
+use crate::api::admin::PeerAck;
 use crate::api::raftpb;
 use crate::identity::SecurityConfig;
 use crate::raft::inbox::Request;
@@ -107,12 +108,13 @@ impl Shared {
             .insert(raft_id, capabilities.map(Arc::new));
     }
 
-    /// Records why a peer cannot store entries, such as a full disk. `fault` is empty if it can.
-    fn set_fault(&self, raft_id: u64, fault: String) {
+    /// Records why a peer cannot store entries, such as a full disk.
+    fn set_fault(&self, raft_id: u64, ack: PeerAck) {
         if let Some(Some(capabilities)) = self.capabilities.lock().get_mut(&raft_id)
-            && capabilities.fault != fault
+            && (capabilities.fault != ack.fault || capabilities.damaged_dir != ack.damaged_dir)
         {
-            Arc::make_mut(capabilities).fault = fault;
+            let capabilities = Arc::make_mut(capabilities);
+            (capabilities.fault, capabilities.damaged_dir) = (ack.fault, ack.damaged_dir);
         }
     }
 

@@ -298,7 +298,7 @@ impl PeerTask {
                 ack = acks.message() => match ack? {
                     Some(ack) => {
                         unacked.acknowledge(ack.received, Instant::now());
-                        self.link.shared.set_fault(self.link.raft_id, ack.fault);
+                        self.link.shared.set_fault(self.link.raft_id, ack);
                         self.on_response();
                     }
                     None => return Ok(()),

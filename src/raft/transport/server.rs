@@ -99,9 +99,10 @@ impl RaftRpc {
         Ok(caller)
     }
 
-    /// Returns the reason why the member cannot store entries, or an empty string.
-    fn storage_error(&self) -> String {
-        self.member.status().storage_error.unwrap_or_default()
+    /// Returns the `fault` and the `damaged_dir` that this member reports to its peers.
+    fn fault(&self) -> (String, Option<String>) {
+        let status = self.member.status();
+        (status.storage_error.unwrap_or_default(), status.damaged_dir)
     }
 
     /// Returns the `Raft` server, which is never proxied.
@@ -423,7 +424,7 @@ impl Peer for PeerService {
         if let Some(raft) = &self.raft {
             capabilities.epoch = Some(raft.directory.epoch().clone());
             capabilities.last_write_unix_s = raft.directory.last_write_unix_s();
-            capabilities.fault = raft.storage_error();
+            (capabilities.fault, capabilities.damaged_dir) = raft.fault();
             capabilities.allows_engine_managers = raft.allow_engine_managers;
             capabilities.peer_addrs = raft.directory.addresses();
             if let Some(hello) = Hello::from_request(&request)? {
@@ -510,8 +511,8 @@ impl InboundStream {
                     self.acked = self.received;
                     self.next_ack_at = Instant::now() + ACK_INTERVAL;
                     let raft = self.service.raft.as_ref();
-                    let fault = raft.map(RaftRpc::storage_error).unwrap_or_default();
-                    return Some(Ok(PeerAck { received: self.received, fault }));
+                    let (fault, damaged_dir) = raft.map(RaftRpc::fault).unwrap_or_default();
+                    return Some(Ok(PeerAck { received: self.received, fault, damaged_dir }));
                 }
                 message = self.incoming.message() => {
                     let message = match message {

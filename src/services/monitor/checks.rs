@@ -30,6 +30,7 @@ use crate::services::model::tasks::failures::{self, CRASH_LOOP_FAILURES};
 use crate::services::model::wait::Cause;
 use crate::services::model::workload::{Phase, Workload, phase_message};
 use crate::services::rpc::dispatcher::Duplicate;
+use crate::services::server::proxy::NO_LEADER;
 use crate::storage::dir::files::parent_of;
 
 const MINUTE: i64 = 60;
@@ -135,7 +136,7 @@ pub fn evaluate_status(status: StatusResponse) -> Vec<Finding> {
     Checks::of_group(&status.into()).finish()
 }
 
-/// Says why a manager has no leader, and what to do next.
+/// Returns the error of a manager that has no leader, with the cause and what to do next.
 pub(crate) fn explain_no_leader(status: StatusResponse) -> String {
     let facts = Facts::from(status);
     let checks = Checks::of_members(&facts);
@@ -144,7 +145,12 @@ pub(crate) fn explain_no_leader(status: StatusResponse) -> String {
         text += &format!("; {}", finding.message);
     }
     let fix = Vec::from_iter(fix.iter().map(ManagerRemedy::to_string)).join("; ");
-    format!("Cause: {text}. Fix: {fix}")
+    let summary = if checks.is_left_out() {
+        "This manager cannot serve the swarm. Use another manager until it is repaired."
+    } else {
+        NO_LEADER
+    };
+    format!("{summary} Cause: {text}. Fix: {fix}")
 }
 
 struct Checks<'a> {
@@ -290,10 +296,24 @@ impl Checks<'_> {
         }
     }
 
+    /// Returns true if this manager's data is damaged, and the healthy others are a quorum. After a
+    /// return to a VM snapshot, for example, it ignores the leader that they have.
+    fn is_left_out(&self) -> bool {
+        let status = &self.facts.local.status;
+        let mut voters = status.members.iter().filter(|member| !member.learner);
+        let is_healthy = |voter: &MemberStatus| voter.reachable && !voter.damaged;
+        QuorumStatus::of(voters.clone().map(is_healthy)).has_quorum()
+            && voters.any(|voter| voter.raft_id == status.raft_id && voter.damaged)
+    }
+
     /// Returns the cause of a missing leader, and the remedies.
     fn no_leader(&self) -> (Kind, String, Vec<ManagerRemedy>) {
         use ManagerRemedy::{CheckLink, CompareStatuses, Recover, StartMissing};
         let raft = self.facts.raft_status();
+        if let Some(fix) = self.obstacle_fix.clone().filter(|_| self.is_left_out()) {
+            let cause = "this manager follows no leader, because its data is damaged";
+            return (Kind::ManagerCutOff, cause.to_owned(), fix);
+        }
         let quorum = QuorumStatus::from(raft);
         let mut voters = raft.members.iter().filter(|member| !member.learner);
         // Managers that are only silent may have a leader of their own, beyond a broken link.
@@ -513,9 +533,13 @@ impl Checks<'_> {
             }
             Fault::Storage => {
                 let message = format!("{manager}: {}", member.storage_error);
-                let fix = if member.damaged {
+                let fix = if let Some(dir) = &member.damaged_dir {
                     ManagerRemedy::RejoinIfLasting {
-                        rejoin: self.rejoin(None),
+                        addr: addr.clone(),
+                        rejoin: Rejoin {
+                            state_dir: dir.into(),
+                            ..self.rejoin(None)
+                        },
                     }
                 } else {
                     ManagerRemedy::Repair { addr: addr.clone() }

@@ -12,7 +12,7 @@ pub(super) enum Kind {
     /// Critical. No leader, and too many managers are known to be stopped or 30 s have passed.
     QuorumLost,
     /// Critical. This manager has no leader, and others are silent. Either their hosts are down, or
-    /// they go on without it.
+    /// they go on without it. Or its own data is damaged, so that it ignores their leader.
     ManagerCutOff,
     /// Warning. A manager cannot reach another one that is running.
     #[strum(serialize = "manager_unreachable")]

@@ -18,6 +18,7 @@ use crate::api::naming::STACK_LABEL;
 use crate::api::time;
 use crate::api::types::*;
 use crate::services::model::tasks::failures::Failures;
+use crate::services::server::proxy::NO_LEADER;
 use crate::storage::Store;
 use crate::storage::testutil::TestStore;
 
@@ -152,8 +153,10 @@ pub(super) fn without_quorum() -> StatusResponse {
 #[test]
 fn no_leader_error_names_the_missing_managers_and_one_remedy() {
     assert_eq!(
-        checks::explain_no_leader(without_quorum()),
-        "Cause: the managers have no quorum: 1 of 3 reachable, 2 needed; manager host2 at \
+        checks::explain_no_leader(without_quorum())
+            .strip_prefix(NO_LEADER)
+            .unwrap(),
+        " Cause: the managers have no quorum: 1 of 3 reachable, 2 needed; manager host2 at \
          10.0.0.2:2377 is unreachable; manager host3 at 10.0.0.3:2377 is unreachable. Fix: start \
          the missing managers; if they are lost for good, run `swarmctl cluster recover`"
     );

@@ -175,6 +175,30 @@ async fn rolled_back_disk_is_reported() {
             Err(log)
         }
     });
+    let wait_output = |node: &Swarmd, command: &[&str], expected: &str| {
+        wait_for(expected, TIMEOUT, || {
+            let text = crate::harness::output_text(&node.ctl_output(command));
+            let has_new_leader = status(&nodes[0])["term"].as_u64() > term;
+            (text.contains(expected) || has_new_leader)
+                .then_some(())
+                .ok_or(text)
+        });
+    };
+    let (addr, dir) = (nodes[2].remote(), nodes[2].state_dir());
+    let remedy = format!(
+        "at {addr}, with swarmd stopped, run `swarm-db rejoin {}`",
+        dir.display()
+    );
+    wait_output(
+        &nodes[2],
+        &["node", "ls"],
+        "Error: This manager cannot serve",
+    );
+    wait_output(&nodes[2], &["node", "ls"], &remedy);
+    for node in &nodes {
+        wait_output(node, &["doctor"], &remedy);
+        wait_output(node, &["cluster", "status"], &remedy);
+    }
     assert!(nodes[2].is_running());
     nodes[2].kill();
     rejoin(&nodes[2], None);

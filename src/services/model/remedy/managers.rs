@@ -39,8 +39,8 @@ pub enum ManagerRemedy {
     Rejoin { rejoin: Rejoin },
     #[strum(to_string = "start that manager, and then, {rejoin}")]
     RejoinOnceStarted { rejoin: Rejoin },
-    #[strum(to_string = "if that lasts, {rejoin}")]
-    RejoinIfLasting { rejoin: Rejoin },
+    #[strum(to_string = "if that lasts, on the manager at {addr}, {rejoin}")]
+    RejoinIfLasting { addr: String, rejoin: Rejoin },
     #[strum(to_string = "on one diverged manager at a time: {rejoin}")]
     RejoinDiverged { rejoin: Rejoin },
     #[strum(to_string = "`swarmctl cluster status` on the manager at {addr} shows how to rejoin")]

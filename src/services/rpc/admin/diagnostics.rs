@@ -80,6 +80,7 @@ impl Diagnostics {
             handshake::Capabilities {
                 allows_engine_managers: self.allow_engine_managers,
                 fault: raft.storage_error.clone().unwrap_or_default(),
+                damaged_dir: raft.damaged_dir.clone(),
                 ..handshake::local_capabilities(&member.node_id, 0, 0, self.member.tick())
             }
         } else {
@@ -127,7 +128,8 @@ impl Diagnostics {
             allows_engine_managers: capabilities.allows_engine_managers,
             fault: fault.into(),
             storage_error: capabilities.fault,
-            damaged: member.raft_id == raft.raft_id && (raft.is_rolled_back || raft.is_corrupt),
+            damaged: capabilities.damaged_dir.is_some(),
+            damaged_dir: capabilities.damaged_dir,
             demotion_seconds: demoted_at.map(|at| time::now().seconds.saturating_sub(at.seconds)),
         }
     }

@@ -60,7 +60,7 @@ struct Shared {
 }
 
 impl LeaderLookup {
-    /// Creates a lookup for `group`. `explain` says why there is no leader, with the remedy.
+    /// Creates a lookup for `group`. `explain` returns the error of a call that finds no leader.
     pub fn new(
         group: Arc<dyn Group>,
         election_timeout: Duration,
@@ -178,9 +178,7 @@ impl Shared {
             {
                 Ok(Some(Route::Local))
             }
-            None if self.is_quorum_lost(&members) => {
-                Err(Status::unknown(format!("{NO_LEADER} {}", (self.explain)())))
-            }
+            None if self.is_quorum_lost(&members) => Err(Status::unknown((self.explain)())),
             None => Ok(None),
         }
     }

@@ -675,7 +675,7 @@ async fn oversized_message_is_rejected_early() {
 }
 
 fn lookup(group: &Arc<FakeGroup>) -> LeaderLookup {
-    let explain = || "Two are missing".to_owned();
+    let explain = || format!("{NO_LEADER} Two are missing");
     LeaderLookup::new(group.clone(), Duration::from_secs(1), explain)
 }
 
