@@ -244,8 +244,9 @@ fn pulls_use_the_newest_password(host: &Host) {
     host.wait(release, "1");
     assert_contains(&host.sh("swarmctl registry ls"), "127.0.0.1:5000  ada");
 
-    // Only the Engine knows that it may use plain HTTP for the second address.
-    let wrong_login = "echo wrong | swarmctl registry login -u eve --password-stdin";
+    // Only the Engine knows that it may use plain HTTP for the second address. The manager knows
+    // where that Engine is, whatever the client's environment says.
+    let wrong_login = "echo wrong | DOCKER_HOST= swarmctl registry login -u eve --password-stdin";
     for address in ["127.0.0.1:5000", "192.0.2.1:5000"] {
         host.0
             .assert_fails(&format!("{wrong_login} {address}"), "401 Unauthorized");

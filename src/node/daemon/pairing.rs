@@ -115,6 +115,10 @@ impl Pairing {
         }
     }
 
+    pub(crate) fn engine_socket(&self) -> String {
+        self.engine.socket().display().to_string()
+    }
+
     pub(crate) async fn check_reachable(&self) -> anyhow::Result<()> {
         self.swarm_info().await.map(drop)
     }

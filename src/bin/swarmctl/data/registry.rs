@@ -7,9 +7,10 @@ use clap::Subcommand;
 
 use super::kind::read_input;
 use crate::context::Context;
+use swarm_manager::api::admin::monitoring_client::MonitoringClient;
 use swarm_manager::api::admin::registries_client::RegistriesClient;
 use swarm_manager::api::admin::{
-    CreateLoginRequest, ListLoginsRequest, RegistryLogin, RemoveLoginRequest,
+    CreateLoginRequest, DescribeRequest, ListLoginsRequest, RegistryLogin, RemoveLoginRequest,
 };
 use swarm_manager::api::time::rfc3339_secs;
 use swarm_manager::cli::output::{Row, print_rows, print_text_or_message, sanitize};
@@ -59,7 +60,7 @@ pub async fn run(context: &mut Context, command: Command) -> Result<()> {
                 username,
                 password,
             } = &request;
-            let check = check_login(host, username, password, &local_engine()).await;
+            let check = check_login(host, username, password, &local_engine(context).await).await;
             if let LoginCheck::Rejected(error) = &check {
                 bail!("cannot log in to {host}: {error}; check the user name and password");
             }
@@ -81,8 +82,13 @@ pub async fn run(context: &mut Context, command: Command) -> Result<()> {
     print_text_or_message(context.format, &format!("{}\n", login.host), &login)
 }
 
-/// Returns the Engine at the socket that the `docker` CLI uses on this host.
-fn local_engine() -> Upstream {
+/// Returns the manager's paired Engine or, without one, the Engine that the `docker` CLI uses.
+async fn local_engine(context: &Context) -> Upstream {
+    let mut client = MonitoringClient::new(context.channel.clone());
+    let facts = client.describe(DescribeRequest {}).await.ok();
+    if let Some(socket) = facts.and_then(|facts| facts.into_inner().host?.engine_socket) {
+        return Upstream::engine(socket.into());
+    }
     let host = std::env::var("DOCKER_HOST").unwrap_or_default();
     let socket = host
         .strip_prefix("unix://")
