@@ -1,6 +1,7 @@
 //! Small additions to tokio that all modules share.
 
 use std::panic::AssertUnwindSafe;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
@@ -47,6 +48,17 @@ pub(crate) async fn sleep_until(deadline: Option<Instant>) {
         Some(deadline) => tokio::time::sleep_until(deadline).await,
         None => std::future::pending().await,
     }
+}
+
+/// Sleeps until the next multiple of `interval` on a clock that the whole process shares.
+///
+/// Use it in a loop that also runs on an idle manager. Five checks that each run once a second then
+/// wake the process once, not five times.
+pub(crate) async fn sleep_aligned(interval: Duration) {
+    static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
+    let (origin, now) = (*ORIGIN, Instant::now());
+    let phase = (now - origin).as_nanos() % interval.as_nanos().max(1);
+    tokio::time::sleep_until(now + interval - Duration::from_nanos(phase as u64)).await;
 }
 
 /// The owner of background tasks that stop together. Dropping it leaves them running.

@@ -90,7 +90,8 @@ impl MemberView {
     }
 }
 
-/// A member's state, at most 100 ms old. The indexes are not read atomically.
+/// A member's state, at most 100 ms old, or a second if the member is alone and idle. The indexes
+/// are not read atomically.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Status {
     pub raft_id: u64,

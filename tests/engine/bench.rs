@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use crate::harness::lan::Lan;
 use crate::harness::machine::{Machine, Setup};
-use crate::harness::process::cpu_time;
+use crate::harness::process::{cpu_time, wakeups};
 use crate::harness::{TIMEOUT, engine_available, pair, scaled, wait_for};
 
 /// Returns the CPU time that a process uses in the next `period`.
@@ -95,10 +95,9 @@ fn commands_on_a_large_swarm() {
     let lan = Lan::new();
     let [mut pair, engine] = [Setup::Pair, Setup::Engine].map(|setup| Machine::start(&lan, setup));
     let swarmd = pair.swarmd().pid();
-    let dockerd = std::fs::read_to_string(engine.socket().with_file_name("pid")).unwrap();
     let servers = [
         ("swarmd", &pair, swarmd),
-        ("Engine", &engine, dockerd.parse().unwrap()),
+        ("Engine", &engine, engine.pids()[0]),
     ];
     servers.iter().for_each(|(_, machine, _)| populate(machine));
 
@@ -190,4 +189,46 @@ fn service_list_by_role() {
         let list = format!("DOCKER_HOST=unix://{}; {list}", socket.display());
         print_latency(&format!("the request alone on {role}"), &machine, &list);
     }
+}
+
+/// Goals: `swarmd` and the proxy wake at most 15 times a second, and with their Engine use at most
+/// 1.2 times the CPU of an Engine that is the manager.
+#[test]
+fn idle_host_with_five_services() {
+    if !engine_available() {
+        return;
+    }
+    let lan = Lan::new();
+    let mut machines = [Setup::Pair, Setup::Engine].map(|setup| Machine::prepare(&lan, setup));
+    // A packaged host has a schedule of backups.
+    let swarmd = machines[0].swarmd();
+    let backups = swarmd.dir.path().join("backups");
+    swarmd
+        .flags
+        .push(format!("--backup-dir={}", backups.display()));
+    for machine in &mut machines {
+        machine.start_pair();
+        machine.sh("docker swarm init");
+        (0..5).for_each(|number| machine.create_service(&format!("s{number}"), ""));
+        machine.engine.wait_running(5, TIMEOUT);
+    }
+    // The first backups are made, and the threads of the blocking pool end.
+    std::thread::sleep(Duration::from_secs(30));
+    let pids = machines.each_ref().map(Machine::pids).concat();
+    let cpu_before = Vec::from_iter(pids.iter().map(|pid| cpu_time(*pid)));
+    let (seconds, mut woken) = (scaled(300) as u32, 0);
+    // Sampled each second, because the count of a thread disappears with it.
+    let count = || wakeups(pids[1]) + wakeups(pids[2]);
+    for _ in 0..seconds {
+        let before = count();
+        std::thread::sleep(Duration::from_secs(1));
+        woken += count().saturating_sub(before);
+    }
+    let [engine, swarmd, proxy, docker] =
+        [0, 1, 2, 3].map(|index| (cpu_time(pids[index]) - cpu_before[index]) / seconds);
+    let rate = woken as f64 / f64::from(seconds);
+    let ratio = (engine + swarmd + proxy).div_duration_f64(docker);
+    println!("swarmd and the proxy wake {rate:.1} times a second");
+    println!("CPU per second: swarmd {swarmd:.2?}, proxy {proxy:.2?}, their Engine {engine:.2?}");
+    println!("CPU per second of Docker's manager: {docker:.2?}; ratio {ratio:.2}");
 }

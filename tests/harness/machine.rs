@@ -102,6 +102,15 @@ impl Machine {
         self.swarmd.as_mut().expect("the machine is a pair")
     }
 
+    /// Returns the process IDs of `dockerd` and then, on a pair, of `swarmd` and the proxy.
+    pub fn pids(&self) -> Vec<u32> {
+        let engine = std::fs::read_to_string(self.engine.socket().with_file_name("pid"));
+        let mut pids = vec![engine.expect("dockerd runs").parse().expect("a number")];
+        pids.extend(self.swarmd.as_ref().map(Swarmd::pid));
+        pids.extend(self.proxy.as_ref().map(|proxy| proxy.0.id()));
+        pids
+    }
+
     /// Returns the socket that Docker clients use.
     pub fn socket(&self) -> PathBuf {
         match &self.swarmd {

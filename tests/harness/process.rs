@@ -33,6 +33,17 @@ pub fn cpu_time(pid: u32) -> Duration {
         .sum()
 }
 
+/// Returns how often the current threads of a process have gone to sleep.
+pub fn wakeups(pid: u32) -> u64 {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).expect("the process runs");
+    let counts = threads.flatten().filter_map(|thread| {
+        let status = std::fs::read_to_string(thread.path().join("status")).ok()?;
+        let (_, rest) = status.split_once("\nvoluntary_ctxt_switches:")?;
+        rest.split_whitespace().next()?.parse::<u64>().ok()
+    });
+    counts.sum()
+}
+
 /// Returns a field of `/proc/PID/status`, such as `VmRSS`, in MB.
 pub fn memory_mb(pid: u32, field: &str) -> f64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the process runs");

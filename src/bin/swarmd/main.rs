@@ -125,7 +125,7 @@ fn start_node(cli: Cli) -> anyhow::Result<ExitCode> {
     }
     config.keys.handover = notify::key_handover(inherited.key_memory).map(Into::into);
     let runtime = runtime::build()?;
-    let raft_runtime = runtime::build_for_raft(runtime.handle().clone())?;
+    let raft_runtime = runtime::build_for_raft()?;
     config.raft_runtime = Some(raft_runtime.handle().clone());
     runtime.block_on(run_node(daemon, config, request, cli.keys))
 }

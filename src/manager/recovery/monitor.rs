@@ -18,12 +18,14 @@ use crate::raft::membership::fence::Side;
 use crate::raft::membership::start_mode::{PeerReport, Removal, Responses, find_node_removal};
 use crate::raft::transport::handshake::PeerDirectory;
 use crate::raft::{Handle, MemberView, Status};
-use crate::runtime::blocking;
+use crate::runtime::{blocking, sleep_aligned};
 use crate::storage::dir::remedy::Remedy;
 use crate::storage::dir::state_dir::StateDir;
 
 /// The interval between probe rounds.
 const INTERVAL: Duration = Duration::from_secs(1);
+/// The rounds after a write in which its time is read from the watermark, which lags the log.
+const WATERMARK_ROUNDS: u64 = 15;
 /// The timeout of one probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Rounds between probes of former members, most of which never return.
@@ -50,11 +52,18 @@ impl PeerMonitor {
         self.directory.set_split_brain(self.other_epoch_peers(&[]));
         // Addresses reported by peers. They are used for raft only after a probe confirms them.
         let mut reported_addrs = Vec::new();
+        let (mut last_index, mut changed_in_round) = (0, 0);
         loop {
-            let dir = self.state_dir.view();
-            let written = blocking(move || last_write(&dir)).await;
-            let written = written.map(|at| time::from_system(at).seconds);
-            self.directory.set_last_write_unix_s(written);
+            let index = self.member.status().last;
+            if std::mem::replace(&mut last_index, index) != index {
+                changed_in_round = round;
+            }
+            if round <= changed_in_round + WATERMARK_ROUNDS {
+                let dir = self.state_dir.view();
+                let written = blocking(move || last_write(&dir)).await;
+                let written = written.map(|at| time::from_system(at).seconds);
+                self.directory.set_last_write_unix_s(written);
+            }
             let targets = self.targets(round, std::mem::take(&mut reported_addrs));
             let hello = self.directory.hello();
             let Responses { peers, opaque, .. } =
@@ -80,7 +89,7 @@ impl PeerMonitor {
             self.stored.save().await;
             self.update_alarm(&peers, round);
             round += 1;
-            tokio::time::sleep(INTERVAL).await;
+            sleep_aligned(INTERVAL).await;
         }
     }
 

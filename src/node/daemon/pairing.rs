@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::{Context as _, bail, ensure};
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tonic::transport::Channel;
@@ -99,6 +100,8 @@ pub(crate) struct Pairing {
     /// The paths of this process's Docker API sockets.
     api_sockets: Vec<PathBuf>,
     migrating: AtomicBool,
+    /// From the last `/info`. That request is costly: the Engine runs several programs for it.
+    authorization_plugins: Mutex<Vec<String>>,
 }
 
 impl Pairing {
@@ -112,6 +115,7 @@ impl Pairing {
             state_dir,
             api_sockets,
             migrating: AtomicBool::new(false),
+            authorization_plugins: Mutex::default(),
         }
     }
 
@@ -153,10 +157,9 @@ impl Pairing {
             .default_advertise_addr()
     }
 
-    /// Returns the Engine's authorization plugins, unless it does not respond.
-    pub(crate) async fn authorization_plugins(&self) -> Option<Vec<String>> {
-        let info = self.engine.get("/info").await.ok()?;
-        Some(Vec::deserialize(&info["Plugins"]["Authorization"]).unwrap_or_default())
+    /// Returns the Engine's authorization plugins, as of the last pairing.
+    pub(crate) fn authorization_plugins(&self) -> Vec<String> {
+        self.authorization_plugins.lock().clone()
     }
 
     /// Returns the interfaces of the Engine's networks that were given a name.
@@ -498,6 +501,8 @@ impl Pairing {
 
     async fn swarm_info(&self) -> anyhow::Result<SwarmInfo> {
         let info = self.engine.get("/info").await?;
+        *self.authorization_plugins.lock() =
+            Vec::deserialize(&info["Plugins"]["Authorization"]).unwrap_or_default();
         let swarm = SwarmInfo::deserialize(&info["Swarm"]);
         Ok(SwarmInfo {
             data_root: text(&info["DockerRootDir"]).into(),

@@ -115,9 +115,8 @@ impl StatusTask<'_> {
                 tokio::time::sleep(START_POLL_INTERVAL).await;
             }
             let paired = self.pair(pairing).await;
-            if paired.is_ok()
-                && let Some(plugins) = pairing.authorization_plugins().await
-            {
+            if paired.is_ok() {
+                let plugins = pairing.authorization_plugins();
                 if !plugins.is_empty() && plugins != bypassed_plugins {
                     tracing::warn!(
                         ?plugins,

@@ -74,6 +74,8 @@ struct Repair {
 pub(super) struct Compactor {
     log_bytes_max: u64,
     log_bytes: u64,
+    /// The last index when `log_bytes` was measured, or `None` if files were purged since.
+    measured_at_index: Option<u64>,
     /// The applied index when the last compaction started. Estimated after a restart.
     started_at_index: u64,
     /// A compaction to start regardless of the entry count.
@@ -98,6 +100,7 @@ impl Compactor {
         Compactor {
             log_bytes_max,
             log_bytes: 0,
+            measured_at_index: None,
             started_at_index: if truncated == 0 {
                 0
             } else {
@@ -199,7 +202,10 @@ impl Compactor {
     ) -> Result<(), DiskError> {
         if now >= self.next_poll {
             self.next_poll = now + POLL_INTERVAL;
-            self.log_bytes = log.log().size_bytes();
+            let last = log.log().last_index();
+            if self.measured_at_index.replace(last) != Some(last) {
+                self.log_bytes = log.log().size_bytes();
+            }
             // The watermark only helps to detect corruption, so a failed update is not fatal.
             if let Err(error) = log.log_mut().update_watermark() {
                 tracing::warn!(%error, "cannot update the raft log watermark");
@@ -289,6 +295,7 @@ impl Compactor {
     }
 
     fn purge<L: LogStore>(&mut self, log: &mut LogView<L>, now: Instant) -> Result<(), DiskError> {
+        self.measured_at_index = None;
         self.next_purge = now + PURGE_INTERVAL;
         postpone_if_full(log.purge())
     }

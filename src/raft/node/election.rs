@@ -22,6 +22,8 @@ use std::time::{Duration, Instant};
 
 /// The tick interval of Docker Engine managers, and so the shortest in a group that has one.
 const ENGINE_TICK: Duration = Duration::from_secs(1);
+/// The longest interval between the polls of an idle member, which notice that its disk fills up.
+const IDLE_POLL_MAX: Duration = Duration::from_secs(1);
 /// The polls between pre-votes, before jitter.
 const RETRY_POLLS: u32 = 3;
 /// The most times that the wait for the result of an election doubles.
@@ -77,6 +79,11 @@ impl ElectionTimer {
     pub(crate) fn deadline(&self) -> Instant {
         self.campaign_at
             .map_or(self.next_poll, |at| at.min(self.next_poll))
+    }
+
+    /// Returns the time of the next poll for a member that has neither peers nor work.
+    pub(crate) fn idle_deadline(&self) -> Instant {
+        self.next_poll + self.tick.min(IDLE_POLL_MAX).saturating_sub(self.poll)
     }
 
     pub(crate) fn is_starting(&self) -> bool {

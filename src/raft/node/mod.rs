@@ -126,6 +126,9 @@ pub(super) struct Node<L: LogStore> {
     /// Set once a graceful stop was requested.
     drain_deadline: Option<Instant>,
     removed: bool,
+    /// Whether the last iteration was a poll that found this member alone, leading and without
+    /// work. Its status is then current, and only an input can give it something to do.
+    is_idle: bool,
 }
 
 impl<L: LogStore> Node<L> {
@@ -172,6 +175,7 @@ impl<L: LogStore> Node<L> {
             pending: None,
             synced_commit: log.log().hard_state().commit,
             drain_deadline: None,
+            is_idle: false,
             removed: members.is_removed(config.raft_id),
             members,
             raw: RawNode::new(&config.to_raft_rs(applied.index), log, &logging::logger())?,
@@ -219,6 +223,7 @@ impl<L: LogStore> Node<L> {
         match &self.pending {
             Some(pending) => pending.retry_at,
             None if self.apply.has_capacity() && self.raw.has_ready() => now,
+            None if self.is_idle => self.timer.idle_deadline(),
             None => self.timer.deadline(),
         }
     }
@@ -245,6 +250,8 @@ impl<L: LogStore> Node<L> {
     }
 
     fn iterate(&mut self, batch: InboxBatch, now: Instant) -> Result<(), Fatal> {
+        self.is_idle = false;
+        let has_requests = !batch.requests.is_empty();
         let resigned = self.shared.stall_detector.lock().take_resigned();
         if resigned && self.is_leader() {
             // This thread stalled, so its handle told the services that leadership has ended.
@@ -295,6 +302,10 @@ impl<L: LogStore> Node<L> {
         self.poll_transfer(now);
         if polled {
             self.on_poll(now)?;
+            self.is_idle = !has_requests
+                && self.members.members().count() == 1
+                && self.leader_state.is_announced()
+                && self.apply.applied() == self.raw.raft.raft_log.last_index();
         }
         Ok(())
     }

@@ -23,7 +23,7 @@ use crate::api::types::health_check_response::ServingStatus;
 use crate::api::types::health_server::{Health, HealthServer};
 use crate::api::types::{HealthCheckRequest, HealthCheckResponse};
 use crate::raft::{Handle, TRANSFER_BACKOFF, wedge_timeout};
-use crate::runtime::TaskSet;
+use crate::runtime::{TaskSet, sleep_aligned};
 use crate::storage::Store;
 
 /// The service name that other managers check.
@@ -134,7 +134,7 @@ impl Liveness {
         let threshold = wedge_timeout();
         let mut last_transfer: Option<Instant> = None;
         loop {
-            tokio::time::sleep(POLL_INTERVAL.min(threshold)).await;
+            sleep_aligned(POLL_INTERVAL.min(threshold)).await;
             let lock_free = store.wait_for_writer_unlocked();
             tokio::pin!(lock_free);
             let mut applied = store.applied();

@@ -423,7 +423,10 @@ impl ActiveTerm {
     /// A node gets extra time after an election or the failure of a follower, because it may be
     /// looking for another manager. An Engine that has died with its manager is not.
     async fn watch_manager_hosts(&self) -> anyhow::Result<()> {
+        let mut changes = self.managers.clone();
         loop {
+            // The only manager has no other host to watch.
+            let _ = changes.wait_for(|managers| managers.len() > 1).await;
             tokio::time::sleep(self.jittered_period() / 10).await;
             let serving_at = self.rush.lock().end();
             let managers = self.managers.borrow().clone();

@@ -34,7 +34,7 @@ use zeroize::Zeroizing;
 use crate::identity::pki::cert::sha256;
 use crate::identity::{SecurityConfig, UnlockKey};
 use crate::raft::Handle;
-use crate::runtime::{TaskSet, blocking};
+use crate::runtime::{TaskSet, blocking, sleep_aligned};
 use crate::services::model::cluster::default_cluster;
 use crate::services::model::history::row::{Part, Row};
 use crate::storage::backup::throttle::{self, IoThrottle};
@@ -342,7 +342,8 @@ impl Backups {
             // Either clock ends the wait, so a backward jump of the wall clock does not extend it.
             let due = async {
                 while started.elapsed() < delay && unix_now() <= next {
-                    sleep(POLL_INTERVAL.min(delay.saturating_sub(started.elapsed()))).await;
+                    let left = delay.saturating_sub(started.elapsed());
+                    let _ = tokio::time::timeout(left, sleep_aligned(POLL_INTERVAL)).await;
                 }
             };
             // An operator's backup shows that the cause of the failures is gone.
@@ -396,7 +397,7 @@ impl Backups {
     async fn wait_for_change(self: &Arc<Self>, budget: &mut schedule::Budget) {
         let mut searched_index = 0;
         while !self.is_outdated() {
-            let (index, mut pause) = (self.parts.store.applied(), POLL_INTERVAL);
+            let index = self.parts.store.applied();
             if index != searched_index {
                 // The lock makes a shutdown wait until the search has released the store.
                 let (backups, guard) = (self.clone(), self.backup_lock.clone().lock_owned().await);
@@ -408,9 +409,9 @@ impl Backups {
                     break;
                 }
                 searched_index = index;
-                pause = (PAUSE_FACTOR * started.elapsed()).clamp(POLL_INTERVAL, PAUSE_MAX);
+                sleep(PAUSE_MAX.min(PAUSE_FACTOR * started.elapsed())).await;
             }
-            sleep(pause).await;
+            sleep_aligned(POLL_INTERVAL).await;
         }
         // Only an operator rotates a key, and doctor warns until that backup is made.
         while !self.is_outdated() && !budget.try_spend(Instant::now()) {
@@ -422,7 +423,7 @@ impl Backups {
     /// Waits until clients' changes call for a backup, and both the disk and `budget` allow one.
     async fn wait_for_deploy(&self, budget: &mut schedule::Budget, directory: &Path) {
         loop {
-            sleep(POLL_INTERVAL).await;
+            sleep_aligned(POLL_INTERVAL).await;
             let is_due = self.unsaved.lock().is_due(unix_now());
             if is_due && self.has_spare_space(directory).await && budget.try_spend(Instant::now()) {
                 return;
@@ -485,7 +486,7 @@ impl Backups {
             let rescan_due = async {
                 sleep(interval).await;
                 while self.unlock_key_fingerprint().is_none() {
-                    sleep(RESCAN_INTERVAL).await;
+                    sleep_aligned(RESCAN_INTERVAL).await;
                 }
             };
             tokio::select! {
