@@ -22,6 +22,9 @@ pub(crate) const METADATA_ENGINE_TOKEN: &str = "swarm-engine-token";
 /// The port on which a promoted Engine listens by default.
 pub const ENGINE_PORT: u16 = 2377;
 
+/// The port of the first `swarmd` of a migration, unless the operator names another.
+pub const MIGRATION_PORT: u16 = 2378;
+
 /// The [`join_addr`] of an Engine whose data directory cannot be read. Not a valid address.
 pub(crate) const JOIN_ADDR_UNKNOWN: &str = "unknown";
 

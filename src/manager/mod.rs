@@ -5,6 +5,7 @@
 //! only while this manager leads (see `terms`); all other services run for the life of the manager.
 
 mod config;
+mod engine_port;
 mod error;
 mod join;
 pub mod offline_renewal;
@@ -20,6 +21,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
+use tonic::service::Routes;
 
 use crate::api::admin::HostFacts;
 use crate::identity::UnlockKey;
@@ -38,6 +40,7 @@ use crate::services::server::health::{self, HealthService};
 use crate::services::server::proxy::Proxy;
 use crate::services::server::{self, Listener};
 use crate::storage::Store;
+use engine_port::EnginePort;
 use join::progress::JoinProgress;
 use recovery::monitor::PeerMonitor;
 use recovery::stored_fence::StoredFence;
@@ -129,24 +132,29 @@ impl Manager {
         let stop = tasks.stop_token();
         let control_routes = services.control_routes(&serving(health::CONTROL_API), &stop);
         let remote_routes = services.remote_routes(&serving(health::RAFT), &stop);
-        for (name, listener, routes) in [
-            ("control socket", Listener::Control(control), control_routes),
-            ("remote port", config.remote, remote_routes),
-        ] {
+        let server_of = |routes: Routes| {
             let (security, proxy) = (config.security.clone(), Some(proxy.clone()));
             let (authorizer, raft_runtime) = (authorizer.clone(), config.raft_runtime.clone());
-            tasks.spawn(name, |stop| {
+            move |listener, stop| {
                 server::serve(
                     listener,
-                    security,
-                    authorizer,
-                    proxy,
-                    routes,
-                    raft_runtime,
+                    security.clone(),
+                    authorizer.clone(),
+                    proxy.clone(),
+                    routes.clone(),
+                    raft_runtime.clone(),
                     stop,
                 )
-            });
+            }
+        };
+        let (serve_control, serve_remote) = (server_of(control_routes), server_of(remote_routes));
+        if let Some(port) = EnginePort::new(&config, &store) {
+            tasks.spawn("Engine's port", |stop| port.run(serve_remote.clone(), stop));
         }
+        tasks.spawn("control socket", |stop| {
+            serve_control(Listener::Control(control), stop)
+        });
+        tasks.spawn("remote port", |stop| serve_remote(config.remote, stop));
         let term_context = terms::LeaderTermContext {
             member: member.clone(),
             store: store.clone(),

@@ -26,8 +26,6 @@ use super::drivers::DriverUse;
 use super::steps::{Direction, State, is_manager, is_swarmd, is_unreachable, raft_addr};
 
 const NAMES_SHOWN_MAX: usize = 50;
-/// The port of the first `swarmd` of a migration, unless `--port` names another.
-const FIRST_SWARMD_PORT: u16 = 2378;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -92,7 +90,7 @@ impl Inventory {
     pub fn swarmd_port(&self, state: &State) -> u16 {
         let existing = state.swarmd_managers().find_map(raft_addr);
         let port = self.requested_port.or(existing.map(|addr| addr.port()));
-        port.unwrap_or(FIRST_SWARMD_PORT)
+        port.unwrap_or(pair::MIGRATION_PORT)
     }
 
     /// Returns the stateful services for which no volume affinity has been chosen.

@@ -5,6 +5,7 @@
 //! promoted in the same transaction. If nothing responds there yet, the joining Engine restarts its
 //! swarm node. Under autolock that Engine then has to be unlocked, which interrupts its overlay
 //! networks. The leader therefore delays the certificate until the other Engine is in the group.
+//! It also waits until the `swarmd` on the Engine's own host has freed the Engine's port.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -20,6 +21,7 @@ use tonic::service::Routes;
 use crate::api::pair::{self, ENGINE_PORT};
 use crate::api::types::{Node, NodeRole};
 use crate::identity::Caller;
+use crate::identity::tls::connect::claimed_subject;
 use crate::raft::{Handle, MemberView};
 use crate::services::members::Group;
 use crate::storage::Store;
@@ -29,6 +31,8 @@ const CERTIFICATE_PATH: &str = "/docker.swarmkit.v1.NodeCA/NodeCertificateStatus
 /// Bounds the wait for an Engine that never joins, as when two Engines wait for each other.
 const DELAY_MAX: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Well below the 5 s after which an Engine repeats its call.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The time at which each node was first delayed. Kept across calls, because Engines retry.
 #[derive(Default)]
@@ -70,7 +74,7 @@ pub(super) fn delay_certificates(routes: Routes, store: Store, raft: Handle) -> 
 }
 
 /// Returns whether the promoted Engine `node_id` would dial another paired Engine that is not yet a
-/// reachable member of the raft group.
+/// reachable member of the raft group, or would find its port taken.
 async fn is_blocked(store: &Store, raft: &Handle, node_id: &str) -> bool {
     let get_node = |id: &str| store.view(|tx| tx.get::<Node>(id)).ok().flatten();
     let has_other_engine = |member: &MemberView| {
@@ -81,12 +85,30 @@ async fn is_blocked(store: &Store, raft: &Handle, node_id: &str) -> bool {
         && node.role() == NodeRole::Manager
         && let Some(members) = raft.members()
         && members.iter().all(|member| member.node_id != node_id)
-        && let Some(join_addr) = pair::join_addr(&node)
-        && let Ok(mut resolved) = tokio::net::lookup_host(join_addr).await
     {
-        return resolved.any(|addr| hosts_awaiting_engine(addr, &members).any(has_other_engine));
+        if let Some(join_addr) = pair::join_addr(&node)
+            && let Ok(mut resolved) = tokio::net::lookup_host(join_addr).await
+            && resolved.any(|addr| hosts_awaiting_engine(addr, &members).any(has_other_engine))
+        {
+            return true;
+        }
+        let swarmd_id = pair::swarmd_id(&node);
+        if let Some(swarmd) = members.iter().find(|it| Some(&*it.node_id) == swarmd_id) {
+            return answers_on_engine_port(swarmd).await;
+        }
     }
     false
+}
+
+/// Returns whether a `swarmd` that has another port also answers on that of its Engine.
+async fn answers_on_engine_port(swarmd: &MemberView) -> bool {
+    let addr = swarmd.addr.parse::<SocketAddr>().ok();
+    let Some(addr) = addr.filter(|addr| addr.port() != ENGINE_PORT) else {
+        return false;
+    };
+    let addr = SocketAddr::new(addr.ip(), ENGINE_PORT).to_string();
+    let subject = tokio::time::timeout(PROBE_TIMEOUT, claimed_subject(&addr)).await;
+    matches!(subject, Ok(Ok(subject)) if subject.node_id == swarmd.node_id)
 }
 
 /// Returns the members on the host of `addr` if an Engine manager may yet start at `addr`. That is
