@@ -81,7 +81,7 @@ pub struct Inventory {
     pub requested_port: Option<u16>,
     /// The address for this host's `swarmd`, with the error, if it cannot listen there.
     pub taken_addr: Option<String>,
-    /// The addresses of `swarmd` managers to which this host cannot connect, with the errors.
+    /// The addresses of managers to which this host cannot connect, with the errors.
     pub closed_addrs: Vec<String>,
 }
 
@@ -197,9 +197,9 @@ fn check_to_swarmd(findings: &mut Findings, state: &State, inventory: &Inventory
     );
     findings.add(
         Severity::Blocker,
-        "this host cannot connect to the swarmd at",
+        "this host cannot connect to the manager at",
         inventory.closed_addrs.clone(),
-        "Open this TCP port wherever port 2377 is open.",
+        "Open this TCP port to all nodes, including the manager's own host.",
     );
     findings.add(
         Severity::Blocker,

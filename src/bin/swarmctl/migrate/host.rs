@@ -33,6 +33,8 @@ SWARMD_ALLOW_ENGINE_MANAGERS=true
 ";
 pub const STATE_DIR: &str = "/var/lib/swarmd";
 const LOCK_FILE: &str = "/run/swarmctl-migrate.lock";
+/// Names the address that was added to the loopback interface. A reboot removes both.
+const ALIAS_FILE: &str = "/run/swarmctl-migrate.address";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The exclusive right to change this host.
@@ -153,6 +155,37 @@ impl Host {
         Ok(())
     }
 
+    /// Adds a [`nat_address`] to the loopback interface. While both are managers, the Engine and
+    /// `swarmd` dial each other at the address that they advertise.
+    pub async fn add_alias(&self, ip: IpAddr) -> anyhow::Result<()> {
+        let ip = ip.to_string();
+        fs::write(ALIAS_FILE, &ip).with_context(|| format!("cannot write {ALIAS_FILE}"))?;
+        // With this scope, the address is not chosen as the source of packets to other hosts.
+        self.run(
+            "ip",
+            &["address", "replace", &ip, "dev", "lo", "scope", "host"],
+        )
+        .await
+    }
+
+    /// Undoes [`Host::add_alias`], also that of an earlier run, unless the host still has two managers.
+    pub async fn release_alias(&self) -> anyhow::Result<()> {
+        if let Ok(ip) = fs::read_to_string(ALIAS_FILE)
+            && ip.parse::<IpAddr>().is_ok()
+        {
+            let host = self.state().await?;
+            if host.is_paired && host.is_engine_manager {
+                eprintln!(
+                    "Note: {ip} stays on the loopback interface until this command completes here."
+                );
+                return Ok(());
+            }
+            self.run("ip", &["address", "flush", "dev", "lo", "to", &ip])
+                .await?;
+        }
+        remove_file(ALIAS_FILE)
+    }
+
     async fn run(&self, program: &str, args: &[&str]) -> anyhow::Result<()> {
         let status = self.status_of(program, args).await?;
         ensure!(status.success(), "`{program} {}` failed", args.join(" "));
@@ -181,11 +214,7 @@ impl Addresses {
     /// Returns the addresses of the Engine, which advertises `ip`, but with another port. If the
     /// Engine listens on one interface only, so does `swarmd`.
     pub async fn beside_engine(ip: IpAddr, port: u16) -> anyhow::Result<Addresses> {
-        let info = engine().get("/info").await?;
-        // The Docker API does not report these settings.
-        let path = Path::new(&text(&info["DockerRootDir"])).join("swarm/docker-state.json");
-        let saved = fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
-        let saved: Value = serde_json::from_slice(&saved).unwrap_or_default();
+        let saved = engine_settings().await?;
         let listen_ip = match text(&saved["ListenAddr"]).parse::<SocketAddr>() {
             Ok(addr) if !addr.ip().is_unspecified() => addr.ip(),
             _ if ip.is_ipv4() => Ipv4Addr::UNSPECIFIED.into(),
@@ -197,6 +226,28 @@ impl Addresses {
             data_path: text(&saved["DataPathAddr"]),
         })
     }
+}
+
+/// Returns the addresses with which the Engine joined its swarm, which its API does not report.
+async fn engine_settings() -> anyhow::Result<Value> {
+    let info = engine().get("/info").await?;
+    let path = Path::new(&text(&info["DockerRootDir"])).join("swarm/docker-state.json");
+    let saved = fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
+    Ok(serde_json::from_slice(&saved).unwrap_or_default())
+}
+
+/// Returns the address that the Engine advertises, if this host neither has nor reaches it, as behind
+/// a router that forwards only the packets from outside. Returns `None` if the Engine listens on one
+/// address, because it would then not answer on an alias.
+pub async fn nat_address() -> Option<IpAddr> {
+    let saved = engine_settings().await.ok()?;
+    let address = |key: &str| text(&saved[key]).parse::<SocketAddr>().ok();
+    let (listen, advertise) = (address("ListenAddr")?, address("AdvertiseAddr")?);
+    let interfaces = if_addrs::get_if_addrs().ok()?;
+    let is_local = interfaces.iter().any(|it| it.ip() == advertise.ip());
+    let needs_alias =
+        listen.ip().is_unspecified() && !is_local && connect(advertise).await.is_err();
+    needs_alias.then_some(advertise.ip())
 }
 
 /// Checks that this host can open a TCP connection to `addr`.

@@ -1,6 +1,6 @@
 //! `swarmctl migrate` without a subcommand: shows the [`Plan`] of this host, and carries it out.
 
-use std::net::TcpListener;
+use std::net::{IpAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -81,19 +81,25 @@ pub async fn run(socket: &Path, engine_socket: &Path, args: &SwitchArgs) -> anyh
             direction,
         },
         host: Host::lock(*args.timeout).await?,
+        nat_address: host::nat_address().await,
         direction,
         risks: RiskPolicy::new(args.force),
         timeout: *args.timeout,
         args,
     };
     let port = switch.prepare().await?;
-    let (client, observation) = switch.perform_all(port).await?;
+    let outcome = switch.perform_all(port).await;
+    let released = switch.host.release_alias().await;
+    let (client, observation) = outcome?;
+    released?;
     switch.conclude(&client, &observation).await
 }
 
 struct Switch<'a> {
     migration: Migration<'a>,
     host: Host,
+    /// See [`host::nat_address`].
+    nat_address: Option<IpAddr>,
     direction: Direction,
     risks: RiskPolicy,
     timeout: Duration,
@@ -146,6 +152,9 @@ impl Switch<'_> {
         // Only on a paired host can this be an interrupted migration, whose errors pass.
         if !self.host.is_paired().await? {
             self.migration.read_state().await?;
+        } else if self.nat_address.is_some() && self.host.state().await?.is_engine_manager {
+            // A reboot has removed the alias, without which the managers may have no quorum.
+            self.add_alias().await?;
         }
         let (client, observation) = self.observe().await?;
         let (plan, cluster) = (observation.plan(self.direction), &observation.cluster);
@@ -156,7 +165,9 @@ impl Switch<'_> {
             if !cluster.steps(self.direction).is_empty() {
                 findings = checks::check(self.direction, cluster, &inventory);
             }
-            print_plan(Format::Table, self.direction, &describe(&plan), &findings)?;
+            let mut steps = Vec::from_iter(self.nat_address.map(describe_alias));
+            steps.extend(describe(&plan));
+            print_plan(Format::Table, self.direction, &steps, &findings)?;
             ensure_unblocked(&findings, self.risks)?;
             let undecided = inventory.services_without_affinity();
             if self.direction == Direction::ToSwarmd && !undecided.is_empty() {
@@ -169,6 +180,7 @@ impl Switch<'_> {
             if !self.args.yes {
                 ensure!(ask("Continue?")?, "cancelled; nothing was changed");
             }
+            self.add_alias().await?;
         }
         // The other hosts find the answer in the cluster, and do not ask again.
         if let Some(affinity) = affinity {
@@ -176,6 +188,14 @@ impl Switch<'_> {
             poll(self.timeout, async || client.set_affinity(&affinity).await).await?;
         }
         Ok(inventory.swarmd_port(cluster))
+    }
+
+    async fn add_alias(&self) -> anyhow::Result<()> {
+        if let Some(ip) = self.nat_address {
+            print_line(format!("==> {}", describe_alias(ip)))?;
+            self.host.add_alias(ip).await?;
+        }
+        Ok(())
     }
 
     /// Returns the cluster's inventory and, if this host is to join, the state of the ports.
@@ -194,7 +214,8 @@ impl Switch<'_> {
             let listen = addresses(observation, port).await?.listen;
             let error = TcpListener::bind(listen).err();
             inventory.taken_addr = error.map(|error| format!("{listen} ({error})"));
-            for addr in observation.cluster.swarmd_managers().filter_map(raft_addr) {
+            let managers = observation.cluster.nodes.iter().filter_map(raft_addr);
+            for addr in managers.filter(|addr| Some(addr.ip()) != self.nat_address) {
                 if let Err(error) = host::connect(addr).await {
                     inventory.closed_addrs.push(format!("{addr} ({error})"));
                 }
@@ -525,6 +546,10 @@ fn warn_of_stale_containers(direction: Direction, observation: &Observation) {
 
 fn is_cluster_step(action: &Action) -> bool {
     matches!(action, Action::Cluster(_))
+}
+
+fn describe_alias(ip: IpAddr) -> String {
+    format!("add {ip} to the loopback interface meanwhile, as this host cannot reach that address")
 }
 
 /// Returns the lines of a plan, with the backup and the work on other hosts.
