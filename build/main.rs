@@ -192,13 +192,14 @@ const FORWARDED_LOCAL: [&str; 7] = [
 ];
 
 /// The same for services of our extension package, on either listener.
-const FORWARDED_EXTENSIONS: [&str; 6] = [
+const FORWARDED_EXTENSIONS: [&str; 7] = [
     "History",
     "RootKey",
     "Orchestration",
     "JoinTokens",
     "Nodes",
     "Registries",
+    "Restore",
 ];
 
 /// The methods of our extension package that workers may call too.

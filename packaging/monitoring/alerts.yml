@@ -109,6 +109,11 @@ groups:
         for: 1m
         annotations:
           summary: Node {{ $labels.subject }} accepts no tasks
+      - alert: SwarmClusterPaused
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="cluster_paused"})
+        for: 1m
+        annotations:
+          summary: The cluster is paused after a restore
       - alert: SwarmNodeCopied
         expr: max by (job, severity, subject) (swarm_doctor_finding{check="node_copied"})
         for: 1m

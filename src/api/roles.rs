@@ -139,6 +139,7 @@ const LIMITS: &[(&str, Limits)] = &[
     ("Raft", MANAGERS),
     ("RaftMembership", MANAGERS),
     ("Registries", MANAGERS),
+    ("Restore", MANAGERS),
     ("RootKey", MANAGERS),
     ("Watch", MANAGERS),
 ];
@@ -241,12 +242,12 @@ mod tests {
             all().iter().filter(|method| predicate(method)).count()
         };
         // Both listeners forward 14 SwarmKit methods (CA 2, NodeCA 2, Dispatcher 6,
-        // ResourceAllocator 2, LogBroker 2) and 25 of ours (RootKey 1, Orchestration 6, JoinTokens
-        // 3, Nodes 8, History 4, Registries 3). The remote port adds RaftMembership (2); the
-        // control socket adds Logs (1) and all of Control.
-        assert_eq!(count(|method| method.forward_remote), 14 + 2 + 25);
+        // ResourceAllocator 2, LogBroker 2) and 30 of ours (RootKey 1, Orchestration 6, JoinTokens
+        // 3, Nodes 9, History 4, Registries 3, Restore 4). The remote port adds RaftMembership
+        // (2); the control socket adds Logs (1) and all of Control.
+        assert_eq!(count(|method| method.forward_remote), 14 + 2 + 30);
         let control = count(|method| method.path.contains(".Control/"));
-        assert_eq!(count(|method| method.forward_local), 14 + control + 1 + 25);
+        assert_eq!(count(|method| method.forward_local), 14 + control + 1 + 30);
         for path in [
             "/docker.swarmkit.v1.Control/ListNodes",
             "/docker.swarmkit.v1.Logs/SubscribeLogs",

@@ -12,5 +12,6 @@ pub mod history;
 pub mod output;
 pub mod passphrase;
 pub mod progress;
+pub mod restore;
 pub mod units;
 pub mod unlock;

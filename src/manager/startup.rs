@@ -38,6 +38,7 @@ use crate::raft::membership::start_mode::{
 use crate::raft::transport::handshake::{self, Capabilities, Hello, PeerDirectory};
 use crate::raft::{self, Handle, Transport};
 use crate::runtime::blocking;
+use crate::services::bootstrap::begin_restore;
 use crate::services::rpc::dispatcher::ColdStart;
 use crate::services::server::InterimServer;
 use crate::storage::dir::safety::Marker;
@@ -179,6 +180,13 @@ async fn choose_and_start(
         };
     tracing::info!(?mode, "starting raft member");
     let is_forced = matches!(mode, StartMode::Force { .. });
+    // A forced recovery removes the log's own mark of a restore. If we crashed between that and the
+    // commit of the pause, the next start would otherwise serve the old state.
+    match condition {
+        RaftData::Intact(log) if log.restored => Marker::PausePending.set(dir, "")?,
+        RaftData::Empty => Marker::PausePending.clear(dir)?,
+        RaftData::Intact(_) | RaftData::Corrupt => {}
+    }
     let data = match &mode {
         StartMode::Bootstrap => bootstrap(config, data?)?,
         StartMode::Join(addr) => join(config, data?, addr.as_deref()).await?,
@@ -221,7 +229,31 @@ async fn choose_and_start(
         started.cold_start = Some(ColdStart::after_recovery(lost.collect()));
         await_leadership(&started.member).await?;
     }
+    if Marker::PausePending.is_set(dir)? {
+        pause(&started.member, &started.store).await?;
+        Marker::PausePending.clear(dir)?;
+        // Nodes that knew only one manager find it at once, so those that stay silent are dead.
+        if matches!(condition, RaftData::Intact(log) if log.restored && log.other_members == 0) {
+            started.cold_start = None;
+        }
+    }
     Ok(started)
+}
+
+/// Pauses a cluster that starts from older state, before this manager accepts any call.
+async fn pause(member: &Handle, store: &Store) -> Result<(), ManagerError> {
+    await_leadership(member).await?;
+    fail::fail_point!("manager::pause");
+    let failure = |cause| ManagerError::Ended("pausing the restored cluster", cause);
+    tokio::time::timeout(LEADER_TIMEOUT, begin_restore(store))
+        .await
+        .map_err(|error| failure(error.to_string()))?
+        .map_err(|error| failure(error.to_string()))?;
+    tracing::warn!(
+        remedy = "swarmctl cluster resume",
+        "restored cluster is paused"
+    );
+    Ok(())
 }
 
 fn log_ignored_bootstrap_flags(config: &ManagerConfig) {

@@ -32,6 +32,7 @@ use crate::services::controllers::orchestrator::jobs::JobOrchestrator;
 use crate::services::controllers::orchestrator::jobs::schedule::JobTimer;
 use crate::services::controllers::orchestrator::reaper::Reaper;
 use crate::services::controllers::orchestrator::replicated::ReplicatedOrchestrator;
+use crate::services::controllers::restore::{self, after_restore};
 use crate::services::controllers::retention;
 use crate::services::controllers::role_manager::role_manager;
 use crate::services::controllers::scheduler::{SchedulerLoop, SchedulerView};
@@ -261,31 +262,34 @@ pub(crate) fn leader_services(parts: LeaderParts) -> Vec<Arc<dyn LeaderService>>
     let (scheduler, group) = (parts.scheduler, parts.group.clone());
     vec![
         parts.migration,
-        background("key-manager", network::rotate_periodically),
+        after_restore(background("key-manager", network::rotate_periodically)),
         Arc::new(parts.ca),
         parts.root_rotation,
         parts.allocator.leader_service(),
         control_loop(|_| NetworkRemover::default()),
-        scanning_loop(move |_| SchedulerLoop::with_view(scheduler.clone())),
-        csi::service::leader_service(parts.plugins),
+        after_restore(scanning_loop(move |_| {
+            SchedulerLoop::with_view(scheduler.clone())
+        })),
+        after_restore(csi::service::leader_service(parts.plugins)),
         background("orphan-sweep", |term| sweep_orphans(term.store)),
         background("history", |term| retention::sweep_periodically(term.store)),
-        background("node-gc", move |term| {
+        after_restore(background("node-gc", move |term| {
             remove_stale_nodes(term.store, group.clone())
-        }),
-        scanning_loop(|_| Enforcer::default()),
-        scanning_loop(|_| Reaper::default()),
-        scanning_loop(|_| ReplicatedOrchestrator::default()),
-        control_loop(|_| JobOrchestrator::default()),
-        control_loop(|_| GlobalOrchestrator::default()),
-        control_loop(|_| JobTimer::default()),
-        control_loop(|_| DrainTimer::default()),
+        })),
+        after_restore(scanning_loop(|_| Enforcer::default())),
+        after_restore(scanning_loop(|_| Reaper::default())),
+        after_restore(scanning_loop(|_| ReplicatedOrchestrator::default())),
+        after_restore(control_loop(|_| JobOrchestrator::default())),
+        after_restore(control_loop(|_| GlobalOrchestrator::default())),
+        after_restore(control_loop(|_| JobTimer::default())),
+        after_restore(control_loop(|_| DrainTimer::default())),
         control_loop(|_| VersionGc::default()),
+        background("restore", restore::run),
         role_manager(parts.group),
         parts.consistency,
         Arc::new(parts.logs),
         Arc::new(parts.dispatcher),
-        control_loop(|_| VolumeEnforcer::default()),
+        after_restore(control_loop(|_| VolumeEnforcer::default())),
     ]
 }
 

@@ -7,20 +7,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::api::admin::{RestorePhase, RestoredNode, StoredRemovedNode};
 use crate::api::ids::new_id;
 use crate::api::labels::AFFINITY_LABEL;
 use crate::api::network::{INGRESS_NAME, NetworkConfig, PREDEFINED_LABEL};
-use crate::api::time;
 use crate::api::types::issuance_status::State as IssuanceState;
 use crate::api::types::node_spec::{Availability, Membership};
 use crate::api::types::*;
+use crate::api::{pair, time};
 use crate::identity::enroll::token::TokenError;
 use crate::identity::keys::ca_key::CaKeyError;
 use crate::identity::pki::root_ca::DEFAULT_NODE_LIFETIME;
 use crate::identity::{CaPassphrases, Credentials, JoinToken, UnlockKey};
 use crate::services::controllers::keys::network;
 use crate::services::model::cluster::DEFAULT_CLUSTER;
-use crate::storage::{By, Store, StoreError, Tx};
+use crate::services::model::restore;
+use crate::storage::{By, Query, Store, StoreError, Tx};
 
 /// Finished tasks kept per slot.
 const TASK_HISTORY_LIMIT: i64 = 5;
@@ -67,6 +69,39 @@ pub(crate) async fn ensure_initial_objects(
     config: &BootstrapConfig,
 ) -> Result<bool, BootstrapError> {
     store.update(|tx| config.create_missing_objects(tx)).await
+}
+
+/// Pauses a cluster that starts from older state, and gives it new network keys; see [`restore`].
+/// Call it before the leader's services start. It can be repeated until they have.
+pub(crate) async fn begin_restore(store: &Store) -> Result<(), StoreError> {
+    let mut nodes = store.view(|view| view.find::<Node>(By::All))?;
+    // The `swarmd` of a pair runs no tasks.
+    nodes.retain(|node| pair::engine_id(node).is_none());
+    let record = |node_id: &str, was_removed| RestoredNode {
+        node_id: node_id.to_owned(),
+        was_removed,
+        ..RestoredNode::default()
+    };
+    let removed = store.view(|view| view.record_ids(Query::<StoredRemovedNode>::all()))?;
+    let mut records = Vec::from_iter(removed.iter().map(|id| record(id, true)));
+    records.extend(nodes.iter().map(|node| record(&node.id, false)));
+    let earlier = store.view(restore::nodes)?;
+    let mut batch = store.batch();
+    let forget = |tx: &mut Tx, it: &RestoredNode| tx.delete_record::<RestoredNode>(&it.node_id);
+    let mut results = batch.update_each(&earlier, forget).await?;
+    let put = |tx: &mut Tx, it: &RestoredNode| tx.put_record(it, &it.node_id);
+    results.extend(batch.update_each(&records, put).await?);
+    results.into_iter().collect::<Result<(), _>>()?;
+    batch.commit().await?;
+    let pause = store.update(|tx| {
+        for cluster in tx.find::<Cluster>(By::All)? {
+            let mut cluster = Arc::unwrap_or_clone(cluster);
+            network::replace_after_restore(&mut cluster, time::now());
+            tx.update(cluster)?;
+        }
+        restore::set_phase(tx, RestorePhase::Comparing)
+    });
+    pause.await
 }
 
 impl BootstrapConfig {

@@ -130,6 +130,11 @@ enum Scope {
 }
 
 impl Interest {
+    /// Selects the record with this key.
+    pub(crate) fn record<R: Record>(key: R::Key<'_>) -> Interest {
+        Interest::Object(Table::Resource, R::id_of(key))
+    }
+
     /// Returns the scope and ID under which subscribers are indexed. The ID may be empty.
     fn key(&self) -> (Scope, &str) {
         match self {

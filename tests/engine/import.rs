@@ -4,7 +4,7 @@ use crate::harness::engine::IMAGE;
 use crate::harness::lan::Lan;
 use crate::harness::machine::{Machine, Setup};
 use crate::harness::members::status;
-use crate::harness::{TIMEOUT, engine_available, stdout, wait_for};
+use crate::harness::{TIMEOUT, assert_contains, engine_available, stdout, wait_for};
 
 fn init(lan: &Lan) -> Machine {
     let machine = Machine::start(lan, Setup::Engine);
@@ -99,6 +99,10 @@ fn take_over(role: &str) {
             &pair.host.ip.to_string(),
         ]);
     }
+    assert_contains(
+        &pair.sh("swarmctl cluster resume --yes"),
+        "The cluster is paused",
+    );
     let node_query = "docker node ls --format '{{.Hostname}} {{.Status}} {{.ManagerStatus}}'";
     pair.wait_output(node_query, "host1 Ready Leader\nhost2 Ready");
     pair.sh("docker service scale -d web=2");

@@ -30,6 +30,7 @@ mod pair_lifecycle;
 mod postgres;
 mod redeploy;
 mod releases;
+mod restore;
 mod roles;
 mod rollouts;
 mod rotation;

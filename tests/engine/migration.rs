@@ -192,6 +192,7 @@ mod slow {
             "docker node inspect host4 host5 -f {{.Status.State}} | xargs",
             "ready ready",
         );
+        spare.sh("swarmctl cluster resume --yes");
         spare.wait_output("docker ps -q | wc -l", "1");
         assert_eq!(worker.sh("docker ps -q"), container);
     }

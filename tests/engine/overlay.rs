@@ -158,6 +158,88 @@ mod slow {
         });
     }
 
+    /// Restores a backup after which the keys were rotated `missed` times. One Engine connects only
+    /// after the cluster has resumed and rotated its keys again, and one joins afterwards.
+    #[cfg(feature = "failpoints")]
+    fn restore_after_rotations(missed: i64) {
+        if !engine_available() {
+            return;
+        }
+        let lan = Lan::new();
+        let manager_host = lan.add_host();
+        let mut manager = Swarmd::prepare_on(&manager_host, &[]);
+        manager.enable_test_clock();
+        manager.start_and_wait_ready();
+        let hosts = [lan.add_host(), lan.add_host()];
+        let [early, late] = start_engines(&manager, &hosts);
+        start_client(&early);
+        let sh = |host: &Host, script: String| {
+            stdout(host.command("sh").args(["-ec", &script]).output().unwrap()).unwrap()
+        };
+        // The keys rotate every 12 hours. A restart saves the minute between two rotations.
+        let rotate = |manager: &mut Swarmd, number: i64| {
+            manager.stop();
+            manager.start_and_wait_ready();
+            create_web_service(manager, &format!("before{number}"), &hosts[0], "dnsrr");
+            manager.set_clock(number * 13 * 3600);
+            manager.wait_line("rotated network keys");
+        };
+        let state = manager.state_dir().display().to_string();
+        manager.ctl(&["backup", "create", "--dir", &format!("{state}-saved")]);
+        (1..=missed).for_each(|number| rotate(&mut manager, number));
+
+        manager.stop();
+        sh(
+            &hosts[1],
+            format!("ip route add prohibit {}", manager_host.ip),
+        );
+        let swarm_db = env!("CARGO_BIN_EXE_swarm-db");
+        sh(
+            &manager_host,
+            format!("rm -r {state}; {swarm_db} restore {state}-saved/* {state}"),
+        );
+        manager.flags.push("--force-new-cluster".to_owned());
+        manager.set_clock((missed + 1) * 13 * 3600);
+        manager.start_and_wait_ready();
+        manager.ctl(&["cluster", "resume", "--yes"]);
+        manager.wait_line("rotated network keys");
+
+        sh(
+            &hosts[1],
+            format!("ip route del prohibit {}", manager_host.ip),
+        );
+        let new_host = lan.add_host();
+        let new = Engine::start_on(&new_host);
+        // The Engine would refuse a certificate from the future.
+        manager.set_clock(0);
+        new.join(&manager);
+        let check = |manager: &Swarmd, round: &str| {
+            for host in [&hosts[1], &new_host] {
+                let name = format!("{round}-{}", host.name);
+                create_web_service(manager, &name, host, "dnsrr");
+                assert_serves(&early, &name, &name);
+            }
+        };
+        check(&manager, "resumed");
+        rotate(&mut manager, missed + 2);
+        check(&manager, "rotated");
+        for engine in [early, late] {
+            assert!(!engine.log().contains("datapath keys"), "{}", engine.log());
+        }
+    }
+
+    #[cfg(feature = "failpoints")]
+    #[test]
+    fn overlay_survives_a_restore_that_missed_up_to_one_rotation() {
+        (0..=1).for_each(restore_after_rotations);
+    }
+
+    #[cfg(feature = "failpoints")]
+    #[test]
+    fn overlay_survives_a_restore_that_missed_several_rotations() {
+        (2..=3).for_each(restore_after_rotations);
+    }
+
     #[cfg(feature = "failpoints")]
     #[test]
     fn traffic_survives_leader_kill_and_key_rotations() {

@@ -270,7 +270,9 @@ mod slow {
         worker.host.unplug();
         site.machines[1..].iter_mut().for_each(Machine::power_off);
         let survivor = &site.machines[0];
-        survivor.sh("swarmctl cluster recover");
+        let output = survivor.sh("swarmctl cluster recover");
+        assert_contains(&output, "host host2\n");
+        assert_contains(&output, "may need a minute to become Ready");
         survivor.wait_output("docker node inspect host2 -f {{.Status.State}}", "down");
         // An Engine tries the managers that it knows at random, and so can miss the survivor for
         // more than a minute. Here its next attempt succeeds, whichever address it picks.

@@ -54,6 +54,11 @@ fn describe(table: RecordTable, row: &AnyObject, line: &mut ObjectLine) -> Optio
         T::NetworkKeys => format!("{} exposed", read::<NetworkKeyRotation>(row)?.exposed_keys),
         T::OpenFindings => format!("{} open", read::<OpenFindings>(row)?.findings.len()),
         T::RemovedNode => read::<StoredRemovedNode>(row)?.info?.name,
+        T::Restore => format!("{:?}", read::<StoredRestore>(row)?.phase()).to_lowercase(),
+        T::RestoredNode => format!(
+            "{} placeholders",
+            read::<RestoredNode>(row)?.placeholders.len()
+        ),
         T::RootKey => read::<RootKeyReencryption>(row).map(|_| String::new())?,
         T::Schedule => read::<ScheduleState>(row)?.schedule,
         T::Updates => format!("{} ended", read::<StoredUpdates>(row)?.updates.len()),

@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 use raft_engine::env::FileSystem;
 
 use super::error::ManagerError;
+use crate::api::pair;
 use crate::api::types::{Node, RaftMember};
 use crate::raft::ForcePlan;
 use crate::storage::crypto::seal::DekRing;
@@ -60,7 +61,17 @@ impl Preview {
         let plan = check().map_err(|error| advise_salvage(error, dir))?;
         let hostname = |member: &RaftMember| -> Option<String> {
             let node = store.view(|tx| tx.get::<Node>(&member.node_id)).ok()??;
-            Some(node.description.as_ref()?.hostname.clone())
+            // A pair goes by the name of its Engine.
+            let engine_id = pair::engine_id(&node);
+            let engine = engine_id.and_then(|id| store.view(|tx| tx.get::<Node>(id)).ok()?);
+            Some(
+                engine
+                    .unwrap_or(node)
+                    .description
+                    .as_ref()?
+                    .hostname
+                    .clone(),
+            )
         };
         let members = plan.members.iter();
         let others = members.filter(|member| member.node_id != plan.identity.node_id);

@@ -7,6 +7,7 @@ pub mod allocator;
 pub(crate) mod csi;
 pub(crate) mod keys;
 pub mod orchestrator;
+pub(crate) mod restore;
 pub(crate) mod retention;
 pub(crate) mod role_manager;
 pub mod scheduler;

@@ -18,6 +18,7 @@ pub(crate) mod progress;
 pub mod registries;
 pub(crate) mod release;
 pub mod remedy;
+pub(crate) mod restore;
 pub mod rollout;
 pub mod tasks;
 pub mod volumes;

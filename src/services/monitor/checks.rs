@@ -10,7 +10,8 @@ use super::facts::{Facts, Manager};
 use super::kinds::Kind;
 use super::workload::ServiceFacts;
 use crate::api::admin::{
-    Fault, Finding, KeepReason, MemberStatus, SplitBrainPeer, StatusResponse, Validity,
+    Fault, Finding, KeepReason, MemberStatus, RestorePhase, SplitBrainPeer, StatusResponse,
+    Validity,
 };
 use crate::api::findings::Severity::{self, Critical, Note, Warning};
 use crate::api::naming::{node_display_name, short_task_name};
@@ -99,6 +100,11 @@ fn run_all(facts: &Facts) -> Checks<'_> {
     checks.defaults();
     checks.socket_mounts();
     checks.backup_settings();
+    checks.restore();
+    // During a restore no loop acts on the services, so the usual remedies would mislead.
+    if facts.workload.restore.phase() != RestorePhase::Running {
+        return checks;
+    }
     for service in facts.workload.services.values() {
         checks.waits(service);
         checks.data(service);
@@ -896,6 +902,47 @@ impl Checks<'_> {
                 ),
             };
             self.add(kind, Warning, &node.name, message, fix);
+        }
+    }
+
+    fn restore(&mut self) {
+        let report = &self.facts.workload.restore;
+        if report.phase().is_paused() {
+            let message = "the cluster is paused after a restore, so no container starts or stops";
+            self.add(
+                Kind::ClusterPaused,
+                Critical,
+                CLUSTER,
+                message,
+                [Remedy::Resume],
+            );
+            return;
+        }
+        for node in report.nodes.iter().filter(|node| !node.is_down) {
+            let Some(state) = &node.state else { continue };
+            let name = &node.name;
+            if state.may_run_unknown_task() {
+                let message = format!(
+                    "node {name} starts no task until it has listed and stopped the containers \
+                     that the restored backup lacks"
+                );
+                let node = NodeRef {
+                    id: state.node_id.clone(),
+                    name: name.clone(),
+                };
+                let fix = [Remedy::ReadEngineLog { node }];
+                self.add(Kind::PlaceholdersRunning, Warning, name, message, fix);
+            } else {
+                let message =
+                    format!("node {name} keeps stopped containers that the restored backup lacked");
+                self.add(
+                    Kind::Placeholders,
+                    Note,
+                    name,
+                    message,
+                    [Remedy::RemovePlaceholders],
+                );
+            }
         }
     }
 

@@ -108,6 +108,15 @@ pub(super) enum Kind {
     FormerManagerDown,
     /// Warning. A ready node has not accepted an assigned task for 2 minutes.
     NodeStuck,
+    /// Critical. The cluster is [paused after a restore](../backups.md#resume-the-cluster), and
+    /// replaces no container that fails.
+    ClusterPaused,
+    /// Warning. After a restore, a connected node has yet to list its tasks or to stop those that the
+    /// backup lacks, and so starts no task.
+    #[strum(serialize = "node_stuck")]
+    PlaceholdersRunning,
+    /// Note. A node keeps stopped containers that a restored backup lacked.
+    Placeholders,
     /// Warning. A second host with the identity of a node has called within the last minute.
     NodeCopied,
     /// Warning. Running tasks share an address, as Docker's manager may leave them.
@@ -242,6 +251,10 @@ mod tests {
             Kind::DependencyAwaited => NoCommand("the dependency must be deployed or repaired"),
             Kind::DependencyIgnored => NoCommand("it is an edit of the stack file"),
             Kind::NodeStuck => NoCommand("a template must be corrected first"),
+            Kind::ClusterPaused | Kind::Placeholders => {
+                Run("tests/engine/restore.rs", "older_backup_destroys_nothing")
+            }
+            Kind::PlaceholdersRunning => NoCommand("the node's log has the cause"),
             Kind::NodeCopied => Run(HOSTS, "copied_worker"),
             Kind::AddressConflict => Run(REMEDIES, "tasks_that_share_an_address_are_replaced"),
             Kind::AddressesLow | Kind::SubnetExhausted => {

@@ -14,7 +14,7 @@ use prost_types::Timestamp;
 
 use super::data::DataFacts;
 use super::drivers::{self, VolumeFacts};
-use crate::api::admin::ScheduleState;
+use crate::api::admin::{RestoreReport, ScheduleState};
 use crate::api::network::DEFAULT_ADDRESS_POOL;
 use crate::api::release;
 use crate::api::task::{self, COMPLETE, FAILED, REJECTED, REMOVE, RUNNING};
@@ -59,6 +59,8 @@ pub(super) struct WorkloadFacts {
     /// The names of the jobs that run release commands, by ID. Their owners report for them.
     pub owned_jobs: BTreeMap<String, String>,
     pub tasks: TaskCounts,
+    /// Without the comparison of the tasks.
+    pub restore: RestoreReport,
     pub faulty_volumes: Vec<VolumeFacts>,
     /// The number of addresses in the default address pools.
     pub pool_size: u64,
@@ -219,6 +221,7 @@ impl WorkloadFacts {
         }
         workload.read_cluster(view)?;
         workload.read_data(view, waits.homes()?)?;
+        workload.restore = RestoreReport::read_nodes(view, waits.homes()?)?;
         Ok(workload)
     }
 

@@ -4,6 +4,6 @@ pub(crate) mod ballast;
 pub mod files;
 pub(crate) mod quarantine;
 pub mod remedy;
-pub(crate) mod safety;
+pub mod safety;
 pub mod staging;
 pub mod state_dir;

@@ -8,7 +8,7 @@ use super::state_dir::{self, FILE_MODE, StateDir, StateDirError};
 
 /// A small file that records a fact about a node across restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Marker {
+pub enum Marker {
     /// `--force-new-cluster` has been dealt with, and was given at every start since. The flag is
     /// ignored, because it may have been left in a unit file.
     ForceFlagUsed,
@@ -21,6 +21,8 @@ pub(crate) enum Marker {
     BackupDirectories,
     /// The manager has met a successor of its epoch. The text is the record of its fence.
     Fence,
+    /// The raft data is older than the nodes, and the cluster must be paused before it serves them.
+    PausePending,
 }
 
 impl Marker {
@@ -35,7 +37,7 @@ impl Marker {
     }
 
     /// Durably sets the marker.
-    pub(crate) fn set(self, dir: &StateDir, text: &str) -> Result<(), StateDirError> {
+    pub fn set(self, dir: &StateDir, text: &str) -> Result<(), StateDirError> {
         state_dir::create_dir(&dir.safety())?;
         state_dir::write_atomic(&self.path(dir), text.as_bytes(), FILE_MODE)
     }
@@ -57,6 +59,7 @@ impl Marker {
             Marker::BackupCommand => "backup-command",
             Marker::BackupDirectories => "backup-directories",
             Marker::Fence => "fence",
+            Marker::PausePending => "pause-pending",
         })
     }
 }

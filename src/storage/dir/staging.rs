@@ -12,7 +12,7 @@ use super::files;
 use super::state_dir::{self, StateDirError};
 
 /// The top-level files and directories that are moved into place.
-const ENTRY_NAMES: [&str; 4] = ["certificates", "state.json", "node.json", "raft"];
+const ENTRY_NAMES: [&str; 5] = ["certificates", "state.json", "node.json", "safety", "raft"];
 
 /// A state directory in the making. Dropping it before [`Staging::commit`] removes all that it has
 /// written.

@@ -143,6 +143,14 @@ tables! {
         key(node_id: &'k str) => node_id;
     }
 
+    Restore(StoredRestore) = "restore", "the phase of a restore in progress" {
+        key(_: ()) => "restore";
+    }
+
+    RestoredNode(RestoredNode) = "restored-node", "tasks that nodes have reported after a restore" {
+        key(node_id: &'k str) => format!("restored-{node_id}");
+    }
+
     RootKey(RootKeyReencryption) = "root-key", "Latest re-encryption of the root CA key" {
         key(_: ()) => "root-key-reencryption";
         const STORED_AS: Option<&str> = Some("google.protobuf.Empty");

@@ -155,6 +155,8 @@ async fn salvage_the_last_manager() {
     node.kill();
     std::fs::remove_dir_all(node.state_dir().join("raft/log")).expect("remove the log");
     let _jobs = run_recipe("salvage", &node, &[ready_to_recover()]);
+    let resumed = run_recipe("resume", &node, &[]);
+    assert!(resumed.output.contains("is running"), "{}", resumed.output);
     create_config(&node, "after").await;
 }
 

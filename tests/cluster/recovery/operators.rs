@@ -410,8 +410,34 @@ async fn restored_manager_under_systemd_waits_for_the_recover_command() {
             error.find("swarmctl cluster recover`").ok_or(error)
         });
     }
-    node.ctl(&["cluster", "recover"]);
+    assert_contains(&node.ctl(&["cluster", "recover"]), "The cluster is running");
     wait_config(&node, "acknowledged");
+}
+
+/// The forced recovery is complete by then, so the next start is an ordinary one.
+#[cfg(feature = "failpoints")]
+#[test]
+fn restored_manager_that_crashes_before_the_pause_still_pauses() {
+    let mut node = Swarmd::start(&[]);
+    crate::harness::members::start_joiner(&node, "worker", &[]).kill();
+    let backup = back_up(&node);
+    node.kill();
+    std::fs::remove_dir_all(node.state_dir()).unwrap();
+    stdout(swarm_db("restore", &[&backup, &node.state_dir()])).unwrap();
+    set_flags(&mut node, &[FORCE]);
+    super::failpoints::kill_at_failpoint(&mut node, "manager::pause", 1);
+    node.spawn();
+    node.wait_exit();
+    node.env.clear();
+    set_flags(&mut node, &[]);
+    for _ in 0..2 {
+        node.start_and_wait_ready();
+        assert_contains(
+            &stdout(node.ctl_output(&["doctor"])).unwrap_err(),
+            "cluster_paused",
+        );
+        node.kill();
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

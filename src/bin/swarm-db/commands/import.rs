@@ -300,6 +300,12 @@ fn print_text(out: &mut impl Write, args: &Args, summary: &Summary) -> io::Resul
         "The Engine must never use the directory {source} again; move it away.\n\
          Start the manager with:\n  swarmd --state-dir {dir}{flag} (and its usual flags)"
     )?;
+    if args.takeover {
+        writeln!(
+            out,
+            "The cluster starts paused. To see why, run:\n  swarmctl cluster resume"
+        )?;
+    }
     if args.takeover && summary.managers.len() > 1 {
         writeln!(
             out,

@@ -90,8 +90,9 @@ pub struct CommonArgs {
     read: ReadArgs,
     /// Table: cluster, config, network, node, secret, service, task, volume, ca-history,
     /// cluster-volume, credential-version, drain, history, join-token, local-volume, network-keys,
-    /// open-findings, removed-node, root-key, schedule, updates, volume-pin, volumes-with-options
-    /// or pair. The tables resource and extension show how records are encoded
+    /// open-findings, removed-node, restore, restored-node, root-key, schedule, updates,
+    /// volume-pin, volumes-with-options or pair. The tables resource and extension show how records
+    /// are encoded
     #[arg(value_parser = parse_kind, value_name = "TABLE")]
     kind: Kind,
 }

@@ -21,8 +21,8 @@ Example:
   swarmd --state-dir /var/lib/swarmd --force-new-cluster
 
 The result is a single-manager cluster with the backup's objects, keys and tokens. Workers
-reconnect at the address they know; other managers must rejoin. The node's own tasks are not
-restored.")]
+reconnect at the address they know; other managers must rejoin. The cluster starts paused, and
+waits for `swarmctl cluster resume` if the nodes' containers differ from the backup.")]
 pub struct Args {
     /// Backup directory
     backup: PathBuf,

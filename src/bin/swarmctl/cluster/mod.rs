@@ -4,6 +4,7 @@ pub(super) mod backup;
 pub(super) mod ca;
 pub(super) mod check_stop;
 pub(super) mod recover;
+pub(super) mod restore;
 pub(super) mod token;
 pub(super) mod unlock;
 
@@ -54,8 +55,18 @@ pub enum Command {
     /// Recover from a lost quorum by making this the only manager
     ///
     /// Writes that only the other managers hold are lost. If several survive, compare their dry
-    /// runs first.
+    /// runs first. After a restore or a salvage, this goes on as `cluster resume` does.
     Recover(recover::Args),
+    /// End the pause after a restore
+    ///
+    /// Shows how the nodes' containers differ from the backup, and asks. Then stops the containers
+    /// that the backup lacks, and starts those that are missing. Deploy your current stack files
+    /// first.
+    Resume(restore::Args),
+    /// Delete the stopped containers that a restored backup lacked, with their anonymous volumes
+    RemovePlaceholders(restore::Args),
+    /// List what the previous minor release would not honour, and fail if there is any
+    CheckDowngrade,
     /// Fail if the cluster has no quorum without this manager
     #[command(hide = true)]
     CheckStop,
@@ -170,6 +181,11 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
         Command::Tokens => print_tokens(context).await,
         Command::CheckStop => check_stop::run(&context.socket).await,
         Command::Recover(args) => recover::run(&context.socket, &args).await,
+        Command::Resume(args) => restore::resume(context, args.consent()).await,
+        Command::RemovePlaceholders(args) => {
+            restore::remove_placeholders(context, args.consent()).await
+        }
+        Command::CheckDowngrade => restore::check_downgrade(context).await,
         Command::RotateDataKey => rotate_data_key(context).await,
         Command::RotateKek => unlock::rotate_kek(context).await,
         Command::Update(args) => {

@@ -1,16 +1,19 @@
 //! `swarmctl cluster recover`: forced recovery of a running manager.
 
+use std::io::IsTerminal as _;
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::bail;
 
+use super::restore::{self, Consent};
 use super::unlock::{is_locked, send_key};
+use crate::context::Context;
 use swarm_manager::api::admin::admin_client::AdminClient;
 use swarm_manager::api::admin::node_client::NodeClient;
-use swarm_manager::api::admin::{RecoverRequest, StatusRequest};
+use swarm_manager::api::admin::{RecoverRequest, RestorePhase, StatusRequest};
 use swarm_manager::cli::connect::control_socket;
-use swarm_manager::cli::output::{print_line, print_text};
+use swarm_manager::cli::output::{Format, print_line, print_text};
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::node::leave::socket_beside;
 
@@ -23,6 +26,9 @@ pub struct Args {
     /// Change nothing; show the data that this manager has, to compare it with other survivors
     #[arg(long)]
     dry_run: bool,
+    /// After a restore, resume the cluster without asking, even if that stops containers
+    #[arg(short, long, conflicts_with = "dry_run")]
+    yes: bool,
     #[command(flatten)]
     unlock: UnlockArgs,
 }
@@ -49,8 +55,22 @@ pub async fn run(socket: &Path, args: &Args) -> anyhow::Result<()> {
     node.recover(RecoverRequest { dry_run: false }).await?;
     print_line(
         "\nThis is now the only manager. On each former manager that returns, `swarmctl cluster \
-         status` shows how to rejoin.",
-    )
+         status` shows how to rejoin. An Engine chooses at random among the managers that it knew, \
+         including lost ones, so any node, also this one, may need a minute to become Ready. Its \
+         containers keep running.\n",
+    )?;
+    let context = Context::connect(socket.to_owned(), Format::Table, None, false).await?;
+    if restore::fetch(&context).await?.phase() == RestorePhase::Running {
+        return Ok(());
+    }
+    let consent = if args.yes {
+        Consent::Given
+    } else if std::io::stdin().is_terminal() {
+        Consent::Ask
+    } else {
+        Consent::Withheld
+    };
+    restore::resume(&context, consent).await
 }
 
 /// Returns whether the manager keeps reporting a leader and other managers. A manager that could not

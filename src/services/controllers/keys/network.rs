@@ -14,6 +14,8 @@
 
 use std::time::Duration;
 
+use prost_types::Timestamp;
+use ring::hmac;
 use tokio::time::Instant;
 
 use crate::api::admin::NetworkKeyRotation;
@@ -32,6 +34,9 @@ const SUBSYSTEM_IPSEC: &str = "networking:ipsec";
 /// Keys per subsystem. Engines encrypt with the second newest and decrypt with any, so a node that
 /// has missed one rotation can still communicate.
 const KEYS_PER_SUBSYSTEM: usize = 3;
+const KEY_BYTES: usize = 16;
+/// The distance between the Lamport times of interim keys, which is 40 years of rotations.
+const INTERIM_KEY_GAP: u64 = 1 << 16;
 
 const ROTATION_PERIOD: Duration = Duration::from_secs(12 * 3600);
 /// Minimum time between two rotations. By then an Engine has the new keys or is no longer ready.
@@ -51,12 +56,66 @@ pub(crate) fn ensure_network_keys(cluster: &mut Cluster) -> bool {
         return false;
     }
     cluster.encryption_key_lamport_clock = rand::random::<u16>().into();
+    create_keys(cluster);
+    true
+}
+
+fn create_keys(cluster: &mut Cluster) {
+    cluster.network_bootstrap_keys.clear();
     for subsystem in [SUBSYSTEM_GOSSIP, SUBSYSTEM_IPSEC] {
         for _ in 0..KEYS_PER_SUBSYSTEM {
             add_key(cluster, subsystem);
         }
     }
-    true
+}
+
+/// Replaces all keys of a restored cluster.
+///
+/// An Engine tells keys apart only by their Lamport times, and the lost cluster has gone on issuing
+/// keys since the backup. So has any earlier restore of the same backup. The clock therefore jumps
+/// to the Unix time in microseconds, which none of them has reached.
+pub(crate) fn replace_after_restore(cluster: &mut Cluster, now: Timestamp) {
+    let micros = u64::try_from(time::timestamp_nanos(&now) / 1000).unwrap_or(0);
+    let clock = &mut cluster.encryption_key_lamport_clock;
+    // The interim keys of a `transition` need unused times below the new keys.
+    *clock = micros.max(*clock).saturating_add(8 * INTERIM_KEY_GAP);
+    create_keys(cluster);
+}
+
+/// Returns the sets of keys that lead a running Engine from any set to `keys`, which it must get
+/// next. `keys` must stem from [`replace_after_restore`].
+///
+/// Of the new keys in a message, an Engine installs only the last of each subsystem. So each of the
+/// final keys `a`, `b` and `c` needs a message of its own. A set must have three entries and two
+/// distinct keys, so the interim keys `x` and `y` fill the first sets.
+///
+/// The key `x` is never installed. If it were the newest IPsec key that a message drops, the Engine
+/// would reset its encrypted overlays. It is therefore dropped together with `y`, and the interim
+/// keys for IPsec have the lowest times.
+pub(crate) fn transition(keys: &[EncryptionKey]) -> [Vec<EncryptionKey>; 3] {
+    let mut sets: [Vec<EncryptionKey>; 3] = Default::default();
+    for (subsystem, gaps) in [(SUBSYSTEM_IPSEC, [4, 3]), (SUBSYSTEM_GOSSIP, [2, 1])] {
+        let mut own = Vec::from_iter(keys.iter().filter(|key| key.subsystem == subsystem));
+        own.sort_by_key(|key| key.lamport_time);
+        let [a, b, _] = own[..] else { continue };
+        let [x, y] = &gaps.map(|gaps| interim_key(a, gaps));
+        for (set, entries) in sets.iter_mut().zip([[x, y, y], [x, y, a], [a, b, b]]) {
+            set.extend(entries.map(EncryptionKey::clone));
+        }
+    }
+    sets
+}
+
+/// Derives a key with an earlier time, so that every leader sends the same key for that time.
+fn interim_key(base: &EncryptionKey, gaps: u8) -> EncryptionKey {
+    let secret = hmac::Key::new(hmac::HMAC_SHA256, &base.key);
+    EncryptionKey {
+        key: hmac::sign(&secret, &[gaps]).as_ref()[..KEY_BYTES].to_vec(),
+        lamport_time: base
+            .lamport_time
+            .saturating_sub(u64::from(gaps) * INTERIM_KEY_GAP),
+        ..base.clone()
+    }
 }
 
 /// Replaces the oldest key of each subsystem.
@@ -80,7 +139,7 @@ fn add_key(cluster: &mut Cluster, subsystem: &str) {
     cluster.network_bootstrap_keys.push(EncryptionKey {
         subsystem: subsystem.to_owned(),
         algorithm: Algorithm::Aes128Gcm.into(),
-        key: rand::random::<[u8; 16]>().to_vec(),
+        key: rand::random::<[u8; KEY_BYTES]>().to_vec(),
         lamport_time: cluster.encryption_key_lamport_clock,
     });
 }
@@ -302,5 +361,28 @@ mod tests {
             .set_state(node_status::State::Ready);
         store.update(|tx| tx.update(engine)).await.unwrap();
         assert_eq!(rotations_from(&store, now + 1800).await, [0, 60]);
+    }
+
+    #[test]
+    fn restores_of_one_backup_never_reuse_a_lamport_time() {
+        let mut backup = Cluster::default();
+        ensure_network_keys(&mut backup);
+        let mut issued = std::collections::BTreeMap::new();
+        for (is_restored, seconds) in [(false, 0), (true, 1000), (true, 1001)] {
+            let mut cluster = backup.clone();
+            if is_restored {
+                replace_after_restore(&mut cluster, Timestamp { seconds, nanos: 0 });
+            }
+            for _ in 0..4 {
+                let mut keys = cluster.network_bootstrap_keys.clone();
+                if is_restored {
+                    keys.extend(transition(&keys).concat());
+                }
+                for key in keys {
+                    assert_eq!(*issued.entry(key.lamport_time).or_insert(key.clone()), key);
+                }
+                rotate(&mut cluster);
+            }
+        }
     }
 }

@@ -190,6 +190,9 @@ pub enum Remedy {
         addr: String,
     },
     KeepCopy,
+    /// End the pause after a restore.
+    Resume,
+    RemovePlaceholders,
     FreeAddresses,
     EnlargeNetwork,
     FreeSubnets,
@@ -406,6 +409,14 @@ impl Remedy {
             Remedy::RejoinCopy { addr } => {
                 format!("run `docker swarm leave` on the host at {addr}, and join it as a new node")
             }
+            Remedy::Resume => String::from(
+                "deploy your current stack files, then run `swarmctl cluster resume`, which shows \
+                 what it will stop",
+            ),
+            Remedy::RemovePlaceholders => String::from(
+                "save what you need of their logs and anonymous volumes, then run `swarmctl \
+                 cluster remove-placeholders`",
+            ),
             Remedy::KeepCopy => String::from(
                 "to go on with its volumes instead, shut both hosts down, and after a minute \
                  start only that one",
@@ -490,7 +501,7 @@ impl fmt::Display for Remedy {
     }
 }
 
-fn removal_flags(constraints: &[String]) -> String {
+pub(super) fn removal_flags(constraints: &[String]) -> String {
     let flag = |constraint: &String| format!("--constraint-rm {} ", shell_word(constraint));
     constraints.iter().map(flag).collect()
 }

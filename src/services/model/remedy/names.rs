@@ -41,7 +41,7 @@ impl NodeNames {
     }
 
     /// Returns the node's name if it is unique, or else its ID.
-    pub(super) fn word<'a>(&'a self, id: &'a str) -> &'a str {
+    pub(crate) fn word<'a>(&'a self, id: &'a str) -> &'a str {
         self.0.get(id).map_or(id, String::as_str)
     }
 }

@@ -9,7 +9,7 @@ use crate::api::admin::{StoredUpdates, UpdateRecord};
 use crate::api::naming::{node_name, short_task_name};
 use crate::api::release::command;
 use crate::api::task;
-use crate::api::types::{Node, Service, Task};
+use crate::api::types::{Node, Service, Task, Version};
 use crate::services::model::facts::TaskFacts;
 use crate::services::model::tasks::failures::{self, Failures};
 use crate::services::model::tasks::history::has_exited;
@@ -121,4 +121,20 @@ pub(super) fn previous_hold(
     }
     let hold = get(source, &service.id)?.previous_hold;
     Ok((hold != 0).then_some(hold))
+}
+
+/// Keeps the specs before the current one from being a fallback or an automatic rollback's target.
+pub(crate) fn bar_earlier_specs(tx: &mut Tx, service: &Service) -> Result<(), StoreError> {
+    let mut stored = get(&*tx, &service.id)?;
+    stored.barred_before = service.spec_version.unwrap_or_default().index;
+    tx.put_record(&stored, &service.id)
+}
+
+/// Returns true if [`bar_earlier_specs`] covers the spec with this version.
+pub(crate) fn is_barred(
+    source: &impl Source,
+    service_id: &str,
+    version: Option<Version>,
+) -> Result<bool, StoreError> {
+    Ok(version.unwrap_or_default().index < get(source, service_id)?.barred_before)
 }

@@ -302,6 +302,11 @@ fn rollback_blocker(tx: &Tx, service: &Service) -> Result<Option<String>, StoreE
             "the previous spec's release command has not succeeded".to_owned(),
         ));
     }
+    if records::is_barred(tx, &service.id, service.previous_spec_version)? {
+        return Ok(Some(
+            "the previous spec comes from a restored backup".to_owned(),
+        ));
+    }
     for network in attachments(previous) {
         if !tx.exists::<Network>(&network.target)? {
             return Ok(Some(format!("network {} no longer exists", network.target)));

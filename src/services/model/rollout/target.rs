@@ -98,6 +98,7 @@ pub(crate) fn of(
         && let Some(earlier) = last_good_for(source, service, old, occasion)?
             .or_else(|| kept_while_held(service, old, occasion))
         && can_follow(source, &earlier, old)?
+        && !records::is_barred(source, &service.id, earlier.spec_version)?
     {
         return Ok(Target::Earlier(Box::new(earlier)));
     }

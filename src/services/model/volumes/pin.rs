@@ -30,7 +30,7 @@ pub(super) fn applies(pin: &VolumePin, replica: &Replica, node: &Node) -> bool {
     is_for(pin, &replica.constraints) && admits(&replica.constraints, node)
 }
 
-pub(super) fn admits(constraints: &[String], node: &Node) -> bool {
+pub(crate) fn admits(constraints: &[String], node: &Node) -> bool {
     matches_all(&parse_all(constraints).unwrap_or_default(), node)
 }
 
@@ -184,7 +184,10 @@ pub(crate) fn record_removal(tx: &mut Tx, service: &Service) -> Result<(), Store
 }
 
 /// Returns the ID of the only node that meets the constraints, in whichever state it is.
-fn sole_node(source: &impl Source, constraints: &[String]) -> Result<Option<String>, StoreError> {
+pub(crate) fn sole_node(
+    source: &impl Source,
+    constraints: &[String],
+) -> Result<Option<String>, StoreError> {
     let constraints = parse_all(constraints).unwrap_or_default();
     let mut nodes = source.find::<Node>(By::All)?;
     nodes.retain(|node| pair::engine_id(node).is_none() && matches_all(&constraints, node));

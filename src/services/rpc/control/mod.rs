@@ -25,6 +25,7 @@ mod lookup;
 mod network;
 pub(crate) mod node;
 mod resource;
+mod restore;
 mod rpc;
 mod secret;
 pub(crate) mod service;
@@ -47,6 +48,7 @@ use crate::api::admin::history_server::HistoryServer;
 use crate::api::admin::join_tokens_server::JoinTokensServer;
 use crate::api::admin::nodes_server::NodesServer;
 use crate::api::admin::registries_server::RegistriesServer;
+use crate::api::admin::restore_server::RestoreServer;
 use crate::api::admin::{Actor, HistoryRecord};
 use crate::api::types::control_server::ControlServer;
 use crate::api::types::{
@@ -183,6 +185,7 @@ impl ControlService {
             .add_service(HistoryServer::new(self.clone()))
             .add_service(JoinTokensServer::new(self.clone()))
             .add_service(NodesServer::new(self.clone()))
+            .add_service(RestoreServer::new(self.clone()))
             .add_service(RegistriesServer::new(self.clone()));
         let routes = list::route::<ListConfigsRequest>(routes, self);
         let routes = list::route::<ListNetworksRequest>(routes, self);

@@ -34,6 +34,7 @@ use super::feed::{Feed, FeedSender, feed};
 use super::registry::session::OpenStream;
 use super::settings::ASSIGNMENT_EVENTS_MAX;
 use super::volumes::{self, Step, UNSTAGE_SUFFIX};
+use crate::api::admin::{RestorePhase, RestoredNode};
 use crate::api::presence;
 use crate::api::task::{READY, is_completed_job_task, is_runnable, is_terminal};
 use crate::api::types::assignment::Item;
@@ -48,8 +49,10 @@ use crate::runtime::blocking;
 use crate::services::model::csi::state::{can_unmount_released, current_secret, status};
 use crate::services::model::facts::without_internal_labels;
 use crate::services::model::registries;
+use crate::services::model::restore::{self, Gate};
 use crate::storage::{
-    Action, By, Change, EventBatch, Interest, ReadTx, RecvError, Store, StoreError, Subscription,
+    Action, By, Change, EventBatch, Interest, ReadTx, RecordTable, RecvError, Source as _, Store,
+    StoreError, Subscription,
 };
 
 /// A source of secrets, configs and registry credentials.
@@ -132,6 +135,7 @@ pub(crate) struct AssignmentSet {
     pending: BTreeMap<Key, PendingChange>,
     /// Sequence number of the last message.
     sequence: u64,
+    gate: Gate,
 }
 
 impl AssignmentSet {
@@ -544,7 +548,9 @@ impl AssignmentStream {
         feed_sender: &FeedSender<AssignmentsMessage>,
     ) -> Result<Infallible, DispatcherError> {
         let mut unpublished = self.unpublished.subscribe();
-        self.send(feed_sender).await?;
+        if self.set.gate != Gate::Closed {
+            self.send(feed_sender).await?;
+        }
         loop {
             tokio::select! {
                 biased;
@@ -568,8 +574,13 @@ impl AssignmentStream {
         batch: Result<EventBatch, RecvError>,
         feed_sender: &FeedSender<AssignmentsMessage>,
     ) -> Result<(), DispatcherError> {
+        // A restore is rare, so its rules are applied only by reading everything again.
+        let is_ordinary = |batch: &EventBatch| {
+            let mut changes = batch.changes.iter();
+            self.set.gate == Gate::Open && changes.all(|it| RecordTable::of(&it.object).is_none())
+        };
         match batch {
-            Ok(batch) => {
+            Ok(batch) if is_ordinary(&batch) => {
                 for change in &batch.changes {
                     if self.apply_change(change)?
                         && self.batch_timer.record_event(&self.active.pacer)
@@ -578,13 +589,14 @@ impl AssignmentStream {
                     }
                 }
             }
-            Err(RecvError::Lagged(_)) => {
+            Ok(_) | Err(RecvError::Lagged(_)) => {
                 // Give up this stream's place in the queue of the shared rate limiter (`Pacer`), so
                 // that other streams do not wait behind it while it reloads.
                 self.batch_timer.reset();
                 let set = std::mem::take(&mut self.set);
                 (self.set, self.events) = load(&self.active, &self.node_id, set).await?;
-                if !self.set.pending.is_empty() {
+                let is_first = self.set.sequence == 0 && self.set.gate != Gate::Closed;
+                if is_first || !self.set.pending.is_empty() {
                     self.send(feed_sender).await?;
                 }
             }
@@ -728,12 +740,40 @@ async fn load(
     blocking(move || {
         let _guards = guards;
         let interests = [Interest::TaskNode, Interest::VolumeNode].map(|of| of(node_id.clone()));
+        let mut interests = Vec::from(interests);
+        if store.view(|view| restore::concerns(view, &node_id))? {
+            interests.push(Interest::Records(RecordTable::Restore));
+            interests.push(Interest::record::<RestoredNode>(&node_id));
+        }
         let (tx, events) = store.view_and_watch(&interests, ReadTx::clone);
-        set.resync_volumes(&tx, &node_id)?;
-        set.resync(&tasks_to_assign(&tx, node_id, &set)?, &tx)?;
+        let restored = tx.get_record::<RestoredNode>(&node_id)?;
+        let phase = restore::phase(&tx)?;
+        set.gate = Gate::of(phase, restored.as_ref());
+        if set.gate == Gate::Closed {
+            return Ok((set, events));
+        }
+        if phase == RestorePhase::Running {
+            set.resync_volumes(&tx, &node_id)?;
+        }
+        let mut tasks = tasks_to_assign(&tx, node_id, &set)?;
+        if set.gate == Gate::StopsOnly {
+            tasks = without_starts(tasks);
+        }
+        let placeholders = restored.iter().flat_map(RestoredNode::placeholder_tasks);
+        tasks.extend(placeholders.map(Arc::new));
+        set.resync(&tasks, &tx)?;
         Ok((set, events))
     })
     .await
+}
+
+/// Leaves out the tasks that the node has yet to accept, and keeps the others from starting.
+fn without_starts(mut tasks: Vec<Arc<Task>>) -> Vec<Arc<Task>> {
+    tasks.retain(|task| !is_runnable(task) || task.status().state > TaskState::Assigned as i32);
+    for task in tasks.iter_mut().filter(|task| restore::may_start(task)) {
+        Arc::make_mut(task).desired_state = READY;
+    }
+    tasks
 }
 
 /// Returns true if the agent has nothing left to do for a task.

@@ -51,6 +51,8 @@ pub enum DispatcherError {
     SessionElsewhere,
     #[error("node is {0}; run `swarmctl doctor` on a manager")]
     Copied(Duplicate),
+    #[error("the Tasks stream cannot serve a restored cluster; use the Assignments stream")]
+    Restored,
     #[error("store error: {0}")]
     Store(#[from] StoreError),
     #[error("cannot decode a queued task: {0}")]
@@ -68,6 +70,7 @@ impl From<DispatcherError> for Status {
             DispatcherError::TooManyRegistrations(_)
             | DispatcherError::Busy(_)
             | DispatcherError::NotLocal
+            | DispatcherError::Restored
             | DispatcherError::SessionElsewhere
             | DispatcherError::Copied(_)
             | DispatcherError::ManagersUnknown => Code::Unavailable,

@@ -13,6 +13,8 @@
 //!
 //! * No call is answered before the new leader has loaded its full state. Engines delete every
 //!   container that is missing from a `COMPLETE` assignment message.
+//! * After a [restore](crate::services::model::restore), a node gets no assignments until it has
+//!   listed its tasks and the cluster has resumed.
 //! * A session exists only after its node is committed as ready. It ends with all its streams when
 //!   the node registers again, expires or is removed, or the term ends.
 //! * A task's observed state never decreases, and its desired state is never changed here.

@@ -11,10 +11,13 @@ use super::active::ActiveTerm;
 use super::error::DispatcherError;
 use super::feed::Feed;
 use super::local_path::LocalPath;
+use super::registry::inventory::Collector;
 use super::registry::session::LiveSession;
-use super::session::{self, Registration};
+use super::session::{self, Keys, Registration};
+use super::settings::AGENT_TIMEOUT;
 use super::writes::{NodeUpdate, TaskReport, supersedes};
 use super::{Dispatcher, assignments, task_stream, volumes};
+use crate::api::admin::RestoredNode;
 use crate::api::types::dispatcher_server::Dispatcher as DispatcherApi;
 use crate::api::types::update_task_status_request::TaskStatusUpdate;
 use crate::api::types::{
@@ -26,7 +29,9 @@ use crate::api::types::{
 use crate::api::{pair, task, time};
 use crate::identity::Caller;
 use crate::services::model::node_limits::truncate_status;
+use crate::services::model::restore;
 use crate::services::server::quota::Holder;
+use crate::storage::{ReadTx, Source as _};
 
 impl Dispatcher {
     /// Returns the authenticated caller, which must have a node ID, and the current term.
@@ -43,6 +48,35 @@ impl ActiveTerm {
     /// Returns the caller's session.
     fn session(&self, caller: &Caller, id: &str) -> Result<Arc<LiveSession>, DispatcherError> {
         self.registry.lock().session(&caller.node_id, id)
+    }
+
+    /// Adds status updates to the inventory that a node gives after a restore. Returns those about
+    /// tasks that the store has on this node.
+    fn collect_inventory(
+        &self,
+        session: &LiveSession,
+        updates: Vec<TaskStatusUpdate>,
+    ) -> Result<Vec<TaskStatusUpdate>, DispatcherError> {
+        let mut collector = session.collector.lock();
+        let Some(collector) = &mut *collector else {
+            return Ok(updates);
+        };
+        let view = self.store.view(ReadTx::clone);
+        let is_paused = restore::phase(&view)?.is_paused();
+        let mut known = Vec::new();
+        for update in updates {
+            let task = view.get::<Task>(&update.task_id)?;
+            if task.is_some_and(|it| task::is_placed(&it) && *it.node_id == *session.node_id) {
+                collector.add_known(&update.task_id);
+                known.push(update);
+            } else if let Some(status) = &update.status
+                && let Some(inventory) = collector.add_unknown(&update.task_id, status, is_paused)
+            {
+                self.writer
+                    .store_inventory(Arc::clone(&session.node_id), inventory);
+            }
+        }
+        Ok(known)
     }
 
     /// Validates status updates. Skips those without a status or for a deleted task, so that the
@@ -106,16 +140,41 @@ impl DispatcherApi for Dispatcher {
         let request = request.into_inner();
         let node = active.store.view(|tx| tx.get::<Node>(&caller.node_id));
         let node = node.map_err(DispatcherError::from)?;
+        if node.is_none()
+            && active
+                .store
+                .view(restore::phase)
+                .is_ok_and(|it| it.is_paused())
+        {
+            let id = caller.node_id.as_str();
+            let host = caller
+                .remote_addr
+                .map_or(id.to_owned(), |addr| addr.ip().to_string());
+            let record = active
+                .store
+                .update(|tx| restore::record_unknown_node(tx, id, &host));
+            // The agent calls again, so a write that fails is repeated.
+            let _ = tokio::time::timeout(AGENT_TIMEOUT, Box::pin(record)).await;
+        }
         if let Some(path) = node.as_deref().and_then(LocalPath::of) {
             if path.carries(&caller, &active.node_id) {
                 // The address of a local connection says nothing about the host.
                 caller.remote_addr = None;
             } else if active.cluster_info.borrow().autolock {
                 return Ok(Response::new(
-                    session::redirect(&active, &caller, &path).await,
+                    session::redirect(&active, &caller, &path, request.session_id).await,
                 ));
             }
         }
+        let restored = active
+            .store
+            .view(|view| view.get_record::<RestoredNode>(&caller.node_id));
+        let restored = restored.map_err(DispatcherError::from)?;
+        // An agent without an earlier session has just started, and has no keys to replace.
+        let keys = match &restored {
+            Some(node) if !node.has_keys && !request.session_id.is_empty() => Keys::OfLostCluster,
+            _ => Keys::Current,
+        };
         let registration = {
             let managers = active.managers.borrow();
             let manager_id = node.as_deref().and_then(pair::swarmd_id);
@@ -128,8 +187,9 @@ impl DispatcherApi for Dispatcher {
             )
         };
         let session = active.open_session(registration, received_at).await?;
+        *session.collector.lock() = restored.map(Collector::new);
         let stream = session.open_stream();
-        Ok(Response::new(session::start(&active, stream).await?))
+        Ok(Response::new(session::start(&active, stream, keys).await?))
     }
 
     async fn heartbeat(
@@ -137,10 +197,10 @@ impl DispatcherApi for Dispatcher {
         request: Request<HeartbeatRequest>,
     ) -> Result<Response<HeartbeatResponse>, Status> {
         let (caller, active) = self.accept(&request)?;
-        let period = active.jittered_period();
+        let mut period = active.jittered_period();
         let deadline = active.heartbeat_deadline(period);
         let session_id = &request.get_ref().session_id;
-        active.with_registry(|registry| -> Result<(), DispatcherError> {
+        let session = active.with_registry(|registry| {
             // A node that has missed a heartbeat is *late*, and shown as disconnected until now.
             if let Some(late_node) = registry.heartbeat(&caller.node_id, session_id, deadline)? {
                 active.writer.update_node(late_node, NodeUpdate::ready());
@@ -149,8 +209,16 @@ impl DispatcherApi for Dispatcher {
                 let node_id = caller.node_id.as_str().into();
                 active.writer.update_node(node_id, NodeUpdate::ready());
             }
-            Ok(())
+            registry.session(&caller.node_id, session_id)
         })?;
+        if let Some(collector) = &mut *session.collector.lock() {
+            if let Some(inventory) = collector.record_heartbeat() {
+                active
+                    .writer
+                    .store_inventory(Arc::clone(&session.node_id), inventory);
+            }
+            period = collector.heartbeat_period(period);
+        }
         Ok(Response::new(HeartbeatResponse {
             period: Some(time::from_std(period)),
         }))
@@ -164,7 +232,8 @@ impl DispatcherApi for Dispatcher {
         let request = request.into_inner();
         let session = active.session(&caller, &request.session_id)?;
         let report_count = request.updates.len();
-        let reports = active.validate_reports(&session.node_id, request.updates)?;
+        let updates = active.collect_inventory(&session, request.updates)?;
+        let reports = active.validate_reports(&session.node_id, updates)?;
         // Makes the end of the term wait for this call.
         let _tracked = active.tracker.token();
         tokio::select! {

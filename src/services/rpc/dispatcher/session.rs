@@ -27,14 +27,26 @@ use super::writes::{NodeUpdate, updated_node};
 use crate::api::types::{Node, NodeDescription, SessionMessage, WeightedPeer};
 use crate::api::{presence, time};
 use crate::identity::Caller;
+use crate::services::controllers::keys::network;
+use crate::services::controllers::restore::wait_for_phase;
 use crate::services::model::node_limits::truncate_description;
 use crate::services::server::quota::Holder;
 use crate::storage::{Action, EventBatch, Interest, RecvError, Store, Subscription, Table};
+
+/// The network keys of an agent.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Keys {
+    /// Those of this cluster, or none yet.
+    Current,
+    /// Those from before a restore, which may be newer than the backup's.
+    OfLostCluster,
+}
 
 /// Starts a session stream.
 pub(crate) async fn start(
     active: &Arc<ActiveTerm>,
     session: OpenStream,
+    keys: Keys,
 ) -> Result<Feed<SessionMessage>, DispatcherError> {
     let mut managers = active.managers.clone();
     tokio::select! {
@@ -53,6 +65,7 @@ pub(crate) async fn start(
     let mut stream = SessionStream {
         store: active.store.clone(),
         session_id: session.id.clone(),
+        keys,
         cluster,
         cluster_changes,
         managers: Vec::new(),
@@ -67,15 +80,17 @@ pub(crate) async fn start(
 }
 
 /// Returns a stream that gives an Engine no session, but only its list of managers. It may not
-/// know its local path yet.
+/// know its local path yet. The Engine keeps its `session_id`, which shows that it has not restarted.
 pub(crate) async fn redirect(
     active: &ActiveTerm,
     caller: &Caller,
     path: &LocalPath<'_>,
+    session_id: String,
 ) -> Feed<SessionMessage> {
     active.registry.lock().turn_away(&caller.node_id);
     tokio::time::sleep(REDIRECT_DELAY).await;
     let mut message = SessionMessage {
+        session_id,
         managers: usable_managers(&active.managers.borrow()),
         ..Default::default()
     };
@@ -99,7 +114,7 @@ async fn run(
             EndReason::Stopped => DispatcherError::MustDisconnect,
             EndReason::Replaced | EndReason::Expired | EndReason::Removed => reason.error(),
         },
-        Err(error) = stream.send_updates(&feed_sender) => error,
+        Err(error) = stream.send_all(&session, &feed_sender) => error,
     };
     if matches!(error, DispatcherError::MustDisconnect) {
         stream.update_cluster();
@@ -114,6 +129,7 @@ async fn run(
 struct SessionStream {
     store: Store,
     session_id: String,
+    keys: Keys,
     cluster: Arc<ClusterInfo>,
     cluster_changes: watch::Receiver<Arc<ClusterInfo>>,
     managers: Vec<WeightedPeer>,
@@ -138,9 +154,55 @@ impl SessionStream {
             session_id: self.session_id.clone(),
             node: Some(node),
             managers,
-            network_bootstrap_keys: self.cluster.network_keys.clone(),
+            network_bootstrap_keys: match self.keys {
+                Keys::Current => self.cluster.network_keys.clone(),
+                Keys::OfLostCluster => Vec::new(),
+            },
             root_ca: self.cluster.root_ca.clone(),
         }
+    }
+
+    /// Sends the session's messages, until an error occurs.
+    ///
+    /// After a restore, the Engines keep their keys until the cluster resumes, and then all change
+    /// them at once. If each did so on connecting, the overlays would be split until the last had.
+    async fn send_all(
+        &mut self,
+        session: &LiveSession,
+        feed_sender: &FeedSender<SessionMessage>,
+    ) -> Result<Infallible, DispatcherError> {
+        if self.keys == Keys::OfLostCluster {
+            // Boxed, so that other sessions do not hold space for it.
+            Box::pin(self.replace_keys(feed_sender)).await?;
+        }
+        if let Some(collector) = &mut *session.collector.lock() {
+            collector.record_keys();
+        }
+        self.send_updates(feed_sender).await
+    }
+
+    /// Sends messages without keys during the pause, and then those that lead to the current keys.
+    async fn replace_keys(
+        &mut self,
+        feed_sender: &FeedSender<SessionMessage>,
+    ) -> Result<(), DispatcherError> {
+        let store = self.store.clone();
+        tokio::select! {
+            biased;
+            resumed = wait_for_phase(&store, |phase| !phase.is_paused()) => resumed?,
+            Err(error) = self.send_updates(feed_sender) => return Err(error),
+        }
+        for network_bootstrap_keys in network::transition(&self.cluster.network_keys) {
+            let message = SessionMessage {
+                network_bootstrap_keys,
+                ..self.message()
+            };
+            if !feed_sender.send(message).await {
+                return Err(DispatcherError::Stopped);
+            }
+        }
+        self.keys = Keys::Current;
+        Ok(())
     }
 
     /// Sends the message initially and after each change, until an error occurs.

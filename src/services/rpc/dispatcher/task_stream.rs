@@ -18,6 +18,7 @@ use super::settings::ASSIGNMENT_EVENTS_MAX;
 use crate::api::presence;
 use crate::api::types::{Task, TaskState, TasksMessage};
 use crate::services::model::facts::without_internal_labels;
+use crate::services::model::restore;
 use crate::storage::{Action, By, Change, Interest, RecvError, Subscription};
 
 /// Starts a task stream for a session.
@@ -25,6 +26,12 @@ pub(crate) fn start(
     active: &Arc<ActiveTerm>,
     session: OpenStream,
 ) -> Result<Feed<TasksMessage>, DispatcherError> {
+    if active
+        .store
+        .view(|view| restore::concerns(view, &session.node_id))?
+    {
+        return Err(DispatcherError::Restored);
+    }
     let mut stream = TaskStream {
         active: Arc::clone(active),
         node_id: Arc::clone(&session.node_id),

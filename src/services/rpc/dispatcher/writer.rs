@@ -25,6 +25,7 @@ use crate::api::time;
 use crate::api::types::{Task, TaskState};
 use crate::services::leader::Term;
 use crate::services::leader::waits::Wait;
+use crate::services::model::restore::Inventory;
 use crate::storage::{By, ProposeError, Store, StoreError};
 
 /// The name of the flush loop in metrics.
@@ -47,6 +48,7 @@ struct WriteQueue {
     nodes_to_orphan: BTreeSet<Arc<str>>,
     /// Node ID and volume ID, at most once for each stored publish status.
     unpublished: BTreeSet<(Arc<str>, String)>,
+    inventories: BTreeMap<Arc<str>, Inventory>,
 }
 
 impl WriteQueue {
@@ -55,6 +57,7 @@ impl WriteQueue {
             && self.nodes.is_empty()
             && self.nodes_to_orphan.is_empty()
             && self.unpublished.is_empty()
+            && self.inventories.is_empty()
     }
 
     fn has_full_batch(&self) -> bool {
@@ -91,6 +94,9 @@ impl WriteQueue {
             }
             Write::Orphan(node_id, _) => {
                 self.nodes_to_orphan.insert(node_id);
+            }
+            Write::Inventory(node_id, older) => {
+                self.inventories.entry(node_id).or_insert(older);
             }
             Write::Unpublished(node_id, volume_id) => {
                 self.unpublished.insert((node_id, volume_id));
@@ -168,6 +174,11 @@ impl Writer {
     /// Queues the report that a node no longer has a volume mounted.
     pub(crate) fn confirm_unpublished(&self, node_id: Arc<str>, volume_id: String) {
         self.with_queue(|queued| queued.unpublished.insert((node_id, volume_id)));
+    }
+
+    /// Queues the tasks that a node has listed after a restore.
+    pub(crate) fn store_inventory(&self, node_id: Arc<str>, inventory: Inventory) {
+        self.with_queue(|queued| queued.inventories.insert(node_id, inventory));
     }
 
     /// Queues all of the reports or none, waiting up to [`AGENT_TIMEOUT`] for capacity.
@@ -280,6 +291,14 @@ impl Writer {
         let unpublished = queued.unpublished.into_iter();
         let unpublished = unpublished.map(|(node_id, id)| Write::Unpublished(node_id, id));
         result = result.and(self.write_or_requeue(unpublished.collect()).await);
+        let inventories = queued.inventories.into_iter();
+        let inventories = inventories.map(|(node_id, it)| Write::Inventory(node_id, it));
+        // A node's first assignments rely on the statuses that it has reported with its inventory.
+        if result.is_ok() {
+            result = self.write_or_requeue(inventories.collect()).await;
+        } else {
+            self.requeue(inventories);
+        }
         for node_id in queued.nodes_to_orphan {
             result = result.and(self.orphan(node_id).await);
         }

@@ -20,6 +20,7 @@ use crate::api::types::{Node, NodeDescription, NodeStatus, Task, TaskState, Task
 use crate::api::{task, time};
 use crate::services::model::csi::state::confirm_unpublished;
 use crate::services::model::facts::{Interruption, TaskFacts};
+use crate::services::model::restore::Inventory;
 use crate::services::model::tasks::lifecycle::with_status;
 use crate::services::model::volumes::tasks::before_report;
 use crate::storage::metrics::observe;
@@ -92,6 +93,8 @@ pub(crate) enum Write {
     Orphan(Arc<str>, String),
     /// A node ID and the ID of a volume that the node no longer has mounted.
     Unpublished(Arc<str>, String),
+    /// A node ID and the tasks that the node has listed after a restore.
+    Inventory(Arc<str>, Inventory),
 }
 
 /// The effect of a write.
@@ -120,6 +123,7 @@ impl Write {
             Write::Task(report) => format!("status of task {}", report.task_id),
             Write::Orphan(_, task_id) => format!("orphaned state of task {task_id}"),
             Write::Unpublished(_, volume_id) => format!("status of volume {volume_id}"),
+            Write::Inventory(node_id, _) => format!("tasks of node {node_id}"),
         }
     }
 
@@ -138,6 +142,7 @@ impl Write {
             Write::Orphan(node_id, task_id) if context.registry.lock().is_down(node_id) => {
                 update_if_changed(tx, task_id, |task| orphaned_task(task, node_id))
             }
+            Write::Inventory(node_id, it) => it.store(tx, node_id).map(|()| Outcome::Done),
             Write::Orphan(..) => Ok(Outcome::Done),
             Write::Unpublished(node_id, volume_id) => {
                 confirm_unpublished(tx, volume_id, node_id).map(|()| Outcome::Done)

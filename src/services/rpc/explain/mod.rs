@@ -30,6 +30,7 @@ use crate::services::controllers::scheduler::SchedulerView;
 use crate::services::leader::reconcile::Now;
 use crate::services::model::cluster::default_cluster;
 use crate::services::model::progress::{Nodes, Progress, TaskScan};
+use crate::services::model::restore;
 use crate::services::model::rollout::records;
 use crate::services::model::tasks::lifecycle::{IdSource, TaskFactory};
 use crate::services::model::wait::Waits;
@@ -192,7 +193,10 @@ impl Orchestration for Explainer {
     }
 }
 
-/// Returns the retryable error for a manager whose scheduler is not running.
-fn not_leader_error() -> ControlError {
+/// Returns the error for a manager whose scheduler is not running.
+fn no_scheduler_error(view: &ReadTx) -> ControlError {
+    if restore::phase(view).is_ok_and(|phase| phase.is_paused()) {
+        return ControlError::precondition(restore::PAUSED);
+    }
     ControlError::Store(StoreError::Propose(ProposeError::NotLeader))
 }

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
-use super::{ExplainContext, not_leader_error};
+use super::{ExplainContext, no_scheduler_error};
 use crate::api::admin::{PlannedMove, RebalanceRequest, RebalanceResponse};
 use crate::api::naming::{node_display_name, short_task_name};
 use crate::api::task::{self, RUNNING};
@@ -103,7 +103,7 @@ fn plan_spread(
         candidates.insert(candidate.service.id.clone(), candidate);
     }
     let moves = context.scheduler.rebalance(movable, MOVES_PER_PLAN_MAX);
-    let moves = moves.ok_or_else(not_leader_error)?;
+    let moves = moves.ok_or_else(|| no_scheduler_error(context.view))?;
 
     let mut moves_per_service: BTreeMap<String, u64> = BTreeMap::new();
     let mut blocked_services = HashSet::new();

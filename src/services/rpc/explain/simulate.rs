@@ -7,7 +7,7 @@ use std::sync::Arc;
 use prost::Message as _;
 use tokio::time::Instant;
 
-use super::{ExplainContext, not_leader_error};
+use super::{ExplainContext, no_scheduler_error};
 use crate::api::admin::{NodeShare, SimulateServiceResponse};
 use crate::api::ids::new_id;
 use crate::api::naming::node_display_name;
@@ -42,7 +42,7 @@ pub(super) fn run(
     };
     let notes = notes(context, &service)?;
     let model = context.scheduler.copy_for_dry_run(&service);
-    let mut model = model.ok_or_else(not_leader_error)?;
+    let mut model = model.ok_or_else(|| no_scheduler_error(context.view))?;
     let (desired, mut slots) = slots_to_simulate(&service, &model);
     slots.truncate(TASK_BYTES_MAX / service.encoded_len());
     let tasks = build_tasks(context, &service, &slots)?;

@@ -76,6 +76,7 @@ impl Agent {
         let session_id = self.receive(messages.next().await?.ok()?);
         // The request may have waited through an election.
         self.with_host(|host| host.registered_at = Some(Instant::now()));
+        self.with_host(Host::begin_session);
         self.backoff.reset();
 
         let request = self.request(AssignmentsRequest {

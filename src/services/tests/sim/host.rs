@@ -422,6 +422,13 @@ impl Host {
         }
     }
 
+    /// Queues a report of every task, which an Engine sends without waiting for its assignments.
+    pub(super) fn begin_session(&mut self) {
+        for container in &mut self.containers {
+            container.is_reported = false;
+        }
+    }
+
     /// Applies assignments. The container of a task that is no longer assigned stops in the
     /// background, and delays no other.
     pub(super) fn assign(&mut self, message: AssignmentsMessage) {
@@ -456,7 +463,12 @@ impl Host {
                 Some(container) if is_removal => container.is_assigned = false,
                 Some(container) => {
                     container.is_assigned = true;
-                    container.task = task;
+                    let desired_state = task.desired_state.max(container.task.desired_state);
+                    // A container keeps its spec if it is assigned as a placeholder.
+                    if !task.service_id.is_empty() {
+                        container.task = task;
+                    }
+                    Arc::make_mut(&mut container.task).desired_state = desired_state;
                 }
                 None if is_removal => {}
                 None => self.accept(task),

@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::disks::{Call, Fault, Plugins};
+use super::oracle::{Oracle, Restored};
 use super::{Model, Rule, SharedModel, Trace};
 use crate::api::roles::Role;
 use crate::api::types::node_spec::Availability;
@@ -20,7 +21,7 @@ use crate::api::types::{Node, Peer, WeightedPeer};
 use crate::identity::SecurityConfig;
 use crate::identity::testutil::TestCluster;
 use crate::manager::wiring::{LeaderParts, leader_services};
-use crate::services::bootstrap::{BootstrapConfig, ensure_initial_objects};
+use crate::services::bootstrap::{BootstrapConfig, begin_restore, ensure_initial_objects};
 use crate::services::controllers::allocator::Allocator;
 use crate::services::controllers::scheduler::{SchedulerLoop, SchedulerView};
 use crate::services::leader::reconcile::{Now, Reconciler as _};
@@ -32,6 +33,7 @@ use crate::services::rpc::dispatcher::{ColdStart, Dispatcher, MANAGER_WEIGHT, Se
 use crate::services::rpc::explain::Explainer;
 use crate::services::testutil::group::FakeGroup;
 use crate::storage::testutil::TestStore;
+use crate::storage::{CommittedEntry, Payload};
 
 pub(super) const MANAGER_ID: &str = "manager";
 
@@ -142,6 +144,41 @@ impl Managers {
         cold_start.begin(Instant::now(), self.store.applied());
         self.dispatcher
             .send_replace(new_dispatcher(&self.peers, cold_start));
+        self.elect();
+    }
+
+    /// Replaces the managers with one that starts from the log entries of a backup.
+    pub(super) async fn restore(&mut self, backup: &[(u64, Vec<u8>)]) {
+        self.kill_leader().await;
+        // The hosts receive what the lost leader has sent.
+        sleep(Duration::from_secs(1)).await;
+        let store = TestStore::new();
+        store.lose_leadership();
+        let mut oracle = Oracle::new(&store);
+        oracle.restored = Some(Restored::default());
+        for (index, request) in backup {
+            let entry = || CommittedEntry {
+                index: *index,
+                term: 1,
+                payload: Payload::Request(request.clone().into()),
+            };
+            store.proposer().add_to_history(vec![entry()]);
+            store.apply(vec![entry()]).expect("apply the backup");
+            oracle.judge_commits(&Default::default(), &mut Trace::new());
+        }
+        oracle.restored = Some(Restored::new(&oracle.facts, &self.model.lock().hosts));
+        self.model.lock().oracle = oracle;
+        store.lead(self.raft_term);
+        begin_restore(&store).await.expect("pause the cluster");
+        store.lose_leadership();
+        self.model.lock().judge_commits();
+
+        let (security, group) = (self.security.clone(), self.group.clone());
+        let control = ControlService::new(store.store(), security, group, Default::default());
+        self.control = control.with_allocator(self.allocator.clone());
+        self.store = Arc::new(store);
+        self.dispatcher
+            .send_replace(new_dispatcher(&self.peers, ColdStart::default()));
         self.elect();
     }
 

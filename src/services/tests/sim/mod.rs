@@ -20,6 +20,7 @@
 //! is a [`Rule`], and a check in the [`oracle`].
 
 mod agent;
+mod backups;
 mod costs;
 mod disks;
 mod doctor;
@@ -150,6 +151,11 @@ enum Rule {
     StartsInOrder,
     /// A stopped service has no container and raises no alarm.
     StaysStopped,
+    /// A restored cluster starts, stops and deletes no container until the operator agrees.
+    RestoreAsksFirst,
+    /// After a restore, no task starts beside an unknown container or a second writer, or with an
+    /// older spec than was deployed during the pause.
+    RestoreKeepsData,
     /// Once faults end, every service reaches full scale, if need be through doctor's remedies.
     Recovers,
     /// A service that is below its scale for ten minutes has a finding.
@@ -175,6 +181,14 @@ struct Trace {
 }
 
 impl Trace {
+    fn new() -> Trace {
+        Trace {
+            started: Instant::now(),
+            text: String::new(),
+            violation: None,
+        }
+    }
+
     fn log(&mut self, event: fmt::Arguments<'_>) {
         if self.violation.is_none() {
             let millis = self.started.elapsed().as_millis();
@@ -258,6 +272,7 @@ impl Model {
 struct Simulation {
     model: SharedModel,
     managers: Managers,
+    archive: backups::Archive,
     /// The Engines and agents, which end only by panicking.
     host_tasks: JoinSet<()>,
 }
@@ -270,15 +285,12 @@ impl Simulation {
             hosts: Hosts::new(),
             disks: Disks::default(),
             oracle: Oracle::new(&store),
-            trace: Trace {
-                started: Instant::now(),
-                text: String::new(),
-                violation: None,
-            },
+            trace: Trace::new(),
         }));
         Simulation {
             managers: Managers::start(store, model.clone()).await,
             model,
+            archive: Default::default(),
             host_tasks: JoinSet::new(),
         }
     }
@@ -317,7 +329,8 @@ impl Simulation {
     /// Lets time pass without any request or new fault.
     async fn wait(&self, duration: Duration) {
         sleep(duration).await;
-        if duration >= REACTION_TIME && self.managers.is_idle().await {
+        let is_restored = self.model.lock().oracle.restored.is_some();
+        if duration >= REACTION_TIME && !is_restored && self.managers.is_idle().await {
             rollouts::check(self).await;
             stack::check_alarms(self);
             let Model {

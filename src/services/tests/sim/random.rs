@@ -332,6 +332,30 @@ const STACK: Theme = Theme {
     ending: "check",
 };
 
+/// The last backup is taken at any moment, also in the middle of a deploy.
+const BACKUPS: Theme = Theme {
+    prelude: "backup create",
+    services: SERVICES,
+    service_count: 1..=3,
+    events: &[
+        "backup create",
+        "update $service image={v2|v3}; wait {0ms|5ms|50ms|1s|3s}; backup create",
+        "update $service image={v2|v3|large|$bad}",
+        "update $service image={v4|v5} {|on=$node|release-command=migrate}",
+        "update {web|shards} replicas={0|1|4}",
+        "crash $service",
+        "remove $service then $deploy",
+        "drain $node then activate $node",
+        "{power-off|shut-down} $node then boot $node",
+        "unplug $node then plug-in $node",
+    ],
+    ending: "{||unplug $node|power-off $node|shut-down $node}; backup restore; {|boot $node}; \
+        wait {0s|5s|15s|40s}; {||fail-over 1s|crash $service|unplug $others|backup restore}; \
+        {|backup redeploy|backup redeploy}; {||update $service image=$bad}; wait {0s|20s|200s}; \
+        backup resume; wait {5ms|1s|8s|60s}; {||fail-over 1s|interrupt 1|power-cut 5s}; \
+        {|wait 150s}; check",
+};
+
 /// The time between two events. The values fall within a pass, and on both sides of the restart
 /// delay, the monitor period and the heartbeat deadline.
 const PAUSE: &str = "{|wait 5ms|wait 200ms|wait 1s|wait 3s|wait 7s|wait 12s|wait 25s}";
@@ -596,9 +620,15 @@ mod counted {
     }
 
     #[test]
+    fn rules_hold_for_backups() {
+        let seeds = selected_seeds().unwrap_or(0..short_or_full(20, SOAK_SEEDS / 2));
+        run_seeds(&BACKUPS, seeds);
+    }
+
+    #[test]
     fn seed_gives_the_same_trace_twice() {
         for seed in selected_seeds().unwrap_or(0..short_or_full(4, 100)) {
-            for theme in [&GENERAL, &CLUSTER_VOLUMES, &SPECS, &STACK] {
+            for theme in [&GENERAL, &CLUSTER_VOLUMES, &SPECS, &STACK, &BACKUPS] {
                 let script = Generator::generate(theme, seed).join("\n");
                 let [first, second] = [(); 2].map(|()| {
                     let mut runner = ScriptRunner::new();

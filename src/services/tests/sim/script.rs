@@ -37,6 +37,7 @@
 //! | `take-port NODE PORT`, `resize NODE CPUS` | takes a port or processors from tasks |
 //! | `plugins NODE [LIMIT]`, `no-plugins NODE` | enables its CSI plugins, or disables them |
 //! | `volume ...` | acts on cluster volumes; see [`volumes`] |
+//! | `backup ...` | takes or restores a backup; see [`backups`] |
 //! | `fail-over TIME` | kills the leader; the election takes this long |
 //! | `interrupt N [REQUEST]` | kills the leader during its next proposals, of which N still commit |
 //! | `power-cut TIME` | turns everything off; only the managers return, after this time |
@@ -56,7 +57,9 @@ use tonic::Status;
 use super::host::{Host, Phase, SLOT_TEMPLATE, service_name, volume_mounts};
 use super::operator::{Operator, container_mut};
 use super::oracle::{AFFINITY, is_wanted};
-use super::{Rule, Simulation, Violation, doctor, live_containers, recovery, rollouts, volumes};
+use super::{
+    Rule, Simulation, Violation, backups, doctor, live_containers, recovery, rollouts, volumes,
+};
 use crate::api::admin::RestoreHistoryRequest;
 use crate::api::labels::{DRAIN_DEADLINE_LABEL, PREFIX, SCHEDULE_LABEL};
 use crate::api::naming::STACK_LABEL;
@@ -165,7 +168,11 @@ async fn run_command(sim: &mut Simulation, command: &Command) -> ScriptResult<St
             }
             return Ok(output);
         }
-        "check" => return Ok(recovery::check(sim).await),
+        "check" => {
+            backups::finish(sim).await?;
+            return Ok(recovery::check(sim).await);
+        }
+        "backup" => return backups::run_command(sim, word(args)?).await,
         "volume" => return volumes::run_command(sim, args).await,
         "wait" => sim.wait(parse_duration(word(args)?)?).await,
         "cluster" => set_up(sim, args).await?,

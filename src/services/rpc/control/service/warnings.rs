@@ -17,6 +17,7 @@ use crate::services::model::csi;
 use crate::services::model::csi::{claims, owners};
 use crate::services::model::diagnosis;
 use crate::services::model::remedy::Remedy;
+use crate::services::model::restore;
 use crate::services::model::rollout::dependencies;
 use crate::services::model::volumes::decision::{Decision, Home, by_node, list};
 use crate::services::model::volumes::homes::Homes;
@@ -41,6 +42,12 @@ pub(super) async fn respond<T>(
     let container = service.spec().task().container();
     let mut texts = Vec::from_iter(old.as_deref().and_then(|old| describe_stop(old, &service)));
     texts.extend(describe_failed_command(&service));
+    if store
+        .view(restore::phase)
+        .is_ok_and(|phase| phase.is_paused())
+    {
+        texts.push(restore::PAUSED.to_owned());
+    }
     if !container.mounts.is_empty()
         || (old.is_some() && !container.secrets.is_empty())
         || stack::has_dependencies(service.spec())

@@ -10,6 +10,7 @@
 //! and its next deadline is the time at which its tasks are orphaned.
 
 pub(crate) mod duplicate_node;
+pub(crate) mod inventory;
 pub(crate) mod session;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};

@@ -4,8 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use parking_lot::Mutex;
 use tokio::sync::{SetOnce, watch};
 
+use super::inventory::Collector;
 use crate::api::ids;
 use crate::services::rpc::dispatcher::error::DispatcherError;
 
@@ -40,6 +42,8 @@ pub(crate) struct LiveSession {
     pub id: String,
     /// The IDs of the volumes that the node has unpublished, and has yet to unstage.
     pub unpublished: watch::Sender<BTreeSet<String>>,
+    /// Set if the node had a record of a restore when it last connected.
+    pub collector: Mutex<Option<Collector>>,
     ended: SetOnce<EndReason>,
     open_streams: AtomicUsize,
 }
@@ -50,6 +54,7 @@ impl LiveSession {
             node_id,
             id: ids::new_id(),
             unpublished: watch::Sender::default(),
+            collector: Mutex::default(),
             ended: SetOnce::new(),
             open_streams: AtomicUsize::new(0),
         }

@@ -7,6 +7,7 @@
 //! happen soon is listed by a periodic survey; see [`backlog`].
 
 mod backlog;
+mod backups;
 mod commands;
 mod data;
 mod facts;
@@ -34,6 +35,7 @@ use crate::api::types::{Node, Service, Task, TaskState};
 use crate::services::controllers::allocator::Allocator;
 use crate::storage::{Action, AnyObject, Change, Interest, Store, Subscription};
 use backlog::Backlog;
+pub(super) use backups::Restored;
 use commands::Commands;
 pub(super) use data::Consent;
 use data::Data;
@@ -57,6 +59,8 @@ pub(super) struct Oracle {
     pub facts: Facts,
     pub releases: Releases,
     pub backlog: Backlog,
+    /// Replaces the other judges once a backup has been restored.
+    pub restored: Option<Restored>,
     commands: Commands,
     data: Data,
     order: Order,
@@ -73,6 +77,7 @@ impl Oracle {
             facts: Facts::default(),
             releases: Releases::default(),
             backlog: Backlog::default(),
+            restored: None,
             commands: Commands::default(),
             data: Data::default(),
             order: Order::default(),
@@ -86,6 +91,10 @@ impl Oracle {
     pub(super) fn judge_commits(&mut self, hosts: &Hosts, trace: &mut Trace) {
         while let Some(batch) = self.commits.try_recv().expect("receive commits") {
             self.facts.observe(&batch, trace);
+            if let Some(restored) = &mut self.restored {
+                restored.judge_commit(&batch, hosts, trace);
+                continue;
+            }
             self.rollouts.judge(&batch, &self.facts, trace);
             self.releases.judge(&batch, &self.facts, hosts, trace);
             self.order.judge(&batch, &self.facts, hosts, trace);
@@ -172,6 +181,9 @@ impl Oracle {
 
     /// Lists the work that the leader has yet to do, and judges its age.
     pub(super) fn survey(&mut self, hosts: &Hosts, allocator: &Allocator, trace: &mut Trace) {
+        if self.restored.is_some() {
+            return;
+        }
         let (facts, backlog) = (&self.facts, &mut self.backlog);
         commands::survey(facts, backlog);
         self.order.survey(facts, hosts, backlog);
@@ -188,12 +200,18 @@ impl Oracle {
 
     /// Judges the assignments on which a host is about to act.
     pub(super) fn judge_assignments(&self, host: &Host, trace: &mut Trace) {
+        if let Some(restored) = &self.restored {
+            return restored.judge_assignments(host, trace);
+        }
         placement::judge_ports(host, &self.facts, trace);
         replacements::judge_mounts(host, &self.facts, trace);
     }
 
     /// Judges a task whose process has just started, and then lets it write.
     pub(super) fn judge_start(&mut self, task: &Task, hosts: &mut Hosts, trace: &mut Trace) {
+        if let Some(restored) = &self.restored {
+            return restored.judge_start(task, &self.facts, hosts, trace);
+        }
         self.data.judge_start(task, &self.facts, hosts, trace);
         self.commands.judge_start(task, &self.facts, hosts, trace);
         overlap::judge_start(task, &self.facts, hosts, trace);
@@ -208,7 +226,9 @@ impl Oracle {
 
     /// Notes that containers may have ended.
     pub(super) fn observe_hosts(&mut self, hosts: &mut Hosts) {
-        self.data.let_survivors_write(&self.facts, hosts);
+        if self.restored.is_none() {
+            self.data.let_survivors_write(&self.facts, hosts);
+        }
     }
 
     /// Judges the running containers, some time after the last request.

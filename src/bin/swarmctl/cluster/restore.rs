@@ -1,0 +1,190 @@
+//! `swarmctl cluster resume`, `remove-placeholders` and `check-downgrade`.
+
+use std::time::Duration;
+
+use anyhow::{bail, ensure};
+use tokio::time::{Instant, sleep, timeout};
+use tonic::transport::Channel;
+
+use crate::context::{Context, RESPONSE_BYTES_MAX};
+use crate::prompt::ask;
+use swarm_manager::api::admin::restore_client::RestoreClient;
+use swarm_manager::api::admin::{
+    CheckDowngradeRequest, GetRestoreReportRequest, RemovePlaceholdersRequest, RestorePhase,
+    RestoreReport, ResumeClusterRequest,
+};
+use swarm_manager::cli::output::{print_line, print_text, print_text_or_message, sanitize};
+use swarm_manager::cli::restore::{ContainerNames, containers, describe, silent_nodes};
+use swarm_manager::docker_api::Upstream;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// A node is down after 30 s, and one that connects just before that needs 10 s to report.
+const REPORTS_WAIT_MAX: Duration = Duration::from_secs(45);
+/// The leader waits for placeholders for less than two minutes.
+const STOPPING_WAIT_MAX: Duration = Duration::from_secs(150);
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(5);
+
+const ADVICE: &str = "\
+The cluster is paused: no container starts or stops. Before you resume it:
+  1. Deploy your current stack files, so that no service returns to an older version.
+  2. Constrain each database that the backup lacks to its node, which the cluster does not know.
+Resuming stops the containers that the backup lacks, and keeps their logs and volumes.
+";
+const STAYS_PAUSED: &str = "The cluster stays paused until you run `swarmctl cluster resume`.";
+
+/// The answer to the question whether to go ahead.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Consent {
+    Given,
+    Ask,
+    Withheld,
+}
+
+impl Consent {
+    fn obtain(self, question: &str) -> anyhow::Result<bool> {
+        Ok(self == Consent::Given || (self == Consent::Ask && ask(question)?))
+    }
+}
+
+#[derive(clap::Args)]
+pub struct Args {
+    /// Do not ask
+    #[arg(short, long)]
+    yes: bool,
+    /// Only show what would be affected
+    #[arg(long, conflicts_with = "yes")]
+    dry_run: bool,
+}
+
+impl Args {
+    pub fn consent(&self) -> Consent {
+        if self.yes {
+            Consent::Given
+        } else if self.dry_run {
+            Consent::Withheld
+        } else {
+            Consent::Ask
+        }
+    }
+}
+
+/// Waits briefly for the nodes, prints how they differ from the restored state, and resumes.
+pub async fn resume(context: &Context, consent: Consent) -> anyhow::Result<()> {
+    let mut report = fetch(context).await?;
+    if report.is_preliminary {
+        eprintln!("Waiting for the nodes to report their containers...");
+        report = poll(context, REPORTS_WAIT_MAX, |it| it.is_preliminary).await?;
+    }
+    if report.phase().is_paused() {
+        let text = describe(&report, &local_containers().await) + ADVICE;
+        print_text_or_message(context.format, &text, &report)?;
+        if !consent.obtain("Resume now?")? {
+            eprintln!("{STAYS_PAUSED}");
+            return Ok(());
+        }
+        client(context)
+            .resume_cluster(ResumeClusterRequest {})
+            .await?;
+        eprintln!("Waiting for unknown containers to stop...");
+    }
+    let is_restoring = |report: &RestoreReport| report.phase() != RestorePhase::Running;
+    let report = poll(context, STOPPING_WAIT_MAX, is_restoring).await?;
+    ensure!(
+        !is_restoring(&report),
+        "the cluster has not resumed in time; run `swarmctl doctor`"
+    );
+    let mut text = format!("The cluster is running.\n{}", silent_nodes(&report));
+    for node in &report.nodes {
+        if node.state.as_ref().is_some_and(|it| it.running_count() > 0) {
+            let name = &node.name;
+            text += &format!("Node {name} starts no task until its unknown containers stop.\n");
+        }
+    }
+    if !containers(&report, &ContainerNames::new()).is_empty() {
+        text += "The containers that the backup lacks stay until you run `swarmctl cluster \
+                 remove-placeholders`.\n";
+    }
+    print_text_or_message(context.format, &text, &report)
+}
+
+pub async fn remove_placeholders(context: &Context, consent: Consent) -> anyhow::Result<()> {
+    let list = containers(&fetch(context).await?, &local_containers().await);
+    if list.is_empty() {
+        return print_line("There are no placeholders.");
+    }
+    print_text(&list)?;
+    if consent.obtain("Delete the stopped ones, with their logs and anonymous volumes?")? {
+        let request = RemovePlaceholdersRequest {};
+        let response = client(context).remove_placeholders(request).await?;
+        print_line(format!("Removed: {}", response.get_ref().removed))?;
+    }
+    Ok(())
+}
+
+pub async fn check_downgrade(context: &Context) -> anyhow::Result<()> {
+    let response = client(context)
+        .check_downgrade(CheckDowngradeRequest {})
+        .await?;
+    let response = response.into_inner();
+    let release = &response.release;
+    if response.obstacles.is_empty() {
+        let text = format!("Release {release} can run this cluster.\n");
+        return print_text_or_message(context.format, &text, &response);
+    }
+    let lines = response.obstacles.iter().map(|it| sanitize(it) + "\n");
+    print_text_or_message(context.format, &String::from_iter(lines), &response)?;
+    bail!("release {release} would not honour all of this cluster's state")
+}
+
+/// Names the pause, which the explanation of a single service or task does not cover.
+pub async fn warn_if_paused(context: &Context) {
+    if fetch(context).await.is_ok_and(|it| it.phase().is_paused()) {
+        eprintln!("{STAYS_PAUSED}");
+    }
+}
+
+fn client(context: &Context) -> RestoreClient<Channel> {
+    RestoreClient::new(context.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX)
+}
+
+pub async fn fetch(context: &Context) -> anyhow::Result<RestoreReport> {
+    let request = GetRestoreReportRequest {};
+    Ok(client(context)
+        .get_restore_report(request)
+        .await?
+        .into_inner())
+}
+
+/// Returns the first report that is not pending, or the last one within `limit`.
+async fn poll(
+    context: &Context,
+    limit: Duration,
+    is_pending: impl Fn(&RestoreReport) -> bool,
+) -> anyhow::Result<RestoreReport> {
+    let deadline = Instant::now() + limit;
+    loop {
+        let report = fetch(context).await?;
+        if !is_pending(&report) || Instant::now() >= deadline {
+            return Ok(report);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Asks the Engine of this host, if there is one, for what agents do not report.
+async fn local_containers() -> ContainerNames {
+    let host = std::env::var("DOCKER_HOST").unwrap_or_default();
+    let socket = host
+        .strip_prefix("unix://")
+        .unwrap_or("/var/run/docker.sock");
+    let engine = Upstream::engine(socket.into());
+    let Ok(Ok(list)) = timeout(ENGINE_TIMEOUT, engine.get("/containers/json?all=1")).await else {
+        return ContainerNames::new();
+    };
+    let named = list.as_array().into_iter().flatten().filter_map(|it| {
+        let service = it["Labels"]["com.docker.swarm.service.name"].as_str()?;
+        let names = (service.to_owned(), it["Image"].as_str()?.to_owned());
+        Some((it["Id"].as_str()?.to_owned(), names))
+    });
+    named.collect()
+}

@@ -1,0 +1,113 @@
+//! The text of the report after a restore.
+
+use std::collections::BTreeMap;
+
+use super::output::{sanitize, table};
+use crate::api::admin::RestoreReport;
+use crate::cells;
+
+/// Maximum number of containers that are listed for a node. `--format json` has them all.
+const CONTAINERS_PER_NODE_MAX: usize = 50;
+/// The length of a container ID in `docker ps`.
+const SHORT_ID_CHARS: usize = 12;
+
+/// The service and the image of containers, by container ID.
+pub type ContainerNames = BTreeMap<String, (String, String)>;
+
+/// Describes the differences between the restored state and the nodes, with an empty line after
+/// each kind. The text is empty if there are none.
+pub fn describe(report: &RestoreReport, names: &ContainerNames) -> String {
+    let mut sections = vec![containers(report, names)];
+    if !report.gone.is_empty() {
+        let rows = report
+            .gone
+            .iter()
+            .map(|it| cells![it.service, it.node, it.count]);
+        sections.push(format!(
+            "Tasks of the backup that no longer run. Resuming replaces them:\n{}",
+            table(&["SERVICE", "NODE", "TASKS"], rows)
+        ));
+    }
+    for start in &report.starts {
+        let place = if start.nodes.is_empty() {
+            "any node, perhaps with an empty volume".to_owned()
+        } else {
+            format!("the data on node {}", start.nodes.join(", "))
+        };
+        let (service, image) = (&start.service, &start.image);
+        let mut text = sanitize(&format!("Service {service} would run {image} on {place}."));
+        text += " If its data is elsewhere by now, constrain it to that node.";
+        for remedy in &start.remedies {
+            text += &format!("\n  {}", sanitize(remedy));
+        }
+        sections.push(text);
+    }
+    sections.push(silent_nodes(report));
+    if !report.unknown_hosts.is_empty() {
+        sections.push(format!(
+            "Hosts that joined after the backup: {}. Resuming cuts their containers off from the \
+             overlay networks. Have them leave the swarm, which deletes those, and join again.",
+            report.unknown_hosts.join(", ")
+        ));
+    }
+    sections.retain(|text| !text.is_empty());
+    String::from_iter(sections.iter().flat_map(|text| [text.trim_end(), "\n\n"]))
+}
+
+/// Lists the placeholders, those that run first.
+pub fn containers(report: &RestoreReport, names: &ContainerNames) -> String {
+    let (mut rows, mut notes) = (Vec::new(), String::new());
+    for node in &report.nodes {
+        let Some(state) = &node.state else { continue };
+        let name = &node.name;
+        let mut placeholders = Vec::from_iter(&state.placeholders);
+        placeholders.sort_by_key(|(_, placeholder)| placeholder.has_ended);
+        for (task_id, placeholder) in placeholders.iter().take(CONTAINERS_PER_NODE_MAX) {
+            let id = &placeholder.container_id;
+            let (service, image) = names.get(id).cloned().unwrap_or_default();
+            let short_id = id.get(..SHORT_ID_CHARS).unwrap_or(id);
+            let state = if placeholder.has_ended {
+                "stopped"
+            } else {
+                "running"
+            };
+            rows.push(cells![name, task_id, state, short_id, service, image]);
+        }
+        if let more @ 1.. = placeholders.len().saturating_sub(CONTAINERS_PER_NODE_MAX) {
+            notes += &format!("Node {name} has {more} more.\n");
+        }
+        if state.is_truncated {
+            notes += &format!(
+                "Node {name} has reported too many to keep. It deletes the rest on resuming.\n"
+            );
+        }
+    }
+    if rows.is_empty() {
+        return String::new();
+    }
+    let columns = ["NODE", "TASK", "STATE", "CONTAINER", "SERVICE", "IMAGE"];
+    format!(
+        "Containers that the backup lacks (see `docker ps -a` on their nodes):\n{}\n{notes}",
+        table(&columns, rows.into_iter()).trim_end()
+    )
+}
+
+/// Lists the nodes that have not reported, and says what to do about them.
+pub fn silent_nodes(report: &RestoreReport) -> String {
+    let mut lines = String::new();
+    for node in &report.nodes {
+        if node.state.as_ref().is_some_and(|it| !it.has_reported) {
+            let (name, reference) = (&node.name, &node.reference);
+            lines += &format!(
+                "  {name}: if it is lost for good, run `swarmctl node rm --force {reference}`\n"
+            );
+        }
+    }
+    if lines.is_empty() {
+        return lines;
+    }
+    format!(
+        "Nodes that have not answered. Once resumed, the cluster moves their tasks while they are \
+         down, and stops their unknown containers when they connect:\n{lines}"
+    )
+}

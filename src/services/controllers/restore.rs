@@ -1,0 +1,214 @@
+//! The loop that advances a [restore], and the wrapper that holds other loops back until it ends.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::bail;
+use futures::future::BoxFuture;
+use tokio::time::{Instant, sleep};
+
+use crate::api::admin::stored_rollout::Proof;
+use crate::api::admin::{RestorePhase, RestoreReport, StoredRestore};
+use crate::api::task::{self, SHUTDOWN};
+use crate::api::types::{Node, Service, Task};
+use crate::api::{stack, time};
+use crate::services::leader::reconcile::{read, update_in_batches};
+use crate::services::leader::scan::SharedScan;
+use crate::services::leader::{LeaderService, Ready, Term, TermEnd, run_term};
+use crate::services::model::facts::StopReason;
+use crate::services::model::restore;
+use crate::services::model::rollout::outdated::differs;
+use crate::services::model::rollout::{records, stored};
+use crate::services::model::tasks::lifecycle;
+use crate::storage::{By, Interest, RecordTable, RecvError, Source as _, Store, StoreError, Tx};
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The longest time for which one node's placeholders delay the tasks of other nodes. It leaves
+/// room within two minutes for the loops to load.
+const STOPPING_TIME_MAX: Duration = Duration::from_secs(110);
+
+/// Advances the restore until it has ended. Returns at once if there is none, because a restore
+/// begins only before a manager serves.
+pub(crate) async fn run(term: Term) {
+    let mut stopping_since = None;
+    loop {
+        match step(&term.store, &mut stopping_since).await {
+            Ok(RestorePhase::Running) => return,
+            Ok(_) => {}
+            Err(error) => tracing::warn!(%error, "cannot advance the restore"),
+        }
+        sleep(CHECK_INTERVAL).await;
+    }
+}
+
+/// Ends the current phase if that is due, and returns that phase.
+async fn step(
+    store: &Store,
+    stopping_since: &mut Option<Instant>,
+) -> Result<RestorePhase, StoreError> {
+    let stored = store.view(|view| view.record_or_default::<StoredRestore>(()))?;
+    match stored.phase() {
+        RestorePhase::Running | RestorePhase::Differs => {}
+        RestorePhase::Comparing => compare(store).await?,
+        RestorePhase::Stopping => {
+            // The stored time outlasts a change of leader, and the monotonic one a wrong clock.
+            let seconds = time::now()
+                .seconds
+                .saturating_sub(stored.since_unix_seconds);
+            let waited = Duration::from_secs(seconds.try_into().unwrap_or(0))
+                .max(stopping_since.get_or_insert_with(Instant::now).elapsed());
+            if waited >= STOPPING_TIME_MAX || !read(store, restore::awaits_a_node).await? {
+                finish(store).await?;
+            }
+        }
+    }
+    Ok(stored.phase())
+}
+
+/// Decides whether the cluster resumes by itself, once every node has reported.
+///
+/// The decision is made only once. Otherwise the cluster could resume in the middle of an operator's
+/// repairs, just because an unknown container has exited.
+async fn compare(store: &Store) -> Result<(), StoreError> {
+    let next = read(store, |view| {
+        Ok(if restore::nodes(view)?.iter().any(|it| it.is_awaited()) {
+            RestorePhase::Comparing
+        } else if RestoreReport::read(view)?.differs() {
+            RestorePhase::Differs
+        } else {
+            RestorePhase::Stopping
+        })
+    });
+    let next = next.await?;
+    if next == RestorePhase::Comparing {
+        return Ok(());
+    }
+    tracing::info!(?next, "all nodes have reported their tasks");
+    let advance = store.update(|tx| match restore::phase(&*tx)? {
+        RestorePhase::Comparing => restore::set_phase(tx, next),
+        _ => Ok(()),
+    });
+    advance.await
+}
+
+/// Withdraws what the restored state would wrongly start, and ends the restore. Safe to repeat.
+async fn finish(store: &Store) -> Result<(), StoreError> {
+    let ids = read(store, |view| {
+        let (mut services, mut tasks) = (Vec::new(), Vec::new());
+        view.each::<Service>(By::All, |service| services.push(service.id.clone()))?;
+        view.each::<Task>(By::All, |task| {
+            if restore::may_start(task) && !task.service_id.is_empty() {
+                tasks.push(task.id.clone());
+            }
+        })?;
+        let nodes = restore::nodes(view)?.into_iter().map(|node| node.node_id);
+        Ok((services, tasks, Vec::from_iter(nodes)))
+    });
+    let (services, tasks, nodes) = ids.await?;
+    let bar = |tx: &mut Tx, id: &String| bar_earlier_specs(tx, id);
+    update_in_batches(store, services, "bar the restored spec", bar).await?;
+    let withdraw = |tx: &mut Tx, id: &String| withdraw_if_stale(tx, id);
+    update_in_batches(store, tasks, "withdraw a restored task", withdraw).await?;
+    let tidy =
+        |tx: &mut Tx, id: &String| restore::edit_node(tx, id, |it| it.missing_task_ids.clear());
+    update_in_batches(store, nodes, "end the restore of a node", tidy).await?;
+    let end = store.update(|tx| restore::set_phase(tx, RestorePhase::Running));
+    end.await?;
+    tracing::info!("restored cluster has resumed");
+    Ok(())
+}
+
+/// Keeps a service with an unfinished update from returning to an earlier spec by itself.
+///
+/// The store says that the new spec has never run, but it may have run for a day since the backup.
+/// That holds for a deploy during the pause, and for one that was under way in the backup.
+fn bar_earlier_specs(tx: &mut Tx, service_id: &str) -> Result<(), StoreError> {
+    if let Some(service) = tx.get::<Service>(service_id)?
+        && service.previous_spec.is_some()
+        && stored::proof(&*tx, &service)? != Proof::Good
+    {
+        records::bar_earlier_specs(tx, &service)?;
+    }
+    Ok(())
+}
+
+/// Withdraws a task that has not started, unless it has a node and its service still asks for it.
+/// The orchestrators would stop it too, but its node could start it first.
+fn withdraw_if_stale(tx: &mut Tx, task_id: &str) -> Result<(), StoreError> {
+    let Some(task) = tx.get::<Task>(task_id)? else {
+        return Ok(());
+    };
+    // The lost cluster may have given this ID to any node, on which it is now a placeholder's.
+    if !task::is_placed(&task) {
+        return tx.delete::<Task>(task_id);
+    }
+    let node = tx.get::<Node>(&task.node_id)?;
+    let reason = match tx.get::<Service>(&task.service_id)? {
+        None => StopReason::ServiceRemoved,
+        Some(it) if stack::is_stopped(it.spec()) => StopReason::Stopped,
+        Some(it) if task::is_replicated(&it) && task::replicas(&it) == 0 => StopReason::Scale,
+        Some(it) if differs(&it, &task, node.as_deref()) => StopReason::Update,
+        Some(_) => return Ok(()),
+    };
+    lifecycle::raise_desired(tx, task_id, SHUTDOWN, &reason).map(drop)
+}
+
+/// Waits until the phase of the restore meets a condition.
+pub(crate) async fn wait_for_phase(
+    store: &Store,
+    is_reached: impl Fn(RestorePhase) -> bool,
+) -> Result<(), StoreError> {
+    loop {
+        let interests = [Interest::Records(RecordTable::Restore)];
+        let (phase, mut events) = store.view_and_watch(&interests, restore::phase);
+        if is_reached(phase?) {
+            return Ok(());
+        }
+        if let Err(RecvError::Closed) = events.recv().await {
+            return Err(StoreError::Closed);
+        }
+    }
+}
+
+/// Returns a service that starts only once no restore is in progress. It then finds the changes of
+/// the pause as a new leader would, so no update's deadline has run and no task was moved meanwhile.
+pub(crate) fn after_restore(service: Arc<dyn LeaderService>) -> Arc<dyn LeaderService> {
+    Arc::new(AfterRestore(service))
+}
+
+struct AfterRestore(Arc<dyn LeaderService>);
+
+impl LeaderService for AfterRestore {
+    fn name(&self) -> &'static str {
+        self.0.name()
+    }
+
+    fn waits_for_earlier(&self) -> bool {
+        self.0.waits_for_earlier()
+    }
+
+    fn run(
+        &self,
+        term: Term,
+        ready: Ready,
+        scan: &mut SharedScan,
+    ) -> BoxFuture<'static, anyhow::Result<()>> {
+        if let Ok(RestorePhase::Running) = term.store.view(restore::phase) {
+            return self.0.run(term, ready, scan);
+        }
+        let services = [Arc::clone(&self.0)];
+        Box::pin(async move {
+            ready.loaded();
+            let ended = wait_for_phase(&term.store, |phase| phase == RestorePhase::Running);
+            let Some(ended) = term.cancel.run_until_cancelled(ended).await else {
+                return Ok(());
+            };
+            ended?;
+            match run_term(&term, &services).await {
+                TermEnd::Cancelled => Ok(()),
+                TermEnd::Failed { reason, .. } => bail!(reason),
+            }
+        })
+    }
+}

@@ -1,0 +1,92 @@
+//! The state that the previous minor release would not honour.
+//!
+//! That release opens the data of this one, so going back needs no restore. But it skips the
+//! records and labels that it does not know.
+
+use crate::api::admin::RestorePhase;
+use crate::api::labels::PREFIX;
+use crate::api::naming::node_display_name;
+use crate::api::types::{Annotations, Cluster, Node, Service};
+use crate::services::model::rollout::{records, stored};
+use crate::storage::{By, ReadTx, StoreError};
+
+pub(crate) const PREVIOUS_RELEASE: &str = "0.4";
+
+/// The labels of clusters, nodes and services that [`PREVIOUS_RELEASE`] knows, without the prefix.
+const PREVIOUS_LABELS: &str = "after down-node-retention drain-deadline failed-task-retention \
+    heartbeat-grace history-bytes history-retention history-secret-retention history-specs \
+    immutable-stack-data max-replicas release-command release-of restart-delay-max run-deadline \
+    schedule stopped update-deadline volume-affinity";
+
+/// Returns a sentence for each obstacle to a downgrade, with its remedy.
+pub(crate) fn obstacles(view: &ReadTx) -> Result<Vec<String>, StoreError> {
+    let mut found = Vec::new();
+    if super::phase(view)? != RestorePhase::Running {
+        found.push("the pause after the restore would end; run `swarmctl cluster resume`".into());
+    }
+    for restored in super::nodes(view)? {
+        let Some(node) = view.get::<Node>(&restored.node_id)? else {
+            continue;
+        };
+        let name = node_display_name(&node);
+        if !restored.placeholders.is_empty() {
+            found.push(format!(
+                "node {name} would delete the containers that the backup lacked; save their data, \
+                 and run `swarmctl cluster remove-placeholders`"
+            ));
+        } else if !restored.has_reported || !restored.has_keys {
+            found.push(format!(
+                "node {name} has not caught up with the restore, and could lose containers and its \
+                 overlay networks; wait until it has been connected for a minute, or remove it"
+            ));
+        }
+    }
+    for service in view.find::<Service>(By::All)? {
+        let annotations = service.spec().annotations();
+        let subject = format!("service {}", annotations.name);
+        if records::is_barred(view, &service.id, service.previous_spec_version)?
+            && stored::proof(view, &service)?.is_lacking()
+        {
+            found.push(format!(
+                "{subject} could return to its spec from before the restore; finish its update"
+            ));
+        }
+        found.extend(new_labels(&subject, annotations));
+    }
+    for node in view.find::<Node>(By::All)? {
+        let subject = format!("node {}", node_display_name(&node));
+        found.extend(new_labels(&subject, node.spec().annotations()));
+    }
+    for cluster in view.find::<Cluster>(By::All)? {
+        found.extend(new_labels("the cluster", cluster.spec().annotations()));
+    }
+    Ok(found)
+}
+
+fn new_labels(subject: &str, annotations: &Annotations) -> impl Iterator<Item = String> {
+    let names = annotations.labels.keys();
+    names
+        .filter_map(|name| name.strip_prefix(PREFIX))
+        .filter(|name| !PREVIOUS_LABELS.split(' ').any(|known| known == *name))
+        .map(move |name| {
+            format!("the label {PREFIX}{name} of {subject} would have no effect; remove it")
+        })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_label_that_the_previous_release_lacks_is_named() {
+        let names = ["swarmmanager.after", "swarmmanager.later", "team"];
+        let annotations = Annotations {
+            labels: names.map(|name| (name.to_owned(), String::new())).into(),
+            ..Annotations::default()
+        };
+        assert_eq!(
+            Vec::from_iter(new_labels("service db", &annotations)),
+            ["the label swarmmanager.later of service db would have no effect; remove it"]
+        );
+    }
+}

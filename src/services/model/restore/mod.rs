@@ -1,0 +1,234 @@
+//! The pause of a cluster that has started from a backup, salvaged data or Docker's directory.
+//!
+//! Such state is older than the hosts. An Engine removes every container that its assignments lack,
+//! with its anonymous volumes, and starts whatever they contain. After a day's deploys, that would
+//! destroy the new containers, and start yesterday's database on files that today's has converted.
+//!
+//! So the cluster begins paused: no node gets assignments, and no loop changes tasks. Each node
+//! lists its tasks, and those that the state lacks are stored as *placeholders*. Unless nothing
+//! differs, an operator reads the [`report`], deploys the current files, and resumes the cluster.
+//! The nodes then stop their placeholders before any task starts.
+//!
+//! A placeholder is part of its node's record and no stored task, so no other rule needs to know
+//! about it. `docs/design/restore.md` has the reasons.
+
+pub(crate) mod downgrade;
+pub(crate) mod report;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::api::admin::{Placeholder, RestorePhase, RestoredNode, StoredRestore};
+use crate::api::task::{self, RUNNING, SHUTDOWN};
+use crate::api::time;
+use crate::api::types::task_spec::Runtime;
+use crate::api::types::{Annotations, ContainerSpec, Node, Task, TaskSpec, TaskState, TaskStatus};
+use crate::storage::{By, Query, Source, StoreError, Tx};
+
+/// Maximum number of placeholders, and of missing tasks, that are stored for a node. It keeps the
+/// node's record below 600 KiB.
+pub(crate) const TASKS_PER_NODE_MAX: usize = 4096;
+
+/// The warning for a client whose change has to wait.
+pub(crate) const PAUSED: &str = "the cluster is paused after a restore, so no container starts or \
+    stops until `swarmctl cluster resume`";
+
+impl RestorePhase {
+    /// Returns true if no node gets assignments.
+    pub fn is_paused(self) -> bool {
+        matches!(self, RestorePhase::Comparing | RestorePhase::Differs)
+    }
+}
+
+impl RestoredNode {
+    /// Counts the placeholders that have not ended.
+    pub fn running_count(&self) -> usize {
+        let placeholders = self.placeholders.values();
+        placeholders.filter(|it| !it.has_ended).count()
+    }
+
+    /// Returns true if the node may run a task that the cluster does not know.
+    pub fn may_run_unknown_task(&self) -> bool {
+        !self.has_reported || self.running_count() > 0
+    }
+
+    /// Returns true if the cluster must not resume by itself, because the node has not reported.
+    pub(crate) fn is_awaited(&self) -> bool {
+        !self.has_reported && !self.was_removed
+    }
+
+    /// Returns the tasks that make the node stop its placeholders, but keep their containers.
+    pub(crate) fn placeholder_tasks(&self) -> impl Iterator<Item = Task> {
+        self.placeholders.iter().map(|(id, placeholder)| Task {
+            id: id.clone(),
+            node_id: self.node_id.clone(),
+            // An Engine that has restarted finds the container by this name, which may be an ID.
+            annotations: Some(Annotations {
+                name: placeholder.container_id.clone(),
+                ..Annotations::default()
+            }),
+            // An Engine requires an image, but pulls none for a task that it is told to stop.
+            spec: Some(TaskSpec {
+                runtime: Some(Runtime::Container(ContainerSpec {
+                    image: "placeholder".to_owned(),
+                    ..ContainerSpec::default()
+                })),
+                ..TaskSpec::default()
+            }),
+            status: Some(TaskStatus {
+                state: if placeholder.has_ended {
+                    SHUTDOWN
+                } else {
+                    RUNNING
+                },
+                ..TaskStatus::default()
+            }),
+            desired_state: SHUTDOWN,
+            ..Task::default()
+        })
+    }
+}
+
+pub(crate) fn phase(source: &impl Source) -> Result<RestorePhase, StoreError> {
+    Ok(source.record_or_default::<StoredRestore>(())?.phase())
+}
+
+pub(crate) fn set_phase(tx: &mut Tx, phase: RestorePhase) -> Result<(), StoreError> {
+    if phase == RestorePhase::Running {
+        return tx.delete_record::<StoredRestore>(());
+    }
+    let restore = StoredRestore {
+        phase: phase.into(),
+        since_unix_seconds: time::now().seconds,
+    };
+    tx.put_record(&restore, ())
+}
+
+/// Returns true if a restore has a say in the node's assignments. If not, it never will again.
+pub(crate) fn concerns(source: &impl Source, node_id: &str) -> Result<bool, StoreError> {
+    let node = source.get_record::<RestoredNode>(node_id)?;
+    Ok(node.is_some() || phase(source)? != RestorePhase::Running)
+}
+
+/// Returns the records of all nodes. That of a removed node stays, since a removal can be undone.
+pub(crate) fn nodes(source: &impl Source) -> Result<Vec<RestoredNode>, StoreError> {
+    let stored = source.find_records(Query::<RestoredNode>::all())?;
+    Ok(stored.into_iter().map(|it| it.record).collect())
+}
+
+/// Records a caller that has a certificate of this cluster, but joined it after the backup. Resuming
+/// cuts its containers off from the overlay networks, so that is left to the operator.
+pub(crate) fn record_unknown_node(
+    tx: &mut Tx,
+    node_id: &str,
+    host: &str,
+) -> Result<(), StoreError> {
+    if !phase(&*tx)?.is_paused() || tx.record_exists::<RestoredNode>(node_id)? {
+        return Ok(());
+    }
+    let node = RestoredNode {
+        node_id: node_id.to_owned(),
+        unknown_host: Some(host.to_owned()),
+        ..RestoredNode::default()
+    };
+    tx.put_record(&node, node_id)
+}
+
+/// Changes a node's record, if it has one, and deletes the record once it has no more use.
+pub(crate) fn edit_node(
+    tx: &mut Tx,
+    node_id: &str,
+    change: impl FnOnce(&mut RestoredNode),
+) -> Result<(), StoreError> {
+    let Some(old) = tx.get_record::<RestoredNode>(node_id)? else {
+        return Ok(());
+    };
+    let mut node = old.clone();
+    change(&mut node);
+    let is_done = node.has_reported && node.has_keys && node.placeholders.is_empty();
+    if is_done && !phase(&*tx)?.is_paused() {
+        tx.delete_record::<RestoredNode>(node_id)
+    } else if node == old {
+        Ok(())
+    } else {
+        tx.put_record(&node, node_id)
+    }
+}
+
+/// The assignments that a node may get.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Gate {
+    /// None, not even an empty set.
+    Closed,
+    /// Only those that start no container, because a placeholder may hold its volume or address.
+    StopsOnly,
+    #[default]
+    Open,
+}
+
+impl Gate {
+    /// Returns the gate of a node. `node` is its record, if it has one.
+    pub(crate) fn of(phase: RestorePhase, node: Option<&RestoredNode>) -> Gate {
+        if phase.is_paused() || node.is_some_and(|node| !node.has_reported) {
+            Gate::Closed
+        } else if phase == RestorePhase::Stopping || node.is_some_and(|it| it.running_count() > 0) {
+            Gate::StopsOnly
+        } else {
+            Gate::Open
+        }
+    }
+}
+
+/// Returns true if a node that is assigned this task may yet start its container.
+pub(crate) fn may_start(task: &Task) -> bool {
+    task::is_runnable(task) && task::observed_state(task) < TaskState::Starting as i32
+}
+
+/// Returns true if a node that is not down may run a task that the cluster does not know.
+pub(crate) fn awaits_a_node(source: &impl Source) -> Result<bool, StoreError> {
+    for restored in nodes(source)? {
+        let node = source.get::<Node>(&restored.node_id)?;
+        if restored.may_run_unknown_task() && node.is_some_and(|node| !task::is_down(&node)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// The tasks that a node has listed in one session.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Inventory {
+    /// The IDs of those that the store has on this node.
+    pub known: BTreeSet<String>,
+    /// The others, by ID.
+    pub unknown: BTreeMap<String, Placeholder>,
+    pub is_truncated: bool,
+    /// Whether the node has received the network keys.
+    pub has_keys: bool,
+}
+
+impl Inventory {
+    /// Adds a complete inventory to the node's record.
+    pub(crate) fn store(&self, tx: &mut Tx, node_id: &str) -> Result<(), StoreError> {
+        let phase = phase(&*tx)?;
+        let mut missing = tx.find::<Task>(By::NodeId(node_id.to_owned()))?;
+        missing.retain(|task| !task::has_stopped(task) && !self.known.contains(&task.id));
+        missing.truncate(TASKS_PER_NODE_MAX);
+        edit_node(tx, node_id, |node| {
+            // Once a node has had assignments, an unknown task is one that was removed on purpose.
+            let accepts_new = Gate::of(phase, Some(&*node)) == Gate::Closed;
+            for (id, reported) in &self.unknown {
+                if let Some(stored) = node.placeholders.get_mut(id) {
+                    stored.has_ended |= reported.has_ended;
+                } else if accepts_new && node.placeholders.len() < TASKS_PER_NODE_MAX {
+                    node.placeholders.insert(id.clone(), reported.clone());
+                }
+            }
+            if !node.has_reported {
+                node.missing_task_ids = missing.iter().map(|task| task.id.clone()).collect();
+            }
+            node.has_reported = true;
+            node.is_truncated |= self.is_truncated;
+            node.has_keys |= self.has_keys;
+        })
+    }
+}

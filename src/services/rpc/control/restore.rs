@@ -1,0 +1,77 @@
+//! The RPCs with which an operator ends the pause after a [restore].
+
+use tonic::{Request, Response, Status};
+
+use super::{ControlError, ControlResult, ControlService};
+use crate::api::admin::restore_server::Restore;
+use crate::api::admin::*;
+use crate::services::model::restore::{self, downgrade};
+use crate::storage::Tx;
+
+#[tonic::async_trait]
+impl Restore for ControlService {
+    async fn get_restore_report(
+        &self,
+        _request: Request<GetRestoreReportRequest>,
+    ) -> Result<Response<RestoreReport>, Status> {
+        Ok(self.list(|view| Ok(RestoreReport::read(view)?)).await?)
+    }
+
+    async fn resume_cluster(
+        &self,
+        request: Request<ResumeClusterRequest>,
+    ) -> Result<Response<ResumeClusterResponse>, Status> {
+        let control = self.acting_for(&request)?;
+        let resume = control.update(|tx| {
+            if restore::phase(&*tx)?.is_paused() {
+                restore::set_phase(tx, RestorePhase::Stopping)?;
+            }
+            Ok(())
+        });
+        control.finish("resume_cluster", resume.await)?;
+        tracing::info!(target: "audit", user = control.actor.user, "resuming the cluster");
+        Ok(Response::new(ResumeClusterResponse {}))
+    }
+
+    async fn remove_placeholders(
+        &self,
+        request: Request<RemovePlaceholdersRequest>,
+    ) -> Result<Response<RemovePlaceholdersResponse>, Status> {
+        let control = self.acting_for(&request)?;
+        let nodes = control.list(|view| Ok(restore::nodes(view)?)).await?;
+        let mut removed = 0;
+        for node in nodes.into_inner() {
+            let result = control.update(move |tx| remove_ended(tx, &node.node_id));
+            removed += control.finish("remove_placeholders", result.await)?;
+        }
+        tracing::info!(target: "audit", user = control.actor.user, removed, "removed placeholders");
+        Ok(Response::new(RemovePlaceholdersResponse { removed }))
+    }
+
+    async fn check_downgrade(
+        &self,
+        _request: Request<CheckDowngradeRequest>,
+    ) -> Result<Response<CheckDowngradeResponse>, Status> {
+        let response = self.list(|view| {
+            Ok(CheckDowngradeResponse {
+                release: downgrade::PREVIOUS_RELEASE.to_owned(),
+                obstacles: downgrade::obstacles(view)?,
+            })
+        });
+        Ok(response.await?)
+    }
+}
+
+/// Removes a node's placeholders that have ended, and returns their number.
+fn remove_ended(tx: &mut Tx, node_id: &str) -> ControlResult<u64> {
+    if restore::phase(&*tx)?.is_paused() {
+        let message = format!("cannot remove the placeholders: {}", restore::PAUSED);
+        return Err(ControlError::precondition(message));
+    }
+    let mut removed = 0;
+    restore::edit_node(tx, node_id, |node| {
+        removed = node.placeholders.len() - node.running_count();
+        node.placeholders.retain(|_, it| !it.has_ended);
+    })?;
+    Ok(removed as u64)
+}

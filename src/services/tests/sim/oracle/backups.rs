@@ -1,0 +1,124 @@
+//! The rules for a cluster that was restored from a backup.
+//!
+//! The hosts then have a past that the store lacks, so the rules that compare the two do not apply.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::super::host::{Host, service_name, task_name, volume_mounts};
+use super::super::{Hosts, Rule, Trace, live_containers};
+use super::facts::{Facts, share_slot};
+use crate::api::admin::{RestorePhase, StoredRestore};
+use crate::api::task::RUNNING;
+use crate::api::types::{Service, Task};
+use crate::storage::EventBatch;
+
+#[derive(Default)]
+pub(crate) struct Restored {
+    pub phase: RestorePhase,
+    /// Whether the operator has asked to resume.
+    pub has_consent: bool,
+    /// The desired states that the lost cluster had assigned, by task ID.
+    assigned: BTreeMap<String, i32>,
+    /// The IDs of those tasks that the backup lacks, until the operator removes them.
+    pub unknown: BTreeSet<String>,
+    /// The images that were deployed during the pause, by service name.
+    pub deployed: BTreeMap<String, String>,
+}
+
+impl Restored {
+    /// Notes the containers on the hosts. `facts` are those of the backup.
+    pub(in crate::services::tests::sim) fn new(facts: &Facts, hosts: &Hosts) -> Restored {
+        let mut restored = Restored::default();
+        let containers = hosts.values().flat_map(|host| &host.containers);
+        for task in containers.filter(|it| it.is_assigned).map(|it| &it.task) {
+            restored
+                .assigned
+                .insert(task.id.clone(), task.desired_state);
+            if facts
+                .tasks
+                .get(&task.id)
+                .is_none_or(|it| it.node_id != task.node_id)
+            {
+                restored.unknown.insert(task.id.clone());
+            }
+        }
+        restored
+    }
+
+    pub(super) fn judge_commit(&mut self, batch: &EventBatch, hosts: &Hosts, trace: &mut Trace) {
+        for change in &batch.changes {
+            if let Some(service) = change.get::<Service>()
+                && change.old::<Service>().map(|old| old.spec_version) != Some(service.spec_version)
+                && self.phase.is_paused()
+            {
+                let (name, task) = (&service.spec().annotations().name, service.spec().task());
+                self.deployed
+                    .insert(name.clone(), task.container().image.clone());
+            }
+            self.phase = match change.records::<StoredRestore>() {
+                (None, None) => continue,
+                (Some(_), None) => RestorePhase::Running,
+                (_, Some(new)) => new.record.phase(),
+            };
+            trace.log(format_args!("  restore {:?}", self.phase));
+            let runs_unknown = live_containers(hosts).any(|it| self.unknown.contains(&it.task.id));
+            if runs_unknown && !self.phase.is_paused() && !self.has_consent {
+                trace.violate(
+                    Rule::RestoreAsksFirst,
+                    "resumed beside an unknown container",
+                );
+            }
+        }
+    }
+
+    pub(super) fn judge_assignments(&self, host: &Host, trace: &mut Trace) {
+        for container in &host.containers {
+            let (id, name) = (&container.task.id, task_name(&container.task));
+            let assigned = container
+                .is_assigned
+                .then_some(&container.task.desired_state);
+            if self.phase.is_paused() && assigned != self.assigned.get(id) {
+                trace.violate(
+                    Rule::RestoreAsksFirst,
+                    format!("{name} changed in the pause"),
+                );
+            }
+            if assigned.is_none() && self.unknown.contains(id) {
+                trace.violate(Rule::RestoreAsksFirst, format!("{name} was deleted"));
+            }
+        }
+    }
+
+    pub(super) fn judge_start(&self, task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut Trace) {
+        // The lost cluster has ordered this start.
+        if self.assigned.get(&task.id) >= Some(&RUNNING) {
+            return;
+        }
+        let (name, image) = (task_name(task), &task.spec().container().image);
+        if self
+            .deployed
+            .get(service_name(task))
+            .is_some_and(|it| it != image)
+        {
+            trace.violate(
+                Rule::RestoreKeepsData,
+                format!("{name} started with {image}"),
+            );
+        }
+        let is_exclusive = task.job_iteration.is_none()
+            && volume_mounts(task.spec(), task.slot)
+                .iter()
+                .any(|it| it.is_writable)
+            && !facts
+                .revisions_of(task)
+                .iter()
+                .any(|it| it.has_start_first());
+        for other in hosts[&task.node_id].live_containers().map(|it| &it.task) {
+            let is_rival = is_exclusive && other.id != task.id && share_slot(task, other);
+            if is_rival || self.unknown.contains(&other.id) {
+                let detail = format!("{name} started beside {}", task_name(other));
+                trace.violate(Rule::RestoreKeepsData, detail);
+            }
+        }
+    }
+}

@@ -1,0 +1,234 @@
+//! A backup that is restored onto running hosts, and a return to the previous release.
+
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
+
+use tempfile::TempDir;
+
+use crate::harness::lan::Lan;
+use crate::harness::machine::{Machine, Setup};
+use crate::harness::postgres::{self, Client, Writer};
+use crate::harness::{assert_contains, cleanup, engine_available, pair};
+
+const STACK: &str = r#"
+version: "3.8"
+services:
+  db:
+    image: postgres-test:1
+    user: postgres
+    command: [sh, -e, /shared/server, "$VERSION"]
+    volumes: ["data:/data", "$PWD:/shared"]
+    networks: [host]
+    deploy:
+      restart_policy: {delay: 0s}
+      update_config: {monitor: 1ms, failure_action: rollback}
+networks:
+  host: {external: true}
+volumes:
+  data:
+"#;
+
+/// Notes each start with its version, and a second server on the directory.
+const SERVER: &str = "
+echo $1 >>/shared/starts
+exec 9>/data/lock
+flock -n 9 || echo overlap >>/shared/starts
+if [ ! -e /data/pg ]; then
+    initdb --no-sync --auth trust /data/pg
+    echo 'host all all all trust' >>/data/pg/pg_hba.conf
+fi
+exec postgres -D /data/pg -k /data -h 0.0.0.0";
+
+const BACK_UP: &str = "swarmctl backup create --dir $STATE-saved >/dev/null; ls -d $STATE-saved/*";
+const DOCTOR: &str = "swarmctl doctor || true";
+
+/// Replaces the state of the machine's manager with a backup, which then awaits its recovery.
+fn restore(machine: &mut Machine, backup: &str) {
+    machine.swarmd().kill();
+    machine.sh(&format!("rm -r $STATE; swarm-db restore {backup} $STATE"));
+    // A restored manager waits for its recovery only under systemd.
+    let env = &mut machine.swarmd().env;
+    env.push(("NOTIFY_SOCKET".into(), "@unused".into()));
+    pair::spawn(machine.swarmd());
+    machine.swarmd().wait_line("swarmctl cluster recover");
+}
+
+/// A single server whose database was upgraded from version 1 to 2 after its backup.
+struct Shop {
+    writer: Writer,
+    server: Machine,
+    backup: String,
+    shared: TempDir,
+}
+
+impl Shop {
+    fn upgraded() -> Shop {
+        let shared = cleanup::directory_on_disk();
+        std::fs::set_permissions(&shared, Permissions::from_mode(0o777)).unwrap();
+        for (name, text) in [("stack.yml", STACK), ("server", SERVER)] {
+            std::fs::write(shared.path().join(name), text).unwrap();
+        }
+        let tar = postgres::write_tar(shared.path());
+        let lan = Lan::new();
+        let server = Machine::start(&lan, Setup::Pair);
+        server.sh(&format!(
+            "docker swarm init; docker import {} postgres-test:1",
+            tar.display()
+        ));
+        let writer = Writer::start(Client {
+            host: lan.add_host(),
+            servers: server.host.ip.to_string(),
+        });
+        let mut shop = Shop {
+            writer,
+            server,
+            backup: String::new(),
+            shared,
+        };
+        shop.deploy(1);
+        shop.check("1");
+        shop.backup = shop.server.sh(BACK_UP);
+        shop.deploy(2);
+        shop.check("1 2");
+        shop
+    }
+
+    fn deploy(&self, version: u32) -> String {
+        self.server.sh(&format!(
+            "cd {}; VERSION={version} docker stack deploy --resolve-image never -c stack.yml shop 2>&1",
+            self.shared.path().display()
+        ))
+    }
+
+    /// Waits until exactly these versions have started, and checks the rows.
+    #[track_caller]
+    fn check(&self, starts: &str) {
+        let script = format!("xargs <{}/starts", self.shared.path().display());
+        self.server.wait_output(&script, starts);
+        self.writer.assert_no_row_is_lost();
+    }
+}
+
+#[test]
+fn older_backup_destroys_nothing() {
+    const VOLUMES: &str = "docker volume ls -q | wc -l";
+    if !engine_available() {
+        return;
+    }
+    let mut shop = Shop::upgraded();
+    shop.server
+        .create_service("uploads", "--mount dst=/anonymous");
+    shop.server.wait_output("docker ps -q | wc -l", "2");
+    let containers = shop.server.sh("docker ps -q");
+
+    restore(&mut shop.server, &shop.backup);
+    let server = &shop.server;
+    let report = server.sh("swarmctl cluster recover");
+    for expected in containers
+        .lines()
+        .chain(["uploads", "busybox-test:1", "data on node host1"])
+    {
+        assert_contains(&report, expected);
+    }
+    assert_contains(&server.sh(DOCTOR), "cluster_paused");
+    server.assert_fails("swarmctl cluster resume", "no answer");
+    assert_contains(&shop.deploy(2), "the cluster is paused");
+    shop.check("1 2");
+    assert_eq!(server.sh("docker ps -q"), containers);
+
+    server.sh("echo y | swarmctl cluster resume");
+    shop.check("1 2 2");
+    assert_contains(&server.sh("docker ps -a -f name=uploads"), "Exited");
+    assert_eq!(server.sh(VOLUMES), "2");
+    server.wait_output("swarmctl doctor | grep -c 'NOTE placeholders'", "1");
+    server.assert_fails("swarmctl cluster check-downgrade", "remove-placeholders");
+    server.sh("echo y | swarmctl cluster remove-placeholders");
+    server.wait_output(VOLUMES, "1");
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn rebooted_host_starts_nothing_until_the_cluster_resumes() {
+        if !engine_available() {
+            return;
+        }
+        let mut shop = Shop::upgraded();
+        shop.server.swarmd().kill();
+        shop.server.engine.restart();
+        restore(&mut shop.server, &shop.backup);
+        shop.server.sh("docker swarm init --force-new-cluster");
+        let report = shop.server.sh("swarmctl cluster resume --dry-run");
+        assert_contains(&report, "Service shop_db would run");
+        assert_eq!(shop.server.sh("docker ps -q"), "");
+        shop.deploy(2);
+        shop.server.sh("swarmctl cluster resume --yes");
+        shop.check("1 2 2");
+    }
+
+    #[test]
+    fn current_backup_needs_an_answer_only_if_a_host_is_lost() {
+        if !engine_available() {
+            return;
+        }
+        let lan = Lan::new();
+        let mut manager = Machine::start(&lan, Setup::Pair);
+        let worker = Machine::start(&lan, Setup::Engine);
+        manager.sh("docker swarm init");
+        worker.join(&manager, "worker");
+        manager.create_service("web", "--constraint node.role==worker");
+        manager.create_service("proxy", "--constraint node.role==manager");
+        manager.wait_output("docker service ls | grep -c 1/1", "2");
+        let backup = manager.sh(BACK_UP);
+        let before = [&manager, &worker].map(|it| it.sh("docker ps -q"));
+
+        restore(&mut manager, &backup);
+        let output = manager.sh("swarmctl cluster recover");
+        assert!(output.ends_with("The cluster is running."), "{output}");
+        manager.wait_output("swarmctl cluster check-downgrade | grep -c 'can run'", "1");
+        assert_eq!([&manager, &worker].map(|it| it.sh("docker ps -q")), before);
+
+        manager.power_off();
+        let mut rebuilt = Machine::start(&lan, Setup::Pair);
+        rebuilt.reboot_at(manager.host.ip);
+        restore(&mut rebuilt, &backup);
+        let output = rebuilt.sh("swarmctl cluster recover --yes");
+        assert_contains(&output, "`swarmctl node rm --force host1`");
+        assert_eq!(
+            rebuilt.sh("docker node inspect -f {{.Status.State}} host1"),
+            "down"
+        );
+        rebuilt.wait_output("docker ps -q -f name=proxy | wc -l", "1");
+        assert_eq!(worker.sh("docker ps -q"), before[1]);
+    }
+
+    /// The earlier release is the program in `SWARM_TEST_PREVIOUS_SWARMD`, or else this build too.
+    #[test]
+    fn previous_release_leads_with_this_state() {
+        if !engine_available() {
+            return;
+        }
+        let mut shop = Shop::upgraded();
+        restore(&mut shop.server, &shop.backup);
+        shop.server.sh("swarmctl cluster recover");
+        shop.deploy(2);
+        shop.server
+            .sh("swarmctl cluster resume -y; swarmctl cluster remove-placeholders -y");
+        shop.check("1 2 2");
+        let server = &mut shop.server;
+        server.wait_output("swarmctl cluster check-downgrade | grep -c 'can run'", "1");
+        let database = server.sh("docker ps -q -f name=shop_db");
+
+        server.swarmd().stop();
+        if let Some(program) = std::env::var_os("SWARM_TEST_PREVIOUS_SWARMD") {
+            server.swarmd().program = program.into();
+        }
+        server.swarmd().start_and_wait_ready();
+        server.create_service("later", "");
+        server.wait_output("docker ps -q | wc -l", "2");
+        assert_eq!(server.sh("docker ps -q -f name=shop_db"), database);
+        shop.deploy(3);
+        shop.check("1 2 2 3");
+    }
+}
