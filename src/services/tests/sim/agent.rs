@@ -8,12 +8,14 @@ use futures::StreamExt as _;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::Request;
+use tonic::transport::Channel;
 
-use super::SharedModel;
+use super::SharedSite;
 use super::disks::{CSI_NODE_PREFIX, DRIVERS};
 use super::host::Host;
 use super::oracle::addresses;
-use crate::api::types::dispatcher_server::Dispatcher as _;
+use crate::api::types::dispatcher_client::DispatcherClient;
+use crate::api::types::dispatcher_server::Dispatcher as Rpc;
 use crate::api::types::update_volume_status_request::VolumeStatusUpdate;
 use crate::api::types::{
     AssignmentsRequest, EngineDescription, HeartbeatRequest, NodeCsiInfo, NodeDescription,
@@ -21,7 +23,8 @@ use crate::api::types::{
     UpdateTaskStatusRequest, UpdateVolumeStatusRequest,
 };
 use crate::api::{generic, time};
-use crate::identity::Caller;
+use crate::identity::tls::connect::connect_manager;
+use crate::identity::{Caller, SecurityConfig};
 use crate::runtime::Backoff;
 use crate::services::rpc::dispatcher::Dispatcher;
 
@@ -30,26 +33,66 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 const GPUS_MAX: i64 = 2;
 
+/// The way from an agent to the managers.
+pub(super) enum Route {
+    /// Direct calls to the dispatcher of the current leader.
+    Local(watch::Receiver<Dispatcher>),
+    /// Mutual TLS to a manager at this address.
+    Remote(Arc<SecurityConfig>, &'static str),
+}
+
+/// A gRPC service in this process, or a client of one in another.
+#[derive(Clone)]
+pub(super) enum Connection<Service, Client> {
+    Local(Service),
+    Remote(Client),
+}
+
+/// Calls a method over either kind of [`Connection`], and returns the response's message. `=> boxed`
+/// gives both kinds of stream the same type.
+macro_rules! call {
+    ($connection:expr, $service:ident::$method:ident($request:expr) $(=> $convert:ident)?) => {
+        match &$connection {
+            Connection::Local(service) => {
+                let response = $service::$method(service, $request).await;
+                response.map(|it| it.into_inner()$(.$convert())?)
+            }
+            Connection::Remote(client) => {
+                let response = Box::pin(client.clone().$method($request)).await;
+                response.map(|it| it.into_inner()$(.$convert())?)
+            }
+        }
+    };
+}
+pub(super) use call;
+
+impl Route {
+    async fn connect(&self) -> Option<Connection<Dispatcher, DispatcherClient<Channel>>> {
+        match self {
+            Route::Local(dispatcher) => Some(Connection::Local(dispatcher.borrow().clone())),
+            Route::Remote(security, address) => {
+                let channel = connect_manager(security, address).await.ok()?;
+                Some(Connection::Remote(DispatcherClient::new(channel)))
+            }
+        }
+    }
+}
+
 pub(super) struct Agent {
     node_id: String,
-    model: SharedModel,
-    /// The dispatcher of the current leader.
-    dispatcher: watch::Receiver<Dispatcher>,
+    site: SharedSite,
+    route: Route,
     wake: Arc<Notify>,
     backoff: Backoff,
 }
 
 impl Agent {
-    pub(super) fn new(
-        node_id: &str,
-        model: SharedModel,
-        dispatcher: watch::Receiver<Dispatcher>,
-    ) -> Agent {
-        let wake = model.lock().host(node_id).wake_agent.clone();
+    pub(super) fn new(node_id: &str, site: SharedSite, route: Route) -> Agent {
+        let wake = site.lock().hosts()[node_id].wake_agent.clone();
         Agent {
             node_id: node_id.to_owned(),
-            model,
-            dispatcher,
+            site,
+            route,
             wake,
             backoff: Backoff::new(Duration::from_millis(100), Duration::from_secs(8)),
         }
@@ -65,14 +108,17 @@ impl Agent {
 
     /// Runs one session until its first error.
     async fn run_session(&mut self) -> Option<Infallible> {
-        let dispatcher = self.dispatcher.borrow().clone();
+        if !self.with_host(|host| host.reaches_manager) {
+            return None;
+        }
+        let dispatcher = self.route.connect().await?;
         let outages = self.with_host(|host| host.outages);
         let request = self.request(self.with_host(|host| SessionRequest {
             description: Some(describe(host)),
             session_id: host.session_id.clone(),
         }));
         self.with_host(|host| host.registered_at = Some(Instant::now()));
-        let mut messages = dispatcher.session(request).await.ok()?.into_inner();
+        let mut messages = call!(dispatcher, Rpc::session(request) => boxed).ok()?;
         let session_id = self.receive(messages.next().await?.ok()?);
         // The request may have waited through an election.
         self.with_host(|host| host.registered_at = Some(Instant::now()));
@@ -82,7 +128,7 @@ impl Agent {
         let request = self.request(AssignmentsRequest {
             session_id: session_id.clone(),
         });
-        let mut assignments = dispatcher.assignments(request).await.ok()?.into_inner();
+        let mut assignments = call!(dispatcher, Rpc::assignments(request) => boxed).ok()?;
         let mut heartbeat_at = Instant::now();
         while self.with_host(|host| host.outages) == outages {
             let session_id = session_id.clone();
@@ -92,7 +138,7 @@ impl Agent {
                     session_id,
                     updates,
                 });
-                dispatcher.update_task_status(request).await.ok()?;
+                call!(dispatcher, Rpc::update_task_status(request)).ok()?;
                 continue;
             }
             let ids = self.with_host(|host| std::mem::take(&mut host.mounts.reports));
@@ -105,7 +151,7 @@ impl Agent {
                     session_id,
                     updates: updates.collect(),
                 });
-                dispatcher.update_volume_status(request).await.ok()?;
+                call!(dispatcher, Rpc::update_volume_status(request)).ok()?;
                 continue;
             }
             tokio::select! {
@@ -118,7 +164,7 @@ impl Agent {
                 }
                 () = sleep_until(heartbeat_at) => {
                     let request = self.request(HeartbeatRequest { session_id });
-                    let response = dispatcher.heartbeat(request).await.ok()?.into_inner();
+                    let response = call!(dispatcher, Rpc::heartbeat(request)).ok()?;
                     self.with_host(|host| host.heartbeats.push(Instant::now()));
                     heartbeat_at = Instant::now() + time::to_std_or_zero(response.period.as_ref());
                 }
@@ -147,7 +193,11 @@ impl Agent {
     }
 
     fn with_host<R>(&self, f: impl FnOnce(&mut Host) -> R) -> R {
-        f(self.model.lock().host(&self.node_id))
+        let mut site = self.site.lock();
+        f(site
+            .hosts()
+            .get_mut(&self.node_id)
+            .expect("the host exists"))
     }
 
     fn request<T>(&self, message: T) -> Request<T> {

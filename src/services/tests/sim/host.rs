@@ -11,10 +11,14 @@
 //! | `exits` | is reported as running, and at once as complete |
 //! | `hangs` | never becomes healthy; a job never completes |
 //! | `large…` | takes 15 s to pull |
+//! | `draft…` | cannot be pulled until it has been pushed |
 //! | any other | runs until it is stopped |
 //!
 //! A release command takes the place of the image's name, once the image is pulled. The command
 //! `slow` succeeds after 25 s.
+//!
+//! Docker's manager has been recorded with these hosts. After a change that could alter what they do
+//! in a story, raise [`MODEL_VERSION`] and record again; see [`super::compare`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,6 +38,9 @@ use crate::api::types::{
     AssignmentsMessage, Task, TaskSpec, TaskState, TaskStatus, assignments_message, mount,
 };
 
+/// The version of the behaviour of the hosts, their agents and the operator of a story.
+pub(super) const MODEL_VERSION: u32 = 1;
+
 pub(super) const BAD_IMAGES: [&str; 5] = ["missing", "unhealthy", "crashes", "exits", "hangs"];
 /// The error in every report of [`Host::forge_report`].
 pub(super) const FORGED: &str = "forged";
@@ -47,6 +54,21 @@ const STEP_TIME: Duration = Duration::from_millis(150);
 /// The run time of a job, and of the image `crashes`.
 const SHORT_RUN: Duration = Duration::from_secs(2);
 const SLOW_RUN: Duration = Duration::from_secs(25);
+/// Time for which a task waits until its node has an address in each of its networks.
+const ATTACHMENT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Returns the time in which a host that lacks an image pulls it, or fails to.
+pub(super) fn pull_time(image: &str) -> Duration {
+    if image.starts_with("large") {
+        LARGE_PULL_TIME
+    } else {
+        PULL_TIME
+    }
+}
+
+pub(super) fn is_in_registry(image: &str, pushed: &BTreeSet<String>) -> bool {
+    image != "missing" && (!image.starts_with("draft") || pushed.contains(image))
+}
 
 /// The data that one task has written to a volume, named by the task's ID.
 pub(super) type Row = String;
@@ -108,6 +130,15 @@ pub(super) struct Process {
     pub has_succeeded: bool,
 }
 
+/// The parts of a host on which its containers depend.
+struct Surroundings<'a> {
+    used_ports: BTreeSet<u32>,
+    mounts: &'a Mounts,
+    addresses: &'a BTreeMap<String, String>,
+    files: &'a BTreeMap<String, Vec<u8>>,
+    broken_releases: &'a BTreeSet<(String, String)>,
+}
+
 pub(super) struct Container {
     /// The task as it was last assigned.
     pub task: Arc<Task>,
@@ -123,6 +154,8 @@ pub(super) struct Container {
     is_pull_failing: bool,
     /// Whether the container was deleted while it was prepared. The Engine notices at its start.
     is_lost: bool,
+    /// Whether the host lacked one of the task's secrets at the start, which then fails at once.
+    lacks_secret: bool,
 }
 
 impl Container {
@@ -159,15 +192,23 @@ impl Container {
     }
 
     /// Enters the next phase, if it is time to.
-    fn step(&mut self, images: &mut BTreeSet<String>, used_ports: &BTreeSet<u32>, mounts: &Mounts) {
+    fn step(&mut self, images: &mut BTreeSet<String>, host: &Surroundings<'_>) {
         let task = self.task.clone();
         let spec = task.spec().container();
-        let program = spec.args.first().unwrap_or(&spec.image).as_str();
+        let mut broken = host.broken_releases.iter();
+        let program =
+            if broken.any(|(name, image)| name == service_name(&task) && *image == spec.image) {
+                "crashes"
+            } else {
+                spec.args.first().unwrap_or(&spec.image).as_str()
+            };
+        let mut networks = task.networks.iter();
+        let is_attached = networks.all(|it| host.addresses.contains_key(&it.network().id));
         let is_due = self.until.is_some_and(|until| until <= Instant::now());
         let has_volumes = task
             .volumes
             .iter()
-            .all(|it| mounts.published(&it.id).is_some());
+            .all(|it| host.mounts.published(&it.id).is_some());
         match self.phase {
             Phase::Preparing | Phase::Prepared if self.must_stop() => {
                 self.end(TaskState::Shutdown, "")
@@ -182,7 +223,7 @@ impl Container {
             }
             Phase::Prepared if task.desired_state < TaskState::Running as i32 => {}
             Phase::Prepared if self.is_lost => self.end(TaskState::Failed, "No such container"),
-            Phase::Prepared if host_ports(&task).any(|port| used_ports.contains(&port)) => {
+            Phase::Prepared if host_ports(&task).any(|port| host.used_ports.contains(&port)) => {
                 self.end(
                     TaskState::Failed,
                     "starting container failed: port is already allocated",
@@ -196,8 +237,17 @@ impl Container {
                 let period = time::to_std_or_zero(period.as_ref());
                 self.enter(Phase::Starting, Some(period.max(STEP_TIME)));
                 self.report(TaskState::Starting, "");
+                let mut secrets = spec.secrets.iter();
+                self.lacks_secret = secrets.any(|it| !host.files.contains_key(&it.secret_id));
             }
+            Phase::Starting if self.lacks_secret => self.end(TaskState::Failed, "secret not found"),
             _ if !is_due => {}
+            Phase::Preparing if !is_attached && self.since.elapsed() < ATTACHMENT_TIMEOUT => {
+                self.until = Some(Instant::now() + STEP_TIME)
+            }
+            Phase::Preparing if !is_attached => {
+                self.end(TaskState::Rejected, "node is missing network attachments")
+            }
             Phase::Preparing if self.is_pull_failing => {
                 self.end(TaskState::Rejected, "No such image")
             }
@@ -271,9 +321,15 @@ pub(super) struct Host {
     /// The names of the services of which a container has ended by itself.
     pub exited_services: BTreeSet<String>,
     pub reaches_registry: bool,
+    /// False while the host of the only manager is off.
+    pub reaches_manager: bool,
+    /// The `draft…` images that the registry has.
+    pub pushed_images: BTreeSet<String>,
+    /// The pairs of a service's name and an image that have begun to behave like `crashes`.
+    pub broken_releases: BTreeSet<(String, String)>,
     /// The ports of processes that are not tasks.
     pub foreign_ports: BTreeSet<u32>,
-    images: BTreeSet<String>,
+    pub images: BTreeSet<String>,
     forged_reports: Vec<TaskStatusUpdate>,
     /// In the order of their assignment.
     pub containers: Vec<Container>,
@@ -304,6 +360,9 @@ impl Host {
             volumes_max: Some(0),
             exited_services: BTreeSet::new(),
             reaches_registry: true,
+            reaches_manager: true,
+            pushed_images: BTreeSet::new(),
+            broken_releases: BTreeSet::new(),
             foreign_ports: BTreeSet::new(),
             images: BTreeSet::new(),
             forged_reports: Vec::new(),
@@ -488,12 +547,9 @@ impl Host {
     fn accept(&mut self, task: Arc<Task>) {
         let image = &task.spec().container().image;
         let has_image = self.images.contains(image);
-        let is_pull_failing = image == "missing" || !(has_image || self.reaches_registry);
-        let pull_time = if image.starts_with("large") {
-            LARGE_PULL_TIME
-        } else {
-            PULL_TIME
-        };
+        let can_pull = self.reaches_registry && is_in_registry(image, &self.pushed_images);
+        let is_pull_failing = !has_image && !can_pull;
+        let pull_time = pull_time(image);
         let mut container = Container {
             phase: Phase::Ended,
             since: Instant::now(),
@@ -503,6 +559,7 @@ impl Host {
             is_reported: false,
             is_pull_failing,
             is_lost: false,
+            lacks_secret: false,
             task,
         };
         match container.status.state() {
@@ -526,10 +583,17 @@ impl Host {
             .retain(|it| it.is_assigned || it.phase != Phase::Ended);
         let mut used_ports = self.foreign_ports.clone();
         used_ports.extend(self.live_containers().flat_map(|it| host_ports(&it.task)));
+        let surroundings = Surroundings {
+            used_ports,
+            mounts: &self.mounts,
+            addresses: &self.addresses,
+            files: &self.files,
+            broken_releases: &self.broken_releases,
+        };
         for container in &mut self.containers {
             while container.phase != Phase::Ended {
                 let before = container.phase;
-                container.step(&mut self.images, &used_ports, &self.mounts);
+                container.step(&mut self.images, &surroundings);
                 if container.phase == before {
                     break;
                 }

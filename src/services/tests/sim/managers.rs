@@ -198,7 +198,7 @@ impl Managers {
         self.model.lock().judge_commits();
     }
 
-    async fn kill_leader(&mut self) {
+    pub(super) async fn kill_leader(&mut self) {
         self.store.lose_leadership();
         if let Some((cancel, task)) = self.leader.take() {
             cancel.cancel();

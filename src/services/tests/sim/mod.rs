@@ -7,6 +7,7 @@
 //! volumes have a model disk service ([`disks`]) and node side ([`mounts`]).
 //!
 //! Every run is a [`script`]. [`random`] derives one from a seed, and shrinks it if it fails.
+//! [`compare`] runs the same hosts against Docker's manager, to find rules that are wrong.
 //!
 //! | Variable | Test | Effect |
 //! |---|---|---|
@@ -21,6 +22,7 @@
 
 mod agent;
 mod backups;
+mod compare;
 mod costs;
 mod disks;
 mod doctor;
@@ -50,6 +52,7 @@ use crate::api::types::node_spec::Membership;
 use crate::api::types::{Node, NodeSpec, Task};
 use crate::runtime::sleep_until;
 use crate::storage::testutil::TestStore;
+use agent::{Agent, Route};
 use disks::Disks;
 use host::{Container, Host, Power, Process};
 use managers::Managers;
@@ -178,6 +181,8 @@ struct Trace {
     started: Instant,
     text: String,
     violation: Option<Violation>,
+    /// If set, violations of all other rules are ignored.
+    only_rule: Option<Rule>,
 }
 
 impl Trace {
@@ -186,6 +191,7 @@ impl Trace {
             started: Instant::now(),
             text: String::new(),
             violation: None,
+            only_rule: None,
         }
     }
 
@@ -204,7 +210,9 @@ impl Trace {
 
     fn violate(&mut self, rule: Rule, detail: impl Display) {
         let ignored = std::env::var("SWARM_TEST_IGNORE").unwrap_or_default();
-        if ignored.split(',').any(|name| name == format!("{rule:?}")) {
+        if self.only_rule.is_some_and(|only| only != rule)
+            || ignored.split(',').any(|name| name == format!("{rule:?}"))
+        {
             return;
         }
         let detail = detail.to_string();
@@ -227,6 +235,33 @@ fn process_of(hosts: &Hosts, task: &Task) -> Process {
     process.copied().unwrap_or_default()
 }
 
+/// The owner of model hosts.
+trait Site: Send {
+    fn hosts(&mut self) -> &mut Hosts;
+
+    /// Advances the containers of a host, and returns when to do so again.
+    fn step_host(&mut self, id: &str) -> Option<Instant>;
+}
+
+type SharedSite = Arc<Mutex<dyn Site>>;
+
+/// Adds a host to a site, and runs its agent and its Engine in `tasks`.
+fn start_host(host: Host, site: SharedSite, route: Route, tasks: &mut JoinSet<()>) {
+    let (id, wake_engine) = (host.id.clone(), host.wake_engine.clone());
+    site.lock().hosts().insert(id.clone(), host);
+    tasks.spawn(Agent::new(&id, site.clone(), route).run());
+    tasks.spawn(async move {
+        loop {
+            let due = site.lock().step_host(&id);
+            tokio::select! {
+                biased;
+                () = wake_engine.notified() => {}
+                () = sleep_until(due) => {}
+            }
+        }
+    });
+}
+
 /// Everything outside the managers.
 struct Model {
     hosts: Hosts,
@@ -245,8 +280,13 @@ impl Model {
     fn judge_commits(&mut self) {
         self.oracle.judge_commits(&self.hosts, &mut self.trace);
     }
+}
 
-    /// Advances the containers of a host, and returns when to do so again.
+impl Site for Model {
+    fn hosts(&mut self) -> &mut Hosts {
+        &mut self.hosts
+    }
+
     fn step_host(&mut self, id: &str) -> Option<Instant> {
         if self.hosts[id].power != Power::On {
             return None;
@@ -308,22 +348,13 @@ impl Simulation {
         let created = self.managers.store.update(|tx| tx.create(node)).await;
         created.expect("create the node");
 
-        let host = Host::new(id, hostname);
-        let wake_engine = host.wake_engine.clone();
-        self.model.lock().hosts.insert(id.to_owned(), host);
-        let (model, id) = (self.model.clone(), id.to_owned());
-        let agent = agent::Agent::new(&id, model.clone(), self.managers.dispatcher());
-        self.host_tasks.spawn(agent.run());
-        self.host_tasks.spawn(async move {
-            loop {
-                let due = model.lock().step_host(&id);
-                tokio::select! {
-                    biased;
-                    () = wake_engine.notified() => {}
-                    () = sleep_until(due) => {}
-                }
-            }
-        });
+        let route = Route::Local(self.managers.dispatcher());
+        start_host(
+            Host::new(id, hostname),
+            self.model.clone(),
+            route,
+            &mut self.host_tasks,
+        );
     }
 
     /// Lets time pass without any request or new fault.

@@ -11,9 +11,9 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{Rng as _, SeedableRng as _};
 
+use super::Violation;
 use super::host::BAD_IMAGES;
 use super::script::ScriptRunner;
-use super::{Rule, Violation};
 
 /// The services, as templates: `{a|b}` is a random choice, `$node` a random node, and `$bad` an
 /// image that cannot run.
@@ -469,12 +469,7 @@ impl Generator {
 
     fn expand(&mut self, template: &str) -> String {
         let bad_image = BAD_IMAGES.choose(&mut self.rng).unwrap();
-        let mut text = template.replace("$bad", bad_image);
-        while let Some((before, rest)) = text.split_once('{') {
-            let (choices, after) = rest.split_once('}').expect("a closing brace");
-            let choices: Vec<&str> = choices.split('|').collect();
-            text = [before, choices.choose(&mut self.rng).unwrap(), after].concat();
-        }
+        let mut text = choose(template.replace("$bad", bad_image), &mut self.rng);
         if !text.contains('$') {
             return text;
         }
@@ -497,13 +492,22 @@ impl Generator {
     }
 }
 
+/// Replaces each `{a|b}` with one of its choices.
+pub(super) fn choose(mut text: String, rng: &mut StdRng) -> String {
+    while let Some((before, rest)) = text.split_once('{') {
+        let (choices, after) = rest.split_once('}').expect("a closing brace");
+        let choices: Vec<&str> = choices.split('|').collect();
+        text = [before, choices.choose(rng).unwrap(), after].concat();
+    }
+    text
+}
+
 fn run(script: &[String]) -> Result<(), Violation> {
     ScriptRunner::new().execute(&script.join("\n"))
 }
 
-/// Removes the commands and settings without which a script still breaks `rule`.
-fn shrink(mut script: Vec<String>, rule: Rule) -> Vec<String> {
-    let fails = |script: &[String]| run(script).is_err_and(|violation| violation.rule == rule);
+/// Removes the commands and settings without which a script still fails.
+pub(super) fn shrink(mut script: Vec<String>, fails: impl Fn(&[String]) -> bool) -> Vec<String> {
     for length in [8, 3, 1, 1] {
         // The first command creates the hosts.
         let mut end = script.len();
@@ -533,15 +537,18 @@ fn shrink(mut script: Vec<String>, rule: Rule) -> Vec<String> {
 
 /// Returns the seeds in `SWARM_TEST_SEED`, if it is set.
 fn selected_seeds() -> Option<Range<u64>> {
-    let text = std::env::var("SWARM_TEST_SEED").ok()?;
+    Some(parse_seeds(&std::env::var("SWARM_TEST_SEED").ok()?))
+}
+
+pub(super) fn parse_seeds(text: &str) -> Range<u64> {
     let parse = |text: &str| {
         text.parse::<u64>()
             .expect("SWARM_TEST_SEED is N or FROM..TO")
     };
-    Some(match text.split_once("..") {
+    match text.split_once("..") {
         Some((from, to)) => parse(from)..parse(to),
-        None => parse(&text)..parse(&text) + 1,
-    })
+        None => parse(text)..parse(text) + 1,
+    }
 }
 
 /// Runs seeds, and fails with a short script for each rule that was broken.
@@ -565,7 +572,8 @@ fn run_seeds(theme: &Theme, seeds: impl Iterator<Item = u64>) {
     let mut report = String::new();
     for (seed, rule) in failures {
         if rules.insert(rule) {
-            let script = shrink(Generator::generate(theme, seed), rule).join("\n");
+            let fails = |script: &[String]| run(script).is_err_and(|it| it.rule == rule);
+            let script = shrink(Generator::generate(theme, seed), fails).join("\n");
             writeln!(report, "# Seed {seed} breaks {rule:?}.\n{script}\n").unwrap();
         }
     }

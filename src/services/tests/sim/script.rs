@@ -66,7 +66,8 @@ use crate::api::naming::STACK_LABEL;
 use crate::api::time;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::{
-    ClusterSpec, Mount, Network, NodeSpec, Platform, PortConfig, Service, Task, TaskState, mount,
+    ClusterSpec, Mount, Network, NetworkAttachmentConfig, NodeSpec, Platform, PortConfig, Service,
+    ServiceSpec, Task, TaskState, mount,
 };
 use crate::determinism::Determinism;
 use crate::services::testutil::START_UNIX_SECS;
@@ -414,6 +415,30 @@ async fn configure(
     service: &mut Service,
     argument: &Argument,
 ) -> ScriptResult<()> {
+    let (key, value) = (argument.name(), argument.value.as_str());
+    let spec = service.spec.get_or_insert_default();
+    match key {
+        "config" if value != "none" => operator.deploy_config(spec, value).await?,
+        "secret" if value != "none" => operator.deploy_secret(spec, value).await?,
+        "network" if value != "none" => attach(spec, &operator.find::<Network>(value)?.id),
+        _ => edit_spec(service, argument)?,
+    }
+    Ok(())
+}
+
+/// Adds a network to a spec, unless the spec has it.
+pub(super) fn attach(spec: &mut ServiceSpec, network_id: &str) {
+    let networks = &mut spec.task.get_or_insert_default().networks;
+    if networks.iter().all(|it| it.target != network_id) {
+        networks.push(NetworkAttachmentConfig {
+            target: network_id.to_owned(),
+            ..Default::default()
+        });
+    }
+}
+
+/// Applies a setting of [`configure`] that refers to no other object.
+pub(super) fn edit_spec(service: &mut Service, argument: &Argument) -> ScriptResult<()> {
     let set = |service: &mut Service, key: &str, value: &str| {
         let mut argument = argument.clone();
         argument.key = Some(key.to_owned());
@@ -426,16 +451,8 @@ async fn configure(
         "image" => container_mut(spec).image = value.to_owned(),
         "env" => container_mut(spec).env = vec![format!("SETTING={value}")],
         "config" if value == "none" => container_mut(spec).configs.clear(),
-        "config" => operator.deploy_config(spec, value).await?,
         "secret" if value == "none" => container_mut(spec).secrets.clear(),
-        "secret" => operator.deploy_secret(spec, value).await?,
         "network" if value == "none" => spec.task.get_or_insert_default().networks.clear(),
-        "network" => {
-            let id = &operator.find::<Network>(value)?.id;
-            if spec.task().networks.iter().all(|it| it.target != *id) {
-                set(service, key, id)?;
-            }
-        }
         "publish" => {
             let published_port: u32 = value.parse()?;
             let port = PortConfig {

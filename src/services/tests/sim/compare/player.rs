@@ -1,0 +1,411 @@
+//! The operator of a story, which behaves like a shell script that ignores errors.
+//!
+//! | Command | Effect |
+//! |---|---|
+//! | `cluster hosts=N` | begins a story with the hosts `n1`, `n2`, … |
+//! | `deploy`, `update`, `force`, `rollback`, `remove`, `crash`, `wait` | as in a [script](super::super::script); `secret` takes a name |
+//! | `drain`, `pause`, `activate`, `remove-node`, `unplug`, `plug-in HOST...` | likewise |
+//! | `power-off`, `shut-down`, `boot HOST...` | likewise. With the further word `manager`, the only manager is on that host, or else on one without tasks |
+//! | `pick SERVICE` | gives the role `here` to the host of its first replica, and `there` to the emptiest other host |
+//! | `await SERVICE TIME` | waits as `timeout TIME docker service update` does |
+//! | `await-empty HOST TIME` | polls `docker node ps` until no task runs, for at most this time |
+//! | `network NAME [prefix=24]`, `discard NAME` | creates a network; removes a network or a secret |
+//! | `build IMAGE HOST`, `push IMAGE` | gives an image to one host, or to the registry |
+//! | `break SERVICE` | sends every image that the service has run into a crash loop |
+//!
+//! A `HOST` is a name, a role, or `others` for all but `here`. Until the first `pick`, `here` is `n1`.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use goldenscript::{Argument, Command};
+use tokio::time::{Instant, sleep, sleep_until};
+use tonic::Result;
+
+use super::super::agent::Connection;
+use super::super::host::service_name;
+use super::super::managers::Managers;
+use super::super::operator::Operator;
+use super::super::script::ScriptRunner;
+use super::super::{Rule, SharedSite};
+use super::client::{Api, Client, not_found};
+use super::outcomes::service_of;
+use super::story::Story;
+use super::timeline::{Kind, Timeline};
+use super::workers::{Change, Observer, Switch, Workers};
+use crate::api::task::is_runnable;
+use crate::api::types::node_spec::Availability;
+use crate::api::types::update_service_request::Rollback;
+use crate::api::types::update_status::UpdateState;
+use crate::api::types::{NodeSpec, Task, TaskState};
+use crate::services::testutil::objects::{self, parse_duration};
+
+/// Time for which our side is observed after the story. Its end state counts only then, so that
+/// being a moment slower than Docker does not look like ending with another release.
+pub(super) const OVERTIME: Duration = Duration::from_secs(10);
+
+/// Time after which a story is taken to hang.
+pub(super) const RUN_TIMEOUT: Duration = Duration::from_secs(900);
+
+/// The least time that a command takes, as it does with the CLI.
+const COMMAND_TIME: Duration = Duration::from_millis(200);
+/// Time from the boot of the manager's host until hosts and clients reach either manager.
+const BOOT_TIME: Duration = Duration::from_secs(4);
+/// Time for which the CLI watches a service whose tasks all run.
+const VERIFY_TIME: Duration = Duration::from_secs(5);
+const HOST_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Number of attempts at a request whose object the manager changes at the same time.
+const ATTEMPTS: usize = 5;
+
+/// The commands that have events of their own, or need none.
+const UNLOGGED: [&str; 6] = ["wait", "pick", "network", "deploy", "update", "force"];
+/// The commands that may take long even on an idle machine.
+const BLOCKING: [&str; 5] = ["wait", "await", "await-empty", "boot", "remove-node"];
+
+/// The only manager of a story.
+pub(super) trait Manager {
+    async fn kill(&mut self);
+
+    /// Starts the manager again, to lead shortly before `ready_at`. Returns `None` if it fails to.
+    async fn boot(&mut self, ready_at: Instant) -> Option<Api>;
+}
+
+impl Manager for Managers {
+    async fn kill(&mut self) {
+        self.kill_leader().await;
+    }
+
+    async fn boot(&mut self, ready_at: Instant) -> Option<Api> {
+        self.restart((ready_at - Instant::now()) / 2).await;
+        Some(Connection::Local(self.control.clone()))
+    }
+}
+
+/// Plays a story on our manager, in virtual time.
+pub(super) fn simulate(story: &Story) -> anyhow::Result<Timeline> {
+    let mut runner = ScriptRunner::new();
+    let sim = &mut runner.sim;
+    // The oracle's other rules do not allow for the commands that only stories have.
+    sim.model.lock().trace.only_rule = Some(Rule::NoCrash);
+    let observer = runner.runtime.block_on(async {
+        for name in story.host_names() {
+            sim.join(&name, &name).await;
+        }
+        // A real manager has a node too. It runs no task, but the allocator counts it.
+        sim.join("n0", "manager").await;
+        let drain = |spec: &mut NodeSpec| spec.set_availability(Availability::Drain);
+        Operator(sim)
+            .update_node("n0", drain)
+            .await
+            .expect("drain the manager's node");
+        let site: SharedSite = sim.model.clone();
+        let api = Connection::Local(sim.managers.control.clone());
+        let run = Box::pin(play(story, &mut sim.managers, api, &site, OVERTIME));
+        tokio::time::timeout(RUN_TIMEOUT, run).await
+    });
+    sim.verdict()?;
+    Ok(observer?.timeline)
+}
+
+/// Plays a story on a cluster whose hosts have just joined.
+pub(super) async fn play(
+    story: &Story,
+    manager: &mut impl Manager,
+    api: Api,
+    workers: &dyn Workers,
+    overtime: Duration,
+) -> Observer {
+    sleep(POLL_INTERVAL).await;
+    let observer = RefCell::new(Observer::new());
+    let mut player = Player {
+        manager,
+        client: Client::new(api),
+        workers,
+        observer: &observer,
+        hosts: story.host_names(),
+        roles: BTreeMap::new(),
+    };
+    player.assign_roles("n1".to_owned());
+    let script = async {
+        for command in &story.commands()[1..] {
+            player.run(command).await;
+        }
+        observer.borrow_mut().log(Kind::End, "story");
+        player.wait(overtime).await;
+    };
+    let watch = async {
+        loop {
+            let due = Instant::now() + HOST_INTERVAL;
+            sleep_until(due).await;
+            observer.borrow_mut().note_lag(due);
+            observer.borrow_mut().see_containers(workers.containers());
+        }
+    };
+    tokio::select! {
+        biased;
+        _ = watch => {}
+        () = script => {}
+    }
+    observer.replace(Observer::new())
+}
+
+struct Player<'a, M> {
+    manager: &'a mut M,
+    client: Client,
+    workers: &'a dyn Workers,
+    observer: &'a RefCell<Observer>,
+    hosts: Vec<String>,
+    /// The hosts that have each role.
+    roles: BTreeMap<&'static str, Vec<String>>,
+}
+
+fn duration(text: &str) -> Duration {
+    parse_duration(text).expect("a duration")
+}
+
+fn is_running(task: &Task) -> bool {
+    task.status().state() == TaskState::Running
+}
+
+impl<M: Manager> Player<'_, M> {
+    async fn run(&mut self, command: &Command) {
+        let done_at = Instant::now() + COMMAND_TIME;
+        let (verb, mut args) = (command.name.as_str(), command.consume_args());
+        let objects = Vec::from_iter(
+            args.rest_pos()
+                .iter()
+                .flat_map(|it| self.resolve(&it.value)),
+        );
+        let objects = Vec::from_iter(objects.iter().map(String::as_str));
+        let mut settings = Vec::from_iter(args.rest_key().into_iter().cloned());
+        for setting in &mut settings {
+            setting.value = self.resolve(&setting.value).concat();
+        }
+        for attempt in 1..=ATTEMPTS {
+            match Box::pin(self.execute(verb, &objects, &settings)).await {
+                Err(status)
+                    if attempt < ATTEMPTS && status.message().contains("out of sequence") =>
+                {
+                    sleep(COMMAND_TIME / 10).await;
+                    continue;
+                }
+                Err(status) => self.log(
+                    Kind::Refused,
+                    format!("{} {}", command.line_number, status.message()),
+                ),
+                Ok(()) if UNLOGGED.contains(&verb) => {}
+                Ok(()) => self.log(Kind::Command, format!("{verb} {}", objects.join(" "))),
+            }
+            break;
+        }
+        if !BLOCKING.contains(&verb) {
+            self.observer.borrow_mut().note_lag(done_at);
+        }
+        sleep_until(done_at).await;
+    }
+
+    fn log(&self, kind: Kind, text: String) {
+        self.observer.borrow_mut().log(kind, text);
+    }
+
+    /// Returns the hosts that have a role, or else the word itself.
+    fn resolve(&self, word: &str) -> Vec<String> {
+        self.roles
+            .get(word)
+            .cloned()
+            .unwrap_or_else(|| vec![word.to_owned()])
+    }
+
+    async fn execute(&mut self, verb: &str, objects: &[&str], settings: &[Argument]) -> Result<()> {
+        match (verb, objects) {
+            ("wait", [time]) => self.wait(duration(time)).await,
+            ("await", [service, time]) => self.await_service(service, duration(time)).await?,
+            ("await-empty", [host, time]) => self.await_empty(host, duration(time)).await?,
+            ("pick", [service]) => self.pick(service),
+            ("deploy" | "update" | "force" | "rollback", [service]) => {
+                self.send_spec(verb, service, settings).await?
+            }
+            ("remove", [service]) => self.client.remove(service).await?,
+            ("discard", [name]) => self.client.discard(name).await?,
+            ("network", [name]) => {
+                let prefix = settings.first().map_or("24", |it| it.value.as_str());
+                let id = self.client.create_network(name, prefix).await?;
+                self.observer
+                    .borrow_mut()
+                    .network_names
+                    .insert(id, name.to_string());
+            }
+            ("drain", hosts) => self.set_availability(hosts, Availability::Drain).await?,
+            ("pause", hosts) => self.set_availability(hosts, Availability::Pause).await?,
+            ("activate", hosts) => self.set_availability(hosts, Availability::Active).await?,
+            ("remove-node", [host]) => self.client.remove_node(host).await?,
+            ("build", [image, host]) => self.workers.change(host, Change::Build(image)),
+            ("push", [image]) => self.change_all(Change::Push(image)),
+            ("crash", [service]) => self.change_all(Change::Crash(service)),
+            ("break", [service]) => self.break_service(service),
+            _ => {
+                let switch = verb
+                    .parse()
+                    .unwrap_or_else(|_| panic!("unknown command: {verb} {objects:?}"));
+                self.switch(switch, objects).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn send_spec(&mut self, verb: &str, name: &str, settings: &[Argument]) -> Result<()> {
+        let mut service = match verb {
+            "deploy" => objects::service(name),
+            _ => self.client.service(name).await?,
+        };
+        self.client.configure(&mut service, settings).await?;
+        let spec = service.spec.get_or_insert_default();
+        self.workers.complete_spec(spec);
+        if verb == "force" {
+            spec.task.get_or_insert_default().force_update += 1;
+        }
+        let stored = match verb {
+            "deploy" => self.client.create(service.spec).await?,
+            "rollback" => self.client.update(service, Rollback::Previous).await?,
+            _ => self.client.update(service, Rollback::None).await?,
+        };
+        self.observer.borrow_mut().see_request(&stored);
+        Ok(())
+    }
+
+    async fn set_availability(&self, hosts: &[&str], availability: Availability) -> Result<()> {
+        for host in hosts {
+            self.client.set_availability(host, availability).await?;
+        }
+        Ok(())
+    }
+
+    fn change_all(&self, change: Change<'_>) {
+        for host in &self.hosts {
+            self.workers.change(host, change);
+        }
+    }
+
+    async fn switch(&mut self, switch: Switch, hosts: &[&str]) -> Result<()> {
+        if hosts.contains(&"manager") {
+            self.client.api = None;
+            self.change_all(Change::ManagerOff);
+            self.manager.kill().await;
+            if matches!(switch, Switch::Boot) {
+                let ready_at = Instant::now() + BOOT_TIME;
+                let api = self.manager.boot(ready_at).await;
+                sleep_until(ready_at).await;
+                self.observer.borrow_mut().note_lag(ready_at);
+                self.client.api = Some(api.ok_or_else(|| not_found("manager"))?);
+                self.change_all(Change::ManagerOn);
+            }
+        }
+        for host in hosts.iter().filter(|it| **it != "manager") {
+            self.workers.change(host, Change::Switch(switch));
+        }
+        Ok(())
+    }
+
+    fn break_service(&self, service: &str) {
+        let observer = self.observer.borrow();
+        let starts = observer
+            .timeline
+            .events(Kind::Start)
+            .filter(|it| service_of(it) == service);
+        for image in BTreeSet::from_iter(starts.filter_map(|it| it.details[1].split('+').next())) {
+            self.change_all(Change::Break { service, image });
+        }
+        self.change_all(Change::Crash(service));
+    }
+
+    /// Assigns the roles. If the service has no container, the host of its last one is `here`.
+    fn pick(&mut self, service: &str) {
+        let containers = self.workers.containers().into_iter();
+        let own = containers.filter(|it| service_name(&it.task) == service);
+        let host = own
+            .min_by_key(|it| it.task.slot)
+            .map(|it| it.host)
+            .or_else(|| {
+                let observer = self.observer.borrow();
+                let last = observer
+                    .timeline
+                    .events(Kind::Start)
+                    .rfind(|it| service_of(it) == service);
+                last.map(|it| it.details[0].clone())
+            });
+        if let Some(host) = host {
+            self.assign_roles(host);
+        }
+    }
+
+    fn assign_roles(&mut self, here: String) {
+        let containers = self.workers.containers();
+        let others = Vec::from_iter(self.hosts.iter().filter(|it| **it != here).cloned());
+        let load = |host: &&String| containers.iter().filter(|it| it.host == **host).count();
+        let there = others.iter().min_by_key(load).unwrap_or(&here).clone();
+        self.roles = [
+            ("here", vec![here]),
+            ("there", vec![there]),
+            ("others", others),
+        ]
+        .into();
+    }
+
+    /// Lets time pass, and notes the services' scales and updates meanwhile.
+    async fn wait(&self, time: Duration) {
+        let end = Instant::now() + time;
+        while Instant::now() < end {
+            let due = end.min(Instant::now() + 2 * POLL_INTERVAL);
+            sleep_until(due).await;
+            for service in self.client.services().await.unwrap_or_default() {
+                self.observer.borrow_mut().see_service(&service);
+            }
+            self.observer.borrow_mut().note_lag(due);
+        }
+    }
+
+    /// Waits until an update has ended or, without one, until all tasks have run for a while.
+    async fn await_service(&self, name: &str, timeout: Duration) -> Result<()> {
+        let (deadline, mut converged_at) = (Instant::now() + timeout, Instant::now());
+        while Instant::now() < deadline && converged_at.elapsed() < VERIFY_TIME {
+            self.wait(POLL_INTERVAL).await;
+            let service = self.client.service(name).await?;
+            let is_converged = match service.update_status().state() {
+                UpdateState::Unknown => {
+                    let tasks = self.client.tasks().await?;
+                    tasks
+                        .iter()
+                        .filter(|it| it.service_id == service.id && is_runnable(it))
+                        .all(is_running)
+                }
+                UpdateState::Updating | UpdateState::RollbackStarted => false,
+                _ => break,
+            };
+            if !is_converged {
+                converged_at = Instant::now();
+            }
+        }
+        Ok(())
+    }
+
+    async fn await_empty(&self, host: &str, timeout: Duration) -> Result<()> {
+        let (deadline, node) = (Instant::now() + timeout, self.client.node(host).await?);
+        let runs_there = |task: &Task| task.node_id == node.id && is_running(task);
+        while Instant::now() < deadline && self.client.tasks().await?.iter().any(runs_there) {
+            self.wait(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+}
+
+#[test]
+fn story_gives_the_same_timeline_twice() {
+    let story = Story::parse(
+        "cluster hosts=3; deploy web replicas=2 publish=80; wait 5s; pick web; drain here
+        power-off here manager; wait 5s; boot here manager; force web; await web 20s",
+    );
+    let [first, second] = [(); 2].map(|()| simulate(&story).unwrap().to_string());
+    assert_eq!(first, second);
+}

@@ -1,0 +1,286 @@
+//! The comparison of our outcomes with Docker's, and its exceptions.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use super::outcomes::{Container, HOST_LOSSES, Measure, Outcome, Outcomes, service_of};
+use super::story::Story;
+use super::timeline::{Event, Kind, Timeline};
+
+/// A way in which we are worse than Docker on purpose. `docs/compatibility.md` gives the reason.
+struct Exception {
+    name: &'static str,
+    measures: &'static [Measure],
+    applies: fn(service: &str, story: &Story, docker: &Timeline, ours: &Timeline) -> bool,
+}
+
+const EXCEPTIONS: &[Exception] = &[Exception {
+    name: "waits-for-data",
+    measures: &[
+        Measure::BelowScale,
+        Measure::OldRelease,
+        Measure::UpdateHangs,
+    ],
+    applies: waits_for_data,
+}];
+
+/// Returns true if the story has kept the service from its host, and only Docker has moved it away
+/// from its data. The second alone would excuse too much, since Docker moves tasks in any update.
+fn waits_for_data(service: &str, story: &Story, docker: &Timeline, ours: &Timeline) -> bool {
+    let loses_host = |start: &Event| {
+        let mut later = ours.events(Kind::Command).filter(|it| it.at > start.at);
+        later.any(|command| {
+            let names_host = command.details.contains(&start.details[0]);
+            match command.subject.as_str() {
+                // Only another host gets the new image.
+                "build" => !names_host,
+                verb => {
+                    names_host
+                        && (verb == "pause" || HOST_LOSSES.contains(&verb))
+                        && !misses_return(service, command, ours)
+                }
+            }
+        })
+    };
+    let mut starts = ours
+        .events(Kind::Start)
+        .filter(|it| service_of(it) == service);
+    let is_excluded = story
+        .0
+        .iter()
+        .any(|it| it.starts_with(&format!("update {service} ")) && it.contains("not-on="));
+    (is_excluded || starts.any(loses_host))
+        && moves_without_data(service, docker) > moves_without_data(service, ours)
+}
+
+/// Returns true if a lost host has come back, and the service has not started since.
+fn misses_return(service: &str, loss: &Event, run: &Timeline) -> bool {
+    let remedy = match loss.subject.as_str() {
+        "drain" | "pause" => "activate",
+        "unplug" => "plug-in",
+        "power-off" | "shut-down" => "boot",
+        _ => return false,
+    };
+    let mut later = run.events(Kind::Command).filter(|it| it.at > loss.at);
+    let back = later.find(|it| it.subject == remedy && it.details == loss.details);
+    let mut starts = run
+        .events(Kind::Start)
+        .filter(|it| service_of(it) == service);
+    back.is_some_and(|back| starts.all(|it| it.at < back.at))
+}
+
+/// Counts the service's starts on another host than the one on which their volume was last written.
+fn moves_without_data(service: &str, run: &Timeline) -> usize {
+    let mut homes = BTreeMap::new();
+    let mut moves = 0;
+    for container in run.events(Kind::Start).map(Container::new) {
+        let slot_number = container.slot.rsplit('.').next();
+        for volume in container.settings("mount:") {
+            let home = homes.insert((volume, slot_number), container.host);
+            let is_bind_mount = volume.starts_with('/');
+            if container.service == service
+                && !is_bind_mount
+                && home.is_some_and(|it| it != container.host)
+            {
+                moves += 1;
+            }
+        }
+    }
+    moves
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Judgement {
+    Worse,
+    /// Worse, but an exception of this name applies.
+    Excused(&'static str),
+    /// Worse, but only our run had the service on a host that the story took away. The managers
+    /// break ties differently, so a fault that is aimed at one service hits others by chance.
+    Incomparable,
+    Better,
+}
+
+/// An outcome in which our run differs from all of Docker's.
+pub(super) struct Difference {
+    pub judgement: Judgement,
+    /// Such as `web:below-scale`.
+    outcome: String,
+    /// Our value and Docker's, for each of its runs.
+    values: Vec<(f64, f64)>,
+}
+
+pub(super) struct Verdict(pub Vec<Difference>);
+
+impl Verdict {
+    pub(super) fn of(story: &Story, docker: &[Timeline], ours: &Timeline) -> Verdict {
+        let hosts = story.host_names();
+        let pairs = Vec::from_iter(
+            docker
+                .iter()
+                .map(|run| [ours, run].map(|it| Outcomes::of(it, run, &hosts))),
+        );
+        let outcomes: BTreeSet<&Outcome> = pairs
+            .iter()
+            .flatten()
+            .flat_map(|it| it.values.keys())
+            .collect();
+        let mut differences = Vec::new();
+        for outcome in outcomes {
+            let (subject, measure) = outcome;
+            let values = Vec::from_iter(
+                pairs
+                    .iter()
+                    .map(|[own, other]| (own.get(outcome), other.get(outcome))),
+            );
+            let excuses = |exception: &&Exception| {
+                exception.measures.contains(measure)
+                    && docker
+                        .iter()
+                        .all(|run| (exception.applies)(subject, story, run, ours))
+            };
+            let depends_on_host =
+                !matches!(measure, Measure::RemovedSecret | Measure::SharedAddress);
+            let judgement = if values
+                .iter()
+                .all(|&(own, other)| measure.is_worse(other, own))
+            {
+                Judgement::Better
+            } else if !values
+                .iter()
+                .all(|&(own, other)| measure.is_worse(own, other))
+            {
+                continue;
+            } else if let Some(exception) = EXCEPTIONS.iter().find(excuses) {
+                Judgement::Excused(exception.name)
+            } else if depends_on_host
+                && pairs
+                    .iter()
+                    .all(|[own, other]| own.was_unluckier(other, subject))
+            {
+                Judgement::Incomparable
+            } else {
+                Judgement::Worse
+            };
+            differences.push(Difference {
+                judgement,
+                outcome: format!("{subject}:{measure}"),
+                values,
+            });
+        }
+        Verdict(differences)
+    }
+
+    /// Returns the outcomes that fail the story unless they are known. An incomparable one ends
+    /// with `?`: it needs a look, because a fault of ours may have put the service on that host.
+    pub(super) fn failures(&self) -> BTreeSet<String> {
+        let name = |it: &Difference| match it.judgement {
+            Judgement::Worse => Some(it.outcome.clone()),
+            Judgement::Incomparable => Some(format!("{}?", it.outcome)),
+            Judgement::Excused(_) | Judgement::Better => None,
+        };
+        self.0.iter().filter_map(name).collect()
+    }
+}
+
+impl fmt::Display for Verdict {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for Difference {
+            judgement,
+            outcome,
+            values,
+        } in &self.0
+        {
+            let (ours, docker): (Vec<f64>, Vec<f64>) = values.iter().copied().unzip();
+            writeln!(
+                f,
+                "{judgement:?}: {outcome} is {:.1}, and with Docker {docker:.1?}",
+                ours[0]
+            )?;
+        }
+        Ok(())
+    }
+}
+
+#[test]
+fn each_kind_of_harm_fails_a_story() {
+    let run = |events: &str| {
+        let text = format!(
+            "0 asked web v1+mount:d; 0 service web 1 -; 0 start web.1#1 n1 v1+mount:d :80; \
+             0 up web.1#1; {events}; 60 end story"
+        );
+        Timeline::parse(&Story::parse(&text).0).unwrap()
+    };
+    let check = |docker: &[&str], ours: &str, expected: &[&str]| {
+        let docker = Vec::from_iter(docker.iter().map(|it| run(it)));
+        let verdict = Verdict::of(&Story::parse("cluster hosts=2"), &docker, &run(ours));
+        assert_eq!(Vec::from_iter(verdict.failures()), expected, "{ours}");
+    };
+    let restart = |at: u32, host: &str| {
+        format!("10 exit web.1#1; {at} start web.1#2 {host} v1+mount:d; {at} up web.1#2")
+    };
+    check(&[""], &restart(13, "n1"), &[]);
+    check(&[""], &restart(14, "n1"), &["web:below-scale"]);
+    check(&["", &restart(40, "n1")], &restart(46, "n1"), &[]);
+    check(
+        &[&restart(40, "n1")],
+        &restart(47, "n1"),
+        &["web:below-scale"],
+    );
+    check(&[""], "9 service web 1 updating", &["web:update-hangs"]);
+    check(&[""], "9 start web.1#2 n1 v1+mount:d", &["web:two-writers"]);
+    check(&[""], "9 > remove web", &["web:surplus"]);
+    check(&[""], "9 refused 4 no", &["line4:refused"]);
+    check(
+        &[""],
+        "9 > discard k; 9 start a.1#2 n1 v1+secret:k",
+        &["a:removed-secret"],
+    );
+    check(
+        &[""],
+        "9 start a.1#2 n1 v1 :80; 9 up a.1#2",
+        &["a:shared-address", "a:surplus", "web:shared-address"],
+    );
+    check(
+        &["9 asked web v2; 9 exit web.1#1; 9 start web.1#2 n1 v2; 9 up web.1#2"],
+        "9 asked web v2",
+        &["web:old-release"],
+    );
+    check(
+        &["9 > remove-node n1; 9 exit web.1#1"],
+        "9 > remove-node n1",
+        &["web:left-behind"],
+    );
+
+    // The exception needs a lost host, and does not excuse the service's other outcomes.
+    let moved = restart(10, "n2");
+    check(&[&moved], &restart(30, "n1"), &["web:below-scale"]);
+    check(
+        &[&format!("9 > drain n1; {moved}")],
+        "9 > drain n1; 20 exit web.1#1",
+        &["web:slow-drain"],
+    );
+    check(
+        &[&format!("9 > drain n1; {moved}")],
+        "9 > drain n1; 9 exit web.1#1; 20 > activate n1",
+        &["web:below-scale", "web:old-release"],
+    );
+    // The drain has missed the service in Docker's run.
+    check(&["9 > drain n2"], "9 > drain n1", &["web:slow-drain?"]);
+}
+
+#[test]
+fn exceptions_are_documented() {
+    let page = std::fs::read_to_string("docs/compatibility.md").unwrap();
+    let (_, section) = page
+        .split_once("| Exception |")
+        .expect("the table of exceptions");
+    let rows = section
+        .lines()
+        .skip(2)
+        .take_while(|line| line.starts_with('|'));
+    let documented = Vec::from_iter(rows.filter_map(|row| row.split('`').nth(1)));
+    assert_eq!(
+        documented,
+        Vec::from_iter(EXCEPTIONS.iter().map(|it| it.name))
+    );
+}
