@@ -9,7 +9,7 @@ use crate::api::types::{Extension, Resource};
 use crate::identity::NodeKey;
 use crate::storage::dir::state_dir::StateDir;
 use crate::storage::inspect::Inspection;
-use crate::storage::records::encoding;
+use crate::storage::records::{encoding, hashed_id};
 use crate::storage::testutil::TestStore;
 use crate::storage::{
     By, Interest, Query, RaftStoreOptions, ReadTx, Record, RecordTable, Source as _, StoreError, Tx,
@@ -92,6 +92,60 @@ fn records_of_earlier_releases_are_encoded_as_they_were() {
         covered.extend(rows);
     }
     assert_eq!(covered.len(), 8, "{covered:?}");
+}
+
+#[test]
+fn tables_without_frozen_records_keep_their_names_and_type_urls() {
+    #[track_caller]
+    fn check<R: Record>(record: R, key: R::Key<'_>, name: &str, message: &str) {
+        let row = encoding::row(&record, R::id_of(key), None).unwrap();
+        assert_eq!(row.annotations().name, format!("swarmmanager.{name}"));
+        let type_url = row.payload.unwrap().type_url;
+        assert_eq!(type_url, format!("type.googleapis.com/{message}"));
+    }
+    check(
+        CaHistory::default(),
+        (),
+        "ca-history.0000000000000000cahistory",
+        "swarmmanager.v1.CaHistory",
+    );
+    check(
+        CredentialVersion::default(),
+        "s",
+        "credential-version.credential-s",
+        "swarmmanager.v1.CredentialVersion",
+    );
+    check(
+        NetworkKeyRotation::default(),
+        (),
+        "network-keys.network-key-rotation",
+        "google.protobuf.Timestamp",
+    );
+    check(
+        StoredRemovedNode::default(),
+        "n",
+        "removed-node.n",
+        "swarmmanager.v1.StoredRemovedNode",
+    );
+    check(
+        RootKeyReencryption {},
+        (),
+        "root-key.root-key-reencryption",
+        "google.protobuf.Empty",
+    );
+    check(
+        VolumePin::default(),
+        "db",
+        &format!("volume-pin.{}", hashed_id("pin:db")),
+        "swarmmanager.v1.VolumePin",
+    );
+    let names = vec!["a".into(), "b".into()];
+    check(
+        VolumesWithOptions { names },
+        "id",
+        "volumes-with-options.c14cddc033f64b9dea80ea675cf280a0",
+        "swarmmanager.v1.VolumesWithOptions",
+    );
 }
 
 #[test]
