@@ -31,8 +31,8 @@ pub enum StoreError {
     /// A table-specific rule was violated, such as the immutability of extensions.
     #[error("{0}")]
     Rule(&'static str),
-    /// A write would replace the named record, which is irreplaceable and cannot be decoded.
-    #[error("cannot update {0}: it cannot be decoded; run the release that wrote it")]
+    /// A write would replace or disregard the named irreplaceable record.
+    #[error("cannot use {0}: it cannot be decoded; run the release that wrote it")]
     Undecodable(String),
     /// The transaction could not be replicated; the outcome may be unknown (see [`ProposeError`]).
     #[error(transparent)]

@@ -352,12 +352,15 @@ fn undecodable_record_holds_back_only_its_own_task() {
     world.put(row.clone());
     world.change_leader();
 
-    run(&mut world, "node n2\nnode n1 down\nadvance 1m");
+    run(&mut world, "node n2\nnode n1 drain\nadvance 1s");
+    let on_n1 = By::NodeId("n1".into());
+    let old = world.store.view(|view| view.find::<Task>(on_n1)).unwrap();
+    assert_eq!(old[0].status().state(), TaskState::Shutdown);
     run(
         &mut world,
-        "update db image=v2\nservice other volume=more\nadvance 10s",
+        "update db image=v2 volume=data\nservice other volume=more",
     );
-    run(&mut world, "update other image=v2\nadvance 20s");
+    run(&mut world, "update other image=v2\nadvance 2s");
     let on_n2 = By::NodeId("n2".into());
     let mut tasks = world.store.view(|view| view.find::<Task>(on_n2)).unwrap();
     tasks.retain(|task| task.status().state() >= TaskState::Running);

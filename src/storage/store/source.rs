@@ -65,6 +65,17 @@ pub(crate) trait Source {
         self.any(query.0, visit).map(drop)
     }
 
+    /// Fails with [`StoreError::Undecodable`] if [`Source::find_records`] would leave a match out.
+    fn require_decodable<R: Record>(&self, query: Query<R>) -> Result<(), StoreError> {
+        for row in self.find(query.0)?.into_iter().map(AnyObject::Resource) {
+            if encoding::row_of::<R>(&row).is_some() && Stored::<R>::of(&row).is_none() {
+                let record = format!("{} record {}", R::TABLE.name(), row.id());
+                return Err(StoreError::Undecodable(record));
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the salt of the hashes in the history's IDs, which is empty until that table exists.
     fn history_salt(&self) -> Result<String, StoreError> {
         let table = self.get::<Extension>(encoding::HISTORY_EXTENSION_ID)?;

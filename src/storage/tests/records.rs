@@ -249,6 +249,7 @@ async fn undecodable_record_is_skipped_and_kept_if_irreplaceable() {
         tx.put_record(&VolumePin::default(), "other")?;
         assert_eq!(tx.get_record::<VolumePin>("db")?, None);
         assert_eq!(tx.find_records(Query::<VolumePin>::all())?.len(), 1);
+        assert!(tx.require_decodable(Query::<VolumePin>::all()).is_err());
         let refusal = tx.put_record(&VolumePin::default(), "db");
         assert!(matches!(refusal, Err(StoreError::Undecodable(_))));
         assert_eq!(payload::<VolumePin>(tx, "db"), [0xff]);

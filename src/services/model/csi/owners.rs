@@ -84,6 +84,10 @@ pub(crate) fn allow(
 ) -> Result<bool, StoreError> {
     let claims = stored_claims(source, task_id, chosen)?;
     for (claim, attachment) in claims.iter().zip(chosen) {
+        if let Some(replica) = &claim.replica {
+            // The replica would otherwise seem to own nothing, and get an empty member.
+            source.require_decodable(Query::owned_by(replica))?;
+        }
         let is_allowed = if let Some(own) = own_member(source, claim, &claims)? {
             own.id == attachment.id
         } else {

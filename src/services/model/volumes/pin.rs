@@ -81,7 +81,11 @@ pub(crate) fn record(
         node_id: node_id.unwrap_or_default(),
         since: tx.stamp().version,
     };
-    tx.put_record(&pin, &pin.service)
+    match tx.put_record(&pin, &pin.service) {
+        // The record stays, and must not prevent an unrelated update or the service's removal.
+        Err(StoreError::Undecodable(_)) if !is_changed => Ok(()),
+        result => result,
+    }
 }
 
 fn is_stored(source: &impl Source, replica: &Replica) -> Result<bool, StoreError> {

@@ -35,7 +35,9 @@ pub(crate) fn get(source: &impl Source, name: &str, slot: u64) -> Result<LocalVo
 pub(crate) fn put(tx: &mut Tx, volume: &LocalVolume) -> Result<(), StoreError> {
     let key = (volume.name.as_str(), volume.slot);
     if volume.copies.is_empty() {
-        tx.delete_record::<LocalVolume>(key)
+        // A record that cannot be decoded also reads as having no copies, but must stay.
+        let old = tx.get_record::<LocalVolume>(key)?;
+        old.map_or(Ok(()), |_| tx.delete_record::<LocalVolume>(key))
     } else {
         tx.put_record(volume, key)
     }

@@ -145,7 +145,11 @@ pub(super) fn adopt(tx: &mut Tx, task: &Task) -> Result<(), StoreError> {
     if in_slot.iter().any(|other| is_rival(other)) && !slot.facts().homes().is_empty() {
         return Ok(());
     }
-    slot.record(tx, task, Use::Running)
+    match slot.record(tx, task, Use::Running) {
+        // The task must still be able to stop. The same record keeps its successor from starting.
+        Err(StoreError::Undecodable(_)) => Ok(()),
+        result => result,
+    }
 }
 
 /// Returns true if the records need no change for a task that runs on the node. Some of its volumes
