@@ -22,6 +22,7 @@ mod record;
 pub(crate) mod row;
 mod settings;
 
+use crate::api::admin::HistoryRecord;
 use crate::api::naming::{STACK_LABEL, lower};
 use crate::api::types::Service;
 use crate::identity::pki::cert::sha256;
@@ -51,6 +52,23 @@ pub(crate) fn id_prefix(
 /// Returns the hash in the ID of a row, which is the same for an object's changes and data.
 pub(crate) fn hash_in(id: &str) -> &str {
     id.split('/').nth(2).unwrap_or_default()
+}
+
+/// Calls `f` with each change whose index is at least `first`. Decrypts no other row.
+pub(crate) fn each_change_from(
+    view: &ReadTx,
+    first: u64,
+    mut f: impl FnMut(HistoryRecord),
+) -> Result<(), StoreError> {
+    let last = format!("{:016x}", !first);
+    for id in view.record_ids(Part::Changes.query())? {
+        if id.rsplit('/').next().unwrap_or_default() <= last.as_str()
+            && let Some(change) = view.get_record::<HistoryRecord>(&id)?
+        {
+            f(change);
+        }
+    }
+    Ok(())
 }
 
 pub(crate) fn stack_horizon_id(view: &ReadTx, stack: &str) -> Result<String, StoreError> {

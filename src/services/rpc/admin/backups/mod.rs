@@ -36,7 +36,7 @@ use crate::identity::{SecurityConfig, UnlockKey};
 use crate::raft::Handle;
 use crate::runtime::{TaskSet, blocking, sleep_aligned};
 use crate::services::model::cluster::default_cluster;
-use crate::services::model::history::row::{Part, Row};
+use crate::services::model::history::{Row, each_change_from};
 use crate::storage::backup::throttle::{self, IoThrottle};
 use crate::storage::backup::{
     self, Backup, BackupError, BackupStatus, ListedBackup, Passphrase, Plan, Progress, SourceInfo,
@@ -46,9 +46,7 @@ use crate::storage::db::DbError;
 use crate::storage::dir::files;
 use crate::storage::dir::safety::Marker;
 use crate::storage::dir::state_dir::{StateDir, StateDirError, create_dir, require_free};
-use crate::storage::{
-    Interest, ReadTx, RecordTable, Source as _, Store, StoreError, Stored, Table,
-};
+use crate::storage::{Interest, ReadTx, RecordTable, Store, StoreError, Table};
 
 pub use stopped::{OfflineBackupOptions, back_up_stopped};
 
@@ -328,7 +326,7 @@ impl Backups {
         futures::future::join(self.watch_history(), self.repeat(directory, interval)).await;
     }
 
-    /// Makes a backup whenever one is due. Returns only at a shutdown.
+    /// Makes a backup whenever one is due.
     async fn repeat(self: &Arc<Self>, directory: PathBuf, interval: Duration) {
         let mut failures = 0;
         // With one budget, a busy CI would delay the backup after a database has moved.
@@ -451,8 +449,9 @@ impl Backups {
             // The lock makes a shutdown wait until the scan has released the store.
             let (backups, guard) = (self.clone(), self.backup_lock.clone().lock_owned().await);
             let (view, mut events) = self.parts.store.view_and_watch(&interests, ReadTx::clone);
-            let add = move |row: Stored<_>| backups.unsaved.lock().add(&row.record);
-            let scan = move || (view.each_record(Part::Changes.query(), add), guard);
+            let first = self.unsaved.lock().saved_index;
+            let add = move |change| backups.unsaved.lock().add(&change);
+            let scan = move || (each_change_from(&view, first, add), guard);
             if let (Err(error), _) = blocking(scan).await {
                 tracing::warn!(%error, "cannot find the changes since the last backup");
             }

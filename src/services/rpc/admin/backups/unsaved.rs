@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use crate::api::admin::HistoryRecord;
+use crate::services::model::history::Verb;
 
 /// Time without a change after which a backup is due. A deploy consists of many requests.
 const QUIET_SECS: u64 = 10;
@@ -20,7 +21,7 @@ const TIMES_MAX: usize = 4096;
 #[derive(Debug, Default)]
 pub(super) struct Unsaved {
     /// The applied index of the newest backup.
-    saved_index: u64,
+    pub saved_index: u64,
     /// By Unix time, the highest [`HistoryRecord::index`] of that second. That is the log index
     /// *before* the change, so a backup at that index lacks the change.
     indexes: BTreeMap<i64, u64>,
@@ -29,7 +30,8 @@ pub(super) struct Unsaved {
 impl Unsaved {
     /// Notes a change, unless the newest backup has it. Changes may come twice and in any order.
     pub(super) fn add(&mut self, change: &HistoryRecord) {
-        if change.index < self.saved_index {
+        // The record of an existing object is backdated, and comes with that of the actual change.
+        if change.index < self.saved_index || Verb::of(change) == Verb::Existing {
             return;
         }
         let time = change.time.unwrap_or_default().seconds;
@@ -57,8 +59,9 @@ impl Unsaved {
     /// Returns whether the changes call for a backup at the Unix time `now`. Their times come from
     /// the leader's clock, and one that is far ahead must not put the backup off.
     pub(super) fn is_due(&self, now: i64) -> bool {
-        let mut ages = self.indexes.keys().map(|time| now.abs_diff(*time));
-        ages.clone().next() >= Some(DELAY_SECS_MAX) || ages.next_back() >= Some(QUIET_SECS)
+        let age = |time: Option<&i64>| time.map_or(0, |time| now.abs_diff(*time));
+        let (oldest, newest) = (self.indexes.keys().next(), self.indexes.keys().next_back());
+        age(oldest) >= DELAY_SECS_MAX || age(newest) >= QUIET_SECS
     }
 }
 
