@@ -136,8 +136,9 @@ impl SmallDisk {
             .args(["-l", "100G", "/dev/stdin"])
             .env("LC_ALL", "C");
         let output = command.stdin(filler).uid(uid).gid(uid).output();
-        let error = super::failure_stderr(&output.expect("fallocate starts"));
-        super::assert_contains(&error, "No space left");
+        let error = output.expect("fallocate starts").stderr;
+        let error = String::from_utf8_lossy(&error);
+        assert!(error.contains("No space left"), "{error}");
     }
 
     /// Frees `bytes` of the space that was filled.
