@@ -27,6 +27,7 @@
 //! | `default-affinity VALUE` | sets the cluster's volume affinity |
 //! | `volumes` | lists the records of local volumes; `*` marks data left behind, `?` a hint |
 //! | `deploy NAME [KEY=VALUE...]` | creates or updates a service through the Control API |
+//! | `undeploy NAME` | removes a service that `deploy` has created |
 //! | `redeploy NAME` | removes a service and creates it again |
 //! | `revert NAME` | rolls a service back through the Control API |
 //! | `release VOLUME [NODE]`, `replace OLD NEW` | releases a volume, or replaces a node |
@@ -158,7 +159,7 @@ impl Runner for World {
             }
             "volumes" => return self.volumes(),
             "deploy" | "redeploy" | "revert" | "release" | "replace" | "old-record" | "placed"
-            | "volume-rm" => {
+            | "undeploy" | "volume-rm" => {
                 return super::volumes::run_command(self, command);
             }
             "advance" => self.advance(parse_duration(&next_arg()?)?),

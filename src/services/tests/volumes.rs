@@ -74,6 +74,12 @@ pub(super) fn run_command(world: &mut World, command: &Command) -> Result<String
                 .runtime
                 .block_on(deploy(&control, service, old.as_deref()))
         }
+        ("undeploy", [name]) => {
+            let by_name = By::Name(name.clone());
+            let stored = world.store.view(|view| view.find::<Service>(by_name))?;
+            world.remove::<Service>(&stored.first().ok_or("no such service")?.id);
+            Ok(Vec::new())
+        }
         ("redeploy", [name]) => {
             let mut stored = world
                 .store
