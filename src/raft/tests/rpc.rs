@@ -212,7 +212,7 @@ impl admission::Nodes for AllButRemoved {
         node_id != "removed"
     }
 
-    fn remove_unregistered<'a>(&'a self, _: &'a str) -> BoxFuture<'a, ()> {
+    fn remove_newcomer<'a>(&'a self, _: &'a str) -> BoxFuture<'a, ()> {
         Box::pin(async {})
     }
 }

@@ -201,8 +201,8 @@ pub(crate) trait Nodes: Send + Sync {
     /// Returns whether the cluster has a node with this ID, or true if that cannot be read.
     fn exists(&self, node_id: &str) -> bool;
 
-    /// Removes a node that has never registered. A failure is left to garbage collection.
-    fn remove_unregistered<'a>(&'a self, node_id: &'a str) -> BoxFuture<'a, ()>;
+    /// Removes a node if it has only just joined with a token. Logs a failure.
+    fn remove_newcomer<'a>(&'a self, node_id: &'a str) -> BoxFuture<'a, ()>;
 }
 
 /// The `RaftMembership` service of one member.
@@ -302,7 +302,7 @@ impl MembershipService {
         }
         if !self.allow_engine_managers {
             // The Engine discards its identity after this error, without telling the cluster.
-            self.nodes.remove_unregistered(node_id).await;
+            self.nodes.remove_newcomer(node_id).await;
             return Err(permanent_rejection(
                 "a Docker Engine cannot be a manager of this cluster; join with a worker token, or \
                  start every swarmd manager with --allow-engine-managers"

@@ -33,6 +33,8 @@ use crate::storage::{By, Store, Tx};
 
 /// Time allowed for registration. It normally takes seconds, but a first boot can be slow.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Time within which a node that has joined with the manager token asks to join the raft group.
+const JOIN_TIME_MAX: Duration = Duration::from_secs(30);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Removes stale nodes periodically. Runs on the leader.
@@ -94,23 +96,32 @@ impl admission::Nodes for ControlService {
         !matches!(self.store.view(|tx| tx.get::<Node>(node_id)), Ok(None))
     }
 
-    fn remove_unregistered<'a>(&'a self, node_id: &'a str) -> BoxFuture<'a, ()> {
+    fn remove_newcomer<'a>(&'a self, node_id: &'a str) -> BoxFuture<'a, ()> {
         let members = self.members.members();
+        let now = time::now().seconds;
+        // The node's agent connects while its manager joins, so the node may be ready by now.
         let removal = Removal {
-            unix_seconds: time::now().seconds,
+            unix_seconds: now,
+            force: true,
             ..Removal::default()
         };
-        let remove_node = move |tx: &mut Tx| -> ControlResult<()> {
-            if tx
+        let remove_if_new = move |tx: &mut Tx| {
+            let created = tx
                 .get::<Node>(node_id)?
-                .is_some_and(|node| node.description.is_none())
-            {
-                remove(tx, node_id, members.as_deref(), &removal)?;
+                .and_then(|node| node.meta().created_at);
+            if created.is_none_or(|at| at.seconds.abs_diff(now) > JOIN_TIME_MAX.as_secs()) {
+                return Ok(OrphanOutcome::All);
             }
-            Ok(())
+            remove(tx, node_id, members.as_deref(), &removal)
         };
         Box::pin(async move {
-            if let Err(error) = self.store.update(remove_node).await {
+            let result = match self.store.update(remove_if_new).await {
+                Ok(OrphanOutcome::NeedsBatches) => {
+                    orphans::orphan_with_retries(&self.store, node_id).await
+                }
+                result => result.map(drop),
+            };
+            if let Err(error) = result {
                 tracing::warn!(node_id, %error, "cannot remove refused node");
             }
         })
