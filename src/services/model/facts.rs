@@ -240,7 +240,7 @@ pub(crate) enum Lack {
 /// The occasion on which a successor was created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Display, EnumString)]
 #[strum(serialize_all = "kebab-case")]
-pub(crate) enum Cause {
+pub(crate) enum Trigger {
     /// An update or a rollback.
     Update,
     Drain,
@@ -264,7 +264,7 @@ pub(crate) enum Order {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Succession<'a> {
     pub predecessor_id: Cow<'a, str>,
-    pub cause: Cause,
+    pub trigger: Trigger,
     pub order: Order,
     /// The IDs of the nodes that rejected the last successors of the same task, newest first.
     pub rejected_on: [Option<Cow<'a, str>>; RETRIES_MAX],
@@ -272,10 +272,14 @@ pub(crate) struct Succession<'a> {
 
 impl<'a> Succession<'a> {
     /// Returns the link of a first attempt, which no node has rejected.
-    pub(crate) fn new(predecessor_id: impl Into<Cow<'a, str>>, cause: Cause, order: Order) -> Self {
+    pub(crate) fn new(
+        predecessor_id: impl Into<Cow<'a, str>>,
+        trigger: Trigger,
+        order: Order,
+    ) -> Self {
         Succession {
             predecessor_id: predecessor_id.into(),
-            cause,
+            trigger,
             order,
             rejected_on: Default::default(),
         }
@@ -287,7 +291,8 @@ impl<'a> Succession<'a> {
             READY => Order::StopFirst,
             _ => Order::StartFirst,
         };
-        let moved = || TaskFacts::moved_task(task).map(|id| Self::new(id, Cause::Rebalance, order));
+        let moved =
+            || TaskFacts::moved_task(task).map(|id| Self::new(id, Trigger::Rebalance, order));
         TaskFacts::succession(task).or_else(moved)
     }
 
@@ -299,7 +304,7 @@ impl<'a> Succession<'a> {
     pub(crate) fn into_owned(self) -> Succession<'static> {
         Succession {
             rejected_on: self.rejected_on.map(|id| Some(id?.into_owned().into())),
-            ..Succession::new(self.predecessor_id.into_owned(), self.cause, self.order)
+            ..Succession::new(self.predecessor_id.into_owned(), self.trigger, self.order)
         }
     }
 
@@ -316,7 +321,7 @@ impl<'a> Succession<'a> {
     }
 
     fn encode(&self) -> String {
-        let mut text = format!("{} {} {}", self.predecessor_id, self.cause, self.order);
+        let mut text = format!("{} {} {}", self.predecessor_id, self.trigger, self.order);
         text.extend(self.rejected_on.iter().flatten().flat_map(|id| [" ", id]));
         text
     }
@@ -492,7 +497,7 @@ mod tests {
             is_released: true,
             succession: Some(Succession {
                 rejected_on: [Some("n2".into()), Some("n1".into())],
-                ..Succession::new("t1", Cause::Drain, Order::StopFirst)
+                ..Succession::new("t1", Trigger::Drain, Order::StopFirst)
             }),
             moved_task: Some("t0".into()),
             moved_node: Some("n0".into()),

@@ -18,7 +18,7 @@ use crate::services::leader::reconcile::{
     read, read_tasks, skip_object_error, update_in_batches, update_items,
 };
 use crate::services::model::drain;
-use crate::services::model::facts::{Cause, StopReason, was_evicted};
+use crate::services::model::facts::{StopReason, Trigger, was_evicted};
 use crate::services::model::rollout::dependencies::Readiness;
 use crate::services::model::tasks::lifecycle::{self, SlotKey, TaskFactory};
 use crate::services::model::tasks::replace::{self, Replacement};
@@ -231,7 +231,7 @@ fn repair_if_needed<M: ServiceMode>(
     // A successor is not worth moving while the task that it replaces still runs.
     if drain::spares(&*tx, &task)? && Replacement::read(&*tx, id)?.is_none() {
         if !M::NODE_BOUND {
-            replace::begin_move(tx, &service, &task, Cause::Drain, context.factory)?;
+            replace::begin_move(tx, &service, &task, Trigger::Drain, context.factory)?;
         }
         return Ok(None);
     }

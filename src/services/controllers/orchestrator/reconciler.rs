@@ -22,7 +22,7 @@ use crate::api::types::{Cluster, Node, Service, Task, node_status};
 use crate::services::leader::reconcile::{Now, Reconciler};
 use crate::services::leader::scan::{TaskLoader, load_alone};
 use crate::services::model::cluster::{DEFAULT_CLUSTER, default_cluster};
-use crate::services::model::facts::{Cause, StopKind, Succession, TaskFacts, was_evicted};
+use crate::services::model::facts::{StopKind, Succession, TaskFacts, Trigger, was_evicted};
 use crate::services::model::rollout::fallback;
 use crate::services::model::tasks::failures::seems_finished;
 use crate::services::model::tasks::history::RestartHistory;
@@ -331,7 +331,7 @@ impl<M: ServiceMode> Orchestrator<M> {
         if !task::is_runnable(task)
             && TaskFacts::stop(task) != Some(StopKind::Terminated)
             && let Some(succession) = Succession::of(task)
-            && (succession.cause == Cause::Drain || task::observed_state(task) < task::RUNNING)
+            && (succession.trigger == Trigger::Drain || task::observed_state(task) < task::RUNNING)
         {
             self.pending.tasks.insert(succession.predecessor_id.into());
         }

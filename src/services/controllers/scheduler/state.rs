@@ -23,7 +23,7 @@ use crate::api::release::is_attempt;
 use crate::api::task::{self, PENDING, READY, REJECTED, RUNNING};
 use crate::api::types::{GenericResource, Node, Service, Task};
 use crate::services::model::csi::claims::{self, Claim};
-use crate::services::model::facts::{Cause, Order, Succession};
+use crate::services::model::facts::{Order, Succession, Trigger};
 use crate::services::model::filters::Requirements;
 use crate::services::model::filters::nodes::{HashMap, NodeIndex, Nodes, TaskUsage};
 use crate::services::model::volumes::homes::Homes;
@@ -361,7 +361,7 @@ impl State {
         let successor_id = self.successor_ids.get(task_id)?;
         let order = self.successors.get(successor_id)?.succession.order;
         let (index, _) = self.placed(successor_id)?;
-        let reversed = Succession::new(successor_id.to_string(), Cause::Update, order);
+        let reversed = Succession::new(successor_id.to_string(), Trigger::Update, order);
         (order != Order::StartFirst).then_some((reversed, index))
     }
 

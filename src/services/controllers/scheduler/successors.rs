@@ -24,7 +24,7 @@ use super::state::State;
 use super::volumes::{Target, is_reconnecting, target};
 use crate::api::task;
 use crate::api::types::node_status;
-use crate::services::model::facts::{Cause, Order, Succession};
+use crate::services::model::facts::{Order, Succession, Trigger};
 use crate::services::model::filters::Requirements;
 use crate::services::model::filters::nodes::{NodeIndex, NodeInfo};
 
@@ -87,8 +87,10 @@ impl State {
             let Some(task) = self.queued_successor(id, requirements, &inputs) else {
                 return true;
             };
-            let Succession { cause, order, .. } = task.succession;
-            if (cause, order) == (Cause::Update, Order::StartFirst) && !task.succession.is_retry() {
+            let Succession { trigger, order, .. } = task.succession;
+            if (trigger, order) == (Trigger::Update, Order::StartFirst)
+                && !task.succession.is_retry()
+            {
                 return true;
             }
             if order == Order::Exclusive && self.has_place_soon(&task) {
@@ -163,8 +165,8 @@ impl State {
     /// `fewest_tasks` of the service. This spares most updates the ranking of all nodes.
     fn prefers_own_node(&self, task: &Waiting, inputs: &SortKeyInputs, fewest_tasks: i64) -> bool {
         let others_here = i64::from(self.nodes.service_tasks(&task.service, task.from)) - 1;
-        match (task.succession.cause, task.succession.order) {
-            (Cause::Rebalance, _) => false,
+        match (task.succession.trigger, task.succession.order) {
+            (Trigger::Rebalance, _) => false,
             // For any other node, the old task would have to stop before the pull.
             (_, Order::Exclusive) => true,
             _ => {
@@ -187,7 +189,7 @@ impl State {
     ) -> Option<(NodeIndex, Placement)> {
         let rejected_on = task.succession.rejected_on.iter().flatten();
         let mut avoided = Vec::from_iter(rejected_on.filter_map(|id| self.nodes.find(id)));
-        avoided.extend((task.succession.cause == Cause::Rebalance).then_some(task.from));
+        avoided.extend((task.succession.trigger == Trigger::Rebalance).then_some(task.from));
         let own_node = in_place.is_some().then_some(task.from);
         loop {
             let candidates = ranking.nodes.iter().copied().chain(own_node);
@@ -351,7 +353,7 @@ impl State {
         let kind = |task: &Waiting| (Arc::as_ptr(&task.requirements), task.scope.clone());
         let mut has_room_soon = HashMap::new();
         waiting.retain(|task| {
-            task.succession.cause != Cause::Rebalance
+            task.succession.trigger != Trigger::Rebalance
                 && !self.has_place_soon(task)
                 && !*has_room_soon
                     .entry(kind(task))

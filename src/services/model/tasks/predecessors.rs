@@ -19,7 +19,7 @@ use super::eligibility::NodeRequirements;
 use super::lifecycle::{SlotKey, may_be_running};
 use crate::api::task::{self, ASSIGNED, ORPHANED, RUNNING};
 use crate::api::types::{Node, Service, Task};
-use crate::services::model::facts::{Cause, Order, Succession};
+use crate::services::model::facts::{Order, Succession, Trigger};
 use crate::services::model::rollout;
 use crate::services::model::rollout::fallback;
 use crate::services::model::volumes::spec::write_to_same_volume;
@@ -77,7 +77,7 @@ pub(super) fn may_overlap(service: &Service, task: &Task) -> bool {
     };
     succession.order == Order::StartFirst
         && task::is_placed(task)
-        && (succession.cause != Cause::Update || rollout::is_start_first(service))
+        && (succession.trigger != Trigger::Update || rollout::is_start_first(service))
 }
 
 /// Returns false if a start-first task would share its files with a predecessor that no longer

@@ -29,7 +29,7 @@ use crate::api::stack;
 use crate::api::task::{self, READY, REMOVE, RUNNING, SHUTDOWN};
 use crate::api::types::{Node, Service, Task};
 use crate::services::model::facts::{
-    Cause, Order, StopReason, Succession, TaskFacts, record_run, was_evicted,
+    Order, StopReason, Succession, TaskFacts, Trigger, record_run, was_evicted,
 };
 use crate::services::model::filters::Requirements;
 use crate::services::model::progress::is_unplaceable;
@@ -57,15 +57,15 @@ pub(crate) fn begin(
     tx: &mut Tx,
     service: &Service,
     old: &Task,
-    cause: Cause,
+    trigger: Trigger,
     factory: &TaskFactory,
 ) -> Result<Option<Arc<Task>>, StoreError> {
     let Some(mut new) = successor(tx, service, old, factory)? else {
         return Ok(None);
     };
     TaskFacts::edit(&mut new, |facts| facts.own_delay = Some(Duration::ZERO));
-    plan(tx, service, old, &new, cause)?.record(&mut new);
-    if cause == Cause::Update && stack::has_dependencies(service.spec()) {
+    plan(tx, service, old, &new, trigger)?.record(&mut new);
+    if trigger == Trigger::Update && stack::has_dependencies(service.spec()) {
         TaskFacts::edit(&mut new, |facts| facts.is_deferred = true);
     }
     if !is_outdated(&*tx, service, old)? {
@@ -91,7 +91,7 @@ pub(crate) fn begin_move(
     tx: &mut Tx,
     service: &Service,
     old: &Task,
-    cause: Cause,
+    trigger: Trigger,
     factory: &TaskFactory,
 ) -> Result<Option<Arc<Task>>, StoreError> {
     let slot = SlotKey::of(old, service).tasks(&*tx)?;
@@ -101,7 +101,7 @@ pub(crate) fn begin_move(
     {
         return Ok(None);
     }
-    begin(tx, service, old, cause, factory)
+    begin(tx, service, old, trigger, factory)
 }
 
 /// Decides how `new` replaces `old`. Off a draining node, every replacement is part of the drain.
@@ -110,18 +110,18 @@ pub(super) fn plan(
     service: &Service,
     old: &Task,
     new: &Task,
-    cause: Cause,
+    trigger: Trigger,
 ) -> Result<Succession<'static>, StoreError> {
     let drain = drain::in_progress(tx, &old.node_id)?;
-    let cause = drain.as_ref().map_or(cause, |_| Cause::Drain);
+    let trigger = drain.as_ref().map_or(trigger, |_| Trigger::Drain);
     let is_exclusive = has_exclusive_volume(service, old, new);
     // On two nodes, two tasks that write to files would each miss what the other writes.
     let writes = task::writes_to_mount(old) || task::writes_to_mount(new);
-    let starts_first = match cause {
-        Cause::Update => rollout::is_start_first(service),
-        Cause::Drain if drain.as_ref().is_some_and(|drain| drain.start_first) => !is_exclusive,
-        Cause::Rebalance if service.spec().update.is_none() => !writes,
-        Cause::Drain | Cause::Rebalance => rollout::is_start_first(service) && !writes,
+    let starts_first = match trigger {
+        Trigger::Update => rollout::is_start_first(service),
+        Trigger::Drain if drain.as_ref().is_some_and(|drain| drain.start_first) => !is_exclusive,
+        Trigger::Rebalance if service.spec().update.is_none() => !writes,
+        Trigger::Drain | Trigger::Rebalance => rollout::is_start_first(service) && !writes,
     };
     let order = if starts_first {
         Order::StartFirst
@@ -130,7 +130,7 @@ pub(super) fn plan(
     } else {
         Order::StopFirst
     };
-    Ok(Succession::new(old.id.clone(), cause, order))
+    Ok(Succession::new(old.id.clone(), trigger, order))
 }
 
 /// Credits `new` with the time for which `old`, of the same spec, has run during an update. A slot
@@ -159,7 +159,7 @@ pub(super) fn pass_on_successor(
             && succession.predecessor_id == old.id
         {
             succession.predecessor_id = stand_in.id.as_str().into();
-            succession.cause = Cause::Update;
+            succession.trigger = Trigger::Update;
             lifecycle::edit(tx, &new.id, |new| succession.record(new))?;
         }
     }
@@ -215,16 +215,16 @@ impl Replacement {
         Ok(None)
     }
 
-    fn cause(&self) -> Cause {
+    fn trigger(&self) -> Trigger {
         self.succession
             .as_ref()
-            .map_or(Cause::Update, |it| it.cause)
+            .map_or(Trigger::Update, |it| it.trigger)
     }
 
     /// Returns true for an update whose old task can stay for any length of time.
     pub(crate) fn is_covered_update(&self, source: &impl Source) -> Result<bool, StoreError> {
         let node = source.get::<Node>(&self.old.node_id)?;
-        Ok(self.cause() == Cause::Update && !node.as_deref().is_some_and(task::is_drained))
+        Ok(self.trigger() == Trigger::Update && !node.as_deref().is_some_and(task::is_drained))
     }
 
     /// Returns the reason for stopping the old task, or `None` if the replacement is called off.
@@ -239,7 +239,7 @@ impl Replacement {
         } else if !is_fallback && is_outdated(tx, &self.service, &self.old)? {
             Some(update_reason(&self.service))
         } else {
-            let is_moving = self.cause() == Cause::Rebalance && !is_unplaceable(&self.new);
+            let is_moving = self.trigger() == Trigger::Rebalance && !is_unplaceable(&self.new);
             is_moving.then_some(StopReason::Rebalance)
         })
     }
@@ -299,7 +299,7 @@ impl Replacement {
     ) -> Result<Vec<Arc<Task>>, StoreError> {
         let counts = source.task_counts(&self.service.id);
         let running = counts.sum(|desired, observed| desired == RUNNING && observed == RUNNING);
-        if self.cause() != Cause::Drain || running > SEARCHED_TASKS_MAX {
+        if self.trigger() != Trigger::Drain || running > SEARCHED_TASKS_MAX {
             return Ok(Vec::new());
         }
         let mut others = source.find::<Task>(By::ServiceId(self.service.id.clone()))?;
@@ -355,7 +355,7 @@ pub(crate) fn advance(
     if !task::is_placed(new) && (is_started || replacement.succession.is_none()) {
         // As an older leader has left this task, it could not be given the old task's place.
         replacement.withdraw(tx)?;
-        begin(tx, service, old, replacement.cause(), factory)?;
+        begin(tx, service, old, replacement.trigger(), factory)?;
         return Ok(StartOutcome::Done);
     }
     if let Some(start) = await_dependencies(tx, &new.id, Some(&replacement), readiness)? {
@@ -444,9 +444,9 @@ pub(crate) fn free_address(tx: &mut Tx, id: &str, network_id: &str) -> Result<()
         succession: Some(succession),
         ..
     }) = Replacement::read(&*tx, id)?
-        && (succession.order != Order::StartFirst || succession.cause == Cause::Drain)
+        && (succession.order != Order::StartFirst || succession.trigger == Trigger::Drain)
         && old.networks.iter().any(|it| it.network().id == network_id)
-        && (succession.cause == Cause::Drain || suits_a_node(tx, &new, &old)?)
+        && (succession.trigger == Trigger::Drain || suits_a_node(tx, &new, &old)?)
     {
         make_room(tx, id)?;
     }
@@ -499,7 +499,7 @@ pub(crate) fn without_move(
 ) -> Result<Vec<Arc<Task>>, StoreError> {
     let moves = |new: &Task, old: &Task| {
         Succession::of(new)
-            .is_some_and(|it| it.cause != Cause::Update && it.predecessor_id == old.id)
+            .is_some_and(|it| it.trigger != Trigger::Update && it.predecessor_id == old.id)
     };
     match tasks.as_slice() {
         [new, old] | [old, new]

@@ -12,7 +12,7 @@ use crate::api::types::{Node, Service, Task};
 use crate::api::{stack, time};
 use crate::services::model::cluster::{GRACE_PERIODS_MIN, heartbeat_period};
 use crate::services::model::facts::{
-    Cause, Interruption, StopReason, Succession, TaskFacts, has_retry_left, start_delay,
+    Interruption, StopReason, Succession, TaskFacts, Trigger, has_retry_left, start_delay,
 };
 use crate::services::model::rollout;
 use crate::services::model::rollout::fallback::{is_fallback, is_stand_in};
@@ -101,7 +101,7 @@ pub(crate) fn restart(
         return Ok(None);
     };
     if let Some(old) = kept {
-        let mut succession = replace::plan(tx, service, old, &replacement, Cause::Update)?;
+        let mut succession = replace::plan(tx, service, old, &replacement, Trigger::Update)?;
         succession.rejected_on = Succession::of(task).map_or([None, None], |it| it.rejected_on);
         if task::observed_state(task) == REJECTED {
             succession.rejected_on.rotate_right(1);

@@ -17,7 +17,7 @@ use crate::api::types::{Node, Service, Task, UpdateConfig};
 use crate::services::controllers::scheduler::rebalance::MovableTasks;
 use crate::services::leader::reconcile::update_in_batches;
 use crate::services::model::csi::claims::claims;
-use crate::services::model::facts::{Cause, Succession};
+use crate::services::model::facts::{Succession, Trigger};
 use crate::services::model::rollout::{has_unfinished_update, is_outdated};
 use crate::services::model::tasks::lifecycle::TaskFactory;
 use crate::services::model::tasks::replace;
@@ -173,7 +173,7 @@ fn begin_one(
         && skip_reason(&service).is_none()
         && !is_outdated(&service, &old, tx.get::<Node>(&old.node_id)?.as_deref())
     {
-        return replace::begin_move(tx, &service, &old, Cause::Rebalance, factory);
+        return replace::begin_move(tx, &service, &old, Trigger::Rebalance, factory);
     }
     Ok(None)
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use crate::api::task::{self, ORPHANED, RUNNING, SHUTDOWN};
 use crate::api::time::timestamp_nanos;
 use crate::api::types::{Node, Service, Task};
-use crate::services::model::facts::{Cause, StopReason};
+use crate::services::model::facts::{StopReason, Trigger};
 use crate::services::model::rollout::is_outdated;
 use crate::services::model::rollout::policy::{changes_resolution_mode, is_in_progress};
 use crate::services::model::tasks::eligibility::is_eligible;
@@ -186,7 +186,7 @@ fn create_task(
         }
     }
     let new = match spared(service, runnable) {
-        Some(old) => replace::begin(tx, service, old, Cause::Update, factory)?,
+        Some(old) => replace::begin(tx, service, old, Trigger::Update, factory)?,
         None => replace::successor(tx, service, last, factory)?
             .map(|new| tx.create(new))
             .transpose()?,
