@@ -114,8 +114,8 @@ facts! {
     /// The thing that the allocator lacks for the task, as a code such as `free-address`.
     lack: Option<Lack> = "swarmmanager.lacks", parse, display;
 
-    /// The restart delay of one replacement task, instead of the policy's: a backoff, or what is
-    /// left of the delay when a node is marked down.
+    /// The time from the creation of a prepared task until it may start: zero, the policy's restart
+    /// delay, a backoff, or what is left of the delay when a node is marked down.
     own_delay: Option<Duration> = "swarmmanager.restart-delay", parse_duration, format_duration;
 
     /// On a task that must be replaced, because its volumes were released or given to another node.

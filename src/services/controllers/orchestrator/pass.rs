@@ -152,6 +152,13 @@ async fn start_tasks<M>(
     let factory = &pass.factory;
     let mut readiness = Readiness::at(factory.now).after_load(pass.loaded_at);
     let outcomes = update_items(&mut batch, "start a task", &pass.due_starts, |tx, due| {
+        if due.needs_repair
+            && tx
+                .get::<Task>(&due.task_id)?
+                .is_some_and(|it| task::is_terminal(&it))
+        {
+            return Ok(StartOutcome::Refused);
+        }
         replace::advance(tx, due, &mut readiness, factory)
     })
     .await?;

@@ -5,15 +5,15 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
-use std::time::Duration;
+
+use prost_types::Timestamp;
 
 use super::mode::{Pending, ServiceMode};
 use super::steady::SteadyCheck;
-use super::updater::slot::{Vacancy, vacancy_reason};
-use crate::api::task::{self, COMPLETE, READY};
+use crate::api::task::{self, READY};
 use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::Now;
-use crate::services::model::facts::start_delay;
+use crate::services::model::tasks::delay;
 use crate::services::model::tasks::history::{RestartHistory, RestartRecord};
 use crate::services::model::tasks::lifecycle::SlotKey;
 use crate::services::model::tasks::start::DelayedStart;
@@ -37,8 +37,8 @@ pub(crate) struct Search {
     unfinished: UnfinishedWork,
     /// Every service by ID, with `None` for those of other modes.
     services: HashMap<String, Option<OwnService>>,
-    /// The slot, ID and remaining start delay of each task with desired state READY.
-    unstarted: Vec<(SlotKey, String, Duration)>,
+    /// Each task with desired state READY, with its slot and the time at which it was read.
+    unstarted: Vec<(SlotKey, Task, Timestamp)>,
     restart_records: HashMap<SlotKey, Vec<RestartRecord>>,
 }
 
@@ -101,10 +101,9 @@ impl Search {
         if needs_repair(task) {
             unfinished.pending.tasks.insert(task.id.clone());
         }
-        if task.desired_state == READY && task::observed_state(task) <= COMPLETE {
-            let delay = start_delay(task).saturating_sub(task::time_in_state(task, now.wall));
+        if task.desired_state == READY {
             self.unstarted
-                .push((SlotKey::of(task, service), task.id.clone(), delay));
+                .push((SlotKey::of(task, service), task.clone(), now.wall));
         }
     }
 
@@ -122,13 +121,8 @@ impl Search {
                 unfinished.pending.services.insert(service.id.clone());
             }
         }
-        for (key, task_id, mut delay) in self.unstarted {
-            // If the slot's previous task was told to stop, as in an update, its replacement is not
-            // a restart and has no restart delay.
-            if vacancy_reason(view, &key)? == Vacancy::Stopped {
-                delay = Duration::ZERO;
-            }
-            let start = DelayedStart::after(&task_id, delay);
+        for (key, task, now) in self.unstarted {
+            let start = DelayedStart::after(&task.id, delay::left(view, &key, &task, now)?);
             unfinished.delayed_starts.push(start);
         }
         for (key, restart_records) in self.restart_records {

@@ -139,13 +139,16 @@ impl TaskFactory {
         }
     }
 
-    /// Builds the task that follows `old` in its slot, with the desired state READY.
+    /// Builds the task that follows `old` in its slot, with the desired state READY and no delay.
     pub(crate) fn successor(&self, service: &Service, old: &Task) -> Task {
         let key = SlotKey::of(old, service);
         let mut task = self.new_task(service, key.slot, &key.node_id);
         task.desired_state = READY;
         inherit_one_shot(&mut task, old);
-        TaskFacts::edit(&mut task, |facts| facts.is_first = TaskFacts::is_first(old));
+        TaskFacts::edit(&mut task, |facts| {
+            facts.is_first = TaskFacts::is_first(old);
+            facts.own_delay = Some(Duration::ZERO);
+        });
         task
     }
 }

@@ -4,6 +4,7 @@
 //! it run, once its [`predecessors`] have stopped. A task that has ended gets one through
 //! [`restart`], and a running task through [`replace`].
 
+pub(crate) mod delay;
 pub(crate) mod eligibility;
 pub mod failures;
 pub(crate) mod history;

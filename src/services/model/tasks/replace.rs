@@ -63,7 +63,6 @@ pub(crate) fn begin(
     let Some(mut new) = successor(tx, service, old, factory)? else {
         return Ok(None);
     };
-    TaskFacts::edit(&mut new, |facts| facts.own_delay = Some(Duration::ZERO));
     plan(tx, service, old, &new, trigger)?.record(&mut new);
     if trigger == Trigger::Update && stack::has_dependencies(service.spec()) {
         TaskFacts::edit(&mut new, |facts| facts.is_deferred = true);

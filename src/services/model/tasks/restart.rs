@@ -6,30 +6,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::api::labels::{self, DELAY_MAX_LABEL};
-use crate::api::task::{self, COMPLETE, READY, REJECTED, RUNNING, SHUTDOWN};
+use crate::api::stack;
+use crate::api::task::{self, READY, REJECTED, RUNNING, SHUTDOWN};
 use crate::api::types::{Node, Service, Task};
-use crate::api::{stack, time};
-use crate::services::model::cluster::{GRACE_PERIODS_MIN, heartbeat_period};
-use crate::services::model::facts::{
-    Interruption, StopReason, Succession, TaskFacts, Trigger, has_retry_left, start_delay,
-};
+use crate::services::model::facts::{StopReason, Succession, TaskFacts, Trigger};
 use crate::services::model::rollout;
 use crate::services::model::rollout::fallback::{is_fallback, is_stand_in};
 use crate::services::model::rollout::target::{self, Occasion, is_outdated};
+use crate::services::model::tasks::delay;
 use crate::services::model::tasks::failures::{Failures, has_succeeded};
-use crate::services::model::tasks::history::{
-    RestartHistory, generation, has_exited, is_own_failure,
-};
+use crate::services::model::tasks::history::{RestartHistory, generation, is_own_failure};
 use crate::services::model::tasks::lifecycle::{self, SlotKey, TaskFactory};
 use crate::services::model::tasks::replace;
 use crate::services::model::tasks::start::DelayedStart;
 use crate::services::model::volumes::tasks::{Binding, binding};
 use crate::services::model::workload::{Goal, Workload, is_stale_iteration};
 use crate::storage::{StoreError, Tx};
-
-/// Minimum delay that the backoff doubles. Without it, a zero delay would never grow.
-const BACKOFF_BASE: Duration = Duration::from_millis(500);
 
 /// A task that ran this long before failing resets the count of consecutive failures.
 const STABLE_LIFETIME: Duration = Duration::from_secs(600);
@@ -82,8 +74,7 @@ pub(crate) fn restart(
     let history = &mut context.history;
     let policy_allows = history.should_restart(task, &key);
     let counts_as_exit = is_own_failure(task);
-    let is_retried =
-        has_retry_left(task) || TaskFacts::interruption(task) == Some(Interruption::BeforeStart);
+    let is_retried = delay::is_retried_at_once(task);
     // The restart policy is about the program, which a task that had to wait has not got to run.
     let is_unused = (Succession::of(task).is_some() || stack::has_dependencies(service.spec()))
         && (is_retried || (task.desired_state == READY && !counts_as_exit));
@@ -109,11 +100,8 @@ pub(crate) fn restart(
         }
         succession.record(&mut replacement);
     }
-    let own_delay = is_retried
-        .then_some(Duration::ZERO)
-        .or_else(|| next_backoff(task, service))
-        .or_else(|| delay_after_node_failure(task, node.as_deref()?, context.factory));
-    TaskFacts::edit(&mut replacement, |facts| facts.own_delay = own_delay);
+    let delay = delay::after(task, node.as_deref(), service, context.factory);
+    TaskFacts::edit(&mut replacement, |facts| facts.own_delay = Some(delay));
     // Carry the count of consecutive failures over to the replacement, unless it has a new spec.
     let has_same_spec = if is_fallback(&replacement) {
         keeps_spec
@@ -122,7 +110,7 @@ pub(crate) fn restart(
     };
     if counts_as_exit && has_same_spec {
         let mut failures = Failures::up_to_and_including(task);
-        if lifetime(task) >= STABLE_LIFETIME {
+        if delay::lifetime(task) >= STABLE_LIFETIME {
             failures.count = 1;
         }
         failures.record(&mut replacement);
@@ -136,11 +124,6 @@ pub(crate) fn restart(
         replace::pass_on_successor(tx, task, &replacement, &slot)?;
     }
 
-    let delay = if is_unaccepted || node.as_deref().is_some_and(task::is_drained) {
-        Duration::ZERO
-    } else {
-        own_delay.unwrap_or_else(|| task::restart_delay(task))
-    };
     // The first task of a spec version is no restart, as a new leader would count it too.
     if counts_as_exit && generation(task) == generation(&replacement) {
         history.record(&replacement, key, context.factory.now);
@@ -154,40 +137,6 @@ pub(crate) fn restart(
 pub(crate) fn keeps_slot(last: &Task, service: &Service, history: &mut RestartHistory) -> bool {
     let is_refilled = rollout::is_rolling_back(service) && !has_succeeded(last);
     !is_refilled && !history.should_refill(last, &SlotKey::of(last, service))
-}
-
-/// Returns the restart delay for the replacement of a failed task, or `None` if the service does
-/// not enable backoff or the task did not fail. The delay doubles with each failure. It returns to
-/// the policy's delay once a task has run for as long as the maximum delay.
-fn next_backoff(task: &Task, service: &Service) -> Option<Duration> {
-    let delay_max = labels::duration(service.spec().annotations(), DELAY_MAX_LABEL)?;
-    if !is_own_failure(task) || task::observed_state(task) == COMPLETE {
-        return None;
-    }
-    let policy_delay = task::restart_delay(task);
-    // A delay below the policy's is what remained after a node failure, not a backoff.
-    let is_backing_off = |delay: &Duration| *delay >= policy_delay && lifetime(task) < delay_max;
-    let Some(previous_delay) = TaskFacts::own_delay(task).filter(is_backing_off) else {
-        return Some(policy_delay);
-    };
-    let doubled = previous_delay.max(BACKOFF_BASE).saturating_mul(2);
-    Some(doubled.min(delay_max).max(policy_delay))
-}
-
-/// Returns the rest of the restart delay of a task that was lost with its node, or `None` for any
-/// other task. The delay began when the node fell silent. That time is not stored, so this counts
-/// from the latest at which it can have been.
-fn delay_after_node_failure(task: &Task, node: &Node, factory: &TaskFactory) -> Option<Duration> {
-    let silent_for = heartbeat_period(factory.cluster.as_deref()?) * GRACE_PERIODS_MIN;
-    let is_lost = task::is_down(node) && !has_exited(task);
-    is_lost.then(|| task::restart_delay(task).saturating_sub(silent_for))
-}
-
-/// Estimates how long a task ran, from the end of its restart delay to its last status.
-fn lifetime(task: &Task) -> Duration {
-    let created = task.meta().created_at.unwrap_or_default();
-    let ended = task::status_time(task).unwrap_or_default();
-    time::to_std_or_zero(Some(&time::between(&created, &ended))).saturating_sub(start_delay(task))
 }
 
 /// Returns true if the slot needs no replacement, because it has a task that has not been told to

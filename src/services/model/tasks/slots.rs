@@ -6,11 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use super::lifecycle;
+use super::lifecycle::{self, SlotKey};
 use super::suspend::is_suspended_slot;
-use crate::api::task::{self, RUNNING};
-use crate::api::types::{Task, TaskState};
+use crate::api::task::{self, ORPHANED, RUNNING, SHUTDOWN};
+use crate::api::types::{Node, Task, TaskState};
 use crate::services::model::volumes::stored::SlotData;
+use crate::storage::{Source, StoreError};
 
 /// The tasks of a service by slot number.
 #[derive(Debug, Default)]
@@ -129,6 +130,41 @@ pub(crate) fn to_fill(slots: &Slots, data: &BTreeMap<u64, SlotData>, count: usiz
 /// Returns the unoccupied slot numbers, ascending from 1.
 pub(crate) fn free_slots(occupied: &BTreeMap<u64, Vec<Arc<Task>>>) -> impl Iterator<Item = u64> {
     (1u64..).filter(|slot| !occupied.contains_key(slot))
+}
+
+/// The reason why a slot's previous task no longer runs.
+#[derive(Debug, PartialEq)]
+pub(crate) enum Vacancy {
+    /// The previous task was told to stop by an update or a user, and may still be stopping.
+    Stopped,
+    /// The previous task exited or failed.
+    Terminated(Arc<Task>),
+    /// The previous task is orphaned, or its node is down, drained or removed.
+    Lost,
+    /// No previous task is stored: there was none, or the history limit is too low to keep it.
+    Unknown,
+}
+
+/// Classifies a slot by its newest task that was assigned to a node and has been told to stop.
+pub(crate) fn vacancy_reason(source: &impl Source, key: &SlotKey) -> Result<Vacancy, StoreError> {
+    let tasks = key.tasks(source)?;
+    let placed = tasks
+        .into_iter()
+        .filter(|task| !task::is_runnable(task) && task::is_placed(task));
+    let Some(last) = placed.max_by_key(|task| task::creation_key(task)) else {
+        return Ok(Vacancy::Unknown);
+    };
+    let state = task::observed_state(&last);
+    if state == ORPHANED
+        || task::is_down_drained_or_removed(source.get::<Node>(&last.node_id)?.as_deref())
+    {
+        return Ok(Vacancy::Lost);
+    }
+    Ok(if state <= RUNNING || state == SHUTDOWN {
+        Vacancy::Stopped
+    } else {
+        Vacancy::Terminated(last)
+    })
 }
 
 #[cfg(test)]

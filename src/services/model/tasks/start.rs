@@ -152,10 +152,10 @@ pub(crate) fn create(
     let Some(mut task) = task else {
         return Ok(false);
     };
-    if !predecessors::awaited_given_slot(&*tx, service, &task, slot)?.is_empty() {
-        task.desired_state = READY;
-    }
-    if stack::has_dependencies(service.spec()) || is_attempt(&task) {
+    if !predecessors::awaited_given_slot(&*tx, service, &task, slot)?.is_empty()
+        || stack::has_dependencies(service.spec())
+        || is_attempt(&task)
+    {
         task.desired_state = READY;
         TaskFacts::edit(&mut task, |facts| facts.own_delay = Some(Duration::ZERO));
     }

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use crate::api::task::{self, ORPHANED, RUNNING, SHUTDOWN};
+use crate::api::task::{self, RUNNING, SHUTDOWN};
 use crate::api::time::timestamp_nanos;
 use crate::api::types::{Node, Service, Task};
 use crate::services::model::facts::{StopReason, Trigger};
@@ -17,7 +17,7 @@ use crate::services::model::tasks::history::is_own_failure;
 use crate::services::model::tasks::lifecycle::{self, SlotKey, TaskFactory};
 use crate::services::model::tasks::replace::{self, is_kept, without_move};
 use crate::services::model::workload::started_at;
-use crate::storage::{ReadTx, StoreError, Tx};
+use crate::storage::{StoreError, Tx};
 
 /// The state of a slot after a step.
 #[derive(Debug, PartialEq, Eq)]
@@ -229,39 +229,4 @@ fn shut_down(
         lifecycle::raise_desired(tx, &task.id, SHUTDOWN, &reason)?;
     }
     Ok(())
-}
-
-/// The reason why a slot's previous task no longer runs.
-#[derive(Debug, PartialEq)]
-pub(crate) enum Vacancy {
-    /// The previous task was told to stop by an update or a user, and may still be stopping.
-    Stopped,
-    /// The previous task exited or failed.
-    Terminated(Arc<Task>),
-    /// The previous task is orphaned, or its node is down, drained or removed.
-    Lost,
-    /// No previous task is stored: there was none, or the history limit is too low to keep it.
-    Unknown,
-}
-
-/// Classifies a slot by its newest task that was assigned to a node and has been told to stop.
-pub(crate) fn vacancy_reason(view: &ReadTx, key: &SlotKey) -> Result<Vacancy, StoreError> {
-    let tasks = key.tasks(view)?;
-    let placed = tasks
-        .into_iter()
-        .filter(|task| !task::is_runnable(task) && task::is_placed(task));
-    let Some(last) = placed.max_by_key(|task| task::creation_key(task)) else {
-        return Ok(Vacancy::Unknown);
-    };
-    let state = task::observed_state(&last);
-    if state == ORPHANED
-        || task::is_down_drained_or_removed(view.get::<Node>(&last.node_id)?.as_deref())
-    {
-        return Ok(Vacancy::Lost);
-    }
-    Ok(if state <= RUNNING || state == SHUTDOWN {
-        Vacancy::Stopped
-    } else {
-        Vacancy::Terminated(last)
-    })
 }

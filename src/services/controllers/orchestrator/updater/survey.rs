@@ -7,7 +7,7 @@
 use std::collections::hash_map::{Entry, HashMap};
 use std::sync::Arc;
 
-use super::slot::{Vacancy, is_retried, vacancy_reason};
+use super::slot::is_retried;
 use crate::api::task::{self, RUNNING};
 use crate::api::time::timestamp_nanos;
 use crate::api::types::{Node, Service, Task};
@@ -17,6 +17,7 @@ use crate::services::model::rollout::policy::{self, Policy};
 use crate::services::model::tasks::history::is_own_failure;
 use crate::services::model::tasks::lifecycle::SlotKey;
 use crate::services::model::tasks::replace::without_move;
+use crate::services::model::tasks::slots::{Vacancy, vacancy_reason};
 use crate::services::model::workload::started_at;
 use crate::storage::{ReadTx, StoreError};
 
