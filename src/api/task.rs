@@ -64,6 +64,13 @@ pub(crate) fn is_serving(task: &Task) -> bool {
     is_runnable(task) && observed_state(task) == RUNNING
 }
 
+/// Returns whether the task of a standalone container (one outside any service) has been accepted
+/// by its node and waits for the allocator to set its desired state to `RUNNING`.
+pub(crate) fn awaits_start(task: &Task) -> bool {
+    let accepted = TaskState::Accepted as i32;
+    task.service_id.is_empty() && task.desired_state == accepted && observed_state(task) == accepted
+}
+
 /// Returns true if the task failed or was rejected.
 pub fn has_failed(task: &Task) -> bool {
     matches!(observed_state(task), FAILED | REJECTED)

@@ -59,7 +59,7 @@ pub use store::apply::{CommittedEntry, Payload};
 pub use store::batch::BATCH_CHANGES_MAX;
 pub(crate) use store::history::{ResumeError, ResumedWatch};
 pub(crate) use store::proposal::{Position, Proposal, Proposer};
-pub(crate) use store::{Batch, ReadTx, Source, Tx};
+pub(crate) use store::{Batch, Guarded, ReadTx, Source, Tx};
 pub use tables::{Action, AnyObject, By, StoreObject, Table};
 pub use watch::{Change, Subscription};
 pub(crate) use watch::{EventBatch, Interest, RecvError};

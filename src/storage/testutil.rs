@@ -15,10 +15,13 @@ use tokio::sync::Notify;
 use super::crypto::seal::{Dek, DekRing};
 use super::db::{Db, DbOptions};
 use super::inspect::check::{Report, check_store};
+use super::records::{Record, encoding};
 use super::store::apply::{CommittedEntry, Payload};
 use super::store::proposal::{HistoryError, Position, Proposal, Proposer};
 use super::store::{Inner, Store};
-use super::{ProposeError, StoreError};
+use super::tables::counts::TaskCounts;
+use super::{AnyObject, By, ProposeError, Source, StoreError, StoreObject};
+use crate::api::types::Task;
 
 /// The index increment per proposal.
 pub(crate) const INDEX_STEP: u64 = 3;
@@ -320,5 +323,65 @@ impl Proposer for TestProposer {
             .filter(|(index, _)| in_range(index))
             .cloned()
             .collect())
+    }
+}
+
+/// A list of objects, for tests of the rules that only read. It supports few selectors.
+#[derive(Default)]
+pub(crate) struct MemorySource(Vec<AnyObject>);
+
+impl MemorySource {
+    pub(crate) fn add<T: StoreObject>(&mut self, object: T) -> Arc<T> {
+        let object = Arc::new(object);
+        self.0.push(T::into_any(Arc::clone(&object)));
+        object
+    }
+
+    pub(crate) fn add_record<R: Record>(&mut self, record: &R, key: R::Key<'_>) {
+        self.add(encoding::row(record, R::id_of(key), None).unwrap());
+    }
+}
+
+impl Source for MemorySource {
+    fn get<T: StoreObject>(&self, id: &str) -> Result<Option<Arc<T>>, StoreError> {
+        Ok(self
+            .find::<T>(By::All)?
+            .into_iter()
+            .find(|it| it.id() == id))
+    }
+
+    fn find<T: StoreObject>(&self, by: By) -> Result<Vec<Arc<T>>, StoreError> {
+        let of_table = self.0.iter().filter(|it| it.table() == T::TABLE);
+        let found = of_table.filter(|object| match (&by, object) {
+            (By::All, _) => true,
+            (By::Name(name), _) => object.name().as_deref() == Some(name.as_str()),
+            (By::ServiceId(id), AnyObject::Task(task)) => task.service_id == *id,
+            (By::Slot { service_id, slot }, AnyObject::Task(task)) => {
+                task.service_id == *service_id && task.slot == *slot
+            }
+            _ => panic!("unsupported selector {by:?}"),
+        });
+        Ok(found.filter_map(T::from_any).cloned().collect())
+    }
+
+    fn any<T: StoreObject>(
+        &self,
+        by: By,
+        mut test: impl FnMut(Arc<T>) -> Result<bool, StoreError>,
+    ) -> Result<bool, StoreError> {
+        let mut objects = self.find(by)?.into_iter();
+        objects.try_fold(false, |is_found, object| Ok(is_found || test(object)?))
+    }
+
+    fn task_counts(&self, service_id: &str) -> TaskCounts {
+        let mut counts = TaskCounts::default();
+        for task in self.find::<Task>(By::ServiceId(service_id.into())).unwrap() {
+            counts.add(&task);
+        }
+        counts
+    }
+
+    fn removed_service_ids(&self) -> impl Iterator<Item = &str> {
+        std::iter::empty()
     }
 }

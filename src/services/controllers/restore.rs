@@ -9,17 +9,16 @@ use tokio::time::{Instant, sleep};
 
 use crate::api::admin::stored_rollout::Proof;
 use crate::api::admin::{RestorePhase, RestoreReport, StoredRestore};
-use crate::api::task::{self, SHUTDOWN};
+use crate::api::task;
 use crate::api::types::{Node, Service, Task};
 use crate::api::{stack, time};
 use crate::services::leader::reconcile::{read, update_in_batches};
 use crate::services::leader::scan::SharedScan;
 use crate::services::leader::{LeaderService, Ready, Term, TermEnd, run_term};
-use crate::services::model::facts::StopReason;
 use crate::services::model::restore;
 use crate::services::model::rollout::outdated::differs;
 use crate::services::model::rollout::{records, stored};
-use crate::services::model::tasks::lifecycle;
+use crate::services::model::slot::{Dismissal, dismiss};
 use crate::storage::{By, Interest, RecordTable, RecvError, Source as _, Store, StoreError, Tx};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -144,14 +143,14 @@ fn withdraw_if_stale(tx: &mut Tx, task_id: &str) -> Result<(), StoreError> {
         return tx.delete::<Task>(task_id);
     }
     let node = tx.get::<Node>(&task.node_id)?;
-    let reason = match tx.get::<Service>(&task.service_id)? {
-        None => StopReason::ServiceRemoved,
-        Some(it) if stack::is_stopped(it.spec()) => StopReason::Stopped,
-        Some(it) if task::is_replicated(&it) && task::replicas(&it) == 0 => StopReason::Scale,
-        Some(it) if differs(&it, &task, node.as_deref()) => StopReason::Update,
-        Some(_) => return Ok(()),
-    };
-    lifecycle::raise_desired(tx, task_id, SHUTDOWN, &reason).map(drop)
+    let is_wanted = tx.get::<Service>(&task.service_id)?.is_some_and(|it| {
+        let is_scaled_away = task::is_replicated(&it) && task::replicas(&it) == 0;
+        !is_scaled_away && !stack::is_stopped(it.spec()) && !differs(&it, &task, node.as_deref())
+    });
+    if is_wanted {
+        return Ok(());
+    }
+    dismiss(tx, task_id, Dismissal::Unwanted)
 }
 
 /// Waits until the phase of the restore meets a condition.

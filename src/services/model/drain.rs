@@ -1,5 +1,5 @@
 //! The time for which a drained node keeps its running tasks, so that they can be
-//! [replaced](super::tasks::replace) without an outage.
+//! [replaced](super::slot) without an outage.
 //!
 //! `swarmctl node drain` stores a record, which is deleted once the node's replicas have stopped or
 //! the cluster's deadline has passed. A drained node without a record loses all tasks at once. That

@@ -260,7 +260,7 @@ pub(crate) enum Order {
     Exclusive,
 }
 
-/// The link from a task to the running task that it is to [replace](super::tasks::replace).
+/// The link from a task to the running task that it is to [replace](super::slot).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Succession<'a> {
     pub predecessor_id: Cow<'a, str>,

@@ -20,6 +20,7 @@ pub(crate) mod release;
 pub mod remedy;
 pub(crate) mod restore;
 pub mod rollout;
+pub(crate) mod slot;
 pub mod tasks;
 pub mod volumes;
 pub(crate) mod wait;

@@ -717,7 +717,7 @@ async fn page_expects_no_task_of_a_command_that_has_succeeded() {
     let mut task = Task::clone(&*add_task(&store, TaskState::Complete, 1).await);
     task.spec = Some(once);
     task.desired_state = TaskState::Shutdown.into();
-    store.update(|tx| tx.update(task)).await.unwrap();
+    store.update(|tx| tx.overwrite(task)).await.unwrap();
 
     let row = page::status(&facts_at(&store, 100), &Default::default())["services"][0].take();
     assert_eq!(row["desired"], 0);

@@ -189,7 +189,7 @@ impl World {
     pub(crate) fn put<T: StoreObject>(&self, object: T) {
         self.update(|tx| {
             if tx.get::<T>(object.id())?.is_some() {
-                tx.update(object).map(|_| ())
+                tx.overwrite(object).map(|_| ())
             } else {
                 tx.create(object).map(|_| ())
             }

@@ -60,6 +60,14 @@ pub struct Tx {
     bytes: usize,
 }
 
+/// An object with a field that only one module may change: the desired state of a task.
+///
+/// That module implements this trait, and names a type that no other can construct. The compiler
+/// allows only one implementation, so the store need not import the module.
+pub(crate) trait Guarded: StoreObject {
+    type Owner;
+}
+
 /// A point that a transaction can roll back to.
 pub(super) struct Savepoint {
     /// The number of changes made until then.
@@ -169,8 +177,28 @@ impl Tx {
         Ok(object)
     }
 
-    /// Replaces an object whose version equals the stored one; returns it as stored.
+    /// Replaces an object whose version equals the stored one; returns it as stored. Fails with
+    /// [`StoreError::Rule`] if that would change the desired state of a task.
     pub fn update<T: StoreObject>(&mut self, object: T) -> Result<Arc<T>, StoreError> {
+        self.replace(object, /* is_owner */ false)
+    }
+
+    /// Like [`Tx::update`], but may change the guarded field.
+    pub(crate) fn update_guarded<T: Guarded>(
+        &mut self,
+        object: T,
+        _: T::Owner,
+    ) -> Result<Arc<T>, StoreError> {
+        self.replace(object, /* is_owner */ true)
+    }
+
+    /// Like [`Tx::update`], for a test that plays the part of the orchestrator.
+    #[cfg(test)]
+    pub(crate) fn overwrite<T: StoreObject>(&mut self, object: T) -> Result<Arc<T>, StoreError> {
+        self.replace(object, /* is_owner */ true)
+    }
+
+    fn replace<T: StoreObject>(&mut self, object: T, is_owner: bool) -> Result<Arc<T>, StoreError> {
         let mut object = Arc::new(object);
         let old = self.check_update(&T::into_any(object.clone()))?;
         if let Mode::Propose(Some(Stamp { version, now, .. })) = self.mode {
@@ -189,6 +217,14 @@ impl Tx {
         }
         let payload = Bytes::from(object.encode_to_vec());
         let stored = T::into_any(object.clone());
+        if let (AnyObject::Task(old), AnyObject::Task(new)) = (&old, &stored)
+            && old.desired_state != new.desired_state
+            && !is_owner
+        {
+            return Err(StoreError::Rule(
+                "only the orchestrator sets desired states",
+            ));
+        }
         self.record(Action::Update, stored, payload, Some(old))?;
         Ok(object)
     }

@@ -92,7 +92,7 @@ fn transaction(
             (0..6, None) => tx.create(object).map(|_| wrote = true),
             (0..6, Some(stored)) => {
                 object.meta = stored.meta;
-                tx.update(object).map(|_| wrote = true)
+                tx.overwrite(object).map(|_| wrote = true)
             }
             (6, Some(stored)) => {
                 // An update with the wrong version must fail.
@@ -100,7 +100,7 @@ fn transaction(
                     version: Some(Version { index: u64::MAX }),
                     ..stored.meta.unwrap_or_default()
                 });
-                let result = tx.update(object);
+                let result = tx.overwrite(object);
                 let expected_errors = [
                     matches!(result, Err(StoreError::SequenceConflict { .. })),
                     matches!(result, Err(StoreError::NameConflict)),

@@ -6,14 +6,15 @@ use prost_types::Timestamp;
 
 use crate::api::network::needs_ingress;
 use crate::api::network::trim_attachments;
-use crate::api::task::{self, COMPLETE, NEW, PENDING, RUNNING};
+use crate::api::task::{self, COMPLETE, NEW, PENDING};
 use crate::api::types::{
     Endpoint, EndpointSpec, Network, NetworkAttachment, NetworkAttachmentConfig, Node, Service,
-    Task, TaskState, TaskStatus,
+    Task, TaskStatus,
 };
 use crate::services::model::facts::{Lack, Succession, TaskFacts};
 use crate::services::model::rollout::fallback;
-use crate::services::model::tasks::{lifecycle, replace};
+use crate::services::model::slot::{self, Input, Request};
+use crate::services::model::tasks::lifecycle;
 use crate::services::model::workload::Workload;
 use crate::storage::tables::Schema as _;
 use crate::storage::{StoreError, Tx};
@@ -90,15 +91,6 @@ fn needs_allocation(task: &Task) -> bool {
     task::observed_state(task) == NEW
         && task.desired_state <= COMPLETE
         && !TaskFacts::is_deferred(task)
-}
-
-/// Returns whether the task of a standalone container (one outside any service) has been accepted
-/// by its node and waits for the allocator to set its desired state to `RUNNING`.
-pub(super) fn awaits_start(task: &Task) -> bool {
-    let accepted = TaskState::Accepted as i32;
-    task.service_id.is_empty()
-        && task.desired_state == accepted
-        && task::observed_state(task) == accepted
 }
 
 /// The network ID and first address of an attachment; empty where missing.
@@ -260,13 +252,7 @@ impl Update {
                 });
                 tx.update(task)?;
             }
-            Update::StartTask { id } => {
-                lifecycle::edit(tx, id, |task| {
-                    let should_start = awaits_start(task);
-                    task.desired_state = RUNNING;
-                    should_start
-                })?;
-            }
+            Update::StartTask { id } => slot::start_attachment(tx, id)?,
             Update::TaskError {
                 id,
                 error,
@@ -282,7 +268,8 @@ impl Update {
                     (previous != *error || old_lack.is_none()) && needs_allocation(task)
                 })?;
                 if let Some(network_id) = full_network_id {
-                    replace::free_address(tx, id, network_id)?;
+                    let request = Request::Address { id, network_id };
+                    slot::advance_task(tx, id, &Input::new(now, request))?;
                 }
             }
         }

@@ -10,7 +10,7 @@
 //! the queue in one round of transactions, called a [`pass`].
 //!
 //! Tasks are replaced when they terminate or lose their node, and by the [`updater`] when the spec
-//! changes. [`crate::services::model::tasks`] has the steps, which each pass drives.
+//! changes. [`crate::services::model::slot`] decides on each step, and the passes ask for them.
 //!
 //! The [`enforcer`] evicts tasks that no longer fit their node; the [`reaper`] deletes old tasks.
 //!
@@ -30,3 +30,4 @@ mod resume;
 mod review;
 mod steady;
 pub(crate) mod updater;
+mod wakeups;

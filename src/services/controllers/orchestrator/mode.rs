@@ -1,25 +1,23 @@
 //! The interface between the generic orchestrator and a service mode (replicated, global or job).
 //!
-//! The orchestrator queues work in [`Pending`] and performs it in rounds called *passes*. To
-//! *repair* a task that has terminated or must leave its node is to stop and usually replace it.
+//! The orchestrator queues work in [`Pending`] and performs it in rounds called *passes*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::sync::Arc;
-use std::time::Duration;
 
 use prost_types::Timestamp;
 
 use super::review::Review;
 use super::updater::{PlannedStep, UpdateResults};
+use super::wakeups::{AT_ONCE, DueTask};
 use crate::api::task;
 use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::read;
+use crate::services::model::slot::Wake;
 use crate::services::model::tasks::history::RestartHistory;
-use crate::services::model::tasks::lifecycle::{TaskFactory, has_lost_node, needs_repair};
-use crate::services::model::tasks::restart::{RestartContext, restart};
-use crate::services::model::tasks::start::{DelayedStart, DueStart};
-use crate::storage::{Action, Batch, By, Store, StoreError, Tx};
+use crate::services::model::tasks::lifecycle::{TaskFactory, has_lost_node, needs_restart};
+use crate::storage::{Action, Batch, By, Store, StoreError};
 
 /// The mode-specific part of an orchestrator. The value holds state that is cached between passes
 /// and reset on reload.
@@ -41,17 +39,7 @@ pub(crate) trait ServiceMode: Debug + Default + Send + Sync + 'static {
     /// Drops the cached state of a service that has been removed.
     fn forget(&mut self, _service_id: &str) {}
 
-    /// Repairs a task, by default with a restart. Returns the replacement's delayed start, if any.
-    fn repair_task(
-        tx: &mut Tx,
-        task: &Task,
-        service: &Service,
-        context: &mut RestartContext<'_>,
-    ) -> Result<Option<DelayedStart>, StoreError> {
-        restart(tx, task, service, context)
-    }
-
-    /// Handles changed nodes. By default, queues those of their tasks that may need repair.
+    /// Handles changed nodes. By default, queues those of their tasks that may need a restart.
     fn reconcile_nodes(
         store: &Store,
         pass: &mut Pass<Self>,
@@ -61,7 +49,7 @@ pub(crate) trait ServiceMode: Debug + Default + Send + Sync + 'static {
             for node_id in nodes {
                 let (node, tasks) = read_node_and_tasks(store, node_id).await?;
                 for task in tasks {
-                    if needs_repair(&task, has_lost_node(&task, node.as_deref())) {
+                    if needs_restart(&task, has_lost_node(&task, node.as_deref())) {
                         pass.pending.tasks.insert(task.id.clone());
                     }
                 }
@@ -89,7 +77,7 @@ pub(crate) struct Pending {
     pub removed_services: BTreeSet<String>,
     /// Tasks whose service was missing when the state was loaded.
     pub ownerless_tasks: BTreeSet<String>,
-    /// Tasks that may need repair.
+    /// Tasks that may need a restart.
     pub tasks: BTreeSet<String>,
     /// Nodes that have changed.
     pub nodes: BTreeSet<String>,
@@ -110,10 +98,12 @@ pub(crate) struct Pass<M> {
     /// The position in the round-robin over `pending.services`: the service to begin with, or empty
     /// for the one with the lowest ID. The pass sets it to the first service that it did not reach.
     pub first_service_id: String,
-    /// Input: tasks whose start was delayed and should be tried now.
-    pub due_starts: Vec<DueStart>,
-    /// Result: tasks whose start must be tried later.
-    pub delayed_starts: Vec<DelayedStart>,
+    /// Input: the tasks whose wait may have ended.
+    pub due_tasks: Vec<DueTask>,
+    /// Result: the IDs of the tasks to return to, and when.
+    pub waits: Vec<(String, Wake)>,
+    /// Result: the IDs of tasks for the next pass to restart, once the updater has seen their ends.
+    pub restarts: Vec<String>,
     pub history: RestartHistory,
     pub mode: M,
     /// Input: the steps of rolling updates that are due.
@@ -138,8 +128,8 @@ impl<M> Pass<M> {
     ) -> Result<(), StoreError> {
         let overlapping = slots.iter().filter(|tasks| tasks.len() > 1).flatten();
         let started = overlapping.filter(|task| task.desired_state == task::RUNNING);
-        self.delayed_starts
-            .extend(started.map(|task| DelayedStart::after(&task.id, Duration::ZERO)));
+        self.waits
+            .extend(started.map(|task| (task.id.clone(), AT_ONCE)));
         self.update_results.survey(store, service, slots).await
     }
 }

@@ -1,32 +1,28 @@
 //! One pass of an orchestrator: a round of transactions that processes its queued work.
 //!
-//! A pass removes the tasks of deleted services, starts tasks whose delay has ended, advances
-//! updates, handles changed nodes and *repairs* tasks: it stops and replaces those that have
-//! terminated or must leave their node. It reconciles whole services last, so that the replacements
-//! are counted as replicas. Each change is its own transaction within a batch, and rereads the task
-//! and service it depends on.
+//! A pass removes the tasks of deleted services, returns to the tasks whose wait may have ended,
+//! advances updates, handles changed nodes and restarts tasks. It reconciles whole services last, so
+//! that the replacements are counted as replicas. Each step is its own transaction within a batch,
+//! and rereads the slot and the service.
 
 use std::sync::Arc;
 
-use tracing::debug;
+use prost_types::Timestamp;
 
 use super::mode::{Pass, ServiceMode};
+use super::wakeups::{AT_ONCE, DueTask};
 use super::{review, updater};
-use crate::api::task::{self, REMOVE};
-use crate::api::types::{Node, Service, Task};
+use crate::api::task;
+use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::{
     read, read_tasks, skip_object_error, update_in_batches, update_items,
 };
-use crate::services::model::drain;
-use crate::services::model::facts::{StopReason, Trigger, was_evicted};
+use crate::services::model::facts::TaskFacts;
 use crate::services::model::rollout::dependencies::Readiness;
+use crate::services::model::slot::{self, Dismissal, Input, Request, Slot, Step, dismiss};
 use crate::services::model::tasks::lifecycle::{self, SlotKey, TaskFactory};
-use crate::services::model::tasks::replace::{self, Replacement};
-use crate::services::model::tasks::restart::RestartContext;
-use crate::services::model::tasks::start::{self, DelayedStart, StartOutcome};
-use crate::services::model::tasks::suspend;
-use crate::services::model::volumes::tasks::{Binding, binding};
-use crate::services::model::workload::{is_stale_iteration, iteration};
+use crate::services::model::wait::Cause;
+use crate::services::model::workload::iteration;
 use crate::storage::{Batch, By, ReadTx, Store, StoreError, Tx};
 
 /// Maximum number of tasks created per service and pass, so that a large service does not delay the
@@ -72,12 +68,13 @@ impl Refusal {
     }
 }
 
-/// Starts, updates and repairs single tasks.
+/// Starts, updates and restarts single tasks.
 async fn advance_tasks<M: ServiceMode>(
     store: &Store,
     pass: &mut Pass<M>,
 ) -> Result<(), StoreError> {
-    pass.delayed_starts = start_tasks(store, pass).await?;
+    let due = std::mem::take(&mut pass.due_tasks);
+    take_steps(store, pass, due, /* may_restart */ false).await?;
     let steps = std::mem::take(&mut pass.update_steps);
     pass.update_results = updater::execute(store, steps, &pass.factory).await?;
 
@@ -85,9 +82,9 @@ async fn advance_tasks<M: ServiceMode>(
     if !nodes.is_empty() {
         M::reconcile_nodes(store, pass, nodes).await?;
     }
-    let replacements = repair_tasks(store, pass).await?;
-    pass.delayed_starts.extend(replacements);
-    Ok(())
+    let (ids, has_settled) = (std::mem::take(&mut pass.pending.tasks), false);
+    let due = ids.into_iter().map(|id| DueTask { id, has_settled });
+    take_steps(store, pass, due.collect(), /* may_restart */ true).await
 }
 
 /// Reconciles the queued services in round-robin order. Those not reached stay queued.
@@ -142,48 +139,76 @@ async fn remove_ownerless_tasks<M: ServiceMode>(
     batch.commit().await
 }
 
-/// Tries the delayed starts that are due and returns those that are still blocked. Tasks that
-/// failed or lost their node during their delay are queued for repair.
-async fn start_tasks<M>(
+/// Takes a step in the slot of each runnable task of this mode, and notes when to return to it.
+async fn take_steps<M: ServiceMode>(
     store: &Store,
     pass: &mut Pass<M>,
-) -> Result<Vec<DelayedStart>, StoreError> {
-    let mut batch = store.batch();
+    tasks: Vec<DueTask>,
+    may_restart: bool,
+) -> Result<(), StoreError> {
     let factory = &pass.factory;
-    let mut readiness = Readiness::at(factory.now).after_load(pass.loaded_at);
-    let outcomes = update_items(&mut batch, "start a task", &pass.due_starts, |tx, due| {
-        if due.needs_repair
-            && tx
-                .get::<Task>(&due.task_id)?
-                .is_some_and(|it| task::is_terminal(&it))
-        {
-            return Ok(StartOutcome::Refused);
+    let readiness = Readiness::at(factory.now).after_load(pass.loaded_at);
+    let mut batch = store.batch();
+    let outcomes = update_items(&mut batch, "advance a task", &tasks, |tx, due| {
+        let Some(task) = tx.get::<Task>(&due.id)?.filter(|it| task::is_runnable(it)) else {
+            return Ok(None);
+        };
+        let service = tx.get::<Service>(&task.service_id)?;
+        let Some(service) = service.filter(|service| M::owns(service)) else {
+            return Ok(None);
+        };
+        let slot = Slot::read(&*tx, &service, SlotKey::of(&task, &service))?;
+        let restart = may_restart.then_some(Request::Restart(factory, &pass.history));
+        let mut input = Input::new(factory.now, restart.unwrap_or(Request::Continue));
+        input.settled_id = due.has_settled.then_some(&due.id);
+        input.readiness = Some(&readiness);
+        let mut outcome = slot::advance(tx, &slot, &input)?;
+        // A task that is alone in its slot needs no further step after its start or stop.
+        outcome.is_changed &= slot.runnable().count() > 1 || TaskFacts::is_deferred(&task);
+        if let Some(new) = outcome.created.take().filter(|_| outcome.uses_attempt) {
+            pass.history.record(&new, slot.key, factory.now);
         }
-        replace::advance(tx, due, &mut readiness, factory)
+        Ok(Some(outcome))
     })
     .await?;
-    batch.commit().await?;
-    let mut blocked = Vec::new();
-    for (due, outcome) in pass.due_starts.iter().zip(outcomes) {
-        if due.needs_repair || matches!(outcome, Some(StartOutcome::Refused)) {
-            pass.pending.tasks.insert(due.task_id.clone());
-        }
-        if let Some(StartOutcome::Blocked(start)) = outcome {
-            blocked.push(start);
+    for (due, outcome) in tasks.into_iter().zip(outcomes) {
+        let outcome = outcome.flatten().unwrap_or_default();
+        match outcome.waits.into_iter().find(|it| it.task_id == due.id) {
+            Some(it) if matches!(it.cause, Some(Cause::Restart)) => pass.restarts.push(due.id),
+            Some(it) => pass.waits.push((it.task_id, it.wake)),
+            None if outcome.is_changed => pass.waits.push((due.id, AT_ONCE)),
+            None => {}
         }
     }
-    Ok(blocked)
+    batch.commit().await
 }
 
-/// Stops the tasks of a stopped service.
-pub(super) async fn suspend_tasks(store: &Store, service: &Arc<Service>) -> Result<(), StoreError> {
-    let stopped = Arc::clone(service);
-    let ids = read(store, move |view| suspend::remaining(view, &stopped)).await?;
-    update_in_batches(store, ids, "stop a task", |tx, id: &String| {
-        suspend::suspend(tx, &service.id, id)
-    })
-    .await?;
-    Ok(())
+/// Takes a step in each slot of a stopped service that has one left.
+pub(super) async fn suspend_tasks(
+    store: &Store,
+    service: &Arc<Service>,
+    now: Timestamp,
+) -> Result<(), StoreError> {
+    let (service, input) = (Arc::clone(service), Input::new(now, Request::Continue));
+    let ids = read(store, move |view| {
+        let tasks = view.find::<Task>(By::ServiceId(service.id.clone()))?;
+        let mut ids = Vec::new();
+        for (key, tasks) in lifecycle::group_by(tasks, |task| SlotKey::of(task, &service)) {
+            let slot = Slot {
+                service: Arc::clone(&service),
+                key,
+                tasks,
+            };
+            if let Step::Change(_) = slot::next(view, &slot, &input)? {
+                ids.extend(task::last_in_slot(&slot.tasks).map(|it| it.id.clone()));
+            }
+        }
+        Ok(ids)
+    });
+    let steps = update_in_batches(store, ids.await?, "stop a task", |tx, id: &String| {
+        slot::advance_task(tx, id, &input).map(drop)
+    });
+    steps.await.map(drop)
 }
 
 fn task_ids(view: &ReadTx, by: By) -> Result<Vec<String>, StoreError> {
@@ -197,82 +222,8 @@ fn task_ids(view: &ReadTx, by: By) -> Result<Vec<String>, StoreError> {
 fn remove_with_service(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
     match tx.get::<Task>(id)? {
         Some(task) if task::has_stopped(&task) => tx.delete::<Task>(id),
-        _ => lifecycle::raise_desired(tx, id, REMOVE, &StopReason::ServiceRemoved).map(drop),
+        _ => dismiss(tx, id, Dismissal::ServiceRemoved),
     }
-}
-
-/// Repairs tasks that have terminated or must leave their node. Returns the delayed starts.
-async fn repair_tasks<M: ServiceMode>(
-    store: &Store,
-    pass: &mut Pass<M>,
-) -> Result<Vec<DelayedStart>, StoreError> {
-    let mut context = RestartContext {
-        history: &mut pass.history,
-        factory: &pass.factory,
-    };
-    let mut batch = store.batch();
-    let ids: Vec<&String> = pass.pending.tasks.iter().collect();
-    let replacements = update_items(&mut batch, "replace a task", &ids, |tx, id| {
-        repair_if_needed::<M>(tx, id, &mut context)
-    });
-    let replacements = replacements.await?;
-    batch.commit().await?;
-    Ok(replacements.into_iter().flatten().flatten().collect())
-}
-
-fn repair_if_needed<M: ServiceMode>(
-    tx: &mut Tx,
-    id: &str,
-    context: &mut RestartContext<'_>,
-) -> Result<Option<DelayedStart>, StoreError> {
-    let Some(task) = tx.get::<Task>(id)? else {
-        return Ok(None);
-    };
-    if !lifecycle::needs_repair(&task, must_leave_node::<M>(tx, &task)?) {
-        return Ok(None);
-    }
-    let service = tx.get::<Service>(&task.service_id)?;
-    let Some(service) = service.filter(|service| M::owns(service)) else {
-        return Ok(None);
-    };
-    // A successor is not worth moving while the task that it replaces still runs.
-    if drain::spares(&*tx, &task)? && Replacement::read(&*tx, id)?.is_none() {
-        if !M::NODE_BOUND {
-            replace::begin_move(tx, &service, &task, Trigger::Drain, context.factory)?;
-        }
-        return Ok(None);
-    }
-    let slot = task.slot;
-    debug!(task = id, service = service.id, slot, "replacing task");
-    if is_stale_iteration(&task, &service) {
-        return lifecycle::raise_desired(tx, id, REMOVE, &StopReason::NextIteration).map(|_| None);
-    }
-    M::repair_task(tx, &task, &service, context)
-}
-
-/// Returns true if a task cannot stay on its node.
-///
-/// A task that requires its home stays while that node is unreachable. A replacement could run
-/// nowhere else, and would restart a container that may have kept running.
-fn must_leave_node<M: ServiceMode>(tx: &Tx, task: &Task) -> Result<bool, StoreError> {
-    if task.node_id.is_empty() {
-        return Ok(false);
-    }
-    let Some(node) = tx.get::<Node>(&task.node_id)? else {
-        return Ok(true);
-    };
-    if was_evicted(task) || task::is_drained(&node) {
-        return Ok(true);
-    }
-    // A global task stays on a disconnected node even if it has not been accepted.
-    if M::NODE_BOUND {
-        return Ok(task::is_down(&node));
-    }
-    Ok(match binding(tx, task)? {
-        Binding::Required => false,
-        Binding::Misplaced => true,
-        Binding::Free | Binding::Preferred => lifecycle::has_lost_node(task, Some(&node)),
-    })
 }
 
 /// Creates a task in each of the slots (replica numbers). Returns the slots that are now filled,
@@ -312,6 +263,7 @@ fn create_in_slot(
         slot,
         node_id: String::new(),
     };
-    let in_slot = key.tasks(&*tx)?;
-    start::create(tx, &service, &key, &in_slot, factory)
+    let slot = Slot::read(&*tx, &service, key)?;
+    let outcome = slot::advance(tx, &slot, &Input::new(factory.now, Request::Fill(factory)))?;
+    Ok(slot.is_occupied() || outcome.created.is_some())
 }

@@ -1,8 +1,7 @@
 //! The state machine shared by all service modes.
 //!
 //! An [`Orchestrator`] watches services, tasks and nodes, queues those that need work and processes
-//! them in rounds called [passes](pass). Its [`ServiceMode`] decides how many tasks a service needs
-//! and how a task is *repaired*: stopped and replaced after it has terminated or lost its node.
+//! them in rounds called [passes](pass). Its [`ServiceMode`] decides how many tasks a service needs.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -16,18 +15,19 @@ use super::pass;
 use super::resume::Search;
 use super::review::Reviews;
 use super::updater::{UpdateResults, Updates};
+use super::wakeups::{AT_ONCE, Wakeups};
 use crate::api::admin::NodeDrain;
-use crate::api::task::{self, ASSIGNED, READY};
+use crate::api::task::{self, READY};
 use crate::api::types::{Cluster, Node, Service, Task, node_status};
 use crate::services::leader::reconcile::{Now, Reconciler};
 use crate::services::leader::scan::{TaskLoader, load_alone};
 use crate::services::model::cluster::{DEFAULT_CLUSTER, default_cluster};
-use crate::services::model::facts::{StopKind, Succession, TaskFacts, Trigger, was_evicted};
+use crate::services::model::facts::{Order, StopKind, Succession, TaskFacts, Trigger, was_evicted};
 use crate::services::model::rollout::fallback;
-use crate::services::model::tasks::failures::seems_finished;
+use crate::services::model::slot::Wake;
+use crate::services::model::tasks::failures::{has_succeeded, seems_finished};
 use crate::services::model::tasks::history::RestartHistory;
-use crate::services::model::tasks::lifecycle::{IdSource, TaskFactory, needs_repair};
-use crate::services::model::tasks::start::{DelayedStart, DelayedStarts};
+use crate::services::model::tasks::lifecycle::{IdSource, TaskFactory, needs_restart};
 use crate::services::model::workload::{Goal, Workload};
 use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, ReadTx, RecordTable, Store, StoreError, Table,
@@ -42,10 +42,11 @@ const NODES_PER_PASS: usize = if cfg!(test) { 8 } else { 128 };
 pub(crate) struct Orchestrator<M> {
     ids: IdSource,
     cluster: Option<Arc<Cluster>>,
-    tasks_allowed_by_node: HashMap<String, TasksAllowed>,
+    /// The result of [`keeps_tasks`] by node ID.
+    keeps_tasks: HashMap<String, bool>,
     /// IDs of the services of this mode.
     services: HashSet<String>,
-    delayed_starts: DelayedStarts,
+    wakeups: Wakeups,
     /// `history` and `mode` are moved into each pass, and are empty until it returns them.
     history: RestartHistory,
     mode: M,
@@ -59,57 +60,30 @@ pub(crate) struct Orchestrator<M> {
     loaded_at: Timestamp,
 }
 
-/// The tasks that may stay on a node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum TasksAllowed {
-    All,
-    /// Only tasks that the agent has accepted, because the node is missing heartbeats.
-    Accepted,
-    /// Only tasks that require their home, because the node is down.
-    Required,
-    None,
-}
-
-impl TasksAllowed {
-    fn of(node: &Node) -> TasksAllowed {
-        if task::is_drained(node) {
-            TasksAllowed::None
-        } else if task::is_down(node) {
-            TasksAllowed::Required
-        } else if task::is_disconnected(node) {
-            TasksAllowed::Accepted
-        } else {
-            TasksAllowed::All
-        }
-    }
-}
-
 impl<M: ServiceMode> TaskLoader for Orchestrator<M> {
     type Partial = Search;
 
     fn begin_load(&mut self, view: &ReadTx, _now: Now) -> Result<Search, StoreError> {
         self.cluster = default_cluster(view)?;
         let nodes = view.find::<Node>(By::All)?.into_iter();
-        self.tasks_allowed_by_node = nodes
-            .map(|node| (node.id.clone(), TasksAllowed::of(&node)))
+        self.keeps_tasks = nodes
+            .map(|node| (node.id.clone(), keeps_tasks(&node)))
             .collect();
         Search::new::<M>(view)
     }
 
-    fn load_task(&mut self, search: &mut Search, task: &Arc<Task>, now: Now) {
-        search.add(task, now, |task| self.may_need_repair(task));
+    fn load_task(&mut self, search: &mut Search, task: &Arc<Task>, _now: Now) {
+        search.add(task, |task| self.may_need_restart(task));
     }
 
     fn finish_load(&mut self, search: Search, view: &ReadTx, now: Now) -> Result<(), StoreError> {
-        let unfinished = search.finish(view)?;
+        let unfinished = search.finish();
         self.loaded_at = now.wall;
         self.history = unfinished.history;
         self.mode = M::default();
         self.services = unfinished.services;
-        for start in unfinished.delayed_starts {
-            if !self.delayed_starts.has_due_time(&start.task_id) {
-                self.delayed_starts.schedule(start, now.instant);
-            }
+        for id in unfinished.prepared_ids {
+            self.wakeups.schedule(id, AT_ONCE, now.instant);
         }
         self.updates.reload(view, now)?;
         self.reviews = Reviews::default();
@@ -155,7 +129,7 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
             match &change.object {
                 AnyObject::Service(service) => {
                     for blocker in [&service.id, &service.spec().annotations().name] {
-                        self.delayed_starts.retry_blocked_on(blocker, now.instant);
+                        self.wakeups.notify(blocker, now.instant);
                     }
                     self.observe_service(service, change.action);
                     if M::owns(service) {
@@ -172,8 +146,8 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
                 AnyObject::Task(task) => {
                     // Its service, of any mode, may be a dependency.
                     if task::is_serving(task) || seems_finished(task) {
-                        self.delayed_starts
-                            .retry_blocked_on(&task.service_annotations().name, now.instant);
+                        self.wakeups
+                            .notify(&task.service_annotations().name, now.instant);
                     }
                     if self.services.contains(&task.service_id) {
                         self.updates.observe_task(task, change.action, now);
@@ -181,12 +155,12 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
                         self.observe_task(task, change.action, now);
                     } else if change.action == Action::Remove || !task::is_runnable(task) {
                         // A task of a removed service may be the predecessor of one of this mode.
-                        self.delayed_starts.retry_blocked_on(&task.id, now.instant);
-                        self.delayed_starts.cancel(&task.id);
+                        self.wakeups.notify(&task.id, now.instant);
+                        self.wakeups.cancel(&task.id);
                     }
                 }
                 AnyObject::Node(node) => {
-                    self.delayed_starts.retry_blocked_on(&node.id, now.instant);
+                    self.wakeups.notify(&node.id, now.instant);
                     let old = change.old::<Node>().map(|old| &**old);
                     self.observe_node(node, old, change.action);
                 }
@@ -205,39 +179,36 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
     }
 
     fn next_due(&self) -> Option<Instant> {
-        let due_times = self.delayed_starts.next_due().into_iter();
+        let due_times = self.wakeups.next_due().into_iter();
         let due_times = due_times.chain(self.updates.next_due());
         let due_times = due_times.chain(self.reviews.next_due());
         due_times.chain(self.pending_since).min()
     }
 
     fn plan(&mut self, now: Now) -> Option<Pass<M>> {
-        let due_starts = self.delayed_starts.take_due(now.instant);
+        let has_restarts = !self.pending.tasks.is_empty() || !self.pending.nodes.is_empty();
+        let due_tasks = self.wakeups.take_due(has_restarts, now.instant);
         let mut pending = std::mem::take(&mut self.pending);
         self.pending_since = None;
         if let Some(first_deferred) = pending.nodes.iter().nth(NODES_PER_PASS).cloned() {
             self.pending.nodes = pending.nodes.split_off(&first_deferred);
             self.update_pending_since(now);
         }
-        // A task that fails during its start delay is replaced only when that delay ends. Otherwise
-        // a task that is rejected immediately would be replaced in a tight loop.
-        pending
-            .tasks
-            .retain(|id| !self.delayed_starts.defer_repair(id));
         for service_id in &pending.removed_services {
             self.updates.cancel(service_id);
         }
         let next_update = self.updates.next_due();
         let updates_due = next_update.is_some_and(|due| due <= now.instant);
         let reviews = self.reviews.take_due(now.instant);
-        if due_starts.is_empty() && reviews.is_empty() && pending.is_empty() && !updates_due {
+        if due_tasks.is_empty() && reviews.is_empty() && pending.is_empty() && !updates_due {
             return None;
         }
         Some(Pass {
             pending,
             first_service_id: std::mem::take(&mut self.first_service_id),
-            due_starts,
-            delayed_starts: Vec::new(),
+            due_tasks,
+            waits: Vec::new(),
+            restarts: Vec::new(),
             history: std::mem::take(&mut self.history),
             mode: std::mem::take(&mut self.mode),
             update_steps: self.updates.plan(now),
@@ -259,7 +230,8 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
     fn settle(&mut self, mut pass: Pass<M>, now: Now) {
         self.history = pass.history;
         self.mode = pass.mode;
-        self.delayed_starts.settle(pass.delayed_starts, now.instant);
+        self.pending.tasks.extend(pass.restarts);
+        self.wakeups.settle(pass.waits, now.instant);
         self.updates.settle(pass.update_results, now);
         self.reviews.settle(pass.reviews, now.instant);
         // Requeue the services that the pass did not finish, with their job slots.
@@ -305,26 +277,25 @@ impl<M: ServiceMode> Orchestrator<M> {
 
     fn observe_task(&mut self, task: &Task, action: Action, now: Now) {
         M::queue_for_task(&mut self.pending, task, action);
-        self.delayed_starts.retry_blocked_on(&task.id, now.instant);
+        self.wakeups.notify(&task.id, now.instant);
         if action == Action::Remove {
-            self.delayed_starts.cancel(&task.id);
+            self.wakeups.cancel(&task.id);
             self.pending.tasks.remove(&task.id);
             return;
         }
-        // A new task with desired state READY waits to be started. If a restart created it, the
-        // restart schedules the start with a delay. Any other such task is tried immediately.
-        if action == Action::Create
-            && task.desired_state == READY
-            && !self.delayed_starts.has_due_time(&task.id)
-        {
-            self.delayed_starts
-                .schedule(DelayedStart::after(&task.id, Duration::ZERO), now.instant);
+        if action == Action::Create && task.desired_state == READY {
+            let wake = Wake::After(TaskFacts::own_delay(task).unwrap_or_default());
+            self.wakeups.schedule(task.id.clone(), wake, now.instant);
         }
-        // This task is outdated from the start, which an update in progress must learn.
-        if action == Action::Create && fallback::is_stand_in(task) {
+        // The updater must learn of a task that is outdated from the start, and of a successor that
+        // has done its work before it could settle.
+        if (action == Action::Create && fallback::is_restarted_fallback(task))
+            || (has_succeeded(task)
+                && Succession::of(task).is_some_and(|it| it.order == Order::StartFirst))
+        {
             self.pending.services.insert(task.service_id.clone());
         }
-        if self.may_need_repair(task) {
+        if self.may_need_restart(task) {
             self.pending.tasks.insert(task.id.clone());
         }
         // If an update has called off this move, the task on the drained node needs another one.
@@ -339,11 +310,10 @@ impl<M: ServiceMode> Orchestrator<M> {
 
     fn observe_node(&mut self, node: &Node, old: Option<&Node>, action: Action) {
         let removed = action == Action::Remove;
-        let allowed = TasksAllowed::of(node);
         if removed {
-            self.tasks_allowed_by_node.remove(&node.id);
+            self.keeps_tasks.remove(&node.id);
         } else {
-            self.tasks_allowed_by_node.insert(node.id.clone(), allowed);
+            self.keeps_tasks.insert(node.id.clone(), keeps_tasks(node));
         }
 
         // A new leader marks every node as unknown, which is no reason to read their tasks.
@@ -354,12 +324,8 @@ impl<M: ServiceMode> Orchestrator<M> {
             }
             task::eligibility_changed(old, node)
         });
-        let loses_tasks = match allowed {
-            TasksAllowed::None | TasksAllowed::Required => true,
-            TasksAllowed::Accepted => !M::NODE_BOUND && eligibility_changed,
-            TasksAllowed::All => false,
-        };
-        let is_affected = removed || loses_tasks || (M::NODE_BOUND && eligibility_changed);
+        let is_affected = task::is_down_drained_or_removed((!removed).then_some(node))
+            || (eligibility_changed && (M::NODE_BOUND || !keeps_tasks(node)));
         if is_affected && !self.services.is_empty() {
             self.pending.nodes.insert(node.id.clone());
         }
@@ -367,28 +333,18 @@ impl<M: ServiceMode> Orchestrator<M> {
 
     /// Queues the down nodes, after a change that may have ended the volume affinity of their tasks.
     fn recheck_kept_tasks(&mut self) {
-        if M::NODE_BOUND || self.services.is_empty() {
-            return;
-        }
-        for (node_id, allowed) in &self.tasks_allowed_by_node {
-            if *allowed == TasksAllowed::Required {
-                self.pending.nodes.insert(node_id.clone());
-            }
+        if !M::NODE_BOUND && !self.services.is_empty() {
+            let lost = self.keeps_tasks.iter().filter(|(_, keeps)| !**keeps);
+            self.pending.nodes.extend(lost.map(|(id, _)| id.clone()));
         }
     }
 
-    /// Returns true if a pass should check the task. Uses the cached node states, and does not know
-    /// whether the task requires its home.
-    fn may_need_repair(&self, task: &Task) -> bool {
-        let allowed = self.tasks_allowed_by_node.get(&task.node_id).copied();
-        let must_leave_node = match allowed.unwrap_or(TasksAllowed::None) {
-            _ if task.node_id.is_empty() => false,
-            _ if was_evicted(task) || TaskFacts::is_released(task) => true,
-            TasksAllowed::None | TasksAllowed::Required => true,
-            TasksAllowed::Accepted => !M::NODE_BOUND && task::observed_state(task) == ASSIGNED,
-            TasksAllowed::All => false,
-        };
-        needs_repair(task, must_leave_node)
+    /// Returns false if the task is certain to need no restart, which saves reading its slot.
+    fn may_need_restart(&self, task: &Task) -> bool {
+        let may_have_to_leave = self.keeps_tasks.get(&task.node_id) != Some(&true)
+            || was_evicted(task)
+            || TaskFacts::is_released(task);
+        needs_restart(task, may_have_to_leave && !task.node_id.is_empty())
     }
 
     fn update_pending_since(&mut self, now: Now) {
@@ -396,6 +352,11 @@ impl<M: ServiceMode> Orchestrator<M> {
             self.pending_since = Some(now.instant);
         }
     }
+}
+
+/// Returns true if no task has to leave the node because of its state or availability.
+fn keeps_tasks(node: &Node) -> bool {
+    !task::is_down_drained_or_removed(Some(node)) && !task::is_disconnected(node)
 }
 
 fn is_default(cluster: &Cluster) -> bool {

@@ -17,12 +17,10 @@ use crate::api::task::{self, REMOVE};
 use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::{read, read_tasks, update_items};
 use crate::services::model::csi::owners;
-use crate::services::model::facts::{StopKind, StopReason, TaskFacts};
+use crate::services::model::facts::{StopKind, TaskFacts};
 use crate::services::model::rollout::is_in_progress;
-use crate::services::model::tasks::lifecycle;
-use crate::services::model::tasks::restart::keeps_slot;
-use crate::services::model::tasks::slots::{self, Slots};
-use crate::services::model::tasks::suspend::is_suspended_slot;
+use crate::services::model::slot::{Dismissal, dismiss};
+use crate::services::model::tasks::slots::{self, Slots, is_suspended_slot, keeps_slot};
 use crate::services::model::volumes::stored::{SlotData, slots_with_data};
 use crate::services::model::workload::{Goal, Workload};
 use crate::storage::{Action, Batch, By, ReadTx, Store, StoreError, StoreObject as _};
@@ -85,7 +83,7 @@ impl ServiceMode for ReplicatedMode {
             return Ok(());
         };
         if Workload::of(&service).goal == Goal::Stopped {
-            return suspend_tasks(store, &service).await;
+            return suspend_tasks(store, &service, pass.factory.now).await;
         }
         let slots = match tasks {
             // The task lists can stay empty: scaling up needs only the slot numbers, and there is
@@ -95,7 +93,7 @@ impl ServiceMode for ReplicatedMode {
                 ..Slots::default()
             },
             Tasks::All(tasks) => {
-                slots::group(tasks, |last| keeps_slot(last, &service, &mut pass.history))
+                slots::group(tasks, |last| keeps_slot(last, &service, &pass.history))
             }
         };
 
@@ -230,7 +228,7 @@ async fn clear_unused_slots(batch: &mut Batch, slots: &Slots) -> Result<(), Stor
     update_items(batch, action, &ids, |tx, id| match tx.get::<Task>(id)? {
         Some(task) if task::is_runnable(&task) => Ok(()),
         Some(task) if task::has_stopped(&task) && !task::has_failed(&task) => tx.delete::<Task>(id),
-        _ => lifecycle::raise_desired(tx, id, REMOVE, &StopReason::Scale).map(drop),
+        _ => dismiss(tx, id, Dismissal::ScaledDown),
     })
     .await?;
     Ok(())
@@ -248,7 +246,7 @@ async fn scale_down(
     let tasks = surplus.iter().filter_map(|slot| slots.occupied.get(slot));
     let ids: Vec<&String> = tasks.flatten().map(|task| &task.id).collect();
     update_items(batch, "remove a task", &ids, |tx, id| {
-        lifecycle::raise_desired(tx, id, REMOVE, &StopReason::Scale)
+        dismiss(tx, id, Dismissal::ScaledDown)
     })
     .await?;
     Ok(())

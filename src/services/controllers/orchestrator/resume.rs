@@ -6,17 +6,12 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use prost_types::Timestamp;
-
 use super::mode::{Pending, ServiceMode};
 use super::steady::SteadyCheck;
 use crate::api::task::{self, READY};
 use crate::api::types::{Service, Task};
-use crate::services::leader::reconcile::Now;
-use crate::services::model::tasks::delay;
 use crate::services::model::tasks::history::{RestartHistory, RestartRecord};
 use crate::services::model::tasks::lifecycle::SlotKey;
-use crate::services::model::tasks::start::DelayedStart;
 use crate::storage::{By, ReadTx, StoreError};
 
 /// The unfinished work for one service mode.
@@ -26,8 +21,8 @@ pub(crate) struct UnfinishedWork {
     pub services: HashSet<String>,
     /// The services and tasks to reconcile.
     pub pending: Pending,
-    /// The starts of replacement tasks that still have the desired state READY.
-    pub delayed_starts: Vec<DelayedStart>,
+    /// The IDs of the tasks that have the desired state READY.
+    pub prepared_ids: Vec<String>,
     pub history: RestartHistory,
 }
 
@@ -37,8 +32,6 @@ pub(crate) struct Search {
     unfinished: UnfinishedWork,
     /// Every service by ID, with `None` for those of other modes.
     services: HashMap<String, Option<OwnService>>,
-    /// Each task with desired state READY, with its slot and the time at which it was read.
-    unstarted: Vec<(SlotKey, Task, Timestamp)>,
     restart_records: HashMap<SlotKey, Vec<RestartRecord>>,
 }
 
@@ -65,7 +58,6 @@ impl Search {
         Ok(Search {
             unfinished,
             services,
-            unstarted: Vec::new(),
             restart_records: HashMap::new(),
         })
     }
@@ -75,8 +67,8 @@ impl Search {
         self.unfinished.services.iter().cloned().collect()
     }
 
-    /// Examines a task. `needs_repair` selects the tasks to queue in `pending.tasks`.
-    pub(super) fn add(&mut self, task: &Task, now: Now, needs_repair: impl Fn(&Task) -> bool) {
+    /// Examines a task. `needs_restart` selects the tasks to queue in `pending.tasks`.
+    pub(super) fn add(&mut self, task: &Task, needs_restart: impl Fn(&Task) -> bool) {
         let unfinished = &mut self.unfinished;
         let Some(own) = self.services.get_mut(&task.service_id) else {
             if !task.service_id.is_empty() {
@@ -98,16 +90,15 @@ impl Search {
             let key = SlotKey::of(task, service);
             self.restart_records.entry(key).or_default().push(record);
         }
-        if needs_repair(task) {
+        if needs_restart(task) {
             unfinished.pending.tasks.insert(task.id.clone());
         }
         if task.desired_state == READY {
-            self.unstarted
-                .push((SlotKey::of(task, service), task.clone(), now.wall));
+            unfinished.prepared_ids.push(task.id.clone());
         }
     }
 
-    pub(super) fn finish(self, view: &ReadTx) -> Result<UnfinishedWork, StoreError> {
+    pub(super) fn finish(self) -> UnfinishedWork {
         let mut unfinished = self.unfinished;
         // Queue every service, except replicated ones that have all their replicas and are steady,
         // which means that they need no other work (see `SteadyCheck`).
@@ -121,13 +112,9 @@ impl Search {
                 unfinished.pending.services.insert(service.id.clone());
             }
         }
-        for (key, task, now) in self.unstarted {
-            let start = DelayedStart::after(&task.id, delay::left(view, &key, &task, now)?);
-            unfinished.delayed_starts.push(start);
-        }
         for (key, restart_records) in self.restart_records {
             unfinished.history.rebuild(&key, restart_records);
         }
-        Ok(unfinished)
+        unfinished
     }
 }

@@ -8,14 +8,14 @@ use std::sync::Arc;
 
 use prost_types::Timestamp;
 
-use crate::api::task::{self, ASSIGNED, PENDING, SHUTDOWN};
+use crate::api::task::{self, ASSIGNED, PENDING, READY, SHUTDOWN};
 use crate::api::types::{GenericResource, Node, Task, TaskStatus, VolumeAttachment};
 use crate::services::leader::reconcile::update_in_batches;
 use crate::services::model::csi::{claims, owners};
 use crate::services::model::facts::TaskFacts;
 use crate::services::model::filters::Requirements;
-use crate::services::model::tasks::lifecycle::{self, EditOutcome};
-use crate::services::model::tasks::replace;
+use crate::services::model::slot::{self, Input, Request};
+use crate::services::model::tasks::lifecycle;
 use crate::storage::{Store, StoreError, Tx};
 
 const ASSIGNED_MESSAGE: &str = "scheduler assigned task to node";
@@ -107,7 +107,7 @@ fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<CommitResul
             return Ok(CommitResult::Done);
         }
         DecisionKind::StopPredecessor => {
-            replace::make_room(tx, id)?;
+            slot::advance_task(tx, id, &Input::new(now, Request::Room(id)))?;
             return Ok(CommitResult::Done);
         }
         DecisionKind::ShutDown => {
@@ -142,11 +142,17 @@ fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<CommitResul
             in_place_of,
         )?
         && owners::allow(&*tx, id, &placement.volumes)?
-        && let EditOutcome::Written = edit_pending(tx, id, current_node_id, assign)?
+        && let Some(task) = edit_pending(tx, id, current_node_id, assign)?
     {
         claims::reserve(tx, &placement.volumes, &node)?;
         owners::assign(tx, id, &placement.volumes)?;
-        replace::after_assignment(tx, id, in_place_of.is_some())?;
+        // The orchestrator would start a prepared task a moment later, but an Engine pauses for a
+        // second when a task changes while it is being prepared.
+        if task.desired_state == READY {
+            let is_in_place = in_place_of.is_some();
+            let request = Request::Assigned { id, is_in_place };
+            slot::advance_task(tx, id, &Input::new(now, request))?;
+        }
         return Ok(CommitResult::Done);
     }
     Ok(CommitResult::Rejected(tx.get::<Task>(id)?))
@@ -159,7 +165,7 @@ fn edit_pending(
     id: &str,
     node_id: &str,
     change: impl FnOnce(&mut Task) -> bool,
-) -> Result<EditOutcome, StoreError> {
+) -> Result<Option<Arc<Task>>, StoreError> {
     lifecycle::edit(tx, id, |task| {
         task::observed_state(task) == PENDING && task.node_id == node_id && change(task)
     })

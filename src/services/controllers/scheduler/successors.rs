@@ -1,4 +1,4 @@
-//! The placement of tasks that [replace](crate::services::model::tasks::replace) a running one.
+//! The placement of tasks that [replace](crate::services::model::slot) a running one.
 //!
 //! A stop-first successor never runs beside its predecessor, so it can be placed *in place*: on the
 //! same node, with the ports, resources and cluster volumes that the predecessor still holds. That

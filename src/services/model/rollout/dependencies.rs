@@ -16,13 +16,14 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use prost_types::Timestamp;
 
 use super::policy::is_paused;
 use crate::api::labels::AFTER_LABEL;
 use crate::api::release::{command, is_attempt};
 use crate::api::stack;
-use crate::api::task::{self, READY};
+use crate::api::task;
 use crate::api::time::{self, timestamp_nanos};
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{Node, Service, Task, TaskState};
@@ -92,7 +93,7 @@ pub(crate) struct Readiness {
     now: Timestamp,
     /// The time at which the leader loaded its state, if this is the leader's view.
     loaded_at: Option<Timestamp>,
-    by_dependent: HashMap<String, Option<Awaited>>,
+    by_dependent: Mutex<HashMap<String, Option<Awaited>>>,
 }
 
 impl Readiness {
@@ -100,7 +101,7 @@ impl Readiness {
         Readiness {
             now,
             loaded_at: None,
-            by_dependent: HashMap::new(),
+            by_dependent: Mutex::default(),
         }
     }
 
@@ -117,7 +118,7 @@ impl Readiness {
     /// task belongs to an update, and that the old task can serve meanwhile. A release command has
     /// the dependencies of its owner.
     pub(crate) fn awaited_by(
-        &mut self,
+        &self,
         source: &impl Source,
         service: &Service,
         task: &Task,
@@ -125,7 +126,7 @@ impl Readiness {
     ) -> Result<Option<Awaited>, StoreError> {
         let owner = release::owner_of(source, service.spec().annotations())?;
         let service = owner.as_deref().unwrap_or(service);
-        if task.desired_state != READY || !stack::has_dependencies(service.spec()) {
+        if !stack::has_dependencies(service.spec()) {
             return Ok(None);
         }
         let time_left = if task.job_iteration.is_some() || TaskFacts::is_first(task) {
@@ -144,14 +145,15 @@ impl Readiness {
         if time_left == Some(Duration::ZERO) {
             return Ok(None);
         }
-        if !self.by_dependent.contains_key(&task.service_id) {
+        let mut by_dependent = self.by_dependent.lock();
+        if !by_dependent.contains_key(&task.service_id) {
             let mut found = awaited(source, service, task, self)?;
             if let Some(found) = &mut found {
                 found.watched.insert(service.id.clone());
             }
-            self.by_dependent.insert(task.service_id.clone(), found);
+            by_dependent.insert(task.service_id.clone(), found);
         }
-        let found = self.by_dependent.get(&task.service_id).cloned().flatten();
+        let found = by_dependent.get(&task.service_id).cloned().flatten();
         Ok(found.map(|found| Awaited {
             changes_in: found.changes_in.into_iter().chain(time_left).min(),
             ..found

@@ -11,9 +11,9 @@ pub(crate) fn is_fallback(task: &Task) -> bool {
     TaskFacts::origin(task) == Origin::EarlierSpec
 }
 
-/// Returns true for a fallback that stands in for a task that has ended. An update treats it like a
+/// Returns true for a fallback that restarts a task that has ended. An update treats it like a
 /// running task even before it has started, or it would be stopped at once.
-pub(crate) fn is_stand_in(task: &Task) -> bool {
+pub(crate) fn is_restarted_fallback(task: &Task) -> bool {
     is_fallback(task)
         && task::is_runnable(task)
         && !task::is_terminal(task)

@@ -108,37 +108,23 @@ pub(crate) fn replace_spec(
     })
 }
 
-/// Begins the update if restarting `task` is the first use of a new spec. Otherwise restarts could
-/// replace all outdated tasks before the service is surveyed. The survey would then find nothing to
-/// update, and the new tasks would not be monitored.
-pub(crate) fn begin_if_outdated(
-    tx: &mut Tx,
-    service: &Service,
-    task: &Task,
-    now: Timestamp,
-) -> Result<(), StoreError> {
-    let has_new_spec = Phase::of(service) == Phase::Pending && service.previous_spec.is_some();
-    if has_new_spec && outdated::differs_on_any_node(service, task) {
-        write_status(tx, service, &StatusChange::Begin, now)?;
-    }
-    Ok(())
+/// Returns true if replacing `task` is the first use of a new spec, and so must begin the update.
+/// Otherwise restarts could replace all outdated tasks before the service is surveyed. The survey
+/// would then find nothing to update, and the new tasks would not be monitored.
+pub(crate) fn begins_by_replacing(service: &Service, task: &Task) -> bool {
+    Phase::of(service) == Phase::Pending
+        && service.previous_spec.is_some()
+        && outdated::differs_on_any_node(service, task)
 }
 
-/// Begins the update if a task is about to be created that the previous spec already called for, as
-/// when a service is updated right after its creation. No task is outdated then, but clients wait
-/// for an update status.
-pub(crate) fn begin_if_tasks_were_pending(
-    tx: &mut Tx,
-    service: &Service,
-    now: Timestamp,
-) -> Result<(), StoreError> {
-    let previous = service.previous_spec();
-    let had_no_replicas =
-        matches!(previous.mode, Some(Mode::Replicated(mode)) if mode.replicas == 0);
-    if Phase::of(service) != Phase::Pending || had_no_replicas {
-        return Ok(());
-    }
-    begin_if_outdated(tx, service, &task_of_previous_spec(service), now)
+/// Returns true if a new task must begin the update, because the previous spec already called for
+/// it. That happens if a service is updated right after its creation. No task is outdated then, but
+/// clients wait for an update status.
+pub(crate) fn begins_with_new_task(service: &Service) -> bool {
+    let mode = service.previous_spec().mode;
+    Phase::of(service) == Phase::Pending
+        && !matches!(mode, Some(Mode::Replicated(mode)) if mode.replicas == 0)
+        && begins_by_replacing(service, &task_of_previous_spec(service))
 }
 
 /// Applies a status change. Any change but `Begin` is also added to the service's update history,

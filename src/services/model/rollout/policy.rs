@@ -23,8 +23,6 @@ pub(crate) struct Policy {
     pub on_failure: FailureAction,
     /// Share of the slots that may fail.
     pub max_failure_ratio: f32,
-    /// Whether the new task runs before the old one is stopped.
-    pub start_first: bool,
 }
 
 impl Policy {
@@ -54,7 +52,6 @@ impl Policy {
             },
             on_failure: config.failure_action(),
             max_failure_ratio: config.max_failure_ratio,
-            start_first: config.order() == UpdateOrder::StartFirst,
         }
     }
 }
@@ -150,7 +147,6 @@ mod tests {
             monitor: 5 * SECOND,
             on_failure: FailureAction::Pause,
             max_failure_ratio: 0.0,
-            start_first: false,
         };
         assert_eq!(policy, expected);
     }

@@ -217,14 +217,18 @@ fn published_endpoint(service: &Service) -> &EndpointSpec {
     }
 }
 
-/// Returns false if `old` is a global task on a node that the `earlier` spec does not allow. Its
+/// Returns false if `old` is a global task on a node that the `service` does not allow. Its
 /// successor could not move, so it would wait forever.
-fn can_follow(source: &impl Source, earlier: &Service, old: &Task) -> Result<bool, StoreError> {
-    if !task::is_global(earlier) {
+pub(crate) fn can_follow(
+    source: &impl Source,
+    service: &Service,
+    old: &Task,
+) -> Result<bool, StoreError> {
+    if !task::is_global(service) {
         return Ok(true);
     }
     let node = source.get::<Node>(&old.node_id)?;
-    Ok(node.is_some_and(|node| is_eligible(earlier, &node)))
+    Ok(node.is_some_and(|node| is_eligible(service, &node)))
 }
 
 /// Returns true if the task has the template of `earlier`, and was not made from a later spec.

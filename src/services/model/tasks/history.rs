@@ -42,8 +42,8 @@ struct SlotRestarts {
 pub(crate) struct RestartRecord {
     pub created: Timestamp,
     pub generation: Version,
-    /// Whether the restart policy counts only the restarts within a time window.
-    pub has_window: bool,
+    /// The time window within which the restart policy counts restarts, if it has one.
+    pub window_ns: Option<i128>,
     /// See [`is_own_failure`]. Only after such a task does its successor count as a restart.
     pub is_own_failure: bool,
 }
@@ -57,7 +57,7 @@ impl RestartRecord {
         Some(RestartRecord {
             created: task.meta().created_at.unwrap_or_default(),
             generation: generation(task)?,
-            has_window: window_ns(task).is_some(),
+            window_ns: window_ns(task),
             is_own_failure: is_own_failure(task),
         })
     }
@@ -80,7 +80,7 @@ impl RestartHistory {
     /// enforcer evicted is always replaced, as is an unfinished one whose service was stopped.
     /// `max_attempts` applies only to the program's own failures, and not, for example, to a task
     /// whose node is down or drained.
-    pub(crate) fn should_restart(&mut self, task: &Task, key: &SlotKey) -> bool {
+    pub(crate) fn should_restart(&self, task: &Task, key: &SlotKey) -> bool {
         if was_evicted(task) || (TaskFacts::is_suspended(task) && !has_succeeded(task)) {
             return true;
         }
@@ -96,7 +96,7 @@ impl RestartHistory {
 
     /// Like [`Self::should_restart`], for the `last` task of a slot that has no runnable one. That
     /// task has had its restart already if an operator has since removed its replacement.
-    pub(crate) fn should_refill(&mut self, last: &Task, key: &SlotKey) -> bool {
+    pub(crate) fn should_refill(&self, last: &Task, key: &SlotKey) -> bool {
         let entry = self
             .services
             .get(&key.service_id)
@@ -105,13 +105,13 @@ impl RestartHistory {
         was_replaced || self.should_restart(last, key)
     }
 
-    fn has_attempts_left(&mut self, task: &Task, key: &SlotKey) -> bool {
+    fn has_attempts_left(&self, task: &Task, key: &SlotKey) -> bool {
         let attempts_max = task.spec().restart().max_attempts;
         if attempts_max == 0 {
             return true;
         }
-        let slots = self.services.get_mut(&key.service_id);
-        let Some(entry) = slots.and_then(|slots| slots.get_mut(key)) else {
+        let slots = self.services.get(&key.service_id);
+        let Some(entry) = slots.and_then(|slots| slots.get(key)) else {
             return true;
         };
         // A new generation starts a new count.
@@ -123,10 +123,7 @@ impl RestartHistory {
         };
         let exited_at_ns = timestamp_nanos(&exited_at);
         let cutoff_ns = exited_at_ns - window_ns;
-        let times = &mut entry.restart_times_ns;
-        while times.front().is_some_and(|created| *created <= cutoff_ns) {
-            times.pop_front();
-        }
+        let times = &entry.restart_times_ns;
         // If the clock was set back, timestamps may be unordered or in the future.
         let in_window = times
             .iter()
@@ -137,8 +134,7 @@ impl RestartHistory {
     /// Records a restart, unless the policy allows unlimited ones.
     pub(crate) fn record(&mut self, replacement: &Task, key: SlotKey, now: Timestamp) {
         if replacement.spec().restart().max_attempts > 0 {
-            let has_window = window_ns(replacement).is_some();
-            self.add_restart(key, generation(replacement), now, has_window);
+            self.add_restart(key, generation(replacement), now, window_ns(replacement));
         }
     }
 
@@ -152,7 +148,7 @@ impl RestartHistory {
         for (previous, record) in tasks.iter().zip(tasks.iter().skip(1)) {
             if previous.is_own_failure {
                 let version = Some(record.generation);
-                self.add_restart(key.clone(), version, record.created, record.has_window);
+                self.add_restart(key.clone(), version, record.created, record.window_ns);
             }
         }
     }
@@ -166,7 +162,7 @@ impl RestartHistory {
         key: SlotKey,
         version: Option<Version>,
         time: Timestamp,
-        has_window: bool,
+        window_ns: Option<i128>,
     ) {
         let slots = self.services.entry(key.service_id.clone()).or_default();
         let entry = slots.entry(key).or_default();
@@ -179,8 +175,9 @@ impl RestartHistory {
         entry.total += 1;
         entry.last_restart_ns = Some(timestamp_nanos(&time));
         let times = &mut entry.restart_times_ns;
-        times.extend(entry.last_restart_ns.filter(|_| has_window));
-        if times.len() > RESTART_TIMES_MAX {
+        times.extend(window_ns.and(entry.last_restart_ns));
+        let cutoff_ns = timestamp_nanos(&time) - window_ns.unwrap_or_default();
+        while times.len() > RESTART_TIMES_MAX || times.front().is_some_and(|it| *it <= cutoff_ns) {
             times.pop_front();
         }
     }
@@ -255,7 +252,7 @@ mod tests {
 
     #[test]
     fn restart_condition_decides_by_final_state() {
-        let mut history = RestartHistory::default();
+        let history = RestartHistory::default();
         // Condition, final state, whether the service is a job, whether the task is restarted.
         let cases = [
             (RestartCondition::None, task::FAILED, false, false),
@@ -304,8 +301,9 @@ mod tests {
         assert!(!history.should_restart(&task(1, 0, 101, windowed()), &key()));
         assert!(!history.should_restart(&task(1, 0, 109, windowed()), &key()));
         assert!(history.should_restart(&task(1, 0, 110, windowed()), &key()));
+        history.record(&task(1, 110, 0, windowed()), key(), at(110));
         let entry = &history.services["web"][&key()];
-        assert!(entry.restart_times_ns.is_empty(), "{entry:?}");
+        assert_eq!(entry.restart_times_ns, [110 * SECOND]);
         assert_eq!(window_ns(&task(1, 0, 0, windowed())), Some(10 * SECOND));
     }
 

@@ -5,19 +5,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prost_types::Timestamp;
-use tracing::warn;
 
 use super::failures::inherit_one_shot;
 use crate::api::ids::new_id;
 use crate::api::task::{
-    ASSIGNED, COMPLETE, NEW, ORPHANED, READY, RUNNING, SHUTDOWN, has_stopped,
-    is_completed_job_task, is_disconnected, is_down, is_down_drained_or_removed, is_drained,
-    is_global, is_job, is_runnable, is_terminal, observed_state,
+    ASSIGNED, COMPLETE, NEW, READY, RUNNING, SHUTDOWN, has_stopped, is_completed_job_task,
+    is_disconnected, is_down, is_down_drained_or_removed, is_global, is_job, is_runnable,
+    is_terminal, observed_state,
 };
 use crate::api::time;
 use crate::api::types::{Cluster, Endpoint, Meta, Node, Service, Task, TaskStatus};
 use crate::services::model::facts::{
-    StopKind, StopReason, TaskFacts, record_run, was_evicted, was_interrupted,
+    StopKind, TaskFacts, record_run, was_evicted, was_interrupted,
 };
 use crate::services::model::volumes::tasks::{Verdict, before_edit};
 use crate::services::model::workload::iteration;
@@ -153,115 +152,25 @@ impl TaskFactory {
     }
 }
 
-/// The outcome of [`edit`].
-#[derive(Debug)]
-pub enum EditOutcome {
-    Written,
-    /// The closure found nothing to change.
-    Unchanged,
-    NotFound,
-    /// The change would have lowered the desired or the observed state.
-    WouldLowerState,
-    /// The change would have started the task on a node without its data.
-    WouldLeaveData,
-}
-
-/// Applies `change` to a stored task and writes it, unless `change` returns `false` or lowers a
-/// state. The orchestrators and the scheduler make all task updates through this function.
+/// Applies `change` to a stored task, whose desired state it must leave alone. Writes nothing if
+/// `change` returns `false`, lowers the observed state, or assigns the task away from its data.
+/// Returns the task if it was written.
 pub fn edit(
     tx: &mut Tx,
     id: &str,
     change: impl FnOnce(&mut Task) -> bool,
-) -> Result<EditOutcome, StoreError> {
+) -> Result<Option<Arc<Task>>, StoreError> {
     let Some(stored) = tx.get::<Task>(id)? else {
-        return Ok(EditOutcome::NotFound);
+        return Ok(None);
     };
     let mut task = Task::clone(&stored);
-    if !change(&mut task) {
-        return Ok(EditOutcome::Unchanged);
-    }
-    if task.desired_state < stored.desired_state || observed_state(&task) < observed_state(&stored)
+    if !change(&mut task)
+        || observed_state(&task) < observed_state(&stored)
+        || before_edit(tx, &stored, &task)? == Verdict::Refuse
     {
-        warn!(
-            task = id,
-            desired = stored.desired_state,
-            requested_desired = task.desired_state,
-            observed = observed_state(&stored),
-            requested_observed = observed_state(&task),
-            "ignoring task update that would lower its state"
-        );
-        return Ok(EditOutcome::WouldLowerState);
+        return Ok(None);
     }
-    if before_edit(tx, &stored, &task)? == Verdict::Refuse {
-        return Ok(EditOutcome::WouldLeaveData);
-    }
-    tx.update(task)?;
-    Ok(EditOutcome::Written)
-}
-
-/// Raises a task's desired state to `desired` and records the reason.
-pub(crate) fn raise_desired(
-    tx: &mut Tx,
-    id: &str,
-    desired: i32,
-    reason: &StopReason,
-) -> Result<EditOutcome, StoreError> {
-    edit(tx, id, |task| {
-        let raises = task.desired_state < desired;
-        if raises {
-            task.desired_state = desired;
-            reason.record(task);
-        }
-        raises
-    })
-}
-
-/// Raises a task's desired state from READY to RUNNING, or COMPLETE for a job.
-pub(crate) fn start_now(tx: &mut Tx, id: &str) -> Result<EditOutcome, StoreError> {
-    edit(tx, id, |task| {
-        let is_job = task.job_iteration.is_some();
-        let is_prepared = task.desired_state < RUNNING;
-        if is_prepared {
-            task.desired_state = if is_job { COMPLETE } else { RUNNING };
-            TaskFacts::edit(task, |facts| facts.is_first = false);
-        }
-        is_prepared
-    })
-}
-
-/// Returns the stop reason for a runnable task that has terminated or must leave its node.
-pub(crate) fn stop_reason(tx: &Tx, task: &Task) -> Result<StopReason, StoreError> {
-    let id = task.node_id.clone();
-    if was_evicted(task) {
-        return Ok(StopReason::Constraint(id));
-    }
-    if is_terminal(task) && observed_state(task) != ORPHANED {
-        return Ok(StopReason::Terminated);
-    }
-    let Some(node) = tx.get::<Node>(&id)? else {
-        return Ok(StopReason::NodeRemoved(id));
-    };
-    Ok(if is_down(&node) {
-        StopReason::NodeDown(describe_outage(&node))
-    } else if is_drained(&node) {
-        StopReason::NodeDrained(id)
-    } else if is_disconnected(&node) {
-        StopReason::NodeDisconnected(id)
-    } else {
-        StopReason::Constraint(id)
-    })
-}
-
-fn describe_outage(node: &Node) -> String {
-    let updated_at = node.meta().updated_at;
-    let since = updated_at.map_or(String::new(), |at| {
-        format!(" since {}", time::rfc3339_nano(&at))
-    });
-    let message = match node.status().message.as_str() {
-        "" => String::new(),
-        message => format!(" ({message})"),
-    };
-    format!("{} is down{since}{message}", node.id)
+    tx.update(task).map(Some)
 }
 
 /// Returns the task with a status that its agent reported. A repeated RUNNING keeps the time of the
@@ -293,7 +202,7 @@ pub(crate) fn with_status(mut task: Task, mut status: TaskStatus) -> Task {
 
 /// Returns true if the task must be stopped and perhaps replaced: it is runnable, but has
 /// terminated or must leave its node. This never applies to a completed job task.
-pub(crate) fn needs_repair(task: &Task, must_leave_node: bool) -> bool {
+pub(crate) fn needs_restart(task: &Task, must_leave_node: bool) -> bool {
     is_runnable(task) && !is_completed_job_task(task) && (is_terminal(task) || must_leave_node)
 }
 
@@ -323,6 +232,7 @@ mod tests {
     use crate::api::types::{
         Annotations, ClusterSpec, Driver, EndpointSpec, TaskDefaults, Version,
     };
+    use crate::services::model::slot::{Dismissal, dismiss};
     use crate::services::testutil::objects;
     use crate::storage::testutil::TestStore;
 
@@ -432,7 +342,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn states_never_decrease() {
+    async fn states_never_decrease_and_only_the_executor_raises_the_desired_one() {
         let store = TestStore::new();
         let task = Task {
             id: "task".to_owned(),
@@ -446,29 +356,21 @@ mod tests {
         let result: Result<(), StoreError> = store
             .update(|tx: &mut Tx| {
                 tx.create(task)?;
-                assert!(matches!(
-                    raise_desired(tx, "gone", REMOVE, &StopReason::Scale)?,
-                    EditOutcome::NotFound
-                ));
-                assert!(matches!(
-                    raise_desired(tx, "task", RUNNING, &StopReason::Scale)?,
-                    EditOutcome::Unchanged
-                ));
-                assert!(matches!(start_now(tx, "task")?, EditOutcome::Unchanged));
-                let lower = edit(tx, "task", |task| {
-                    task.desired_state = RUNNING;
-                    true
-                })?;
-                assert!(matches!(lower, EditOutcome::WouldLowerState));
                 let lower = edit(tx, "task", |task| {
                     task.status.get_or_insert_default().state = READY;
                     true
                 })?;
-                assert!(matches!(lower, EditOutcome::WouldLowerState));
-                assert!(matches!(
-                    raise_desired(tx, "task", REMOVE, &StopReason::Scale)?,
-                    EditOutcome::Written
-                ));
+                assert_eq!(lower, None);
+                for desired in [RUNNING, REMOVE] {
+                    let bypass = edit(tx, "task", |task| {
+                        task.desired_state = desired;
+                        true
+                    });
+                    assert!(matches!(bypass, Err(StoreError::Rule(_))));
+                }
+                dismiss(tx, "gone", Dismissal::ScaledDown)?;
+                dismiss(tx, "task", Dismissal::ScaledDown)?;
+                dismiss(tx, "task", Dismissal::Deadline)?;
                 Ok(())
             })
             .await;

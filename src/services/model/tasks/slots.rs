@@ -6,10 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
+use super::failures::has_succeeded;
+use super::history::RestartHistory;
 use super::lifecycle::{self, SlotKey};
-use super::suspend::is_suspended_slot;
 use crate::api::task::{self, ORPHANED, RUNNING, SHUTDOWN};
-use crate::api::types::{Node, Task, TaskState};
+use crate::api::types::{Node, Service, Task, TaskState};
+use crate::services::model::facts::TaskFacts;
+use crate::services::model::rollout;
 use crate::services::model::volumes::stored::SlotData;
 use crate::storage::{Source, StoreError};
 
@@ -51,6 +54,19 @@ pub(crate) fn occupants(
         occupants.extend(last.cloned());
     }
     occupants
+}
+
+/// Returns true if `last`, the newest task of a slot in which all were told to stop, keeps the slot
+/// from being refilled. It does if the restart policy forbids a replacement, except during a
+/// rollback, which refills such slots unless their task has succeeded.
+pub(crate) fn keeps_slot(last: &Task, service: &Service, history: &RestartHistory) -> bool {
+    let is_refilled = rollout::is_rolling_back(service) && !has_succeeded(last);
+    !is_refilled && !history.should_refill(last, &SlotKey::of(last, service))
+}
+
+/// Returns true if a slot has had no new task since its service was stopped.
+pub(crate) fn is_suspended_slot(tasks: &[Arc<Task>]) -> bool {
+    task::last_in_slot(tasks).is_some_and(|last| TaskFacts::is_suspended(last))
 }
 
 /// Returns the slot numbers with those most worth keeping first, so that scaling down removes from
@@ -174,7 +190,6 @@ mod tests {
     use crate::api::types::update_status::UpdateState;
     use crate::api::types::{RestartPolicy, Service, TaskStatus};
     use crate::services::model::tasks::history::RestartHistory;
-    use crate::services::model::tasks::restart::keeps_slot;
 
     const STARTING: i32 = crate::api::types::TaskState::Starting as i32;
 
@@ -221,12 +236,12 @@ mod tests {
         let mut service = Service::default();
         let status = service.update_status.get_or_insert_default();
         status.set_state(UpdateState::RollbackStarted);
-        let mut history = RestartHistory::default();
+        let history = RestartHistory::default();
         let slots = group(tasks(), |last| {
             let mut last = last.clone();
             last.spec.get_or_insert_default().restart = Some(RestartPolicy::default());
-            assert!(keeps_slot(&last, &Service::default(), &mut history));
-            keeps_slot(&last, &service, &mut history)
+            assert!(keeps_slot(&last, &Service::default(), &history));
+            keeps_slot(&last, &service, &history)
         });
         assert_eq!(ids(&slots.occupied), [(1, vec!["a2"])]);
     }

@@ -1,6 +1,6 @@
 //! The function from a task to its [`Wait`].
 
-use std::cell::{Cell, OnceCell, RefCell};
+use std::cell::{Cell, OnceCell};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,12 +8,12 @@ use std::time::Duration;
 use prost_types::Timestamp;
 
 use super::{Cause, Found, HomeFault, Stage, Wait, cluster_volumes, placement};
-use crate::api::release::{is_attempt, owner_name};
+use crate::api::release::owner_name;
 use crate::api::task::{self, ASSIGNED, READY, is_ready};
 use crate::api::types::{Network, Node, Service, Task};
 use crate::api::{stack, time};
 use crate::services::model::diagnosis::{self, Outage};
-use crate::services::model::facts::{Lack, TaskFacts, start_delay};
+use crate::services::model::facts::{Lack, TaskFacts};
 use crate::services::model::filters::Requirements;
 use crate::services::model::filters::nodes::Nodes;
 use crate::services::model::filters::survey::{Survey, survey};
@@ -21,10 +21,8 @@ use crate::services::model::progress::{self, is_active, is_refused, is_slow};
 use crate::services::model::release;
 use crate::services::model::remedy::{NodeRef, Quoted, Remedy, Report, Retry, TaskRemedy};
 use crate::services::model::rollout::dependencies::{Readiness, State};
-use crate::services::model::tasks::failures::Failures;
-use crate::services::model::tasks::lifecycle::SlotKey;
-use crate::services::model::tasks::replace::Replacement;
-use crate::services::model::tasks::{failures, predecessors};
+use crate::services::model::slot::{self, Input, Replacement, Request, Slot, Step};
+use crate::services::model::tasks::failures::{self, Failures};
 use crate::services::model::volumes::decision::Decision;
 use crate::services::model::volumes::homes::Homes;
 use crate::services::model::volumes::spec::Replica;
@@ -50,7 +48,7 @@ pub(crate) struct Waits<'a> {
     empty_nodes: OnceCell<Result<Nodes, StoreError>>,
     used_nodes: OnceCell<Result<Nodes, StoreError>>,
     examined_nodes: Cell<usize>,
-    readiness: RefCell<Readiness>,
+    readiness: Readiness,
 }
 
 impl<'a> Waits<'a> {
@@ -63,7 +61,7 @@ impl<'a> Waits<'a> {
             empty_nodes: OnceCell::new(),
             used_nodes: OnceCell::new(),
             examined_nodes: Cell::new(0),
-            readiness: RefCell::new(Readiness::at(now)),
+            readiness: Readiness::at(now),
         }
     }
 
@@ -118,28 +116,36 @@ impl<'a> Waits<'a> {
     /// Returns why a task is not running, or `None` if it runs, has run or was told to stop.
     pub(crate) fn of(&self, task: &Arc<Task>) -> Result<Option<Wait>, StoreError> {
         let node = self.view.get::<Node>(&task.node_id)?;
+        let stage = Stage::of(task, node.as_deref());
+        if stage == Stage::Running || !task::is_runnable(task) {
+            return Ok(None);
+        }
         // The attachment of a standalone container has no service.
-        let service = self
-            .view
-            .get::<Service>(&task.service_id)?
-            .unwrap_or_default();
-        let old = self.serving_predecessor(task)?;
+        let (mut service, mut ruled, mut old) = (Arc::<Service>::default(), None, None);
+        if let Some(slot) = Slot::of(self.view, task)? {
+            // A task gets its address and its node while a rule holds it back, unless it is deferred.
+            if task::observed_state(task) >= ASSIGNED || TaskFacts::is_deferred(task) {
+                ruled = self.ruled(&slot, task)?;
+            }
+            old = self.serving_predecessor(&slot, task)?;
+            service = slot.service;
+        }
         // The placement of a release command is changed through its owner.
         let owner = release::owner_of(self.view, task.service_annotations())?;
         let editable = owner.as_ref().unwrap_or(&service);
         let mut survey = None;
-        let (cause, mut remedies) = match (Stage::of(task, node.as_deref()), node) {
-            // A task that is rejected during its restart delay is replaced only after that delay.
-            (Stage::Ended, _) if task.desired_state == READY => self.for_delay(task, Some(task)),
-            (Stage::Running | Stage::Stopping | Stage::Ended, _) => return Ok(None),
-            (Stage::Allocation, _) => self.for_allocator(&service, task)?,
-            (Stage::Scheduling, _) => {
+        let (cause, mut remedies) = match (stage, node, ruled) {
+            (Stage::Ended, _, Some(found @ (Cause::RestartDelay { .. }, _))) => found,
+            (Stage::Running | Stage::Stopping | Stage::Ended, ..) => return Ok(None),
+            (Stage::Allocation, _, Some(found)) => found,
+            (Stage::Allocation, ..) => self.for_allocator(task)?,
+            (Stage::Scheduling, ..) => {
                 self.for_scheduler(editable, task, old.as_deref(), &mut survey)?
             }
-            (_, None) => (Cause::LostNode(None), Vec::new()),
-            (Stage::UnreachableNode, Some(node)) => self.on_lost_node(editable, task, node)?,
-            (Stage::StartDelay | Stage::Starting, Some(node)) => {
-                self.on_node(&service, task, node)?
+            (_, None, _) => (Cause::LostNode(None), Vec::new()),
+            (Stage::UnreachableNode, Some(node), _) => self.on_lost_node(editable, task, node)?,
+            (Stage::StartDelay | Stage::Starting, Some(node), ruled) => {
+                self.on_node(task, node, ruled)?
             }
         };
         if remedies.is_empty() || matches!(cause, Cause::Node { .. }) {
@@ -201,46 +207,38 @@ impl<'a> Waits<'a> {
         Ok(Some(wait))
     }
 
-    fn serving_predecessor(&self, task: &Task) -> Result<Option<Arc<Task>>, StoreError> {
-        let Some(Replacement { old, .. }) = Replacement::read(self.view, &task.id)? else {
+    fn serving_predecessor(
+        &self,
+        slot: &Slot,
+        task: &Arc<Task>,
+    ) -> Result<Option<Arc<Task>>, StoreError> {
+        let Some(Replacement { old, .. }) = Replacement::of(self.view, slot, task)? else {
             return Ok(None);
         };
         let node = self.view.get::<Node>(&old.node_id)?;
-        let is_serving = task::is_serving(&old) && node.as_deref().is_some_and(is_ready);
-        Ok(is_serving.then_some(old))
+        let is_serving = task::is_serving(old) && node.as_deref().is_some_and(is_ready);
+        Ok(is_serving.then(|| Arc::clone(old)))
     }
 
     fn elapsed(&self, since: Option<Timestamp>) -> Duration {
         time::to_std_or_zero(since.map(|since| time::between(&since, &self.now)).as_ref())
     }
 
-    fn for_dependency(&self, service: &Service, task: &Task) -> Result<Option<Found>, StoreError> {
-        let replacement = Replacement::read(self.view, &task.id)?;
-        let is_covered = replacement.map_or(Ok(false), |it| it.is_covered_update(self.view))?;
-        let mut readiness = self.readiness.borrow_mut();
-        let Some(awaited) = readiness.awaited_by(self.view, service, task, is_covered)? else {
+    /// Returns the cause for which the rules of its slot hold a task back, if they do.
+    fn ruled(&self, slot: &Slot, task: &Task) -> Result<Option<Found>, StoreError> {
+        let mut input = Input::new(self.now, Request::Continue);
+        input.readiness = Some(&self.readiness);
+        let Step::Wait(waits) = slot::next(self.view, slot, &input)? else {
             return Ok(None);
         };
-        let dependency = awaited.name.clone();
-        let remedy = match awaited.state {
-            State::Missing => Remedy::Task(TaskRemedy::DeployDependency { dependency }),
-            State::ScaledToZero => Remedy::Task(TaskRemedy::ScaleDependency { dependency }),
-            State::Stopped => Remedy::Task(TaskRemedy::StartStack {
-                stack: Quoted(stack::name(service.spec()).unwrap_or_default().to_owned()),
-            }),
-            State::NotReady => Remedy::Explain {
-                service: dependency,
-            },
-        };
-        Ok(Some((Cause::Dependency(awaited), vec![remedy])))
+        let waiting = waits.into_iter().find(|it| it.task_id == task.id);
+        Ok(waiting.and_then(|it| it.cause).map(|cause| {
+            let remedies = remedies(&cause, &slot.service, task);
+            (cause, remedies)
+        }))
     }
 
-    fn for_allocator(&self, service: &Service, task: &Task) -> Result<Found, StoreError> {
-        if TaskFacts::is_deferred(task)
-            && let Some(found) = self.for_dependency(service, task)?
-        {
-            return Ok(found);
-        }
+    fn for_allocator(&self, task: &Task) -> Result<Found, StoreError> {
         if !is_refused(task) {
             return Ok((Cause::Allocator, Vec::new()));
         }
@@ -416,9 +414,9 @@ impl<'a> Waits<'a> {
 
     fn on_node(
         &self,
-        service: &Service,
         task: &Task,
         node: Arc<Node>,
+        ruled: Option<Found>,
     ) -> Result<Found, StoreError> {
         let state = task::observed_state(task);
         if state == ASSIGNED
@@ -426,27 +424,12 @@ impl<'a> Waits<'a> {
         {
             return Ok(found);
         }
-        if task.desired_state == READY
-            && let Some(found) = self.for_start(service, task)?
-        {
+        if let Some(found) = ruled {
             return Ok(found);
         }
         if state == ASSIGNED {
             let id = node.id.clone();
             return Ok((Cause::Acceptance(node), vec![Remedy::RestartEngine { id }]));
-        }
-        if state == READY
-            && task.desired_state == READY
-            && let Some(replacement) = Replacement::read(self.view, &task.id)?
-            && let Some(task) = replacement.awaited_replicas(self.view)?.pop()
-        {
-            return Ok((Cause::OtherReplica(task), Vec::new()));
-        }
-        if task.desired_state == READY
-            && is_attempt(task)
-            && let Some(holder) = release::turn_holder(self.view, service)?
-        {
-            return Ok((Cause::Turn(holder), Vec::new()));
         }
         if state >= task.desired_state {
             return Ok((Cause::Start, Vec::new()));
@@ -460,44 +443,38 @@ impl<'a> Waits<'a> {
             vec![read_log, Remedy::Restart { service }],
         ))
     }
+}
 
-    /// Returns the wait that keeps the leader from starting a prepared task.
-    fn for_start(&self, service: &Service, task: &Task) -> Result<Option<Found>, StoreError> {
-        let awaited = predecessors::awaited(self.view, service, task)?;
-        if let Some(old) = awaited.into_iter().find(|old| !task::is_runnable(old))
-            && let Some(node) = self.view.get::<Node>(&old.node_id)?
-        {
-            let host = NodeRef::from(&*node);
-            let read_log = Remedy::ReadEngineLog { node: host.clone() };
-            let remedies = vec![read_log, Remedy::RemoveNode { node: host }];
-            return Ok(Some((Cause::Predecessor { task: old, node }, remedies)));
+/// Returns the remedies for a cause that the rules of a slot have given.
+fn remedies(cause: &Cause, service: &Service, task: &Task) -> Vec<Remedy> {
+    match cause {
+        Cause::Predecessor { node, .. } => {
+            let node = NodeRef::from(&**node);
+            let read_log = Remedy::ReadEngineLog { node: node.clone() };
+            vec![read_log, Remedy::RemoveNode { node }]
         }
-        if self.delay_left(task).is_zero() {
-            return self.for_dependency(service, task);
-        }
-        let mut earlier = SlotKey::of(task, service).tasks(self.view)?;
-        earlier.retain(|other| other.id != task.id);
-        Ok(Some(self.for_delay(task, task::last_in_slot(&earlier))))
-    }
-
-    fn delay_left(&self, task: &Task) -> Duration {
-        start_delay(task).saturating_sub(self.elapsed(task.meta().created_at))
-    }
-
-    /// Returns the wait for the restart delay. `ended` is the last task of the slot that has ended.
-    fn for_delay(&self, task: &Task, ended: Option<&Arc<Task>>) -> Found {
-        let left = self.delay_left(task);
-        let follows_failure = ended.is_some_and(|it| task::has_failed(it));
-        let retry = follows_failure.then(|| Remedy::Investigate {
+        Cause::RestartDelay {
+            follows_failure: true,
+            ..
+        } => vec![Remedy::Investigate {
             service: name_to_restart(task),
             with: Report::Ps,
             then: Retry::Restart,
-        });
-        let cause = Cause::RestartDelay {
-            left,
-            follows_failure,
-        };
-        (cause, Vec::from_iter(retry))
+        }],
+        Cause::Dependency(awaited) => {
+            let dependency = awaited.name.clone();
+            vec![match awaited.state {
+                State::Missing => Remedy::Task(TaskRemedy::DeployDependency { dependency }),
+                State::ScaledToZero => Remedy::Task(TaskRemedy::ScaleDependency { dependency }),
+                State::Stopped => Remedy::Task(TaskRemedy::StartStack {
+                    stack: Quoted(stack::name(service.spec()).unwrap_or_default().to_owned()),
+                }),
+                State::NotReady => Remedy::Explain {
+                    service: dependency,
+                },
+            }]
+        }
+        _ => Vec::new(),
     }
 }
 

@@ -1,12 +1,12 @@
 //! The reason why a task is not running.
 //!
-//! [`Waits::of`] asks the rules that the controllers follow, and returns a [`Wait`]. `explain`,
-//! doctor, progress, the metrics, the status page and the task's error in the API only render that
-//! value. It is computed on request and from the store, so it costs the controllers nothing, and a
-//! manager without a quorum has it too.
+//! If a rule holds a task back, [`slot::next`](super::slot::next()) returns the [`Cause`]. Otherwise
+//! the task waits for the allocator, the scheduler or its node, and [`Waits::of`] examines those.
+//! `explain`, doctor, progress, the metrics, the status page and the task's error in the API only
+//! render the resulting [`Wait`]. It is computed on request and from the store, so a manager without
+//! a quorum has it too.
 //!
-//! A new reason to wait is a variant of [`Cause`], with its text and its [`Wait::patience`], and a
-//! branch in `finder` that gives its remedies.
+//! A new reason to wait is a variant of [`Cause`], with its text and its [`Wait::patience`].
 
 pub(crate) mod cluster_volumes;
 mod finder;
@@ -123,6 +123,10 @@ pub(crate) enum Cause {
     ReleaseCommand,
     /// Likewise, but the service needs another run afterwards.
     EarlierCommand,
+    /// The cancellation of its run, since no update needs this release command any longer.
+    Cancellation,
+    /// Its replacement by another task.
+    Restart,
     /// The order to start, for which it is prepared.
     Start,
     /// The first report of its node.
@@ -224,7 +228,9 @@ impl Wait {
             Cause::RestartDelay {
                 follows_failure, ..
             } => follows_failure.then_some(STEP_MAX)?,
-            Cause::OtherReplica(_) | Cause::Start => return None,
+            Cause::OtherReplica(_) | Cause::Cancellation | Cause::Restart | Cause::Start => {
+                return None;
+            }
             // A release command may take until its deadline, unless replicas are missing meanwhile.
             Cause::Turn(_) | Cause::ReleaseCommand | Cause::EarlierCommand => {
                 (!self.is_covered).then_some(STEP_MAX)?
@@ -418,6 +424,8 @@ impl fmt::Display for Wait {
                 "the release command of an earlier deploy must end first; see `docker service ps {}`",
                 self.task.service_annotations().name
             ),
+            Cause::Cancellation => write!(f, "no longer needed, and about to be cancelled"),
+            Cause::Restart => write!(f, "it cannot stay on its node, and is being replaced"),
             Cause::Start => write!(f, "prepared and about to start"),
             Cause::Acceptance(node) => write!(f, "node {} has not accepted it yet", name(node)),
             Cause::Agent(node) => {

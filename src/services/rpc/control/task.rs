@@ -12,15 +12,15 @@ use super::list::{Emit, Scan};
 use super::{ControlService, fetch, fetch_for_update, required};
 use crate::api::naming::{STACK_LABEL, runtime_name, task_name};
 use crate::api::task::{
-    READY, REMOVE, has_stopped, is_runnable, is_terminal, time_in_state, writes_to_mount,
+    READY, has_stopped, is_runnable, is_terminal, time_in_state, writes_to_mount,
 };
 use crate::api::time;
 use crate::api::types::*;
-use crate::services::model::facts::{StopReason, TaskFacts};
+use crate::services::model::facts::TaskFacts;
 use crate::services::model::progress::{is_slow, is_unplaceable};
 use crate::services::model::rollout::dependencies::may_have_dependencies;
 use crate::services::model::rollout::is_outdated;
-use crate::services::model::tasks::lifecycle;
+use crate::services::model::slot::{Dismissal, dismiss};
 use crate::services::model::wait::{PENDING_MAX, Waits};
 use crate::services::model::workload::Workload;
 use crate::storage::{By, ReadTx, Tx};
@@ -62,7 +62,7 @@ impl ControlService {
                 let task = fetch_for_update::<Task>(tx, id)?;
                 let has_service = tx.get::<Service>(&task.service_id)?.is_some();
                 if writes_to_mount(&task) && !has_stopped(&task) {
-                    lifecycle::raise_desired(tx, id, REMOVE, &StopReason::TaskRemoved)?;
+                    dismiss(tx, id, Dismissal::TaskRemoved)?;
                 } else {
                     tx.delete::<Task>(id)?;
                 }

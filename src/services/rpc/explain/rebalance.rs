@@ -17,14 +17,14 @@ use crate::api::types::{Node, Service, Task, UpdateConfig};
 use crate::services::controllers::scheduler::rebalance::MovableTasks;
 use crate::services::leader::reconcile::update_in_batches;
 use crate::services::model::csi::claims::claims;
-use crate::services::model::facts::{Succession, Trigger};
-use crate::services::model::rollout::{has_unfinished_update, is_outdated};
+use crate::services::model::facts::Succession;
+use crate::services::model::rollout::has_unfinished_update;
+use crate::services::model::slot::{self, Input, Request};
 use crate::services::model::tasks::lifecycle::TaskFactory;
-use crate::services::model::tasks::replace;
 use crate::services::model::volumes::decision::Decision;
 use crate::services::model::volumes::spec::is_stateful;
 use crate::services::rpc::control::{ControlResult, fetch};
-use crate::storage::{By, Store, StoreError, Tx};
+use crate::storage::{By, Store};
 
 const MOVES_PER_PLAN_MAX: usize = 1_000;
 
@@ -154,28 +154,13 @@ fn plan_spread(
 pub(super) async fn begin(store: &Store, ready: ReadyMoves) -> ControlResult<HashSet<String>> {
     let factory = ready.factory;
     let results = update_in_batches(store, ready.to_start, "move a task", |tx, id: &String| {
-        begin_one(tx, id, &factory)
+        let input = Input::new(factory.now, Request::Rebalance(&factory, id));
+        slot::advance_task(tx, id, &input).map(|outcome| outcome.created)
     });
     let results = results.await?.into_iter();
     Ok(results
         .filter_map(|(id, successor)| successor.flatten().map(|_| id))
         .collect())
-}
-
-/// Returns the task's successor, or `None` if the task has ended or is left to an update.
-fn begin_one(
-    tx: &mut Tx,
-    id: &str,
-    factory: &TaskFactory,
-) -> Result<Option<Arc<Task>>, StoreError> {
-    if let Some(old) = tx.get::<Task>(id)?.filter(|old| task::is_serving(old))
-        && let Some(service) = tx.get::<Service>(&old.service_id)?
-        && skip_reason(&service).is_none()
-        && !is_outdated(&service, &old, tx.get::<Node>(&old.node_id)?.as_deref())
-    {
-        return replace::begin_move(tx, &service, &old, Trigger::Rebalance, factory);
-    }
-    Ok(None)
 }
 
 /// Returns the services with these IDs, or all replicated services if there are no IDs.

@@ -12,7 +12,7 @@ use crate::services::model::filters::text;
 use crate::services::model::remedy::{Remedy, TaskRemedy};
 use crate::services::model::tasks::failures::{self, Failures};
 use crate::services::model::tasks::history::has_exited;
-use crate::services::model::tasks::lifecycle::{SlotKey, needs_repair};
+use crate::services::model::tasks::lifecycle::{SlotKey, needs_restart};
 use crate::services::model::volumes::decision::Decision;
 use crate::services::model::wait::{Stage, Wait};
 use crate::services::rpc::control::ControlResult;
@@ -103,7 +103,7 @@ fn explain_ended(
     task: &Task,
     explanation: &mut TaskExplanation,
 ) -> ControlResult<()> {
-    if has_exited(task) && needs_repair(task, /* must_leave_node */ false) {
+    if has_exited(task) && needs_restart(task, /* must_leave_node */ false) {
         explanation.summary = format!(
             "waiting to be restarted; {}",
             Failures::up_to_and_including(task)

@@ -168,7 +168,7 @@ impl Harness {
 
     pub(crate) fn put<T: StoreObject>(&self, object: T) {
         let write = self.store.update(|tx| match tx.get::<T>(object.id())? {
-            Some(_) => tx.update(object),
+            Some(_) => tx.overwrite(object),
             None => tx.create(object),
         });
         self.runtime.block_on(write).unwrap();

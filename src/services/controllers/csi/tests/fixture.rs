@@ -235,7 +235,7 @@ impl Fixture {
     pub(super) async fn change<T: StoreObject>(&self, id: &str, f: impl FnOnce(&mut T)) {
         let mut object = self.get::<T>(id).unwrap();
         f(&mut object);
-        self.update(|tx| tx.update(object).map(drop)).await;
+        self.update(|tx| tx.overwrite(object).map(drop)).await;
     }
 
     pub(super) fn get<T: StoreObject>(&self, id: &str) -> Option<T> {

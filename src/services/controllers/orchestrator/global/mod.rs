@@ -20,17 +20,15 @@ use tracing::info;
 use super::jobs::{is_expired, slot_state, stop_unwanted_tasks};
 use super::mode::{Pass, Pending, ServiceMode, read_node_and_tasks};
 use super::reconciler::Orchestrator;
-use crate::api::task::{self, REMOVE, SHUTDOWN};
+use crate::api::task;
 use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::{read, update_in_batches, update_item};
-use crate::services::model::drain;
-use crate::services::model::facts::{StopKind, StopReason, TaskFacts};
+use crate::services::model::facts::{StopKind, TaskFacts};
 use crate::services::model::rollout::{is_in_progress, is_outdated};
-use crate::services::model::tasks::eligibility::{Eligibility, NodeRequirements, is_eligible};
+use crate::services::model::slot::{self, Dismissal, Input, Request, Slot, dismiss};
+use crate::services::model::tasks::eligibility::{Eligibility, NodeRequirements};
 use crate::services::model::tasks::lifecycle::{self, SlotKey, TaskFactory};
-use crate::services::model::tasks::restart::{RestartContext, keeps_slot, restart};
-use crate::services::model::tasks::start::DelayedStart;
-use crate::services::model::tasks::{slots, start};
+use crate::services::model::tasks::slots::{self, keeps_slot};
 use crate::services::model::workload::{Goal, Workload, is_stale_iteration};
 use crate::storage::{Action, Batch, By, ReadTx, Store, StoreError, Tx};
 
@@ -70,23 +68,8 @@ impl ServiceMode for GlobalMode {
         self.stranded.remove(service_id);
     }
 
-    /// Restarts the task on its own node, or only stops it if that node is not eligible.
-    fn repair_task(
-        tx: &mut Tx,
-        task: &Task,
-        service: &Service,
-        context: &mut RestartContext<'_>,
-    ) -> Result<Option<DelayedStart>, StoreError> {
-        let node = tx.get::<Node>(&task.node_id)?;
-        if node.is_some_and(|node| is_eligible(service, &node)) {
-            return restart(tx, task, service, context);
-        }
-        let reason = lifecycle::stop_reason(tx, task)?;
-        lifecycle::raise_desired(tx, &task.id, SHUTDOWN, &reason).map(|_| None)
-    }
-
     /// Creates missing tasks on the nodes and queues the tasks of down, drained or removed nodes
-    /// for repair. Deletes the tasks of global services on removed nodes.
+    /// for a restart. Deletes the tasks of global services on removed nodes.
     async fn reconcile_nodes(
         store: &Store,
         pass: &mut Pass<GlobalMode>,
@@ -146,7 +129,7 @@ impl ServiceMode for GlobalMode {
         service_id: &str,
     ) -> Result<(), StoreError> {
         if let Some(service) = store.view(|view| view.get::<Service>(service_id))? {
-            stop_unwanted_tasks(store, &service).await?;
+            stop_unwanted_tasks(store, &service, pass.factory.now).await?;
         }
         let id = service_id.to_owned();
         let loaded = read(store, move |view| {
@@ -171,19 +154,13 @@ impl ServiceMode for GlobalMode {
         let vacant_nodes = plan.vacant_nodes.into_iter();
         let vacant_slots = vacant_nodes.map(|node_id| (Arc::clone(&service), node_id));
         fill_slots(store, &pass.factory, scope, vacant_slots.collect()).await?;
+        let now = pass.factory.now;
         update_in_batches(store, plan.tasks_to_stop, "stop a task", |tx, id| {
-            let Some(task) = tx.get::<Task>(id)? else {
-                return Ok(());
-            };
-            if drain::spares(&*tx, &task)? {
-                return Ok(());
-            }
-            let reason = lifecycle::stop_reason(tx, &task)?;
-            lifecycle::raise_desired(tx, id, SHUTDOWN, &reason).map(|_| ())
+            slot::advance_task(tx, id, &Input::new(now, Request::Vacate(id))).map(drop)
         })
         .await?;
         update_in_batches(store, plan.tasks_to_remove, "remove a task", |tx, id| {
-            lifecycle::raise_desired(tx, id, REMOVE, &StopReason::NextIteration)
+            dismiss(tx, id, Dismissal::EarlierRun)
         })
         .await?;
         Ok(())
@@ -228,7 +205,7 @@ fn plan(
         let mut tasks = by_node.remove(&node.id).unwrap_or_default();
         match requirements.eligibility(&node) {
             // These tasks may have a spec that allows the node. If not, they are evicted or
-            // repaired.
+            // restarted.
             Eligibility::Ineligible if Workload::of(service).goal == Goal::Held => {}
             Eligibility::Ineligible => plan.tasks_to_stop.extend(runnable_ids(&tasks)),
             Eligibility::Paused => {}
@@ -273,12 +250,12 @@ fn occupants(
     pass: &mut Pass<GlobalMode>,
 ) -> Vec<Arc<Task>> {
     if task::is_job(service) {
-        return match slot_state(&tasks, service, &mut pass.history) {
+        return match slot_state(&tasks, service, &pass.history) {
             Some(_) => tasks,
             None => Vec::new(),
         };
     }
-    slots::occupants(&tasks, |last| keeps_slot(last, service, &mut pass.history))
+    slots::occupants(&tasks, |last| keeps_slot(last, service, &pass.history))
 }
 
 /// Global services and their node requirements, by service ID.
@@ -367,7 +344,7 @@ fn create_chunk(
         let (Some(service), Some(node)) = (service, node) else {
             continue;
         };
-        let slot = slots
+        let tasks = slots
             .remove(&(service_id.clone(), node_id.clone()))
             .unwrap_or_default();
         if task::is_global(&service) && NodeRequirements::of(&service).can_create_on(&node) {
@@ -376,7 +353,12 @@ fn create_chunk(
                 slot: 0,
                 node_id: node_id.clone(),
             };
-            start::create(tx, &service, &key, &slot, factory)?;
+            let slot = Slot {
+                service,
+                key,
+                tasks,
+            };
+            slot::advance(tx, &slot, &Input::new(factory.now, Request::Fill(factory)))?;
         }
     }
     Ok(())

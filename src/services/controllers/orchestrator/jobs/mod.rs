@@ -18,18 +18,18 @@ mod tests;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
+use prost_types::Timestamp;
 use tracing::{error, info};
 
 use super::mode::{Pass, Pending, ServiceMode};
 use super::pass::{CREATIONS_MAX, create_in_slots, suspend_tasks};
 use super::reconciler::Orchestrator;
-use crate::api::task::{self, READY, REMOVE, SHUTDOWN};
+use crate::api::task::{self, READY, REMOVE};
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{Cluster, Node, ReplicatedJob, Service, Task, Version};
 use crate::services::leader::reconcile::{read, update_in_batches};
-use crate::services::model::facts::StopReason;
 use crate::services::model::rollout::is_outdated;
-use crate::services::model::tasks::lifecycle;
+use crate::services::model::slot::{Dismissal, dismiss};
 use crate::services::model::workload::{Goal, Workload, iteration};
 use crate::storage::{Action, Batch, By, ReadTx, Store, StoreError, Tx};
 
@@ -85,7 +85,7 @@ impl ServiceMode for JobMode {
         let job = match (&mode, goal) {
             (Some(Mode::ReplicatedJob(job)), Goal::Run | Goal::Held) => job,
             (Some(Mode::ReplicatedJob(_)), Goal::Idle | Goal::Stopped) => {
-                return stop_unwanted_tasks(store, &service).await;
+                return stop_unwanted_tasks(store, &service, pass.factory.now).await;
             }
             _ => return Ok(()),
         };
@@ -93,7 +93,7 @@ impl ServiceMode for JobMode {
         if task::schedule(&service).is_some()
             && pass.mode.checked_specs.get(service_id) != Some(&spec_version)
         {
-            stop_unwanted_tasks(store, &service).await?;
+            stop_unwanted_tasks(store, &service, pass.factory.now).await?;
             pass.mode
                 .checked_specs
                 .insert(service.id.clone(), spec_version);
@@ -118,9 +118,10 @@ impl ServiceMode for JobMode {
 pub(super) async fn stop_unwanted_tasks(
     store: &Store,
     service: &Arc<Service>,
+    now: Timestamp,
 ) -> Result<(), StoreError> {
     match Workload::of(service).goal {
-        Goal::Stopped => return suspend_tasks(store, service).await,
+        Goal::Stopped => return suspend_tasks(store, service, now).await,
         Goal::Run | Goal::Held if task::schedule(service).is_none() => return Ok(()),
         Goal::Run | Goal::Held | Goal::Idle => {}
     }
@@ -157,7 +158,7 @@ fn stop_if_unwanted(tx: &mut Tx, id: &str, job: &Service) -> Result<(), StoreErr
         return Ok(());
     };
     if !Workload::of(job).goal.has_tasks() {
-        return lifecycle::raise_desired(tx, id, SHUTDOWN, &StopReason::Deadline).map(drop);
+        return dismiss(tx, id, Dismissal::Deadline);
     }
     if !task::is_placed(&task) {
         return tx.delete::<Task>(id);
@@ -165,7 +166,7 @@ fn stop_if_unwanted(tx: &mut Tx, id: &str, job: &Service) -> Result<(), StoreErr
     // A node without a session may have started the task.
     let node = tx.get::<Node>(&task.node_id)?;
     if node.is_some_and(|node| task::is_ready(&node)) {
-        lifecycle::raise_desired(tx, id, SHUTDOWN, &StopReason::Update)?;
+        dismiss(tx, id, Dismissal::Unwanted)?;
     }
     Ok(())
 }
@@ -189,7 +190,7 @@ async fn load_iteration(
         );
         let action = "remove a task of another iteration";
         update_in_batches(store, stale_task_ids, action, |tx, id| {
-            lifecycle::raise_desired(tx, id, REMOVE, &StopReason::NextIteration)
+            dismiss(tx, id, Dismissal::EarlierRun)
         })
         .await?;
     }
@@ -253,7 +254,7 @@ async fn refresh_slots(
         Ok(tasks)
     });
     for (slot, tasks) in tasks.await? {
-        progress.set(slot, slot_state(&tasks, service, &mut pass.history));
+        progress.set(slot, slot_state(&tasks, service, &pass.history));
     }
     Ok(())
 }

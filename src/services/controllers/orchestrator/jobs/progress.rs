@@ -116,7 +116,7 @@ impl JobProgress {
 pub(crate) fn slot_state(
     tasks: &[Arc<Task>],
     service: &Service,
-    history: &mut RestartHistory,
+    history: &RestartHistory,
 ) -> Option<SlotState> {
     let is_current = |task: &&Arc<Task>| !is_stale_iteration(task, service);
     let current = || tasks.iter().filter(is_current);

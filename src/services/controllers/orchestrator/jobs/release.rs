@@ -10,16 +10,15 @@ use tracing::{info, warn};
 use super::run::{RunStatus, run_status};
 use crate::api::ids::{ID_LEN, to_base36};
 use crate::api::release::{command, is_owned};
-use crate::api::task::{self, SHUTDOWN};
+use crate::api::task;
 use crate::api::time;
 use crate::api::types::{Service, Version};
 use crate::identity::pki::cert::sha256;
-use crate::services::model::facts::StopReason;
 use crate::services::model::release::{self, spec};
 use crate::services::model::rollout::dependencies::Readiness;
 use crate::services::model::rollout::status::{StatusChange, set_failed, set_idle};
 use crate::services::model::rollout::{self, status};
-use crate::services::model::tasks::lifecycle;
+use crate::services::model::slot::{Dismissal, dismiss};
 use crate::services::model::workload::{Workload, iteration, last_run};
 use crate::storage::{StoreError, Tx};
 
@@ -146,7 +145,8 @@ fn late_start(
     };
     let cause = if !task::is_placed(&attempt) {
         attempt.status().err.clone()
-    } else if release::turn_holder(tx, job)?.is_none()
+    } else if attempt.desired_state == task::READY
+        && release::turn_holder(tx, job)?.is_none()
         && let Some(awaited) =
             Readiness::at(now).awaited_by(tx, job, &attempt, /* is_covered */ true)?
     {
@@ -179,7 +179,7 @@ fn end_run(
 ) -> Result<(), StoreError> {
     for attempt in release::attempts(&*tx, job)? {
         if attempt.desired_state == task::READY {
-            lifecycle::raise_desired(tx, &attempt.id, SHUTDOWN, &StopReason::Cancelled)?;
+            dismiss(tx, &attempt.id, Dismissal::Cancelled)?;
         }
     }
     spec::retire(job.spec.get_or_insert_default());

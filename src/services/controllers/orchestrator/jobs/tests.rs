@@ -123,8 +123,7 @@ fn slot_state_is_derived_from_tasks() {
         job_iteration: Some(Version { index: 1 }),
         ..JobStatus::default()
     });
-    let classify =
-        |tasks: &[Arc<Task>]| slot_state(tasks, &service, &mut RestartHistory::default());
+    let classify = |tasks: &[Arc<Task>]| slot_state(tasks, &service, &RestartHistory::default());
     assert_eq!(classify(&[]), None);
     // A failure leaves the slot free (`None`), unless the restart policy forbids another attempt.
     let failed = || task("a", SHUTDOWN, FAILED, Any);

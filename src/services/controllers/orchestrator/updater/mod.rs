@@ -26,7 +26,7 @@
 pub(crate) mod metrics;
 mod monitor;
 mod run;
-pub(crate) mod slot;
+mod slot;
 mod survey;
 
 use std::collections::{BTreeSet, HashMap};
@@ -323,7 +323,6 @@ fn perform(
             let settled = Some(task_id.as_str());
             slot::advance(tx, &service, slot, settled, factory).map(Outcome::Slot)
         }
-        Step::FollowRestart(slot) => slot::follow_restart(tx, &service, slot).map(Outcome::Slot),
         Step::Status(change) => {
             write_status(tx, &service, change, factory.now).map(|()| Outcome::StatusWritten)
         }

@@ -27,7 +27,7 @@ use crate::api::types::update_config::FailureAction;
 use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::Now;
 use crate::services::model::facts::TaskFacts;
-use crate::services::model::rollout::fallback::is_stand_in;
+use crate::services::model::rollout::fallback::is_restarted_fallback;
 use crate::services::model::rollout::is_outdated;
 use crate::services::model::rollout::policy::{self, Policy};
 use crate::services::model::rollout::status::StatusChange;
@@ -54,8 +54,6 @@ pub(crate) enum Step {
     Slot(SlotKey),
     /// Updates an unplaced slot, without counting it towards parallelism.
     Unplaced(SlotKey),
-    /// Rechecks a slot whose new task terminated and may have been restarted.
-    FollowRestart(SlotKey),
     /// Finishes a slot whose new task has been running for the settling time.
     Settled {
         slot: SlotKey,
@@ -83,8 +81,6 @@ pub(crate) struct Run {
     unplaced_slots: VecDeque<SlotKey>,
     /// Slots in progress that need another step.
     slots_to_recheck: VecDeque<SlotKey>,
-    /// Slots whose new task terminated and has since been restarted or denied a restart.
-    restarts_to_follow: VecDeque<SlotKey>,
     /// Slot steps that are being executed.
     in_flight: Vec<Step>,
 
@@ -164,7 +160,6 @@ impl Run {
             exited_tasks: HashMap::new(),
             settling_tasks: HashMap::new(),
             settling_ends: VecDeque::new(),
-            restarts_to_follow: VecDeque::new(),
             delay_ends: VecDeque::new(),
             monitor: Monitor::new(match policy.on_failure {
                 FailureAction::Continue => CONTINUE_ATTEMPTS,
@@ -304,7 +299,6 @@ impl Run {
     pub(crate) fn add_slots(&mut self, mut outdated: Vec<SlotKey>, mut unplaced: Vec<SlotKey>) {
         self.awaits_survey = false;
         let tracked: HashSet<&SlotKey> = (self.awaited_tasks().map(|(_, slot)| slot))
-            .chain(&self.restarts_to_follow)
             .chain(&self.slots_to_recheck)
             .chain(&self.unplaced_slots)
             .chain(&self.slots_not_started)
@@ -335,7 +329,6 @@ impl Run {
             || self.begin_status_pending
             || !self.slots_to_recheck.is_empty()
             || !self.unplaced_slots.is_empty()
-            || !self.restarts_to_follow.is_empty()
             || (!self.slots_not_started.is_empty() && self.free_parallelism() > 0);
         if due_now {
             return Some(now);
@@ -374,8 +367,6 @@ impl Run {
                 Step::Slot(slot)
             } else if let Some(slot) = self.unplaced_slots.pop_front() {
                 Step::Unplaced(slot)
-            } else if let Some(slot) = self.restarts_to_follow.pop_front() {
-                Step::FollowRestart(slot)
             } else if self.free_parallelism() > 0
                 && let Some(slot) = self.slots_not_started.pop_front()
             {
@@ -407,7 +398,7 @@ impl Run {
                 self.monitor.record_running(&task_id, remaining, now);
                 (slot, true)
             }
-            Step::Unplaced(slot) | Step::FollowRestart(slot) => (slot, false),
+            Step::Unplaced(slot) => (slot, false),
             Step::Status(_) => return,
         };
         match progress {
@@ -423,9 +414,6 @@ impl Run {
                 return;
             }
             Some(Progress::Settling { task_id }) => return self.await_settling(task_id, slot, now),
-            Some(Progress::Terminated { task_id }) => {
-                self.follow_restart(task_id, slot, /* is_stopped */ false)
-            }
             Some(Progress::Done) => {}
             None => {
                 self.outcome.get_or_insert(StatusChange::PauseOnWriteError);
@@ -447,7 +435,6 @@ impl Run {
                 Step::Slot(slot) => self.slots_to_recheck.push_back(slot),
                 Step::Settled { slot, task_id } => self.await_settling(&task_id, slot, now),
                 Step::Unplaced(slot) => self.unplaced_slots.push_back(slot),
-                Step::FollowRestart(slot) => self.restarts_to_follow.push_back(slot),
                 Step::Status(_) => {}
             }
         }
@@ -462,7 +449,7 @@ impl Run {
     /// Handles an event for a task of the service.
     pub(crate) fn observe(&mut self, task: &Task, action: Action, now: Instant) {
         let task_id = task.id.as_str();
-        self.awaits_survey |= action == Action::Create && is_stand_in(task);
+        self.awaits_survey |= action == Action::Create && is_restarted_fallback(task);
         let deleted = action == Action::Remove;
         let exited = !deleted && is_own_failure(task);
         let is_running = !deleted && task::observed_state(task) == RUNNING;
@@ -470,14 +457,18 @@ impl Run {
         // orchestrator has decided whether to restart it.
         let is_stopped = deleted || task.desired_state > RUNNING;
         self.monitor.record_successes(now);
+        let is_awaited = self.counted_tasks.contains_key(task_id)
+            || self.uncounted_tasks.contains_key(task_id)
+            || self.settling_tasks.contains_key(task_id);
+        let slot = SlotKey::of(task, &self.service);
         // An exit may be reported so late that the task seemed to have outlasted its period.
         let is_candidate = action == Action::Create || (exited && !is_stopped);
         if is_candidate
             && self.writes_status
             && !self.has_passed(task)
-            && !is_outdated(&self.service, task, None)
+            && (is_awaited || !is_outdated(&self.service, task, None))
         {
-            self.monitor.add(task_id, SlotKey::of(task, &self.service));
+            self.monitor.add(task_id, slot.clone());
         }
         if exited {
             self.task_exited(task_id);
@@ -491,20 +482,21 @@ impl Run {
             return;
         }
         if is_running && !is_stopped {
-            let is_awaited = self.counted_tasks.contains_key(task_id)
-                || self.uncounted_tasks.contains_key(task_id)
-                || self.settling_tasks.contains_key(task_id);
             if is_awaited {
-                self.await_settling(task_id, SlotKey::of(task, &self.service), now);
+                self.await_settling(task_id, slot, now);
             }
             return;
         }
         let settling = self.settling_tasks.remove(task_id).map(|task| task.slot);
-        if is_stopped && let Some(slot) = self.exited_tasks.remove(task_id) {
-            self.restarts_to_follow.push_back(slot);
-        } else if let Some(slot) = self.counted_tasks.remove(task_id).or(settling) {
+        if is_stopped {
+            self.exited_tasks.remove(task_id);
+        } else if self.monitor.is_retrying(&slot) {
+            self.exited_tasks.insert(task_id.to_owned(), slot.clone());
+        }
+        // A task that had failed before the run reached its slot does not decide that slot.
+        let exited = exited && (!is_stopped || self.monitor.has_failed(&slot));
+        if let Some(slot) = self.counted_tasks.remove(task_id).or(settling) {
             if exited {
-                self.follow_restart(task_id, slot, is_stopped);
                 self.finish_slot(now);
             } else {
                 // The next step finds the task that replaced this one.
@@ -512,36 +504,7 @@ impl Run {
             }
         } else if let Some(slot) = self.uncounted_tasks.remove(task_id) {
             self.record_progress(now);
-            if exited {
-                self.follow_restart(task_id, slot, is_stopped);
-            } else {
-                self.unplaced_slots.push_back(slot);
-            }
-        } else if exited {
-            let slot = SlotKey::of(task, &self.service);
-            if !self.writes_status || self.monitor.has_failed(&slot) {
-                self.follow_restart(task_id, slot, is_stopped);
-            }
-        }
-    }
-
-    /// Tracks a slot whose new task terminated, so that the slot's old task is stopped once the
-    /// restarted task runs. If the terminated task `is_stopped`, its restart has already been
-    /// decided. A slot whose failure is final is left to a cleanup run after the update has ended.
-    /// A cleanup run, or a slot that has not failed, follows restarts only with start-first.
-    fn follow_restart(&mut self, task_id: &str, slot: SlotKey, is_stopped: bool) {
-        let should_follow = if self.writes_status && self.monitor.has_failed(&slot) {
-            self.monitor.is_retrying(&slot)
-        } else {
-            self.policy.start_first
-        };
-        if !should_follow {
-            return;
-        }
-        if is_stopped {
-            self.restarts_to_follow.push_back(slot);
-        } else {
-            self.exited_tasks.insert(task_id.to_owned(), slot);
+            self.unplaced_slots.extend((!exited).then_some(slot));
         }
     }
 
@@ -661,7 +624,6 @@ impl Run {
     fn all_slots_done(&self) -> bool {
         self.slots_not_started.is_empty()
             && self.unplaced_slots.is_empty()
-            && self.restarts_to_follow.is_empty()
             && self.slots_to_recheck.is_empty()
             && self.in_flight.is_empty()
             && self.awaited_tasks().next().is_none()

@@ -4,19 +4,18 @@
 //! service's spec or if it has several tasks. A task is *unplaced* until the scheduler assigns it
 //! to a node.
 
-use std::collections::hash_map::{Entry, HashMap};
 use std::sync::Arc;
 
-use super::slot::is_retried;
 use crate::api::task::{self, RUNNING};
 use crate::api::time::timestamp_nanos;
-use crate::api::types::{Node, Service, Task};
+use crate::api::types::{Service, Task};
 use crate::services::model::facts::TaskFacts;
 use crate::services::model::rollout::is_outdated;
 use crate::services::model::rollout::policy::{self, Policy};
+use crate::services::model::slot;
+use crate::services::model::slot::update::{is_retried, without_move};
 use crate::services::model::tasks::history::is_own_failure;
 use crate::services::model::tasks::lifecycle::SlotKey;
-use crate::services::model::tasks::replace::without_move;
 use crate::services::model::tasks::slots::{Vacancy, vacancy_reason};
 use crate::services::model::workload::started_at;
 use crate::storage::{ReadTx, StoreError};
@@ -70,7 +69,6 @@ pub(crate) fn survey(
     if policy::blocks_replacement(&service) {
         return Ok(survey);
     }
-    let mut nodes: HashMap<String, Option<Arc<Node>>> = HashMap::new();
     let mut outdated = Vec::new();
     let mut not_running = Vec::new();
     for tasks in slots {
@@ -89,17 +87,14 @@ pub(crate) fn survey(
                 survey.record_if_failed(view, task, &key)?;
             }
         }
-        if let [only] = tasks.as_slice() {
-            let node = match nodes.entry(only.node_id.clone()) {
-                Entry::Occupied(entry) => entry.into_mut(),
-                Entry::Vacant(entry) => entry.insert(view.get::<Node>(&only.node_id)?),
-            };
-            if !is_outdated(&service, only, node.as_deref()) && !is_retried(&service, only) {
-                if task::observed_state(only) != RUNNING {
-                    not_running.push((Arc::clone(only), key));
-                }
-                continue;
+        if let [only] = tasks.as_slice()
+            && !slot::is_outdated(view, &service, only)?
+            && !is_retried(&service, only)
+        {
+            if task::observed_state(only) != RUNNING {
+                not_running.push((Arc::clone(only), key));
             }
+            continue;
         }
         outdated.push((priority(view, &tasks, &key)?, key));
     }

@@ -24,7 +24,7 @@ async fn upsert<T: StoreObject>(store: &TestStore, object: T) {
             };
             let mut object = object;
             *object.meta_mut() = stored.meta().cloned();
-            tx.update(object)
+            tx.overwrite(object)
         })
         .await;
     result.expect("write");

@@ -101,7 +101,7 @@ impl Fixture {
     async fn change<T: StoreObject>(&self, id: &str, edit: impl FnOnce(&mut T)) {
         let mut object = T::clone(&self.get(id).unwrap());
         edit(&mut object);
-        let update = |tx: &mut Tx| tx.update(object);
+        let update = |tx: &mut Tx| tx.overwrite(object);
         self.store.update(update).await.unwrap();
     }
 

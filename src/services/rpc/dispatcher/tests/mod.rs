@@ -226,7 +226,7 @@ impl Harness {
         let changed = self.store.update(|tx| {
             let mut object = T::clone(&*tx.get::<T>(id)?.unwrap());
             change(&mut object);
-            tx.update(object)
+            tx.overwrite(object)
         });
         changed
             .await

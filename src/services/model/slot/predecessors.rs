@@ -1,56 +1,76 @@
 //! The tasks that must stop before another one may start.
 //!
-//! A task's *predecessors* are the other tasks of its slot, and any task that is being stopped for
-//! good and writes to the same data, as when a service is removed and created again. A task waits
-//! until each of them [has stopped](task::has_stopped), with two exceptions:
+//! Two containers that write to the same files can corrupt them. A task therefore starts only after
+//! the nodes have reported the end of all its *predecessors*. There are three kinds:
 //!
-//! - With the update order start-first, one other task of the slot may be running, unless it has
-//!   been told to stop and writes to the same files.
-//! - A predecessor on a down node does not delay a task that is assigned to another node. Whether a
-//!   task may leave its data is the scheduler's decision.
+//! - The other tasks of its slot. The new `db.1` waits while the old `db.1` writes its last pages.
+//! - Tasks outside the slot that are stopping for good and write to the same data. After
+//!   `docker stack rm` and an immediate deploy, the new database belongs to another service than the
+//!   old one, but mounts the same volume.
+//! - All old tasks of the service, if an update switches between a virtual IP and DNS round robin.
+//!   An Engine keeps the old mode until the last task that has it is gone.
 //!
-//! There is no timeout. An agent reports on every task that it is told to stop, even one that it
-//! never received, and kills the container after its grace period. An unresponsive node is marked
-//! down. Until then, even the tasks that it has not accepted count, since it may have started them.
+//! There are two exceptions:
+//!
+//! - With start-first, the operator has asked for an overlap, so one other task of the slot may run.
+//!   That does not extend to a task that is already stopping and writes to the same files: it serves
+//!   no requests, so the overlap would risk the data for nothing.
+//! - A predecessor on a down node does not delay a task on another node, or no replica could ever
+//!   fail over. Whether a task may leave its data behind is the scheduler's decision.
+//!
+//! The wait has no timeout, because a timeout could start a database beside one that still writes.
+//! It needs none either: an agent kills a container after its grace period, and a node that stops
+//! answering is marked down. Until then we even wait for the tasks that the node has not accepted,
+//! since it may have started them without its reports reaching us.
 
 use std::sync::Arc;
 
-use super::eligibility::NodeRequirements;
-use super::lifecycle::{SlotKey, may_be_running};
+use super::{Slot, Step, Wake};
 use crate::api::task::{self, ASSIGNED, ORPHANED, RUNNING};
 use crate::api::types::{Node, Service, Task};
 use crate::services::model::facts::{Order, Succession, Trigger};
 use crate::services::model::rollout;
 use crate::services::model::rollout::fallback;
+use crate::services::model::tasks::eligibility::NodeRequirements;
+use crate::services::model::tasks::lifecycle::{SlotKey, may_be_running};
 use crate::services::model::volumes::spec::write_to_same_volume;
+use crate::services::model::wait::Cause;
 use crate::storage::{By, Source, StoreError};
 
 /// Maximum number of tasks of a service that are searched for predecessors. In a larger service
 /// only the task's own slot is, so that deploying it again takes linear time.
 const SEARCHED_TASKS_MAX: u64 = 64;
 
-/// Returns the predecessors that keep `task` from starting.
-pub(crate) fn awaited(
+/// Returns the wait of `task` for the `awaited` tasks. The cause names one that is stopping. If none
+/// is, it is `task` that must get further first.
+pub(super) fn wait(
     source: &impl Source,
-    service: &Service,
     task: &Task,
-) -> Result<Vec<Arc<Task>>, StoreError> {
-    let slot = SlotKey::of(task, service).tasks(source)?;
-    awaited_given_slot(source, service, task, &slot)
+    awaited: &[Arc<Task>],
+) -> Result<Step, StoreError> {
+    let mut cause = None;
+    if let Some(task) = awaited.iter().find(|it| !task::is_runnable(it)).cloned() {
+        let node = source.get::<Node>(&task.node_id)?;
+        cause = node.map(|node| Cause::Predecessor { task, node });
+    }
+    // The wait may also end when the task gets a node.
+    let unplaced = Some(task).filter(|task| !task::is_placed(task));
+    let wake = Wake::on(awaited.iter().map(|it| &**it).chain(unplaced));
+    Ok(Step::wait(task, cause, wake))
 }
 
-/// Like [`awaited`], for a caller that has read the tasks of the `slot`.
-pub(crate) fn awaited_given_slot(
+/// Returns the predecessors that keep `task` from starting.
+pub(super) fn awaited(
     source: &impl Source,
-    service: &Service,
+    slot: &Slot,
     task: &Task,
-    slot: &[Arc<Task>],
 ) -> Result<Vec<Arc<Task>>, StoreError> {
+    let service = &*slot.service;
     if let Some(other) = in_other_resolution_mode(source, service, task)? {
         return Ok(vec![other]);
     }
     let mut awaited = Vec::new();
-    for other in slot.iter().filter(|other| other.id != task.id) {
+    for other in slot.tasks.iter().filter(|other| other.id != task.id) {
         let is_predecessor = other.job_iteration == task.job_iteration || share_data(other, task);
         if is_predecessor && may_run_beside(source, other, task)? {
             awaited.push(Arc::clone(other));
@@ -69,8 +89,8 @@ pub(crate) fn awaited_given_slot(
     Ok(awaited)
 }
 
-/// Returns true if a task may start beside one other task of its slot. For the successor of a
-/// running task that is open until it has a node, since it may need that task's place.
+/// Returns true if a task may start beside one other task of its slot. The successor of a
+/// running task must get a node first, because it may turn out to need the old task's host port.
 pub(super) fn may_overlap(service: &Service, task: &Task) -> bool {
     let Some(succession) = Succession::of(task) else {
         return rollout::is_start_first(service);
@@ -90,8 +110,10 @@ fn is_overlap_useful(predecessor: &Task, task: &Task) -> bool {
         && (task.node_id != predecessor.node_id || task::is_runnable(predecessor))
 }
 
-/// Returns true if `predecessor` may be running on a node that is up, or on the one that `task` has
-/// or may yet get.
+/// Returns true if `predecessor` could run at the same time as `task`, were `task` started now.
+///
+/// A container on a down node may still be running. That matters only if `task` has the same node,
+/// or has none yet: the node could return and be given `task`.
 fn may_run_beside(
     source: &impl Source,
     predecessor: &Task,
@@ -99,7 +121,9 @@ fn may_run_beside(
 ) -> Result<bool, StoreError> {
     // A successor also waits while its predecessor is being restarted with the last good spec.
     let is_named = || Succession::of(task).is_some_and(|it| it.predecessor_id == predecessor.id);
-    if fallback::is_stand_in(predecessor) || (task::is_runnable(predecessor) && is_named()) {
+    if fallback::is_restarted_fallback(predecessor)
+        || (task::is_runnable(predecessor) && is_named())
+    {
         return Ok(true);
     }
     let is_orphaned = task::observed_state(predecessor) == ORPHANED;
@@ -118,8 +142,8 @@ fn may_run_beside(
     })
 }
 
-/// Returns the predecessors of `task` outside its slot: tasks of removed services, and the replicas
-/// that its own service has given up by scaling down to one.
+/// Returns the predecessors of `task` outside its slot. These are the tasks of removed services and,
+/// after a scale-down to one replica, those of the slots that were given up.
 fn retired_writers(
     source: &impl Source,
     service: &Service,

@@ -1,0 +1,159 @@
+//! The only code that creates the tasks of a slot, or changes the desired state of any task.
+
+use std::sync::Arc;
+
+use super::next::next;
+use super::{Change, Input, Slot, Step, Waiting};
+use crate::api::task::{self, COMPLETE, REMOVE, RUNNING, SHUTDOWN};
+use crate::api::types::Task;
+use crate::services::model::facts::{StopReason, TaskFacts};
+use crate::services::model::rollout::status::{StatusChange, note_early_stop};
+use crate::services::model::rollout::write_status;
+use crate::services::model::volumes::tasks::{Verdict, before_edit};
+use crate::storage::{Guarded, StoreError, Tx};
+
+/// The right to change a desired state. Its private field confines that right to this module.
+pub(crate) struct Executor(());
+
+impl Guarded for Task {
+    type Owner = Executor;
+}
+
+/// The result of a step.
+#[derive(Debug, Default)]
+pub(crate) struct Outcome {
+    /// Whether a task has changed, so that another step may be possible.
+    pub is_changed: bool,
+    pub created: Option<Arc<Task>>,
+    /// Whether the caller must add `created` to the restart history.
+    pub uses_attempt: bool,
+    pub waits: Vec<Waiting>,
+}
+
+/// Takes the next step of a slot that was read in this transaction.
+pub(crate) fn advance(tx: &mut Tx, slot: &Slot, input: &Input) -> Result<Outcome, StoreError> {
+    let mut outcome = Outcome::default();
+    match next(&*tx, slot, input)? {
+        Step::Wait(waits) => outcome.waits = waits,
+        Step::Change(changes) => {
+            for change in changes {
+                apply(tx, slot, change, input, &mut outcome)?;
+            }
+        }
+    }
+    Ok(outcome)
+}
+
+/// Takes the next step in the slot of the task with this ID, unless it or its service is gone.
+pub(crate) fn advance_task(tx: &mut Tx, id: &str, input: &Input) -> Result<Outcome, StoreError> {
+    if let Some(task) = tx.get::<Task>(id)?
+        && let Some(slot) = Slot::of(&*tx, &task)?
+    {
+        return advance(tx, &slot, input);
+    }
+    Ok(Outcome::default())
+}
+
+fn apply(
+    tx: &mut Tx,
+    slot: &Slot,
+    change: Change,
+    input: &Input,
+    outcome: &mut Outcome,
+) -> Result<(), StoreError> {
+    let verdict = match change {
+        Change::BeginUpdate => {
+            return write_status(tx, &slot.service, &StatusChange::Begin, input.now);
+        }
+        Change::NoteEarlyStop => return note_early_stop(tx, &slot.service.id),
+        Change::UseAttempt => {
+            outcome.uses_attempt = true;
+            return Ok(());
+        }
+        Change::Create(task) => {
+            (outcome.created, outcome.is_changed) = (Some(tx.create(*task)?), true);
+            return Ok(());
+        }
+        Change::Admit(task) => edit(tx, &task, |it| {
+            TaskFacts::edit(it, |facts| facts.is_deferred = false)
+        }),
+        Change::Link(task, succession) => edit(tx, &task, |it| succession.record(it)),
+        Change::Start(task) => edit(tx, &task, |it| {
+            it.desired_state = it.job_iteration.map_or(RUNNING, |_| COMPLETE);
+            TaskFacts::edit(it, |facts| facts.is_first = false)
+        }),
+        Change::Stop(task, reason) => edit(tx, &task, |it| stop(it, SHUTDOWN, &reason)),
+        Change::Remove(task, reason) => edit(tx, &task, |it| stop(it, REMOVE, &reason)),
+        Change::Suspend(task) => edit(tx, &task, |it| {
+            stop(it, SHUTDOWN, &StopReason::Stopped);
+            TaskFacts::edit(it, |facts| facts.is_suspended = true)
+        }),
+    };
+    outcome.is_changed |= verdict? == Verdict::Proceed;
+    Ok(())
+}
+
+/// The reason to stop a task for good, and without regard to the other tasks of its slot.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Dismissal {
+    ServiceRemoved,
+    /// Its slot no longer counts as a replica.
+    ScaledDown,
+    /// A client has removed the task itself.
+    TaskRemoved,
+    /// It belongs to an earlier run of its job.
+    EarlierRun,
+    /// The run of its job has exceeded the deadline.
+    Deadline,
+    /// It was to run a release command that is no longer needed.
+    Cancelled,
+    /// It has not started, and its service no longer asks for it.
+    Unwanted,
+}
+
+/// Stops the task with this ID, if it exists.
+pub(crate) fn dismiss(tx: &mut Tx, id: &str, dismissal: Dismissal) -> Result<(), StoreError> {
+    let (desired, reason) = match dismissal {
+        Dismissal::ServiceRemoved => (REMOVE, StopReason::ServiceRemoved),
+        Dismissal::ScaledDown => (REMOVE, StopReason::Scale),
+        Dismissal::TaskRemoved => (REMOVE, StopReason::TaskRemoved),
+        Dismissal::EarlierRun => (REMOVE, StopReason::NextIteration),
+        Dismissal::Deadline => (SHUTDOWN, StopReason::Deadline),
+        Dismissal::Cancelled => (SHUTDOWN, StopReason::Cancelled),
+        Dismissal::Unwanted => (SHUTDOWN, StopReason::Update),
+    };
+    if let Some(task) = tx.get::<Task>(id)?.filter(|it| it.desired_state < desired) {
+        edit(tx, &task, |it| stop(it, desired, &reason))?;
+    }
+    Ok(())
+}
+
+/// Starts the network attachment of a standalone container, if it [waits](task::awaits_start).
+pub(crate) fn start_attachment(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
+    if let Some(task) = tx.get::<Task>(id)?.filter(|it| task::awaits_start(it)) {
+        edit(tx, &task, |it| it.desired_state = RUNNING)?;
+    }
+    Ok(())
+}
+
+fn stop(task: &mut Task, desired: i32, reason: &StopReason) {
+    if task.desired_state < desired {
+        task.desired_state = desired;
+        reason.record(task);
+    }
+}
+
+/// Stores a change to a task, unless that would start it on a node without its data.
+fn edit<R>(
+    tx: &mut Tx,
+    old: &Task,
+    change: impl FnOnce(&mut Task) -> R,
+) -> Result<Verdict, StoreError> {
+    let mut new = old.clone();
+    change(&mut new);
+    let verdict = before_edit(tx, old, &new)?;
+    if verdict == Verdict::Proceed {
+        tx.update_guarded(new, Executor(()))?;
+    }
+    Ok(verdict)
+}

@@ -1,0 +1,296 @@
+//! The rules that decide what happens next to one replica.
+//!
+//! A *slot* is the place of one replica: a number or, for a global service, a node. A *task* is one
+//! attempt to run a container there. A task never changes its spec or its node, so to restart,
+//! update or move a replica is to create a *successor* in its slot, and to stop the *predecessor*.
+//!
+//! [`next()`] only reads, and returns a slot's next [`Step`]: either changes to make now, or what each
+//! task waits for. [`advance`] calls it and makes the changes in the same transaction. The store
+//! lets no other code change the desired state of a task. `explain` and doctor call [`next()`] too, so
+//! they give the reason that the leader really has.
+//!
+//! The controllers decide *when* to look at a slot, and tell us in a [`Request`] what the slot cannot
+//! show. For example, only the updater knows that the parallelism allows another slot to begin.
+//! Everything else is stored, so a leader can fail between any two steps.
+//!
+//! # The states of a slot
+//!
+//! ```text
+//!                fill              start              node reports
+//!   ┌────────┐ ───────▶ ┌──────────┐ ───▶ ┌──────────┐ ──────────▶ ┌─────────┐
+//!   │ vacant │          │ prepared │      │ starting │             │ serving │ ◀───────────┐
+//!   └────────┘   ┌────▶ └──────────┘ ◀─────────────────────────────└─────────┘ ◀───┐       │
+//!        ▲       │                      restart: the task ended        │           │       │
+//!        │       │                      or lost its node               │ update,   │       │
+//!   stack start  │                                                     │ drain,  called    │
+//!        │       │                                                     ▼ rebalance off     │
+//!  ┌───────────┐ │  stop-first: the successor is ready,       ┌────────────────────┴┐      │
+//!  │ suspended │ └────────────────────────────────────────────│ serving + prepared  │      │
+//!  └───────────┘    so stop the predecessor                   └─────────────────────┘      │
+//!        ▲                                                             │ start-first       │
+//!   stack stop,                                               ┌────────▼────────────┐      │
+//!   from any state                                            │ serving + starting  │──────┘
+//!                                                             └─────────────────────┘
+//!                                         the successor has settled, so stop the predecessor
+//! ```
+//!
+//! The words in the boxes are the [`State`]s of the tasks that have not been told to stop.
+//!
+//! # The rules
+//!
+//! The first rule that calls for a change decides the step. Two rules concern the slot as a whole:
+//!
+//! 1. **A stopped service keeps its slots.** Its tasks are suspended instead of removed. After
+//!    `swarmctl stack start`, replicas 1 and 3 thus return as 1 and 3, and find their volumes.
+//! 2. **The caller's request is granted if the slot still allows it.** The caller planned with an
+//!    older view. For example, a slot is not filled twice if a write whose outcome was unknown has
+//!    succeeded after all. [`Request`] describes each one.
+//!
+//! The others are tried for each task that has not been told to stop:
+//!
+//! 3. **A task waits for its restart delay,** even if it has failed meanwhile. Otherwise a missing
+//!    image would be pulled in a tight loop. Only the loss of its node ends the delay early.
+//! 4. **A task that has ended or must leave its node is restarted,** if the restart policy allows.
+//!    During `swarmctl node drain`, a serving task gets a successor first and stops by rule 7 or 8.
+//!    [`target`](super::rollout::target) chooses the spec of every new task.
+//! 5. **A successor that is no longer needed is withdrawn.** If an operator rolls back while the new
+//!    image is being pulled, the old container never stops.
+//! 6. **A task waits for its service's dependencies.** This comes before the predecessor is stopped,
+//!    so the old web server keeps serving while the database is down.
+//! 7. **With stop-first, the predecessor stops once the successor is ready,** which means that its
+//!    node has created the container. A slow pull or a mistyped image then costs no availability. A
+//!    drain moves all replicas at once, so the last one that serves also waits for another to run.
+//! 8. **With start-first, the predecessor stops once the successor has settled:** it has stayed
+//!    running for [`SETTLING_TIME`](super::tasks::lifecycle::SETTLING_TIME) on a node where it can
+//!    stay. An Engine briefly reports even an unhealthy container as running.
+//! 9. **A task starts once its [`predecessors`] have stopped,** so that a database never runs beside
+//!    an earlier one that is still writing. A release command also waits for the other commands of
+//!    its stack, because two migrations usually change the same database.
+//!
+//! The orchestrators decide which slots a service has, and when the run of a job is over. They
+//! [`dismiss`] the tasks that are left without a purpose.
+
+mod executor;
+mod next;
+mod predecessors;
+mod replace;
+mod restart;
+mod start;
+#[cfg(test)]
+mod tests;
+pub(crate) mod update;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use prost_types::Timestamp;
+
+use super::facts::{StopReason, Succession, TaskFacts};
+use super::rollout::dependencies::Readiness;
+use super::tasks::history::RestartHistory;
+use super::tasks::lifecycle::{SlotKey, TaskFactory};
+use super::wait::Cause;
+use super::workload::is_stale_iteration;
+use crate::api::task::{self, READY};
+use crate::api::types::{Service, Task};
+use crate::storage::{Source, StoreError};
+pub(crate) use executor::{Dismissal, advance, advance_task, dismiss, start_attachment};
+pub(crate) use next::next;
+pub(crate) use replace::{Replacement, is_outdated};
+
+/// A slot as it is stored.
+pub(crate) struct Slot {
+    pub service: Arc<Service>,
+    pub key: SlotKey,
+    /// All tasks of the slot, including those that have stopped.
+    pub tasks: Vec<Arc<Task>>,
+}
+
+impl Slot {
+    pub(crate) fn read(
+        source: &impl Source,
+        service: &Arc<Service>,
+        key: SlotKey,
+    ) -> Result<Slot, StoreError> {
+        Ok(Slot {
+            service: Arc::clone(service),
+            tasks: key.tasks(source)?,
+            key,
+        })
+    }
+
+    /// Reads the slot of a task. Returns `None` if the task has no service.
+    pub(crate) fn of(source: &impl Source, task: &Task) -> Result<Option<Slot>, StoreError> {
+        let read = |service| Slot::read(source, &service, SlotKey::of(task, &service));
+        source
+            .get::<Service>(&task.service_id)?
+            .map(read)
+            .transpose()
+    }
+
+    /// Iterates over the tasks that have not been told to stop.
+    pub(crate) fn runnable(&self) -> impl Iterator<Item = &Arc<Task>> {
+        self.tasks.iter().filter(|task| task::is_runnable(task))
+    }
+
+    /// Returns true if a task is runnable, other than one of a job's earlier runs.
+    pub(crate) fn is_occupied(&self) -> bool {
+        self.runnable()
+            .any(|task| !is_stale_iteration(task, &self.service))
+    }
+}
+
+/// The state of a task, as its desired and observed states and its facts give it together.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum State {
+    /// The successor of an update that gets no address and no node until its dependencies are ready,
+    /// because it may get those only at the expense of its predecessor.
+    Deferred,
+    /// The desired state is READY: its node creates the container, but does not start it.
+    Prepared,
+    /// Told to start, and not running yet.
+    Starting,
+    /// Running, and not told to stop.
+    Serving,
+    /// Exited, failed or rejected, and not told to stop.
+    Ended,
+    /// Told to stop. It may run on until its node reports the end.
+    Stopped,
+    /// Stopped with its service. It keeps the slot for the next start, whatever the history limit.
+    Suspended,
+}
+
+impl State {
+    fn of(task: &Task) -> State {
+        match task.desired_state {
+            _ if TaskFacts::is_suspended(task) => State::Suspended,
+            _ if !task::is_runnable(task) => State::Stopped,
+            ..=READY if TaskFacts::is_deferred(task) => State::Deferred,
+            ..=READY => State::Prepared,
+            _ if task::is_terminal(task) => State::Ended,
+            _ if task::is_serving(task) => State::Serving,
+            _ => State::Starting,
+        }
+    }
+}
+
+/// The inputs of a decision that are not in the store.
+#[derive(Clone, Copy)]
+pub(crate) struct Input<'a> {
+    pub now: Timestamp,
+    pub request: Request<'a>,
+    /// The ID of a task that the caller has seen running for the settling time.
+    pub settled_id: Option<&'a str>,
+    /// Without this, no task that has dependencies starts.
+    pub readiness: Option<&'a Readiness>,
+}
+
+impl<'a> Input<'a> {
+    pub(crate) fn new(now: Timestamp, request: Request<'a>) -> Input<'a> {
+        Input {
+            now,
+            request,
+            settled_id: None,
+            readiness: None,
+        }
+    }
+}
+
+/// A controller's need or permit. A `&str` is the ID of a task in the slot. Only a request with a
+/// factory can lead to a new task.
+#[derive(Clone, Copy)]
+pub(crate) enum Request<'a> {
+    /// Continue with what has begun.
+    Continue,
+    /// The slot counts as a replica, and should have a task.
+    Fill(&'a TaskFactory),
+    /// Tasks may be restarted. The orchestrator permits this after the updater has seen their
+    /// failures, so that a restart gets the spec which an automatic rollback has restored.
+    Restart(&'a TaskFactory, &'a RestartHistory),
+    /// The update's parallelism allows this slot to get the service's spec.
+    Update(&'a TaskFactory),
+    /// The task should move to a node with less load.
+    Rebalance(&'a TaskFactory, &'a str),
+    /// The node of this global task is no longer eligible.
+    Vacate(&'a str),
+    /// The scheduler cannot place some successor while the predecessor of this task runs.
+    Room(&'a str),
+    /// The allocator has no address left for the task in a network.
+    Address { id: &'a str, network_id: &'a str },
+    /// The scheduler has just given the task a node. `is_in_place` means that the task was given
+    /// what its predecessor holds, such as a host port, and so cannot run beside it.
+    Assigned { id: &'a str, is_in_place: bool },
+}
+
+/// The next step of a slot.
+#[derive(Debug)]
+pub(crate) enum Step {
+    /// Make these changes, in this order and in one transaction.
+    Change(Vec<Change>),
+    /// Nothing can be done now. The list is empty if the slot is at rest.
+    Wait(Vec<Waiting>),
+}
+
+impl Step {
+    const REST: Step = Step::Wait(Vec::new());
+
+    fn wait(task: &Task, cause: Option<Cause>, wake: Wake) -> Step {
+        let task_id = task.id.clone();
+        Step::Wait(vec![Waiting {
+            task_id,
+            cause,
+            wake,
+        }])
+    }
+}
+
+/// A write that is part of a step.
+#[derive(Debug)]
+pub(crate) enum Change {
+    Create(Box<Task>),
+    /// Let a deferred task get an address and a node.
+    Admit(Arc<Task>),
+    /// Replace the link from a successor to its predecessor.
+    Link(Arc<Task>, Box<Succession<'static>>),
+    Start(Arc<Task>),
+    Stop(Arc<Task>, StopReason),
+    /// Stop the task, and keep it out of the slot's history.
+    Remove(Arc<Task>, StopReason),
+    Suspend(Arc<Task>),
+    /// Count the new task towards `max_attempts` of the restart policy.
+    UseAttempt,
+    /// Set the service's status, because the new task is the first use of its spec.
+    BeginUpdate,
+    /// Say in the update's message that a task had to stop before its successor could take over.
+    NoteEarlyStop,
+}
+
+/// A task whose next change must wait.
+#[derive(Debug)]
+pub(crate) struct Waiting {
+    pub task_id: String,
+    /// `None` if no rule holds the task back: it is up to the allocator, the scheduler or its node.
+    pub cause: Option<Cause>,
+    pub wake: Wake,
+}
+
+/// The occasion on which to ask again for a waiting task.
+#[derive(Debug, Clone)]
+pub(crate) enum Wake {
+    After(Duration),
+    /// After the settling time, with the task as [`Input::settled_id`].
+    Settled,
+    /// When a task, node or service with one of these IDs or names changes, or after the timeout.
+    OnChange(Vec<String>, Option<Duration>),
+}
+
+impl Wake {
+    /// Wakes on a change to one of the tasks, their nodes or their services.
+    fn on<'a>(tasks: impl IntoIterator<Item = &'a Task>) -> Wake {
+        let ids = |task: &Task| [&task.id, &task.node_id, &task.service_id].map(String::clone);
+        Wake::OnChange(tasks.into_iter().flat_map(ids).collect(), None)
+    }
+}
+
+/// The changes that a rule calls for. There are none if the rule does not apply.
+type Changes = Result<Vec<Change>, StoreError>;

@@ -1,0 +1,147 @@
+//! The order of the rules. The [parent module](super) explains them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::replace::{self, Replacement};
+use super::{Change, Changes, Input, Request, Slot, State, Step, Wake, restart, start, update};
+use crate::api::task::{self, REMOVE};
+use crate::api::types::Task;
+use crate::services::model::tasks::delay;
+use crate::services::model::wait::Cause;
+use crate::services::model::workload::{Goal, Workload};
+use crate::storage::{Source, StoreError};
+
+/// Returns the next step of a slot, and changes nothing.
+pub(crate) fn next(source: &impl Source, slot: &Slot, input: &Input) -> Result<Step, StoreError> {
+    let changes = match Workload::of(&slot.service).goal {
+        Goal::Stopped => suspend(slot),
+        Goal::Run | Goal::Held | Goal::Idle => grant(source, slot, input)?,
+    };
+    if !changes.is_empty() {
+        return Ok(Step::Change(changes));
+    }
+    let mut waits = Vec::new();
+    for task in slot.runnable() {
+        match next_for_task(source, slot, task, input)? {
+            Step::Change(changes) if changes.is_empty() => {}
+            Step::Change(changes) => return Ok(Step::Change(changes)),
+            Step::Wait(waiting) => waits.extend(waiting),
+        }
+    }
+    Ok(Step::Wait(waits))
+}
+
+/// Applies rule 1. A job keeps the results of its tasks.
+fn suspend(slot: &Slot) -> Vec<Change> {
+    let is_scaled_away =
+        !slot.is_occupied() && slot.tasks.iter().any(|task| task.desired_state == REMOVE);
+    let last = task::last_in_slot(&slot.tasks).filter(|_| !is_scaled_away);
+    let holds_slot = |task: &&Arc<Task>| match State::of(task) {
+        State::Suspended => false,
+        _ if task::is_job(&slot.service) => task::is_runnable(task) && !task::is_terminal(task),
+        State::Stopped => last.is_some_and(|last| last.id == task.id),
+        _ => true,
+    };
+    let holders = slot.tasks.iter().filter(holds_slot);
+    holders.cloned().map(Change::Suspend).collect()
+}
+
+/// Applies rule 2.
+fn grant(source: &impl Source, slot: &Slot, input: &Input) -> Changes {
+    let for_task = |id: &str, rule: &dyn Fn(&Arc<Task>) -> Changes| {
+        let task = slot.runnable().find(|task| task.id == id);
+        task.map_or(Ok(Vec::new()), rule)
+    };
+    let for_successor = |id: &str, rule: &dyn Fn(Replacement) -> Changes| {
+        for_task(id, &|new| {
+            Replacement::of(source, slot, new)?.map_or(Ok(Vec::new()), rule)
+        })
+    };
+    match input.request {
+        Request::Continue | Request::Restart(..) => Ok(Vec::new()),
+        Request::Fill(factory) => start::fill(source, slot, input, factory),
+        Request::Update(factory) => update::update(source, slot, input, factory),
+        Request::Rebalance(factory, id) => {
+            for_task(id, &|old| replace::rebalance(source, slot, old, factory))
+        }
+        Request::Vacate(id) => for_task(id, &|task| restart::vacate(source, task)),
+        Request::Room(id) => for_successor(id, &|it| it.make_room(source)),
+        Request::Address { id, network_id } => {
+            for_successor(id, &|it| it.free_address(source, network_id))
+        }
+        Request::Assigned { id, is_in_place } => for_task(id, &|new| {
+            replace::after_assignment(source, slot, new, is_in_place)
+        }),
+    }
+}
+
+/// Applies rules 3 to 9 to a runnable task.
+fn next_for_task(
+    source: &impl Source,
+    slot: &Slot,
+    task: &Arc<Task>,
+    input: &Input,
+) -> Result<Step, StoreError> {
+    // Rule 3: the restart delay.
+    let left = delay::left(source, &slot.key, task, input.now)?;
+    let need = restart::need(source, slot, task)?;
+    if !left.is_zero() && need != restart::Need::AtOnce {
+        return Ok(Step::wait(
+            task,
+            Some(delay_cause(slot, left)),
+            Wake::After(left),
+        ));
+    }
+
+    // Rule 4: the restart.
+    let replacement = Replacement::of(source, slot, task)?;
+    let misfit = replacement.as_ref().filter(|it| it.must_begin_again());
+    if need != restart::Need::None || misfit.is_some() {
+        let Request::Restart(factory, history) = input.request else {
+            return Ok(Step::wait(task, Some(Cause::Restart), Wake::on([&**task])));
+        };
+        return Ok(Step::Change(match misfit {
+            Some(it) if need == restart::Need::None => it.begin_again(source, factory)?,
+            _ => restart::restart(source, slot, task, factory, history)?,
+        }));
+    }
+
+    // Rule 5: a replacement that was called off.
+    if let Some(replacement) = replacement.as_ref().filter(|it| it.reason.is_none()) {
+        return replacement.withdraw(source).map(Step::Change);
+    }
+
+    // Rule 6: the dependencies. A deferral ends as soon as it no longer protects a predecessor.
+    let state = State::of(task);
+    if let State::Deferred | State::Prepared = state
+        && let Some(wait) = start::precondition(source, slot, task, replacement.as_ref(), input)?
+        && (state == State::Prepared || replacement.as_ref().is_some_and(|it| it.is_covered()))
+    {
+        return Ok(wait);
+    }
+
+    // Rules 7 to 9: the exchange of the two tasks, and the start.
+    match (state, replacement) {
+        (State::Deferred, _) => Ok(Step::Change(vec![Change::Admit(Arc::clone(task))])),
+        (State::Prepared, Some(it)) if !it.may_overlap() => it.stop_first(source),
+        (State::Starting | State::Serving, Some(it)) => it.start_first(source, input),
+        (State::Prepared, _) => {
+            let start = Step::Change(vec![Change::Start(Arc::clone(task))]);
+            Ok(start::obstacle(source, slot, task)?.unwrap_or(start))
+        }
+        _ => Ok(Step::REST),
+    }
+}
+
+fn delay_cause(slot: &Slot, left: Duration) -> Cause {
+    let ended = slot
+        .tasks
+        .iter()
+        .filter(|task| task::is_terminal(task) || !task::is_runnable(task));
+    let last = ended.max_by_key(|task| task::slot_order_key(task));
+    Cause::RestartDelay {
+        left,
+        follows_failure: last.is_some_and(|task| task::has_failed(task)),
+    }
+}

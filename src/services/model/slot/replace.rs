@@ -1,0 +1,396 @@
+//! The replacement of a running task, for an update, a rollback, a drain or a rebalance.
+//!
+//! The successor is prepared while its predecessor serves. With stop-first, the scheduler may give it
+//! the predecessor's place, since the two never run together. Some things cannot be shared in this
+//! way, such as the last address of a subnet. Only then does the predecessor stop early.
+
+use std::sync::Arc;
+
+use prost_types::Timestamp;
+
+use super::{Change, Changes, Input, Slot, Step, Wake, predecessors};
+use crate::api::stack;
+use crate::api::task::{self, READY, RUNNING};
+use crate::api::types::{Node, Service, Task};
+use crate::services::model::facts::{
+    Order, StopReason, Succession, TaskFacts, Trigger, record_run, was_evicted,
+};
+use crate::services::model::filters::Requirements;
+use crate::services::model::progress::is_unplaceable;
+use crate::services::model::rollout::fallback::{is_fallback, is_restarted_fallback};
+use crate::services::model::rollout::outdated::differs;
+use crate::services::model::rollout::target::{self, Occasion};
+use crate::services::model::tasks::lifecycle::TaskFactory;
+use crate::services::model::volumes::spec::has_exclusive_volume;
+use crate::services::model::wait::Cause;
+use crate::services::model::{drain, rollout};
+use crate::storage::{By, Source, StoreError};
+
+/// Number of running tasks up to which a drain reads all tasks of a service for each that it stops.
+const SEARCHED_TASKS_MAX: u64 = 256;
+
+/// Returns true if a task stays until its successor can take over. Any other is stopped at once.
+pub(super) fn is_kept(task: &Task) -> bool {
+    task::is_serving(task) || is_restarted_fallback(task)
+}
+
+/// Creates the successor of `old`, if its slot should get one.
+pub(super) fn begin(
+    source: &impl Source,
+    service: &Service,
+    old: &Task,
+    trigger: Trigger,
+    factory: &TaskFactory,
+) -> Changes {
+    let Some(mut new) = successor(source, service, old, factory)? else {
+        return Ok(Vec::new());
+    };
+    plan(source, service, old, &new, trigger)?.record(&mut new);
+    if trigger == Trigger::Update && stack::has_dependencies(service.spec()) {
+        TaskFacts::edit(&mut new, |facts| facts.is_deferred = true);
+    }
+    if !is_outdated(source, service, old)? {
+        inherit_run(&mut new, old, service, factory.now);
+    }
+    Ok(create(service, old, new))
+}
+
+/// Returns the changes that store `new`, which follows `old`.
+pub(super) fn create(service: &Service, old: &Task, new: Task) -> Vec<Change> {
+    let begin = rollout::begins_by_replacing(service, old).then_some(Change::BeginUpdate);
+    Vec::from_iter(begin.into_iter().chain([Change::Create(new.into())]))
+}
+
+/// Builds the task that is to take over from `old`, if its slot should get one.
+pub(super) fn successor(
+    source: &impl Source,
+    service: &Service,
+    old: &Task,
+    factory: &TaskFactory,
+) -> Result<Option<Task>, StoreError> {
+    let target = target::of(source, service, Occasion::Successor(old))?;
+    Ok(target.successor(service, old, factory))
+}
+
+/// Begins to move a serving task, unless it has a successor or is left to an update.
+pub(super) fn rebalance(
+    source: &impl Source,
+    slot: &Slot,
+    old: &Task,
+    factory: &TaskFactory,
+) -> Changes {
+    if !task::is_serving(old)
+        || slot.runnable().count() > 1
+        || rollout::has_unfinished_update(&slot.service)
+        || is_outdated(source, &slot.service, old)?
+    {
+        return Ok(Vec::new());
+    }
+    begin(source, &slot.service, old, Trigger::Rebalance, factory)
+}
+
+/// Decides how `new` replaces `old`. Off a draining node, every replacement is part of the drain.
+pub(super) fn plan(
+    source: &impl Source,
+    service: &Service,
+    old: &Task,
+    new: &Task,
+    trigger: Trigger,
+) -> Result<Succession<'static>, StoreError> {
+    let drain = drain::in_progress(source, &old.node_id)?;
+    let trigger = drain.as_ref().map_or(trigger, |_| Trigger::Drain);
+    let is_exclusive = has_exclusive_volume(service, old, new);
+    // On two nodes, two tasks that write to files would each miss what the other writes.
+    let writes = task::writes_to_mount(old) || task::writes_to_mount(new);
+    let starts_first = match trigger {
+        Trigger::Update => rollout::is_start_first(service),
+        Trigger::Drain if drain.as_ref().is_some_and(|drain| drain.start_first) => !is_exclusive,
+        Trigger::Rebalance if service.spec().update.is_none() => !writes,
+        Trigger::Drain | Trigger::Rebalance => rollout::is_start_first(service) && !writes,
+    };
+    let order = if starts_first {
+        Order::StartFirst
+    } else if is_exclusive {
+        Order::Exclusive
+    } else {
+        Order::StopFirst
+    };
+    Ok(Succession::new(old.id.clone(), trigger, order))
+}
+
+/// Credits `new` with the time for which `old`, of the same spec, has run during an update. A slot
+/// that has outlasted the monitor period then cannot fail the update.
+pub(super) fn inherit_run(new: &mut Task, old: &Task, service: &Service, now: Timestamp) {
+    if rollout::is_in_progress(service) {
+        record_run(new, TaskFacts::longest_run(old));
+        if task::observed_state(old) == RUNNING {
+            record_run(new, task::time_in_state(old, now));
+        }
+    }
+}
+
+/// A replacement whose old task has not been told to stop.
+pub(crate) struct Replacement<'a> {
+    slot: &'a Slot,
+    pub old: &'a Arc<Task>,
+    new: &'a Arc<Task>,
+    /// `None` if `new` does not name `old`, because a leader of Docker or release 0.3 created it, or
+    /// because `old` is the restart of the task that it names.
+    succession: Option<Succession<'a>>,
+    trigger: Trigger,
+    /// The reason for stopping `old`, or `None` if the replacement is called off.
+    pub(super) reason: Option<StopReason>,
+}
+
+impl<'a> Replacement<'a> {
+    /// Returns the replacement in which `new`, a runnable task, is the successor.
+    pub(crate) fn of(
+        source: &impl Source,
+        slot: &'a Slot,
+        new: &'a Arc<Task>,
+    ) -> Result<Option<Self>, StoreError> {
+        let service = &*slot.service;
+        let Some(old) = predecessor(source, slot, new)?.filter(|_| !task::is_job(service)) else {
+            return Ok(None);
+        };
+        let succession = Succession::of(new).filter(|it| it.predecessor_id == old.id);
+        let trigger = succession.as_ref().map_or(Trigger::Update, |it| it.trigger);
+        let node = source.get::<Node>(&old.node_id)?;
+        let reason = if !is_fallback(new) && is_outdated(source, service, new)? {
+            None
+        } else if node.as_deref().is_some_and(task::is_drained) {
+            Some(StopReason::NodeDrained(old.node_id.clone()))
+        } else if !is_fallback(new) && is_outdated(source, service, old)? {
+            Some(stop_reason(source, service, old)?)
+        } else {
+            (trigger == Trigger::Rebalance && !is_unplaceable(new)).then_some(StopReason::Rebalance)
+        };
+        Ok(Some(Replacement {
+            slot,
+            old,
+            new,
+            succession,
+            trigger,
+            reason,
+        }))
+    }
+
+    /// Returns true for an update whose old task can stay for any length of time.
+    pub(super) fn is_covered(&self) -> bool {
+        self.trigger == Trigger::Update && !self.is_off_drained_node()
+    }
+
+    fn is_off_drained_node(&self) -> bool {
+        matches!(self.reason, Some(StopReason::NodeDrained(_)))
+    }
+
+    pub(super) fn may_overlap(&self) -> bool {
+        predecessors::may_overlap(&self.slot.service, self.new)
+    }
+
+    /// Returns true if the scheduler could not give the successor the old task's place, because the
+    /// successor has been told to start or does not name that task.
+    pub(super) fn must_begin_again(&self) -> bool {
+        self.reason.is_some()
+            && !task::is_placed(self.new)
+            && (self.new.desired_state > READY || self.succession.is_none())
+    }
+
+    pub(super) fn begin_again(&self, source: &impl Source, factory: &TaskFactory) -> Changes {
+        let (service, mut changes) = (&self.slot.service, self.withdraw(source)?);
+        changes.extend(begin(source, service, self.old, self.trigger, factory)?);
+        Ok(changes)
+    }
+
+    /// Stops the successor. Without a node it has no history worth keeping.
+    pub(super) fn withdraw(&self, source: &impl Source) -> Changes {
+        let reason = stop_reason(source, &self.slot.service, self.new)?;
+        Ok(vec![if task::is_placed(self.new) {
+            Change::Stop(Arc::clone(self.new), reason)
+        } else {
+            Change::Remove(Arc::clone(self.new), reason)
+        }])
+    }
+
+    fn stop_old(&self) -> Vec<Change> {
+        let stop = |reason| Change::Stop(Arc::clone(self.old), reason);
+        Vec::from_iter(self.reason.clone().map(stop))
+    }
+
+    /// Stops the old task once nothing else would keep the prepared successor from starting.
+    pub(super) fn stop_first(&self, source: &impl Source) -> Result<Step, StoreError> {
+        let mut awaited = predecessors::awaited(source, self.slot, self.new)?;
+        awaited.retain(|other| !task::is_runnable(other));
+        if !awaited.is_empty() || !has_reached(source, self.new, READY)? {
+            awaited.extend([self.old, self.new].map(Arc::clone));
+            return predecessors::wait(source, self.new, &awaited);
+        }
+        let replicas = self.awaited_replicas(source)?;
+        if let Some(cause) = replicas.last().cloned().map(Cause::OtherReplica) {
+            let tasks = replicas.iter().chain([self.old, self.new]).map(|it| &**it);
+            return Ok(Step::wait(self.new, Some(cause), Wake::on(tasks)));
+        }
+        Ok(Step::Change(self.stop_old()))
+    }
+
+    /// Returns the other replicas that are about to run, if the old task is the only one that does.
+    /// A drain moves all replicas at once, and would otherwise leave the service without any.
+    fn awaited_replicas(&self, source: &impl Source) -> Result<Vec<Arc<Task>>, StoreError> {
+        let counts = source.task_counts(&self.new.service_id);
+        let running = counts.sum(|desired, observed| desired == RUNNING && observed == RUNNING);
+        if self.trigger != Trigger::Drain || running > SEARCHED_TASKS_MAX {
+            return Ok(Vec::new());
+        }
+        let mut others = source.find::<Task>(By::ServiceId(self.new.service_id.clone()))?;
+        others
+            .retain(|it| it.slot != self.old.slot && task::is_runnable(it) && !is_unplaceable(it));
+        if others.iter().any(|other| task::is_serving(other)) {
+            others.clear();
+        }
+        Ok(others)
+    }
+
+    /// Stops the old task once the successor, which has been told to start, has settled.
+    pub(super) fn start_first(
+        &self,
+        source: &impl Source,
+        input: &Input,
+    ) -> Result<Step, StoreError> {
+        Ok(if !has_reached(source, self.new, RUNNING)? {
+            Step::wait(self.new, None, Wake::on([&**self.old, &**self.new]))
+        } else if input.settled_id != Some(&self.new.id) {
+            Step::wait(self.new, None, Wake::Settled)
+        } else {
+            Step::Change(self.stop_old())
+        })
+    }
+
+    /// Stops the old task early, because a successor cannot be prepared while it runs.
+    pub(super) fn make_room(&self, source: &impl Source) -> Changes {
+        let (service, old) = (&*self.slot.service, self.old);
+        if self.reason.is_none() {
+            return self.withdraw(source);
+        }
+        // Perhaps only the new spec fits nowhere. The old task then stays until the drain's deadline,
+        // which restarts it with its own spec.
+        if self.is_off_drained_node()
+            && !task::is_placed(self.new)
+            && !is_fallback(self.new)
+            && is_outdated(source, service, old)?
+            && target::of(source, service, Occasion::Restart(old, &[]))?.keeps_spec_of(old)
+        {
+            return Ok(Vec::new());
+        }
+        let mut changes = self.stop_old();
+        if matches!(self.reason, Some(StopReason::Update | StopReason::Rollback)) {
+            changes.push(Change::NoteEarlyStop);
+        }
+        Ok(changes)
+    }
+
+    /// Makes room for a successor that finds no address in a network, if the old task has one there.
+    /// A start-first update waits instead, since the previous slot may be about to free an address.
+    pub(super) fn free_address(&self, source: &impl Source, network_id: &str) -> Changes {
+        let (old, new) = (self.old, self.new);
+        if let Some(Succession { order, .. }) = self.succession
+            && old.networks.iter().any(|it| it.network().id == network_id)
+            && (self.trigger == Trigger::Drain
+                || (order != Order::StartFirst && suits_a_node(source, new, old)?))
+        {
+            return self.make_room(source);
+        }
+        Ok(Vec::new())
+    }
+}
+
+/// Gives up the overlap of a task with its predecessor if the task's new node rules that out.
+pub(super) fn after_assignment(
+    source: &impl Source,
+    slot: &Slot,
+    new: &Arc<Task>,
+    is_in_place: bool,
+) -> Changes {
+    let is_elsewhere = |old: &Task| task::is_placed(old) && old.node_id != new.node_id;
+    match (Succession::of(new), Replacement::of(source, slot, new)?) {
+        (Some(link), Some(it))
+            if link.order == Order::Exclusive
+                && it.succession.is_some()
+                && is_elsewhere(it.old) =>
+        {
+            it.make_room(source)
+        }
+        (Some(mut link), _) if link.order == Order::StartFirst && is_in_place => {
+            link.order = Order::StopFirst;
+            let link = Change::Link(Arc::clone(new), link.into_owned().into());
+            Ok(vec![link, Change::NoteEarlyStop])
+        }
+        _ => Ok(Vec::new()),
+    }
+}
+
+/// Returns the kept task that `new` names, or else an earlier one that lacks the service's spec.
+fn predecessor<'a>(
+    source: &impl Source,
+    slot: &'a Slot,
+    new: &Task,
+) -> Result<Option<&'a Arc<Task>>, StoreError> {
+    let mut unnamed = None;
+    for old in slot.runnable().filter(|it| it.id != new.id && is_kept(it)) {
+        if Succession::of(new).is_some_and(|it| it.predecessor_id == old.id) {
+            return Ok(Some(old));
+        }
+        let is_older =
+            is_restarted_fallback(old) || task::creation_key(old) < task::creation_key(new);
+        let node = source.get::<Node>(&old.node_id)?;
+        if is_older && differs(&slot.service, old, node.as_deref()) {
+            unnamed.get_or_insert(old);
+        }
+    }
+    Ok(unnamed)
+}
+
+/// Returns true if a successor is in `state` and may stay on its node. A node without a session, as
+/// after a leader change, may be withholding the task's end.
+pub(super) fn has_reached(
+    source: &impl Source,
+    new: &Task,
+    state: i32,
+) -> Result<bool, StoreError> {
+    let is_open = |node: Arc<Node>| task::is_ready(&node) && !task::is_drained(&node);
+    Ok(task::observed_state(new) == state
+        && !was_evicted(new)
+        && source.get::<Node>(&new.node_id)?.is_some_and(is_open))
+}
+
+/// Returns false if no node could take `new`, so that stopping `old` would leave the slot empty.
+fn suits_a_node(source: &impl Source, new: &Task, old: &Task) -> Result<bool, StoreError> {
+    let requirements = Requirements::of(new);
+    let suits = |node: &Arc<Node>| requirements.may_fit_on(node);
+    Ok(source.get::<Node>(&old.node_id)?.iter().any(suits)
+        || (new.node_id.is_empty() && source.find::<Node>(By::All)?.iter().any(suits)))
+}
+
+/// Returns the reason for stopping a task because another one is to have its slot.
+pub(super) fn stop_reason(
+    source: &impl Source,
+    service: &Service,
+    task: &Task,
+) -> Result<StopReason, StoreError> {
+    Ok(if !is_outdated(source, service, task)? {
+        StopReason::Surplus
+    } else if rollout::is_rolling_back(service) {
+        StopReason::Rollback
+    } else {
+        StopReason::Update
+    })
+}
+
+/// Like [`rollout::is_outdated`], but looks up the node if the answer depends on it.
+pub(crate) fn is_outdated(
+    source: &impl Source,
+    service: &Service,
+    task: &Task,
+) -> Result<bool, StoreError> {
+    Ok(rollout::is_outdated(service, task, None)
+        && rollout::is_outdated(service, task, source.get::<Node>(&task.node_id)?.as_deref()))
+}

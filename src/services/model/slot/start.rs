@@ -1,0 +1,110 @@
+//! The conditions of a start, and the first task of a vacant slot.
+
+use std::time::Duration;
+
+use super::replace::Replacement;
+use super::{Change, Changes, Input, Slot, Step, Wake, predecessors};
+use crate::api::release::is_attempt;
+use crate::api::stack;
+use crate::api::task::{self, READY};
+use crate::api::types::Task;
+use crate::services::model::facts::TaskFacts;
+use crate::services::model::rollout::target::{self, Occasion, Target};
+use crate::services::model::tasks::failures::inherit_one_shot;
+use crate::services::model::tasks::lifecycle::TaskFactory;
+use crate::services::model::wait::Cause;
+use crate::services::model::{release, rollout};
+use crate::storage::{Source, StoreError};
+
+/// Returns the wait of a task that could not start even if it had the slot to itself. No predecessor
+/// is stopped for such a task.
+pub(super) fn precondition(
+    source: &impl Source,
+    slot: &Slot,
+    task: &Task,
+    replacement: Option<&Replacement>,
+    input: &Input,
+) -> Result<Option<Step>, StoreError> {
+    if !stack::has_dependencies(slot.service.spec()) && !is_attempt(task) {
+        return Ok(None);
+    }
+    let Some(readiness) = input.readiness else {
+        return Ok(Some(Step::REST));
+    };
+    let is_covered = replacement.is_some_and(Replacement::is_covered);
+    let awaited = readiness.awaited_by(source, &slot.service, task, is_covered)?;
+    Ok(awaited.map(|awaited| {
+        let mut ids = Vec::from_iter(awaited.watched.iter().cloned());
+        ids.push(task.id.clone());
+        if let Some(Replacement { old, .. }) = replacement {
+            ids.extend([old.id.clone(), old.node_id.clone()]);
+        }
+        let wake = Wake::OnChange(ids, awaited.changes_in);
+        Step::wait(task, Some(Cause::Dependency(awaited)), wake)
+    }))
+}
+
+/// Returns the wait of a task that another task keeps from starting.
+pub(super) fn obstacle(
+    source: &impl Source,
+    slot: &Slot,
+    task: &Task,
+) -> Result<Option<Step>, StoreError> {
+    let awaited = predecessors::awaited(source, slot, task)?;
+    if !awaited.is_empty() {
+        return predecessors::wait(source, task, &awaited).map(Some);
+    }
+    if !is_attempt(task) {
+        return Ok(None);
+    }
+    let (cause, wake) = if !release::needs_attempt(source, &slot.service)? {
+        // Another update may call for the command again before its run is cancelled.
+        (
+            Some(Cause::Cancellation),
+            Wake::After(Duration::from_secs(1)),
+        )
+    } else if !task::is_placed(task) {
+        (None, Wake::on([task]))
+    } else if let Some(holder) = release::turn_holder(source, &slot.service)? {
+        (Some(Cause::Turn(holder.clone())), Wake::on([&*holder]))
+    } else {
+        return Ok(None);
+    };
+    Ok(Some(Step::wait(task, cause, wake)))
+}
+
+/// Gives a vacant slot a task. To save a write, a task that need not wait is created as started.
+pub(super) fn fill(
+    source: &impl Source,
+    slot: &Slot,
+    input: &Input,
+    factory: &TaskFactory,
+) -> Changes {
+    let (service, last) = (&*slot.service, task::last_in_slot(&slot.tasks));
+    let task = match target::of(source, service, Occasion::Vacancy(&slot.tasks))? {
+        _ if slot.is_occupied() => None,
+        Target::Current => Some(factory.new_task(service, slot.key.slot, &slot.key.node_id)),
+        other => last.and_then(|last| other.successor(service, last, factory)),
+    };
+    let Some(mut task) = task else {
+        return Ok(Vec::new());
+    };
+    if task.desired_state == READY
+        || precondition(source, slot, &task, None, input)?.is_some()
+        || obstacle(source, slot, &task)?.is_some()
+    {
+        task.desired_state = READY;
+        // An update may add a dependency while the task waits for something else.
+        let is_first = last.is_none_or(|it| TaskFacts::is_suspended(it) || TaskFacts::is_first(it));
+        TaskFacts::edit(&mut task, |facts| {
+            (facts.own_delay, facts.is_first) = (Some(Duration::ZERO), is_first);
+        });
+    }
+    if let Some(last) = last {
+        inherit_one_shot(&mut task, last);
+    }
+    let mut changes =
+        Vec::from_iter(rollout::begins_with_new_task(service).then_some(Change::BeginUpdate));
+    changes.push(Change::Create(task.into()));
+    Ok(changes)
+}

@@ -1,0 +1,280 @@
+//! Table tests of [`next()`], on objects in memory.
+
+use super::*;
+use crate::api::admin::NodeDrain;
+use crate::api::labels::AFTER_LABEL;
+use crate::api::naming::STACK_LABEL;
+use crate::api::stack;
+use crate::api::types::node_spec::Availability;
+use crate::api::types::restart_policy::RestartCondition;
+use crate::api::types::update_config::UpdateOrder;
+use crate::api::types::{ServiceSpec, TaskStatus, node_status};
+use crate::services::model::facts::{Order, StopKind, Trigger};
+use crate::services::model::tasks::lifecycle::IdSource;
+use crate::services::testutil::objects::{node, parse_state, service};
+use crate::storage::testutil::MemorySource;
+
+const NOW: Timestamp = Timestamp {
+    seconds: 1_000,
+    nanos: 0,
+};
+static FACTORY: TaskFactory = TaskFactory {
+    cluster: None,
+    ids: IdSource(|| "new".to_owned()),
+    now: NOW,
+};
+
+/// Returns the next step of a slot, as a text.
+///
+/// `tasks` lists the tasks `a`, `b` and so on. Each has its observed and desired state, and any of:
+/// `old` for an outdated spec, `@NODE`, `delayed`, `deferred`, `settled`, and the trigger and order
+/// with which it succeeds `a`. The nodes are named after their condition.
+fn step(configure: fn(&mut ServiceSpec), request: Request, tasks: &str) -> String {
+    let mut source = MemorySource::default();
+    for id in ["ready", "down", "unknown", "drained", "draining"] {
+        let mut node = node(id);
+        if let Some(state) = node_status::State::from_str_name(&id.to_uppercase()) {
+            node.status.get_or_insert_default().set_state(state);
+        } else {
+            node.spec
+                .get_or_insert_default()
+                .set_availability(Availability::Drain);
+        }
+        source.add(node);
+    }
+    let node_id = "draining".to_owned();
+    source.add_record(
+        &NodeDrain {
+            node_id,
+            ..NodeDrain::default()
+        },
+        "draining",
+    );
+    let mut service = service("web");
+    configure(service.spec.get_or_insert_default());
+    let service = source.add(service);
+
+    let readiness = Readiness::at(NOW);
+    let mut input = Input::new(NOW, request);
+    input.readiness = Some(&readiness);
+    let key = SlotKey::of(&FACTORY.new_task(&service, 1, ""), &service);
+    for ((id, age), text) in [("a", 3), ("b", 2), ("c", 1)]
+        .into_iter()
+        .zip(tasks.split_terminator(", "))
+    {
+        let mut task = FACTORY.new_task(&service, 1, "ready");
+        task.id = id.to_owned();
+        task.meta
+            .get_or_insert_default()
+            .created_at
+            .insert(NOW)
+            .seconds -= age;
+        let mut delay = Duration::ZERO;
+        for word in text.split(' ') {
+            if let Some((observed, desired)) = word.split_once('/') {
+                let state = parse_state(observed).unwrap();
+                task.status = Some(TaskStatus {
+                    state,
+                    ..TaskStatus::default()
+                });
+                task.desired_state = parse_state(desired).unwrap();
+            } else if let Some((trigger, order)) = word.split_once(':') {
+                let (trigger, order): (Trigger, Order) =
+                    (trigger.parse().unwrap(), order.parse().unwrap());
+                Succession::new("a", trigger, order).record(&mut task);
+            } else {
+                match word {
+                    "old" => task.spec.get_or_insert_default().force_update = 1,
+                    "delayed" => delay = Duration::from_secs(5),
+                    "deferred" => _ = TaskFacts::edit(&mut task, |facts| facts.is_deferred = true),
+                    "settled" => input.settled_id = Some(id),
+                    _ => task.node_id = word.strip_prefix('@').unwrap().to_owned(),
+                }
+            }
+        }
+        TaskFacts::edit(&mut task, |facts| facts.own_delay = Some(delay));
+        source.add(task);
+    }
+    let slot = Slot::read(&source, &service, key).unwrap();
+    match next(&source, &slot, &input).unwrap() {
+        Step::Change(changes) => Vec::from_iter(changes.iter().map(describe_change)).join(", "),
+        Step::Wait(waits) => Vec::from_iter(waits.iter().map(describe_wait)).join(", "),
+    }
+}
+
+fn describe_change(change: &Change) -> String {
+    match change {
+        Change::Create(task) => match (Succession::of(task), TaskFacts::own_delay(task)) {
+            (Some(it), _) => format!("prepare {}:{}", it.trigger, it.order),
+            (None, Some(delay)) => format!("prepare for {}s", delay.as_secs()),
+            (None, None) => "create started".to_owned(),
+        },
+        Change::Admit(task) => format!("admit {}", task.id),
+        Change::Link(task, link) => format!("link {} {}", task.id, link.order),
+        Change::Start(task) => format!("start {}", task.id),
+        Change::Stop(task, reason) => format!("stop {} {}", task.id, StopKind::from(reason)),
+        Change::Remove(task, reason) => format!("remove {} {}", task.id, StopKind::from(reason)),
+        Change::Suspend(task) => format!("suspend {}", task.id),
+        other => format!("{other:?}"),
+    }
+}
+
+fn describe_wait(waiting: &Waiting) -> String {
+    let cause = match (&waiting.cause, &waiting.wake) {
+        (Some(Cause::Predecessor { task, .. }), _) => task.id.clone(),
+        (Some(Cause::Dependency(awaited)), _) => awaited.name.clone(),
+        (_, Wake::After(time)) => format!("{time:?}"),
+        (Some(cause), _) => format!("{cause:?}"),
+        (None, Wake::Settled) => "settling".to_owned(),
+        (None, _) => "its node".to_owned(),
+    };
+    format!("{} awaits {cause}", waiting.task_id)
+}
+
+/// Checks each line of a table, which has the form `TASKS => STEP`.
+#[track_caller]
+fn check(configure: fn(&mut ServiceSpec), request: Request, table: &str) {
+    for (tasks, expected) in table.trim().lines().map(|it| it.split_once("=>").unwrap()) {
+        assert_eq!(
+            step(configure, request, tasks.trim()),
+            expected.trim(),
+            "{tasks}"
+        );
+    }
+}
+
+fn plain(_: &mut ServiceSpec) {}
+
+fn start_first(spec: &mut ServiceSpec) {
+    spec.update
+        .get_or_insert_default()
+        .set_order(UpdateOrder::StartFirst);
+}
+
+#[test]
+fn stopped_service_suspends_the_holders_of_its_slot() {
+    let table = "
+                                          =>
+        running/running, ready/ready      => suspend a, suspend b
+        failed/shutdown, failed/shutdown  => suspend b
+        failed/shutdown, running/remove   =>";
+    check(
+        |it| stack::set_stopped(it, true),
+        Request::Fill(&FACTORY),
+        table,
+    );
+}
+
+#[test]
+fn vacant_slot_is_filled_once() {
+    let table = "
+                          => create started
+        shutdown/shutdown => create started
+        running/remove    => prepare for 0s
+        running/running   =>";
+    check(plain, Request::Fill(&FACTORY), table);
+}
+
+#[test]
+fn task_starts_after_its_delay_and_its_predecessors() {
+    let table = "
+        failed/shutdown, ready/ready delayed       => b awaits 3s
+        failed/shutdown, ready/ready               => start b
+        running/shutdown, ready/ready              => b awaits a
+        running/shutdown @down, ready/ready        => start b
+        running/shutdown @down, pending/ready @    => b awaits a
+        failed/shutdown, ready/ready @drained      => b awaits Restart
+        failed/running                             => a awaits Restart";
+    check(plain, Request::Continue, table);
+}
+
+#[test]
+fn task_is_restarted_if_it_ends_or_loses_its_node() {
+    let history = RestartHistory::default();
+    let request = Request::Restart(&FACTORY, &history);
+    let table = "
+        running/running              =>
+        running/running @unknown     =>
+        failed/running               => stop a ended, UseAttempt, prepare for 5s
+        rejected/ready delayed       => a awaits 2s
+        ready/ready delayed @drained => stop a node-drained, prepare for 0s
+        running/running @gone        => stop a node-removed, prepare for 5s
+        running/running @draining    => prepare drain:stop-first
+        failed/running old, preparing/ready update:stop-first => stop a ended
+        running/running old, rejected/ready update:stop-first => stop b ended, prepare update:stop-first
+        running/running old, pending/running @ => remove b surplus, prepare update:stop-first";
+    check(plain, request, table);
+
+    let never = |spec: &mut ServiceSpec| {
+        let policy = spec
+            .task
+            .get_or_insert_default()
+            .restart
+            .get_or_insert_default();
+        policy.set_condition(RestartCondition::None);
+    };
+    check(never, request, "failed/running => stop a ended");
+}
+
+#[test]
+fn stop_first_waits_until_the_successor_is_ready() {
+    let table = "
+        running/running old, preparing/ready update:stop-first      => b awaits its node
+        running/running old, ready/ready update:stop-first @unknown => b awaits its node
+        running/running old, ready/ready update:stop-first          => stop a update
+        running/running @draining, ready/ready drain:stop-first     => stop a node-drained
+        running/running, ready/ready drain:stop-first               => stop b surplus
+        running/running, pending/ready old update:stop-first @      => remove b update";
+    check(plain, Request::Continue, table);
+}
+
+#[test]
+fn start_first_waits_until_the_successor_has_settled_for_any_caller() {
+    let table = "
+        running/running old, pending/ready update:start-first @        => b awaits its node
+        running/running old, assigned/ready update:start-first         => start b
+        running/running old, running/running update:start-first        => b awaits settling
+        running/running old, running/running update:start-first settled => stop a update
+        running/running old, running/running settled @unknown          => b awaits its node
+        running/running old, running/running settled @drained          => b awaits Restart";
+    check(start_first, Request::Continue, table);
+    check(start_first, Request::Update(&FACTORY), table);
+}
+
+#[test]
+fn update_spares_one_serving_task() {
+    let table = "
+        running/running                          =>
+        failed/shutdown                          =>
+        failed/shutdown old                      => prepare for 0s
+        running/running old                      => prepare update:stop-first
+        preparing/running old                    => prepare for 0s, stop a update
+        running/running old, running/running old => prepare update:stop-first, stop b update";
+    check(plain, Request::Update(&FACTORY), table);
+}
+
+#[test]
+fn dependency_is_awaited_before_the_predecessor_stops() {
+    let after_db = |spec: &mut ServiceSpec| {
+        let labels = &mut spec.annotations.get_or_insert_default().labels;
+        labels.insert(AFTER_LABEL.to_owned(), "db".to_owned());
+        labels.insert(STACK_LABEL.to_owned(), "shop".to_owned());
+    };
+    let table = "
+        running/running old, new/ready deferred update:stop-first @ => b awaits shop_db
+        running/running old, ready/ready update:stop-first          => b awaits shop_db
+        failed/shutdown old, new/ready deferred update:stop-first @ => admit b";
+    check(after_db, Request::Continue, table);
+}
+
+#[test]
+fn scheduler_gets_room_only_for_a_wanted_successor() {
+    let table = "
+        running/running old, pending/ready update:stop-first @ => stop a update, NoteEarlyStop
+        running/running, pending/ready old update:stop-first @ => remove b update";
+    check(plain, Request::Room("b"), table);
+
+    let (id, is_in_place) = ("b", true);
+    let table = "running/running old, assigned/ready update:start-first => link b stop-first, NoteEarlyStop";
+    check(start_first, Request::Assigned { id, is_in_place }, table);
+}

@@ -1,0 +1,126 @@
+//! The update of one slot. The updater decides when, and monitors the result.
+
+use std::sync::Arc;
+
+use super::replace::{self, has_reached, is_kept, is_outdated, stop_reason};
+use super::{Change, Changes, Input, Slot};
+use crate::api::task::{self, RUNNING};
+use crate::api::time::timestamp_nanos;
+use crate::api::types::{Service, Task};
+use crate::services::model::facts::{Succession, Trigger};
+use crate::services::model::rollout::target::can_follow;
+use crate::services::model::rollout::{changes_resolution_mode, is_in_progress};
+use crate::services::model::tasks::failures::has_succeeded;
+use crate::services::model::tasks::history::is_own_failure;
+use crate::services::model::tasks::lifecycle::TaskFactory;
+use crate::services::model::workload::started_at;
+use crate::storage::{Source, StoreError};
+
+/// The runnable tasks of a slot, as an update sees them.
+pub(crate) struct Candidates {
+    /// The task that is closest to running among those that have the service's spec.
+    pub best: Option<Arc<Task>>,
+    pub others: Vec<Arc<Task>>,
+}
+
+impl Candidates {
+    pub(crate) fn of(source: &impl Source, slot: &Slot) -> Result<Candidates, StoreError> {
+        let mut others = without_move(source, &slot.service, slot.runnable().cloned().collect())?;
+        let rank = |it: &Task| (!task::is_terminal(it), it.desired_state, it.status().state);
+        let mut best: Option<usize> = None;
+        for (position, task) in others.iter().enumerate() {
+            if !is_outdated(source, &slot.service, task)?
+                && best.is_none_or(|best| rank(&others[best]) < rank(task))
+            {
+                best = Some(position);
+            }
+        }
+        let best = best.map(|position| others.remove(position));
+        Ok(Candidates { best, others })
+    }
+}
+
+/// Leaves the slot with one task of the service's spec and, until that has taken over, one old task.
+pub(super) fn update(
+    source: &impl Source,
+    slot: &Slot,
+    input: &Input,
+    factory: &TaskFactory,
+) -> Changes {
+    let (service, mut changes) = (&*slot.service, Vec::new());
+    let Some(last) = task::last_in_slot(&slot.tasks) else {
+        return Ok(changes);
+    };
+    let is_current = !is_outdated(source, service, last)?;
+    let Candidates { best, others } = Candidates::of(source, slot)?;
+    let kept = others
+        .iter()
+        .filter(|task| is_kept(task) && !changes_resolution_mode(service));
+    let mut spared = kept.min_by_key(|task| task::creation_key(task));
+    match best {
+        // A command that has run to its end replaces the old tasks without ever serving.
+        _ if is_current && has_succeeded(last) => spared = Some(last),
+        // The restart policy decides about a task that has ended.
+        Some(best) if task::is_terminal(&best) => return Ok(changes),
+        None if is_current && others.is_empty() && !is_retried(service, last) => {
+            return Ok(changes);
+        }
+        Some(best) => {
+            if input.settled_id == Some(&best.id) && has_reached(source, &best, RUNNING)? {
+                spared = None;
+            }
+        }
+        None if !can_follow(source, service, last)? => return Ok(changes),
+        None => {
+            if let Some(old) = spared {
+                changes = replace::begin(source, service, old, Trigger::Update, factory)?;
+            } else if let Some(new) = replace::successor(source, service, last, factory)? {
+                changes.push(Change::Create(new.into()));
+            }
+            if changes.is_empty() {
+                return Ok(changes);
+            }
+        }
+    }
+    for task in &others {
+        if spared.is_none_or(|spared| spared.id != task.id) {
+            let reason = stop_reason(source, service, task)?;
+            changes.push(Change::Stop(Arc::clone(task), reason));
+        }
+    }
+    Ok(changes)
+}
+
+/// Returns true if `last` failed for good before the update in progress began, or was resumed. The
+/// update replaces it even if it matches the spec, and thus cannot complete with its slot empty.
+pub(crate) fn is_retried(service: &Service, last: &Task) -> bool {
+    let update_start = started_at(service);
+    is_in_progress(service)
+        && !task::is_runnable(last)
+        && is_own_failure(last)
+        && task::creation_key(last) < update_start.map(timestamp_nanos)
+}
+
+/// Returns the runnable tasks of a slot, without the successor of an up-to-date task that is moving
+/// to another node. An update has nothing to do there, unless that successor is outdated.
+pub(crate) fn without_move(
+    source: &impl Source,
+    service: &Service,
+    mut tasks: Vec<Arc<Task>>,
+) -> Result<Vec<Arc<Task>>, StoreError> {
+    let moves = |new: &Task, old: &Task| {
+        Succession::of(new)
+            .is_some_and(|it| it.trigger != Trigger::Update && it.predecessor_id == old.id)
+    };
+    match tasks.as_slice() {
+        [new, old] | [old, new]
+            if moves(new, old)
+                && !is_outdated(source, service, old)?
+                && !is_outdated(source, service, new)? =>
+        {
+            tasks = vec![Arc::clone(old)];
+        }
+        _ => {}
+    }
+    Ok(tasks)
+}
