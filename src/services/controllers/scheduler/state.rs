@@ -650,7 +650,7 @@ impl State {
             if !task.volumes.is_empty() {
                 let faulty = self.failures.faulty_nodes(&service_version, now);
                 if faulty.iter().any(|(id, _)| **id == task.node_id) {
-                    self.nodes.reservations.shun_node_of(task);
+                    self.nodes.reservations.mark_node_faulty(task);
                 }
             }
         }

@@ -1,9 +1,49 @@
-//! The scheduler's index of cluster volumes and of the tasks that use them.
+//! The choice of cluster volumes for a task, and the scheduler's index of the volumes in use.
 //!
-//! A task uses its volumes from the decision that places it until it has stopped. Volumes and their
-//! users are rebuilt from the store, so a new leader chooses as the old one would have.
+//! Each cluster mount of a task is a [`Claim`], which names either one volume or a group of
+//! volumes. A node suits the task only if [`Reservations::choose`] finds a volume for every claim
+//! there.
+//!
+//! A task is a [`User`] of its volumes from the moment that the scheduler places the task, even
+//! before that is committed. Otherwise two tasks of one pass could get the same unshared volume.
+//! The use lasts until the task has stopped, because a database that was only told to stop may
+//! still write. A new leader rebuilds the volumes and their users from the store.
+//!
+//! # The rules
+//!
+//! The examples use a service `db` whose replicas mount `group:disks`. Two rules give the
+//! candidates:
+//!
+//! 1. **A replica that [owns](owners) a volume of the group gets no other.** If `db.1` has written
+//!    to `disk-a`, which is still attached to a dead node, then `db.1` waits. On the free `disk-b`,
+//!    the database would start empty.
+//! 2. **An owned volume is kept for its owner,** unless the volume can be shared or the claim names
+//!    it directly. So `db.2` cannot take `disk-a` while `db.1` restarts.
+//!
+//! A candidate must then pass three checks on the node:
+//!
+//! 3. **The volume's availability, topology and access mode allow the mount,** as [`check`]
+//!    decides. The task's earlier claims count as users, so two mounts of the group get two
+//!    unshared volumes. A predecessor that stops first does not count, or an update of `db.1` would
+//!    wait for itself.
+//! 4. **An unused volume is first detached from a node where its tasks keep failing.** While
+//!    `disk-a` is attached to a node that cannot mount it, no other node qualifies, so every
+//!    restart of `db.1` would return there. Only the current leader remembers such nodes.
+//! 5. **The node stays within the driver's limit,** because the attach would fail otherwise. With a
+//!    limit of 16, a node that has 16 of the driver's volumes can only serve further mounts of
+//!    those.
+//!
+//! The last two rules choose among the results:
+//!
+//! 6. **The volume with the fewest users wins,** which spreads four replicas evenly over two shared
+//!    volumes. A tie goes to a volume without an owner, then to a volume that the node need not
+//!    attach, and then to the lowest ID, so that every leader makes the same choice.
+//! 7. **If all candidates fail, we report the most useful refusal** ([`Cause::rank_in_group`]). If
+//!    `disk-a` is in use and `disk-b` could not be created, the operator needs to hear about
+//!    `disk-b`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ptr;
 use std::sync::Arc;
 
 use super::claims::{Cause, Claim, Obstacle, Refusal, User, check};
@@ -15,34 +55,60 @@ use crate::api::types::{Node, NodeCsiInfo, Task, Volume, VolumeAttachment};
 use crate::services::model::csi::full_name;
 use crate::storage::{By, ReadTx, Source as _, StoreError};
 
-/// The volumes, by ID and by the sources that name them.
+/// An in-memory index of the cluster volumes and their users.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Reservations {
+    /// The volumes by ID.
     volumes: HashMap<Arc<str>, Entry>,
     /// Volume IDs by name in lower case, as in the store.
     by_name: HashMap<String, Arc<str>>,
-    by_group: HashMap<String, BTreeSet<Arc<str>>>,
-    /// By replica, the members of groups that it owns.
-    by_owner: HashMap<String, BTreeSet<Arc<str>>>,
-    /// By node ID, the volumes that have a publish status or a user there.
-    by_node: HashMap<String, BTreeSet<Arc<str>>>,
-    /// The IDs of each task's volumes.
-    by_task: HashMap<Arc<str>, Vec<Arc<str>>>,
+    by_group: Index,
+    by_owner: Index,
+    /// The volumes that have a publish status or a user on a node, by node ID.
+    by_node: Index,
+    /// The volumes that a task uses, by task ID.
+    by_task: Index,
     has_changed: bool,
 }
 
+/// A map from a key to a set of volume IDs. Empty sets are not stored.
+#[derive(Debug, Clone, Default)]
+struct Index(HashMap<String, BTreeSet<Arc<str>>>);
+
+impl Index {
+    fn get(&self, key: &str) -> &BTreeSet<Arc<str>> {
+        static EMPTY: BTreeSet<Arc<str>> = BTreeSet::new();
+        self.0.get(key).unwrap_or(&EMPTY)
+    }
+
+    fn insert(&mut self, key: &str, id: &str) {
+        self.0.entry(key.to_owned()).or_default().insert(id.into());
+    }
+
+    fn remove(&mut self, key: &str, id: &str) {
+        if let Some(ids) = self.0.get_mut(key) {
+            ids.remove(id);
+            if ids.is_empty() {
+                self.0.remove(key);
+            }
+        }
+    }
+}
+
+/// A volume, its users, and the parts of its record that affect a choice.
 #[derive(Debug, Clone, Default)]
 struct Entry {
     volume: Arc<Volume>,
-    /// By task ID.
+    /// The users by task ID.
     users: BTreeMap<Arc<str>, User>,
     /// The error of the last attempt to create the volume.
     error: String,
-    /// As in the volume's record.
+    /// The replica that owns the volume, such as `db.1`. Empty if there is none.
     owner: String,
+    /// The path at which the owner last mounted the volume.
     owner_target: String,
-    /// Nodes on which its tasks keep failing, until it has been detached from them.
-    shunned: BTreeSet<Arc<str>>,
+    /// The IDs of the nodes that rule 4 excludes until the volume has been detached from them.
+    faulty_nodes: BTreeSet<Arc<str>>,
 }
 
 impl Entry {
@@ -54,9 +120,6 @@ impl Entry {
         Obstacle::new(&self.volume, refusal, &self.error)
     }
 }
-
-/// A volume that was chosen for an earlier claim of the same task.
-type Pick<'a> = (&'a Entry, User);
 
 impl Reservations {
     /// Reads the volumes. Their users are added by [`Reservations::observe_task`].
@@ -75,56 +138,56 @@ impl Reservations {
         self.has_changed
     }
 
+    /// Returns and resets [`Reservations::has_changed`].
     pub(crate) fn take_changed(&mut self) -> bool {
         std::mem::take(&mut self.has_changed)
     }
 
+    /// Adds or updates a volume.
     pub(crate) fn observe_volume(&mut self, volume: &Arc<Volume>) {
-        let id: Arc<str> = volume.id.as_str().into();
-        let spec = volume.spec();
+        let id = volume.id.as_str();
         // Neither the name nor the group of a volume can change.
-        if !self.volumes.contains_key(&id) {
-            let name = spec.annotations().name.to_lowercase();
-            self.by_name.insert(name, Arc::clone(&id));
-            let group = self.by_group.entry(spec.group.clone()).or_default();
-            group.insert(Arc::clone(&id));
+        if !self.volumes.contains_key(id) {
+            let name = volume.spec().annotations().name.to_lowercase();
+            self.by_name.insert(name, id.into());
+            self.by_group.insert(&volume.spec().group, id);
         }
-        let entry = self.volumes.entry(Arc::clone(&id)).or_default();
+        let entry = self.volumes.entry(id.into()).or_default();
         let old = std::mem::replace(&mut entry.volume, Arc::clone(volume));
-        let is_attached = |node_id: &Arc<str>| state::status(volume, node_id).is_some();
-        entry.shunned.retain(is_attached);
-        for node_id in node_ids(&old).symmetric_difference(&node_ids(volume)) {
-            self.index(&id, node_id);
+        let published = published_nodes(volume);
+        entry.faulty_nodes.retain(|it| published.contains(&**it));
+        for node_id in published_nodes(&old).symmetric_difference(&published) {
+            self.reindex(id, node_id);
         }
         self.has_changed = true;
     }
 
+    /// Removes a volume, if it is known.
     pub(crate) fn remove_volume(&mut self, id: &str) {
-        let Some((id, entry)) = self.volumes.remove_entry(id) else {
+        let Some(entry) = self.volumes.remove(id) else {
             return;
         };
         let spec = entry.volume.spec();
         self.by_name.remove(&spec.annotations().name.to_lowercase());
-        remove_member(&mut self.by_group, &spec.group, &id);
-        remove_member(&mut self.by_owner, &entry.owner, &id);
-        let with_users = entry.users.values().map(|user| &*user.node_id);
-        for node_id in node_ids(&entry.volume).into_iter().chain(with_users) {
-            remove_member(&mut self.by_node, node_id, &id);
+        self.by_group.remove(&spec.group, id);
+        self.by_owner.remove(&entry.owner, id);
+        let user_nodes = entry.users.values().map(|user| &*user.node_id);
+        for node_id in published_nodes(&entry.volume).into_iter().chain(user_nodes) {
+            self.by_node.remove(node_id, id);
         }
         self.has_changed = true;
     }
 
-    /// Notes the error and the owner in a volume's record.
+    /// Copies the error and the owner from a volume's record.
     pub(crate) fn observe_record(&mut self, volume_id: &str, record: ClusterVolumeState) {
         if let Some(entry) = self.volumes.get_mut(volume_id)
             && (entry.error != record.error
                 || entry.owner != record.owner
                 || entry.owner_target != record.owner_target)
         {
-            // An owner is never replaced.
+            // An owner is never replaced, so there is no old key to remove.
             if !record.owner.is_empty() {
-                let owned = self.by_owner.entry(record.owner.clone()).or_default();
-                owned.insert(volume_id.into());
+                self.by_owner.insert(&record.owner, volume_id);
             }
             entry.error = record.error;
             entry.owner = record.owner;
@@ -133,7 +196,8 @@ impl Reservations {
         }
     }
 
-    /// Notes a task that is placed and has not stopped.
+    /// Records a task as a user of its volumes. The task must have a node, and must not have
+    /// stopped.
     pub(crate) fn observe_task(&mut self, id: &Arc<str>, task: &Task) {
         for attachment in &task.volumes {
             self.add_user(id, &attachment.id, User::of(task, &attachment.id));
@@ -161,23 +225,23 @@ impl Reservations {
 
     /// Ends a task's use of its volumes.
     pub(crate) fn forget(&mut self, task_id: &str) {
-        for id in self.by_task.remove(task_id).unwrap_or_default() {
+        for id in self.by_task.0.remove(task_id).unwrap_or_default() {
             let entry = self.volumes.get_mut(&id);
             if let Some(user) = entry.and_then(|entry| entry.users.remove(task_id)) {
-                self.index(&id, &user.node_id);
+                self.reindex(&id, &user.node_id);
                 self.has_changed = true;
             }
         }
     }
 
-    /// Keeps the volumes of a task from being used again on its node before they are detached. A
-    /// replacement would otherwise always return to the node that still has them.
-    pub(crate) fn shun_node_of(&mut self, task: &Task) {
+    /// Excludes a failed task's node for each of the task's volumes that is published there (rule
+    /// 4).
+    pub(crate) fn mark_node_faulty(&mut self, task: &Task) {
         for attachment in &task.volumes {
             if let Some(entry) = self.volumes.get_mut(attachment.id.as_str())
                 && state::status(&entry.volume, &task.node_id).is_some()
             {
-                entry.shunned.insert(task.node_id.as_str().into());
+                entry.faulty_nodes.insert(task.node_id.as_str().into());
             }
         }
     }
@@ -189,29 +253,24 @@ impl Reservations {
         let old = entry.users.insert(Arc::clone(task_id), user.clone());
         self.has_changed |= old.as_ref() != Some(&user);
         if old.is_none() {
-            let id: Arc<str> = volume_id.into();
-            self.index(&id, &user.node_id);
-            self.by_task
-                .entry(Arc::clone(task_id))
-                .or_default()
-                .push(id);
+            self.by_node.insert(&user.node_id, volume_id);
+            self.by_task.insert(task_id, volume_id);
         }
     }
 
-    /// Brings `by_node` up to date for one volume and node.
-    fn index(&mut self, id: &Arc<str>, node_id: &str) {
-        let is_on_node = self.volumes.get(id).is_some_and(|entry| {
-            state::status(&entry.volume, node_id).is_some() || entry.has_user_on(node_id)
-        });
-        if is_on_node {
-            let on_node = self.by_node.entry(node_id.to_owned()).or_default();
-            on_node.insert(Arc::clone(id));
+    /// Updates `by_node` for one volume and node.
+    fn reindex(&mut self, id: &str, node_id: &str) {
+        if let Some(entry) = self.volumes.get(id)
+            && (state::status(&entry.volume, node_id).is_some() || entry.has_user_on(node_id))
+        {
+            self.by_node.insert(node_id, id);
         } else {
-            remove_member(&mut self.by_node, node_id, id);
+            self.by_node.remove(node_id, id);
         }
     }
 
-    /// Chooses a volume for each claim of a task on the node.
+    /// Chooses a volume for each of a task's claims on the node, in order, and reserves nothing.
+    /// Fails with the obstacle of the first claim that no volume can serve.
     pub(crate) fn choose(
         &self,
         claims: &[Claim],
@@ -220,72 +279,50 @@ impl Reservations {
         self.choose_in_place_of(None, claims, node)
     }
 
+    /// Chooses like [`Reservations::choose`], for a task that starts only after its predecessor on
+    /// the same node has stopped.
+    pub(crate) fn choose_in_place_of(
+        &self,
+        predecessor_id: Option<&str>,
+        claims: &[Claim],
+        node: &Node,
+    ) -> Result<Vec<VolumeAttachment>, Obstacle> {
+        let mut selection = Selection {
+            reservations: self,
+            node,
+            predecessor_id,
+            chosen: Vec::new(),
+        };
+        claims.iter().map(|it| selection.add(it, claims)).collect()
+    }
+
     /// Returns the IDs of the tasks that must stop before a claim can be served on the node, or
-    /// `None` if that would not help.
+    /// `None` if stopping tasks would not help.
     pub(crate) fn rivals(&self, claim: &Claim, node: &Node) -> Option<Vec<&str>> {
         let Err(obstacle) = self.choose(std::slice::from_ref(claim), node) else {
             return Some(Vec::new());
         };
-        let entry = self
-            .volumes
-            .get(self.by_name.get(&obstacle.volume.to_lowercase())?)?;
-        let has_one_writer = entry.volume.spec().access_mode().sharing() == Sharing::OneWriter;
-        let spares_readers = match obstacle.cause {
-            Cause::InUse => has_one_writer,
+        let entry = self.find_by_name(&obstacle.volume)?;
+        let readers_may_stay = match obstacle.cause {
+            Cause::InUse => entry.volume.spec().access_mode().sharing() == Sharing::OneWriter,
             Cause::Attached => false,
             _ => return None,
         };
-        let users = entry.users.iter();
-        let rivals =
-            users.filter(|(_, user)| user.is_runnable && (user.is_writer || !spares_readers));
+        let runnable = entry.users.iter().filter(|(_, user)| user.is_runnable);
+        let rivals = runnable.filter(|(_, user)| user.is_writer || !readers_may_stay);
         Some(rivals.map(|(id, _)| &**id).collect())
     }
 
-    /// Like [`Reservations::choose`], for a task that starts only after the task `old_id` on the same
-    /// node has stopped.
-    pub(crate) fn choose_in_place_of(
-        &self,
-        old_id: Option<&str>,
-        claims: &[Claim],
-        node: &Node,
-    ) -> Result<Vec<VolumeAttachment>, Obstacle> {
-        let mut picks: Vec<Pick<'_>> = Vec::new();
-        for claim in claims {
-            let entry = match self.own_member(claim, claims) {
-                Some(own) => {
-                    let checked = self.check(own, claim, node, &picks, old_id);
-                    checked.map_err(|refusal| own.obstacle(refusal))?;
-                    own
-                }
-                None => self.choose_one(claim, node, &picks, old_id)?,
-            };
-            let user = User {
-                node_id: node.id.as_str().into(),
-                is_writer: claim.is_writer,
-                is_runnable: true,
-            };
-            picks.push((entry, user));
-        }
-        let chosen = claims.iter().zip(picks);
-        let chosen = chosen.map(|(claim, (entry, _))| VolumeAttachment {
-            id: entry.volume.id.clone(),
-            source: claim.source.clone(),
-            target: claim.target.clone(),
-        });
-        Ok(chosen.collect())
-    }
-
-    /// Returns true if the replica of a task with these claims owns a member of a group.
+    /// Returns true if the replica that makes these claims owns a volume of any group.
     pub(crate) fn has_member(&self, claims: &[Claim]) -> bool {
         let mut replicas = claims.iter().filter_map(|claim| claim.replica.as_ref());
-        replicas.any(|replica| self.by_owner.contains_key(replica))
+        replicas.any(|replica| !self.by_owner.get(replica).is_empty())
     }
 
-    /// Returns the member of a group that belongs to one of a task's `claims`.
-    fn own_member(&self, claim: &Claim, claims: &[Claim]) -> Option<&Entry> {
-        let ids = self.by_owner.get(claim.replica.as_ref()?)?;
-        let entries = ids.iter().filter_map(|id| self.volumes.get(id));
-        let owned = entries.map(|entry| Member {
+    /// Returns the volume that the replica owns for `claim`, which is one of its task's `claims`.
+    fn find_owned(&self, claim: &Claim, claims: &[Claim]) -> Option<&Entry> {
+        let ids = self.by_owner.get(claim.replica.as_ref()?);
+        let owned = self.entries(ids).map(|entry| Member {
             volume: Arc::clone(&entry.volume),
             target: entry.owner_target.clone(),
         });
@@ -293,103 +330,21 @@ impl Reservations {
         self.volumes.get(volume.id.as_str())
     }
 
-    /// Chooses the candidate with the fewest users. Among those, one without an owner comes first,
-    /// then one that the node already has, and then the lowest ID.
-    fn choose_one(
-        &self,
-        claim: &Claim,
-        node: &Node,
-        picks: &[Pick<'_>],
-        old_id: Option<&str>,
-    ) -> Result<&Entry, Obstacle> {
-        let mut best: Option<(&Entry, (usize, bool, bool))> = None;
-        let mut closest: Option<(&Entry, Refusal<'_>)> = None;
-        let mut without_candidate = Cause::Missing;
-        for entry in self.candidates(claim) {
-            if owners::is_taken(&entry.volume, &entry.owner, claim) {
-                without_candidate = Cause::Taken;
-                continue;
-            }
-            match self.check(entry, claim, node, picks, old_id) {
-                Ok(users) => {
-                    let rank = (users, !entry.owner.is_empty(), !self.is_on(entry, node));
-                    if best.is_none_or(|(_, best)| rank < best) {
-                        best = Some((entry, rank));
-                    }
-                }
-                Err(refusal) => {
-                    let rank = refusal.0.rank_in_group();
-                    if closest.is_none_or(|(_, other)| rank < other.0.rank_in_group()) {
-                        closest = Some((entry, refusal));
-                    }
-                }
-            }
-        }
-        match (best, closest) {
-            (Some((entry, _)), _) => Ok(entry),
-            (None, Some((entry, refusal))) => Err(entry.obstacle(refusal)),
-            (None, None) => Err(Obstacle::without_candidate(without_candidate, claim)),
-        }
+    fn find_by_name(&self, name: &str) -> Option<&Entry> {
+        self.volumes.get(self.by_name.get(&name.to_lowercase())?)
     }
 
-    /// Yields the volumes that a claim names, by ID.
+    /// Iterates over the volume or the group that a claim names, in ID order.
     fn candidates(&self, claim: &Claim) -> impl Iterator<Item = &Entry> {
         let (members, named) = match claim.group() {
-            Some(group) => (self.by_group.get(group), None),
-            None => (None, self.by_name.get(&claim.source.to_lowercase())),
+            Some(group) => (Some(self.entries(self.by_group.get(group))), None),
+            None => (None, self.find_by_name(&claim.source)),
         };
-        let ids = members.into_iter().flatten().chain(named);
-        ids.filter_map(|id| self.volumes.get(id))
+        members.into_iter().flatten().chain(named)
     }
 
-    /// Checks one candidate, and returns its number of users.
-    fn check<'a>(
-        &self,
-        entry: &'a Entry,
-        claim: &Claim,
-        node: &Node,
-        picks: &'a [Pick<'_>],
-        old_id: Option<&str>,
-    ) -> Result<usize, Refusal<'a>> {
-        let own = picks.iter().filter(|(it, _)| std::ptr::eq(*it, entry));
-        let own_count = own.clone().count();
-        let others = entry.users.iter().filter(|(id, _)| Some(&***id) != old_id);
-        let users = others
-            .map(|(_, user)| user)
-            .chain(own.map(|(_, user)| user));
-        let info = check(&entry.volume, users, claim.is_writer, node)?;
-        if let Some(node_id) = entry.shunned.get(node.id.as_str())
-            && !entry.has_user_on(node_id)
-        {
-            return Err((Cause::Attached, Some(node_id)));
-        }
-        if own_count == 0 && !self.is_on(entry, node) && self.is_full(node, info, picks) {
-            return Err((Cause::Limit, None));
-        }
-        Ok(entry.users.len() + own_count)
-    }
-
-    fn is_on(&self, entry: &Entry, node: &Node) -> bool {
-        let on_node = self.by_node.get(&node.id);
-        on_node.is_some_and(|ids| ids.contains(entry.volume.id.as_str()))
-    }
-
-    /// Returns true if the node can attach no further volume of the driver that `info` describes.
-    fn is_full(&self, node: &Node, info: &NodeCsiInfo, picks: &[Pick<'_>]) -> bool {
-        let Ok(limit @ 1..) = usize::try_from(info.max_volumes_per_node) else {
-            return false;
-        };
-        let on_node = self.by_node.get(&node.id);
-        if on_node.map_or(0, BTreeSet::len) + picks.len() < limit {
-            return false;
-        }
-        let driver = full_name(&info.plugin_name);
-        let on_node = on_node.into_iter().flatten();
-        let entries = on_node.filter_map(|id| self.volumes.get(id));
-        let entries = entries.chain(picks.iter().map(|(entry, _)| *entry));
-        let volumes = entries.map(|entry| &*entry.volume);
-        let of_driver = volumes.filter(|volume| full_name(&volume.spec().driver().name) == driver);
-        BTreeSet::from_iter(of_driver.map(|volume| &volume.id)).len() >= limit
+    fn entries<'a>(&'a self, ids: &'a BTreeSet<Arc<str>>) -> impl Iterator<Item = &'a Entry> {
+        ids.iter().filter_map(|id| self.volumes.get(id))
     }
 
     /// Formats the users and the volumes of each node, for comparison with a recount.
@@ -397,21 +352,112 @@ impl Reservations {
     pub(crate) fn counts(&self) -> impl Iterator<Item = String> {
         let volumes = self.volumes.iter();
         let users = volumes.map(|(id, it)| format!("volume {id} {}: {:?}", it.owner, it.users));
-        let nodes = self.by_node.iter();
+        let nodes = self.by_node.0.iter();
         users.chain(nodes.map(|(id, volumes)| format!("volumes on {id}: {volumes:?}")))
     }
 }
 
-fn node_ids(volume: &Volume) -> BTreeSet<&str> {
-    let statuses = volume.publish_status.iter();
-    statuses.map(|status| status.node_id.as_str()).collect()
+/// A choice in progress, of the volumes for one task on one node.
+struct Selection<'a> {
+    reservations: &'a Reservations,
+    node: &'a Node,
+    /// The ID of a task that will stop first, and so excludes no mount.
+    predecessor_id: Option<&'a str>,
+    /// The volumes of the task's earlier claims, each with the use that the claim makes of it.
+    chosen: Vec<(&'a Entry, User)>,
 }
 
-fn remove_member(sets: &mut HashMap<String, BTreeSet<Arc<str>>>, key: &str, id: &str) {
-    if let Some(set) = sets.get_mut(key) {
-        set.remove(id);
-        if set.is_empty() {
-            sets.remove(key);
+impl<'a> Selection<'a> {
+    /// Chooses the volume for `claim`, which is the next of the task's `claims`.
+    fn add(&mut self, claim: &Claim, claims: &[Claim]) -> Result<VolumeAttachment, Obstacle> {
+        let entry = match self.reservations.find_owned(claim, claims) {
+            // Rule 1.
+            Some(owned) => {
+                self.check(owned, claim).map_err(|it| owned.obstacle(it))?;
+                owned
+            }
+            None => self.best_candidate(claim)?,
+        };
+        let user = User {
+            node_id: self.node.id.as_str().into(),
+            is_writer: claim.is_writer,
+            is_runnable: true,
+        };
+        self.chosen.push((entry, user));
+        Ok(VolumeAttachment {
+            id: entry.volume.id.clone(),
+            source: claim.source.clone(),
+            target: claim.target.clone(),
+        })
+    }
+
+    /// Applies rules 2, 6 and 7 to a claim for which the replica owns no volume.
+    fn best_candidate(&self, claim: &Claim) -> Result<&'a Entry, Obstacle> {
+        let mut candidates = self.reservations.candidates(claim).peekable();
+        let has_candidates = candidates.peek().is_some();
+        // `Ok` sorts before `Err`, and the first of several equal candidates wins.
+        let best = candidates
+            .filter(|entry| !owners::is_taken(&entry.volume, &entry.owner, claim))
+            .map(|entry| (entry, self.check(entry, claim)))
+            .min_by_key(|&(entry, result)| match result {
+                Ok(users) => Ok((users, !entry.owner.is_empty(), !self.is_on_node(entry))),
+                Err((cause, _)) => Err(cause.rank_in_group()),
+            });
+        match best {
+            Some((entry, Ok(_))) => Ok(entry),
+            Some((entry, Err(refusal))) => Err(entry.obstacle(refusal)),
+            None if has_candidates => Err(Obstacle::without_candidate(Cause::Taken, claim)),
+            None => Err(Obstacle::without_candidate(Cause::Missing, claim)),
         }
     }
+
+    /// Applies rules 3 to 5 to a volume. Returns its number of users, with the task's earlier
+    /// claims.
+    fn check<'s>(&'s self, entry: &'s Entry, claim: &Claim) -> Result<usize, Refusal<'s>> {
+        let own = self.chosen.iter().filter(|(it, _)| ptr::eq(*it, entry));
+        let own_count = own.clone().count();
+        let users = entry.users.iter();
+        let users = users
+            .filter(|(id, _)| Some(&***id) != self.predecessor_id)
+            .map(|(_, user)| user)
+            .chain(own.map(|(_, user)| user));
+        let info = check(&entry.volume, users, claim.is_writer, self.node)?;
+        if let Some(node_id) = entry.faulty_nodes.get(self.node.id.as_str())
+            && !entry.has_user_on(node_id)
+        {
+            return Err((Cause::Attached, Some(node_id)));
+        }
+        if own_count == 0 && !self.is_on_node(entry) && self.is_at_limit(info) {
+            return Err((Cause::Limit, None));
+        }
+        Ok(entry.users.len() + own_count)
+    }
+
+    fn is_on_node(&self, entry: &Entry) -> bool {
+        let on_node = self.reservations.by_node.get(&self.node.id);
+        on_node.contains(entry.volume.id.as_str())
+    }
+
+    /// Returns true if the node can attach no further volume of the driver that `info` describes.
+    fn is_at_limit(&self, info: &NodeCsiInfo) -> bool {
+        let Ok(limit @ 1..) = usize::try_from(info.max_volumes_per_node) else {
+            return false;
+        };
+        let on_node = self.reservations.by_node.get(&self.node.id);
+        // Most nodes are below the limit even with the volumes of all drivers.
+        if on_node.len() + self.chosen.len() < limit {
+            return false;
+        }
+        let driver = full_name(&info.plugin_name);
+        let chosen = self.chosen.iter().map(|(entry, _)| *entry);
+        let entries = self.reservations.entries(on_node).chain(chosen);
+        let of_driver = entries.filter(|it| full_name(&it.volume.spec().driver().name) == driver);
+        BTreeSet::from_iter(of_driver.map(|it| &it.volume.id)).len() >= limit
+    }
+}
+
+/// Returns the IDs of the nodes for which a volume has a publish status, in any state.
+fn published_nodes(volume: &Volume) -> BTreeSet<&str> {
+    let statuses = volume.publish_status.iter();
+    statuses.map(|status| status.node_id.as_str()).collect()
 }
