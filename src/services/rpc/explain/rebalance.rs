@@ -1,9 +1,32 @@
-//! Planning and starting the moves that spread tasks evenly.
+//! The leader's part of `swarmctl service rebalance`, which spreads running tasks evenly.
 //!
-//! A *move* replaces a running task with a new one on another node. Each call plans from the store
-//! and starts as many moves as the parallelism allows. There is no state between calls, so a client
-//! can continue with any leader. Services with an unfinished update are skipped, and so are
-//! tasks that have an affinity for their volumes.
+//! The scheduler places only new tasks, so a node that returns from a reboot stays empty. A *move*
+//! corrects that: a running task gets a successor, and the rules of the [`slot`] exchange the two.
+//!
+//! Each request [plans](plan) the remaining moves and [begins](begin) the first few. The client
+//! repeats the request until no move is left. We keep no state between requests, so the client can
+//! be interrupted at any time, and can continue with another leader.
+//!
+//! # The rules
+//!
+//! 1. **Only the tasks of replicated services move.** A global task belongs to its node, and the
+//!    task of a job, such as a half-written dump, would have to start over.
+//! 2. **A service with an unfinished update is skipped,** because the updater is in charge of its
+//!    slots. If an update has paused on a bad image, a move must not replace the tasks that still
+//!    work.
+//! 3. **A task stays with its data.** A database would leave its local volume behind, or be down
+//!    while its cluster volume is reattached, so such services are skipped. A task that follows
+//!    another service's volume, such as a backup container, stays too.
+//! 4. **A move must improve the spread,** or rebalancing would never end. The scheduler tries each
+//!    move on a copy of its model. On two otherwise empty nodes, 3 and 0 tasks become 2 and 1, and
+//!    stay so.
+//! 5. **A service's update parallelism limits its moves,** since it says how many replicas the
+//!    service can spare. Tasks that are down for another reason count too. With a parallelism of 1
+//!    and one replica that cannot start, no task moves, and a note tells the operator that the
+//!    service is blocked.
+//! 6. **The request's parallelism limits the moves of all services together,** so that an empty
+//!    node does not pull all images at once. With `--max-parallel 3` and two moves in progress, one
+//!    begins.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -13,7 +36,7 @@ use crate::api::admin::{PlannedMove, RebalanceRequest, RebalanceResponse};
 use crate::api::naming::{node_display_name, short_task_name};
 use crate::api::task::{self, RUNNING};
 use crate::api::time;
-use crate::api::types::{Node, Service, Task, UpdateConfig};
+use crate::api::types::{Cluster, Node, Service, Task};
 use crate::services::controllers::scheduler::rebalance::MovableTasks;
 use crate::services::leader::reconcile::update_in_batches;
 use crate::services::model::csi::claims::claims;
@@ -24,10 +47,12 @@ use crate::services::model::tasks::lifecycle::TaskFactory;
 use crate::services::model::volumes::decision::Decision;
 use crate::services::model::volumes::spec::is_stateful;
 use crate::services::rpc::control::{ControlResult, fetch};
-use crate::storage::{By, Store};
+use crate::storage::{By, ReadTx, Store};
 
+/// Maximum number of moves in a response. Later requests plan the rest.
 const MOVES_PER_PLAN_MAX: usize = 1_000;
 
+/// Maximum number of notes about skipped and blocked services in a response.
 const NOTES_PER_PLAN_MAX: usize = 20;
 
 /// The planned moves that can start now.
@@ -37,116 +62,95 @@ pub(super) struct ReadyMoves {
     factory: TaskFactory,
 }
 
-/// A service whose tasks may be moved.
-struct CandidateService {
-    service: Arc<Service>,
-    /// Number of tasks that should run but do not, including the new tasks of moves.
-    tasks_not_running: u64,
+/// A service whose tasks may move.
+struct Candidate {
     moves_in_progress: u64,
+    /// Number of further moves that the service's update parallelism allows.
+    moves_allowed: u64,
+    /// The service's update delay, which the client waits between moves.
+    delay_milliseconds: u64,
+    /// The note for the operator, if tasks that are down for other reasons prevent every move.
+    blocked_note: Option<String>,
 }
 
-impl CandidateService {
-    fn update_config(&self) -> Option<UpdateConfig> {
-        self.service.spec().update
-    }
-
-    /// Returns the number of further moves that the service's update parallelism allows.
-    fn spare_parallelism(&self) -> u64 {
-        match self.update_config().map(|config| config.parallelism) {
-            None | Some(0) => u64::MAX,
-            Some(parallelism) => {
-                parallelism.saturating_sub(self.tasks_not_running.max(self.moves_in_progress))
-            }
+impl Candidate {
+    /// Applies rule 5. `not_running` counts the tasks that should run but do not, including
+    /// successors.
+    fn new(service: &Service, not_running: u64, moves_in_progress: u64) -> Candidate {
+        let config = service.spec().update.unwrap_or_default();
+        let moves_allowed = match config.parallelism {
+            0 => u64::MAX,
+            limit => limit.saturating_sub(not_running.max(moves_in_progress)),
+        };
+        let delay = time::to_std_or_zero(config.delay.as_ref());
+        let name = &service.spec().annotations().name;
+        Candidate {
+            moves_in_progress,
+            moves_allowed,
+            delay_milliseconds: u64::try_from(delay.as_millis()).unwrap_or(u64::MAX),
+            blocked_note: (moves_allowed == 0 && not_running > moves_in_progress)
+                .then(|| format!("{name} is blocked: {not_running} of its tasks are not running")),
         }
     }
 }
 
-/// Plans all moves and selects those that can start now.
+/// Plans the remaining moves, and selects those that can start now. Writes nothing. Fails if a
+/// requested service does not exist, or if this manager's scheduler is not running.
 pub(super) fn plan(
     context: &ExplainContext<'_>,
     request: &RebalanceRequest,
 ) -> ControlResult<(RebalanceResponse, ReadyMoves)> {
-    let (mut response, mut to_start) = plan_spread(context, request)?;
-    response.notes.truncate(NOTES_PER_PLAN_MAX);
-    let parallelism = u64::from(request.parallelism_max.max(1));
-    to_start.truncate(parallelism.saturating_sub(response.in_progress) as usize);
-    if request.dry_run {
-        to_start.clear();
-    }
     let factory = context.factory()?;
-    Ok((response, ReadyMoves { to_start, factory }))
-}
-
-/// Plans the moves that even out the requested services. Also returns the moves that each service's
-/// update parallelism allows to start.
-fn plan_spread(
-    context: &ExplainContext<'_>,
-    request: &RebalanceRequest,
-) -> ControlResult<(RebalanceResponse, Vec<String>)> {
+    let cluster = factory.cluster.clone().unwrap_or_default();
     let mut response = RebalanceResponse::default();
-    let mut candidates: BTreeMap<String, CandidateService> = BTreeMap::new();
+
+    // Rules 1 to 3: the tasks that may move.
+    let mut candidates: BTreeMap<String, Candidate> = BTreeMap::new();
     let mut movable = Vec::new();
-    let cluster = context.factory()?.cluster.unwrap_or_default();
-    for service in requested_services(context, &request.service_ids)? {
-        let has_data = is_stateful(&service, &cluster);
-        let has_data = has_data.then_some("the data in its local volumes would stay behind");
-        let has_claims = !claims(service.spec().task()).is_empty();
-        let has_claims = has_claims.then_some("it mounts cluster volumes");
-        if let Some(reason) = skip_reason(&service).or(has_data).or(has_claims) {
+    for service in requested_services(context.view, &request.service_ids)? {
+        if let Some(reason) = skip_reason(&service, &cluster) {
             let name = &service.spec().annotations().name;
             response.notes.push(format!("skipping {name}: {reason}"));
             continue;
         }
-        let (candidate, tasks) = collect_movable(context, service)?;
+        let (candidate, tasks) = scan_tasks(context, &service)?;
         response.in_progress += candidate.moves_in_progress;
         movable.extend(tasks);
-        candidates.insert(candidate.service.id.clone(), candidate);
+        candidates.insert(service.id.clone(), candidate);
     }
+
+    // Rule 4: the moves that improve the spread.
     let moves = context.scheduler.rebalance(movable, MOVES_PER_PLAN_MAX);
     let moves = moves.ok_or_else(|| no_scheduler_error(context.view))?;
 
-    let mut moves_per_service: BTreeMap<String, u64> = BTreeMap::new();
-    let mut blocked_services = HashSet::new();
+    // Rules 5 and 6: the moves that start now.
     let mut to_start = Vec::new();
     for planned in moves {
         let Some(task) = context.view.get::<Task>(&planned.task_id)? else {
             continue;
         };
-        let Some(candidate) = candidates.get(&task.service_id) else {
+        let Some(service) = candidates.get_mut(&task.service_id) else {
             continue;
         };
-        let delay = candidate.update_config().and_then(|config| config.delay);
-        let delay = time::to_std_or_zero(delay.as_ref()).as_millis();
-        let delay = u64::try_from(delay).unwrap_or(u64::MAX);
-        response.delay_milliseconds = response.delay_milliseconds.max(delay);
-        let service_moves = moves_per_service
-            .entry(task.service_id.clone())
-            .or_default();
-        // Tasks that are down for reasons other than a move use up the service's parallelism.
-        let is_blocked = candidate.tasks_not_running > candidate.moves_in_progress
-            && candidate.spare_parallelism() == 0;
-        if is_blocked && blocked_services.insert(task.service_id.clone()) {
-            let name = &candidate.service.spec().annotations().name;
-            let count = candidate.tasks_not_running;
-            let note = format!("{name} is blocked: {count} of its tasks are not running");
-            // Listed first, so that truncation keeps it.
+        if let Some(note) = service.blocked_note.take() {
+            // This note goes first, so that it survives the truncation below.
             response.notes.insert(0, note);
-        } else if *service_moves < candidate.spare_parallelism() {
-            *service_moves += 1;
+        } else if service.moves_allowed > 0 && !request.dry_run {
+            service.moves_allowed -= 1;
             to_start.push(task.id.clone());
         }
-        let node_name = |id: &str| {
-            let node = context.view.get::<Node>(id);
-            node.map(|node| node.map_or_else(|| id.to_owned(), |node| node_display_name(&node)))
-        };
+        response.delay_milliseconds = response.delay_milliseconds.max(service.delay_milliseconds);
         response.moves.push(PlannedMove {
             task_id: task.id.clone(),
             name: short_task_name(&task),
-            from_node: node_name(&planned.from)?,
-            to_node: node_name(&planned.to)?,
+            from_node: node_name(context.view, &planned.from)?,
+            to_node: node_name(context.view, &planned.to)?,
         });
     }
-    Ok((response, to_start))
+    let parallelism = u64::from(request.parallelism_max.max(1));
+    to_start.truncate(parallelism.saturating_sub(response.in_progress) as usize);
+    response.notes.truncate(NOTES_PER_PLAN_MAX);
+    Ok((response, ReadyMoves { to_start, factory }))
 }
 
 /// Starts the moves, skipping tasks that can no longer move. Returns the IDs of the old tasks whose
@@ -164,36 +168,42 @@ pub(super) async fn begin(store: &Store, ready: ReadyMoves) -> ControlResult<Has
 }
 
 /// Returns the services with these IDs, or all replicated services if there are no IDs.
-fn requested_services(
-    context: &ExplainContext<'_>,
-    ids: &[String],
-) -> ControlResult<Vec<Arc<Service>>> {
+fn requested_services(view: &ReadTx, ids: &[String]) -> ControlResult<Vec<Arc<Service>>> {
     if ids.is_empty() {
-        let mut all = context.view.find::<Service>(By::All)?;
+        let mut all = view.find::<Service>(By::All)?;
         all.retain(|service| task::is_replicated(service));
         return Ok(all);
     }
-    let find = |id: &String| fetch(context.view, id).map(Arc::new);
+    let find = |id: &String| fetch(view, id).map(Arc::new);
     BTreeSet::from_iter(ids).into_iter().map(find).collect()
 }
 
-/// Returns the reason why a service cannot be rebalanced.
-fn skip_reason(service: &Service) -> Option<&'static str> {
+/// Returns a node's name for display, or its ID if the node was removed.
+fn node_name(view: &ReadTx, id: &str) -> ControlResult<String> {
+    let node = view.get::<Node>(id)?;
+    Ok(node.map_or_else(|| id.to_owned(), |node| node_display_name(&node)))
+}
+
+/// Returns the reason why rules 1 to 3 exclude a whole service, if they do.
+fn skip_reason(service: &Service, cluster: &Cluster) -> Option<&'static str> {
     if !task::is_replicated(service) {
         Some("only the tasks of replicated services can move")
     } else if has_unfinished_update(service) {
         Some("its update is not complete")
+    } else if is_stateful(service, cluster) {
+        Some("the data in its local volumes would stay behind")
+    } else if !claims(service.spec().task()).is_empty() {
+        Some("it mounts cluster volumes")
     } else {
         None
     }
 }
 
-/// Counts a service's moves in progress and its tasks that should run but do not. Also returns the
-/// running tasks, which may move, or `None` if no task is running.
-fn collect_movable(
+/// Reads a service's tasks. Returns the limits on its moves, and the tasks that may move, if any.
+fn scan_tasks(
     context: &ExplainContext<'_>,
-    service: Arc<Service>,
-) -> ControlResult<(CandidateService, Option<MovableTasks>)> {
+    service: &Service,
+) -> ControlResult<(Candidate, Option<MovableTasks>)> {
     let by = By::ServiceId(service.id.clone());
     let mut tasks_by_node: BTreeMap<String, Vec<Arc<str>>> = BTreeMap::new();
     let (mut running, mut not_running_ids) = (0u64, Vec::new());
@@ -208,9 +218,9 @@ fn collect_movable(
             not_running_ids.push(task.id.clone());
         }
     })?;
-    // Each running task beyond the replica count is a replacement that runs beside its old task.
-    // Replacements that are still starting are added below.
-    let mut moves_in_progress = running.saturating_sub(task::replicas(&service));
+    // Each running task beyond the replica count is a successor that runs beside its predecessor.
+    // Successors that are still starting are added below.
+    let mut moves_in_progress = running.saturating_sub(task::replicas(service));
     for id in not_running_ids.iter().take(MOVES_PER_PLAN_MAX) {
         let task = context.view.get::<Task>(id)?;
         moves_in_progress += u64::from(task.is_some_and(|task| Succession::of(&task).is_some()));
@@ -220,19 +230,16 @@ fn collect_movable(
         None => None,
     };
     let movable = example.map(|example| MovableTasks {
-        example: with_current_placement(&example, &service),
+        example: with_current_placement(&example, service),
         tasks_by_node,
     });
-    let candidate = CandidateService {
-        service,
-        tasks_not_running: not_running_ids.len() as u64,
-        moves_in_progress,
-    };
+    let candidate = Candidate::new(service, not_running_ids.len() as u64, moves_in_progress);
     Ok((candidate, movable))
 }
 
-/// Returns the task with the service's current placement, which its replacement will use. The
-/// task's own can be older, since a placement change spares the tasks that still satisfy it.
+/// Returns a copy of the task with the service's current placement, which a successor would get.
+/// The task's placement can be older, because a new constraint replaces only the tasks that violate
+/// it.
 fn with_current_placement(task: &Task, service: &Service) -> Task {
     let mut task = task.clone();
     task.spec.get_or_insert_default().placement = service.spec().task().placement.clone();
