@@ -1,7 +1,8 @@
 //! Release commands, as they appear in the objects of the API.
 //!
 //! A spec is *held* until its release command has succeeded. The command runs as a job, which the
-//! service *owns*. This module has the names and labels that tie the two together.
+//! service *owns*: the *owned job* of `web` is `web.release`. This module has the names and labels
+//! that tie the two together.
 
 use std::collections::BTreeMap;
 

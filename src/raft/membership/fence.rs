@@ -1,5 +1,6 @@
 //! The fence, which keeps the managers that a forced recovery has left behind from forming a
-//! second cluster, and the advice for a split brain that has happened anyway.
+//! second cluster, and the advice for a *split brain* that has happened anyway: managers of one
+//! cluster that run in different epochs.
 //!
 //! A manager that has no leader and reaches a manager of a successor epoch keeps its data, but
 //! neither campaigns nor votes. The fence is stored, and time never lifts it: a successor that does
@@ -14,8 +15,8 @@ use super::epoch::Epoch;
 use super::start_mode::{PeerReport, Removal};
 use crate::api::admin::KeepReason;
 
-/// The probe rounds that a member has to replace a lost leader before it acts on its peers' reports.
-/// A side that was serving thus survives a failover.
+/// The probe rounds that a member has to replace a lost leader before it acts on its peers'
+/// reports. A side that was serving thus survives a failover.
 const ELECTION_ROUNDS: u32 = 4;
 /// The most epochs that a member remembers having served beside. The oldest are dropped.
 const SERVED_BESIDE_MAX: usize = 16;
@@ -217,9 +218,10 @@ mod tests {
         })
     }
 
-    /// Each character is a round, in upper case if the member has a leader. It reaches successor `s`
-    /// or `t`, an unrelated epoch `u`, a successor `d` or predecessor `p` that denies the probe, or
-    /// no peer (`n`). `|` is a restart. `#` marks the rounds after which the fence is raised.
+    /// Each character is a round, in upper case if the member has a leader. It reaches successor
+    /// `s` or `t`, an unrelated epoch `u`, a successor `d` or predecessor `p` that denies the
+    /// probe, or no peer (`n`). `|` is a restart. `#` marks the rounds after which the fence is
+    /// raised.
     #[test]
     fn only_a_leader_lifts_the_fence() {
         for (rounds, expected) in [

@@ -1,4 +1,4 @@
-//! The results of the filters on all nodes for one task, grouped by reason.
+//! A *survey*: the results of the filters on all nodes for one task, grouped by reason.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -3,6 +3,11 @@
 //! a database would initialize it and accept writes. `docs/design/volumes.md` has the rules, each
 //! with an example.
 //!
+//! The data that one service has written to a volume on one node is a *copy*. For a task that is
+//! not stateful, such as one of three web servers with a cache, the node of the current copy is
+//! only a *hint*, which breaks ties between nodes. The scheduler *adopts* a task that runs without
+//! a record, as after a migration, by recording the task's node.
+//!
 //! - [`spec`]: the volumes and the affinity that a spec asks for.
 //! - `stored`, `copy`, `pin`: the records.
 //! - `decision`: the pure function that says where a task may run.

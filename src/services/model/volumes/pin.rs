@@ -5,7 +5,9 @@
 //! relabels a node may not be thinking of the database at all.
 //!
 //! A pin only permits the move. The home changes when a task is told to start on b, so an update
-//! that is rolled back before that leaves the home where it was.
+//! that is rolled back before that leaves the home where it was. The new home is *tentative* until
+//! a task has outlasted the monitor period there: rolling back the unfinished update still restores
+//! the old home.
 //!
 //! A rollback or a restore asks for an earlier spec, not for a node. If that spec has
 //! `node.hostname==a`, the database returns to a only if a still has a copy of the data.

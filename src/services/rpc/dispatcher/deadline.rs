@@ -1,5 +1,8 @@
-//! The time at which a node that sends no heartbeats is marked down. `docs/design/failover.md` gives
-//! the reason for each wait.
+//! The time at which a node that sends no heartbeats is marked down. `docs/design/failover.md`
+//! gives the reason for each wait.
+//!
+//! A *cold start* is a start at which a manager finds no leader, as after a power cut. Nodes then
+//! get longer to return, because their hosts may still be booting.
 
 use std::time::Duration;
 
