@@ -1,4 +1,5 @@
-//! Task creation and state changes. [`crate::api::task`] defines the states.
+//! The construction of tasks, and edits that leave the desired state alone. [`crate::api::task`]
+//! defines the states, and only `slot` changes the desired one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

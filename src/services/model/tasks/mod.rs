@@ -1,4 +1,4 @@
-//! The parts of a task's lifecycle from which the rules of a [`slot`](super::slot) are built.
+//! The parts of a task's lifecycle from which the rules of a `slot` are built.
 
 pub(crate) mod delay;
 pub(crate) mod eligibility;
