@@ -12,7 +12,7 @@
 //!
 //! A [volume](volumes) is sent by its publish status, with its secrets. A task is *held* until its
 //! volumes have been sent or it is told to stop, since an Engine waits for them in a busy loop.
-//! Changes to a task wait while [its networks are prepared](AssignmentSet::is_preparing_networks).
+//! Changes to a task wait while [its networks are prepared](AssignmentSet::withheld_until).
 //!
 //! A task is sent with the newest registry credential. That is not part of its fingerprint, so a
 //! renewal sends nothing.
@@ -20,10 +20,12 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 use prost::{DecodeError, Message as _};
 use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
 use twox_hash::XxHash3_64;
 
 use super::active::ActiveTerm;
@@ -97,11 +99,15 @@ const STOPPED_TASKS_BYTES_MAX: usize = 1 << 20;
 /// Size at which a message is split. Engines before 20.10 may accept only 4 MiB.
 const MESSAGE_BYTES_MAX: usize = 3 << 20;
 
+/// Time after a task's assignment within which its node gets addresses in the task's networks.
+const ATTACHMENT_TIME: Duration = Duration::from_secs(3);
+
 /// A task that has been sent to the agent.
 #[derive(Default)]
 struct SentTask {
     fingerprint: Fingerprint,
-    desired_state: i32,
+    /// The time at which the agent was first told to prepare the task.
+    prepares_since: Option<Instant>,
     dependencies: BTreeSet<Key>,
 }
 
@@ -130,6 +136,8 @@ pub(crate) struct AssignmentSet {
     volumes: BTreeMap<Arc<str>, SentVolume>,
     /// The tasks that wait for their volumes, by ID.
     held: BTreeMap<String, Arc<Task>>,
+    /// The tasks whose changes wait for their networks, and the end of that wait, by ID.
+    withheld: BTreeMap<String, (Instant, Arc<Task>)>,
     /// For each secret or config, the IDs of the tasks and volumes that use it.
     users: HashMap<Key, HashSet<Arc<str>>>,
     pending: BTreeMap<Key, PendingChange>,
@@ -155,9 +163,12 @@ impl AssignmentSet {
             return Ok(false);
         }
         self.held.remove(&task.id);
-        if self.is_preparing_networks(task) {
+        if let Some(end) = self.withheld_until(task) {
+            self.withheld
+                .insert(task.id.clone(), (end, Arc::clone(task)));
             return Ok(false);
         }
+        self.withheld.remove(&task.id);
         let shown = without_internal_labels(task.clone());
         let mut encoded = shown.encode_to_vec();
         let fingerprint = fingerprint(&encoded);
@@ -181,7 +192,9 @@ impl AssignmentSet {
         }
         if changed {
             sent.fingerprint = fingerprint;
-            sent.desired_state = task.desired_state;
+            if task.desired_state >= READY {
+                sent.prepares_since.get_or_insert_with(Instant::now);
+            }
             let previous = std::mem::replace(&mut sent.dependencies, dependencies(task));
             self.release(&id, &(&previous - &sent.dependencies));
             if needs_dependencies {
@@ -205,21 +218,20 @@ impl AssignmentSet {
             && !self.tasks.contains_key(task.id.as_str())
     }
 
-    /// Returns true if the agent has been told to prepare the task, and may still be waiting for
-    /// its node's addresses in the task's networks.
+    /// Returns the time until which the agent may be waiting for its node's addresses in the task's
+    /// networks, or `None` if it is not waiting.
     ///
     /// Any change to the task interrupts that wait, and an Engine then rejects the task with "node
-    /// is missing network attachments". So if a task is told to start right after its assignment,
-    /// the agent learns that only once it has reported `READY`. A stop is sent at once.
-    fn is_preparing_networks(&self, task: &Task) -> bool {
+    /// is missing network attachments". So only a stop is sent at once. But a start must not wait for
+    /// the whole pull: the only manager may have been drained for a reboot, and be gone by then.
+    fn withheld_until(&self, task: &Task) -> Option<Instant> {
         if task.status().state >= READY || task.networks.is_empty() || !is_runnable(task) {
-            return false;
+            return None;
         }
-        let Some((id, sent)) = self.tasks.get_key_value(task.id.as_str()) else {
-            return false;
-        };
+        let (id, sent) = self.tasks.get_key_value(task.id.as_str())?;
         let is_queued = self.pending.contains_key(&(Kind::Task, Arc::clone(id)));
-        sent.desired_state >= READY && !is_queued
+        let end = sent.prepares_since? + ATTACHMENT_TIME;
+        (!is_queued && Instant::now() < end).then_some(end)
     }
 
     /// Records the current version of a volume, and queues the tasks that have waited for it.
@@ -318,6 +330,7 @@ impl AssignmentSet {
     /// Records the removal of a task. Returns whether a change was queued.
     pub(crate) fn remove(&mut self, task_id: &str) -> bool {
         self.held.remove(task_id);
+        self.withheld.remove(task_id);
         let Some((id, sent)) = self.tasks.remove_entry(task_id) else {
             return false;
         };
@@ -552,13 +565,26 @@ impl AssignmentStream {
             self.send(feed_sender).await?;
         }
         loop {
+            let due = self.set.withheld.values().map(|(end, _)| *end).min();
             tokio::select! {
                 biased;
                 () = self.batch_timer.wait_until_due() => self.send(feed_sender).await?,
                 batch = self.events.recv() => self.handle_events(batch, feed_sender).await?,
                 Ok(()) = unpublished.changed() => self.unstage_volumes(),
+                () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
+                    self.retry_withheld()?;
+                }
             }
         }
+    }
+
+    fn retry_withheld(&mut self) -> Result<(), StoreError> {
+        for (_, task) in std::mem::take(&mut self.set.withheld).into_values() {
+            if self.set.update(&task, &self.active.store)? {
+                self.batch_timer.record_event(&self.active.pacer);
+            }
+        }
+        Ok(())
     }
 
     fn unstage_volumes(&mut self) {

@@ -5,12 +5,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::super::host::{FORGED, Host, Phase, service_name, task_name};
+use super::super::host::{FORGED, Host, service_name, task_name};
 use super::super::managers::ORPHAN_TASKS_AFTER;
 use super::super::{Hosts, Rule, Trace};
 use super::backlog::{Backlog, PROMPTLY};
 use super::facts::{COMMIT_TIME_MAX, Facts, credential, file_ids, is_active};
-use crate::api::task::{READY, is_runnable};
 use crate::api::types::node_status::State;
 use crate::api::types::{Node, Task, TaskState};
 
@@ -162,12 +161,7 @@ fn survey_session(node: &Node, host: &Host, facts: &Facts, backlog: &mut Backlog
             continue;
         };
         needed.extend(file_ids(task.spec()));
-        // A task with networks is told to start only after its pull, however long that takes.
-        let is_start_withheld = container.phase == Phase::Preparing
-            && container.task.desired_state == READY
-            && !task.networks.is_empty()
-            && is_runnable(task);
-        if (container.task.desired_state != task.desired_state && !is_start_withheld)
+        if container.task.desired_state != task.desired_state
             || container.status.state > task.status().state
         {
             add(
