@@ -39,8 +39,9 @@ const RESTART_WAIT_MAX: Duration = Duration::from_secs(2 * 60);
 /// Time in which a node that has registered reports the tasks that it has lost.
 const REPORT_TIME: Duration = Duration::from_secs(3);
 
-/// Interval for noticing that the replacement of a dependency's task was called off.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval for noticing that a dependency is stuck, or that the replacement of its task was called
+/// off.
+pub(crate) const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A stored time that is further ahead came from a wrong clock, and delays nothing.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
@@ -158,6 +159,36 @@ impl Readiness {
             changes_in: found.changes_in.into_iter().chain(time_left).min(),
             ..found
         }))
+    }
+
+    /// Returns true if no task of a dependency is on its way to running. For example, a database
+    /// may be waiting for the drained node that has its data.
+    pub(crate) fn is_stuck(
+        &self,
+        source: &impl Source,
+        awaited: &Awaited,
+    ) -> Result<bool, StoreError> {
+        let Some(service) = source
+            .find::<Service>(By::Name(awaited.name.clone()))?
+            .pop()
+        else {
+            return Ok(true);
+        };
+        let is_coming = source.any::<Task>(By::ServiceId(service.id.clone()), |task| {
+            let is_lost = source
+                .get::<Node>(&task.node_id)?
+                .is_some_and(|it| task::is_down(&it));
+            if is_lost || !task::is_runnable(&task) {
+                return Ok(false);
+            }
+            Ok(task::is_serving(&task)
+                || (task.status().err.is_empty()
+                    && TaskFacts::failures(&task).is_none()
+                    && self
+                        .awaited_by(source, &service, &task, /* is_covered */ false)?
+                        .is_none()))
+        })?;
+        Ok(!is_coming)
     }
 }
 

@@ -52,11 +52,13 @@
 //!    image would be pulled in a tight loop. Only the loss of its node ends the delay early.
 //! 4. **A task that has ended or must leave its node is restarted,** if the restart policy allows.
 //!    During `swarmctl node drain`, a serving task gets a successor first and stops by rule 7 or 8.
+//!    If that successor fails, as with an image that only the old node has, the task stops at once.
 //!    [`target`](super::rollout::target) chooses the spec of every new task.
 //! 5. **A successor that is no longer needed is withdrawn.** If an operator rolls back while the new
 //!    image is being pulled, the old container never stops.
 //! 6. **A task waits for its service's dependencies.** This comes before the predecessor is stopped,
-//!    so the old web server keeps serving while the database is down.
+//!    so the old web server keeps serving while the database is down. A drain waits only for a
+//!    dependency that is about to run, and not for a database that needs the drained node.
 //! 7. **With stop-first, the predecessor stops once the successor is ready,** which means that its
 //!    node has created the container. A slow pull or a mistyped image then costs no availability. A
 //!    drain moves all replicas at once, so the last one that serves also waits for another to run.

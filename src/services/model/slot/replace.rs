@@ -180,7 +180,7 @@ impl<'a> Replacement<'a> {
         self.trigger == Trigger::Update && !self.is_off_drained_node()
     }
 
-    fn is_off_drained_node(&self) -> bool {
+    pub(super) fn is_off_drained_node(&self) -> bool {
         matches!(self.reason, Some(StopReason::NodeDrained(_)))
     }
 
@@ -212,7 +212,7 @@ impl<'a> Replacement<'a> {
         }])
     }
 
-    fn stop_old(&self) -> Vec<Change> {
+    pub(super) fn stop_old(&self) -> Vec<Change> {
         let stop = |reason| Change::Stop(Arc::clone(self.old), reason);
         Vec::from_iter(self.reason.clone().map(stop))
     }
@@ -265,20 +265,22 @@ impl<'a> Replacement<'a> {
         })
     }
 
+    /// Returns true if the successor has a new spec, and the old task's spec could still move instead.
+    pub(super) fn may_fall_back(&self, source: &impl Source) -> Result<bool, StoreError> {
+        let (service, old) = (&*self.slot.service, self.old);
+        Ok(!is_fallback(self.new)
+            && is_outdated(source, service, old)?
+            && target::of(source, service, Occasion::Restart(old, &[]))?.keeps_spec_of(old))
+    }
+
     /// Stops the old task early, because a successor cannot be prepared while it runs.
     pub(super) fn make_room(&self, source: &impl Source) -> Changes {
-        let (service, old) = (&*self.slot.service, self.old);
         if self.reason.is_none() {
             return self.withdraw(source);
         }
         // Perhaps only the new spec fits nowhere. The old task then stays until the drain's deadline,
         // which restarts it with its own spec.
-        if self.is_off_drained_node()
-            && !task::is_placed(self.new)
-            && !is_fallback(self.new)
-            && is_outdated(source, service, old)?
-            && target::of(source, service, Occasion::Restart(old, &[]))?.keeps_spec_of(old)
-        {
+        if self.is_off_drained_node() && !task::is_placed(self.new) && self.may_fall_back(source)? {
             return Ok(Vec::new());
         }
         let mut changes = self.stop_old();

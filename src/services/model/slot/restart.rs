@@ -112,6 +112,13 @@ pub(super) fn restart(
         changes.extend(replace::create(service, old, new));
         changes.extend(links);
     }
+    if is_own_failure(old)
+        && let Some(it) = Replacement::of(source, slot, old)?
+        && it.is_off_drained_node()
+        && !it.may_fall_back(source)?
+    {
+        changes.extend(it.stop_old());
+    }
     Ok(changes)
 }
 

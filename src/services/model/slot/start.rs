@@ -9,6 +9,7 @@ use crate::api::stack;
 use crate::api::task::{self, READY};
 use crate::api::types::Task;
 use crate::services::model::facts::TaskFacts;
+use crate::services::model::rollout::dependencies::RECHECK_INTERVAL;
 use crate::services::model::rollout::target::{self, Occasion, Target};
 use crate::services::model::tasks::failures::inherit_one_shot;
 use crate::services::model::tasks::lifecycle::TaskFactory;
@@ -17,7 +18,7 @@ use crate::services::model::{release, rollout};
 use crate::storage::{Source, StoreError};
 
 /// Returns the wait of a task that could not start even if it had the slot to itself. No predecessor
-/// is stopped for such a task.
+/// is stopped for such a task, unless a drain would wait in vain.
 pub(super) fn precondition(
     source: &impl Source,
     slot: &Slot,
@@ -33,15 +34,27 @@ pub(super) fn precondition(
     };
     let is_covered = replacement.is_some_and(Replacement::is_covered);
     let awaited = readiness.awaited_by(source, &slot.service, task, is_covered)?;
-    Ok(awaited.map(|awaited| {
-        let mut ids = Vec::from_iter(awaited.watched.iter().cloned());
-        ids.push(task.id.clone());
-        if let Some(Replacement { old, .. }) = replacement {
-            ids.extend([old.id.clone(), old.node_id.clone()]);
+    let Some(awaited) = awaited else {
+        return Ok(None);
+    };
+    let mut ids = Vec::from_iter(awaited.watched.iter().cloned());
+    let mut timeout = awaited.changes_in;
+    ids.push(task.id.clone());
+    if let Some(it) = replacement {
+        ids.extend([it.old.id.clone(), it.old.node_id.clone()]);
+        if it.is_off_drained_node() {
+            if readiness.is_stuck(source, &awaited)? {
+                return Ok(Some(Step::Change(it.stop_old())));
+            }
+            timeout = timeout.into_iter().chain([RECHECK_INTERVAL]).min();
         }
-        let wake = Wake::OnChange(ids, awaited.changes_in);
-        Step::wait(task, Some(Cause::Dependency(awaited)), wake)
-    }))
+    }
+    let wake = Wake::OnChange(ids, timeout);
+    Ok(Some(Step::wait(
+        task,
+        Some(Cause::Dependency(awaited)),
+        wake,
+    )))
 }
 
 /// Returns the wait of a task that another task keeps from starting.

@@ -200,6 +200,7 @@ fn task_is_restarted_if_it_ends_or_loses_its_node() {
         ready/ready delayed @drained => stop a node-drained, prepare for 0s
         running/running @gone        => stop a node-removed, prepare for 5s
         running/running @draining    => prepare drain:stop-first
+        running/running @draining, failed/running drain:start-first => stop b ended, UseAttempt, prepare drain:stop-first, stop a node-drained
         failed/running old, preparing/ready update:stop-first => stop a ended
         running/running old, rejected/ready update:stop-first => stop b ended, prepare update:stop-first
         running/running old, pending/running @ => remove b surplus, prepare update:stop-first";
@@ -263,6 +264,7 @@ fn dependency_is_awaited_before_the_predecessor_stops() {
     let table = "
         running/running old, new/ready deferred update:stop-first @ => b awaits shop_db
         running/running old, ready/ready update:stop-first          => b awaits shop_db
+        running/running @draining, ready/ready drain:stop-first     => stop a node-drained
         failed/shutdown old, new/ready deferred update:stop-first @ => admit b";
     check(after_db, Request::Continue, table);
 }

@@ -349,6 +349,7 @@ impl Operator<'_> {
     }
 
     pub(super) async fn remove_node(self, id: &str) -> Result<()> {
+        self.0.model.lock().oracle.facts.preparing_drains.remove(id);
         let request = request(RemoveNodeRequest {
             node_id: id.to_owned(),
             force: true,

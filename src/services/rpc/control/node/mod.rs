@@ -38,13 +38,15 @@ use crate::services::controllers::keys::network;
 use crate::services::members;
 use crate::services::model::drain;
 use crate::services::model::node_limits::truncate_description;
-use crate::storage::{By, ReadTx, Tx};
+use crate::storage::{By, ReadTx, Source as _, StoreError, Tx};
 use orphans::OrphanOutcome;
 use removed::Removal;
 
 /// How long `RemoveNode` waits for a demoted node to leave the raft group.
 const DEMOTION_TIMEOUT: Duration = Duration::from_secs(10);
-const DEMOTION_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long `RemoveNode` waits for the tasks of a drained node to stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl ControlService {
     pub(super) async fn get_node(
@@ -163,7 +165,10 @@ impl ControlService {
         // Scripts remove a manager right after `docker node demote`, which does not wait.
         let deadline = Instant::now() + DEMOTION_TIMEOUT;
         while self.is_leaving_group(&request.node_id) && Instant::now() < deadline {
-            tokio::time::sleep(DEMOTION_POLL_INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        if request.force {
+            self.finish_drain(&request.node_id).await?;
         }
         let members = self.members.members();
         let control = self.clone();
@@ -190,6 +195,36 @@ impl ControlService {
         })
         .await?;
         Ok(Response::new(RemoveNodeResponse {}))
+    }
+
+    /// Gives the agent of a drained worker a moment to stop its tasks. A panel's "delete node" drains
+    /// and removes in one go, and an agent that is cut off would keep its containers running.
+    async fn finish_drain(&self, id: &str) -> ControlResult<()> {
+        let members = self.members.members().unwrap_or_default();
+        let is_leaving = |node: Arc<Node>| {
+            let member = members::of_node(&members, pair::swarmd_id(&node).unwrap_or(id));
+            task::is_drained(&node) && !task::is_down(&node) && member.is_none()
+        };
+        let has_tasks = |view: &ReadTx| -> Result<bool, StoreError> {
+            Ok(view.get::<Node>(id)?.is_some_and(is_leaving)
+                && view.any::<Task>(By::NodeId(id.to_owned()), |task| {
+                    Ok(!task.service_id.is_empty() && !task::has_stopped(&task))
+                })?)
+        };
+        let deadline = Instant::now() + STOP_TIMEOUT;
+        while self.store.view(has_tasks)? && Instant::now() < deadline {
+            if self
+                .store
+                .view(|view| drain::in_progress(view, id))?
+                .is_some()
+            {
+                let id = id.to_owned();
+                self.update(move |tx: &mut Tx| Ok(drain::cut_short(tx, &id)?))
+                    .await?;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
     }
 
     /// Returns whether a node, or the `swarmd` paired with it, is demoted but still a raft member.

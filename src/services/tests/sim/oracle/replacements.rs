@@ -11,6 +11,7 @@ use super::facts::{
     satisfies,
 };
 use super::placement::fits;
+use crate::api::stack;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::{Node, Task, TaskState};
@@ -59,7 +60,7 @@ impl Replacements {
             Some(("node-drained", _)) => true,
             _ => return true,
         };
-        if is_drain && self.is_exempt_from_drain(old, facts) {
+        if is_drain && (self.is_exempt_from_drain(old, facts) || waits_in_vain(old, facts)) {
             return true;
         }
         let mut others = facts.slot_of(old).iter().filter(|it| {
@@ -128,6 +129,25 @@ impl Replacements {
             .restart
             .is_some_and(|it| it.condition() == RestartCondition::None)
     }
+}
+
+/// Returns true if a successor of `old` has failed, or may be waiting for a service that is down.
+fn waits_in_vain(old: &Task, facts: &Facts) -> bool {
+    let mut later = facts
+        .slot_of(old)
+        .iter()
+        .filter(|it| facts.created(it) > facts.created(old));
+    later.any(|it| matches!(reason_of(it), Some(("ended", _))))
+        || facts.service_of(old).is_some_and(|service| {
+            stack::dependency_candidates(service.spec())
+                .into_iter()
+                .any(|names| {
+                    let dependency = names.iter().find_map(|name| facts.services.get(name));
+                    let serves =
+                        |task: &Task| is_serving(task) && facts.is_reporting(&task.node_id);
+                    dependency.is_none_or(|it| !facts.tasks_of(it).any(serves))
+                })
+        })
 }
 
 /// Returns true if a drain must keep `old` although its successor is prepared: because the service
