@@ -19,6 +19,7 @@ use super::wakeups::{AT_ONCE, Wakeups};
 use crate::api::admin::NodeDrain;
 use crate::api::task::{self, READY};
 use crate::api::types::{Cluster, Node, Service, Task, node_status};
+use crate::api::versions::is_hidden;
 use crate::services::leader::reconcile::{Now, Reconciler};
 use crate::services::leader::scan::{TaskLoader, load_alone};
 use crate::services::model::cluster::{DEFAULT_CLUSTER, default_cluster};
@@ -46,6 +47,8 @@ pub(crate) struct Orchestrator<M> {
     keeps_tasks: HashMap<String, bool>,
     /// IDs of the services of this mode.
     services: HashSet<String>,
+    /// The IDs of the tasks that have secrets and have yet to start.
+    revocable: HashSet<String>,
     wakeups: Wakeups,
     /// `history` and `mode` are moved into each pass, and are empty until it returns them.
     history: RestartHistory,
@@ -69,11 +72,16 @@ impl<M: ServiceMode> TaskLoader for Orchestrator<M> {
         self.keeps_tasks = nodes
             .map(|node| (node.id.clone(), keeps_tasks(&node)))
             .collect();
+        self.revocable.clear();
         Search::new::<M>(view)
     }
 
     fn load_task(&mut self, search: &mut Search, task: &Arc<Task>, _now: Now) {
-        search.add(task, |task| self.may_need_restart(task));
+        self.revocable
+            .extend(is_revocable(task).then(|| task.id.clone()));
+        search.add(task, |task| {
+            self.may_need_restart(task) || is_revocable(task)
+        });
     }
 
     fn finish_load(&mut self, search: Search, view: &ReadTx, now: Now) -> Result<(), StoreError> {
@@ -92,6 +100,7 @@ impl<M: ServiceMode> TaskLoader for Orchestrator<M> {
                 .schedule(service_id, Duration::ZERO, now.instant);
         }
         self.pending = unfinished.pending;
+        self.revocable.retain(|id| self.pending.tasks.contains(id));
         let updating = self.updates.service_ids().cloned();
         self.pending.services.extend(updating);
         self.pending_since = None;
@@ -106,7 +115,13 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
     const NAME: &'static str = M::NAME;
 
     fn interests(&self) -> Vec<Interest> {
-        let tables = [Table::Service, Table::Task, Table::Node, Table::Cluster];
+        let tables = [
+            Table::Service,
+            Table::Task,
+            Table::Node,
+            Table::Cluster,
+            Table::Secret,
+        ];
         let drains = [Interest::Records(RecordTable::Drain)];
         [&tables.map(Interest::Table)[..], &drains].concat()
     }
@@ -157,12 +172,19 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
                         // A task of a removed service may be the predecessor of one of this mode.
                         self.wakeups.notify(&task.id, now.instant);
                         self.wakeups.cancel(&task.id);
+                        self.revocable.remove(&task.id);
                     }
                 }
                 AnyObject::Node(node) => {
                     self.wakeups.notify(&node.id, now.instant);
                     let old = change.old::<Node>().map(|old| &**old);
                     self.observe_node(node, old, change.action);
+                }
+                AnyObject::Secret(secret)
+                    if change.action == Action::Remove
+                        || is_hidden(&secret.spec().annotations().labels) =>
+                {
+                    self.pending.tasks.extend(self.revocable.iter().cloned());
                 }
                 AnyObject::Cluster(cluster) if is_default(cluster) => {
                     self.cluster = (change.action != Action::Remove).then(|| Arc::clone(cluster));
@@ -277,6 +299,11 @@ impl<M: ServiceMode> Orchestrator<M> {
 
     fn observe_task(&mut self, task: &Task, action: Action, now: Now) {
         M::queue_for_task(&mut self.pending, task, action);
+        if action != Action::Remove && is_revocable(task) {
+            self.revocable.insert(task.id.clone());
+        } else {
+            self.revocable.remove(&task.id);
+        }
         self.wakeups.notify(&task.id, now.instant);
         if action == Action::Remove {
             self.wakeups.cancel(&task.id);
@@ -357,6 +384,13 @@ impl<M: ServiceMode> Orchestrator<M> {
 /// Returns true if no task has to leave the node because of its state or availability.
 fn keeps_tasks(node: &Node) -> bool {
     !task::is_down_drained_or_removed(Some(node)) && !task::is_disconnected(node)
+}
+
+/// Returns true if the removal of a secret could still keep the task from starting.
+fn is_revocable(task: &Task) -> bool {
+    task::is_runnable(task)
+        && task::observed_state(task) <= READY
+        && !task.spec().container().secrets.is_empty()
 }
 
 fn is_default(cluster: &Cluster) -> bool {

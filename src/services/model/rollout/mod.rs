@@ -13,6 +13,7 @@ pub(crate) mod hold;
 pub(crate) mod outdated;
 pub(crate) mod policy;
 pub(crate) mod records;
+pub(crate) mod revoked;
 pub(crate) mod status;
 pub(crate) mod stored;
 pub(crate) mod target;

@@ -7,6 +7,7 @@
 
 use prost_types::Timestamp;
 
+use super::revoked::revoked_secret;
 use super::{policy, records};
 use crate::api::network::{attachments, find_port_conflict};
 use crate::api::release::job_name;
@@ -306,6 +307,9 @@ fn rollback_blocker(tx: &Tx, service: &Service) -> Result<Option<String>, StoreE
         return Ok(Some(
             "the previous spec comes from a restored backup".to_owned(),
         ));
+    }
+    if let Some(name) = revoked_secret(tx, previous.task(), service.spec())? {
+        return Ok(Some(format!("secret {name} was removed")));
     }
     for network in attachments(previous) {
         if !tx.exists::<Network>(&network.target)? {

@@ -10,13 +10,15 @@
 //!
 //! The secrets, configs, networks and registry credentials of the last good spec still exist, since
 //! they are kept for a rollback. Its ingress ports are kept only while the new spec is held, and
-//! may later belong to another service.
+//! may later belong to another service. A spec whose secret is [revoked](super::revoked) gives way
+//! to the newest one that is not held.
 
 use std::sync::Arc;
 
 use super::evidence::has_tried_later_spec;
 use super::outdated::{differs, differs_on_any_node, task_of_previous_spec};
 use super::policy::{blocks_replacement, has_unfinished_update};
+use super::revoked::revoked_secret;
 use super::{records, status, stored};
 use crate::api::admin::stored_rollout::Proof;
 use crate::api::network::is_ingress_port;
@@ -97,6 +99,7 @@ pub(crate) fn of(
     if let Some(old) = old
         && let Some(earlier) = last_good_for(source, service, old, occasion)?
             .or_else(|| kept_while_held(service, old, occasion))
+        && let Some(earlier) = unless_revoked(source, service, earlier)?
         && can_follow(source, &earlier, old)?
         && !records::is_barred(source, &service.id, earlier.spec_version)?
     {
@@ -106,6 +109,23 @@ pub(crate) fn of(
         Goal::Run => Target::Current,
         Goal::Held | Goal::Idle | Goal::Stopped => Target::Nothing,
     })
+}
+
+/// Returns `earlier` unless it needs a removed secret. A held service then tries its previous spec.
+fn unless_revoked(
+    source: &impl Source,
+    service: &Service,
+    earlier: Service,
+) -> Result<Option<Service>, StoreError> {
+    if revoked_secret(source, earlier.spec().task(), service.spec())?.is_none() {
+        return Ok(Some(earlier));
+    }
+    let previous = with_previous_spec(service);
+    let version = |it: &Service| it.spec_version.unwrap_or_default().index;
+    let is_usable = version(&previous) > version(&earlier)
+        && records::previous_hold(source, service)?.is_none()
+        && revoked_secret(source, previous.spec().task(), service.spec())?.is_none();
+    Ok(is_usable.then_some(previous))
 }
 
 /// Returns the service with the spec of `old`, if the service is held and that spec may go on.

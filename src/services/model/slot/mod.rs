@@ -49,7 +49,8 @@
 //! The others are tried for each task that has not been told to stop:
 //!
 //! 3. **A task waits for its restart delay,** even if it has failed meanwhile. Otherwise a missing
-//!    image would be pulled in a tight loop. Only the loss of its node ends the delay early.
+//!    image would be pulled in a tight loop. Only the loss of its node ends the delay early, or the
+//!    [removal of its secret](super::rollout::revoked), after which it must not start at all.
 //! 4. **A task that has ended or must leave its node is restarted,** if the restart policy allows.
 //!    During `swarmctl node drain`, a serving task gets a successor first and stops by rule 7 or 8.
 //!    If that successor fails, as with an image that only the old node has, the task stops at once.

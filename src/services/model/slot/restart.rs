@@ -11,6 +11,7 @@ use crate::api::{stack, time};
 use crate::services::model::drain;
 use crate::services::model::facts::{StopReason, Succession, TaskFacts, Trigger, was_evicted};
 use crate::services::model::rollout::fallback::{is_fallback, is_restarted_fallback};
+use crate::services::model::rollout::revoked::revoked_secret;
 use crate::services::model::rollout::target::{self, Occasion};
 use crate::services::model::tasks::delay;
 use crate::services::model::tasks::failures::Failures;
@@ -29,7 +30,7 @@ pub(super) enum Need {
     None,
     /// The task has ended, was evicted or is not with its data.
     AfterDelay,
-    /// The task has lost its node.
+    /// The task has lost its node, or would start with a removed secret.
     AtOnce,
 }
 
@@ -38,6 +39,9 @@ pub(super) enum Need {
 /// A task that requires its home stays while that node is unreachable. A replacement could run
 /// nowhere else, and would restart a container that may have kept running.
 pub(super) fn need(source: &impl Source, slot: &Slot, task: &Task) -> Result<Need, StoreError> {
+    if is_revoked(source, slot, task)? {
+        return Ok(Need::AtOnce);
+    }
     let (node, binding) = (source.get::<Node>(&task.node_id)?, binding(source, task)?);
     let has_lost_node = match node.as_deref() {
         None => !task.node_id.is_empty(),
@@ -56,6 +60,12 @@ pub(super) fn need(source: &impl Source, slot: &Slot, task: &Task) -> Result<Nee
             Need::AfterDelay
         },
     )
+}
+
+/// Returns true if a task has yet to start, and needs a secret that has been removed.
+fn is_revoked(source: &impl Source, slot: &Slot, task: &Task) -> Result<bool, StoreError> {
+    Ok(task::observed_state(task) <= READY
+        && revoked_secret(source, task.spec(), slot.service.spec())?.is_some())
 }
 
 /// Stops a global task whose node is not eligible, unless a drain gives it more time.
@@ -86,7 +96,11 @@ pub(super) fn restart(
     if is_stale_iteration(old, service) {
         return Ok(vec![Change::Remove(old.clone(), StopReason::NextIteration)]);
     }
-    let reason = stop_reason(source, old)?;
+    let reason = if is_revoked(source, slot, old)? {
+        StopReason::Update
+    } else {
+        stop_reason(source, old)?
+    };
     let node = source.get::<Node>(&old.node_id)?;
     // The restart policy is about the program, which these tasks have not got to run.
     let had_to_wait = Succession::of(old).is_some() || stack::has_dependencies(service.spec());
@@ -94,7 +108,7 @@ pub(super) fn restart(
         delay::is_retried_at_once(old) || (old.desired_state == READY && !is_own_failure(old));
     let is_allowed = (had_to_wait && is_unused)
         || lifecycle::is_unaccepted_on_disconnected_node(old, node.as_deref())
-        || reason == StopReason::Volume
+        || matches!(reason, StopReason::Volume | StopReason::Update)
         || history.should_restart(old, &slot.key);
 
     let mut changes = vec![Change::Stop(Arc::clone(old), reason)];

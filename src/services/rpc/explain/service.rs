@@ -10,6 +10,7 @@ use crate::api::task;
 use crate::api::types::{Service, Task};
 use crate::services::model::progress::Nodes;
 use crate::services::model::remedy::TaskRemedy;
+use crate::services::model::rollout::revoked::revoked_secret;
 use crate::services::model::rollout::status::{show_if_stopped, state_name};
 use crate::services::model::rollout::{dependencies, describe_skipped_nodes, is_paused};
 use crate::services::model::tasks::failures::{self, Failures};
@@ -44,6 +45,12 @@ pub(super) fn explain(
     if unfilled > 0 && Workload::of(service).hold.is_some() {
         explanation.unfilled_reason =
             "they get tasks once the release command has succeeded".to_owned();
+        if let Some(last) = &scan.ended
+            && let Some(name) = revoked_secret(context.view, last.spec(), service.spec())?
+        {
+            explanation.unfilled_reason +=
+                &format!(", because the earlier release needs the removed secret {name}");
+        }
     } else if unfilled > 0 {
         explanation.unfilled_reason = unfilled_reason(scan.ended.as_deref());
     }

@@ -138,6 +138,8 @@ enum Rule {
     HasItsAddresses,
     /// No secret, config or network is removed while it is used.
     KeepsWhatIsUsed,
+    /// No container starts with a removed secret, unless an operator has brought its spec back.
+    RevokesSecrets,
     /// Old tasks, old versions and removed networks are deleted.
     CleansUp,
     /// An accepted update is stored. A stale or impossible request is refused.

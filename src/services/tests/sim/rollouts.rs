@@ -68,6 +68,13 @@ pub(super) async fn check(sim: &Simulation) {
     }
 }
 
+pub(super) async fn explain(sim: &Simulation, name: &str) -> Result<String> {
+    let service_id = Operator(sim).service(name)?.id.clone();
+    let request = Request::new(ExplainServiceRequest { service_id });
+    let response = sim.managers.explainer().explain_service(request).await?;
+    Ok(response.into_inner().summary)
+}
+
 /// Describes a service's progress, its update or run, and doctor's findings about it.
 pub(super) async fn status(sim: &Simulation, name: &str) -> Result<String> {
     let service = Operator(sim).service(name)?;

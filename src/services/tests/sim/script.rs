@@ -8,6 +8,7 @@
 //! | `show [SERVICE]` | prints the processes on the hosts, and the tasks that wait |
 //! | `count [SERVICE]` | prints the number of processes on each host |
 //! | `status SERVICE` | prints its progress, update status and findings |
+//! | `explain SERVICE` | prints the summary of `swarmctl service explain` |
 //! | `why SERVICE` | prints its findings, and its waits as the API and the page show them |
 //! | `neglect` | waits ten minutes, in which a service below its scale must get a finding |
 //! | `doctor SERVICE` | follows doctor's advice |
@@ -160,6 +161,7 @@ async fn run_command(sim: &mut Simulation, command: &Command) -> ScriptResult<St
         "watch" => return Ok(watch(sim, word(args)?, parse_duration(word(args)?)?).await),
         "count" => return Ok(count(sim, word(args).ok())),
         "status" => return Ok(rollouts::status(sim, word(args)?).await?),
+        "explain" => return Ok(rollouts::explain(sim, word(args)?).await?),
         "why" => return Ok(doctor::why(sim, word(args)?).await?),
         "neglect" => recovery::neglect(sim).await,
         "doctor" => {

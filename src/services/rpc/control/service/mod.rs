@@ -27,6 +27,7 @@ use crate::runtime::blocking;
 use crate::services::model::registries;
 use crate::services::model::release;
 use crate::services::model::rollout::hold;
+use crate::services::model::rollout::revoked::revoked_secret;
 use crate::services::model::rollout::status::{set_hold, set_idle, set_run, show_if_stopped};
 use crate::services::model::rollout::stored::show_as_docker;
 use crate::services::model::volumes::pin;
@@ -49,6 +50,7 @@ impl ControlService {
             let claim = claim_ports(control.ports.clone(), &id, endpoint).await?;
             let store = |tx: &mut Tx| -> ControlResult<Arc<Service>> {
                 let service = create(tx, id, spec, &claim)?;
+                check_not_revoked(tx, service.spec(), &ServiceSpec::default())?;
                 registries::record_credential(tx, &service, None)?;
                 Ok(service)
             };
@@ -262,6 +264,11 @@ pub(super) fn check_secrets_and_configs(tx: &Tx, spec: &ServiceSpec) -> ControlR
         }
     }
     reject_missing("config", &missing)
+}
+
+/// Refuses a spec that brings a removed secret back by its ID, as a client's stale copy would.
+fn check_not_revoked(tx: &Tx, spec: &ServiceSpec, old: &ServiceSpec) -> ControlResult<()> {
+    reject_missing("secret", revoked_secret(tx, spec.task(), old)?.as_slice())
 }
 
 fn reject_missing(kind: &str, missing: &[&str]) -> ControlResult<()> {

@@ -13,7 +13,8 @@ use tonic::Response;
 
 use super::ports::PortClaim;
 use super::{
-    check_ingress_available, check_networks, check_secrets_and_configs, claim_ports, warnings,
+    check_ingress_available, check_networks, check_not_revoked, check_secrets_and_configs,
+    claim_ports, warnings,
 };
 use crate::api::change::ChangeKind;
 use crate::api::release::command;
@@ -74,7 +75,14 @@ impl ControlService {
             let claim =
                 claim_ports(control.ports.clone(), &change.id, new.endpoint.as_ref()).await?;
             control
-                .transact(|tx: &mut Tx| update(tx, change, &claim))
+                .transact(|tx: &mut Tx| {
+                    let old = tx.get::<Service>(&change.id)?.filter(|_| !change.rollback);
+                    let service = update(tx, change, &claim)?;
+                    if let Some(old) = old {
+                        check_not_revoked(tx, service.spec(), old.spec())?;
+                    }
+                    Ok(service)
+                })
                 .await
                 .map(|service| (service, stored))
         };

@@ -436,6 +436,8 @@ async fn removed_secret_stays_hidden_for_as_long_as_a_rollback_needs_it() {
     assert_eq!(secret_names(f).await, ["new"]);
     assert_is_hidden(f, &old.id).await;
     assert_eq!(count_after_gc().await, 2);
+    let stale = f.send(&web, Rollback::None, mount(&old)).await;
+    assert_eq!(stale.unwrap_err(), "secret not found: old");
 
     let web = f.roll_back(&web).await;
     assert_eq!(web.spec(), &spec);

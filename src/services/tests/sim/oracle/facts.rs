@@ -18,6 +18,7 @@ use crate::api::types::update_status::UpdateState;
 use crate::api::types::{
     Annotations, ContainerSpec, Network, Node, Service, Task, TaskSpec, TaskState, Volume,
 };
+use crate::api::versions::is_hidden;
 use crate::services::testutil::format_states;
 use crate::storage::{Action, AnyObject, EventBatch};
 
@@ -139,6 +140,8 @@ pub(crate) struct Facts {
     pub(super) files: BTreeMap<String, Annotations>,
     /// By ID, also for files that are gone.
     pub(super) file_data: BTreeMap<String, Vec<u8>>,
+    /// When each secret was removed, by ID.
+    pub(super) removed_secrets: BTreeMap<String, (Index, Instant)>,
     /// By ID, also for networks that are gone.
     pub(super) network_names: BTreeMap<String, String>,
     /// The commits that have created a file, a network or a revision.
@@ -177,6 +180,10 @@ impl Facts {
 
     pub(super) fn life(&self, task: &Task) -> &Life {
         &self.lives[&task.id]
+    }
+
+    pub(super) fn needs_removed_secret(&self, spec: &TaskSpec) -> bool {
+        file_ids(spec).any(|id| self.removed_secrets.contains_key(id))
     }
 
     pub(super) fn term_length(&self) -> Duration {
@@ -285,6 +292,16 @@ impl Facts {
     pub(super) fn observe(&mut self, batch: &EventBatch, trace: &mut Trace) {
         self.now = batch.index;
         for change in &batch.changes {
+            if let AnyObject::Secret(secret) = &change.object {
+                if change.action == Action::Remove || is_hidden(&secret.spec().annotations().labels)
+                {
+                    self.removed_secrets
+                        .entry(secret.id.clone())
+                        .or_insert((self.now, Instant::now()));
+                } else {
+                    self.removed_secrets.remove(&secret.id);
+                }
+            }
             match (&change.object, change.action) {
                 (AnyObject::Node(node), Action::Remove) => {
                     self.nodes.remove(&node.id);

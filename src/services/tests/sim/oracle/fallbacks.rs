@@ -66,6 +66,7 @@ pub(super) fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
         && service.spec().task().container().image == "missing"
         && service.spec().endpoint().mode == previous.endpoint().mode
         && task.spec == previous.task
+        && !facts.needs_removed_secret(task.spec())
         && later.all(|it| image(it) == "missing");
     let mut slot = facts.slot_of(task).iter();
     if is_due && !slot.any(|it| is_wanted(it) && image(it) == image(task)) {

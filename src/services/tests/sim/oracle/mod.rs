@@ -216,6 +216,7 @@ impl Oracle {
         self.commands.judge_start(task, &self.facts, hosts, trace);
         overlap::judge_start(task, &self.facts, hosts, trace);
         self.replacements.judge_start(task, &self.facts, trace);
+        references::judge_start(task, &self.facts, trace);
         jobs::judge_start(task, &self.facts, hosts, trace);
         nodes::judge_start(task, &self.facts, hosts, trace);
         placement::judge_start(task, &self.facts, hosts, trace);

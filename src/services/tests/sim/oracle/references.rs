@@ -3,9 +3,10 @@
 
 use std::time::Duration;
 
+use super::super::host::{service_name, task_name};
 use super::super::{Hosts, Rule, Trace};
 use super::backlog::{Backlog, PROMPTLY};
-use super::facts::{Facts, file_ids, has_ended, is_wanted};
+use super::facts::{COMMIT_TIME_MAX, Facts, file_ids, has_ended, is_automatic_rollback, is_wanted};
 use crate::api::types::{Annotations, Task};
 use crate::api::versions::former_name;
 
@@ -29,6 +30,30 @@ pub(super) fn judge(facts: &Facts, trace: &mut Trace) {
             .map(|it| facts.networks.get(&it.target));
         if networks.any(|network| network.is_none_or(|it| it.pending_delete)) {
             trace.violate(Rule::KeepsWhatIsUsed, format!("{name} has lost a network"));
+        }
+    }
+}
+
+/// Checks that a container which has just started on its host has no removed secret.
+pub(super) fn judge_start(task: &Task, facts: &Facts, trace: &mut Trace) {
+    for id in file_ids(task.spec()) {
+        let Some((index, time)) = facts.removed_secrets.get(id) else {
+            continue;
+        };
+        let was_asked_for = facts
+            .revisions(service_name(task), *index)
+            .iter()
+            .any(|it| {
+                it.from > *index
+                    && !is_automatic_rollback(&it.service)
+                    && file_ids(it.service.spec().task()).any(|used| used == id)
+            });
+        // The stop of an earlier task may be on its way to the host.
+        let is_overlooked = facts.tasks.get(&task.id).is_some_and(|it| is_wanted(it))
+            && facts.is_reporting(&task.node_id)
+            && time.elapsed().min(facts.term_length()) > 2 * COMMIT_TIME_MAX;
+        if !was_asked_for && (facts.created(task) > *index || is_overlooked) {
+            trace.violate(Rule::RevokesSecrets, task_name(task));
         }
     }
 }

@@ -276,6 +276,7 @@ fn outlasts_hold(task: &Task, service: &Service, facts: &Facts) -> bool {
     let mut changes = facts.revisions_of(task).windows(2);
     task.desired_state != TaskState::Remove as i32
         && !is_former
+        && !facts.needs_removed_secret(task.spec())
         && !changes.any(|it| {
             is_stopped(&it[0].service)
                 && Workload::of(&it[0].service).hold != Workload::of(&it[1].service).hold

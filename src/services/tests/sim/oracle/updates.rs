@@ -297,6 +297,7 @@ impl Update {
         let was_paused = matches!(old.update_status().state(), Paused | RollbackPaused);
         // Another service may have taken a port of the previous spec, or that spec may be held.
         let can_roll_back = old.previous_spec().endpoint == old.spec().endpoint
+            && !facts.needs_removed_secret(old.previous_spec().task())
             && command(old.previous_spec()).is_none();
         match (new.update_status().state(), self.config.failure_action()) {
             (Completed | RollbackCompleted, _) if !was_paused => self

@@ -1,0 +1,31 @@
+//! The revocation of secrets.
+//!
+//! An operator who removes a leaked secret relies on no new container getting it. The store keeps
+//! the data for `docker service rollback`, but the managers never use it of their own accord: not for
+//! a restart with the last good spec, and not for an automatic rollback.
+
+use crate::api::types::{Secret, ServiceSpec, TaskSpec};
+use crate::api::versions::is_hidden;
+use crate::storage::{Source, StoreError};
+
+/// Returns the name of a removed secret that `template` needs. The secrets of the service's
+/// `current` spec do not count, since only an operator can have brought a removed one back there.
+pub(crate) fn revoked_secret<'a>(
+    source: &impl Source,
+    template: &'a TaskSpec,
+    current: &ServiceSpec,
+) -> Result<Option<&'a str>, StoreError> {
+    let granted = &current.task().container().secrets;
+    if template.container().secrets == *granted {
+        return Ok(None);
+    }
+    for reference in &template.container().secrets {
+        let secret = source.get::<Secret>(&reference.secret_id)?;
+        if secret.is_none_or(|it| is_hidden(&it.spec().annotations().labels))
+            && granted.iter().all(|it| it.secret_id != reference.secret_id)
+        {
+            return Ok(Some(&reference.secret_name));
+        }
+    }
+    Ok(None)
+}
