@@ -3,6 +3,10 @@
 //! A task has *passed* once it has outlasted the monitor period or succeeded. A spec is good if one
 //! of its tasks has passed, no outdated task is left on an active node, and the slots that have
 //! only failed are within the failure ratio.
+//!
+//! A spec that is healthy in every slot is also good once the next release arrives, even within its
+//! monitor period. If release 2 has upgraded a database and release 3 is mistyped, the rollback must
+//! not start release 1.
 
 use std::time::Duration;
 
@@ -17,7 +21,7 @@ use crate::services::model::facts::TaskFacts;
 use crate::services::model::tasks::eligibility::is_eligible;
 use crate::services::model::tasks::failures::has_succeeded;
 use crate::services::model::tasks::history::is_own_failure;
-use crate::services::model::tasks::lifecycle::{SlotKey, group_by};
+use crate::services::model::tasks::lifecycle::{SETTLING_TIME, SlotKey, group_by};
 use crate::services::model::workload::{Phase, Workload};
 use crate::storage::{By, Source, StoreError};
 
@@ -26,6 +30,8 @@ pub(crate) struct Evidence {
     pub proof: Proof,
     /// Whether every slot runs a task of the spec that has passed and no other, or has succeeded.
     pub is_complete: bool,
+    /// Whether every slot runs a settled task of the spec, and none has failed with it.
+    pub is_healthy: bool,
     /// Whether the last task of every slot has succeeded with the spec.
     pub has_succeeded: bool,
     /// The time after which a task that is running now may have passed.
@@ -40,6 +46,7 @@ struct Slot {
     has_succeeded: bool,
     /// Whether a task that has passed is still running.
     is_serving: bool,
+    has_settled: bool,
     has_outdated_task: bool,
 }
 
@@ -77,7 +84,9 @@ impl Evidence {
                     continue;
                 }
                 if task::is_runnable(task) && task::observed_state(task) == RUNNING {
-                    let wait = policy.monitor.saturating_sub(known_run(task, node, now));
+                    let run = known_run(task, node, now);
+                    let wait = policy.monitor.saturating_sub(run);
+                    slot.has_settled |= run >= SETTLING_TIME;
                     slot.is_serving |= wait.is_zero();
                     waits.push(wait);
                 }
@@ -97,8 +106,8 @@ impl Evidence {
             && failed.count() as f32 / slots.len() as f32 <= policy.max_failure_ratio;
         let is_done =
             |slot: &Slot| (slot.is_serving || slot.has_succeeded) && !slot.has_outdated_task;
-        let is_complete =
-            slots.len() as u64 >= task::replicas(service).max(1) && slots.iter().all(is_done);
+        let is_full = slots.len() as u64 >= task::replicas(service).max(1);
+        let is_complete = is_full && slots.iter().all(is_done);
         Ok(Evidence {
             proof: if is_good {
                 Proof::Good
@@ -108,6 +117,10 @@ impl Evidence {
                 Proof::Untried
             },
             is_complete,
+            is_healthy: is_full
+                && slots
+                    .iter()
+                    .all(|slot| slot.has_settled && !slot.has_failed),
             has_succeeded: is_complete && slots.iter().all(|slot| slot.has_succeeded),
             changes_in: waits.into_iter().filter(|wait| !wait.is_zero()).min(),
         })

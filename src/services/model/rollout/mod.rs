@@ -25,7 +25,7 @@ use super::registries::adopt_credential;
 use super::volumes::tasks::before_new_spec;
 use super::workload::{Goal, Phase, Workload};
 use crate::api::admin::stored_rollout::Proof;
-use crate::api::change::ChangeKind;
+use crate::api::change::{ChangeKind, normalize};
 use crate::api::naming::node_name;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{Node, Service, ServiceSpec, Task};
@@ -64,7 +64,14 @@ pub(crate) fn replace_spec(
         }
     } else {
         if old_proof.is_lacking() {
-            old_proof = old_proof.max(Evidence::read(&*tx, service, now)?.proof);
+            let evidence = Evidence::read(&*tx, service, now)?;
+            let mut templates = [service.spec().task().clone(), spec.task().clone()];
+            templates.iter_mut().for_each(normalize);
+            old_proof = if evidence.is_healthy && templates[0] != templates[1] {
+                Proof::Good
+            } else {
+                old_proof.max(evidence.proof)
+            };
         }
         // The new spec may outdate no task, and those of the unfinished rollout must be monitored.
         let is_unfinished = old_proof.is_lacking() || old.phase.is_unfinished_update();

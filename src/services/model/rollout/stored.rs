@@ -63,11 +63,16 @@ pub(crate) fn show_as_docker(
     source: &impl Source,
     service: &mut Service,
 ) -> Result<(), StoreError> {
-    if current(&records::get(source, &service.id)?, service).is_repeated {
+    if is_repeated(source, service)? {
         service.previous_spec.clone_from(&service.spec);
     }
     status::show_as_docker(service);
     Ok(())
+}
+
+/// Returns true if the service's last update changed no setting.
+pub(crate) fn is_repeated(source: &impl Source, service: &Service) -> Result<bool, StoreError> {
+    Ok(current(&records::get(source, &service.id)?, service).is_repeated)
 }
 
 /// Returns the stored rollout if it describes the service's spec, and otherwise an empty one.

@@ -177,12 +177,16 @@ fn last_good_for(
 
 /// Returns true if `ended` is a rejected task of a paused update, in a slot whose old task had to
 /// stop early, as for a move to another node with a volume. The slot then gives up the new spec
-/// until the next deploy, because each further attempt would stop the old spec again.
+/// while the old one serves, because each further attempt would stop the old one again.
 fn gives_up(service: &Service, ended: &Task, slot: &[Arc<Task>]) -> bool {
+    let previous_version = service.previous_spec_version.unwrap_or_default().index;
+    let is_later = |task: &Task| task.spec_version.unwrap_or_default().index > previous_version;
     task::observed_state(ended) == task::REJECTED
         && blocks_replacement(service)
         && slot.iter().all(|task| !task::is_runnable(task))
-        && slot.iter().any(|task| Succession::of(task).is_some())
+        && slot
+            .iter()
+            .any(|task| is_later(task) && Succession::of(task).is_some())
 }
 
 /// Returns the service with the last good spec, if no later spec has been tried.

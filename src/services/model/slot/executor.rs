@@ -6,7 +6,7 @@ use super::next::next;
 use super::{Change, Input, Slot, Step, Waiting};
 use crate::api::task::{self, COMPLETE, REMOVE, RUNNING, SHUTDOWN};
 use crate::api::types::Task;
-use crate::services::model::facts::{StopReason, TaskFacts};
+use crate::services::model::facts::{Origin, StopReason, TaskFacts};
 use crate::services::model::rollout::status::{StatusChange, note_early_stop};
 use crate::services::model::rollout::write_status;
 use crate::services::model::volumes::tasks::{Verdict, before_edit};
@@ -24,6 +24,7 @@ impl Guarded for Task {
 pub(crate) struct Outcome {
     /// Whether a task has changed, so that another step may be possible.
     pub is_changed: bool,
+    /// The first task that the step has created.
     pub created: Option<Arc<Task>>,
     /// Whether the caller must add `created` to the restart history.
     pub uses_attempt: bool,
@@ -71,11 +72,15 @@ fn apply(
             return Ok(());
         }
         Change::Create(task) => {
-            (outcome.created, outcome.is_changed) = (Some(tx.create(*task)?), true);
+            outcome.created.get_or_insert(tx.create(*task)?);
+            outcome.is_changed = true;
             return Ok(());
         }
         Change::Admit(task) => edit(tx, &task, |it| {
             TaskFacts::edit(it, |facts| facts.is_deferred = false)
+        }),
+        Change::Keep(task) => edit(tx, &task, |it| {
+            TaskFacts::edit(it, |facts| facts.origin = Origin::EarlierSpec)
         }),
         Change::Link(task, succession) => edit(tx, &task, |it| succession.record(it)),
         Change::Start(task) => edit(tx, &task, |it| {

@@ -54,7 +54,8 @@
 //! 4. **A task that has ended or must leave its node is restarted,** if the restart policy allows.
 //!    During `swarmctl node drain`, a serving task gets a successor first and stops by rule 7 or 8.
 //!    If that successor fails, as with an image that only the old node has, the task stops at once.
-//!    [`target`](super::rollout::target) chooses the spec of every new task.
+//!    [`target`](super::rollout::target) chooses the spec of every new task. If that is an old spec
+//!    in a crash loop, the newest is prepared beside it.
 //! 5. **A successor that is no longer needed is withdrawn.** If an operator rolls back while the new
 //!    image is being pulled, the old container never stops.
 //! 6. **A task waits for its service's dependencies.** This comes before the predecessor is stopped,
@@ -253,6 +254,8 @@ pub(crate) enum Change {
     Create(Box<Task>),
     /// Let a deferred task get an address and a node.
     Admit(Arc<Task>),
+    /// Make an old task a fallback, so that it stays although it does not serve yet.
+    Keep(Arc<Task>),
     /// Replace the link from a successor to its predecessor.
     Link(Arc<Task>, Box<Succession<'static>>),
     Start(Arc<Task>),

@@ -11,6 +11,7 @@ use crate::api::{stack, time};
 use crate::services::model::drain;
 use crate::services::model::facts::{StopReason, Succession, TaskFacts, Trigger, was_evicted};
 use crate::services::model::rollout::fallback::{is_fallback, is_restarted_fallback};
+use crate::services::model::rollout::policy::{blocks_replacement, is_rolling_back};
 use crate::services::model::rollout::revoked::revoked_secret;
 use crate::services::model::rollout::target::{self, Occasion};
 use crate::services::model::tasks::delay;
@@ -116,14 +117,21 @@ pub(super) fn restart(
         && target::can_follow(source, service, old)?
         && let Some(mut new) = replacement(source, slot, old, factory)?
     {
-        let delay = delay::after(old, node.as_deref(), service, factory);
+        // The failure of a bad release is no reason to delay the one that a rollback restores.
+        let delay = if is_rolling_back(service) && is_outdated(source, service, old)? {
+            Duration::ZERO
+        } else {
+            delay::after(old, node.as_deref(), service, factory)
+        };
         TaskFacts::edit(&mut new, |facts| facts.own_delay = Some(delay));
         // The first task of a spec version is no restart, as a new leader would count it too.
         if is_own_failure(old) && generation(old) == generation(&new) {
             changes.push(Change::UseAttempt);
         }
         let links = Vec::from_iter(slot.runnable().filter_map(|it| relink(it, old, &new)));
+        let fix = prepare_fix(source, slot, &new, factory)?;
         changes.extend(replace::create(service, old, new));
+        changes.extend(fix);
         changes.extend(links);
     }
     if is_own_failure(old)
@@ -134,6 +142,27 @@ pub(super) fn restart(
         changes.extend(it.stop_old());
     }
     Ok(changes)
+}
+
+/// Prepares the service's spec beside the `restart` of an old release that keeps failing. A paused
+/// update begins no slot, in order to protect the replicas that serve. This one does not serve, and
+/// the new spec may be its fix, deployed a moment before the registry had the image.
+fn prepare_fix(
+    source: &impl Source,
+    slot: &Slot,
+    restart: &Task,
+    factory: &TaskFactory,
+) -> Changes {
+    let service = &*slot.service;
+    if is_restarted_fallback(restart)
+        && TaskFacts::failures(restart) > Some(1)
+        && slot.runnable().count() == 1
+        && blocks_replacement(service)
+        && is_outdated(source, service, restart)?
+    {
+        return replace::begin(source, service, restart, Trigger::Update, factory);
+    }
+    Ok(Vec::new())
 }
 
 /// Builds the task that follows `old`, if the slot needs one once `old` has been told to stop.

@@ -8,8 +8,8 @@ use crate::api::task::{self, RUNNING};
 use crate::api::time::timestamp_nanos;
 use crate::api::types::{Service, Task};
 use crate::services::model::facts::{Succession, Trigger};
-use crate::services::model::rollout::target::can_follow;
-use crate::services::model::rollout::{changes_resolution_mode, is_in_progress};
+use crate::services::model::rollout::target::{self, Occasion, can_follow};
+use crate::services::model::rollout::{changes_resolution_mode, is_in_progress, is_start_first};
 use crate::services::model::tasks::failures::has_succeeded;
 use crate::services::model::tasks::history::is_own_failure;
 use crate::services::model::tasks::lifecycle::TaskFactory;
@@ -74,6 +74,10 @@ pub(super) fn update(
         None => {
             if let Some(old) = spared {
                 changes = replace::begin(source, service, old, Trigger::Update, factory)?;
+            } else if is_worth_keeping(source, slot, last)? {
+                spared = Some(last);
+                changes = replace::begin(source, service, last, Trigger::Update, factory)?;
+                changes.push(Change::Keep(Arc::clone(last)));
             } else if let Some(new) = replace::successor(source, service, last, factory)? {
                 changes.push(Change::Create(new.into()));
             }
@@ -89,6 +93,17 @@ pub(super) fn update(
         }
     }
     Ok(changes)
+}
+
+/// Returns true if a start-first update finds a task of the last good spec about to run, as after a
+/// crash. If the new image is mistyped, that task is the only one that can serve.
+fn is_worth_keeping(source: &impl Source, slot: &Slot, old: &Task) -> Result<bool, StoreError> {
+    Ok(is_start_first(&slot.service)
+        && task::is_runnable(old)
+        && !task::has_stopped(old)
+        && Succession::of(old).is_none()
+        && target::of(source, &slot.service, Occasion::Restart(old, &slot.tasks))?
+            .keeps_spec_of(old))
 }
 
 /// Returns true if `last` failed for good before the update in progress began, or was resumed. The

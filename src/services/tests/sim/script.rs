@@ -35,6 +35,7 @@
 //! | `join NODE [hostname=NAME] [arch=MACHINE]` | adds a host |
 //! | `unplug`, `plug-in`, `power-off`, `shut-down`, `boot`, `destroy NODE...` | changes hosts |
 //! | `prune`, `no-registry`, `registry NODE...` | deletes prepared containers; makes pulls fail, or work |
+//! | `break SERVICE IMAGE` | makes new containers of that release crash |
 //! | `take-port NODE PORT`, `resize NODE CPUS` | takes a port or processors from tasks |
 //! | `plugins NODE [LIMIT]`, `no-plugins NODE` | enables its CSI plugins, or disables them |
 //! | `volume ...` | acts on cluster volumes; see [`volumes`] |
@@ -225,6 +226,12 @@ async fn run_command(sim: &mut Simulation, command: &Command) -> ScriptResult<St
                 .filter(|it| it.status().state() == TaskState::Running);
             if let Some(task) = running.find(|it| service_name(it) == service) {
                 change_host(sim, id, |host| host.forge_report(task));
+            }
+        }
+        "break" => {
+            let release = (word(args)?.to_owned(), word(args)?.to_owned());
+            for host in sim.model.lock().hosts.values_mut() {
+                host.broken_releases.insert(release.clone());
             }
         }
         "take-port" => {

@@ -94,12 +94,20 @@ impl ControlService {
 
 pub(crate) fn update(
     tx: &mut Tx,
-    change: ServiceUpdate,
+    mut change: ServiceUpdate,
     ports: &PortClaim,
 ) -> ControlResult<Arc<Service>> {
     check_networks(tx, &change.spec)?;
     let mut service = fetch_for_update::<Service>(tx, &change.id)?;
     let old = service.spec.clone().unwrap_or_default();
+    // After an update that changed nothing, Docker's previous spec equals the spec.
+    if change.rollback
+        && service.previous_spec.is_none()
+        && Workload::of(&service).hold.is_none()
+        && rollout::stored::is_repeated(&*tx, &service)?
+    {
+        (change.spec, change.rollback) = (old.clone(), false);
+    }
     let new = if change.rollback {
         service.previous_spec()
     } else {

@@ -6,6 +6,7 @@ use std::fmt;
 use super::outcomes::{Container, HOST_LOSSES, Measure, Outcome, Outcomes, service_of};
 use super::story::Story;
 use super::timeline::{Event, Kind, Timeline};
+use crate::services::model::tasks::lifecycle::SETTLING_TIME;
 
 /// A way in which we are worse than Docker on purpose. `docs/compatibility.md` gives the reason.
 struct Exception {
@@ -14,15 +15,22 @@ struct Exception {
     applies: fn(service: &str, story: &Story, docker: &Timeline, ours: &Timeline) -> bool,
 }
 
-const EXCEPTIONS: &[Exception] = &[Exception {
-    name: "waits-for-data",
-    measures: &[
-        Measure::BelowScale,
-        Measure::OldRelease,
-        Measure::UpdateHangs,
-    ],
-    applies: waits_for_data,
-}];
+const EXCEPTIONS: &[Exception] = &[
+    Exception {
+        name: "waits-for-data",
+        measures: &[
+            Measure::BelowScale,
+            Measure::OldRelease,
+            Measure::UpdateHangs,
+        ],
+        applies: waits_for_data,
+    },
+    Exception {
+        name: "returns-to-what-worked",
+        measures: &[Measure::OldRelease],
+        applies: skips_unproven_release,
+    },
+];
 
 /// Returns true if the story has kept the service from its host, and only Docker has moved it away
 /// from its data. The second alone would excuse too much, since Docker moves tasks in any update.
@@ -51,6 +59,27 @@ fn waits_for_data(service: &str, story: &Story, docker: &Timeline, ours: &Timeli
         .any(|it| it.starts_with(&format!("update {service} ")) && it.contains("not-on="));
     (is_excluded || starts.any(loses_host))
         && moves_without_data(service, docker) > moves_without_data(service, ours)
+}
+
+/// Returns true if the service was rolled back, and one of its updates had been superseded before it
+/// served in every slot. Docker returns to that update, which is only by luck the better release.
+fn skips_unproven_release(service: &str, _: &Story, _: &Timeline, ours: &Timeline) -> bool {
+    let events = |kind| Vec::from_iter(ours.events(kind).filter(|it| service_of(it) == service));
+    let [requests, states, starts, ups] =
+        [Kind::Asked, Kind::Service, Kind::Start, Kind::Up].map(events);
+    requests.windows(2).skip(1).any(|pair| {
+        let (release, superseded_at) = (&pair[0].details[0], pair[1].at);
+        let settled = ups.iter().filter(|up| {
+            up.at + SETTLING_TIME.as_secs_f64() < superseded_at
+                && starts
+                    .iter()
+                    .any(|it| it.subject == up.subject && it.details[1] == *release)
+        });
+        let rollback = states
+            .iter()
+            .find(|it| it.at >= superseded_at && it.details[1].starts_with("rollback"));
+        rollback.is_some_and(|it| settled.count() < it.details[0].parse::<usize>().unwrap_or(1))
+    })
 }
 
 /// Returns true if a lost host has come back, and the service has not started since.

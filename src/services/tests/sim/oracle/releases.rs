@@ -34,7 +34,8 @@ pub(crate) struct Releases {
     /// The releases for which a task has been created.
     tried: BTreeSet<Release>,
     /// The releases that the managers may take for good: the first of a service, and those that
-    /// were never tried, completed with nothing left to run, or were chosen by a manual rollback.
+    /// were never tried, completed with nothing left to run, were chosen by a manual rollback, or
+    /// were serving in every slot when the next release came.
     /// A bad image gets here in no other way, since none of its containers keeps running.
     accepted: BTreeSet<Release>,
     /// The time of the last change to a service or its tasks, by service ID.
@@ -99,7 +100,12 @@ impl Releases {
 
     fn judge_rollback(&mut self, old: &Service, new: &Service, facts: &Facts, trace: &mut Trace) {
         let has_new_spec = old.spec != new.spec;
-        if has_new_spec && !self.tried.contains(&release(old)) {
+        let serving = facts
+            .tasks_of(old)
+            .filter(|it| is_serving(it) && is_current(it, old));
+        let is_healthy = old.spec().task != new.spec().task
+            && serving.count() as u64 >= replicas(old).unwrap_or(1).max(1);
+        if has_new_spec && (is_healthy || !self.tried.contains(&release(old))) {
             self.accepted.insert(release(old));
         }
         let is_rollback = has_new_spec
