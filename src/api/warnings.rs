@@ -5,7 +5,7 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 const METADATA_WARNING: &str = "swarm-warning-bin";
 
 /// Limits that keep the warnings well within the 16 KiB of headers that clients accept.
-const WARNINGS_MAX: usize = 6;
+pub(crate) const WARNINGS_MAX: usize = 6;
 const WARNING_BYTES_MAX: usize = 1000;
 
 pub(crate) fn attach(metadata: &mut MetadataMap, warnings: &[String]) {

@@ -134,7 +134,7 @@ fn old_container_runs_until_the_new_one_exists() {
     if !engine_available() {
         return;
     }
-    let site = Site::start(Setup::Pair, /* pull_seconds */ 0);
+    let mut site = Site::start(Setup::Pair, /* pull_seconds */ 0);
     site.create("", IMAGE);
     site.update(&format!("--image {}", site.publish("1")));
     site.assert_prepared_first(2);
@@ -160,7 +160,94 @@ fn old_container_runs_until_the_new_one_exists() {
     }
     assert_eq!(site.containers(), before);
 
+    let earlier = format!(
+        "on an earlier release: app.1 ({})",
+        site.registry.image("2")
+    );
+    for command in [
+        STATUS,
+        "swarmctl service ls 2>&1",
+        "swarmctl service explain app",
+    ] {
+        assert_contains(&site.manager.sh(command), &earlier);
+    }
+    let log = site.manager.swarmd().read_log().join("\n");
+    assert_contains(&log, r#"name="app" outcome="paused""#);
+
     pruned_successor_is_replaced_at_once(&site);
+    release_command_warns_of_its_tag_and_is_not_listed(&site);
+    removed_secret_reaches_no_new_container(&site);
+    node_that_is_drained_and_removed_is_empty(&site);
+}
+
+fn release_command_warns_of_its_tag_and_is_not_listed(site: &Site) {
+    let update = "docker service update -d --label-add swarmmanager.release-command=true app 2>&1";
+    assert_contains(&site.manager.sh(update), "cannot hold back image");
+    site.manager.wait_output(
+        "docker service ps --format {{.Node}} app.release | grep -c .",
+        "1",
+    );
+    let tasks = site.manager.sh("docker node ps $(docker node ls -q)");
+    assert!(
+        tasks.contains("app.1") && !tasks.contains("app.release"),
+        "{tasks}"
+    );
+}
+
+fn removed_secret_reaches_no_new_container(site: &Site) {
+    site.manager.sh("echo value | docker secret create leak -");
+    site.create(
+        "--secret leak --constraint node.role==manager --restart-delay 0s",
+        IMAGE,
+    );
+    site.update("--secret-rm leak --constraint-add node.id==typo");
+    site.manager
+        .sh("docker secret rm leak; docker kill $(docker ps -q)");
+    // A restart would be created in the transaction that gives up the killed task.
+    site.manager.wait_output(
+        "docker service ps -q -f desired-state=shutdown app | wc -l",
+        "1",
+    );
+    let specs = site
+        .manager
+        .sh("docker inspect -f '{{json .Spec}}' $(docker service ps -q app)");
+    assert_eq!(
+        specs.lines().filter(|it| it.contains("leak")).count(),
+        1,
+        "{specs}"
+    );
+}
+
+fn node_that_is_drained_and_removed_is_empty(site: &Site) {
+    site.create(
+        "--mode global --update-order start-first --constraint node.role==worker",
+        IMAGE,
+    );
+    site.manager.sh(&format!(
+        "node=$(docker node ls -q -f role=worker); {DOCKER_DRAIN} $node; docker node rm -f $node"
+    ));
+    site.worker.wait_output("docker ps -q", "");
+}
+
+#[test]
+fn successor_starts_although_the_drained_manager_is_turned_off() {
+    if !engine_available() {
+        return;
+    }
+    let mut site = Site::start(Setup::Pair, /* pull_seconds */ 12);
+    let image = site.publish("1");
+    site.manager.sh("docker network create -d overlay front");
+    site.create("--network front --constraint node.role==manager", &image);
+    site.update("--constraint-rm node.role==manager");
+    site.drain(DOCKER_DRAIN);
+    site.manager.wait_output(
+        "docker service ps -f desired-state=running --format {{.Node}} app | wc -l; docker ps -q",
+        "1",
+    );
+    // This is the sleep of a maintenance script, which ends during the worker's pull.
+    site.manager.sh("sleep 4");
+    site.manager.power_off();
+    site.worker.wait_output("docker ps -q | wc -l", "1");
 }
 
 fn docker_drain_waits_for_no_successor(site: &Site) {

@@ -3,6 +3,7 @@
 use axum::response::Response;
 
 use super::response::{array, retain};
+use crate::api::release::{is_attempt, selects_owned};
 use crate::api::types::*;
 use crate::docker_api::client::Client;
 use crate::docker_api::error::Result;
@@ -40,9 +41,18 @@ pub(crate) async fn list(client: Client, call: &Call) -> Result<Response> {
     for reference in filters.get("node") {
         rpc_filters.node_ids.push(client.node(reference).await?.id);
     }
+    // The tasks of a release command are listed only on request, like its job. Clients such as
+    // Prometheus look up each task's service in the list of services.
+    let lists_attempts = !rpc_filters.service_ids.is_empty()
+        || !rpc_filters.id_prefixes.is_empty()
+        || selects_owned(&rpc_filters.labels);
     let request = ListTasksRequest {
         filters: Some(rpc_filters),
     };
-    let matches = move |task: &Task| filters.allows_runtime(runtime_name(task.spec.as_ref()));
+    let matches = move |task: &Task| {
+        let names_job = |name: &String| name.starts_with(&task.service_annotations().name);
+        filters.allows_runtime(runtime_name(task.spec.as_ref()))
+            && (lists_attempts || !is_attempt(task) || filters.get("name").iter().any(names_job))
+    };
     array(retain(client.pages(request).await?, matches)).await
 }

@@ -11,13 +11,15 @@ use std::time::Duration;
 use prost_types::Timestamp;
 
 use super::facts::{StopKind, TaskFacts};
-use super::rollout::is_outdated;
+use super::rollout::earlier::EarlierReplicas;
+use super::rollout::status::state_name;
+use super::rollout::{has_unfinished_update, is_outdated};
 use super::tasks::eligibility::{Eligibility, NodeRequirements};
 use super::tasks::failures::{Failures, has_succeeded};
 use super::tasks::history::has_exited;
 use super::tasks::lifecycle::SlotKey;
 use super::workload::{Workload, is_stale_iteration, iteration};
-use crate::api::task::{self, ASSIGNED, COMPLETE, READY, REMOVE, RUNNING};
+use crate::api::task::{self, ASSIGNED, COMPLETE, FAILED, READY, REJECTED, REMOVE, RUNNING};
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{Node, Service, Task, TaskState};
 use crate::storage::tables::counts::TaskCounts;
@@ -139,6 +141,26 @@ impl Progress {
     pub(crate) fn unfilled(self) -> u64 {
         self.desired.saturating_sub(self.active)
     }
+}
+
+/// Like [`EarlierReplicas::read`], for a list of all services. It reads tasks only if an update may
+/// have left some behind, which takes a successor that has failed or waits, or a paused node.
+pub(crate) fn earlier_replicas(
+    view: &ReadTx,
+    service: &Service,
+    nodes: &Nodes,
+) -> Result<Option<EarlierReplicas>, StoreError> {
+    let troubled = view
+        .task_counts_of_service(&service.id)
+        .sum(|desired, state| {
+            matches!(state, COMPLETE | FAILED | REJECTED) || (desired <= RUNNING && state < RUNNING)
+        });
+    let was_updated = service.previous_spec.is_some() || state_name(service).is_some();
+    let has_obstacle = troubled > 0 || nodes.paused_by_service.contains_key(&service.id);
+    if has_unfinished_update(service) || (was_updated && has_obstacle) {
+        return EarlierReplicas::read(view, service);
+    }
+    Ok(None)
 }
 
 /// Counts the tasks of a job's current iteration. Also returns the IDs of the nodes that have an

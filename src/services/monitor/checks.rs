@@ -27,6 +27,7 @@ use crate::services::model::facts::Lack;
 use crate::services::model::remedy::{
     ManagerRemedy, NodeRef, Quoted, Rejoin, Remedy, Report, Retry, TaskRemedy,
 };
+use crate::services::model::rollout::policy::Policy;
 use crate::services::model::tasks::failures::{self, CRASH_LOOP_FAILURES};
 use crate::services::model::wait::Cause;
 use crate::services::model::workload::{Phase, Workload, phase_message};
@@ -60,6 +61,8 @@ const CERTIFICATE_LEFT_PERCENT: i64 = 15;
 const CERTIFICATE_NOTICE_SECS_MAX: i64 = 90 * DAY;
 /// Time after a service update during which replicas may have no task, or their tasks no node.
 const PENDING_SECS_MAX: i64 = 30;
+/// Time beyond its delay for which an update may leave old replicas without making progress.
+const UPDATE_IDLE_SECS_MAX: i64 = 10 * 60;
 /// With at least this restart delay, successful exits count as periodic runs, not a crash loop.
 const PERIODIC_DELAY_SECS: i64 = MINUTE;
 /// Maximum findings listed per check. The rest are counted in one additional finding.
@@ -1213,13 +1216,18 @@ impl Checks<'_> {
     }
 
     fn rollout(&mut self, service: &ServiceFacts) {
-        let Some(state) = service.rollout() else {
+        if service.rollout().is_none() && service.earlier.is_none() {
             return;
-        };
-        let name = service.name();
+        }
+        let (name, state) = (service.name(), Phase::of(&service.service));
+        let idle_secs = service
+            .earlier
+            .as_ref()
+            .map_or(0, |it| self.facts.workload.now - it.progressed_at);
+        let delay_secs = Policy::of(&service.service, /* slots */ 1).delay.as_secs() as i64;
         let is_held = Workload::of(&service.service).hold.is_some();
         let (kind, remedy) = match state {
-            Phase::RollingBack | Phase::RollbackPaused => (
+            Phase::RollingBack | Phase::RollbackPaused | Phase::RolledBack => (
                 "rollback",
                 Remedy::Update {
                     service: name.into(),
@@ -1241,6 +1249,7 @@ impl Checks<'_> {
         let cause = match (state, overdue) {
             _ if has_command_failed => "is paused because its release command failed".to_owned(),
             (Phase::Paused | Phase::RollbackPaused, _) => "is paused after a failure".to_owned(),
+            (Phase::Completed | Phase::RolledBack | Phase::Unchanged, _) => "has ended".to_owned(),
             (_, Some((task, age))) => {
                 let age = format_duration(age);
                 format!(
@@ -1248,9 +1257,13 @@ impl Checks<'_> {
                     short_task_name(task)
                 )
             }
+            (_, None) if idle_secs - delay_secs >= UPDATE_IDLE_SECS_MAX => {
+                format!("has made no progress for {}", format_duration(idle_secs))
+            }
             (_, None) => return,
         };
-        let message = format!("the {kind} of service {name} {cause}");
+        let mut message = format!("the {kind} of service {name} {cause}");
+        message.extend(service.earlier.iter().map(|it| format!("; still {it}")));
         let mut fix = if has_command_failed {
             let job = release::job_name(name);
             Vec::from(investigate(&job, Report::Logs, Retry::Deploy))

@@ -175,7 +175,9 @@ pub(super) enum Kind {
     /// Warning. The restart policy leaves a failed or lost task of a service or job down, and the
     /// service has not changed for 30 s.
     RestartsExhausted,
-    /// Warning. An update is paused, or one of its tasks has waited long enough for a finding.
+    /// Warning. An update is paused, or one of its tasks has waited long enough for a finding. Or a
+    /// replica runs an earlier release although the update has ended, or has made no progress for
+    /// ten minutes.
     UpdateBlocked,
     /// Warning. The last run of a [scheduled job](../stacks.md#scheduled-jobs) failed.
     JobFailed,

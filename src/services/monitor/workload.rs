@@ -26,9 +26,10 @@ use crate::api::{naming, pair};
 use crate::services::model::cluster::default_cluster;
 use crate::services::model::cron;
 use crate::services::model::diagnosis::Diagnosis;
-use crate::services::model::progress::{Nodes, Progress, TaskScan};
+use crate::services::model::progress::{Nodes, Progress, TaskScan, earlier_replicas};
 use crate::services::model::remedy::{NodeNames, Remedy};
 use crate::services::model::rollout::dependencies::{self, Ignored};
+use crate::services::model::rollout::earlier::EarlierReplicas;
 use crate::services::model::rollout::has_unfinished_update;
 use crate::services::model::volumes::homes::Homes;
 use crate::services::model::volumes::spec::Affinity;
@@ -88,6 +89,7 @@ pub(super) struct ServiceFacts {
     pub progress: Progress,
     /// May be empty unless the service has an unfinished update, or starting or exited tasks.
     pub scan: TaskScan,
+    pub earlier: Option<EarlierReplicas>,
     /// The number of tasks that have no node yet.
     pub pending: BTreeMap<PendingReason, u64>,
     /// The reasons why tasks are not running, most urgent first, each with its number of tasks.
@@ -315,6 +317,7 @@ fn service_facts(
         return Ok(facts);
     }
     facts.progress = Progress::of(view, service, nodes)?;
+    facts.earlier = earlier_replicas(view, service, nodes)?;
     let starting_or_exited = counts.sum(|desired, state| match state {
         FAILED | REJECTED => true,
         COMPLETE => !is_job,

@@ -81,7 +81,12 @@ pub async fn run(context: &mut Context, args: &ListArgs) -> anyhow::Result<()> {
     };
     let request = request_with_flag(request, Some(METADATA_PROGRESS));
     let response = context.control.list_service_statuses(request).await?;
-    let with_statuses = services.into_iter().zip(response.into_inner().statuses);
+    let response = if args.quiet {
+        response.into_inner()
+    } else {
+        super::print_warnings(response)
+    };
+    let with_statuses = services.into_iter().zip(response.statuses);
     let mut rows: Vec<_> = with_statuses
         .map(|(service, status)| row(service, &status, args))
         .collect();

@@ -172,7 +172,12 @@ async fn scale_up(
     data: &BTreeMap<u64, SlotData>,
     missing: u64,
 ) -> Result<(), StoreError> {
-    info!(service = service.id, count = missing, "creating tasks");
+    info!(
+        service = service.id,
+        name = service.spec().annotations().name,
+        count = missing,
+        "creating tasks"
+    );
     let count = missing.min(CREATIONS_MAX);
     let free = slots::to_fill(&slots, data, count as usize);
     let is_resuming = slots.unused.values().any(|tasks| is_suspended_slot(tasks));
@@ -242,7 +247,12 @@ async fn scale_down(
     surplus: &[u64],
 ) -> Result<(), StoreError> {
     let count = surplus.len();
-    info!(service = service.id, count, "removing tasks");
+    info!(
+        service = service.id,
+        name = service.spec().annotations().name,
+        count,
+        "removing tasks"
+    );
     let tasks = surplus.iter().filter_map(|slot| slots.occupied.get(slot));
     let ids: Vec<&String> = tasks.flatten().map(|task| &task.id).collect();
     update_items(batch, "remove a task", &ids, |tx, id| {

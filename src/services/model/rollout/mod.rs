@@ -7,6 +7,7 @@
 //! slot should run.
 
 pub mod dependencies;
+pub(crate) mod earlier;
 pub(crate) mod evidence;
 pub(crate) mod fallback;
 pub(crate) mod hold;
@@ -19,7 +20,7 @@ pub(crate) mod stored;
 pub(crate) mod target;
 
 use prost_types::Timestamp;
-use tracing::warn;
+use tracing::{info, warn};
 
 use super::registries::adopt_credential;
 use super::volumes::tasks::before_new_spec;
@@ -31,6 +32,7 @@ use crate::api::types::service_spec::Mode;
 use crate::api::types::{Node, Service, ServiceSpec, Task};
 use crate::api::{stack, task};
 use crate::storage::{By, Source, StoreError, Tx};
+use earlier::EarlierReplicas;
 use evidence::{Evidence, awaits_success_status};
 use outdated::{has_new_template, task_of_previous_spec};
 use status::StatusChange;
@@ -136,7 +138,8 @@ pub(crate) fn begins_with_new_task(service: &Service) -> bool {
 }
 
 /// Applies a status change. Any change but `Begin` is also added to the service's update history,
-/// and its message names the cause of the failure or else the paused nodes that were skipped.
+/// and its message names the cause of the failure or else the paused nodes that were skipped. It
+/// also names the replicas that are left on an earlier release.
 pub(crate) fn write_status(
     tx: &mut Tx,
     before: &Service,
@@ -160,6 +163,7 @@ pub(crate) fn write_status(
             let cause = records::failure_cause(task);
             warn!(
                 service = service.id,
+                name = service.spec().annotations().name,
                 task = task.id,
                 node = task.node_id,
                 cause,
@@ -169,9 +173,25 @@ pub(crate) fn write_status(
         }
         None => describe_skipped_nodes(&*tx, before)?,
     };
+    let is_clean = detail.is_none() && matches!(change, StatusChange::Complete { failures: 0, .. });
     if let Some(detail) = detail {
         status::add_detail(&mut service, &detail);
     }
+    if !is_clean
+        && !is_rolling_back(&service)
+        && let Some(earlier) = EarlierReplicas::read(&*tx, &service)?
+    {
+        status::add_detail(&mut service, &format!("left {earlier}"));
+    }
+    let outcome = status::state_name(&service)
+        .unwrap_or_default()
+        .to_lowercase();
+    info!(
+        service = service.id,
+        name = service.spec().annotations().name,
+        outcome,
+        "update ended"
+    );
     let has_failed = matches!(change, StatusChange::Complete { has_failed, .. } if *has_failed);
     let failed_task = failed_task.as_deref();
     records::append(tx, before, &service, has_failed, failed_task, now)?;

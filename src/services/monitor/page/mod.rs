@@ -191,6 +191,7 @@ fn service_json(service: &ServiceFacts) -> Value {
         "waits": Value::from_iter(waits),
         "data": Value::from_iter(left),
         "rollout": rollout,
+        "earlier": service.earlier.as_ref().map(|it| format!("still {it}")),
     })
 }
 

@@ -10,6 +10,7 @@ use crate::api::task;
 use crate::api::types::{Service, Task};
 use crate::services::model::progress::Nodes;
 use crate::services::model::remedy::TaskRemedy;
+use crate::services::model::rollout::earlier::EarlierReplicas;
 use crate::services::model::rollout::revoked::revoked_secret;
 use crate::services::model::rollout::status::{show_if_stopped, state_name};
 use crate::services::model::rollout::{dependencies, describe_skipped_nodes, is_paused};
@@ -72,6 +73,9 @@ pub(super) fn explain(
         }
     }
     let view = context.view;
+    if let Some(earlier) = EarlierReplicas::read(view, service)? {
+        explanation.summary += &format!("; still {earlier}");
+    }
     let skipped = describe_skipped_nodes(view, service)?;
     if let Some(skipped) = skipped {
         explanation.summary += &format!("; the update {skipped}");

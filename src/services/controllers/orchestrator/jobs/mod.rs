@@ -184,6 +184,7 @@ async fn load_iteration(
     if !stale_task_ids.is_empty() {
         info!(
             service = service.id,
+            name = service.spec().annotations().name,
             iteration,
             count = stale_task_ids.len(),
             "removing tasks of other iterations of a job"
@@ -272,14 +273,19 @@ async fn fill_slots(
         Ok(count) => count,
         Err(error) => {
             error!(
-                service = service.id,
+                service = service.id, name = service.spec().annotations().name,
                 %error,
                 "skipping inconsistent job; update it to start a new iteration"
             );
             return Ok(());
         }
     };
-    info!(service = service.id, count, "creating tasks of a job");
+    info!(
+        service = service.id,
+        name = service.spec().annotations().name,
+        count,
+        "creating tasks of a job"
+    );
     let mut batch = store.batch();
     let free = progress.lowest_free_slots(count.min(CREATIONS_MAX));
     let filled = create_in_slots(&mut batch, service, &free, &pass.factory).await?;

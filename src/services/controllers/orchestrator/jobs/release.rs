@@ -72,7 +72,11 @@ fn begin_run_if_due(tx: &mut Tx, owner: &Service, old: Option<&Service>) -> Resu
     if !Workload::of(owner).awaits_command() {
         return Ok(());
     }
-    info!(service = owner.id, "preparing the release command");
+    info!(
+        service = owner.id,
+        name = owner.spec().annotations().name,
+        "preparing the release command"
+    );
     let index = old.and_then(iteration).map_or(0, |last| last.index + 1);
     let mut job = old.cloned().unwrap_or_default();
     job.spec = Some(spec::for_run(owner));
@@ -186,17 +190,30 @@ fn end_run(
     set_idle(job, now);
     match outcome {
         Outcome::Succeeded => {
-            info!(service = owner.id, "the release command has succeeded");
+            info!(
+                service = owner.id,
+                name = owner.spec().annotations().name,
+                "the release command has succeeded"
+            );
             rollout::hold::lift(tx, owner, job.spec_version.unwrap_or_default().index, now)?;
         }
         Outcome::Failed(cause) => {
-            warn!(service = owner.id, cause, "the release command has failed");
+            warn!(
+                service = owner.id,
+                name = owner.spec().annotations().name,
+                cause,
+                "the release command has failed"
+            );
             set_failed(job, &cause, now);
             if release::is_awaited(job, owner) {
                 rollout::write_status(tx, owner, &StatusChange::PauseHeld { cause }, now)?;
             }
         }
-        Outcome::Cancelled => info!(service = owner.id, "cancelled the release command"),
+        Outcome::Cancelled => info!(
+            service = owner.id,
+            name = owner.spec().annotations().name,
+            "cancelled the release command"
+        ),
     }
     Ok(())
 }

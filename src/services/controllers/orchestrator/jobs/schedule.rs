@@ -222,7 +222,12 @@ fn serve(
     let first = schedule.next_after(state.served)?;
     match schedule.last_in(state.served.max(now - LATE_SECS_MAX), now) {
         Some(time) if !is_busy => {
-            info!(service = service.id, time, "starting a scheduled run");
+            info!(
+                service = service.id,
+                name = service.spec().annotations().name,
+                time,
+                "starting a scheduled run"
+            );
             (state.served, state.started) = (time, now);
             let (seconds, nanos) = (time, 0);
             start_run(service, Timestamp { seconds, nanos });

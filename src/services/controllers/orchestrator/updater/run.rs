@@ -142,7 +142,12 @@ impl Run {
         let service = survey.service;
         let slots_to_update = survey.outdated.len() + survey.unplaced.len() + survey.starting.len();
         let policy = Policy::of(&service, slots_to_update);
-        info!(service = service.id, slots = slots_to_update, "updating");
+        info!(
+            service = service.id,
+            name = service.spec().annotations().name,
+            slots = slots_to_update,
+            "updating"
+        );
         let mut run = Run {
             total_slots: if is_resumed {
                 survey.slot_count
@@ -523,6 +528,7 @@ impl Run {
         let task_id = task_id.to_owned();
         info!(
             service = self.service.id,
+            name = self.service.spec().annotations().name,
             failures = self.monitor.failed_slot_count(),
             slots = self.total_slots,
             "too many new tasks have failed"
@@ -672,6 +678,7 @@ impl Run {
             .get_or_insert_with(|| GaugeGuard::new(&metrics::STALLED));
         warn!(
             service = self.service.id,
+            name = self.service.spec().annotations().name,
             waiting_s = now.duration_since(self.progressed_at).as_secs(),
             tasks = self.monitor.starting_count().max(self.counted_tasks.len()),
             "update is waiting for new tasks to start; see `swarmctl service explain`"

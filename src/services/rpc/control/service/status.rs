@@ -10,7 +10,8 @@ use crate::api::task::{READY, RUNNING};
 use crate::api::types::list_service_statuses_response::ServiceStatus;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::*;
-use crate::services::model::progress::{Nodes, Progress};
+use crate::api::warnings::{self, WARNINGS_MAX};
+use crate::services::model::progress::{Nodes, Progress, earlier_replicas};
 use crate::services::rpc::control::error::ControlResult;
 use crate::services::rpc::control::{ControlService, METADATA_PROGRESS};
 use crate::storage::{By, ReadTx};
@@ -23,7 +24,7 @@ impl ControlService {
     ) -> ControlResult<Response<ListServiceStatusesResponse>> {
         let wants_progress = request.metadata().contains_key(METADATA_PROGRESS);
         let request = request.into_inner();
-        self.list(move |tx| {
+        let response = self.list(move |tx| {
             let nodes = wants_progress.then(|| Nodes::read(tx)).transpose()?;
             let mut cache: HashMap<&str, ServiceStatus> = HashMap::new();
             let mut statuses = Vec::with_capacity(request.services.len());
@@ -34,10 +35,39 @@ impl ControlService {
                 };
                 statuses.push(status.clone());
             }
-            Ok(ListServiceStatusesResponse { statuses })
-        })
-        .await
+            let texts = match &nodes {
+                Some(nodes) => describe_earlier_replicas(tx, cache.into_keys(), nodes)?,
+                None => Vec::new(),
+            };
+            Ok((statuses, texts))
+        });
+        let mut response = response.await?;
+        let texts = std::mem::take(&mut response.get_mut().1);
+        warnings::attach(response.metadata_mut(), &texts);
+        Ok(response.map(|(statuses, _)| ListServiceStatusesResponse { statuses }))
     }
+}
+
+/// Returns the warnings about replicas that run an earlier release, which the counts do not show.
+fn describe_earlier_replicas<'a>(
+    tx: &ReadTx,
+    service_ids: impl Iterator<Item = &'a str>,
+    nodes: &Nodes,
+) -> ControlResult<Vec<String>> {
+    let mut texts = Vec::new();
+    for id in service_ids {
+        if let Some(service) = tx.get::<Service>(id)? {
+            texts.extend(earlier_replicas(tx, &service, nodes)?.map(|it| format!("still {it}")));
+        }
+    }
+    texts.sort();
+    if texts.len() > WARNINGS_MAX {
+        let others = texts.split_off(WARNINGS_MAX - 1).len();
+        texts.push(format!(
+            "{others} more services have such replicas; see `swarmctl doctor`"
+        ));
+    }
+    Ok(texts)
 }
 
 /// Counts a service's tasks. Without `nodes`, the desired count is SwarmKit's: a global service

@@ -42,6 +42,10 @@ pub(super) async fn respond<T>(
     let container = service.spec().task().container();
     let mut texts = Vec::from_iter(old.as_deref().and_then(|old| describe_stop(old, &service)));
     texts.extend(describe_failed_command(&service));
+    texts.extend(
+        old.as_deref()
+            .and_then(|old| describe_reused_tag(old, &service)),
+    );
     if store
         .view(restore::phase)
         .is_ok_and(|phase| phase.is_paused())
@@ -91,6 +95,22 @@ fn describe_failed_command(service: &Service) -> Option<String> {
         format!(
             "service {name} stays paused and gets no new replicas, because its release command \
              has failed; to run that again: docker service update --force {name}"
+        )
+    })
+}
+
+/// Warns if a new hold cannot keep an image back, because the old release has the same tag.
+fn describe_reused_tag(old: &Service, new: &Service) -> Option<String> {
+    let (name, image) = (
+        &new.spec().annotations().name,
+        &new.spec().task().container().image,
+    );
+    let (hold, old_hold) = (Workload::of(new).hold?, Workload::of(old).hold);
+    let is_reused = new.previous_spec().task().container().image == *image;
+    (old_hold != Some(hold) && is_reused && !image.contains("sha256:")).then(|| {
+        format!(
+            "service {name} cannot hold back image {image} for its release command: an old task \
+             that restarts gets whatever that tag names now; use a new tag or a digest"
         )
     })
 }
