@@ -114,6 +114,10 @@ facts! {
     /// The thing that the allocator lacks for the task, as a code such as `free-address`.
     lack: Option<Lack> = "swarmmanager.lacks", parse, display;
 
+    /// The IDs of the nodes to try first: the replica's last node after another has rejected it, or
+    /// the nodes that have an address in a subnet which has none left.
+    preferred_nodes: Option<Cow<'a, str>> = "swarmmanager.preferred-nodes", borrow, display;
+
     /// The time from the creation of a prepared task until it may start: zero, the policy's restart
     /// delay, a backoff, or what is left of the delay when a node is marked down.
     own_delay: Option<Duration> = "swarmmanager.restart-delay", parse_duration, format_duration;
@@ -473,6 +477,7 @@ mod tests {
             ("interrupted", ""),
             ("note", "left its data"),
             ("lacks", "free-address"),
+            ("preferred-nodes", "n1 n2"),
             ("restart-delay", "0s"),
             ("volumes-released", "true"),
             ("replaces", "t1 drain stop-first n2 n1"),
@@ -493,6 +498,7 @@ mod tests {
             interruption: Some(Interruption::WhileRunning),
             note: Some("left its data".into()),
             lack: Some(Lack::FreeAddress),
+            preferred_nodes: Some("n1 n2".into()),
             own_delay: Some(Duration::ZERO),
             is_released: true,
             succession: Some(Succession {

@@ -200,6 +200,12 @@ impl State {
     fn place_group(&mut self, group: &mut Group, pass: &mut PassState) {
         let (service, version) = &group.key;
         let key_inputs = self.sort_key_inputs(service, version.unwrap_or(0), pass.now);
+        while !pass.is_exhausted()
+            && let Some((index, placement)) = self.best_preferred(&key_inputs, &group.requirements)
+            && let Some((_, task_id)) = group.tasks.pop_first()
+        {
+            self.assign(task_id, service, index, placement, pass);
+        }
         let mut candidates = Candidates::new(key_inputs, &group.requirements.spread, &self.nodes);
         let mut rejections: Vec<Option<Filter>> = vec![None; self.nodes.index_count()];
         while !group.tasks.is_empty() {
@@ -223,6 +229,19 @@ impl State {
             self.assign(task_id, service, index, placement, pass);
             candidates.requeue(&self.nodes, index);
         }
+    }
+
+    /// Returns the best of a task's preferred nodes, if it fits on any.
+    fn best_preferred(
+        &self,
+        inputs: &SortKeyInputs,
+        requirements: &Arc<Requirements>,
+    ) -> Option<(NodeIndex, Placement)> {
+        let preferred = inputs.sort(&self.nodes, &requirements.preferred_nodes);
+        preferred.into_iter().find_map(|index| {
+            let placement = try_node(&self.nodes, index, &inputs.service, requirements);
+            Some((index, placement.ok()?))
+        })
     }
 
     /// Places the tasks that fit on their home now, before a task of an older group that could run

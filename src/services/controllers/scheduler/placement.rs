@@ -37,6 +37,13 @@ pub(crate) struct SortKeyInputs {
 }
 
 impl SortKeyInputs {
+    /// Returns the nodes with these IDs, best first, but none on which the service keeps failing.
+    pub(super) fn sort(&self, nodes: &Nodes, ids: &[String]) -> Vec<NodeIndex> {
+        let keys = ids.iter().filter_map(|id| self.key(nodes, nodes.find(id)?));
+        let sorted = BTreeSet::from_iter(keys.filter(|key| key.failures == 0));
+        sorted.iter().map(|key| key.rank.index).collect()
+    }
+
     fn key(&self, nodes: &Nodes, index: NodeIndex) -> Option<SortKey> {
         Some(SortKey {
             failures: self.faulty.get(&index).copied().unwrap_or(0),

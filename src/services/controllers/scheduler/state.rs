@@ -8,6 +8,7 @@
 //! event of its commit arrives. Until then, older events for that task are ignored.
 //!
 //! A stop-first successor on its predecessor's node is charged only what it needs beyond that task.
+//! Any other prepared successor is charged in full, and its predecessor no longer counts as load.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -55,6 +56,8 @@ pub struct State {
     successors: BTreeMap<Arc<str>, Successor>,
     /// The IDs of those tasks, by the ID of their predecessor.
     successor_ids: HashMap<String, Arc<str>>,
+    /// The node that a replica is leaving, by the IDs of its service and of its placed successor.
+    vacated: BTreeMap<(Arc<str>, Arc<str>), NodeIndex>,
     /// The IDs of the placed tasks that have been told to stop, by node.
     stopping: HashMap<NodeIndex, BTreeSet<Arc<str>>>,
 }
@@ -283,9 +286,11 @@ impl State {
 
     /// Returns false if the task was not tracked as a successor.
     fn forget_successor(&mut self, task_id: &str) -> bool {
-        let Some(Successor { succession, .. }) = self.successors.remove(task_id) else {
+        let Some((id, successor)) = self.successors.remove_entry(task_id) else {
             return false;
         };
+        self.set_vacated(&successor.usage.service, &id, None);
+        let succession = successor.succession;
         let newest = self.successor_ids.get(&*succession.predecessor_id);
         if newest.is_some_and(|id| **id == *task_id) {
             self.successor_ids.remove(&*succession.predecessor_id);
@@ -312,7 +317,28 @@ impl State {
             usage = usage.beyond(old);
             generic::consume(&mut assigned, info.generic_of(old_id));
         }
+        let from = self.predecessor_of(id).map(|(_, from)| from);
+        self.set_vacated(&usage.service, id, from.filter(|_| usage.active));
         self.charge(id, usage, &assigned);
+    }
+
+    fn set_vacated(&mut self, service: &Arc<str>, id: &Arc<str>, from: Option<NodeIndex>) {
+        let key = (Arc::clone(service), Arc::clone(id));
+        if let Some(index) = self.vacated.remove(&key) {
+            self.nodes.add_leaving(index, -1);
+        }
+        if let Some(index) = from {
+            self.nodes.add_leaving(index, 1);
+            self.vacated.insert(key, index);
+        }
+    }
+
+    /// Iterates over the nodes that replicas of a service are leaving, once for each replica.
+    pub(super) fn vacated_by(&self, service: &Arc<str>) -> impl Iterator<Item = NodeIndex> {
+        let first = (Arc::clone(service), Arc::<str>::default());
+        let entries = self.vacated.range(first..);
+        let own = entries.take_while(move |(key, _)| key.0 == *service);
+        own.map(|(_, index)| *index)
     }
 
     /// Replaces what a placed task is charged on its node.

@@ -1,8 +1,11 @@
 //! The placement of tasks that [replace](crate::services::model::slot) a running one.
 //!
+//! A successor is placed like a new task, with its predecessor not counted. Operators rely on that:
+//! after adding a node, they spread their services with `docker service update --force`. The old
+//! node wins only a complete tie, since it probably has most of the image.
+//!
 //! A stop-first successor never runs beside its predecessor, so it can be placed *in place*: on the
-//! same node, with the ports, resources and cluster volumes that the predecessor still holds. That
-//! node wins a tie, since it probably has most of the image.
+//! same node, with the ports, resources and cluster volumes that the predecessor still holds.
 //!
 //! Keeping old tasks running must not block an update that stopping them would let through. For
 //! example, two services on one node may swap their host ports. So at the end of a pass, the old
@@ -53,13 +56,29 @@ impl Scope {
     }
 }
 
-/// The nodes that can take a task of one group, and the spread of its service.
+/// The results of comparing nodes that the tasks of one group share.
 struct Ranking<'a> {
-    nodes: Vec<NodeIndex>,
+    /// The nodes that the filters have rejected.
+    unfit: HashSet<NodeIndex>,
     /// Counts a replica that is moving only on its new node.
     load: Load<'a>,
-    /// A lower bound on the service's tasks on any of the `nodes`.
+    /// A lower bound on the service's tasks on any node that is not `unfit`.
     fewest_tasks: i64,
+}
+
+/// A node's sort key for one successor. Lower is better, and earlier fields weigh more.
+#[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Cost {
+    /// The node has rejected an earlier successor, or a rebalance is to relieve it.
+    is_avoided: bool,
+    /// After a rejection, the node on which the service is known to work comes first.
+    is_unproven: bool,
+    failures: Option<usize>,
+    is_second_choice: bool,
+    /// See [`Load::score`].
+    spread: (Vec<i64>, i64),
+    lacks_volume: bool,
+    load: u32,
 }
 
 /// The waiting successors, by the node of their predecessor.
@@ -87,13 +106,7 @@ impl State {
             let Some(task) = self.queued_successor(id, requirements, &inputs) else {
                 return true;
             };
-            let Succession { trigger, order, .. } = task.succession;
-            if (trigger, order) == (Trigger::Update, Order::StartFirst)
-                && !task.succession.is_retry()
-            {
-                return true;
-            }
-            if order == Order::Exclusive && self.has_place_soon(&task) {
+            if task.succession.order == Order::Exclusive && self.has_place_soon(&task) {
                 held.insert(*arrival, task.id);
                 return false;
             }
@@ -144,10 +157,10 @@ impl State {
         let may_stay = task.succession.order != Order::StartFirst && task.scope.allows(task.from);
         let in_place = self.try_in_place(&task.id, &task.service, requirements);
         let in_place = in_place.filter(|_| may_stay);
-        let fewest_tasks = ranking.as_ref().map_or(0, |it| it.fewest_tasks);
-        if matches!(task.scope, Scope::Only(_))
-            || (in_place.is_some() && self.prefers_own_node(task, inputs, fewest_tasks))
-        {
+        // For any other node, a task with a volume of its own would have to stop before the pull.
+        let Succession { trigger, order, .. } = task.succession;
+        let has_own_volume = order == Order::Exclusive && trigger != Trigger::Rebalance;
+        if matches!(task.scope, Scope::Only(_)) || (has_own_volume && in_place.is_some()) {
             return Some((task.from, in_place?));
         }
 
@@ -156,30 +169,13 @@ impl State {
         let chosen = self.best_ranked(task, in_place, inputs, ranking);
         let to = chosen.as_ref().map_or(task.from, |(index, _)| *index);
         ranking.load.add(&self.nodes, to, 1);
-        let counts = ranking.nodes.iter().map(|at| ranking.load.on_node(*at));
-        ranking.fewest_tasks = counts.min().unwrap_or(i64::MAX);
+        ranking.fewest_tasks = ranking.fewest_tasks.min(ranking.load.on_node(task.from));
         chosen
     }
 
-    /// Returns true if no node can be better than the predecessor's, given that each has at least
-    /// `fewest_tasks` of the service. This spares most updates the ranking of all nodes.
-    fn prefers_own_node(&self, task: &Waiting, inputs: &SortKeyInputs, fewest_tasks: i64) -> bool {
-        let others_here = i64::from(self.nodes.service_tasks(&task.service, task.from)) - 1;
-        match (task.succession.trigger, task.succession.order) {
-            (Trigger::Rebalance, _) => false,
-            // For any other node, the old task would have to stop before the pull.
-            (_, Order::Exclusive) => true,
-            _ => {
-                !task.succession.is_retry()
-                    && !inputs.faulty.contains_key(&task.from)
-                    && task.requirements.spread.is_empty()
-                    && others_here <= fewest_tasks
-            }
-        }
-    }
-
-    /// Returns the best of the ranked nodes and the predecessor's place, and drops the nodes that
-    /// have filled up from the `ranking`.
+    /// Returns the node with the least [`Cost`]. It begins with the predecessor's, and tries the
+    /// others in the order of their load until none of the rest can be better. In a balanced
+    /// cluster, that ends the search at once.
     fn best_ranked(
         &self,
         task: &Waiting,
@@ -187,45 +183,72 @@ impl State {
         inputs: &SortKeyInputs,
         ranking: &mut Ranking<'_>,
     ) -> Option<(NodeIndex, Placement)> {
-        let rejected_on = task.succession.rejected_on.iter().flatten();
-        let mut avoided = Vec::from_iter(rejected_on.filter_map(|id| self.nodes.find(id)));
-        avoided.extend((task.succession.trigger == Trigger::Rebalance).then_some(task.from));
-        let own_node = in_place.is_some().then_some(task.from);
-        loop {
-            let candidates = ranking.nodes.iter().copied().chain(own_node);
-            let best = candidates.min_by_key(|&index| {
-                // After a rejection, the node on which the service is known to work comes first.
-                let is_proven = index == task.from && task.succession.is_retry();
-                let failures = inputs.faulty.get(&index).copied();
-                let risk = (avoided.contains(&index), !is_proven, failures);
-                let has_volume = matches!(&task.scope, Scope::Any(ties) if ties.contains(&index));
-                let tie = (index != task.from, !has_volume, self.nodes.rank_of(index));
-                (risk, ranking.load.score(&self.nodes, index), tie)
-            })?;
-            if own_node == Some(best) {
-                return own_node.zip(in_place);
+        let fit = |index| try_node(&self.nodes, index, &task.service, &task.requirements).ok();
+        let own_cost = self.cost(task, task.from, inputs, &ranking.load);
+        let own_place = in_place.or_else(|| fit(task.from));
+        let mut best = own_cost.zip(own_place.map(|placement| (task.from, placement)));
+        let mut fewest_tasks = i64::MAX;
+        for rank in self.nodes.ranked_after(None) {
+            let least = Cost {
+                is_unproven: task.succession.is_retry(),
+                spread: (Vec::new(), ranking.fewest_tasks),
+                load: rank.load,
+                ..Cost::default()
+            };
+            if best.as_ref().is_some_and(|(best, _)| *best <= least) {
+                return best.map(|(_, place)| place);
             }
-            match try_node(&self.nodes, best, &task.service, &task.requirements) {
-                Ok(placement) => return Some((best, placement)),
-                Err(_) => ranking.nodes.retain(|index| *index != best),
+            let index = rank.index;
+            if index == task.from || ranking.unfit.contains(&index) {
+                continue;
             }
+            let cost = self.cost(task, index, inputs, &ranking.load)?;
+            if best.as_ref().is_none_or(|(best, _)| cost < *best) {
+                let Some(placement) = fit(index) else {
+                    ranking.unfit.insert(index);
+                    continue;
+                };
+                best = Some((cost, (index, placement)));
+            }
+            fewest_tasks = fewest_tasks.min(ranking.load.on_node(index));
         }
+        ranking.fewest_tasks = fewest_tasks;
+        best.map(|(_, place)| place)
     }
 
-    fn rank<'a>(&self, service: &str, requirements: &'a Arc<Requirements>) -> Ranking<'a> {
+    /// Returns `None` if the node was removed.
+    fn cost(
+        &self,
+        task: &Waiting,
+        index: NodeIndex,
+        inputs: &SortKeyInputs,
+        load: &Load<'_>,
+    ) -> Option<Cost> {
+        let (id, rank) = (&*self.nodes.info(index)?.id, self.nodes.rank_of(index)?);
+        let (link, is_own) = (&task.succession, index == task.from);
+        let preferred = &task.requirements.preferred_nodes;
+        Some(Cost {
+            is_avoided: link.rejected_on.iter().any(|it| it.as_deref() == Some(id))
+                || (is_own && link.trigger == Trigger::Rebalance),
+            is_unproven: link.is_retry() && !is_own,
+            failures: inputs.faulty.get(&index).copied(),
+            is_second_choice: !preferred.is_empty() && preferred.iter().all(|it| it != id),
+            spread: load.score(&self.nodes, index),
+            lacks_volume: match &task.scope {
+                Scope::Any(ties) => !ties.is_empty() && !ties.contains(&index),
+                Scope::Only(_) => false,
+            },
+            load: rank.load.saturating_sub(u32::from(is_own)),
+        })
+    }
+
+    fn rank<'a>(&self, service: &Arc<str>, requirements: &'a Requirements) -> Ranking<'a> {
         let mut load = Load::of(&self.nodes, service, &requirements.spread);
-        for id in self.successors() {
-            if let Some((_, usage)) = self.placed(id)
-                && usage.active
-                && *usage.service == *service
-                && let Some((_, from)) = self.predecessor_of(id)
-            {
-                load.add(&self.nodes, from, -1);
-            }
+        for from in self.vacated_by(service) {
+            load.add(&self.nodes, from, -1);
         }
-        let fits = |index: &NodeIndex| try_node(&self.nodes, *index, service, requirements).is_ok();
         Ranking {
-            nodes: self.nodes.ranking().filter(fits).collect(),
+            unfit: HashSet::new(),
             load,
             fewest_tasks: 0,
         }

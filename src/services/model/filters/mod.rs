@@ -133,6 +133,8 @@ pub struct Requirements {
     pub host_ports: Vec<HostPort>,
     /// Labels to spread over, outermost first.
     pub spread: Vec<SpreadLabel>,
+    /// The IDs of the nodes to try first, whatever the spread.
+    pub preferred_nodes: Vec<String>,
     /// The name of a volume, and the ID of the node to which it binds the task, if any node will
     /// do. Only surveys set this; a pass tries no other node for such a task.
     pub volume: Option<(String, Option<String>)>,
@@ -166,6 +168,9 @@ impl Requirements {
         requirements.host_ports = host_ports(task);
         requirements.claims = claims::of_task(task);
         requirements.is_successor = TaskFacts::succession(task).is_some();
+        if let Some(ids) = TaskFacts::preferred_nodes(task) {
+            requirements.preferred_nodes = ids.split(' ').map(str::to_owned).collect();
+        }
         for attachment in &task.networks {
             let driver = &attachment.network().driver_state().name;
             if !driver.is_empty() {
@@ -186,6 +191,7 @@ impl Requirements {
             generic: sum_by_kind(&reserved.generic),
             host_ports: Vec::new(),
             spread: spread_labels(placement),
+            preferred_nodes: Vec::new(),
             volume: None,
             claims: claims::claims(spec),
             is_process: is_host_image(&spec.container().image),

@@ -33,10 +33,11 @@ impl NodeIndex {
     }
 }
 
-/// A node's sort key, the same for all services. The node with the fewest active tasks is the best.
+/// A node's sort key, the same for all services. The node with the least load is the best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Rank {
-    active_tasks: u32,
+    /// The active tasks, without those that are about to leave.
+    pub load: u32,
     /// The tie-breaker: a number that sorts like the node ID.
     order: u64,
     pub index: NodeIndex,
@@ -110,6 +111,8 @@ pub(crate) struct NodeInfo {
     tasks: u32,
     /// Number of those tasks that are desired to run.
     active: u32,
+    /// Number of active tasks whose successor has been placed, and is counted in their stead.
+    leaving: u32,
 }
 
 impl NodeInfo {
@@ -413,6 +416,15 @@ impl Nodes {
         !active
     }
 
+    /// Changes the number of a node's tasks that are about to leave it.
+    pub(crate) fn add_leaving(&mut self, index: NodeIndex, count: i32) {
+        self.remove_from_ranking(index);
+        if let Some(info) = self.info_mut(index) {
+            info.leaving = info.leaving.saturating_add_signed(count);
+        }
+        self.add_to_ranking(index);
+    }
+
     /// Returns a node's usage for modification, and marks the node as changed.
     fn info_mut(&mut self, index: NodeIndex) -> Option<&mut NodeInfo> {
         self.changed_nodes.insert(index);
@@ -462,7 +474,7 @@ impl Nodes {
     pub(crate) fn rank_of(&self, index: NodeIndex) -> Option<Rank> {
         let (_, info) = self.node_and_info(index)?;
         Some(Rank {
-            active_tasks: info.active,
+            load: info.active.saturating_sub(info.leaving),
             order: info.order,
             index,
         })
@@ -513,7 +525,7 @@ impl Nodes {
         }
         let ranks = self.ranking.iter().filter_map(|rank| {
             let (_, info) = self.node_and_info(rank.index)?;
-            Some(format!("rank {} {}", rank.active_tasks, info.id))
+            Some(format!("rank {} {}", rank.load, info.id))
         });
         lines.extend(ranks);
         lines.extend(self.reservations.counts());

@@ -204,6 +204,9 @@ fn replacement(
         }
         succession.record(&mut new);
     }
+    if let Some(id) = node_to_return_to(slot, old).filter(|_| kept.is_none()) {
+        TaskFacts::edit(&mut new, |facts| facts.preferred_nodes = Some(id.into()));
+    }
     // Carry the count of consecutive failures over to the replacement, unless it has a new spec.
     let has_same_spec = if is_fallback(&new) {
         keeps_spec
@@ -221,6 +224,16 @@ fn replacement(
         replace::inherit_run(&mut new, old, service, factory.now);
     }
     Ok(Some(new))
+}
+
+/// Returns the ID of the node on which a replica last was, if another node has now rejected it.
+/// That node may be the only one with its image, or with the directory that it mounts.
+fn node_to_return_to(slot: &Slot, ended: &Task) -> Option<String> {
+    let is_rejected = |task: &Task| task::observed_state(task) == REJECTED;
+    let tasks = slot.tasks.iter();
+    let accepted = tasks.filter(|it| task::is_placed(it) && !is_rejected(it));
+    let last = accepted.max_by_key(|it| task::creation_key(it))?;
+    (is_rejected(ended) && last.node_id != ended.node_id).then(|| last.node_id.clone())
 }
 
 /// Makes a `task` that is being prepared to succeed `old` name its restart instead. The task may

@@ -5,6 +5,7 @@ mod commits;
 mod outcomes;
 mod placement;
 mod recount;
+mod successors;
 mod survey;
 
 use std::collections::BTreeMap;
