@@ -195,13 +195,30 @@ impl Ipam {
     /// address, none would start. So one address is held back per unassigned task, up to the number
     /// of nodes that have no address in the network yet. One more is held back for each of the
     /// `paused_count` nodes whose next write is delayed, because their tasks are already assigned.
+    ///
+    /// Once some node is attached, the task that is being allocated needs nothing held back for
+    /// itself. It can take the very last address, and run on that node.
     pub(crate) fn free_for_tasks(&self, node_count: usize, paused_count: usize) -> u128 {
+        let needs_node = self.addresses_by_holder[Holder::Node as usize] == 0;
+        let held_back = self.held_back(node_count, paused_count + usize::from(needs_node));
+        self.free().saturating_sub(held_back)
+    }
+
+    /// Returns true if the addresses would run out, should each unassigned task get a further node.
+    pub(crate) fn is_short_for_nodes(&self, node_count: usize, paused_count: usize) -> bool {
+        !self.is_node_local() && self.free() < self.held_back(node_count, paused_count)
+    }
+
+    fn held_back(&self, node_count: usize, further_tasks: usize) -> u128 {
         let unattached_nodes =
             (node_count as u128).saturating_sub(self.addresses_by_holder[Holder::Node as usize]);
-        // The task that is being allocated counts too.
-        let unassigned_tasks = self.addresses_by_holder[Holder::UnassignedTask as usize] + 1;
-        let held_back = unattached_nodes.min(unassigned_tasks + paused_count as u128);
-        self.free().saturating_sub(held_back)
+        let unassigned_tasks = self.addresses_by_holder[Holder::UnassignedTask as usize];
+        unattached_nodes.min(unassigned_tasks + further_tasks as u128)
+    }
+
+    pub(crate) fn has_several_holders(&self, address: IpAddr) -> bool {
+        let index = self.subnet_index(address);
+        index.is_some_and(|index| self.subnets[index].pool.is_duplicate(to_bits(address)))
     }
 
     pub(crate) fn is_in_use(&self, address: IpAddr) -> bool {

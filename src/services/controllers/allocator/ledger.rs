@@ -4,6 +4,10 @@
 //! [`claims`] is the only definition of what an object holds. Restoring, allocating and freeing all
 //! go through it: a change adds the claims of the new version and removes those of the old one.
 //!
+//! A task keeps the virtual IPs and ports that its service had when the task was allocated. These
+//! *shares* stay in use until the task ends, even if an update has taken them from the service. An
+//! old task that outlives a failed update would otherwise answer at another service's address.
+//!
 //! A removed network is *retired*: it is remembered for as long as nodes may still have it, so that
 //! new networks avoid its subnets and VXLAN IDs.
 
@@ -12,6 +16,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use tokio::time::Instant;
 
 use super::ipam::{Holder, Ipam, parse_address};
@@ -39,6 +44,35 @@ pub(super) enum Claim {
     Port { port: Port, owner: Option<String> },
     /// A task's need for its node to be attached to a network.
     NodeAttachment { node_id: String, network_id: String },
+    /// A part of a service's endpoint that one of its tasks has.
+    Share { service_id: String, share: Share },
+}
+
+/// A virtual IP or a published port that the tasks of a service have in common.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Share {
+    VirtualIp { network_id: String, address: IpNet },
+    Port { port: Port, target: u32 },
+}
+
+impl Share {
+    /// Returns the single claim that stands for all tasks with this share.
+    fn claim(&self) -> Claim {
+        match self {
+            Share::VirtualIp {
+                network_id,
+                address,
+            } => Claim::Address {
+                network_id: network_id.clone(),
+                address: address.addr(),
+                holder: Holder::Service,
+            },
+            Share::Port { port, .. } => Claim::Port {
+                port: *port,
+                owner: None,
+            },
+        }
+    }
 }
 
 /// Returns the claims of an object. Terminated tasks have none.
@@ -111,7 +145,27 @@ fn task_claims(task: &Task) -> Vec<Claim> {
             });
         }
     }
+    claims.extend(shares(task).map(|share| Claim::Share {
+        service_id: task.service_id.clone(),
+        share,
+    }));
     claims
+}
+
+fn shares(task: &Task) -> impl Iterator<Item = Share> {
+    let vips = task.endpoint().virtual_ips.iter().filter_map(|vip| {
+        let network = networks_of(&task.networks).find(|it| it.id == vip.network_id)?;
+        Some(Share::VirtualIp {
+            network_id: network.id.clone(),
+            address: vip.addr.parse().ok()?,
+        })
+    });
+    let ports = task.endpoint().ports.iter();
+    let ports = ports.filter(|config| config.published_port != 0);
+    vips.chain(ports.map(|config| Share::Port {
+        port: published_port(config),
+        target: config.target_port,
+    }))
 }
 
 /// The allocated networks and the sum of all claims.
@@ -124,7 +178,36 @@ pub(super) struct Ledger {
     ingress_id: Option<String>,
     pub ports: Ports,
     /// Number of tasks by node ID and overlay network ID.
-    node_networks: HashMap<String, BTreeMap<String, usize>>,
+    node_networks: TaskCounts<String>,
+    /// Number of tasks by service ID and share.
+    shares: TaskCounts<Share>,
+}
+
+/// Positive numbers of tasks, by an object's ID and a further key.
+type TaskCounts<K> = HashMap<String, BTreeMap<K, usize>>;
+
+/// Counts one more task, and returns true if it is the first.
+fn count_up<K: Ord + Clone>(all: &mut TaskCounts<K>, id: &str, key: &K) -> bool {
+    let counts = all.entry(id.to_owned()).or_default();
+    let count = counts.entry(key.clone()).or_default();
+    *count += 1;
+    *count == 1
+}
+
+/// Counts one task less, and returns true if it was the last.
+fn count_down<K: Ord>(all: &mut TaskCounts<K>, id: &str, key: &K) -> bool {
+    let Some(counts) = all.get_mut(id) else {
+        return false;
+    };
+    if let Some(count) = counts.get_mut(key).filter(|count| **count > 1) {
+        *count -= 1;
+        return false;
+    }
+    let was_last = counts.remove(key).is_some();
+    if counts.is_empty() {
+        all.remove(id);
+    }
+    was_last
 }
 
 /// Ignores retired networks, which cannot be fully derived from the store.
@@ -133,6 +216,7 @@ impl PartialEq for Ledger {
         self.networks == other.networks
             && self.ports == other.ports
             && self.node_networks == other.node_networks
+            && self.shares == other.shares
     }
 }
 
@@ -169,6 +253,36 @@ impl Ledger {
             .filter(|&id| self.networks.contains_key(id) && self.ingress_id.as_ref() != Some(id));
         let ids = self.ingress_id.iter().chain(task_networks);
         ids.cloned().collect()
+    }
+
+    fn shares_of(&self, service_id: &str) -> impl Iterator<Item = &Share> {
+        self.shares
+            .get(service_id)
+            .into_iter()
+            .flat_map(BTreeMap::keys)
+    }
+
+    /// Returns the virtual IP that a service's tasks have in a network, unless something else holds
+    /// it too. A leader of Docker or release 0.4 may have given it away.
+    pub(crate) fn virtual_ip_of_tasks(&self, service_id: &str, id: &str) -> Option<IpNet> {
+        let ipam = self.ipam(id)?;
+        self.shares_of(service_id).find_map(|share| match share {
+            Share::VirtualIp {
+                network_id,
+                address,
+            } if network_id == id => {
+                (!ipam.has_several_holders(address.addr())).then_some(*address)
+            }
+            _ => None,
+        })
+    }
+
+    /// Iterates over the ports that a service's tasks publish, each with its target port.
+    pub(crate) fn ports_of_tasks(&self, service_id: &str) -> impl Iterator<Item = (Port, u32)> {
+        self.shares_of(service_id).filter_map(|share| match share {
+            Share::Port { port, target } => Some((*port, *target)),
+            Share::VirtualIp { .. } => None,
+        })
     }
 
     /// Adds an allocated network, unless it is already present: an allocation never changes.
@@ -217,6 +331,10 @@ impl Ledger {
                 let counts = self.node_networks.get(node_id);
                 counts.is_some_and(|counts| counts.contains_key(network_id))
             }
+            Claim::Share { service_id, share } => {
+                let counts = self.shares.get(service_id);
+                counts.is_some_and(|counts| counts.contains_key(share))
+            }
         }
     }
 
@@ -236,8 +354,12 @@ impl Ledger {
                 node_id,
                 network_id,
             } => {
-                let counts = self.node_networks.entry(node_id.clone()).or_default();
-                *counts.entry(network_id.clone()).or_default() += 1;
+                count_up(&mut self.node_networks, node_id, network_id);
+            }
+            Claim::Share { service_id, share } => {
+                if count_up(&mut self.shares, service_id, share) {
+                    self.insert(&share.claim());
+                }
             }
         }
     }
@@ -258,14 +380,11 @@ impl Ledger {
                 node_id,
                 network_id,
             } => {
-                let Some(counts) = self.node_networks.get_mut(node_id) else {
-                    return;
-                };
-                if let Some((id, count @ 2..)) = counts.remove_entry(network_id) {
-                    counts.insert(id, count - 1);
-                }
-                if counts.is_empty() {
-                    self.node_networks.remove(node_id);
+                count_down(&mut self.node_networks, node_id, network_id);
+            }
+            Claim::Share { service_id, share } => {
+                if count_down(&mut self.shares, service_id, share) {
+                    self.remove(&share.claim());
                 }
             }
         }

@@ -253,7 +253,7 @@ impl Reconciler for AllocatorLoop {
                 for outcome in &applied {
                     if let (Update::Task { id, .. }, None) = outcome {
                         errors.push(Update::TaskError {
-                            full_network_id: None,
+                            full_network_ids: Vec::new(),
                             id: id.clone(),
                             error: "task is too large to store; attach fewer networks".to_owned(),
                             lack: Lack::Network,

@@ -7,7 +7,7 @@ use ipnet::IpNet;
 
 use super::error::AllocError;
 use super::ipam::{Holder, Ipam, parse_address};
-use super::ledger::{Claim, Ledger};
+use super::ledger::{Claim, Ledger, Share};
 use super::ports::{self, published_port};
 use super::queue::Wait;
 use super::update::{Attachment, AttachmentKey, ServiceInput, TaskInput, attachment_key};
@@ -115,7 +115,7 @@ impl Planner<'_> {
         let mut ports = ports::reuse_dynamic_ports(spec, current);
         for config in ports.iter_mut().filter(|port| is_ingress_port(port)) {
             if config.published_port == 0 {
-                config.published_port = self.ledger.ports.next_free(config.protocol())?;
+                config.published_port = self.dynamic_port(service, config)?;
             }
             let port = published_port(config);
             if !owned_ports.remove(&port) {
@@ -129,8 +129,70 @@ impl Planner<'_> {
         Ok(ports)
     }
 
+    /// Chooses a port. After a rollback, it is the one that the surviving tasks still publish.
+    fn dynamic_port(
+        &mut self,
+        service: &ServiceInput,
+        config: &PortConfig,
+    ) -> Result<u32, AllocError> {
+        let former = self
+            .ledger
+            .ports_of_tasks(&service.id)
+            .find(|&(port, target)| {
+                (port.0, target) == (config.protocol(), config.target_port)
+                    && ports::DYNAMIC_PORTS.contains(&u128::from(port.1))
+                    && !self.ledger.ports.has_several_holders(port)
+            });
+        match former {
+            Some(((_, number), _)) => Ok(number),
+            None => self.ledger.ports.next_free(config.protocol()),
+        }
+    }
+
+    /// Returns virtual IPs for the networks that a task of an earlier spec has, and its service has
+    /// left. A rollback keeps such a task, and the service then takes them over. If a subnet is
+    /// full, the task runs without one.
+    pub(crate) fn former_virtual_ips(
+        &mut self,
+        service: &ServiceInput,
+        attachments: &[Attachment],
+    ) -> Vec<VirtualIp> {
+        let mut vips = Vec::new();
+        for id in attachments.iter().map(|it| &it.network.id) {
+            let mut current = service.endpoint.iter().flat_map(|it| &it.virtual_ips);
+            if has_virtual_ips(service)
+                && current.all(|vip| vip.network_id != *id)
+                && let Ok(vip) = self.virtual_ip(service, id)
+            {
+                vips.push(vip);
+            }
+        }
+        vips
+    }
+
+    /// Chooses a virtual IP. If tasks of the service still have one in the network, it is theirs.
+    fn virtual_ip(&mut self, service: &ServiceInput, id: &str) -> Result<VirtualIp, Blocked> {
+        let former = self.ledger.virtual_ip_of_tasks(&service.id, id);
+        let (ipam, network_id) = (self.ipam(id)?, id.to_owned());
+        let mut addr = String::new();
+        if !ipam.is_node_local() {
+            let address = former
+                .map_or_else(|| ipam.next_free(), Ok)
+                .map_err(|error| Blocked::new(Wait::Capacity(id.to_owned()), error))?;
+            self.claim(Claim::Share {
+                service_id: service.id.clone(),
+                share: Share::VirtualIp {
+                    network_id: id.to_owned(),
+                    address,
+                },
+            });
+            addr = address.to_string();
+        }
+        Ok(VirtualIp { network_id, addr })
+    }
+
     fn virtual_ips(&mut self, service: &ServiceInput) -> Result<Vec<VirtualIp>, Blocked> {
-        if service.spec.as_ref().map(|spec| spec.mode()) == Some(ResolutionMode::Dnsrr) {
+        if !has_virtual_ips(service) {
             return Ok(Vec::new());
         }
         let ingress = self.ingress_for(Some(service))?;
@@ -145,15 +207,7 @@ impl Planner<'_> {
             }
         }
         for network_id in desired().filter(|id| missing.remove(id)) {
-            let addr = if self.ipam(network_id)?.is_node_local() {
-                String::new()
-            } else {
-                self.next_address(network_id, Holder::Service)?
-            };
-            vips.push(VirtualIp {
-                network_id: network_id.clone(),
-                addr,
-            });
+            vips.push(self.virtual_ip(service, network_id)?);
         }
         Ok(vips)
     }
@@ -186,7 +240,9 @@ impl Planner<'_> {
                     _ => Blocked::new(Wait::Networks, error),
                 })?;
             self.claim_address(network_id, address, Holder::UnassignedTask)
-        } else if ipam.free_for_tasks(node_count, paused_count) > 0 {
+        } else if (task.is_heir && ipam.free() > 0)
+            || ipam.free_for_tasks(node_count, paused_count) > 0
+        {
             self.next_address(network_id, Holder::UnassignedTask)?
         } else {
             return Err(Blocked::new(
@@ -250,6 +306,10 @@ impl Planner<'_> {
         self.ledger.insert(&claim);
         self.tentative_claims.push(claim);
     }
+}
+
+fn has_virtual_ips(service: &ServiceInput) -> bool {
+    service.spec.as_ref().map(|spec| spec.mode()) != Some(ResolutionMode::Dnsrr)
 }
 
 /// Returns whether a stored address can be kept: it is in the ledger, or its network is node-local.

@@ -60,6 +60,10 @@ impl Pool {
         self.run_of(value).is_some()
     }
 
+    pub(crate) fn is_duplicate(&self, value: u128) -> bool {
+        self.duplicates.contains_key(&value)
+    }
+
     pub(crate) fn insert(&mut self, value: u128) {
         if self.contains(value) {
             *self.duplicates.entry(value).or_default() += 1;

@@ -10,7 +10,7 @@ use crate::api::types::PortConfig;
 use crate::api::types::port_config::Protocol;
 
 /// The range from which a port is chosen if a service does not specify a published port.
-const DYNAMIC_PORTS: RangeInclusive<u128> = 30000..=32767;
+pub(super) const DYNAMIC_PORTS: RangeInclusive<u128> = 30000..=32767;
 
 /// A published port: protocol and number.
 pub(super) type Port = (Protocol, u32);
@@ -23,7 +23,7 @@ pub(super) fn published_port(config: &PortConfig) -> Port {
 #[derive(Debug, PartialEq)]
 pub(super) struct Ports {
     /// The dynamic ports of TCP, UDP and SCTP. A port counts as used if it is allocated, or appears
-    /// in any service's spec, even in host mode.
+    /// in any service's spec or running task, even in host mode.
     pools: [Pool; 3],
     /// Sorted names of the services that own each ingress port; normally exactly one.
     owners: BTreeMap<Port, Vec<String>>,
@@ -61,6 +61,11 @@ impl Ports {
                 self.owners.remove(&port);
             }
         }
+    }
+
+    /// Returns true if a port has been inserted more than once.
+    pub(crate) fn has_several_holders(&self, port: Port) -> bool {
+        self.pools[port.0 as usize].is_duplicate(port.1.into())
     }
 
     /// Fails if a service owns the ingress port.

@@ -7,12 +7,17 @@ use std::net::IpAddr;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Key {
     Network(String),
+    /// A new task whose predecessor has just ended. It comes before all that could take the
+    /// addresses which the predecessor may have been stopped for.
+    Heir(String),
     Node(String),
     Service(String),
     /// The task that attaches a standalone container (one outside any service) to a network. It is
     /// started once its node has an address in that network.
     StandaloneStart(String),
     Task(String),
+    /// A task that has a successor, and may publish a port that another service asks for.
+    Predecessor(String),
 }
 
 /// A condition that an object waits for.
@@ -27,6 +32,8 @@ pub(super) enum Wait {
     Address(IpAddr),
     /// The release of any port.
     Ports,
+    /// A change to the ports that any service has or asks for.
+    PortRequests,
     /// A change to the allocation of any network.
     Networks,
     /// A change to the attachments of a node.

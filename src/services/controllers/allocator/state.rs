@@ -3,7 +3,7 @@
 //! A [`Claim`] is an address, port or node attachment that an object holds. The [`Ledger`] counts
 //! the claims.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,22 +13,26 @@ use tracing::warn;
 
 use super::error::AllocError;
 use super::ipam::Ipam;
-use super::ledger::{Claim, Ledger, claims};
+use super::ledger::{Claim, Ledger, Share, claims};
 use super::metrics;
 use super::networks::AddressSpace;
 use super::planner::{Blocked, Planner, UnallocatedNetwork, can_keep_address};
+use super::ports::{Port, published_port};
 use super::queue::{Key, Queue, Wait};
-use super::update::{AttachmentKey, ServiceInput, TaskInput, Update, attachment_key};
+use super::update::{Attachment, AttachmentKey, ServiceInput, TaskInput, Update, attachment_key};
 use crate::api::admin::NetworkStatus;
 use crate::api::network;
-use crate::api::task::RUNNING;
-use crate::api::task::awaits_start;
-use crate::api::types::{Cluster, Network, Node, Service};
+use crate::api::task::{READY, RUNNING, awaits_start, is_terminal};
+use crate::api::types::{Cluster, Network, Node, Service, Task};
 use crate::identity::auth::audit::warn_limited;
+use crate::services::model::facts::Succession;
 use crate::storage::{Action, AnyObject, By, Change, ReadTx, StoreError, StoreObject};
 
 /// Maximum number of objects per plan, which bounds its memory and the time to compute it.
 const PLAN_OBJECTS_MAX: usize = 5_000;
+
+/// Maximum number of nodes that a task in a full subnet names as preferred.
+const PREFERRED_NODES_MAX: usize = 128;
 
 /// The pause between writes of nodes for each attachment that a plan rewrote unchanged, and its
 /// bounds. A shorter pause is skipped. A node embeds a copy of each of its networks, and is stored
@@ -71,6 +75,8 @@ pub(super) struct State {
     new_tasks: BTreeMap<String, TaskInput>,
     /// The claims of each task that [`awaits_start`].
     awaiting_start: HashMap<String, Vec<Claim>>,
+    /// The IDs of each prepared successor and of its service, by the ID of its predecessor.
+    successors: HashMap<String, (String, String)>,
 }
 
 impl State {
@@ -171,7 +177,12 @@ impl State {
                 Some(Key::Node(id)) => self.plan_node(id),
                 Some(Key::Service(id)) => self.plan_service(id),
                 Some(Key::StandaloneStart(id)) => self.plan_standalone_start(id),
-                Some(Key::Task(id)) => self.plan_task(id),
+                Some(Key::Heir(id)) => {
+                    self.queue.remove(&Key::Task(id.clone()));
+                    self.plan_task(id, /* is_heir */ true)
+                }
+                Some(Key::Task(id)) => self.plan_task(id, /* is_heir */ false),
+                Some(Key::Predecessor(id)) => self.plan_predecessor(id),
                 None => break,
             });
         }
@@ -209,7 +220,9 @@ impl State {
         for claim in &claims {
             // If two objects hold the same address or port, both keep it: taking it away could
             // break a working service.
-            if !matches!(claim, Claim::NodeAttachment { .. }) && self.ledger.is_held(claim) {
+            if matches!(claim, Claim::Address { .. } | Claim::Port { .. })
+                && self.ledger.is_held(claim)
+            {
                 warn!(
                     kind = T::TABLE.name(),
                     id = object.id(),
@@ -243,6 +256,10 @@ impl State {
                 _ if self.ledger.is_held(claim) => {}
                 Claim::Address { address, .. } => self.queue.wake(&Wait::Address(*address)),
                 Claim::Port { .. } => self.queue.wake(&Wait::Ports),
+                Claim::Share { share, .. } => self.queue.wake(&match share {
+                    Share::VirtualIp { address, .. } => Wait::Address(address.addr()),
+                    Share::Port { .. } => Wait::Ports,
+                }),
                 Claim::NodeAttachment { node_id, .. } => {
                     self.queue.push(Key::Node(node_id.clone()))
                 }
@@ -253,6 +270,9 @@ impl State {
     /// Records a created or updated object, and queues it if it may need a new allocation.
     fn track(&mut self, object: &AnyObject) {
         let id = || object.id().to_owned();
+        if let AnyObject::Task(task) = object {
+            self.track_succession(task, is_terminal(task));
+        }
         match object {
             AnyObject::Network(network) if network::is_allocated(network) => {
                 self.ledger.insert_network(network);
@@ -281,6 +301,7 @@ impl State {
                 if tracked.is_none_or(|(tracked_input, _)| *tracked_input != input) {
                     self.services.insert(id(), (input, ServiceStatus::Pending));
                     self.queue.push(Key::Service(id()));
+                    self.queue.wake(&Wait::PortRequests);
                 }
             }
             AnyObject::Task(task) if awaits_start(task) => {
@@ -314,8 +335,37 @@ impl State {
                 self.services.remove(id);
                 self.queue.remove(&Key::Service(id.to_owned()));
             }
-            AnyObject::Task(_) => self.untrack_task(id),
+            AnyObject::Task(task) => {
+                self.track_succession(task, /* has_ended */ true);
+                self.untrack_task(id);
+            }
             _ => {}
+        }
+    }
+
+    /// Notes a change to a task that may be a predecessor or a successor.
+    fn track_succession(&mut self, task: &Task, has_ended: bool) {
+        if has_ended && let Some((heir_id, _)) = self.successors.remove(&task.id) {
+            self.queue.remove(&Key::Predecessor(task.id.clone()));
+            if self.new_tasks.contains_key(&heir_id) {
+                self.queue.push(Key::Heir(heir_id));
+            }
+        }
+        let Some(old_id) = Succession::of(task).map(|it| it.predecessor_id.into_owned()) else {
+            return;
+        };
+        let is_tracked = self
+            .successors
+            .get(&old_id)
+            .is_some_and(|(id, _)| *id == task.id);
+        let is_prepared = task.desired_state == READY && !has_ended;
+        if is_prepared && !is_tracked {
+            let ids = (task.id.clone(), task.service_id.clone());
+            self.successors.insert(old_id.clone(), ids);
+            self.queue.push(Key::Predecessor(old_id));
+        } else if is_tracked && !is_prepared {
+            self.successors.remove(&old_id);
+            self.queue.remove(&Key::Predecessor(old_id));
         }
     }
 
@@ -446,8 +496,32 @@ impl State {
         None
     }
 
-    fn plan_task(&mut self, id: String) -> Option<Update> {
-        let task = self.new_tasks.get(&id)?.clone();
+    /// Asks for the ports that a predecessor's service has given up, and another one has claimed.
+    fn plan_predecessor(&mut self, old_id: String) -> Option<Update> {
+        let (id, service_id) = self.successors.get(&old_id)?;
+        let (service, _) = self.services.get(service_id)?;
+        let published = self.ledger.ports_of_tasks(service_id);
+        let mut ports: BTreeSet<Port> = published.map(|(port, _)| port).collect();
+        for config in service.spec.iter().flat_map(|it| &it.ports) {
+            ports.remove(&published_port(config));
+        }
+        if !ports.is_empty() {
+            self.queue
+                .park(Key::Predecessor(old_id), Wait::PortRequests);
+        }
+        for config in service.endpoint.iter().flat_map(|it| &it.ports) {
+            ports.remove(&published_port(config));
+        }
+        ports.retain(|port| self.ledger.ports.has_several_holders(*port));
+        (!ports.is_empty()).then(|| Update::FreePorts {
+            id: id.clone(),
+            ports: Vec::from_iter(ports),
+        })
+    }
+
+    fn plan_task(&mut self, id: String, is_heir: bool) -> Option<Update> {
+        let mut task = self.new_tasks.get(&id)?.clone();
+        task.is_heir = is_heir;
         let service_wait = Wait::Service(task.service_id.clone());
         let service = match self.services.get(&task.service_id) {
             None if task.service_id.is_empty() => Ok(None),
@@ -458,38 +532,81 @@ impl State {
             _ => Err(Blocked::new(service_wait.clone(), None)),
         };
         let allocation = service.and_then(|service| {
-            let networks =
-                self.try_allocate(|planner| planner.task_attachments(&task, service.as_deref()));
-            Ok((networks?, service))
+            self.try_allocate(|planner| {
+                let networks = planner.task_attachments(&task, service.as_deref())?;
+                let former_vips = match service.as_deref() {
+                    Some(it) if task.is_fallback => planner.former_virtual_ips(it, &networks),
+                    _ => Vec::new(),
+                };
+                Ok((networks, service, former_vips))
+            })
         });
         match allocation {
-            Ok((networks, service)) => Some(Update::Task {
+            Ok((networks, service, former_vips)) => Some(Update::Task {
                 id,
+                node_ids: self.preferred_nodes(&networks),
                 networks,
                 service,
+                former_vips,
             }),
             Err(blocked) => {
                 let error = blocked.error.as_ref().map(|it| (it.to_string(), it.lack()));
-                let full_network_id = match &blocked.wait {
-                    Wait::Capacity(id) | Wait::TaskCapacity(id) => Some(id.clone()),
-                    _ => None,
-                };
+                // The predecessor must have an address to give in each network that is full.
+                let mut full_network_ids = Vec::new();
+                if let Wait::TaskCapacity(first) = &blocked.wait {
+                    full_network_ids.push(first.clone());
+                    for other in task.networks.iter().map(|it| &it.target) {
+                        if other != first && self.is_full(other) {
+                            full_network_ids.push(other.clone());
+                            let wait = Wait::TaskCapacity(other.clone());
+                            self.queue.park(Key::Task(id.clone()), wait);
+                        }
+                    }
+                }
                 self.park(Key::Task(id.clone()), blocked);
                 // Also wait for the service: an update can unblock the task, for example by
                 // unpublishing a port.
                 self.queue.park(Key::Task(id.clone()), service_wait);
                 // The predecessor gives up its address only once some node suits the task.
-                if task.is_successor && full_network_id.is_some() {
+                if task.is_successor && !full_network_ids.is_empty() {
                     self.queue.park(Key::Task(id.clone()), Wait::Nodes);
                 }
                 error.map(|(error, lack)| Update::TaskError {
                     id,
                     error,
                     lack,
-                    full_network_id,
+                    full_network_ids,
                 })
             }
         }
+    }
+
+    fn is_full(&self, network_id: &str) -> bool {
+        self.ledger.ipam(network_id).is_some_and(|ipam| {
+            !ipam.is_node_local() && ipam.free_for_tasks(self.nodes.len(), self.paused_count()) == 0
+        })
+    }
+
+    /// Returns the IDs of the nodes that are attached to those of a task's networks which may have
+    /// no address for a further node. Returns none if there is no such network.
+    fn preferred_nodes(&self, networks: &[Attachment]) -> Vec<String> {
+        let is_short = |ipam: &Ipam| ipam.is_short_for_nodes(self.nodes.len(), self.paused_count());
+        let ids = networks.iter().map(|it| &it.network.id);
+        let short = Vec::from_iter(ids.filter(|id| self.ledger.ipam(id).is_some_and(is_short)));
+        if short.is_empty() {
+            return Vec::new();
+        }
+        let attached = self.nodes.iter().filter(|(_, attachments)| {
+            short
+                .iter()
+                .all(|id| attachments.iter().any(|it| it.0 == **id))
+        });
+        let sorted = BTreeSet::from_iter(attached.map(|(id, _)| id));
+        sorted
+            .into_iter()
+            .take(PREFERRED_NODES_MAX)
+            .cloned()
+            .collect()
     }
 
     /// Starts a standalone container's task once its node is attached to the task's network.

@@ -4,9 +4,11 @@ use std::sync::Arc;
 
 use prost_types::Timestamp;
 
+use super::ports::Port;
 use crate::api::network::needs_ingress;
 use crate::api::network::trim_attachments;
 use crate::api::task::{self, COMPLETE, NEW, PENDING};
+use crate::api::types::endpoint::VirtualIp;
 use crate::api::types::{
     Endpoint, EndpointSpec, Network, NetworkAttachment, NetworkAttachmentConfig, Node, Service,
     Task, TaskStatus,
@@ -22,6 +24,7 @@ use crate::storage::{StoreError, Tx};
 /// The fields of a service that determine its allocation.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct ServiceInput {
+    pub id: String,
     pub name: String,
     /// The networks of the task template, or else those of the deprecated `ServiceSpec.networks`.
     pub network_ids: Vec<String>,
@@ -41,6 +44,7 @@ impl ServiceInput {
             networks => networks,
         };
         let mut input = ServiceInput {
+            id: service.id.clone(),
             name: service.name().unwrap_or_default().into_owned(),
             network_ids: networks
                 .iter()
@@ -71,6 +75,9 @@ pub(super) struct TaskInput {
     pub skips_ingress: bool,
     /// Whether the task is to replace a running one.
     pub is_successor: bool,
+    /// Whether that task has just ended. Nothing is then held back from this one.
+    pub is_heir: bool,
+    pub is_fallback: bool,
 }
 
 impl TaskInput {
@@ -83,6 +90,8 @@ impl TaskInput {
             skips_ingress: fallback::is_fallback(task)
                 && !needs_ingress(task.endpoint().spec.as_ref()),
             is_successor: Succession::of(task).is_some(),
+            is_heir: false,
+            is_fallback: fallback::is_fallback(task),
         })
     }
 }
@@ -141,14 +150,23 @@ pub(super) enum Update {
         id: String,
         networks: Vec<Attachment>,
         service: Option<Arc<ServiceInput>>,
+        /// The virtual IPs in the networks that the service has left.
+        former_vips: Vec<VirtualIp>,
+        /// The IDs of the nodes that can run the task, if a subnet has no address for any other.
+        node_ids: Vec<String>,
+    },
+    /// Stops the predecessor of a task if it publishes one of these ports.
+    FreePorts {
+        id: String,
+        ports: Vec<Port>,
     },
     /// Records in the task's status why it cannot be allocated.
     TaskError {
         id: String,
         error: String,
         lack: Lack,
-        /// The network that has no address left, if that is the reason.
-        full_network_id: Option<String>,
+        /// The networks that have no address left, if that is the reason.
+        full_network_ids: Vec<String>,
     },
     /// Sets the desired state of a standalone container's task to `RUNNING`.
     StartTask {
@@ -160,8 +178,8 @@ pub(super) enum Update {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ApplyOutcome {
     Done,
-    /// The object was removed or its input changed after the update was planned. `TaskError` and
-    /// `StartTask` return `Done` even then.
+    /// The object was removed or its input changed after the update was planned. Updates that
+    /// allocate nothing return `Done` even then.
     Stale,
 }
 
@@ -174,6 +192,7 @@ impl AsRef<str> for Update {
             | Update::Service { id, .. }
             | Update::Task { id, .. }
             | Update::TaskError { id, .. }
+            | Update::FreePorts { id, .. }
             | Update::StartTask { id } => id,
         }
     }
@@ -232,6 +251,8 @@ impl Update {
                 id,
                 networks,
                 service,
+                former_vips,
+                node_ids,
             } => {
                 let Some(stored) = tx.get::<Task>(id)?.filter(|task| needs_allocation(task)) else {
                     return Ok(ApplyOutcome::Stale);
@@ -243,7 +264,15 @@ impl Update {
                     .and_then(|service| service.endpoint.clone())
                     .map(|endpoint| fallback::endpoint_of(&task, endpoint));
                 task.endpoint = endpoint.or(task.endpoint);
-                TaskFacts::edit(&mut task, |facts| facts.lack = None);
+                if let Some(endpoint) = &mut task.endpoint {
+                    endpoint.virtual_ips.extend_from_slice(former_vips);
+                }
+                TaskFacts::edit(&mut task, |facts| {
+                    facts.lack = None;
+                    if stored.node_id.is_empty() && !node_ids.is_empty() {
+                        facts.preferred_nodes = Some(node_ids.join(" ").into());
+                    }
+                });
                 task.status = Some(TaskStatus {
                     state: PENDING,
                     timestamp: Some(now),
@@ -252,12 +281,15 @@ impl Update {
                 });
                 tx.update(task)?;
             }
+            Update::FreePorts { id, ports } => {
+                slot::advance_task(tx, id, &Input::new(now, Request::Ports { id, ports }))?;
+            }
             Update::StartTask { id } => slot::start_attachment(tx, id)?,
             Update::TaskError {
                 id,
                 error,
                 lack,
-                full_network_id,
+                full_network_ids: network_ids,
             } => {
                 lifecycle::edit(tx, id, |task| {
                     let status = task.status.get_or_insert_default();
@@ -267,8 +299,8 @@ impl Update {
                     TaskFacts::edit(task, |facts| facts.lack = Some(*lack));
                     (previous != *error || old_lack.is_none()) && needs_allocation(task)
                 })?;
-                if let Some(network_id) = full_network_id {
-                    let request = Request::Address { id, network_id };
+                if !network_ids.is_empty() {
+                    let request = Request::Address { id, network_ids };
                     slot::advance_task(tx, id, &Input::new(now, request))?;
                 }
             }

@@ -96,6 +96,7 @@ use super::tasks::lifecycle::{SlotKey, TaskFactory};
 use super::wait::Cause;
 use super::workload::is_stale_iteration;
 use crate::api::task::{self, READY};
+use crate::api::types::port_config::Protocol;
 use crate::api::types::{Service, Task};
 use crate::storage::{Source, StoreError};
 pub(crate) use executor::{Dismissal, advance, advance_task, dismiss, start_attachment};
@@ -219,8 +220,16 @@ pub(crate) enum Request<'a> {
     Vacate(&'a str),
     /// The scheduler cannot place some successor while the predecessor of this task runs.
     Room(&'a str),
-    /// The allocator has no address left for the task in a network.
-    Address { id: &'a str, network_id: &'a str },
+    /// The allocator has no address left for the task in these networks.
+    Address {
+        id: &'a str,
+        network_ids: &'a [String],
+    },
+    /// The task's service has given up these published ports, and another service has claimed them.
+    Ports {
+        id: &'a str,
+        ports: &'a [(Protocol, u32)],
+    },
     /// The scheduler has just given the task a node. `is_in_place` means that the task was given
     /// what its predecessor holds, such as a host port, and so cannot run beside it.
     Assigned { id: &'a str, is_in_place: bool },

@@ -67,9 +67,10 @@ fn grant(source: &impl Source, slot: &Slot, input: &Input) -> Changes {
         }
         Request::Vacate(id) => for_task(id, &|task| restart::vacate(source, task)),
         Request::Room(id) => for_successor(id, &|it| it.make_room(source)),
-        Request::Address { id, network_id } => {
-            for_successor(id, &|it| it.free_address(source, network_id))
+        Request::Address { id, network_ids } => {
+            for_successor(id, &|it| it.free_address(source, network_ids))
         }
+        Request::Ports { id, ports } => for_successor(id, &|it| it.free_ports(source, ports)),
         Request::Assigned { id, is_in_place } => for_task(id, &|new| {
             replace::after_assignment(source, slot, new, is_in_place)
         }),

@@ -11,6 +11,7 @@ use prost_types::Timestamp;
 use super::{Change, Changes, Input, Slot, Step, Wake, predecessors};
 use crate::api::stack;
 use crate::api::task::{self, READY, RUNNING};
+use crate::api::types::port_config::Protocol;
 use crate::api::types::{Node, Service, Task};
 use crate::services::model::facts::{
     Order, StopReason, Succession, TaskFacts, Trigger, record_run, was_evicted,
@@ -290,12 +291,31 @@ impl<'a> Replacement<'a> {
         Ok(changes)
     }
 
-    /// Makes room for a successor that finds no address in a network, if the old task has one there.
+    /// Stops the old task if it publishes a port that has passed to another service. That service
+    /// must not wait for this update, which may fail or may itself be waiting for that service.
+    /// With start-first the old task stays, as in Docker, unless the update awaits a dependency.
+    pub(super) fn free_ports(&self, source: &impl Source, ports: &[(Protocol, u32)]) -> Changes {
+        let mut published = self.old.endpoint().ports.iter();
+        let stops_first = self
+            .succession
+            .as_ref()
+            .is_some_and(|it| it.order != Order::StartFirst);
+        if published.any(|it| ports.contains(&(it.protocol(), it.published_port)))
+            && !is_fallback(self.new)
+            && (stops_first || TaskFacts::is_deferred(self.new))
+        {
+            return self.make_room(source);
+        }
+        Ok(Vec::new())
+    }
+
+    /// Makes room for a successor that finds no address in some networks, if the old task is in all.
     /// A start-first update waits instead, since the previous slot may be about to free an address.
-    pub(super) fn free_address(&self, source: &impl Source, network_id: &str) -> Changes {
+    pub(super) fn free_address(&self, source: &impl Source, network_ids: &[String]) -> Changes {
         let (old, new) = (self.old, self.new);
+        let has_address = |id: &String| old.networks.iter().any(|it| it.network().id == *id);
         if let Some(Succession { order, .. }) = self.succession
-            && old.networks.iter().any(|it| it.network().id == network_id)
+            && network_ids.iter().all(has_address)
             && (self.trigger == Trigger::Drain
                 || (order != Order::StartFirst && suits_a_node(source, new, old)?))
         {

@@ -342,7 +342,7 @@ fn exclusive_resources(object: &AnyObject) -> impl Iterator<Item = String> {
             ..
         } => Some(format!("{network_id} {address}")),
         Claim::Port { port, owner } => owner.map(|_| format!("{port:?}")),
-        Claim::NodeAttachment { .. } => None,
+        Claim::NodeAttachment { .. } | Claim::Share { .. } => None,
     })
 }
 

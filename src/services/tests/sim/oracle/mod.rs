@@ -222,6 +222,7 @@ impl Oracle {
         placement::judge_start(task, &self.facts, hosts, trace);
         self.updates.judge_start(task, &self.facts, hosts, trace);
         networks::judge_start(task, &self.facts, trace);
+        networks::judge_neighbors(task, &self.facts, hosts, trace);
         self.restarts.judge_start(task, &self.facts, trace);
     }
 

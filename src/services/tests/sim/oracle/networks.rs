@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use ipnet::IpNet;
 
 use super::super::host::task_name;
-use super::super::{Hosts, Rule, Trace};
+use super::super::{Hosts, Rule, Trace, live_containers};
 use super::backlog::{Backlog, PROMPTLY};
-use super::facts::{Facts, has_ended, is_active, is_wanted};
+use super::facts::{Facts, has_ended, is_active, is_open, is_serving, is_wanted};
 use super::order::are_dependencies_ready;
 use crate::api::release::is_owned;
 use crate::api::types::port_config::PublishMode;
@@ -15,6 +15,7 @@ use crate::api::types::{
     EndpointSpec, NetworkAttachment, PortConfig, Service, Task, TaskSpec, TaskState,
 };
 use crate::services::controllers::allocator::Allocator;
+use crate::services::model::facts::{Order, Succession};
 use crate::services::model::rollout::fallback::is_fallback;
 use crate::services::testutil::is_held;
 
@@ -171,6 +172,99 @@ pub(super) fn judge_start(task: &Task, facts: &Facts, trace: &mut Trace) {
     }
 }
 
+/// Returns the virtual IPs at which a task's container answers, by network ID.
+fn virtual_ips(task: &Task) -> BTreeMap<&String, &String> {
+    let vips = task.endpoint().virtual_ips.iter();
+    vips.filter(|vip| each_address(&task.networks).any(|(id, _)| *id == vip.network_id))
+        .map(|vip| (&vip.network_id, &vip.addr))
+        .collect()
+}
+
+fn has_port(ports: &[PortConfig], number: u32) -> bool {
+    ports.iter().any(|it| it.published_port == number)
+}
+
+/// Checks that a new container has no address or automatic port of another service's container.
+pub(super) fn judge_neighbors(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut Trace) {
+    let endpoints = |task: &Task| -> BTreeSet<String> {
+        let addresses = each_address(&task.networks).chain(virtual_ips(task));
+        let ports = ingress_ports(&task.endpoint().ports)
+            .filter(|port| !has_port(&task.endpoint().spec().ports, *port));
+        addresses
+            .map(|(id, address)| format!("{address} in {id}"))
+            .chain(ports.map(|port| format!("port {port}")))
+            .collect()
+    };
+    let own = endpoints(task);
+    for other in live_containers(hosts).map(|it| &*it.task) {
+        if other.service_id != task.service_id
+            && facts.is_still_active(task)
+            && facts.is_still_active(other)
+            && let Some(what) = own.intersection(&endpoints(other)).next()
+        {
+            let detail = format!("{} and {} have {what}", task_name(task), task_name(other));
+            trace.violate(Rule::AllocatedOnce, detail);
+        }
+    }
+}
+
+/// Returns true if a task publishes a port that its service has given up, and that one of these
+/// `services` asks for.
+fn has_lost_port<'a>(
+    task: &Task,
+    facts: &Facts,
+    mut services: impl Iterator<Item = &'a Service>,
+) -> bool {
+    let asks = |service: &Service, port: u32| has_port(&service.spec().endpoint().ports, port);
+    services.any(|other| {
+        let mut ports = task.endpoint().ports.iter().map(|it| it.published_port);
+        other.id != task.service_id
+            && ports.any(|port| {
+                asks(other, port) && facts.service_of(task).is_some_and(|own| !asks(own, port))
+            })
+    })
+}
+
+/// Like [`has_lost_port`] for all earlier specs too, since the leader may not have seen the last.
+pub(super) fn may_have_lost_port(task: &Task, facts: &Facts) -> bool {
+    let revisions = facts.revisions.values().flatten();
+    has_lost_port(task, facts, revisions.map(|it| &*it.service))
+}
+
+/// Lists the containers that serve at another virtual IP than their service's, or that keep another
+/// service's port while they wait for a stop-first successor.
+fn survey_containers(facts: &Facts, hosts: &Hosts, backlog: &mut Backlog) {
+    let tasks = live_containers(hosts).filter_map(|it| facts.tasks.get(&it.task.id));
+    for task in tasks.filter(|it| is_serving(it)) {
+        let Some(service) = facts.service_of(task) else {
+            continue;
+        };
+        let own = virtual_ips(task);
+        for vip in &service.endpoint().virtual_ips {
+            if own.get(&vip.network_id).is_some_and(|it| **it != vip.addr) {
+                let text = format!("{} does not answer at {}", task_name(task), vip.addr);
+                backlog.add(Rule::HasItsAddresses, PROMPTLY, text);
+            }
+        }
+        let has_successor = facts.slot_of(task).iter().any(|new| {
+            let link = Succession::of(new).filter(|it| it.order != Order::StartFirst);
+            is_wanted(new)
+                && !has_ended(new)
+                && !is_fallback(new)
+                && link.is_some_and(|it| it.predecessor_id == task.id)
+        });
+        let others = facts.services.values().map(|it| &**it);
+        if has_successor
+            && !is_held(service)
+            && facts.nodes.get(&task.node_id).is_some_and(|it| is_open(it))
+            && has_lost_port(task, facts, others.filter(|it| !is_held(it)))
+        {
+            let text = format!("{} keeps the port of another service", task_name(task));
+            backlog.add(Rule::AllocatedOnce, PROMPTLY, text);
+        }
+    }
+}
+
 /// Checks that a network which has just been deleted has no task on a node that is up.
 pub(super) fn judge_deletion(id: &str, facts: &Facts, trace: &mut Trace) {
     if let Some(task) = user_of(id, facts) {
@@ -188,6 +282,7 @@ fn user_of<'a>(network_id: &str, facts: &'a Facts) -> Option<&'a Task> {
 }
 
 pub(super) fn survey(facts: &Facts, hosts: &Hosts, allocator: &Allocator, backlog: &mut Backlog) {
+    survey_containers(facts, hosts, backlog);
     let mut is_nearly_full = false;
     for (id, network) in facts
         .networks
@@ -195,9 +290,9 @@ pub(super) fn survey(facts: &Facts, hosts: &Hosts, allocator: &Allocator, backlo
         .filter(|(_, it)| !it.ipam().configs.is_empty())
     {
         let name = &network.spec().annotations().name;
-        let held = held_addresses(facts)
-            .filter(|(network, _)| *network == id)
-            .count() as u64;
+        let tasks = facts.tasks.values().filter(|task| holds_addresses(task));
+        let held = held_addresses(facts).chain(tasks.flat_map(|task| virtual_ips(task)));
+        let held = BTreeSet::from_iter(held.filter(|(network, _)| *network == id)).len() as u64;
         for subnet in allocator.network_status(id).unwrap_or_default().subnets {
             is_nearly_full |= subnet.available <= facts.nodes.len() as u64;
             let leaked = subnet.in_use.abs_diff(held + RESERVED_ADDRESSES);

@@ -12,6 +12,7 @@ use super::backlog::{Backlog, PROMPTLY};
 use super::facts::{
     COMMIT_TIME_MAX, Facts, Index, Slot, has_ended, is_active, is_serving, is_to_run, is_wanted,
 };
+use super::networks::may_have_lost_port;
 use super::slots::restart_delay;
 use crate::api::labels::AFTER_LABEL;
 use crate::api::release::is_attempt;
@@ -102,7 +103,7 @@ impl Order {
             task.status().state() == TaskState::Running && !slot.iter().any(|it| is_serving(it));
         match reason_of(task) {
             Some(("scale", _)) => _ = self.started.remove(&facts.life(task).slot),
-            Some(("update", _)) if was_only_server => {
+            Some(("update", _)) if was_only_server && !may_have_lost_port(task, facts) => {
                 for new in slot.iter().filter(|it| is_wanted(it) && !is_to_run(it)) {
                     for name in dependencies(service, facts) {
                         if self.served_at.get(name) < Some(&facts.created(new)) {

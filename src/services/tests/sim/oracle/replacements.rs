@@ -10,6 +10,7 @@ use super::facts::{
     COMMIT_TIME_MAX, Facts, Revision, is_active, is_open, is_serving, is_wanted, replicas, runs_on,
     satisfies,
 };
+use super::networks::may_have_lost_port;
 use super::placement::fits;
 use crate::api::stack;
 use crate::api::types::node_spec::Availability;
@@ -71,6 +72,7 @@ impl Replacements {
             if is_drain && self.is_drain_move(old, new, facts) && must_outlast(old, new, facts) {
                 false
             } else if process_of(hosts, new).was_prepared
+                || may_have_lost_port(old, facts)
                 || new.endpoint().spec().mode != old.endpoint().spec().mode
             {
                 true
