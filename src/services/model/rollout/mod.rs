@@ -41,7 +41,6 @@ pub(crate) use policy::{
     changes_resolution_mode, has_unfinished_update, is_in_progress, is_paused, is_rolling_back,
     is_start_first,
 };
-pub(crate) use stored::may_roll_back;
 pub(crate) use target::is_outdated;
 
 /// Maximum number of nodes that an update's status message lists as skipped for being paused.

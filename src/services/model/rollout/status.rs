@@ -9,10 +9,10 @@ use prost_types::Timestamp;
 
 use super::revoked::revoked_secret;
 use super::{policy, records};
-use crate::api::network::{attachments, find_port_conflict};
+use crate::api::network::find_port_conflict;
 use crate::api::release::job_name;
 use crate::api::types::update_status::UpdateState;
-use crate::api::types::{JobStatus, Network, Service, UpdateStatus, Version};
+use crate::api::types::{JobStatus, Service, UpdateStatus, Version};
 use crate::api::{stack, task};
 use crate::services::model::cron::{NEVER, Schedule};
 use crate::services::model::registries::adopt_credential;
@@ -311,10 +311,8 @@ fn rollback_blocker(tx: &Tx, service: &Service) -> Result<Option<String>, StoreE
     if let Some(name) = revoked_secret(tx, previous.task(), service.spec())? {
         return Ok(Some(format!("secret {name} was removed")));
     }
-    for network in attachments(previous) {
-        if !tx.exists::<Network>(&network.target)? {
-            return Ok(Some(format!("network {} no longer exists", network.target)));
-        }
+    if let Some(id) = super::target::removed_network(tx, previous)? {
+        return Ok(Some(format!("network {id} no longer exists")));
     }
     if previous.endpoint == service.spec().endpoint {
         return Ok(None);

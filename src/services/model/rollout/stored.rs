@@ -51,12 +51,6 @@ pub(crate) fn set_proof(tx: &mut Tx, service: &Service, proof: Proof) -> Result<
     edit(tx, service, |rollout| rollout.set_proof(proof))
 }
 
-/// Returns true if a failure of the service's tasks may still call for its previous spec.
-pub(crate) fn may_roll_back(tx: &Tx, service: &Service) -> Result<bool, StoreError> {
-    Ok(Phase::of(service).is_unfinished_update()
-        || (has_tasks(tx, service) && proof(tx, service)?.is_lacking()))
-}
-
 /// Makes a service look as it would in Docker if its last update changed nothing. Image updaters
 /// such as Shepherd compare the previous spec with the spec, to learn whether they found a new image.
 pub(crate) fn show_as_docker(

@@ -8,7 +8,7 @@
 //! their own spec, until a task of a later one has been ready or its release command has succeeded.
 //! From then on the new release may have changed its data in a way that the old one cannot read.
 //!
-//! The secrets, configs, networks and registry credentials of the last good spec still exist, since
+//! The secrets, configs and registry credentials of the last good spec still exist, since
 //! they are kept for a rollback. Its ingress ports are kept only while the new spec is held, and
 //! may later belong to another service. A spec whose secret is [revoked](super::revoked) gives way
 //! to the newest one that is not held.
@@ -21,9 +21,9 @@ use super::policy::{blocks_replacement, has_unfinished_update};
 use super::revoked::revoked_secret;
 use super::{records, status, stored};
 use crate::api::admin::stored_rollout::Proof;
-use crate::api::network::is_ingress_port;
+use crate::api::network::{attachments, is_ingress_port};
 use crate::api::task;
-use crate::api::types::{EndpointSpec, Node, Service, Task};
+use crate::api::types::{EndpointSpec, Network, Node, Service, ServiceSpec, Task};
 use crate::services::model::drain;
 use crate::services::model::facts::{Origin, Succession, TaskFacts, was_evicted};
 use crate::services::model::tasks::eligibility::is_eligible;
@@ -101,6 +101,7 @@ pub(crate) fn of(
             .or_else(|| kept_while_held(service, old, occasion))
         && let Some(earlier) = unless_revoked(source, service, earlier)?
         && can_follow(source, &earlier, old)?
+        && removed_network(source, earlier.spec())?.is_none()
         && !records::is_barred(source, &service.id, earlier.spec_version)?
     {
         return Ok(Target::Earlier(Box::new(earlier)));
@@ -239,6 +240,22 @@ fn published_endpoint(service: &Service) -> &EndpointSpec {
         Some(allocated) if Workload::of(service).hold.is_some() => allocated.spec(),
         _ => service.spec().endpoint(),
     }
+}
+
+/// Returns the ID of a network of an earlier spec that a client has removed since.
+pub(super) fn removed_network(
+    source: &impl Source,
+    spec: &ServiceSpec,
+) -> Result<Option<String>, StoreError> {
+    for id in attachments(spec).map(|it| &it.target) {
+        if source
+            .get::<Network>(id)?
+            .is_none_or(|it| it.pending_delete)
+        {
+            return Ok(Some(id.clone()));
+        }
+    }
+    Ok(None)
 }
 
 /// Returns false if `old` is a global task on a node that the `service` does not allow. Its

@@ -22,7 +22,6 @@ use crate::services::controllers::allocator::{
     AddressSpace, Allocator, remove_network, tasks_on_network, validate_ipam_config,
 };
 use crate::services::leader::reconcile::read;
-use crate::services::model::rollout;
 use crate::storage::{By, ReadTx, StoreError, Tx};
 
 /// Maximum encoded size of a spec. Every attached task and node stores a copy of it.
@@ -70,12 +69,11 @@ impl ControlService {
         request: RemoveNetworkRequest,
     ) -> ControlResult<Response<RemoveNetworkResponse>> {
         required(&request.network_id)?;
-        let candidates = self.rollback_candidates().await?;
         let id = request.network_id.clone();
         let tasks = read(&self.store, move |view| tasks_on_network(view, &id)).await?;
         let remove = move |tx: &mut Tx| -> ControlResult<()> {
             let network = fetch_for_update::<Network>(tx, &request.network_id)?;
-            check_removable(tx, &network, candidates)?;
+            check_removable(tx, &network)?;
             Ok(remove_network(tx, &network, tasks)?)
         };
         self.update(remove).await?;
@@ -198,7 +196,7 @@ pub(super) fn create(tx: &mut Tx, network: Network) -> ControlResult<Arc<Network
     Ok(tx.create(network)?)
 }
 
-fn check_removable(tx: &Tx, network: &Network, rollback_candidates: By) -> ControlResult<()> {
+fn check_removable(tx: &Tx, network: &Network) -> ControlResult<()> {
     let (id, name) = (&network.id, network::name(network));
     if network::is_predefined(network) {
         return Err(ControlError::precondition(format!(
@@ -223,13 +221,6 @@ fn check_removable(tx: &Tx, network: &Network, rollback_candidates: By) -> Contr
         .first()
     {
         return Err(in_use("service", &service.id));
-    }
-    // Unlike a secret, a network cannot be hidden: Engines know it by its name and subnets.
-    for service in tx.find::<Service>(rollback_candidates)? {
-        let was_attached = network::attachments(service.previous_spec()).any(|a| a.target == *id);
-        if was_attached && rollout::may_roll_back(tx, &service)? {
-            return Err(in_use("service", &service.id));
-        }
     }
     for task in tx.find::<Task>(By::ReferencedNetwork(id.clone()))? {
         // Tasks of a removed service are about to be shut down. Counting them would make

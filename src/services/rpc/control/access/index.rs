@@ -339,7 +339,7 @@ impl Index {
             .unwrap_or(0)
     }
 
-    /// Selects the services to which a rollback could return a secret, config or network.
+    /// Selects the services to which a rollback could return a secret or config.
     pub(crate) fn rollback_candidates(&self) -> By {
         By::Or(self.dropping.iter().cloned().map(By::IdPrefix).collect())
     }

@@ -121,11 +121,7 @@ pub(crate) fn update(
     check_immutable_fields(&old, &change.spec)?;
     let version = expected_version(&service, change.version);
     let before = tx.get::<Service>(&service.id)?.unwrap_or_default();
-    let keeps_run = !change.rollback
-        && matches!(
-            ChangeKind::of(&old, &change.spec),
-            ChangeKind::Credentials | ChangeKind::Stop
-        );
+    let keeps_run = !change.rollback && ChangeKind::of(&old, &change.spec) == ChangeKind::Stop;
     before_new_spec(tx, &service, new, time::now())?;
     if change.rollback {
         roll_back(&mut service)?;

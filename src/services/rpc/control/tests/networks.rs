@@ -320,29 +320,3 @@ async fn create_counts_subnets_of_unallocated_networks() {
     ok(create(&env, spec("first")).await);
     assert!(status_text(&create(&env, spec("second")).await).starts_with("ResourceExhausted"));
 }
-
-#[tokio::test]
-async fn network_of_previous_spec_is_kept_while_an_update_may_roll_back() {
-    use update_status::UpdateState::{Completed, Paused, RollbackStarted, Updating};
-    for (state, is_removable) in [
-        (Updating, false),
-        (Paused, false),
-        (RollbackStarted, true),
-        (Completed, true),
-    ] {
-        let env = Fixture::new();
-        let id = ok(create(&env, spec("app")).await).network.unwrap().id;
-        let mut service = crate::services::testutil::objects::service("web");
-        let mut previous = service.spec().clone();
-        task_mut(&mut previous)
-            .networks
-            .push(NetworkAttachmentConfig {
-                target: id.clone(),
-                ..Default::default()
-            });
-        service.previous_spec = Some(previous);
-        service.update_status.get_or_insert_default().state = state as i32;
-        env.put([service]).await;
-        assert_eq!(remove(&env, &id).await == "OK", is_removable, "{state:?}");
-    }
-}

@@ -229,10 +229,10 @@ async fn rollback_skips_a_renewal_and_keeps_the_newest_credential_of_its_registr
 }
 
 #[tokio::test]
-async fn identical_update_reruns_a_job_unless_it_brings_a_new_credential() {
+async fn identical_update_reruns_a_job_even_if_it_brings_a_new_credential() {
     let f = Fixture::new();
     let mut dump = f.create(private(job("dump"), "dump", "ada:1@")).await;
-    for (text, runs) in [("ada:2@", 0), ("ada:2@", 1), ("ada:3@", 1)] {
+    for (text, runs) in [("ada:2@", 1), ("ada:2@", 2), ("ada:3@", 3)] {
         dump = f.edit(&dump, auth(text)).await;
         assert_eq!(iteration(&dump).unwrap().index, runs);
     }
