@@ -177,6 +177,7 @@ fn old_container_runs_until_the_new_one_exists() {
     pruned_successor_is_replaced_at_once(&site);
     release_command_warns_of_its_tag_and_is_not_listed(&site);
     removed_secret_reaches_no_new_container(&site);
+    forced_updates_spread_services(&site);
     node_that_is_drained_and_removed_is_empty(&site);
 }
 
@@ -216,6 +217,26 @@ fn removed_secret_reaches_no_new_container(site: &Site) {
         1,
         "{specs}"
     );
+}
+
+fn forced_updates_spread_services(site: &Site) {
+    let set_worker = "docker node update $(docker node ls -q -f role=worker) --availability";
+    site.manager.sh(&format!(
+        "docker service rm app; {set_worker} pause
+         for name in a b c d e f; do
+             docker service create -d --no-resolve-image --name $name --stop-grace-period 0s \
+                 {IMAGE} sleep 100000
+         done"
+    ));
+    site.manager
+        .wait_output("docker service ls | grep -c 1/1", "6");
+    site.manager.sh(&format!(
+        "{set_worker} active
+         docker service ls -q | xargs -n1 docker service update -d --force"
+    ));
+    for machine in [&site.manager, &site.worker] {
+        machine.wait_output("docker ps -q | wc -l", "3");
+    }
 }
 
 fn node_that_is_drained_and_removed_is_empty(site: &Site) {

@@ -26,6 +26,15 @@ const EXCEPTIONS: &[Exception] = &[
         applies: waits_for_data,
     },
     Exception {
+        name: "full-subnet",
+        measures: &[
+            Measure::BelowScale,
+            Measure::OldRelease,
+            Measure::UpdateHangs,
+        ],
+        applies: lacks_address,
+    },
+    Exception {
         name: "returns-to-what-worked",
         measures: &[Measure::OldRelease],
         applies: skips_unproven_release,
@@ -59,6 +68,44 @@ fn waits_for_data(service: &str, story: &Story, docker: &Timeline, ours: &Timeli
         .any(|it| it.starts_with(&format!("update {service} ")) && it.contains("not-on="));
     (is_excluded || starts.any(loses_host))
         && moves_without_data(service, docker) > moves_without_data(service, ours)
+}
+
+/// Returns true if other services leave no address in the network `tiny` for a missing replica of
+/// this one, either at the end or 3 s after one of its requests.
+fn lacks_address(service: &str, _: &Story, _: &Timeline, ours: &Timeline) -> bool {
+    const ADDRESSES: usize = 5;
+    let is_on_tiny = |release: &str| release.contains("net:tiny");
+    let is_starved = |time: f64| {
+        let (mut containers, mut releases, mut scale) = (BTreeMap::new(), BTreeMap::new(), 0);
+        for event in ours.0.iter().filter(|it| it.at <= time) {
+            let subject = event.subject.as_str();
+            match event.kind {
+                Kind::Start if is_on_tiny(&event.details[1]) => {
+                    containers.insert(subject, Container::new(event));
+                }
+                Kind::Exit => _ = containers.remove(subject),
+                Kind::Asked => _ = releases.insert(subject, is_on_tiny(&event.details[0])),
+                Kind::Service if subject == service => {
+                    scale = event.details[0].parse::<usize>().unwrap_or(0)
+                }
+                _ => {}
+            }
+        }
+        let asking = releases.iter().filter(|it| *it.1).map(|it| *it.0);
+        let services = BTreeSet::from_iter(asking.chain(containers.values().map(|it| it.service)));
+        let hosts = BTreeSet::from_iter(containers.values().map(|it| it.host));
+        services.len() > 1
+            && services.contains(service)
+            && containers
+                .values()
+                .filter(|it| it.service == service)
+                .count()
+                < scale
+            && services.len() + containers.len() + hosts.len() >= ADDRESSES
+    };
+    let requests = ours.events(Kind::Asked).filter(|it| it.subject == service);
+    let end = ours.events(Kind::End).map(|it| it.at);
+    requests.map(|it| it.at + 3.0).chain(end).any(is_starved)
 }
 
 /// Returns true if the service was rolled back, and one of its updates had been superseded before it
