@@ -87,6 +87,10 @@ table! {
     /// starts.
     pub AFTER_LABEL = "swarmmanager.after", [Service], Type::Text, None;
 
+    /// The number of replicas that may be unavailable at once, at least 1. Updates, rebalancing and
+    /// `swarmctl node drain` wait rather than exceed it.
+    pub MAX_UNAVAILABLE_LABEL = "swarmmanager.max-unavailable", [Service], Type::Number, None;
+
     /// Whether the service has no tasks, as after `swarmctl stack stop`.
     pub STOPPED_LABEL = "swarmmanager.stopped",
         [Service], Type::Choice(&["true", "false"]), Some("false");

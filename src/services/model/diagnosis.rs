@@ -135,12 +135,13 @@ impl Outage {
     }
 }
 
-/// Returns the ways to start a task away from its home. The label is offered only to a service
-/// that has not chosen to wait.
+/// Returns the ways to start a task away from its home. The label is offered only to a sole replica
+/// that has not chosen to wait. Of several, it would let each start empty in turn.
 pub(super) fn leave(service: &Service, home: &Home) -> impl Iterator<Item = Remedy> {
     let spec = service.spec();
     let has_chosen = Affinity::labelled(spec).is_some() || names_node(spec.task());
-    let prefer = (task::is_replicated(service) && !has_chosen).then(|| Remedy::Prefer {
+    let is_single = task::is_replicated(service) && task::replicas(service) == 1;
+    let prefer = (is_single && !has_chosen).then(|| Remedy::Prefer {
         service: spec.annotations().name.clone(),
     });
     prefer.into_iter().chain([release(home)])

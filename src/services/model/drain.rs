@@ -5,6 +5,9 @@
 //! the cluster's deadline has passed. A drained node without a record loses all tasks at once. That
 //! is how global tasks stop last, and how the deadline takes effect.
 //!
+//! If stopping the remaining tasks would exceed a [disruption budget](super::budget), the drain goes
+//! on, and at its deadline it fails: the node gets its earlier availability back.
+//!
 //! A drain through the Docker API has no record, because scripts rely on its timing. For example, a
 //! script drains a node, sleeps for 30 s and copies a directory away. If a task were still running
 //! then, its later writes would be lost.
@@ -13,26 +16,24 @@ use std::time::Duration;
 
 use prost_types::Timestamp;
 
+use super::budget::Shortage;
 use super::cluster::DEFAULT_CLUSTER;
 use super::facts::{TaskFacts, was_evicted};
 use crate::api::admin::NodeDrain;
 use crate::api::labels::{self, DRAIN_DEADLINE_LABEL};
 use crate::api::release::is_attempt;
 use crate::api::task;
+use crate::api::types::node_spec::Availability;
 use crate::api::types::restart_policy::RestartCondition;
-use crate::api::types::{Cluster, Node, Task};
+use crate::api::types::{Cluster, Node, Service, Task};
 use crate::storage::{By, Source, StoreError, Tx};
 
 /// Gives a node's replicas time to move, if this transaction has just drained the node.
-pub(crate) fn begin(tx: &mut Tx, node_id: &str, start_first: bool) -> Result<(), StoreError> {
+pub(crate) fn begin(tx: &mut Tx, node_id: &str, mut drain: NodeDrain) -> Result<(), StoreError> {
     let now = tx.stamp().now;
-    let drain = NodeDrain {
-        node_id: node_id.to_owned(),
-        started_unix_seconds: now.seconds,
-        start_first,
-    };
-    if is_over(&*tx, &drain, now)? {
-        return Ok(());
+    (drain.node_id, drain.started_unix_seconds) = (node_id.to_owned(), now.seconds);
+    if is_over(&*tx, &drain, now)? && shortage(&*tx, &drain, now)?.is_none() {
+        return cut_short(tx, node_id);
     }
     tx.put_record(&drain, node_id)
 }
@@ -77,10 +78,43 @@ pub(crate) fn is_due(
 
 /// Ends the node's drain, if that is due.
 pub(crate) fn end(tx: &mut Tx, node_id: &str, now: Timestamp) -> Result<(), StoreError> {
-    if is_due(&*tx, node_id, now)? {
-        tx.delete_record::<NodeDrain>(node_id)?;
+    if !is_due(&*tx, node_id, now)? {
+        return Ok(());
     }
-    Ok(())
+    if let Some(drain) = in_progress(&*tx, node_id)?
+        && let Some(Shortage { replica, .. }) = shortage(&*tx, &drain, now)?
+        && let Some(node) = tx.get::<Node>(node_id)?
+    {
+        tracing::warn!(node = node_id, %replica, "drain failed: too few replicas are available");
+        let mut node = Node::clone(&node);
+        let earlier = if drain.was_paused {
+            Availability::Pause
+        } else {
+            Availability::Active
+        };
+        node.spec.get_or_insert_default().set_availability(earlier);
+        tx.update(node)?;
+    }
+    tx.delete_record::<NodeDrain>(node_id)
+}
+
+/// Returns the reason, if any, why the node's remaining tasks must not all stop now.
+fn shortage(
+    source: &impl Source,
+    drain: &NodeDrain,
+    now: Timestamp,
+) -> Result<Option<Shortage>, StoreError> {
+    let node_id = drain.node_id.as_str();
+    for task in source.find::<Task>(By::NodeId(node_id.to_owned()))? {
+        if !drain.force
+            && task::is_serving(&task)
+            && let Some(service) = source.get::<Service>(&task.service_id)?
+            && let Some(found) = Shortage::without(source, &service, &task, Some(node_id), now)?
+        {
+            return Ok(Some(found));
+        }
+    }
+    Ok(None)
 }
 
 fn is_over(source: &impl Source, drain: &NodeDrain, now: Timestamp) -> Result<bool, StoreError> {
@@ -97,7 +131,8 @@ fn is_over(source: &impl Source, drain: &NodeDrain, now: Timestamp) -> Result<bo
     let tasks = source.find::<Task>(By::NodeId(drain.node_id.clone()))?;
     Ok(tasks
         .iter()
-        .all(|task| (task.slot == 0 && !is_attempt(task)) || task::has_stopped(task)))
+        .all(|task| (task.slot == 0 && !is_attempt(task)) || task::has_stopped(task))
+        && shortage(source, drain, now)?.is_none())
 }
 
 fn is_drained_and_up(source: &impl Source, node_id: &str) -> Result<bool, StoreError> {

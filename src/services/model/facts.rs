@@ -96,7 +96,8 @@ facts! {
     /// On the first task of a slot, for as long as it waits for its service's dependencies.
     is_first: bool = "swarmmanager.first-task", |_| true, mark;
 
-    /// On a task of an update that gets no address and no node until the dependencies are ready.
+    /// On a successor that gets no address and no node until the dependencies are ready, and
+    /// enough other replicas are available.
     is_deferred: bool = "swarmmanager.deferred", |_| true, mark;
 
     /// On a task that held its slot when its service was stopped. A start fills that slot again.

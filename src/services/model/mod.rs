@@ -3,6 +3,7 @@
 //! Nothing here runs a background task or uses the network, and nothing imports another part of
 //! [`crate::services`].
 
+pub mod budget;
 pub(crate) mod cluster;
 pub mod cron;
 pub mod csi;

@@ -15,13 +15,14 @@ use crate::api::admin::{
 };
 use crate::api::findings::Severity::{self, Critical, Note, Warning};
 use crate::api::naming::{node_display_name, short_task_name};
-use crate::api::task::has_failed;
+use crate::api::task::{has_failed, replicas};
 use crate::api::time::rfc3339_secs;
 use crate::api::types::TaskState;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State;
 use crate::api::{release, stack};
 use crate::raft::{QuorumStatus, RECENT_MINUTES, Voter, check_removal};
+use crate::services::model::budget;
 use crate::services::model::diagnosis::Diagnosis;
 use crate::services::model::facts::Lack;
 use crate::services::model::remedy::{
@@ -101,6 +102,7 @@ fn run_all(facts: &Facts) -> Checks<'_> {
     checks.ignored_labels();
     checks.cluster_volumes();
     checks.defaults();
+    checks.budgets();
     checks.socket_mounts();
     checks.backup_settings();
     checks.restore();
@@ -1024,6 +1026,7 @@ impl Checks<'_> {
             let spec = it.service.spec();
             stack::is_stopped(spec)
                 || stack::has_dependencies(spec)
+                || budget::limit(&it.service).is_some()
                 || release::command(spec).is_some()
         }));
         if names.is_empty() {
@@ -1033,8 +1036,8 @@ impl Checks<'_> {
             let fix = [ManagerRemedy::FinishMigration];
             let name = &member.name;
             let message = format!(
-                "if manager {name} leads, it ignores the release command, start order or stop of \
-                 these services: {names}"
+                "if manager {name} leads, it ignores the release command, start order, stop or \
+                 disruption budget of these services: {names}"
             );
             self.add(Kind::LabelsIgnored, Warning, name, message, fix);
         }
@@ -1056,6 +1059,18 @@ impl Checks<'_> {
                 format!("these services stay down while the node with their volume is: {names}");
             let fix = [Remedy::ChooseAffinity];
             self.add(Kind::VolumeUnlabelled, Note, CLUSTER, message, fix);
+        }
+    }
+
+    fn budgets(&mut self) {
+        let names = format_names(self.facts.workload.services.values().filter(|it| {
+            it.data.is_stateful && replicas(&it.service) > 1 && budget::limit(&it.service).is_none()
+        }));
+        if !names.is_empty() {
+            let message =
+                format!("a deploy or drain may stop several replicas at once of: {names}");
+            let fix = [Remedy::Task(TaskRemedy::SetBudget)];
+            self.add(Kind::BudgetMissing, Note, CLUSTER, message, fix);
         }
     }
 
@@ -1130,13 +1145,21 @@ impl Checks<'_> {
 // A task that runs may crash again, but can no longer be rejected.
 && !(was_rejected && task.status().state() == TaskState::Running)
         {
+            let is_running = task.status().state() == TaskState::Running;
             let (task, count) = (short_task_name(task), failures.count);
             let message = if was_rejected {
                 format!("a new task for {task} has failed to start {count} times in a row")
             } else {
                 format!("task {task} has failed {count} times in a row")
             };
-            let fix = investigate(name, report, Retry::Correct);
+            let mut fix = Vec::from(investigate(name, report, Retry::Correct));
+            // Outside an update, and while other replicas run, the spec is unlikely to be at fault.
+            let is_local = !was_rejected
+                && service.rollout().is_none()
+                && service.progress.running > u64::from(is_running);
+            if let Some(volume) = service.data.untied_volume.clone().filter(|_| is_local) {
+                fix.insert(0, Remedy::Task(TaskRemedy::ReturnToVolume { volume }));
+            }
             let finding = self.add(Kind::CrashLoop, Warning, name, message, fix);
             finding.task_error = failures.error.clone();
         }

@@ -16,6 +16,8 @@ pub(super) struct DataFacts {
     /// The data of another service that a scheduled job or a running reader does not see.
     pub missed: Option<Diagnosis>,
     pub is_stateful: bool,
+    /// A volume to which several replicas write, each on whichever node it gets.
+    pub untied_volume: Option<String>,
     /// The rollout that runs two stateful tasks on one volume.
     pub overlap: Option<Overlap>,
     /// Whether a stateful task may leave its data only because the cluster has no default affinity.
@@ -26,11 +28,13 @@ pub(super) struct DataFacts {
 
 impl DataFacts {
     pub(super) fn of(homes: &Homes, cluster: &Cluster, service: &Service) -> DataFacts {
-        if Replica::of_service(service, 1).is_none() {
+        let Some(replica) = Replica::of_service(service, 1) else {
             return DataFacts::default();
-        }
+        };
         let is_stateful = spec::is_stateful(service, cluster);
+        let is_untied = !is_stateful && spec::has_affinity(service, cluster);
         DataFacts {
+            untied_volume: replica.writable.into_iter().next().filter(|_| is_untied),
             missed: Diagnosis::of_missed_data(homes, service),
             is_stateful,
             overlap: Overlap::of(service.spec()).filter(|_| is_stateful),

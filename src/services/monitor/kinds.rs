@@ -137,8 +137,8 @@ pub(super) enum Kind {
     DependencyAwaited,
     /// Warning. The label `swarmmanager.after` names a job, or the dependencies form a cycle.
     DependencyIgnored,
-    /// Critical, or a warning while its predecessor serves. A task waits for the node that has its
-    /// [local volume](../volumes.md#local-volumes).
+    /// Critical, or a warning while its predecessor serves or its disruption budget holds. A task
+    /// waits for the node that has its [local volume](../volumes.md#local-volumes).
     VolumeUnavailable,
     /// Critical, or a warning for 5 minutes while the volume may be moving. A task waits for a
     /// [cluster volume](../volumes.md#cluster-volumes).
@@ -162,11 +162,14 @@ pub(super) enum Kind {
     /// Note. In a cluster of several nodes, stateful services have no affinity label, and would
     /// wait for their node.
     VolumeUnlabelled,
+    /// Note. A service has several replicas with data of their own, and lacks the label
+    /// [`swarmmanager.max-unavailable`](../clustered.md).
+    BudgetMissing,
     /// Warning. There are stateful services, and a manager is an Engine.
     #[strum(serialize = "volume_unprotected")]
     EngineManager,
-    /// Warning. A service is stopped or has dependencies or a release command, and a manager is an
-    /// Engine.
+    /// Warning. A service is stopped or has dependencies, a release command or a disruption
+    /// budget, and a manager is an Engine.
     LabelsIgnored,
     /// Warning. A slot's tasks exited three times in a row, and the current one has not run for
     /// five minutes. A service that exits with code 0 and has a restart delay of a minute or more
@@ -276,6 +279,7 @@ mod tests {
                 Run(REMEDIES, "volumes_at_risk_are_protected")
             }
             Kind::VolumeMissed => Run(REMEDIES, "job_is_moved_to_its_data"),
+            Kind::BudgetMissing => NoCommand("the operator knows which replicas form a cluster"),
             Kind::VolumeUnlabelled => NoCommand("the operator knows which services may move"),
             Kind::EngineManager | Kind::LabelsIgnored => {
                 NoCommand("it is a migration, by its guide")

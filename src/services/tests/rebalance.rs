@@ -218,7 +218,11 @@ fn drain_survives_a_leader_change_at_every_step() {
                     .set_availability(Availability::Drain);
                 world.update(|tx| {
                     tx.update(node)?;
-                    drain::begin(tx, id, start_first)
+                    let drain = crate::api::admin::NodeDrain {
+                        start_first,
+                        ..Default::default()
+                    };
+                    drain::begin(tx, id, drain)
                 });
             }
             let steps = world.run_with_leader_changes(leader_changes, |world, _| {

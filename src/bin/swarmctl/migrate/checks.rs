@@ -18,6 +18,7 @@ use swarm_manager::api::types::port_config::Protocol;
 use swarm_manager::api::types::volume_access_mode::Scope;
 use swarm_manager::api::types::volume_publish_status::State as PublishState;
 use swarm_manager::api::types::{Cluster, Network, Node, Service, Volume};
+use swarm_manager::services::model::budget;
 use swarm_manager::services::model::csi::full_name;
 use swarm_manager::services::model::volumes::spec::{has_affinity, lacks_setting};
 use swarm_manager::services::model::workload::{Goal, Workload};
@@ -405,6 +406,12 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
         "Engines would not wait for the dependencies of services",
         inventory.service_names(|it| it.spec().annotations().labels.contains_key(AFTER_LABEL)),
         "Their tasks must retry, or be restarted, until the dependencies are ready.",
+    );
+    findings.add(
+        Severity::Risk,
+        "Engines would ignore the label swarmmanager.max-unavailable of services",
+        inventory.service_names(|service| budget::limit(service).is_some()),
+        "Remove the label, and check that all replicas run before each deploy or drain.",
     );
     findings.add(
         Severity::Risk,

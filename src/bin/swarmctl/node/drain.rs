@@ -14,13 +14,18 @@ use crate::context::Context;
 use crate::progress::Progress;
 use crate::resolve;
 use swarm_manager::api::naming::{node_display_name, short_task_name};
-use swarm_manager::api::task::{has_stopped, is_completed_job_task, is_down, is_runnable};
+use swarm_manager::api::task::{
+    has_stopped, is_completed_job_task, is_down, is_drained, is_runnable,
+};
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::*;
 use swarm_manager::cli::output::{print_line, sanitize};
+use swarm_manager::services::model::budget;
 use swarm_manager::services::model::tasks::failures::Failures;
 use swarm_manager::services::model::volumes::spec::{Affinity, local_volumes};
-use swarm_manager::services::rpc::control::{METADATA_PREPARE_FIRST, METADATA_START_FIRST};
+use swarm_manager::services::rpc::control::{
+    METADATA_IGNORE_BUDGETS, METADATA_PREPARE_FIRST, METADATA_START_FIRST,
+};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -33,13 +38,17 @@ pub struct DrainArgs {
     /// Stop tasks that cannot move, without asking at a terminal or failing with --start-first
     #[arg(short, long)]
     yes: bool,
-    /// Wait until the node is empty and its tasks run elsewhere
+    /// Wait until the node is empty and its tasks run elsewhere. Implied if one of their services has
+    /// the label swarmmanager.max-unavailable
     #[arg(short, long)]
     wait: bool,
     /// Stop each replica only once its replacement runs, whatever the service's update order, unless
     /// it has a volume of its own. Implies --wait
     #[arg(long)]
     start_first: bool,
+    /// Stop replicas even if that exceeds their label swarmmanager.max-unavailable
+    #[arg(long, conflicts_with = "start_first")]
+    force: bool,
     /// Give up waiting after this time; the node stays drained
     #[arg(long, default_value = "180s", value_parser = humantime::parse_duration)]
     timeout: Duration,
@@ -54,15 +63,20 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
     if !args.yes && (can_ask || args.start_first) {
         super::outage::confirm(context, &node, &initial_tasks, &homes, &staying, can_ask).await?;
     }
+    let mut budgeted = resolve::services(context).await?;
+    budgeted.retain(|it| !args.force && budget::limit(it).is_some());
+    budgeted.retain(|it| initial_tasks.iter().any(|task| task.service_id == it.id));
     initial_tasks.retain(|task| !staying.contains(&replica_of(task)));
     let flag = if args.start_first {
         METADATA_START_FIRST
+    } else if args.force {
+        METADATA_IGNORE_BUDGETS
     } else {
         METADATA_PREPARE_FIRST
     };
     let drain = |spec: &mut NodeSpec| spec.set_availability(Availability::Drain);
     print_line(update_spec(context, &node.id, Some(flag), drain).await?)?;
-    if !args.wait && !args.start_first {
+    if !args.wait && !args.start_first && budgeted.is_empty() {
         return Ok(());
     }
     let service_ids: BTreeSet<String> = initial_tasks
@@ -82,8 +96,13 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
     let mut progress = Progress::new("moved");
     loop {
         let mut remaining = tasks_on_node(context, &node.id).await?;
+        let current = resolve::node(context, &node.id).await?;
+        if !budgeted.is_empty() && !is_drained(&current) {
+            budgeted.retain(|it| remaining.iter().any(|task| task.service_id == it.id));
+            return report_failure(context, &node, &budgeted).await;
+        }
         // A down node cannot report that its tasks have stopped.
-        if is_down(&resolve::node(context, &node.id).await?) {
+        if is_down(&current) {
             remaining.retain(is_runnable);
         }
         let mut replacements = pending_replacements(context, &service_ids, &node.id).await?;
@@ -112,6 +131,28 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Fails with the replicas that these services lack, after the drain has been called off.
+async fn report_failure(
+    context: &mut Context,
+    node: &Node,
+    services: &[Service],
+) -> anyhow::Result<()> {
+    let names = Vec::from_iter(
+        services
+            .iter()
+            .map(|it| it.spec().annotations().name.as_str()),
+    );
+    let ids = services.iter().map(|it| it.id.clone()).collect();
+    let missing = blockers(&[], &pending_replacements(context, &ids, &node.id).await?);
+    bail!(
+        "node {} was not drained, and has its earlier availability again: {} cannot spare a \
+         replica (swarmmanager.max-unavailable); {}bring the other replicas back, or add --force",
+        sanitize(&node_display_name(node)),
+        names.join(", "),
+        String::from_iter(missing.iter().map(|reason| format!("{reason}; ")))
+    )
 }
 
 /// Says what the drain means for each task that has data on the node. Returns the replicas that

@@ -91,6 +91,17 @@ pub enum TaskRemedy {
                      finish first belongs in swarmmanager.release-command"
     )]
     RemoveDependency,
+    #[strum(
+        to_string = "if its replicas form a cluster, give a service the label \
+                     swarmmanager.max-unavailable=1"
+    )]
+    SetBudget,
+    #[strum(
+        to_string = "if the task has moved, it has found volume {volume} empty: activate its \
+                     former node, or copy the data from there; once all replicas run, keep them \
+                     with their data by the label swarmmanager.volume-affinity=require"
+    )]
+    ReturnToVolume { volume: String },
 }
 
 impl TaskRemedy {

@@ -79,14 +79,17 @@ mod tests {
 
     #[test]
     fn only_a_label_that_the_previous_release_lacks_is_named() {
-        let names = ["swarmmanager.after", "swarmmanager.later", "team"];
+        let names = ["swarmmanager.after", "swarmmanager.max-unavailable", "team"];
         let annotations = Annotations {
             labels: names.map(|name| (name.to_owned(), String::new())).into(),
             ..Annotations::default()
         };
         assert_eq!(
             Vec::from_iter(new_labels("service db", &annotations)),
-            ["the label swarmmanager.later of service db would have no effect; remove it"]
+            [
+                "the label swarmmanager.max-unavailable of service db would have no effect; \
+                 remove it"
+            ]
         );
     }
 }

@@ -68,7 +68,7 @@ pub(crate) fn failure_cause(task: &Task) -> String {
             "started too late for the update deadline".to_owned()
         }
         None if TaskFacts::is_deferred(task) => {
-            "its dependencies were not ready at the update deadline".to_owned()
+            "its dependencies or other replicas were not ready at the update deadline".to_owned()
         }
         None if !task::is_terminal(task) => {
             let state = task.status().state().as_str_name().to_lowercase();

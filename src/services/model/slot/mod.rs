@@ -71,6 +71,15 @@
 //!    an earlier one that is still writing. A release command also waits for the other commands of
 //!    its stack, because two migrations usually change the same database.
 //!
+//! **A service's [disruption budget](super::budget) limits all these rules.** While other replicas
+//! have used it up, no update, drain or rebalance stops the slot's serving task, and a new successor
+//! is deferred. An existing successor waits too, but is withdrawn in two cases:
+//!
+//! - It needs its predecessor to stop early. It could otherwise mount a disk that is still in use.
+//!   The update or drain then creates a deferred one, for which the allocator and the scheduler ask
+//!   anew once it is admitted.
+//! - Its update has paused. A retry must begin with the replica that has failed.
+//!
 //! The orchestrators decide which slots a service has, and when the run of a job is over. They
 //! [`dismiss`] the tasks that are left without a purpose.
 
@@ -148,7 +157,7 @@ impl Slot {
 /// The state of a task, as its desired and observed states and its facts give it together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
-    /// The successor of an update that gets no address and no node until its dependencies are ready,
+    /// A successor that gets no address and no node while it waits for dependencies or the budget,
     /// because it may get those only at the expense of its predecessor.
     Deferred,
     /// The desired state is READY: its node creates the container, but does not start it.

@@ -4,16 +4,87 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::replace::{self, Replacement};
-use super::{Change, Changes, Input, Request, Slot, State, Step, Wake, restart, start, update};
-use crate::api::task::{self, REMOVE};
+use super::{
+    Change, Changes, Input, Request, Slot, State, Step, Waiting, Wake, restart, start, update,
+};
+use crate::api::task::{self, READY, REMOVE};
 use crate::api::types::Task;
+use crate::services::model::budget::Shortage;
+use crate::services::model::facts::{StopReason, Succession, TaskFacts};
+use crate::services::model::rollout::policy::blocks_replacement;
 use crate::services::model::tasks::delay;
 use crate::services::model::wait::Cause;
 use crate::services::model::workload::{Goal, Workload};
 use crate::storage::{Source, StoreError};
 
+/// Time between two checks of a budget, which any task or node of the service can free.
+const BUDGET_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Returns the next step of a slot, and changes nothing.
 pub(crate) fn next(source: &impl Source, slot: &Slot, input: &Input) -> Result<Step, StoreError> {
+    match propose(source, slot, input)? {
+        Step::Change(changes) => keep_budget(source, slot, input, changes),
+        wait => Ok(wait),
+    }
+}
+
+/// Applies the disruption budget to the changes that the rules call for.
+fn keep_budget(
+    source: &impl Source,
+    slot: &Slot,
+    input: &Input,
+    mut changes: Vec<Change>,
+) -> Result<Step, StoreError> {
+    use StopReason::{NodeDrained, Rebalance, Rollback, Update};
+    let serving = slot.runnable().filter(|it| task::is_serving(it));
+    let Some(old) = serving.min_by_key(|it| task::creation_key(it)) else {
+        return Ok(Step::Change(changes));
+    };
+    let Some(shortage) = Shortage::without(source, &slot.service, old, None, input.now)? else {
+        return Ok(Step::Change(changes));
+    };
+    let mut must_wait = false;
+    for change in &mut changes {
+        match change {
+            Change::Create(new) if Succession::of(new).is_some() => {
+                TaskFacts::edit(new, |facts| facts.is_deferred = true);
+            }
+            Change::Admit(_) => must_wait = true,
+            Change::Stop(task, Update | Rollback | Rebalance | NodeDrained(_)) => {
+                must_wait |= task.id == old.id;
+            }
+            _ => {}
+        }
+    }
+    if !must_wait {
+        return Ok(Step::Change(changes));
+    }
+    // A successor that has failed is restarted, but does not take its predecessor with it.
+    if matches!(changes.first(), Some(Change::Stop(it, _)) if task::is_terminal(it)) {
+        changes.retain(|it| !matches!(it, Change::Stop(task, _) if task.id == old.id));
+        return Ok(Step::Change(changes));
+    }
+    let is_early = matches!(
+        input.request,
+        Request::Room(_) | Request::Address { .. } | Request::Assigned { .. }
+    );
+    if let Some(new) = slot.runnable().find(|it| it.desired_state == READY)
+        && let Some(it) = Replacement::of(source, slot, new)?
+        && (is_early || (it.is_covered() && blocks_replacement(&slot.service)))
+    {
+        return it.withdraw(source).map(Step::Change);
+    }
+    let watched = vec![slot.service.id.clone(), old.id.clone(), old.node_id.clone()];
+    let waits = slot.runnable().map(|task| Waiting {
+        task_id: task.id.clone(),
+        cause: Some(Cause::Budget(shortage.clone())),
+        wake: Wake::OnChange(watched.clone(), Some(BUDGET_INTERVAL)),
+    });
+    Ok(Step::Wait(waits.collect()))
+}
+
+/// Returns the step of the first rule that calls for a change, or else all waits.
+fn propose(source: &impl Source, slot: &Slot, input: &Input) -> Result<Step, StoreError> {
     let changes = match Workload::of(&slot.service).goal {
         Goal::Stopped => suspend(slot),
         Goal::Run | Goal::Held | Goal::Idle => grant(source, slot, input)?,

@@ -2,13 +2,14 @@
 
 use super::*;
 use crate::api::admin::NodeDrain;
-use crate::api::labels::AFTER_LABEL;
+use crate::api::labels::{AFTER_LABEL, MAX_UNAVAILABLE_LABEL};
 use crate::api::naming::STACK_LABEL;
 use crate::api::stack;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::restart_policy::RestartCondition;
+use crate::api::types::service_spec::Mode;
 use crate::api::types::update_config::UpdateOrder;
-use crate::api::types::{ServiceSpec, TaskStatus, node_status};
+use crate::api::types::{ReplicatedService, ServiceSpec, TaskStatus, node_status};
 use crate::services::model::facts::{Order, StopKind, Trigger};
 use crate::services::model::tasks::lifecycle::IdSource;
 use crate::services::testutil::objects::{node, parse_state, service};
@@ -28,7 +29,8 @@ static FACTORY: TaskFactory = TaskFactory {
 ///
 /// `tasks` lists the tasks `a`, `b` and so on. Each has its observed and desired state, and any of:
 /// `old` for an outdated spec, `@NODE`, `delayed`, `deferred`, `settled`, and the trigger and order
-/// with which it succeeds `a`. The nodes are named after their condition.
+/// with which it succeeds `a`. The nodes are named after their condition. A `peer` is in another
+/// slot, and a `fresh` task has only just reached its state.
 fn step(configure: fn(&mut ServiceSpec), request: Request, tasks: &str) -> String {
     let mut source = MemorySource::default();
     for id in ["ready", "down", "unknown", "drained", "draining"] {
@@ -85,6 +87,8 @@ fn step(configure: fn(&mut ServiceSpec), request: Request, tasks: &str) -> Strin
             } else {
                 match word {
                     "old" => task.spec.get_or_insert_default().force_update = 1,
+                    "peer" => task.slot = 2,
+                    "fresh" => task.status.get_or_insert_default().timestamp = Some(NOW),
                     "delayed" => delay = Duration::from_secs(5),
                     "deferred" => _ = TaskFacts::edit(&mut task, |facts| facts.is_deferred = true),
                     "settled" => input.settled_id = Some(id),
@@ -104,6 +108,7 @@ fn step(configure: fn(&mut ServiceSpec), request: Request, tasks: &str) -> Strin
 
 fn describe_change(change: &Change) -> String {
     match change {
+        Change::Create(task) if TaskFacts::is_deferred(task) => "defer".to_owned(),
         Change::Create(task) => match (Succession::of(task), TaskFacts::own_delay(task)) {
             (Some(it), _) => format!("prepare {}:{}", it.trigger, it.order),
             (None, Some(delay)) => format!("prepare for {}s", delay.as_secs()),
@@ -123,6 +128,7 @@ fn describe_wait(waiting: &Waiting) -> String {
     let cause = match (&waiting.cause, &waiting.wake) {
         (Some(Cause::Predecessor { task, .. }), _) => task.id.clone(),
         (Some(Cause::Dependency(awaited)), _) => awaited.name.clone(),
+        (Some(Cause::Budget(shortage)), _) => shortage.replica.clone(),
         (_, Wake::After(time)) => format!("{time:?}"),
         (Some(cause), _) => format!("{cause:?}"),
         (None, Wake::Settled) => "settling".to_owned(),
@@ -252,6 +258,48 @@ fn update_spares_one_serving_task() {
         preparing/running old                    => prepare for 0s, stop a update
         running/running old, running/running old => prepare update:stop-first, stop b update";
     check(plain, Request::Update(&FACTORY), table);
+}
+
+fn one_of_two(spec: &mut ServiceSpec) {
+    spec.mode = Some(Mode::Replicated(ReplicatedService { replicas: 2 }));
+    let labels = &mut spec.annotations.get_or_insert_default().labels;
+    labels.insert(MAX_UNAVAILABLE_LABEL.to_owned(), "1".to_owned());
+}
+
+#[test]
+fn budget_defers_a_successor_unless_the_other_replica_is_available() {
+    let table = "
+        running/running old, running/running peer           => prepare update:stop-first
+        running/running old, running/running peer @draining => prepare update:stop-first
+        running/running old, running/running peer @drained  => defer
+        running/running old, running/running peer @unknown  => defer
+        running/running old, running/running peer fresh     => defer
+        running/running old, running/shutdown peer          => defer
+        running/running old                                 => defer
+        starting/running old                                => prepare for 0s, stop a update";
+    check(one_of_two, Request::Update(&FACTORY), table);
+}
+
+#[test]
+fn budget_holds_back_only_deliberate_stops() {
+    let table = "
+        running/running old, ready/ready update:stop-first          => a awaits web.2, b awaits web.2
+        running/running, ready/ready rebalance:stop-first           => a awaits web.2, b awaits web.2
+        running/running @draining, ready/ready drain:stop-first     => a awaits web.2, b awaits web.2
+        running/running old, new/ready deferred update:stop-first @ => a awaits web.2, b awaits web.2
+        running/running old, running/running settled fresh          => a awaits web.2, b awaits web.2
+        running/running old, running/running settled                => stop a update
+        running/running old, ready/ready update:stop-first, running/running peer => stop a update
+        running/running @drained => stop a node-drained, prepare for 0s
+        running/running @gone    => stop a node-removed, prepare for 5s";
+    let history = RestartHistory::default();
+    check(one_of_two, Request::Restart(&FACTORY, &history), table);
+
+    let table = "running/running old, pending/ready update:stop-first @ => remove b surplus";
+    check(one_of_two, Request::Room("b"), table);
+    let (id, is_in_place) = ("b", false);
+    let table = "running/running @draining, assigned/ready drain:exclusive => stop b surplus";
+    check(one_of_two, Request::Assigned { id, is_in_place }, table);
 }
 
 #[test]

@@ -12,6 +12,7 @@ use crate::api::release::owner_name;
 use crate::api::task::{self, ASSIGNED, READY, is_ready};
 use crate::api::types::{Network, Node, Service, Task};
 use crate::api::{stack, time};
+use crate::services::model::budget::{self, Shortage};
 use crate::services::model::diagnosis::{self, Outage};
 use crate::services::model::facts::{Lack, TaskFacts};
 use crate::services::model::filters::Requirements;
@@ -157,6 +158,9 @@ impl<'a> Waits<'a> {
         {
             remedies.extend(diagnosis::leave(editable, home));
         }
+        let is_tolerated = matches!(cause, Cause::Home(..))
+            && budget::limit(&service).is_some_and(|limit| limit < task::replicas(&service))
+            && Shortage::without(self.view, &service, task, None, self.now)?.is_none();
         let since = match &cause {
             Cause::Predecessor { task, .. } => task.meta().updated_at,
             Cause::LostNode(Some(node)) => node.meta().updated_at,
@@ -170,7 +174,7 @@ impl<'a> Waits<'a> {
             cause,
             remedies,
             age: self.elapsed(since.or(task.meta().created_at)),
-            is_covered: old.is_some(),
+            is_covered: old.is_some() || is_tolerated,
             survey,
         }))
     }

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use strum_macros::{IntoStaticStr, VariantArray};
 
+use super::budget::Shortage;
 use super::diagnosis::Outage;
 use super::facts::{Lack, start_delay};
 use super::filters::survey::Survey;
@@ -115,6 +116,8 @@ pub(crate) enum Cause {
     },
     /// The start of another replica, before a drain stops the last one that runs.
     OtherReplica(Arc<Task>),
+    /// Enough available replicas for its predecessor to stop.
+    Budget(Shortage),
     /// Another service of its stack.
     Dependency(Awaited),
     /// The end of this attempt of another release command in its stack.
@@ -192,7 +195,8 @@ pub(crate) struct Wait {
     pub remedies: Vec<Remedy>,
     /// The time since this wait began.
     pub age: Duration,
-    /// Whether the task that it is to replace still serves, so that the wait is no outage.
+    /// Whether the wait is no outage: its predecessor still serves, or its service has a disruption
+    /// budget that allows for the missing replica.
     pub is_covered: bool,
     /// The results of the filters, if the task is pending and the nodes were examined.
     pub survey: Option<Survey>,
@@ -212,6 +216,7 @@ impl Wait {
                 is_on_down_node: true,
                 ..
             } => Duration::ZERO,
+            Cause::Budget(shortage) => STEP_MAX.saturating_add(shortage.monitor),
             Cause::Dependency(_) if !self.lacks_dependency() => STEP_MAX + EXTRA_MAX,
             Cause::Dependency(_)
             | Cause::Allocator
@@ -276,8 +281,9 @@ impl Wait {
         )
     }
 
+    /// Returns true if a label makes the task wait for another service or replica.
     pub(crate) fn is_for_dependency(&self) -> bool {
-        matches!(self.cause, Cause::Dependency(_))
+        matches!(self.cause, Cause::Dependency(_) | Cause::Budget(_))
     }
 
     /// Returns true if the task waits for a dependency that is missing, stopped or scaled to 0.
@@ -305,7 +311,7 @@ impl Wait {
         let closest = rejections.map(|it| PendingReason::from(it.filter)).min();
         Some(match self.cause {
             _ if task::observed_state(&self.task) >= ASSIGNED => return None,
-            Cause::Dependency(_) => return None,
+            Cause::Dependency(_) | Cause::Budget(_) => return None,
             Cause::Allocation(Some(Lack::FreeAddress)) => PendingReason::Addresses,
             Cause::Allocation(_) => PendingReason::Allocation,
             Cause::Node { .. } => closest.unwrap_or(PendingReason::NoNode),
@@ -408,6 +414,7 @@ impl fmt::Display for Wait {
                 "prepared; its predecessor stays until another replica, such as {}, runs",
                 short_task_name(task)
             ),
+            Cause::Budget(shortage) => write!(f, "{shortage}"),
             Cause::Dependency(awaited) => write!(f, "{awaited}"),
             Cause::Turn(other) => write!(
                 f,

@@ -136,7 +136,8 @@ fn may_hide_wait(tx: &ReadTx, task: &Task, now: Timestamp) -> ControlResult<bool
         return Ok(time_in_state(task, now) >= PENDING_MAX
             && tx.task_totals().total() <= SURVEYED_TASKS_MAX);
     }
-    if task.desired_state == READY && !is_terminal(task) && may_have_dependencies(task) {
+    let may_be_held = may_have_dependencies(task) || TaskFacts::is_deferred(task);
+    if task.desired_state == READY && !is_terminal(task) && may_be_held {
         return Ok(true);
     }
     let is_down = tx.down_node_ids()?.binary_search(&task.node_id).is_ok();

@@ -287,7 +287,7 @@ impl Runner for Script {
                     node_spec::Availability::Drain as i32;
                 self.world.update(|tx| {
                     tx.update(node)?;
-                    crate::services::model::drain::begin(tx, name, /* start_first */ false)
+                    crate::services::model::drain::begin(tx, name, Default::default())
                 });
             }
             "new-leader" => {

@@ -82,6 +82,8 @@ enum Rule {
     SettlesFirst,
     /// An update or a drain stops a serving task only once the container of its successor exists.
     PreparesFirst,
+    /// No task is stopped on purpose while the other replicas have used up the disruption budget.
+    KeepsQuorum,
     /// An automatic rollback never targets a release that has failed.
     RollsBackToWhatWorked,
     /// An update ends or names what blocks it, and no update or run outlasts its deadline.

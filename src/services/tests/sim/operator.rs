@@ -30,7 +30,7 @@ use crate::api::types::{
     RemoveServiceRequest, RemoveTaskRequest, Service, ServiceSpec, UpdateNodeRequest,
     UpdateServiceRequest,
 };
-use crate::services::rpc::control::METADATA_PREPARE_FIRST;
+use crate::services::rpc::control::{METADATA_IGNORE_BUDGETS, METADATA_PREPARE_FIRST};
 use crate::storage::Tx;
 
 /// Number of attempts at an update, which fails if the leader changes the object at the same time.
@@ -314,6 +314,13 @@ impl Operator<'_> {
             .await
     }
 
+    /// Drains a node as `swarmctl node drain --force` does.
+    pub(super) async fn force_drain(self, id: &str) -> Result<()> {
+        let drain = |spec: &mut NodeSpec| spec.set_availability(Availability::Drain);
+        self.send_node_update(id, Some(METADATA_IGNORE_BUDGETS), drain)
+            .await
+    }
+
     async fn send_node_update(
         self,
         id: &str,
@@ -327,7 +334,9 @@ impl Operator<'_> {
             if spec.availability() == Availability::Drain {
                 let begins = node.spec().availability() != Availability::Drain;
                 let preparing = &mut self.0.model.lock().oracle.facts.preparing_drains;
-                if flag.is_some() && begins {
+                if flag == Some(METADATA_IGNORE_BUDGETS) {
+                    preparing.remove(id);
+                } else if flag.is_some() && begins {
                     preparing.insert(id.to_owned());
                 } else if flag.is_none() && (begins || spec == *node.spec()) {
                     preparing.remove(id);

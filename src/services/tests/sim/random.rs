@@ -332,6 +332,37 @@ const STACK: Theme = Theme {
     ending: "check",
 };
 
+/// Services with a disruption budget. An update rightly waits for a drained member, so all nodes are
+/// activated at the end.
+const BUDGETS: Theme = Theme {
+    prelude: "",
+    services: &[
+        ("etcd", "max-unavailable=1 replicas=3 volume=member@"),
+        (
+            "redis",
+            "max-unavailable={1|2} replicas={2|3|4} {||volume=data affinity=require}",
+        ),
+        (
+            "consul",
+            "max-unavailable={1|1|2} mode=global {|host-port=8500}",
+        ),
+    ],
+    service_count: 1..=2,
+    events: &[
+        "update $service image={v1|v2|large}",
+        "wait 12s; update $service image=$bad then {rollback $service|update $service image=v3}",
+        "force $service; wait {5ms|1s|7s}; {fail-over 1s|interrupt 1|drain $node|crash $service slot=3}",
+        "{drain|docker-drain|pause} $node; {|force $service} then activate $node",
+        "wait 12s; drain $others; wait {1s|25s|130s} then activate $others",
+        "drain $node; wait 25s; activate $node; wait 3s; rebalance",
+        "update $service on=$node then update $service on=any",
+        "update {etcd|redis} replicas={1|3|4}",
+        "crash $service {|slot=1|slot=2}",
+        "{unplug|power-off|shut-down} $node; wait {1s|25s}; {|force $service} then plug-in $node; boot $node",
+    ],
+    ending: "activate $node $others; check",
+};
+
 /// The last backup is taken at any moment, also in the middle of a deploy.
 const BACKUPS: Theme = Theme {
     prelude: "backup create",
@@ -625,6 +656,12 @@ mod counted {
     fn rules_hold_for_stacks() {
         let seeds = selected_seeds().unwrap_or(0..short_or_full(20, SOAK_SEEDS));
         run_seeds(&STACK, seeds);
+    }
+
+    #[test]
+    fn rules_hold_for_budgets() {
+        let seeds = selected_seeds().unwrap_or(0..short_or_full(20, SOAK_SEEDS / 2));
+        run_seeds(&BUDGETS, seeds);
     }
 
     #[test]

@@ -5,6 +5,8 @@
 //! | `cluster [hosts=3] [history=N] [commit=TIME] [drain=TIME]` | adds the hosts `n1`, `n2`, … |
 //! | `wait TIME` | lets time pass |
 //! | `watch SERVICE TIME` | lets time pass, and prints for how long no container was healthy |
+//! | `fewest SERVICE TIME` | lets time pass, and prints the lowest number of healthy containers |
+//! | `nodes` | prints the availability of each node |
 //! | `show [SERVICE]` | prints the processes on the hosts, and the tasks that wait |
 //! | `count [SERVICE]` | prints the number of processes on each host |
 //! | `status SERVICE` | prints its progress, update status and findings |
@@ -29,6 +31,7 @@
 //! | `crash`, `exit`, `remove-task SERVICE [slot=N]` | ends processes, or deletes their tasks |
 //! | `drain`, `pause`, `activate NODE...`, `remove-node`, `restore-node NODE` | as in `swarmctl node` |
 //! | `docker-drain NODE...` | as `docker node update --availability drain` |
+//! | `force-drain NODE` | as `swarmctl node drain --force` |
 //! | `rebalance` | begins the first moves of `swarmctl service rebalance` |
 //! | `zone NODE ZONE` | sets the node's label `zone` |
 //! | `replace-node OLD NEW`, `release VOLUME [node=NODE]` | gives up data |
@@ -160,6 +163,14 @@ async fn run_command(sim: &mut Simulation, command: &Command) -> ScriptResult<St
     match command.name.as_str() {
         "show" => return Ok(show(sim, word(args).ok())),
         "watch" => return Ok(watch(sim, word(args)?, parse_duration(word(args)?)?).await),
+        "fewest" => return Ok(fewest(sim, word(args)?, parse_duration(word(args)?)?).await),
+        "nodes" => {
+            let nodes = sim.model.lock().oracle.facts.nodes.clone();
+            let texts = nodes
+                .iter()
+                .map(|(id, it)| format!("{id}={:?}", it.spec().availability()));
+            return Ok(Vec::from_iter(texts).join(" "));
+        }
         "count" => return Ok(count(sim, word(args).ok())),
         "status" => return Ok(rollouts::status(sim, word(args)?).await?),
         "explain" => return Ok(rollouts::explain(sim, word(args)?).await?),
@@ -392,6 +403,7 @@ async fn send_request(
             };
             operator.update_node(name, set_zone).await?;
         }
+        "force-drain" => operator.force_drain(name).await?,
         "remove-node" => operator.remove_node(name).await?,
         "restore-node" => operator.restore_node(name).await?,
         "replace-node" => operator.replace_node(name, word(args)?).await?,
@@ -412,7 +424,7 @@ async fn send_request(
 /// | `order`, `failure`, `parallelism`, `monitor` | that setting of both updates and rollbacks |
 /// | `every` | a job's schedule, in seconds, or `never`; `every=none` removes it |
 /// | `arch` | the only architecture of the image, or `any` |
-/// | `run-deadline`, `update-deadline` | that label |
+/// | `run-deadline`, `update-deadline`, `max-unavailable` | that label |
 /// | `after`, `release-command`, `stopped` | that label; `none` and `stopped=false` remove it |
 /// | `config`, `secret` | its config, or the common secret, with this data; or `none` |
 /// | `network` | a further network, or `none` |
@@ -544,7 +556,7 @@ pub(super) fn edit_spec(service: &mut Service, argument: &Argument) -> ScriptRes
                 .remove(&format!("{PREFIX}{key}"));
         }
         "stopped" => crate::api::stack::set_stopped(spec, value.parse::<bool>()?),
-        "after" | "release-command" | "run-deadline" | "update-deadline" => {
+        "after" | "release-command" | "run-deadline" | "update-deadline" | "max-unavailable" => {
             let labels = &mut spec.annotations.get_or_insert_default().labels;
             labels.insert(format!("{PREFIX}{key}"), value.to_owned());
         }
@@ -628,6 +640,19 @@ async fn watch(sim: &Simulation, service: &str, duration: Duration) -> String {
         "{service} was down for less than {} s",
         outage.as_secs() + 1
     )
+}
+
+async fn fewest(sim: &Simulation, service: &str, duration: Duration) -> String {
+    const INTERVAL: Duration = Duration::from_millis(100);
+    let mut fewest = usize::MAX;
+    for _ in 0..duration.as_millis() / INTERVAL.as_millis() {
+        sim.wait(INTERVAL).await;
+        let healthy = live_containers(&sim.model.lock().hosts)
+            .filter(|it| service_name(&it.task) == service && it.phase == Phase::Running)
+            .count();
+        fewest = fewest.min(healthy);
+    }
+    format!("{service} kept {fewest}")
 }
 
 fn count(sim: &Simulation, service: Option<&str>) -> String {

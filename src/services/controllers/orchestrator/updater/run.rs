@@ -26,6 +26,7 @@ use crate::api::task::{self, RUNNING};
 use crate::api::types::update_config::FailureAction;
 use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::Now;
+use crate::services::model::budget;
 use crate::services::model::facts::TaskFacts;
 use crate::services::model::rollout::fallback::is_restarted_fallback;
 use crate::services::model::rollout::is_outdated;
@@ -466,6 +467,14 @@ impl Run {
             || self.uncounted_tasks.contains_key(task_id)
             || self.settling_tasks.contains_key(task_id);
         let slot = SlotKey::of(task, &self.service);
+        // A replica that fails goes first, because the slot in progress may be waiting for it.
+        if exited
+            && budget::limit(&self.service).is_some()
+            && let Some(position) = self.slots_not_started.iter().position(|it| *it == slot)
+        {
+            self.unplaced_slots
+                .extend(self.slots_not_started.remove(position));
+        }
         // An exit may be reported so late that the task seemed to have outlasted its period.
         let is_candidate = action == Action::Create || (exited && !is_stopped);
         if is_candidate

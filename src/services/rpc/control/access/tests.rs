@@ -10,7 +10,7 @@ use super::fields::{ALLOWED, Bound, NAME_BYTES};
 use super::totals::Total;
 use super::*;
 use crate::api::admin::Actor;
-use crate::api::labels::{RELEASE_COMMAND_LABEL, SCHEDULE_LABEL};
+use crate::api::labels::{MAX_UNAVAILABLE_LABEL, RELEASE_COMMAND_LABEL, SCHEDULE_LABEL};
 use crate::api::types::*;
 use crate::api::unknown::DESCRIPTORS;
 use crate::api::versions::is_hidden;
@@ -322,7 +322,11 @@ async fn services_that_are_costly_together_are_limited() {
         let labels = &mut spec.annotations.get_or_insert_default().labels;
         labels.insert(SCHEDULE_LABEL.into(), "CRON_TZ=UTC * * * * * *".into());
     };
-    let is_global: Edit = |spec| spec.mode = Some(service_spec::Mode::Global(GlobalService {}));
+    let is_global: Edit = |spec| {
+        spec.mode = Some(service_spec::Mode::Global(GlobalService {}));
+        let labels = &mut spec.annotations.get_or_insert_default().labels;
+        labels.insert(MAX_UNAVAILABLE_LABEL.into(), "1".into());
+    };
     let shares_volume: Edit = |spec| mount_volumes(spec, 1);
     for (edit, admitted, reason) in [
         (keeps_attempts, 2, "RestartPolicy.max_attempts"),

@@ -24,9 +24,10 @@ use super::list::{Emit, Scan};
 use super::lookup::default_cluster;
 use super::validate::labels::check_values;
 use super::{
-    ControlService, METADATA_FORCE, METADATA_PREPARE_FIRST, METADATA_START_FIRST, fetch,
-    fetch_for_update, known_enum, present, required, set_version,
+    ControlService, METADATA_FORCE, METADATA_IGNORE_BUDGETS, METADATA_PREPARE_FIRST,
+    METADATA_START_FIRST, fetch, fetch_for_update, known_enum, present, required, set_version,
 };
+use crate::api::admin::NodeDrain;
 use crate::api::naming::{is_desired_manager, is_docker_engine, node_name};
 use crate::api::network::trim_attachments;
 use crate::api::types::*;
@@ -75,7 +76,10 @@ impl ControlService {
     ) -> ControlResult<Response<UpdateNodeResponse>> {
         let force = request.metadata().contains_key(METADATA_FORCE);
         let start_first = request.metadata().contains_key(METADATA_START_FIRST);
-        let prepare_first = start_first || request.metadata().contains_key(METADATA_PREPARE_FIRST);
+        let ignores_budgets = request.metadata().contains_key(METADATA_IGNORE_BUDGETS);
+        let prepare_first = start_first
+            || ignores_budgets
+            || request.metadata().contains_key(METADATA_PREPARE_FIRST);
         let merge_pairs = request.metadata().contains_key(pair::METADATA_MERGE);
         let request = request.into_inner();
         required(&request.node_id)?;
@@ -129,8 +133,14 @@ impl ControlService {
             trim_attachments(&mut node);
             let node = tx.update(node)?;
             let changes_availability = current.availability != requested.availability;
-            if prepare_first && changes_availability {
-                drain::begin(tx, &node.id, start_first)?;
+            if (prepare_first && changes_availability) || ignores_budgets {
+                let drain = NodeDrain {
+                    start_first,
+                    force: ignores_budgets,
+                    was_paused: current.availability() == node_spec::Availability::Pause,
+                    ..NodeDrain::default()
+                };
+                drain::begin(tx, &node.id, drain)?;
             }
             // Docker's drain of a node that is already drained sends the same spec again.
             if !prepare_first

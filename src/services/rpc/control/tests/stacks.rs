@@ -4,7 +4,8 @@ use update_service_request::Rollback;
 
 use super::*;
 use crate::api::labels::{
-    AFTER_LABEL, IMMUTABLE_STACK_DATA_LABEL, RELEASE_COMMAND_LABEL, SCHEDULE_LABEL, STOPPED_LABEL,
+    AFTER_LABEL, IMMUTABLE_STACK_DATA_LABEL, MAX_UNAVAILABLE_LABEL, RELEASE_COMMAND_LABEL,
+    SCHEDULE_LABEL, STOPPED_LABEL,
 };
 use crate::api::naming::STACK_LABEL;
 use crate::services::leader::reconcile::Reconciler as _;
@@ -378,6 +379,32 @@ async fn invalid_dependencies_and_stops_are_refused() {
 }
 
 #[tokio::test]
+async fn budget_is_refused_where_it_cannot_work() {
+    let env = Fixture::new();
+    let spec = |value: &str| shop_service("etcd", MAX_UNAVAILABLE_LABEL, value);
+    for value in ["", "0", "-1", "1.5", "50%"] {
+        let status = env.try_create(spec(value)).await;
+        assert!(status.contains("a positive integer"), "{value}: {status}");
+    }
+    let job = service_spec::Mode::GlobalJob(Default::default());
+    let large = service_spec::Mode::Replicated(ReplicatedService { replicas: 101 });
+    for (mode, expected) in [(Some(job), "on a job"), (Some(large), "at most 100")] {
+        let status = env.try_create(ServiceSpec { mode, ..spec("1") }).await;
+        assert!(status.contains(expected), "{status}");
+    }
+    for (feature_level, expected) in [(3, "runs an older release"), (4, "OK")] {
+        let mut peer = member(2, "n2", true);
+        peer.capabilities = Some(Arc::new(crate::api::admin::CapabilitiesResponse {
+            feature_level,
+            ..Default::default()
+        }));
+        *env.group.members.lock() = Some(vec![member(1, "n1", true), peer]);
+        let status = env.try_create(spec("1")).await;
+        assert!(status.contains(expected), "{status}");
+    }
+}
+
+#[tokio::test]
 async fn dependency_in_a_cycle_gets_a_warning() {
     let env = Fixture::new();
     env.create(shop_service("shop_a", AFTER_LABEL, "b")).await;
@@ -398,6 +425,7 @@ async fn labels_are_refused_while_a_manager_would_ignore_them() {
         (AFTER_LABEL, "db"),
         (RELEASE_COMMAND_LABEL, "migrate"),
         (STOPPED_LABEL, "true"),
+        (MAX_UNAVAILABLE_LABEL, "1"),
     ] {
         for (version, expected) in [("28.5.2", "is a Docker Engine"), ("swarmd/0.4.0", "OK")] {
             let env = Fixture::new();

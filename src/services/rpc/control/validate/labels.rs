@@ -6,15 +6,17 @@
 use std::collections::BTreeMap;
 
 use crate::api::labels::{
-    self, AFTER_LABEL, Label, Object, PREFIX, RUN_DEADLINE_LABEL, SCHEDULE_LABEL, Type,
-    UPDATE_DEADLINE_LABEL,
+    self, AFTER_LABEL, Label, MAX_UNAVAILABLE_LABEL, Object, PREFIX, RUN_DEADLINE_LABEL,
+    SCHEDULE_LABEL, Type, UPDATE_DEADLINE_LABEL,
 };
 use crate::api::naming::STACK_LABEL;
 use crate::api::release;
 use crate::api::stack::{self, DEPENDENCIES_MAX};
 use crate::api::time;
+use crate::api::types::service_spec::Mode;
 use crate::api::types::{Annotations, ServiceSpec};
 use crate::api::validate::{Invalid, dns_name, nearest};
+use crate::services::model::budget::REPLICAS_MAX;
 use crate::services::model::cron::Schedule;
 
 type Labels = BTreeMap<String, String>;
@@ -40,6 +42,7 @@ pub(super) fn check_service(spec: &ServiceSpec, is_job: bool) -> Result<(), Inva
     check_container(&spec.task().container().labels)?;
     let labels = &spec.annotations().labels;
     check_keys(labels, Object::Service)?;
+    check_budget(spec, is_job)?;
     check_values(labels, Object::Service)?;
     check_dependencies(spec)?;
     for label in [SCHEDULE_LABEL, RUN_DEADLINE_LABEL] {
@@ -56,6 +59,23 @@ pub(super) fn check_service(spec: &ServiceSpec, is_job: bool) -> Result<(), Inva
         )));
     }
     Ok(())
+}
+
+fn check_budget(spec: &ServiceSpec, is_job: bool) -> Result<(), Invalid> {
+    let fault = match (
+        spec.annotations().labels.get(MAX_UNAVAILABLE_LABEL),
+        &spec.mode,
+    ) {
+        (Some(_), _) if is_job => "has no effect on a job; remove it".to_owned(),
+        (Some(value), _) if value.parse::<std::num::NonZeroU64>().is_err() => {
+            "must be a positive integer, such as 1".to_owned()
+        }
+        (Some(_), Some(Mode::Replicated(mode))) if mode.replicas > REPLICAS_MAX => {
+            format!("allows at most {REPLICAS_MAX} replicas; use the update's parallelism instead")
+        }
+        _ => return Ok(()),
+    };
+    Err(Invalid(format!("label {MAX_UNAVAILABLE_LABEL} {fault}")))
 }
 
 fn check_dependencies(spec: &ServiceSpec) -> Result<(), Invalid> {

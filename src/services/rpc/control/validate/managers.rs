@@ -1,34 +1,51 @@
 //! The labels that every manager must understand.
 //!
 //! Any manager can become the leader. A Docker Engine would then start a stopped service, or roll
-//! out a release whose migration has not run.
+//! out a release whose migration has not run. Release 0.4 would ignore a disruption budget.
 
 use std::sync::Arc;
 
-use crate::api::labels::{AFTER_LABEL, RELEASE_COMMAND_LABEL, STOPPED_LABEL};
+use crate::api::labels::{
+    AFTER_LABEL, MAX_UNAVAILABLE_LABEL, RELEASE_COMMAND_LABEL, STOPPED_LABEL,
+};
 use crate::api::naming::{is_docker_engine, node_display_name};
 use crate::api::types::{Node, Service};
+use crate::raft::transport::handshake::FEATURE_LEVEL_BUDGET;
 use crate::services::members::Group;
 use crate::services::model::workload::{Goal, Workload};
 use crate::services::rpc::control::error::{ControlError, ControlResult};
 use crate::storage::{Action, Change, Tx};
 
-const LABELS: &[&str] = &[AFTER_LABEL, RELEASE_COMMAND_LABEL, STOPPED_LABEL];
+/// The newest label comes first, because it rules out the most managers.
+const LABELS: &[&str] = &[
+    MAX_UNAVAILABLE_LABEL,
+    AFTER_LABEL,
+    RELEASE_COMMAND_LABEL,
+    STOPPED_LABEL,
+];
 
 /// Refuses changes that add one of the labels to a service while a manager would ignore it.
 pub(crate) fn check(tx: &Tx, changes: &[Arc<Change>], group: &dyn Group) -> ControlResult<()> {
-    let Some(label) = changes.iter().find_map(|change| added_label(change)) else {
+    let added = Vec::from_iter(changes.iter().filter_map(|change| added_label(change)));
+    let Some(&label) = LABELS.iter().find(|label| added.contains(label)) else {
         return Ok(());
     };
     for member in group.members().unwrap_or_default() {
         let node = tx.get::<Node>(&member.node_id)?.unwrap_or_default();
-        if member.engine || is_docker_engine(&node) {
-            let name = node_display_name(&node);
-            return Err(ControlError::precondition(format!(
-                "cannot set label {label}: manager {name} is a Docker Engine; finish the migration \
-                 first"
-            )));
-        }
+        let level = member.capabilities.as_ref().map(|it| it.feature_level);
+        let obstacle = if member.engine || is_docker_engine(&node) {
+            "is a Docker Engine; finish the migration first"
+        } else if label == MAX_UNAVAILABLE_LABEL
+            && level.is_some_and(|it| it < FEATURE_LEVEL_BUDGET)
+        {
+            "runs an older release; upgrade all managers first"
+        } else {
+            continue;
+        };
+        let name = node_display_name(&node);
+        return Err(ControlError::precondition(format!(
+            "cannot set label {label}: manager {name} {obstacle}"
+        )));
     }
     Ok(())
 }

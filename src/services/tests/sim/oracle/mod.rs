@@ -8,6 +8,7 @@
 
 mod backlog;
 mod backups;
+mod budgets;
 mod commands;
 mod data;
 mod facts;
@@ -169,6 +170,7 @@ impl Oracle {
             if task.job_iteration.is_some() {
                 jobs::judge_stop(task, facts, trace);
             } else if is_serving(old) {
+                budgets::judge_stop(task, facts, hosts, trace);
                 slots::judge_stop(task, facts, trace);
             }
         }

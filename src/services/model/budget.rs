@@ -1,0 +1,149 @@
+//! The disruption budget of a service whose replicas form a cluster.
+//!
+//! Three etcd members survive the loss of one. With `swarmmanager.max-unavailable=1`, an update or a
+//! drain therefore stops a member only while both others are *available*. A replica is available
+//! once its task has run for the monitor period on a ready node. Merely running is not enough: a
+//! member with a mistyped flag runs for a moment too.
+//!
+//! This module counts the replicas. [`slot`](super::slot) and [`drain`](super::drain) act on that.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use prost_types::Timestamp;
+
+use super::facts::was_evicted;
+use super::filters::{Filter, Requirements};
+use super::rollout::policy::{Policy, changes_resolution_mode};
+use crate::api::admin::NodeDrain;
+use crate::api::labels::{self, MAX_UNAVAILABLE_LABEL};
+use crate::api::naming::node_display_name;
+use crate::api::task;
+use crate::api::types::{Node, Service, Task};
+use crate::storage::{By, Source, StoreError};
+
+/// Maximum scale of a service with a budget. Each slot that waits reads all tasks of the service.
+pub(crate) const REPLICAS_MAX: u64 = 100;
+
+/// Returns the number of replicas that may be unavailable, or `None` if there is no budget.
+pub fn limit(service: &Service) -> Option<u64> {
+    let limit = labels::number(service.spec().annotations(), MAX_UNAVAILABLE_LABEL);
+    (limit > 0 && !task::is_job(service)).then_some(limit)
+}
+
+/// The reason why a service cannot do without a task.
+#[derive(Debug, Clone)]
+pub(crate) struct Shortage {
+    /// One of the unavailable replicas, such as `etcd.2` or `etcd on node host2`.
+    pub replica: String,
+    pub monitor: Duration,
+}
+
+impl Shortage {
+    /// Returns a shortage if the other replicas have used up the budget, unless `task` must stop
+    /// anyway or its slot has another task that is available.
+    ///
+    /// A drain gives the task's node as `vacated_id`, to ask whether all tasks there may stop. We read
+    /// the tasks instead of their counts, since only they show uncommitted stops.
+    pub(crate) fn without(
+        source: &impl Source,
+        service: &Service,
+        task: &Task,
+        vacated_id: Option<&str>,
+        now: Timestamp,
+    ) -> Result<Option<Shortage>, StoreError> {
+        // With a new endpoint mode, no new task can start until all old ones have stopped.
+        let Some(limit) = limit(service).filter(|_| !changes_resolution_mode(service)) else {
+            return Ok(None);
+        };
+        if vacated_id.is_none() && must_leave(source, task)? {
+            return Ok(None);
+        }
+        let monitor = Policy::of(service, 0).monitor;
+        let mut tasks = source.find::<Task>(By::ServiceId(service.id.clone()))?;
+        tasks.retain(|it| task::is_runnable(it));
+        let mut unavailable = replicas(source, service, &tasks)?;
+        unavailable.remove(&slot_of(task));
+        for other in tasks.iter().filter(|it| it.id != task.id) {
+            let node = source.get::<Node>(&other.node_id)?;
+            if task::is_serving(other)
+                && task::time_in_state(other, now) >= monitor
+                && node.is_some_and(|it| task::is_ready(&it) && vacated_id != Some(it.id.as_str()))
+                && !must_leave(source, other)?
+            {
+                if slot_of(other) == slot_of(task) {
+                    return Ok(None);
+                }
+                unavailable.remove(&slot_of(other));
+            }
+        }
+        let is_used_up = unavailable.len() as u64 >= limit;
+        let replica = unavailable.into_values().next().filter(|_| is_used_up);
+        Ok(replica.map(|replica| Shortage { replica, monitor }))
+    }
+}
+
+impl fmt::Display for Shortage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (replica, monitor) = (&self.replica, humantime::format_duration(self.monitor));
+        write!(
+            f,
+            "waiting until replica {replica} has run for {monitor} ({MAX_UNAVAILABLE_LABEL})"
+        )
+    }
+}
+
+/// A replica's number, or zero and the node ID for a global service.
+type SlotId = (u64, Option<String>);
+
+fn slot_of(task: &Task) -> SlotId {
+    (task.slot, (task.slot == 0).then(|| task.node_id.clone()))
+}
+
+/// Returns the name of each replica that a service with these runnable tasks should have.
+///
+/// A global service gets no task on a node that is drained or down. That node counts all the same,
+/// because the other members still need its vote.
+fn replicas(
+    source: &impl Source,
+    service: &Service,
+    tasks: &[Arc<Task>],
+) -> Result<BTreeMap<SlotId, String>, StoreError> {
+    let (name, mut replicas) = (&service.spec().annotations().name, BTreeMap::new());
+    if task::is_global(service) {
+        let needs = Requirements::of_spec(service.spec().task());
+        let filters = [
+            Filter::Constraint,
+            Filter::Executor,
+            Filter::Platform,
+            Filter::Plugin,
+        ];
+        for node in source.find::<Node>(By::All)? {
+            if filters.iter().all(|it| needs.passes_static(*it, &node)) {
+                let name = format!("{name} on node {}", node_display_name(&node));
+                replicas.insert((0, Some(node.id.clone())), name);
+            }
+        }
+        return Ok(replicas);
+    }
+    let entry = |slot: u64| ((slot, None), format!("{name}.{slot}"));
+    replicas.extend(tasks.iter().map(|it| entry(it.slot)));
+    // A replica whose restart policy has given up has no runnable task.
+    let scale = task::replicas(service).min(REPLICAS_MAX);
+    for slot in 1..=scale {
+        replicas.extend(((replicas.len() as u64) < scale).then(|| entry(slot)));
+    }
+    Ok(replicas)
+}
+
+/// Returns true if a task is about to be stopped whatever the budget, as by Docker's drain.
+fn must_leave(source: &impl Source, task: &Task) -> Result<bool, StoreError> {
+    let node = source.get::<Node>(&task.node_id)?;
+    if !node.is_some_and(|it| task::is_drained(&it)) {
+        return Ok(was_evicted(task));
+    }
+    let drain = source.get_record::<NodeDrain>(task.node_id.as_str())?;
+    Ok(was_evicted(task) || drain.is_none_or(|it| it.force))
+}
