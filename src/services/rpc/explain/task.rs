@@ -5,14 +5,15 @@ use std::sync::Arc;
 use super::ExplainContext;
 use crate::api::admin::TaskExplanation;
 use crate::api::types::restart_policy::RestartCondition;
-use crate::api::types::{Node, Service, Task, TaskState};
+use crate::api::types::{Node, Task, TaskState};
 use crate::api::{naming, task};
 use crate::services::model::facts::{StopKind, TaskFacts};
 use crate::services::model::filters::text;
 use crate::services::model::remedy::{Remedy, TaskRemedy};
+use crate::services::model::slot::Slot;
 use crate::services::model::tasks::failures::{self, Failures};
 use crate::services::model::tasks::history::has_exited;
-use crate::services::model::tasks::lifecycle::{SlotKey, needs_restart};
+use crate::services::model::tasks::lifecycle::needs_restart;
 use crate::services::model::volumes::decision::Decision;
 use crate::services::model::wait::{Stage, Wait};
 use crate::services::rpc::control::ControlResult;
@@ -114,13 +115,15 @@ fn explain_ended(
     if !explanation.error.is_empty() {
         summary.push_str(&format!(": {}", explanation.error));
     }
-    let others = other_tasks_in_slot(context, task)?.into_iter();
-    let successor = others
-        .filter(|other| task::is_runnable(other))
+    let slot = Slot::of(context.view, task)?;
+    let successor = slot
+        .iter()
+        .flat_map(Slot::runnable)
+        .filter(|other| other.id != task.id)
         .max_by_key(|other| task::creation_key(other));
     match successor {
         Some(successor) => {
-            let state = state_name(task::observed_state(&successor));
+            let state = state_name(task::observed_state(successor));
             summary.push_str(&format!("; replaced by task {}: {state}", successor.id));
         }
         None => summary.push_str("; not replaced"),
@@ -130,17 +133,6 @@ fn explain_ended(
     }
     explanation.summary = summary;
     Ok(())
-}
-
-/// Returns the earlier and later tasks of the same replica.
-fn other_tasks_in_slot(context: &ExplainContext<'_>, task: &Task) -> ControlResult<Vec<Arc<Task>>> {
-    let Some(service) = context.view.get::<Service>(&task.service_id)? else {
-        return Ok(Vec::new());
-    };
-    let slot = SlotKey::of(task, &service);
-    let mut others = slot.tasks(context.view)?;
-    others.retain(|other| other.id != task.id);
-    Ok(others)
 }
 
 fn state_name(state: i32) -> String {
