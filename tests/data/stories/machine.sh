@@ -53,6 +53,10 @@ run-swarmd)
         --listen-control-api "$dir/exec/swarm/control.sock"
     ;;
 run-docker-manager)
+    # Dozens of these run at once, and spend most of their processor time on waking up. So let their
+    # timers be 10 ms late. GOMAXPROCS=1 would save time too, but could change how Docker's races end.
+    echo 10000000 >/proc/self/timerslack_ns
+    export GOGC=400
     exec "$0" dockerd "$host" --iptables=false --bridge=none
     ;;
 run-worker)

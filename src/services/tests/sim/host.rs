@@ -17,6 +17,8 @@
 //! A release command takes the place of the image's name, once the image is pulled. The command
 //! `slow` succeeds after 25 s.
 //!
+//! In a story, a host also has the delays of Engine 28; see [`Host::has_engine_delays`].
+//!
 //! Docker's manager has been recorded with these hosts. After a change that could alter what they do
 //! in a story, raise [`MODEL_VERSION`] and record again; see [`super::compare`].
 
@@ -39,7 +41,7 @@ use crate::api::types::{
 };
 
 /// The version of the behaviour of the hosts, their agents and the operator of a story.
-pub(super) const MODEL_VERSION: u32 = 1;
+pub(super) const MODEL_VERSION: u32 = 2;
 
 pub(super) const BAD_IMAGES: [&str; 5] = ["missing", "unhealthy", "crashes", "exits", "hangs"];
 /// The error in every report of [`Host::forge_report`].
@@ -56,6 +58,12 @@ const SHORT_RUN: Duration = Duration::from_secs(2);
 const SLOW_RUN: Duration = Duration::from_secs(25);
 /// Time for which a task waits until its node has an address in each of its networks.
 const ATTACHMENT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time for which an agent leaves a task alone after a change of the task has interrupted a pull, a
+/// start or the wait for its process. Source: SwarmKit's `agent/task.go`.
+const INTERRUPTION_DELAY: Duration = Duration::from_secs(1);
+/// Time that an Engine gives the other nodes' load balancers before it stops a task that has a
+/// network, even one that has never started. Source: moby's `defaultGossipConvergeDelay`.
+const GOSSIP_DELAY: Duration = Duration::from_secs(2);
 
 /// Returns the time in which a host that lacks an image pulls it, or fails to.
 pub(super) fn pull_time(image: &str) -> Duration {
@@ -63,6 +71,16 @@ pub(super) fn pull_time(image: &str) -> Duration {
         LARGE_PULL_TIME
     } else {
         PULL_TIME
+    }
+}
+
+/// Returns the time in which a host that has these images creates a task's container.
+fn preparation_time(task: &Task, images: &BTreeSet<String>) -> Duration {
+    let image = &task.spec().container().image;
+    if images.contains(image) {
+        STEP_TIME
+    } else {
+        pull_time(image)
     }
 }
 
@@ -111,6 +129,7 @@ pub(super) fn host_ports(task: &Task) -> impl Iterator<Item = u32> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
     Preparing,
+    /// The container has no process, and waits to be started or shut down.
     Prepared,
     /// The process runs, but is not healthy yet.
     Starting,
@@ -147,6 +166,9 @@ pub(super) struct Container {
     pub since: Instant,
     /// The time at which the phase ends by itself.
     until: Option<Instant>,
+    /// The end of the Engine's delay before a stop. Until then the process runs on, and the agent
+    /// reports nothing about it, not even its exit.
+    stop_at: Option<Instant>,
     pub is_assigned: bool,
     pub status: TaskStatus,
     is_reported: bool,
@@ -177,6 +199,9 @@ impl Container {
     }
 
     fn report(&mut self, state: TaskState, err: &str) {
+        if self.stop_at.is_some() {
+            return;
+        }
         self.status = TaskStatus {
             state: state as i32,
             timestamp: Some(time::now()),
@@ -187,8 +212,43 @@ impl Container {
     }
 
     fn end(&mut self, state: TaskState, err: &str) {
+        if self.stop_at.is_some() {
+            return self.enter(Phase::Prepared, None);
+        }
         self.enter(Phase::Ended, None);
         self.report(state, err);
+    }
+
+    /// Returns true if the node has an address in each of the task's networks.
+    fn is_attached(&self, addresses: &BTreeMap<String, String>) -> bool {
+        let mut networks = self.task.networks.iter();
+        networks.all(|it| addresses.contains_key(&it.network().id))
+    }
+
+    /// Applies a new desired state to a task that is being prepared. Its pull continues, but an
+    /// Engine gives up its wait for the node's addresses.
+    fn interrupt_preparation(&mut self, addresses: &BTreeMap<String, String>) {
+        if self.is_attached(addresses) {
+            self.until = self.until.max(Some(Instant::now() + INTERRUPTION_DELAY));
+        } else {
+            self.end(TaskState::Rejected, "node is missing network attachments");
+        }
+    }
+
+    /// Begins the Engine's delay before a stop, unless it has begun already.
+    fn delay_stop(&mut self) {
+        let mut stop_at = Instant::now();
+        match self.phase {
+            Phase::Stopping | Phase::Ended => return,
+            Phase::Prepared => {}
+            // The agent removes the container of an unassigned task without a pause.
+            _ if !self.is_assigned => {}
+            _ => stop_at += INTERRUPTION_DELAY,
+        }
+        if !self.task.networks.is_empty() {
+            stop_at += GOSSIP_DELAY;
+        }
+        self.stop_at.get_or_insert(stop_at);
     }
 
     /// Enters the next phase, if it is time to.
@@ -202,20 +262,26 @@ impl Container {
             } else {
                 spec.args.first().unwrap_or(&spec.image).as_str()
             };
-        let mut networks = task.networks.iter();
-        let is_attached = networks.all(|it| host.addresses.contains_key(&it.network().id));
+        let is_attached = self.is_attached(host.addresses);
+        let was_delayed = self.stop_at.take_if(|at| *at <= Instant::now()).is_some();
+        let stops_now = self.must_stop() && self.stop_at.is_none();
         let is_due = self.until.is_some_and(|until| until <= Instant::now());
         let has_volumes = task
             .volumes
             .iter()
             .all(|it| host.mounts.published(&it.id).is_some());
         match self.phase {
-            Phase::Preparing | Phase::Prepared if self.must_stop() => {
-                self.end(TaskState::Shutdown, "")
-            }
-            Phase::Starting | Phase::Running if self.must_stop() => {
+            Phase::Preparing | Phase::Prepared if stops_now => self.end(TaskState::Shutdown, ""),
+            Phase::Prepared if self.must_stop() => {}
+            Phase::Starting | Phase::Running if stops_now => {
+                let exits_at = self
+                    .until
+                    .filter(|_| self.phase == Phase::Running || program == "unhealthy");
                 let grace = time::to_std_or_zero(spec.stop_grace_period.as_ref());
                 self.enter(Phase::Stopping, Some(grace.max(STEP_TIME)));
+                if was_delayed && exits_at.is_some() {
+                    self.until = self.until.min(exits_at);
+                }
             }
             Phase::Preparing | Phase::Prepared if !has_volumes => self.until = None,
             Phase::Preparing if self.until.is_none() => {
@@ -320,6 +386,10 @@ pub(super) struct Host {
     pub volumes_max: Option<i64>,
     /// The names of the services of which a container has ended by itself.
     pub exited_services: BTreeSet<String>,
+    /// Whether tasks wait for [`INTERRUPTION_DELAY`] and [`GOSSIP_DELAY`], and pull again after a
+    /// reboot. Stories need that, because their sleeps race with the hosts: a drained web server
+    /// gets its signal only after 3 s. Scripts leave it out, so that their times are the managers'.
+    pub has_engine_delays: bool,
     pub reaches_registry: bool,
     /// False while the host of the only manager is off.
     pub reaches_manager: bool,
@@ -359,6 +429,7 @@ impl Host {
             mounts: Mounts::default(),
             volumes_max: Some(0),
             exited_services: BTreeSet::new(),
+            has_engine_delays: false,
             reaches_registry: true,
             reaches_manager: true,
             pushed_images: BTreeSet::new(),
@@ -433,6 +504,12 @@ impl Host {
     pub(super) fn boot(&mut self) {
         if self.power == Power::Off {
             self.power = Power::On;
+            for container in &mut self.containers {
+                if self.has_engine_delays && container.phase == Phase::Preparing {
+                    let duration = preparation_time(&container.task, &self.images);
+                    container.enter(Phase::Preparing, Some(duration));
+                }
+            }
             self.wake_engine.notify_one();
             self.wake_agent.notify_one();
         }
@@ -523,6 +600,12 @@ impl Host {
                 Some(container) => {
                     container.is_assigned = true;
                     let desired_state = task.desired_state.max(container.task.desired_state);
+                    if self.has_engine_delays
+                        && container.phase == Phase::Preparing
+                        && desired_state != container.task.desired_state
+                    {
+                        container.interrupt_preparation(&self.addresses);
+                    }
                     // A container keeps its spec if it is assigned as a placeholder.
                     if !task.service_id.is_empty() {
                         container.task = task;
@@ -532,6 +615,10 @@ impl Host {
                 None if is_removal => {}
                 None => self.accept(task),
             }
+        }
+        if self.has_engine_delays {
+            let stopped = self.containers.iter_mut().filter(|it| it.must_stop());
+            stopped.for_each(Container::delay_stop);
         }
         self.wake_engine.notify_one();
     }
@@ -549,11 +636,11 @@ impl Host {
         let has_image = self.images.contains(image);
         let can_pull = self.reaches_registry && is_in_registry(image, &self.pushed_images);
         let is_pull_failing = !has_image && !can_pull;
-        let pull_time = pull_time(image);
         let mut container = Container {
             phase: Phase::Ended,
             since: Instant::now(),
             until: None,
+            stop_at: None,
             is_assigned: true,
             status: task.status().clone(),
             is_reported: false,
@@ -564,12 +651,15 @@ impl Host {
         };
         match container.status.state() {
             state if state > TaskState::Running => {}
+            _ if container.must_stop() && self.has_engine_delays => {
+                container.enter(Phase::Prepared, None)
+            }
             _ if container.must_stop() => container.end(TaskState::Shutdown, ""),
             TaskState::Starting | TaskState::Running => {
                 container.end(TaskState::Failed, "No such container")
             }
             _ => {
-                let duration = if has_image { STEP_TIME } else { pull_time };
+                let duration = preparation_time(&container.task, &self.images);
                 container.enter(Phase::Preparing, Some(duration));
                 container.report(TaskState::Preparing, "");
             }
@@ -623,7 +713,11 @@ impl Host {
     }
 
     pub(super) fn next_due(&self) -> Option<Instant> {
-        let of_containers = self.containers.iter().filter_map(|it| it.until);
+        let of_containers = self
+            .containers
+            .iter()
+            .flat_map(|it| [it.until, it.stop_at])
+            .flatten();
         of_containers.chain(self.mounts.next_due()).min()
     }
 

@@ -27,7 +27,7 @@ mod workers;
 use std::collections::{BTreeMap, BTreeSet};
 use std::env;
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Result, anyhow, bail, ensure};
 use parking_lot::Mutex;
 use strum_macros::EnumString;
 
@@ -45,8 +45,9 @@ const STORIES: u64 = 500;
 const SHORT_STORIES: u64 = 100;
 /// The number of stories that [`Mode::Try`] draws.
 const FRESH_STORIES: u64 = 100;
-/// Docker's runs vary, so a story fails only if we are worse than this many.
-const RUNS_TO_BLAME: usize = 3;
+/// Docker's runs vary, so a story fails only if we are worse than this many. If a tie between two
+/// hosts decides an outcome, Docker wins it three times in one story of 8, and six times in one of 64.
+const RUNS_TO_BLAME: usize = 6;
 
 #[derive(Clone, Copy, PartialEq, EnumString)]
 #[strum(serialize_all = "lowercase")]
@@ -85,10 +86,22 @@ fn complete_runs(
     ours: &Timeline,
     kind: WorkerKind,
 ) -> Result<()> {
-    while runs.is_empty()
-        || (runs.len() < RUNS_TO_BLAME && !Verdict::of(story, runs, ours).failures().is_empty())
-    {
-        runs.push(real_time::run(story, Program::Docker, kind)?);
+    // The number of runs after each round. Those of one round run at once.
+    let totals = match kind {
+        WorkerKind::Model => [1, 3, RUNS_TO_BLAME],
+        WorkerKind::Engine => [1, 2, 3],
+    };
+    for total in totals {
+        if !runs.is_empty() && Verdict::of(story, runs, ours).failures().is_empty() {
+            break;
+        }
+        let run = || real_time::run(story, Program::Docker, kind);
+        std::thread::scope(|scope| {
+            for thread in Vec::from_iter((runs.len()..total).map(|_| scope.spawn(run))) {
+                runs.push(thread.join().expect("a run catches its panics")?);
+            }
+            anyhow::Ok(())
+        })?;
     }
     Ok(())
 }
@@ -107,12 +120,12 @@ impl Comparison {
         seeds.extend(self.recordings.lock().seeds());
         seeds.extend(self.known_failures.keys());
         match mode {
-            // A story with several runs has failed once. An outdated one stays, so that it fails.
+            // An outdated story stays, so that it fails.
             Mode::Compare => seeds.retain(|&seed| {
                 let runs = self.recorded_runs(seed, &self.grammar.generate(seed));
                 seed < short_or_full(SHORT_STORIES, u64::MAX)
                     || self.known_failures.contains_key(&seed)
-                    || !runs.is_ok_and(|it| it.len() == 1)
+                    || runs.is_err()
             }),
             Mode::Record => {}
             Mode::Try => {
@@ -133,22 +146,31 @@ impl Comparison {
         };
         let mut ours = simulate(story)?;
         let mut expected = self.known_failures.get(&seed).cloned().unwrap_or_default();
-        match mode {
-            Mode::Compare => {}
-            Mode::Record | Mode::Try => {
-                let count = runs.len();
-                let result = complete_runs(story, &mut runs, &ours, WorkerKind::Model);
-                if mode == Mode::Record && runs.len() > count {
-                    let mut recordings = self.recordings.lock();
-                    recordings.insert(seed, story.clone(), runs.clone());
-                    recordings.save();
-                    println!("recorded story {seed}");
-                }
-                result?;
+        if matches!(mode, Mode::Record | Mode::Try) {
+            let count = runs.len();
+            let result = complete_runs(story, &mut runs, &ours, WorkerKind::Model);
+            if mode == Mode::Record && runs.len() > count {
+                let mut recordings = self.recordings.lock();
+                recordings.insert(seed, story.clone(), runs.clone());
+                recordings.save();
+                println!("recorded story {seed}");
             }
-            Mode::Shrink => return print_shrunk(seed, story, &Verdict::of(story, &runs, &ours)),
+            result?;
+        }
+        let verdict = Verdict::of(story, &runs, &ours);
+        let failures = verdict.failures();
+        if !failures.is_empty() && runs.len() < RUNS_TO_BLAME {
+            print_story(seed, story, &runs, &ours);
+            bail!(
+                "{failures:?} are worse than with Docker; to see if Docker varies, run {}",
+                files::command(seed)
+            );
+        }
+        match mode {
+            Mode::Compare | Mode::Record | Mode::Try => {}
+            Mode::Shrink => return print_shrunk(seed, story, &verdict),
             Mode::Verify => {
-                expected = Verdict::of(story, &runs, &ours).failures();
+                expected = failures;
                 ours = real_time::run(story, Program::Swarmd, WorkerKind::Engine)?;
                 runs.clear();
                 complete_runs(story, &mut runs, &ours, WorkerKind::Engine)?;
@@ -172,17 +194,8 @@ impl Comparison {
         }
         let failures = verdict.failures();
         if failures != *expected || env::var_os("SWARM_TEST_PRINT").is_some() {
-            println!(
-                "Story {seed}: {}\n{verdict}{}",
-                story.line(),
-                side_by_side(&runs[0], ours)
-            );
+            print_story(seed, story, runs, ours);
         }
-        ensure!(
-            failures.is_empty() || runs.len() >= RUNS_TO_BLAME,
-            "{failures:?} are worse than with Docker; to see if Docker varies, run {}",
-            files::command(seed)
-        );
         let (new, fixed) = (&failures - expected, expected - &failures);
         ensure!(
             new.is_empty() && fixed.is_empty(),
@@ -192,6 +205,12 @@ impl Comparison {
         );
         Ok(())
     }
+}
+
+fn print_story(seed: u64, story: &Story, docker: &[Timeline], ours: &Timeline) {
+    let verdict = Verdict::of(story, docker, ours);
+    let timelines = side_by_side(&docker[0], ours);
+    println!("Story {seed}: {}\n{verdict}{timelines}", story.line());
 }
 
 fn print_shrunk(seed: u64, story: &Story, verdict: &Verdict) -> Result<()> {

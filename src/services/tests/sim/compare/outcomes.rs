@@ -52,6 +52,19 @@ impl Measure {
         // Times are sums of tenths, whose rounding errors must not decide.
         value > reference + tolerance + 0.001
     }
+
+    /// Returns how much a service may lose, with any manager, when a command takes its host away.
+    pub(super) fn cost_of(self, loss: &str) -> f64 {
+        match (self, loss) {
+            // The Engine's delays and the grace period.
+            (Measure::SlowDrain, "drain") => 7.0,
+            // The grace period and the successor's health check.
+            (Measure::BelowScale, "drain") => 7.0,
+            // Three heartbeats, the restart delay and the successor's health check.
+            (Measure::BelowScale, _) => 23.0,
+            _ => 0.0,
+        }
+    }
 }
 
 /// A subject, which is mostly a service, and one of its measures.
@@ -111,8 +124,8 @@ impl<'a> Container<'a> {
 #[derive(Default)]
 pub(super) struct Outcomes {
     pub values: BTreeMap<Outcome, f64>,
-    /// For each command that took hosts away, the services that had a container on them.
-    victims: Vec<BTreeSet<String>>,
+    /// For each command that took hosts away, its verb and the services that had a container on them.
+    victims: Vec<(String, BTreeSet<String>)>,
 }
 
 impl Outcomes {
@@ -148,10 +161,14 @@ impl Outcomes {
         self.values.get(outcome).copied().unwrap_or(0.0)
     }
 
-    /// Returns true if a command took a host from under a service in this run, but not in `other`.
-    pub(super) fn was_unluckier(&self, other: &Outcomes, service: &str) -> bool {
-        let mut pairs = self.victims.iter().zip(&other.victims);
-        pairs.any(|(own, other)| own.contains(service) && !other.contains(service))
+    /// Returns the cost of the commands that took a host from under a service in this run, but not
+    /// in `other`.
+    pub(super) fn bad_luck(&self, other: &Outcomes, (service, measure): &Outcome) -> f64 {
+        let pairs = self.victims.iter().zip(&other.victims);
+        pairs
+            .filter(|((_, own), (_, other))| own.contains(service) && !other.contains(service))
+            .map(|((verb, _), _)| measure.cost_of(verb))
+            .sum()
     }
 }
 
@@ -220,7 +237,7 @@ impl<'a> Replay<'a> {
                 .values()
                 .filter(|it| objects.contains(it.host) && self.is_usable(it.host));
             let victims = victims.map(|it| it.service.to_owned()).collect();
-            self.outcomes.victims.push(victims);
+            self.outcomes.victims.push((verb.to_owned(), victims));
         }
         match verb {
             "drain" => self.drained.extend(objects),

@@ -92,6 +92,7 @@ pub(super) fn simulate(story: &Story) -> anyhow::Result<Timeline> {
     let observer = runner.runtime.block_on(async {
         for name in story.host_names() {
             sim.join(&name, &name).await;
+            sim.model.lock().host(&name).has_engine_delays = true;
         }
         // A real manager has a node too. It runs no task, but the allocator counts it.
         sim.join("n0", "manager").await;
@@ -118,13 +119,20 @@ pub(super) async fn play(
     overtime: Duration,
 ) -> Observer {
     sleep(POLL_INTERVAL).await;
+    let (client, hosts) = (Client::new(api), story.host_names());
+    for host in &hosts {
+        // A node has its hostname once its agent has a session.
+        while client.node(host).await.is_err() {
+            sleep(HOST_INTERVAL).await;
+        }
+    }
     let observer = RefCell::new(Observer::new());
     let mut player = Player {
         manager,
-        client: Client::new(api),
+        client,
         workers,
         observer: &observer,
-        hosts: story.host_names(),
+        hosts,
         roles: BTreeMap::new(),
     };
     player.assign_roles("n1".to_owned());
@@ -408,4 +416,15 @@ fn story_gives_the_same_timeline_twice() {
     );
     let [first, second] = [(); 2].map(|()| simulate(&story).unwrap().to_string());
     assert_eq!(first, second);
+}
+
+/// Engine 28 took 1.1 s and 3.1 s.
+#[test]
+fn drained_container_is_signalled_as_late_as_by_an_engine() {
+    for (setting, expected) in [("", 1.0), ("publish=80", 3.0)] {
+        let text = format!("cluster hosts=1; deploy web {setting}; wait 5s; drain n1; wait 5s");
+        let run = simulate(&Story::parse(&text)).unwrap();
+        let [drain, stop] = [Kind::Command, Kind::Stop].map(|it| run.events(it).next().unwrap().at);
+        assert_eq!((stop - drain).round(), expected, "{run}");
+    }
 }

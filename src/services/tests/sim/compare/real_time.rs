@@ -36,14 +36,15 @@ const SCRIPT: &str = "tests/data/stories/machine.sh";
 const MANAGER_ADDRESS: &str = "192.0.2.254:2377";
 const CONTROL_SOCKET: &str = "/run/manager/exec/swarm/control.sock";
 
-/// The lag above which a run is discarded. An overloaded machine would make Docker look slow.
-const LAG_MAX: Duration = Duration::from_millis(750);
+/// The niceness of a run and its processes, so that other work, such as our side, yields to them.
+const NICENESS: i32 = -15;
 const ATTEMPTS: usize = 4;
 const UNTIL_LEADING: ConstantBuilder = ConstantBuilder::new()
     .with_delay(Duration::from_millis(200))
     .with_max_times(150);
 
-/// Time between the starts of two runs, which take most of their processor time at the beginning.
+/// Time between the starts of two runs. A run with model hosts takes just under a second of
+/// processor time, so this keeps a recording to one core.
 const START_INTERVAL: Duration = Duration::from_secs(1);
 static START_TURN: Mutex<()> = Mutex::new(());
 
@@ -57,6 +58,18 @@ pub(super) enum Program {
 pub(super) enum WorkerKind {
     Model,
     Engine,
+}
+
+impl WorkerKind {
+    /// Returns the lag above which a run is discarded. An overloaded machine would make Docker look
+    /// slow, and its recording would then excuse our faults.
+    fn lag_max(self) -> Duration {
+        match self {
+            WorkerKind::Model => Duration::from_millis(300),
+            // These runs are not recorded, and some of their commands wait for the `docker` CLI.
+            WorkerKind::Engine => Duration::from_millis(750),
+        }
+    }
 }
 
 /// Plays a story, and repeats a run that has lagged or could not be set up.
@@ -79,6 +92,8 @@ fn run_in_namespaces(story: &Story, program: Program, kind: WorkerKind) -> Resul
     // SAFETY: these flags change neither the address space nor the descriptor table.
     let result = unsafe { libc::unshare(libc::CLONE_NEWNET | libc::CLONE_NEWNS) };
     ensure!(result == 0, "cannot create namespaces; run as root");
+    // SAFETY: the call takes no pointer. If it fails, more runs are discarded for their lag.
+    unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, NICENESS) };
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
@@ -114,7 +129,11 @@ async fn set_up_and_play(story: &Story, program: Program, kind: WorkerKind) -> R
     )
     .await;
     ensure!(tasks.try_join_next().is_none(), "a host has panicked");
-    ensure!(observer.lag <= LAG_MAX, "it lagged by {:.1?}", observer.lag);
+    ensure!(
+        observer.lag <= kind.lag_max(),
+        "it lagged by {:.1?}",
+        observer.lag
+    );
     // The recording of a manager that has died would excuse anything.
     if manager.machine.is_some() {
         program.await_leadership().await?;
@@ -259,7 +278,9 @@ async fn join_model_hosts(
     }
     // The agents start together, so that their heartbeats fall as they do in virtual time.
     for (name, route) in routes {
-        start_host(Host::new(&name, &name), site.clone(), route, tasks);
+        let mut host = Host::new(&name, &name);
+        host.has_engine_delays = true;
+        start_host(host, site.clone(), route, tasks);
     }
     Ok(site)
 }

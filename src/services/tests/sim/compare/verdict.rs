@@ -170,9 +170,9 @@ pub(super) enum Judgement {
     Worse,
     /// Worse, but an exception of this name applies.
     Excused(&'static str),
-    /// Worse, but only our run had the service on a host that the story took away. The managers
-    /// break ties differently, so a fault that is aimed at one service hits others by chance.
-    Incomparable,
+    /// Worse, but only by the cost of a lost host on which Docker did not have the service. The
+    /// managers break ties differently, so a fault that is aimed at one service hits others by chance.
+    Unlucky,
     Better,
 }
 
@@ -214,8 +214,12 @@ impl Verdict {
                         .iter()
                         .all(|run| (exception.applies)(subject, story, run, ours))
             };
-            let depends_on_host =
-                !matches!(measure, Measure::RemovedSecret | Measure::SharedAddress);
+            let is_bad_luck = |[own, other]: &[Outcomes; 2]| {
+                !measure.is_worse(
+                    own.get(outcome) - own.bad_luck(other, outcome),
+                    other.get(outcome),
+                )
+            };
             let judgement = if values
                 .iter()
                 .all(|&(own, other)| measure.is_worse(other, own))
@@ -228,12 +232,8 @@ impl Verdict {
                 continue;
             } else if let Some(exception) = EXCEPTIONS.iter().find(excuses) {
                 Judgement::Excused(exception.name)
-            } else if depends_on_host
-                && pairs
-                    .iter()
-                    .all(|[own, other]| own.was_unluckier(other, subject))
-            {
-                Judgement::Incomparable
+            } else if pairs.iter().any(is_bad_luck) {
+                Judgement::Unlucky
             } else {
                 Judgement::Worse
             };
@@ -246,15 +246,10 @@ impl Verdict {
         Verdict(differences)
     }
 
-    /// Returns the outcomes that fail the story unless they are known. An incomparable one ends
-    /// with `?`: it needs a look, because a fault of ours may have put the service on that host.
+    /// Returns the outcomes that fail the story unless they are known.
     pub(super) fn failures(&self) -> BTreeSet<String> {
-        let name = |it: &Difference| match it.judgement {
-            Judgement::Worse => Some(it.outcome.clone()),
-            Judgement::Incomparable => Some(format!("{}?", it.outcome)),
-            Judgement::Excused(_) | Judgement::Better => None,
-        };
-        self.0.iter().filter_map(name).collect()
+        let worse = self.0.iter().filter(|it| it.judgement == Judgement::Worse);
+        worse.map(|it| it.outcome.clone()).collect()
     }
 }
 
@@ -340,8 +335,9 @@ fn each_kind_of_harm_fails_a_story() {
         "9 > drain n1; 9 exit web.1#1; 20 > activate n1",
         &["web:below-scale", "web:old-release"],
     );
-    // The drain has missed the service in Docker's run.
-    check(&["9 > drain n2"], "9 > drain n1", &["web:slow-drain?"]);
+    // The drain has missed the service in Docker's run. That excuses one stop, and no more.
+    check(&["5 > drain n2"], &format!("5 > drain n1; {moved}"), &[]);
+    check(&["9 > drain n2"], "9 > drain n1", &["web:slow-drain"]);
 }
 
 #[test]
