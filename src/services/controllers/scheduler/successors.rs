@@ -8,10 +8,10 @@
 //! same node, with the ports, resources and cluster volumes that the predecessor still holds.
 //!
 //! Keeping old tasks running must not block an update that stopping them would let through. For
-//! example, two services on one node may swap their reservations. So at the end of a pass, the old
-//! tasks of waiting successors, called *holders*, are stopped if that makes room for one of them.
-//! A task whose successor suits no node, as with a mistyped constraint, is no holder: it would stay
-//! down.
+//! example, two services with the same host port may swap their nodes. So at the end of a pass, the
+//! old tasks of waiting successors, called *holders*, are stopped if that makes room for one of
+//! them. A task whose successor suits no node, as with a mistyped constraint, is no holder: it would
+//! stay down.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;

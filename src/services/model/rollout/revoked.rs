@@ -1,10 +1,11 @@
-//! The revocation of secrets.
+//! The secrets and networks that a client has taken away from an earlier spec.
 //!
 //! An operator who removes a leaked secret relies on no new container getting it. The store keeps
 //! the data for `docker service rollback`, but the managers never use it of their own accord: not for
 //! a restart with the last good spec, and not for an automatic rollback.
 
-use crate::api::types::{Secret, ServiceSpec, TaskSpec};
+use crate::api::network::attachments;
+use crate::api::types::{Network, Secret, ServiceSpec, TaskSpec};
 use crate::api::versions::is_hidden;
 use crate::storage::{Source, StoreError};
 
@@ -25,6 +26,22 @@ pub(crate) fn revoked_secret<'a>(
             && granted.iter().all(|it| it.secret_id != reference.secret_id)
         {
             return Ok(Some(&reference.secret_name));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the ID of a network of an earlier spec that a client has removed since.
+pub(super) fn removed_network(
+    source: &impl Source,
+    spec: &ServiceSpec,
+) -> Result<Option<String>, StoreError> {
+    for id in attachments(spec).map(|it| &it.target) {
+        if source
+            .get::<Network>(id)?
+            .is_none_or(|it| it.pending_delete)
+        {
+            return Ok(Some(id.clone()));
         }
     }
     Ok(None)

@@ -7,7 +7,7 @@
 
 use prost_types::Timestamp;
 
-use super::revoked::revoked_secret;
+use super::revoked::{removed_network, revoked_secret};
 use super::{policy, records};
 use crate::api::network::find_port_conflict;
 use crate::api::release::job_name;
@@ -311,7 +311,7 @@ fn rollback_blocker(tx: &Tx, service: &Service) -> Result<Option<String>, StoreE
     if let Some(name) = revoked_secret(tx, previous.task(), service.spec())? {
         return Ok(Some(format!("secret {name} was removed")));
     }
-    if let Some(id) = super::target::removed_network(tx, previous)? {
+    if let Some(id) = removed_network(tx, previous)? {
         return Ok(Some(format!("network {id} no longer exists")));
     }
     if previous.endpoint == service.spec().endpoint {

@@ -18,12 +18,12 @@ use std::sync::Arc;
 use super::evidence::has_tried_later_spec;
 use super::outdated::{differs, differs_on_any_node, task_of_previous_spec};
 use super::policy::{blocks_replacement, has_unfinished_update};
-use super::revoked::revoked_secret;
+use super::revoked::{removed_network, revoked_secret};
 use super::{records, status, stored};
 use crate::api::admin::stored_rollout::Proof;
-use crate::api::network::{attachments, is_ingress_port};
+use crate::api::network::is_ingress_port;
 use crate::api::task;
-use crate::api::types::{EndpointSpec, Network, Node, Service, ServiceSpec, Task};
+use crate::api::types::{EndpointSpec, Node, Service, Task};
 use crate::services::model::drain;
 use crate::services::model::facts::{Origin, Succession, TaskFacts, was_evicted};
 use crate::services::model::tasks::eligibility::is_eligible;
@@ -240,22 +240,6 @@ fn published_endpoint(service: &Service) -> &EndpointSpec {
         Some(allocated) if Workload::of(service).hold.is_some() => allocated.spec(),
         _ => service.spec().endpoint(),
     }
-}
-
-/// Returns the ID of a network of an earlier spec that a client has removed since.
-pub(super) fn removed_network(
-    source: &impl Source,
-    spec: &ServiceSpec,
-) -> Result<Option<String>, StoreError> {
-    for id in attachments(spec).map(|it| &it.target) {
-        if source
-            .get::<Network>(id)?
-            .is_none_or(|it| it.pending_delete)
-        {
-            return Ok(Some(id.clone()));
-        }
-    }
-    Ok(None)
 }
 
 /// Returns false if `old` is a global task on a node that the `service` does not allow. Its

@@ -295,9 +295,16 @@ impl Update {
         });
         let is_tolerable = failed.count() <= self.tolerated_failures();
         let was_paused = matches!(old.update_status().state(), Paused | RollbackPaused);
+        let mut networks = old.previous_spec().task().networks.iter();
         // Another service may have taken a port of the previous spec, or that spec may be held.
         let can_roll_back = old.previous_spec().endpoint == old.spec().endpoint
             && !facts.needs_removed_secret(old.previous_spec().task())
+            && networks.all(|it| {
+                facts
+                    .networks
+                    .get(&it.target)
+                    .is_some_and(|it| !it.pending_delete)
+            })
             && command(old.previous_spec()).is_none();
         match (new.update_status().state(), self.config.failure_action()) {
             (Completed | RollbackCompleted, _) if !was_paused => self
