@@ -15,7 +15,6 @@ mod access;
 mod attachment;
 mod cluster;
 mod config;
-mod direct;
 pub mod error;
 mod history;
 mod join_tokens;
@@ -65,9 +64,9 @@ use crate::storage::{By, ProposeError, ReadTx, Store, StoreObject, Tx};
 
 pub use crate::services::members::METADATA_READ;
 use crate::services::members::{Group, ReadFrom, find_engine_manager};
-pub(crate) use direct::DirectReader;
 pub(crate) use error::{ControlError, ControlResult};
 pub(crate) use list::Scan;
+pub(crate) use list::direct::DirectReader;
 pub(super) use node::check_engine_promotion;
 pub(crate) use node::gc::remove_stale_nodes;
 pub(crate) use node::orphans::sweep_orphans;

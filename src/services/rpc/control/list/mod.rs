@@ -3,6 +3,7 @@
 //! Scans run on the blocking pool, a few at a time, so they do not delay heartbeats. A paged scan
 //! pauses while its client is not reading, and holds only its store view and a few pages.
 
+pub(super) mod direct;
 pub(super) mod filter;
 
 use std::sync::Arc;

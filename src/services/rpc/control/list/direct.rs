@@ -6,8 +6,9 @@ use std::sync::Arc;
 use futures::TryFutureExt as _;
 use tonic::{Request, Response};
 
-use super::{ControlService, METADATA_READ, ReadFrom, Scan, list};
+use super::{Scan, paged};
 use crate::api::list::Pages;
+use crate::services::rpc::control::{ControlService, METADATA_READ, ReadFrom};
 use crate::services::server::proxy::LeaderLookup;
 
 /// In-process access to the Control service, with the privileges of the control socket.
@@ -26,8 +27,7 @@ impl DirectReader {
     /// Starts a paged list. Returns `None` in the same cases as [`DirectReader::read`].
     pub(crate) async fn pages<R: Scan>(&self, request: Request<R>) -> Option<Pages<R::Object>> {
         let service = self.service.acting_for(&request).ok()?;
-        self.read(|_| list::paged(service, request).err_into())
-            .await
+        self.read(|_| paged(service, request).err_into()).await
     }
 
     /// Returns the response of a read RPC if it succeeds and is linearizable. On `None` the
