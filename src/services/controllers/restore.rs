@@ -30,39 +30,30 @@ const STOPPING_TIME_MAX: Duration = Duration::from_secs(110);
 /// Advances the restore until it has ended. Returns at once if there is none, because a restore
 /// begins only before a manager serves.
 pub(crate) async fn run(term: Term) {
-    let mut stopping_since = None;
-    loop {
-        match step(&term.store, &mut stopping_since).await {
-            Ok(RestorePhase::Running) => return,
-            Ok(_) => {}
-            Err(error) => tracing::warn!(%error, "cannot advance the restore"),
-        }
+    while let Err(error) = advance(&term.store).await {
+        tracing::warn!(%error, "cannot advance the restore");
         sleep(CHECK_INTERVAL).await;
     }
 }
 
-/// Ends the current phase if that is due, and returns that phase.
-async fn step(
-    store: &Store,
-    stopping_since: &mut Option<Instant>,
-) -> Result<RestorePhase, StoreError> {
-    let stored = store.view(|view| view.record_or_default::<StoredRestore>(()))?;
-    match stored.phase() {
-        RestorePhase::Running | RestorePhase::Differs => {}
-        RestorePhase::Comparing => compare(store).await?,
-        RestorePhase::Stopping => {
-            // The stored time outlasts a change of leader, and the monotonic one a wrong clock.
-            let seconds = time::now()
-                .seconds
-                .saturating_sub(stored.since_unix_seconds);
-            let waited = Duration::from_secs(seconds.try_into().unwrap_or(0))
-                .max(stopping_since.get_or_insert_with(Instant::now).elapsed());
-            if waited >= STOPPING_TIME_MAX || !read(store, restore::awaits_a_node).await? {
-                finish(store).await?;
-            }
-        }
+/// Goes through the phases that remain.
+async fn advance(store: &Store) -> Result<(), StoreError> {
+    while store.view(restore::phase)? == RestorePhase::Comparing {
+        sleep(CHECK_INTERVAL).await;
+        compare(store).await?;
     }
-    Ok(stored.phase())
+    wait_for_phase(store, |phase| !phase.is_paused()).await?;
+    let Some(stopping) = store.view(|view| view.get_record::<StoredRestore>(()))? else {
+        return Ok(());
+    };
+    // The stored time outlasts a change of leader, and the monotonic one a wrong clock.
+    let (now, since) = (time::now().seconds, stopping.since_unix_seconds);
+    let waited = Duration::from_secs(now.max(since).abs_diff(since));
+    let deadline = Instant::now() + STOPPING_TIME_MAX.saturating_sub(waited);
+    while Instant::now() < deadline && read(store, restore::awaits_a_node).await? {
+        sleep(CHECK_INTERVAL).await;
+    }
+    finish(store).await
 }
 
 /// Decides whether the cluster resumes by itself, once every node has reported.
@@ -70,19 +61,15 @@ async fn step(
 /// The decision is made only once. Otherwise the cluster could resume in the middle of an operator's
 /// repairs, just because an unknown container has exited.
 async fn compare(store: &Store) -> Result<(), StoreError> {
-    let next = read(store, |view| {
-        Ok(if restore::nodes(view)?.iter().any(|it| it.is_awaited()) {
-            RestorePhase::Comparing
-        } else if RestoreReport::read(view)?.differs() {
-            RestorePhase::Differs
-        } else {
-            RestorePhase::Stopping
-        })
-    });
-    let next = next.await?;
-    if next == RestorePhase::Comparing {
+    let nodes = read(store, restore::nodes).await?;
+    if nodes.iter().any(|node| node.is_awaited()) {
         return Ok(());
     }
+    let next = if read(store, RestoreReport::read).await?.differs() {
+        RestorePhase::Differs
+    } else {
+        RestorePhase::Stopping
+    };
     tracing::info!(?next, "all nodes have reported their tasks");
     let advance = store.update(|tx| match restore::phase(&*tx)? {
         RestorePhase::Comparing => restore::set_phase(tx, next),

@@ -28,6 +28,7 @@ use crate::services::model::facts::Lack;
 use crate::services::model::remedy::{
     ManagerRemedy, NodeRef, Quoted, Rejoin, Remedy, Report, Retry, TaskRemedy,
 };
+use crate::services::model::restore::PAUSED;
 use crate::services::model::rollout::policy::Policy;
 use crate::services::model::tasks::failures::{self, CRASH_LOOP_FAILURES};
 use crate::services::model::wait::Cause;
@@ -913,15 +914,8 @@ impl Checks<'_> {
     fn restore(&mut self) {
         let report = &self.facts.workload.restore;
         if report.phase().is_paused() {
-            let message = "the cluster is paused after a restore, so no container starts or stops";
-            self.add(
-                Kind::ClusterPaused,
-                Critical,
-                CLUSTER,
-                message,
-                [Remedy::Resume],
-            );
-            return;
+            let fix = [Remedy::Resume];
+            return self.add(Kind::ClusterPaused, Critical, CLUSTER, PAUSED, fix);
         }
         for node in report.nodes.iter().filter(|node| !node.is_down) {
             let Some(state) = &node.state else { continue };
@@ -940,13 +934,8 @@ impl Checks<'_> {
             } else {
                 let message =
                     format!("node {name} keeps stopped containers that the restored backup lacked");
-                self.add(
-                    Kind::Placeholders,
-                    Note,
-                    name,
-                    message,
-                    [Remedy::RemovePlaceholders],
-                );
+                let fix = [Remedy::RemovePlaceholders];
+                self.add(Kind::Placeholders, Note, name, message, fix);
             }
         }
     }

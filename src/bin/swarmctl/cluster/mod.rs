@@ -181,10 +181,8 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
         Command::Tokens => print_tokens(context).await,
         Command::CheckStop => check_stop::run(&context.socket).await,
         Command::Recover(args) => recover::run(&context.socket, &args).await,
-        Command::Resume(args) => restore::resume(context, args.consent()).await,
-        Command::RemovePlaceholders(args) => {
-            restore::remove_placeholders(context, args.consent()).await
-        }
+        Command::Resume(args) => restore::resume(context, &args).await,
+        Command::RemovePlaceholders(args) => restore::remove_placeholders(context, &args).await,
         Command::CheckDowngrade => restore::check_downgrade(context).await,
         Command::RotateDataKey => rotate_data_key(context).await,
         Command::RotateKek => unlock::rotate_kek(context).await,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 
-use super::restore::{self, Consent};
+use super::restore;
 use super::unlock::{is_locked, send_key};
 use crate::context::Context;
 use swarm_manager::api::admin::admin_client::AdminClient;
@@ -63,14 +63,8 @@ pub async fn run(socket: &Path, args: &Args) -> anyhow::Result<()> {
     if restore::fetch(&context).await?.phase() == RestorePhase::Running {
         return Ok(());
     }
-    let consent = if args.yes {
-        Consent::Given
-    } else if std::io::stdin().is_terminal() {
-        Consent::Ask
-    } else {
-        Consent::Withheld
-    };
-    restore::resume(&context, consent).await
+    let (yes, dry_run) = (args.yes, !std::io::stdin().is_terminal());
+    restore::resume(&context, &restore::Args { yes, dry_run }).await
 }
 
 /// Returns whether the manager keeps reporting a leader and other managers. A manager that could not

@@ -9,10 +9,7 @@ use tonic::transport::Channel;
 use crate::context::{Context, RESPONSE_BYTES_MAX};
 use crate::prompt::ask;
 use swarm_manager::api::admin::restore_client::RestoreClient;
-use swarm_manager::api::admin::{
-    CheckDowngradeRequest, GetRestoreReportRequest, RemovePlaceholdersRequest, RestorePhase,
-    RestoreReport, ResumeClusterRequest,
-};
+use swarm_manager::api::admin::*;
 use swarm_manager::cli::output::{print_line, print_text, print_text_or_message, sanitize};
 use swarm_manager::cli::restore::{ContainerNames, containers, describe, silent_nodes};
 use swarm_manager::docker_api::Upstream;
@@ -32,44 +29,25 @@ Resuming stops the containers that the backup lacks, and keeps their logs and vo
 ";
 const STAYS_PAUSED: &str = "The cluster stays paused until you run `swarmctl cluster resume`.";
 
-/// The answer to the question whether to go ahead.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Consent {
-    Given,
-    Ask,
-    Withheld,
-}
-
-impl Consent {
-    fn obtain(self, question: &str) -> anyhow::Result<bool> {
-        Ok(self == Consent::Given || (self == Consent::Ask && ask(question)?))
-    }
-}
-
 #[derive(clap::Args)]
 pub struct Args {
     /// Do not ask
     #[arg(short, long)]
-    yes: bool,
+    pub yes: bool,
     /// Only show what would be affected
     #[arg(long, conflicts_with = "yes")]
-    dry_run: bool,
+    pub dry_run: bool,
 }
 
 impl Args {
-    pub fn consent(&self) -> Consent {
-        if self.yes {
-            Consent::Given
-        } else if self.dry_run {
-            Consent::Withheld
-        } else {
-            Consent::Ask
-        }
+    /// Returns whether to go ahead, and asks unless a flag has answered that.
+    fn confirm(&self, question: &str) -> anyhow::Result<bool> {
+        Ok(self.yes || (!self.dry_run && ask(question)?))
     }
 }
 
 /// Waits briefly for the nodes, prints how they differ from the restored state, and resumes.
-pub async fn resume(context: &Context, consent: Consent) -> anyhow::Result<()> {
+pub async fn resume(context: &Context, args: &Args) -> anyhow::Result<()> {
     let mut report = fetch(context).await?;
     if report.is_preliminary {
         eprintln!("Waiting for the nodes to report their containers...");
@@ -78,7 +56,7 @@ pub async fn resume(context: &Context, consent: Consent) -> anyhow::Result<()> {
     if report.phase().is_paused() {
         let text = describe(&report, &local_containers().await) + ADVICE;
         print_text_or_message(context.format, &text, &report)?;
-        if !consent.obtain("Resume now?")? {
+        if !args.confirm("Resume now?")? {
             eprintln!("{STAYS_PAUSED}");
             return Ok(());
         }
@@ -100,20 +78,20 @@ pub async fn resume(context: &Context, consent: Consent) -> anyhow::Result<()> {
             text += &format!("Node {name} starts no task until its unknown containers stop.\n");
         }
     }
-    if !containers(&report, &ContainerNames::new()).is_empty() {
+    if report.placeholders().next().is_some() {
         text += "The containers that the backup lacks stay until you run `swarmctl cluster \
                  remove-placeholders`.\n";
     }
     print_text_or_message(context.format, &text, &report)
 }
 
-pub async fn remove_placeholders(context: &Context, consent: Consent) -> anyhow::Result<()> {
+pub async fn remove_placeholders(context: &Context, args: &Args) -> anyhow::Result<()> {
     let list = containers(&fetch(context).await?, &local_containers().await);
     if list.is_empty() {
         return print_line("There are no placeholders.");
     }
     print_text(&list)?;
-    if consent.obtain("Delete the stopped ones, with their logs and anonymous volumes?")? {
+    if args.confirm("Delete the stopped ones, with their logs and anonymous volumes?")? {
         let request = RemovePlaceholdersRequest {};
         let response = client(context).remove_placeholders(request).await?;
         print_line(format!("Removed: {}", response.get_ref().removed))?;
@@ -122,10 +100,8 @@ pub async fn remove_placeholders(context: &Context, consent: Consent) -> anyhow:
 }
 
 pub async fn check_downgrade(context: &Context) -> anyhow::Result<()> {
-    let response = client(context)
-        .check_downgrade(CheckDowngradeRequest {})
-        .await?;
-    let response = response.into_inner();
+    let request = CheckDowngradeRequest {};
+    let response = client(context).check_downgrade(request).await?.into_inner();
     let release = &response.release;
     if response.obstacles.is_empty() {
         let text = format!("Release {release} can run this cluster.\n");
@@ -149,10 +125,8 @@ fn client(context: &Context) -> RestoreClient<Channel> {
 
 pub async fn fetch(context: &Context) -> anyhow::Result<RestoreReport> {
     let request = GetRestoreReportRequest {};
-    Ok(client(context)
-        .get_restore_report(request)
-        .await?
-        .into_inner())
+    let response = client(context).get_restore_report(request).await?;
+    Ok(response.into_inner())
 }
 
 /// Returns the first report that is not pending, or the last one within `limit`.

@@ -16,12 +16,13 @@ pub(crate) mod downgrade;
 pub(crate) mod report;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use crate::api::admin::{Placeholder, RestorePhase, RestoredNode, StoredRestore};
 use crate::api::task::{self, RUNNING, SHUTDOWN};
 use crate::api::time;
 use crate::api::types::task_spec::Runtime;
-use crate::api::types::{Annotations, ContainerSpec, Node, Task, TaskSpec, TaskState, TaskStatus};
+use crate::api::types::{ContainerSpec, Node, Task, TaskState};
 use crate::storage::{By, Query, Source, StoreError, Tx};
 
 /// Maximum number of placeholders, and of missing tasks, that are stored for a node. It keeps the
@@ -58,38 +59,34 @@ impl RestoredNode {
 
     /// Returns the tasks that make the node stop its placeholders, but keep their containers.
     pub(crate) fn placeholder_tasks(&self) -> impl Iterator<Item = Task> {
-        self.placeholders.iter().map(|(id, placeholder)| Task {
-            id: id.clone(),
-            node_id: self.node_id.clone(),
+        self.placeholders.iter().map(|(id, it)| {
+            let mut task = Task {
+                id: id.clone(),
+                node_id: self.node_id.clone(),
+                desired_state: SHUTDOWN,
+                ..Task::default()
+            };
             // An Engine that has restarted finds the container by this name, which may be an ID.
-            annotations: Some(Annotations {
-                name: placeholder.container_id.clone(),
-                ..Annotations::default()
-            }),
+            task.annotations.get_or_insert_default().name = it.container_id.clone();
             // An Engine requires an image, but pulls none for a task that it is told to stop.
-            spec: Some(TaskSpec {
-                runtime: Some(Runtime::Container(ContainerSpec {
-                    image: "placeholder".to_owned(),
-                    ..ContainerSpec::default()
-                })),
-                ..TaskSpec::default()
-            }),
-            status: Some(TaskStatus {
-                state: if placeholder.has_ended {
-                    SHUTDOWN
-                } else {
-                    RUNNING
-                },
-                ..TaskStatus::default()
-            }),
-            desired_state: SHUTDOWN,
-            ..Task::default()
+            task.spec.get_or_insert_default().runtime = Some(Runtime::Container(ContainerSpec {
+                image: "placeholder".to_owned(),
+                ..ContainerSpec::default()
+            }));
+            let state = if it.has_ended { SHUTDOWN } else { RUNNING };
+            task.status.get_or_insert_default().state = state;
+            task
         })
     }
 }
 
 pub(crate) fn phase(source: &impl Source) -> Result<RestorePhase, StoreError> {
     Ok(source.record_or_default::<StoredRestore>(())?.phase())
+}
+
+/// Returns true if the cluster is known to be paused. Only for messages, since it ignores errors.
+pub(crate) fn is_paused(source: &impl Source) -> bool {
+    phase(source).is_ok_and(RestorePhase::is_paused)
 }
 
 pub(crate) fn set_phase(tx: &mut Tx, phase: RestorePhase) -> Result<(), StoreError> {
@@ -120,14 +117,14 @@ pub(crate) fn nodes(source: &impl Source) -> Result<Vec<RestoredNode>, StoreErro
 pub(crate) fn record_unknown_node(
     tx: &mut Tx,
     node_id: &str,
-    host: &str,
+    ip: Option<IpAddr>,
 ) -> Result<(), StoreError> {
     if !phase(&*tx)?.is_paused() || tx.record_exists::<RestoredNode>(node_id)? {
         return Ok(());
     }
     let node = RestoredNode {
         node_id: node_id.to_owned(),
-        unknown_host: Some(host.to_owned()),
+        unknown_host: Some(ip.map_or(node_id.to_owned(), |ip| ip.to_string())),
         ..RestoredNode::default()
     };
     tx.put_record(&node, node_id)

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::slice;
 
 use crate::api::admin::restore_report::{self, GoneTasks, StatefulStart};
-use crate::api::admin::{RestorePhase, RestoreReport};
+use crate::api::admin::{Placeholder, RestorePhase, RestoreReport};
 use crate::api::naming::node_display_name;
 use crate::api::types::{Node, Service, Task};
 use crate::api::{stack, task};
@@ -18,6 +18,12 @@ use crate::storage::{By, ReadTx, StoreError};
 const CANDIDATES_MAX: usize = 5;
 
 impl RestoreReport {
+    /// Yields the placeholders of all nodes, with their task IDs.
+    pub fn placeholders(&self) -> impl Iterator<Item = (&String, &Placeholder)> {
+        let states = self.nodes.iter().flat_map(|node| &node.state);
+        states.flat_map(|state| &state.placeholders)
+    }
+
     /// Reads the phase and the nodes, but not the tasks.
     pub(crate) fn read_nodes(view: &ReadTx, homes: &Homes) -> Result<RestoreReport, StoreError> {
         let mut report = RestoreReport::default();

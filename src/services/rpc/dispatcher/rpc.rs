@@ -72,8 +72,7 @@ impl ActiveTerm {
             } else if let Some(status) = &update.status
                 && let Some(inventory) = collector.add_unknown(&update.task_id, status, is_paused)
             {
-                self.writer
-                    .store_inventory(Arc::clone(&session.node_id), inventory);
+                self.writer.store_inventory(&session.node_id, inventory);
             }
         }
         Ok(known)
@@ -138,21 +137,14 @@ impl DispatcherApi for Dispatcher {
         self.wait_for_start().await;
         let (mut caller, active) = self.accept(&request)?;
         let request = request.into_inner();
-        let node = active.store.view(|tx| tx.get::<Node>(&caller.node_id));
+        let (store, id) = (&active.store, caller.node_id.as_str());
+        let node = store.view(|tx| tx.get::<Node>(id));
         let node = node.map_err(DispatcherError::from)?;
-        if node.is_none()
-            && active
-                .store
-                .view(restore::phase)
-                .is_ok_and(|it| it.is_paused())
-        {
-            let id = caller.node_id.as_str();
-            let host = caller
-                .remote_addr
-                .map_or(id.to_owned(), |addr| addr.ip().to_string());
-            let record = active
-                .store
-                .update(|tx| restore::record_unknown_node(tx, id, &host));
+        let restored = store.view(|view| view.get_record::<RestoredNode>(id));
+        let restored = restored.map_err(DispatcherError::from)?;
+        if node.is_none() && store.view(restore::is_paused) {
+            let ip = caller.remote_addr.map(|addr| addr.ip());
+            let record = store.update(|tx| restore::record_unknown_node(tx, id, ip));
             // The agent calls again, so a write that fails is repeated.
             let _ = tokio::time::timeout(AGENT_TIMEOUT, Box::pin(record)).await;
         }
@@ -166,10 +158,6 @@ impl DispatcherApi for Dispatcher {
                 ));
             }
         }
-        let restored = active
-            .store
-            .view(|view| view.get_record::<RestoredNode>(&caller.node_id));
-        let restored = restored.map_err(DispatcherError::from)?;
         // An agent without an earlier session has just started, and has no keys to replace.
         let keys = match &restored {
             Some(node) if !node.has_keys && !request.session_id.is_empty() => Keys::OfLostCluster,
@@ -213,9 +201,7 @@ impl DispatcherApi for Dispatcher {
         })?;
         if let Some(collector) = &mut *session.collector.lock() {
             if let Some(inventory) = collector.record_heartbeat() {
-                active
-                    .writer
-                    .store_inventory(Arc::clone(&session.node_id), inventory);
+                active.writer.store_inventory(&session.node_id, inventory);
             }
             period = collector.heartbeat_period(period);
         }

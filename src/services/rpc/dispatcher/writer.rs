@@ -177,8 +177,8 @@ impl Writer {
     }
 
     /// Queues the tasks that a node has listed after a restore.
-    pub(crate) fn store_inventory(&self, node_id: Arc<str>, inventory: Inventory) {
-        self.with_queue(|queued| queued.inventories.insert(node_id, inventory));
+    pub(crate) fn store_inventory(&self, node_id: &Arc<str>, inventory: Inventory) {
+        self.with_queue(|queued| queued.inventories.insert(node_id.clone(), inventory));
     }
 
     /// Queues all of the reports or none, waiting up to [`AGENT_TIMEOUT`] for capacity.

@@ -195,7 +195,7 @@ impl Orchestration for Explainer {
 
 /// Returns the error for a manager whose scheduler is not running.
 fn no_scheduler_error(view: &ReadTx) -> ControlError {
-    if restore::phase(view).is_ok_and(|phase| phase.is_paused()) {
+    if restore::is_paused(view) {
         return ControlError::precondition(restore::PAUSED);
     }
     ControlError::Store(StoreError::Propose(ProposeError::NotLeader))

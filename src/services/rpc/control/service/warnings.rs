@@ -46,10 +46,7 @@ pub(super) async fn respond<T>(
         old.as_deref()
             .and_then(|old| describe_reused_tag(old, &service)),
     );
-    if store
-        .view(restore::phase)
-        .is_ok_and(|phase| phase.is_paused())
-    {
+    if store.view(restore::is_paused) {
         texts.push(restore::PAUSED.to_owned());
     }
     if !container.mounts.is_empty()
