@@ -529,6 +529,25 @@ fn deploy_is_backed_up_after_a_crash_once_the_disk_has_room() {
 }
 
 #[test]
+fn end_of_a_rollout_calls_for_another_backup() {
+    let dir = tempfile::tempdir().unwrap();
+    let flags = ["--backup-dir", path_text(dir.path())];
+    let node = Swarmd::start(&[&flags[..], crate::harness::members::PROCESS_EXECUTOR].concat());
+    let ctl = |command: &str| node.ctl(&Vec::from_iter(command.split(' ')));
+    ctl("service create --name web --update-monitor 1ms host sleep 1000");
+    // The rollout outlasts the backup that follows the node's first start.
+    ctl("service update -d --force --update-monitor 6s web");
+    ctl("backup create");
+    wait_for("a backup has the end of the rollout", TIMEOUT, || {
+        let listing = node.ctl_json(&["backup", "ls"]);
+        let newest = listing["backups"].as_array().and_then(|all| all.last());
+        let path = newest.ok_or("no backup")?["path"].as_str().unwrap();
+        let service = output_text(&swarm_db(&["get", path, "service", "web"]));
+        service.find("update completed").ok_or(service)
+    });
+}
+
+#[test]
 fn scheduled_backup_without_space_or_access_is_a_finding() {
     let dir = tempfile::tempdir().unwrap();
     let full = dir.path().join("full");

@@ -31,6 +31,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
 
+use crate::api::types::Service;
 use crate::identity::pki::cert::sha256;
 use crate::identity::{SecurityConfig, UnlockKey};
 use crate::raft::Handle;
@@ -444,7 +445,8 @@ impl Backups {
 
     /// Keeps `unsaved` current. Never returns.
     async fn watch_history(self: &Arc<Self>) {
-        let interests = [Interest::Records(RecordTable::History)];
+        let history = Interest::Records(RecordTable::History);
+        let interests = [history, Interest::Table(Table::Service)];
         loop {
             // The lock makes a shutdown wait until the scan has released the store.
             let (backups, guard) = (self.clone(), self.backup_lock.clone().lock_owned().await);
@@ -456,6 +458,13 @@ impl Backups {
                 tracing::warn!(%error, "cannot find the changes since the last backup");
             }
             while let Ok(batch) = events.recv().await {
+                let changes = batch.changes.iter();
+                let mut services =
+                    changes.filter_map(|it| it.old::<Service>().zip(it.get::<Service>()));
+                if services.any(|(old, new)| unsaved::ends_rollout(old, new)) {
+                    let after = batch.index.saturating_sub(1);
+                    self.unsaved.lock().add_at(after, unix_now());
+                }
                 for row in batch.changes.iter().filter_map(|change| change.records().1) {
                     if let Some(Row::Change(_, change)) = Row::new(&row.id, row.record) {
                         self.unsaved.lock().add(&change);

@@ -7,7 +7,9 @@
 use std::collections::BTreeMap;
 
 use crate::api::admin::HistoryRecord;
+use crate::api::types::Service;
 use crate::services::model::history::Verb;
+use crate::services::model::workload::{Phase, Workload};
 
 /// Time without a change after which a backup is due. A deploy consists of many requests.
 const QUIET_SECS: u64 = 10;
@@ -31,12 +33,17 @@ impl Unsaved {
     /// Notes a change, unless the newest backup has it. Changes may come twice and in any order.
     pub(super) fn add(&mut self, change: &HistoryRecord) {
         // The record of an existing object is backdated, and comes with that of the actual change.
-        if change.index < self.saved_index || Verb::of(change) == Verb::Existing {
-            return;
+        if Verb::of(change) != Verb::Existing {
+            self.add_at(change.index, change.time.unwrap_or_default().seconds);
         }
-        let time = change.time.unwrap_or_default().seconds;
-        let index = self.indexes.entry(time).or_default();
-        *index = change.index.max(*index);
+    }
+
+    /// Notes a change that follows the log index `after`, at a Unix time.
+    pub(super) fn add_at(&mut self, after: u64, time: i64) {
+        if after >= self.saved_index {
+            let index = self.indexes.entry(time).or_default();
+            *index = after.max(*index);
+        }
         if self.indexes.len() > TIMES_MAX
             && let Some((_, dropped)) = self.indexes.pop_last()
             && let Some(last) = self.indexes.values_mut().next_back()
@@ -63,6 +70,15 @@ impl Unsaved {
         let (oldest, newest) = (self.indexes.keys().next(), self.indexes.keys().next_back());
         age(oldest) >= DELAY_SECS_MAX || age(newest) >= QUIET_SECS
     }
+}
+
+/// Returns true if a change of a service ends its rollout or its release command. That counts as a
+/// client's change, because the backup after a deploy lacks the tasks of a rollout that takes longer.
+pub(super) fn ends_rollout(old: &Service, new: &Service) -> bool {
+    let (old, new) = (Workload::of(old), Workload::of(new));
+    let is_rolling = |phase| matches!(phase, Phase::Updating | Phase::RollingBack);
+    let was_busy = is_rolling(old.phase) || old.awaits_command();
+    was_busy && !is_rolling(new.phase) && !new.awaits_command()
 }
 
 #[cfg(test)]
