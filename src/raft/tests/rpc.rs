@@ -212,6 +212,10 @@ impl admission::Nodes for AllButRemoved {
         node_id != "removed"
     }
 
+    fn restore_obstacle(&self) -> Option<String> {
+        None
+    }
+
     fn remove_newcomer<'a>(&'a self, _: &'a str) -> BoxFuture<'a, ()> {
         Box::pin(async {})
     }

@@ -201,6 +201,9 @@ pub(crate) trait Nodes: Send + Sync {
     /// Returns whether the cluster has a node with this ID, or true if that cannot be read.
     fn exists(&self, node_id: &str) -> bool;
 
+    /// Returns the harm that a leader without knowledge of restores would do now, with its remedy.
+    fn restore_obstacle(&self) -> Option<String>;
+
     /// Removes a node if it has only just joined with a token. Logs a failure.
     fn remove_newcomer<'a>(&'a self, node_id: &'a str) -> BoxFuture<'a, ()>;
 }
@@ -267,11 +270,24 @@ impl MembershipService {
             let text = format!("{UNREACHABLE}: {}", status.message());
             Status::new(status.code(), text)
         })?;
+        let existing = self.members_of(node_id);
+        // Any member may become leader. An Engine that is not allowed gets another error later.
+        let ignores_restores = match &capabilities {
+            Some(joiner) => joiner.feature_level < handshake::FEATURE_LEVEL_RESTORE,
+            None => self.allow_engine_managers,
+        };
+        if ignores_restores
+            && existing.is_empty()
+            && let Some(obstacle) = self.nodes.restore_obstacle()
+        {
+            return Err(permanent_rejection(format!(
+                "cannot add a Docker Engine or an earlier release as a manager: {obstacle}"
+            )));
+        }
         let Some(capabilities) = capabilities else {
             return Ok(None);
         };
         let tick_ms = self.member.tick().as_millis();
-        let existing = self.members_of(node_id);
         // A leader sends at most one heartbeat per poll, which is too few for a shorter tick.
         let is_too_short =
             u128::from(capabilities.raft_tick_ms) < self.member.shared.poll_interval.as_millis();

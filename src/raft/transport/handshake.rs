@@ -28,9 +28,11 @@ use crate::raft::membership::start_mode::OpaquePeer;
 pub(crate) use crate::api::admin::{CapabilitiesResponse as Capabilities, Hello};
 
 /// The feature level of this release. It rises with features that all managers must support.
-pub(crate) const FEATURE_LEVEL: u32 = FEATURE_LEVEL_BUDGET;
+pub(crate) const FEATURE_LEVEL: u32 = FEATURE_LEVEL_RESTORE;
 /// The feature level of release 0.5, which honours `swarmmanager.max-unavailable`.
 pub(crate) const FEATURE_LEVEL_BUDGET: u32 = 4;
+/// The feature level of the pause after a restore, and of placeholders.
+pub(crate) const FEATURE_LEVEL_RESTORE: u32 = 4;
 /// The feature level that every release supports.
 pub(crate) const FEATURE_LEVEL_MIN: u32 = 2;
 /// The name of the raft member in the health service.

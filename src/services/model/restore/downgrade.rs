@@ -18,8 +18,8 @@ const PREVIOUS_LABELS: &str = "after down-node-retention drain-deadline failed-t
     immutable-stack-data max-replicas release-command release-of restart-delay-max run-deadline \
     schedule stopped update-deadline volume-affinity";
 
-/// Returns a sentence for each obstacle to a downgrade, with its remedy.
-pub(crate) fn obstacles(view: &ReadTx) -> Result<Vec<String>, StoreError> {
+/// Returns the [`obstacles`] for which an earlier release would delete containers or split the overlays.
+pub(crate) fn restore_obstacles(view: &ReadTx) -> Result<Vec<String>, StoreError> {
     let mut found = Vec::new();
     if super::phase(view)? != RestorePhase::Running {
         found.push("the pause after the restore would end; run `swarmctl cluster resume`".into());
@@ -41,6 +41,12 @@ pub(crate) fn obstacles(view: &ReadTx) -> Result<Vec<String>, StoreError> {
             ));
         }
     }
+    Ok(found)
+}
+
+/// Returns a sentence for each obstacle to a downgrade, with its remedy.
+pub(crate) fn obstacles(view: &ReadTx) -> Result<Vec<String>, StoreError> {
+    let mut found = restore_obstacles(view)?;
     for service in view.find::<Service>(By::All)? {
         let annotations = service.spec().annotations();
         let subject = format!("service {}", annotations.name);

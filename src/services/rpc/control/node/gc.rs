@@ -27,6 +27,7 @@ use crate::api::{pair, time};
 use crate::raft::transport::admission;
 use crate::services::members::{self, Group};
 use crate::services::model::cluster::default_cluster;
+use crate::services::model::restore::downgrade;
 use crate::services::rpc::control::ControlService;
 use crate::services::rpc::control::error::ControlResult;
 use crate::storage::{By, Store, Tx};
@@ -94,6 +95,11 @@ pub(crate) async fn sweep(
 impl admission::Nodes for ControlService {
     fn exists(&self, node_id: &str) -> bool {
         !matches!(self.store.view(|tx| tx.get::<Node>(node_id)), Ok(None))
+    }
+
+    fn restore_obstacle(&self) -> Option<String> {
+        let obstacles = self.store.view(downgrade::restore_obstacles);
+        obstacles.map_or_else(|error| Some(error.to_string()), |all| all.first().cloned())
     }
 
     fn remove_newcomer<'a>(&'a self, node_id: &'a str) -> BoxFuture<'a, ()> {
