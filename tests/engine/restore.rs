@@ -132,6 +132,10 @@ fn older_backup_destroys_nothing() {
     }
     assert_contains(&server.sh(DOCTOR), "cluster_paused");
     server.assert_fails("swarmctl cluster resume", "no answer");
+    for command in ["stack stop shop", "node drain --yes --wait host1"] {
+        server.assert_fails(&format!("swarmctl {command}"), "the containers run on");
+    }
+    server.sh("swarmctl node activate host1");
     assert_contains(&shop.deploy(2), "the cluster is paused");
     shop.check("1 2");
     assert_eq!(server.sh("docker ps -q"), containers);

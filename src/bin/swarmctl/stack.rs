@@ -99,6 +99,7 @@ async fn stop(context: &mut Context, args: &Args, services: &[Service]) -> Resul
     }
     display.show(done, total, "");
     display.finish();
+    crate::cluster::restore::ensure_running(context).await?;
     ensure!(
         unreported.is_empty(),
         "cannot confirm that stack {name} has stopped: {} may still be running; start or remove \

@@ -24,7 +24,8 @@ const ENGINE_TIMEOUT: Duration = Duration::from_secs(5);
 const ADVICE: &str = "\
 The cluster is paused: no container starts or stops. Before you resume it:
   1. Deploy your current stack files, so that no service returns to an older version.
-  2. Constrain each database that the backup lacks to its node, which the cluster does not know.
+  2. Constrain each database that is new or has moved, even a stopped one, to the node with its
+     data. The cluster does not know that node; see `docker ps -a` and `docker volume ls` there.
 Resuming stops the containers that the backup lacks, and keeps their logs and volumes.
 ";
 const STAYS_PAUSED: &str = "The cluster stays paused until you run `swarmctl cluster resume`.";
@@ -117,6 +118,17 @@ pub async fn warn_if_paused(context: &Context) {
     if fetch(context).await.is_ok_and(|it| it.phase().is_paused()) {
         eprintln!("{STAYS_PAUSED}");
     }
+}
+
+/// Fails during a restore, when the stored tasks do not show which containers run. A leader that
+/// gives no report, such as one of an earlier release, counts as running.
+pub async fn ensure_running(context: &Context) -> anyhow::Result<()> {
+    ensure!(
+        fetch(context).await.unwrap_or_default().phase() == RestorePhase::Running,
+        "the change is stored, but the containers run on, because the cluster is paused after a \
+         restore; run `swarmctl cluster resume`"
+    );
+    Ok(())
 }
 
 fn client(context: &Context) -> RestoreClient<Channel> {

@@ -79,6 +79,7 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
     if !args.wait && !args.start_first && budgeted.is_empty() {
         return Ok(());
     }
+    crate::cluster::restore::ensure_running(context).await?;
     let service_ids: BTreeSet<String> = initial_tasks
         .iter()
         .map(|task| task.service_id.clone())

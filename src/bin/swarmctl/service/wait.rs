@@ -199,6 +199,7 @@ pub async fn until_tasks_deleted(
     service_id: &str,
     limit: Duration,
 ) -> anyhow::Result<()> {
+    crate::cluster::restore::ensure_running(context).await?;
     let deadline = Instant::now() + limit;
     loop {
         let count = resolve::service_tasks(context, service_id).await?.len();

@@ -1,20 +1,20 @@
 //! Assessment of whether a service has converged, that is, whether its tasks match its spec.
 
 use super::ExplainContext;
-use crate::api::admin::ServiceProgress;
 use crate::api::admin::service_progress::Phase;
+use crate::api::admin::{RestorePhase, ServiceProgress};
 use crate::api::naming::{node_display_name, short_task_name};
 use crate::api::task;
 use crate::api::types::node_status::State;
 use crate::api::types::{Node, Service, Task};
 use crate::services::model::progress::{Nodes, TaskScan, is_refused};
-use crate::services::model::release;
 use crate::services::model::rollout::policy::blocks_replacement;
 use crate::services::model::rollout::{is_in_progress, is_paused};
 use crate::services::model::tasks::eligibility::{Eligibility, NodeRequirements};
 use crate::services::model::tasks::failures::Failures;
 use crate::services::model::wait::Wait;
 use crate::services::model::workload::{Goal, Workload};
+use crate::services::model::{release, restore};
 use crate::services::rpc::control::ControlResult;
 use crate::storage::By;
 
@@ -25,6 +25,15 @@ pub(super) fn assess(
     context: &ExplainContext<'_>,
     service: &Service,
 ) -> ControlResult<ServiceProgress> {
+    // Until a restore has ended, any container that the backup lacks may be this service's.
+    if restore::phase(context.view)? != RestorePhase::Running {
+        return Ok(ServiceProgress {
+            phase: Phase::Blocked.into(),
+            total: task::replicas(service),
+            obstacle: restore::PAUSED.to_owned(),
+            ..ServiceProgress::default()
+        });
+    }
     let nodes = Nodes::read(context.view)?;
     if Workload::of(service).goal == Goal::Stopped {
         return assess_stop(context, service, &nodes);
