@@ -19,24 +19,24 @@ pub type ContainerNames = BTreeMap<String, (String, String)>;
 pub fn describe(report: &RestoreReport, names: &ContainerNames) -> String {
     let mut sections = vec![containers(report, names)];
     if !report.gone.is_empty() {
-        let rows = report
-            .gone
-            .iter()
-            .map(|it| cells![it.service, it.node, it.count]);
+        let tasks = report.gone.iter();
+        let rows = tasks.map(|it| cells![it.service, it.node, it.count]);
         sections.push(format!(
-            "Tasks of the backup that no longer run. Resuming replaces them:\n{}",
+            "Tasks of the backup that no longer run. Resuming replaces them (in a job, if its \
+             restart policy allows):\n{}",
             table(&["SERVICE", "NODE", "TASKS"], rows)
         ));
     }
     for start in &report.starts {
         let place = if start.nodes.is_empty() {
-            "any node, perhaps with an empty volume".to_owned()
+            "any node, perhaps with an old or empty volume".to_owned()
         } else {
             format!("the data on node {}", start.nodes.join(", "))
         };
         let (service, image) = (&start.service, &start.image);
-        let mut text = sanitize(&format!("Service {service} would run {image} on {place}."));
-        text += " If its data is elsewhere by now, constrain it to that node.";
+        let when = if start.is_stopped { " later" } else { "" };
+        let text = format!("Service {service} would{when} run {image} on {place}.");
+        let mut text = sanitize(&text);
         for remedy in &start.remedies {
             text += &format!("\n  {}", sanitize(remedy));
         }

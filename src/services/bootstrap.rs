@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::api::admin::{RestorePhase, RestoredNode, StoredRemovedNode};
+use crate::api::admin::{RestorePhase, RestoredNode, ScheduleState, StoredRemovedNode};
 use crate::api::ids::new_id;
 use crate::api::labels::AFFINITY_LABEL;
 use crate::api::network::{INGRESS_NAME, NetworkConfig, PREDEFINED_LABEL};
@@ -22,7 +22,7 @@ use crate::identity::{CaPassphrases, Credentials, JoinToken, UnlockKey};
 use crate::services::controllers::keys::network;
 use crate::services::model::cluster::DEFAULT_CLUSTER;
 use crate::services::model::restore;
-use crate::storage::{By, Query, Store, StoreError, Tx};
+use crate::storage::{By, Query, Source as _, Store, StoreError, Tx};
 
 /// Finished tasks kept per slot.
 const TASK_HISTORY_LIMIT: i64 = 5;
@@ -91,6 +91,15 @@ pub(crate) async fn begin_restore(store: &Store) -> Result<(), StoreError> {
     let mut results = batch.update_each(&earlier, forget).await?;
     let put = |tx: &mut Tx, it: &RestoredNode| tx.put_record(it, &it.node_id);
     results.extend(batch.update_each(&records, put).await?);
+    // The lost cluster may have served every time until now, and a job must not run twice for one.
+    let schedules = store.view(|view| view.record_ids(Query::<ScheduleState>::all()))?;
+    let skip = |tx: &mut Tx, id: &String| {
+        let id = ScheduleState::service_id(id);
+        let mut state = tx.record_or_default::<ScheduleState>(id)?;
+        state.served = state.served.max(time::now().seconds);
+        tx.put_record(&state, id)
+    };
+    results.extend(batch.update_each(&schedules, skip).await?);
     results.into_iter().collect::<Result<(), _>>()?;
     batch.commit().await?;
     let pause = store.update(|tx| {

@@ -1,5 +1,6 @@
 //! The loop that advances a [restore], and the wrapper that holds other loops back until it ends.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 
 use crate::api::admin::stored_rollout::Proof;
-use crate::api::admin::{RestorePhase, RestoreReport, StoredRestore};
+use crate::api::admin::{RestorePhase, StoredRestore};
 use crate::api::task;
 use crate::api::types::{Node, Service, Task};
 use crate::api::{stack, time};
@@ -65,7 +66,7 @@ async fn compare(store: &Store) -> Result<(), StoreError> {
     if nodes.iter().any(|node| node.is_awaited()) {
         return Ok(());
     }
-    let next = if read(store, RestoreReport::read).await?.differs() {
+    let next = if read(store, restore::report::differs).await? {
         RestorePhase::Differs
     } else {
         RestorePhase::Stopping
@@ -81,21 +82,27 @@ async fn compare(store: &Store) -> Result<(), StoreError> {
 /// Withdraws what the restored state would wrongly start, and ends the restore. Safe to repeat.
 async fn finish(store: &Store) -> Result<(), StoreError> {
     let ids = read(store, |view| {
-        let (mut services, mut tasks) = (Vec::new(), Vec::new());
+        let nodes = restore::nodes(view)?;
+        let missing = BTreeSet::from_iter(nodes.iter().flat_map(|it| &it.missing_task_ids));
+        let (mut services, mut gone, mut unstarted) = (Vec::new(), Vec::new(), Vec::new());
         view.each::<Service>(By::All, |service| services.push(service.id.clone()))?;
         view.each::<Task>(By::All, |task| {
-            if restore::may_start(task) && !task.service_id.is_empty() {
-                tasks.push(task.id.clone());
+            if restore::is_gone(task, &missing) && task.job_iteration.is_none() {
+                gone.push(task.id.clone());
+            } else if restore::may_start(task) && !task.service_id.is_empty() {
+                unstarted.push(task.id.clone());
             }
         })?;
-        let nodes = restore::nodes(view)?.into_iter().map(|node| node.node_id);
-        Ok((services, tasks, Vec::from_iter(nodes)))
+        let nodes = Vec::from_iter(nodes.iter().map(|node| node.node_id.clone()));
+        Ok((services, gone, unstarted, nodes))
     });
-    let (services, tasks, nodes) = ids.await?;
+    let (services, gone, unstarted, nodes) = ids.await?;
     let bar = |tx: &mut Tx, id: &String| bar_earlier_specs(tx, id);
     update_in_batches(store, services, "bar the restored spec", bar).await?;
+    let replace = |tx: &mut Tx, id: &String| dismiss(tx, id, Dismissal::Gone);
+    update_in_batches(store, gone, "replace a restored task", replace).await?;
     let withdraw = |tx: &mut Tx, id: &String| withdraw_if_stale(tx, id);
-    update_in_batches(store, tasks, "withdraw a restored task", withdraw).await?;
+    update_in_batches(store, unstarted, "withdraw a restored task", withdraw).await?;
     let tidy =
         |tx: &mut Tx, id: &String| restore::edit_node(tx, id, |it| it.missing_task_ids.clear());
     update_in_batches(store, nodes, "end the restore of a node", tidy).await?;

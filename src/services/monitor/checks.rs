@@ -915,7 +915,8 @@ impl Checks<'_> {
         let report = &self.facts.workload.restore;
         if report.phase().is_paused() {
             let fix = [Remedy::Resume];
-            return self.add(Kind::ClusterPaused, Critical, CLUSTER, PAUSED, fix);
+            self.add(Kind::ClusterPaused, Critical, CLUSTER, PAUSED, fix);
+            return;
         }
         for node in report.nodes.iter().filter(|node| !node.is_down) {
             let Some(state) = &node.state else { continue };

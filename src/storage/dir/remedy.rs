@@ -4,6 +4,8 @@ use std::path::Path;
 
 /// The state directory of a packaged host.
 pub const PACKAGED_DIR: &str = "/var/lib/swarmd";
+/// A link that `swarmd-pair enable` creates.
+const PAIRING_DROP_IN: &str = "/etc/systemd/system/swarmd.service.d/swarmd-pair.conf";
 
 /// A recovery step that needs the path of the state directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,15 +47,16 @@ impl Remedy<'_> {
                 };
                 format!("if no other manager is left, run `{stop}swarm-db salvage {dir}`")
             }
-            Remedy::StartRestored if is_unit => {
-                "run `systemctl start swarmd && swarmctl cluster recover`".to_owned()
-            }
-            Remedy::StartRestoredPair if is_unit => {
+            Remedy::StartRestoredPair if is_unit && !Path::new(PAIRING_DROP_IN).exists() => {
                 "run `swarmd-pair enable && swarmctl cluster recover`".to_owned()
             }
-            Remedy::StartRestored | Remedy::StartRestoredPair => {
-                format!("run `swarmd --state-dir {dir} --force-new-cluster` with its usual flags")
+            Remedy::StartRestored | Remedy::StartRestoredPair if is_unit => {
+                "run `systemctl start swarmd && swarmctl cluster recover`".to_owned()
             }
+            Remedy::StartRestored | Remedy::StartRestoredPair => format!(
+                "run `swarmd --state-dir {dir} --force-new-cluster` with its usual flags, since \
+                 the systemd unit does not run this directory; then run `swarmctl cluster resume`"
+            ),
         }
     }
 }

@@ -12,6 +12,7 @@
 //! A placeholder is part of its node's record and no stored task, so no other rule needs to know
 //! about it. `docs/design/restore.md` has the reasons.
 
+pub(crate) mod data;
 pub(crate) mod downgrade;
 pub(crate) mod report;
 
@@ -23,6 +24,7 @@ use crate::api::task::{self, RUNNING, SHUTDOWN};
 use crate::api::time;
 use crate::api::types::task_spec::Runtime;
 use crate::api::types::{ContainerSpec, Node, Task, TaskState};
+use crate::services::model::tasks::failures::has_succeeded;
 use crate::storage::{By, Query, Source, StoreError, Tx};
 
 /// Maximum number of placeholders, and of missing tasks, that are stored for a node. It keeps the
@@ -180,6 +182,13 @@ pub(crate) fn may_start(task: &Task) -> bool {
     task::is_runnable(task) && task::observed_state(task) < TaskState::Starting as i32
 }
 
+/// Returns true if a service's task should run, but has ended or is among those that the nodes
+/// have not listed.
+pub(crate) fn is_gone(task: &Task, missing_ids: &BTreeSet<&String>) -> bool {
+    let is_wanted = task::is_runnable(task) && !task.service_id.is_empty() && !has_succeeded(task);
+    is_wanted && (task::is_terminal(task) || missing_ids.contains(&task.id))
+}
+
 /// Returns true if a node that is not down may run a task that the cluster does not know.
 pub(crate) fn awaits_a_node(source: &impl Source) -> Result<bool, StoreError> {
     for restored in nodes(source)? {
@@ -216,6 +225,7 @@ impl Inventory {
             for (id, reported) in &self.unknown {
                 if let Some(stored) = node.placeholders.get_mut(id) {
                     stored.has_ended |= reported.has_ended;
+                    stored.has_completed |= reported.has_completed;
                 } else if accepts_new && node.placeholders.len() < TASKS_PER_NODE_MAX {
                     node.placeholders.insert(id.clone(), reported.clone());
                 }

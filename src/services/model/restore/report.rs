@@ -3,15 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::slice;
 
+use super::data;
 use crate::api::admin::restore_report::{self, GoneTasks, StatefulStart};
 use crate::api::admin::{Placeholder, RestorePhase, RestoreReport};
 use crate::api::naming::node_display_name;
 use crate::api::types::{Node, Service, Task};
 use crate::api::{stack, task};
-use crate::services::model::cluster::default_cluster;
 use crate::services::model::remedy::removal_flags;
+use crate::services::model::volumes::decision::Decision;
 use crate::services::model::volumes::homes::Homes;
-use crate::services::model::volumes::{pin, spec};
+use crate::services::model::volumes::pin;
+use crate::services::model::volumes::spec::Replica;
 use crate::storage::{By, ReadTx, StoreError};
 
 /// Maximum number of nodes that are offered as the place of one service's data.
@@ -59,14 +61,11 @@ impl RestoreReport {
         if !report.phase().is_paused() {
             return Ok(report);
         }
-        let running = report.compare_tasks(view)?;
-        let cluster = default_cluster(view)?.unwrap_or_default();
+        report.gone = gone_tasks(view)?;
         for service in view.find::<Service>(By::All)? {
-            if spec::is_stateful(&service, &cluster)
-                && !stack::is_stopped(service.spec())
-                && running.get(&service.id).copied().unwrap_or(0) < task::replicas(&service)
-            {
-                let start = report.describe_start(view, &homes, &service)?;
+            let replicas = data::unproven(view, &service)?;
+            if !replicas.is_empty() {
+                let start = report.describe_start(&homes, &service, &replicas);
                 report.starts.push(start);
             }
         }
@@ -74,102 +73,79 @@ impl RestoreReport {
         Ok(report)
     }
 
-    /// Returns true if the nodes have run other tasks than the restored state has, or if resuming
-    /// would open a volume.
-    pub(crate) fn differs(&self) -> bool {
-        !(self.nodes.is_empty() && self.gone.is_empty() && self.starts.is_empty())
-    }
-
-    /// Adds the tasks that are gone, and counts by service ID those that a node says are running.
-    fn compare_tasks(&mut self, view: &ReadTx) -> Result<BTreeMap<String, u64>, StoreError> {
-        let mut running: BTreeMap<String, u64> = BTreeMap::new();
-        let mut gone: BTreeMap<(String, String), u64> = BTreeMap::new();
-        for state in super::nodes(view)?.iter().filter(|it| it.has_reported) {
-            let Some(node) = view.get::<Node>(&state.node_id)? else {
-                continue;
-            };
-            let missing = BTreeSet::from_iter(&state.missing_task_ids);
-            for task in view.find::<Task>(By::NodeId(node.id.clone()))? {
-                let is_wanted = task::is_runnable(&task) && !task::is_completed_job_task(&task);
-                if !is_wanted || task.service_id.is_empty() {
-                    continue;
-                }
-                if missing.contains(&task.id) || task::is_terminal(&task) {
-                    let service = task.service_annotations().name.clone();
-                    *gone.entry((service, node_display_name(&node))).or_default() += 1;
-                } else if !super::may_start(&task) {
-                    *running.entry(task.service_id.clone()).or_default() += 1;
-                }
-            }
-        }
-        for ((service, node), count) in gone {
-            self.gone.push(GoneTasks {
-                service,
-                node,
-                count,
-            });
-        }
-        Ok(running)
-    }
-
     /// Says where a stateful service would start. Agents do not report a task's service, so each
-    /// other node with an unknown task, or without a report, may be the one to which it has moved.
-    fn describe_start(
-        &self,
-        view: &ReadTx,
-        homes: &Homes,
-        service: &Service,
-    ) -> Result<StatefulStart, StoreError> {
+    /// other node with an unknown task may be the one to which it has moved.
+    fn describe_start(&self, homes: &Homes, service: &Service, all: &[Replica]) -> StatefulStart {
         let name = &service.spec().annotations().name;
-        let constraints = &service.spec().task().placement().constraints;
-        let own_homes = homes.current().filter(|(home, affinity)| {
-            let node = homes.nodes().get(&home.node_id).map(|node| &**node);
-            let leaves =
-                *affinity != spec::Affinity::Require && task::is_down_drained_or_removed(node);
-            home.service == *name && !leaves
-        });
-        let mut nodes: BTreeMap<String, String> = own_homes
-            .map(|(home, _)| (home.node_id.clone(), home.hostname.clone()))
-            .collect();
-        if !constraints.is_empty()
-            && let Some(id) = pin::sole_node(view, constraints)?
-            && let Some(node) = homes.nodes().get(&id)
-        {
-            nodes = [(id, node_display_name(node))].into();
-        }
-        let listed = self.nodes.iter().filter_map(|node| node.state.as_ref());
-        let mut candidates = Vec::from_iter(listed.filter(|it| !nodes.contains_key(&it.node_id)));
-        // A task that the backup has without a node shows best where the service has run.
-        let tasks = view.find::<Task>(By::ServiceId(service.id.clone()))?;
-        candidates.sort_by_key(|node| {
-            let has_own_task = tasks
-                .iter()
-                .any(|it| node.placeholders.contains_key(&it.id));
-            (!has_own_task, node.running_count() == 0)
-        });
+        let nodes = BTreeMap::from_iter(all.iter().filter_map(|replica| place(homes, replica)));
+        let mut candidates = Vec::from_iter(self.nodes.iter().flat_map(|node| &node.state));
         // A constraint would bring all replicas to one node.
-        candidates.truncate(if task::replicas(service) == 1 {
-            CANDIDATES_MAX
-        } else {
-            0
-        });
+        let is_single = task::replicas(service) <= 1;
+        candidates.retain(|it| is_single && it.has_reported && !nodes.contains_key(&it.node_id));
+        candidates.sort_by_key(|node| node.running_count() == 0);
         let remedies = candidates.into_iter().filter_map(|candidate| {
             let node = homes.nodes().get(&candidate.node_id)?;
-            let mut unmet = constraints.clone();
+            let mut unmet = service.spec().task().placement().constraints.clone();
             unmet.retain(|constraint| !pin::admits(slice::from_ref(constraint), node));
+            let (id, host, flags) = (&node.id, node_display_name(node), removal_flags(&unmet));
             Some(format!(
-                "to use the data on node {}, run `docker service update -d {}--constraint-add \
-                 node.id=={} {name}`",
-                node_display_name(node),
-                removal_flags(&unmet),
-                node.id
+                "only if it last ran on node {host}, run `docker service update -d \
+                 {flags}--constraint-add node.id=={id} {name}`"
             ))
         });
-        Ok(StatefulStart {
+        StatefulStart {
             service: name.clone(),
             image: service.spec().task().container().image.clone(),
-            remedies: remedies.collect(),
+            is_stopped: stack::is_stopped(service.spec()) || task::replicas(service) == 0,
+            remedies: remedies.take(CANDIDATES_MAX).collect(),
             nodes: nodes.into_values().collect(),
-        })
+        }
     }
+}
+
+/// Returns true if the nodes have run other tasks than the restored state has, or if resuming would
+/// open a volume. Call it once all nodes have reported.
+///
+/// A scheduled job leaves completed tasks that no backup has, so those are no difference. One that
+/// the backup has without a node is, because it would run again.
+pub(crate) fn differs(view: &ReadTx) -> Result<bool, StoreError> {
+    let report = RestoreReport::read(view)?;
+    let mut has_schedule = false;
+    view.each::<Service>(By::All, |it| has_schedule |= task::schedule(it).is_some())?;
+    for (id, placeholder) in report.placeholders() {
+        if !(has_schedule && placeholder.has_completed) || view.get::<Task>(id)?.is_some() {
+            return Ok(true);
+        }
+    }
+    Ok(!report.gone.is_empty() || report.starts.iter().any(|it| !it.is_stopped))
+}
+
+/// Counts the tasks that are gone, by service and node.
+fn gone_tasks(view: &ReadTx) -> Result<Vec<GoneTasks>, StoreError> {
+    let mut gone: BTreeMap<(String, String), GoneTasks> = BTreeMap::new();
+    for state in super::nodes(view)?.iter().filter(|it| it.has_reported) {
+        let missing = BTreeSet::from_iter(&state.missing_task_ids);
+        let tasks = view.find::<Task>(By::NodeId(state.node_id.clone()))?;
+        for task in tasks.iter().filter(|task| super::is_gone(task, &missing)) {
+            let node = node_display_name(&view.get::<Node>(&task.node_id)?.unwrap_or_default());
+            let key = (task.service_annotations().name.clone(), node);
+            let entry = gone.entry(key.clone()).or_default();
+            (entry.service, entry.node) = key;
+            entry.count += 1;
+        }
+    }
+    Ok(gone.into_values().collect())
+}
+
+/// Returns the ID and name of the node on which a replica would start, if that is certain.
+fn place(homes: &Homes, replica: &Replica) -> Option<(String, String)> {
+    let node = match homes.decide_for(replica) {
+        Decision::Require(home) => return Some((home.node_id, home.hostname)),
+        Decision::Pinned { node_id, .. } => homes.nodes().get(&node_id)?,
+        Decision::Prefer(list) => homes.nodes().get(&list.first()?.node_id).filter(|node| {
+            !task::is_down_drained_or_removed(Some(node)) && !homes.excludes(replica, &node.id)
+        })?,
+        _ => return None,
+    };
+    Some((node.id.clone(), node_display_name(node)))
 }

@@ -114,6 +114,8 @@ pub(crate) enum Dismissal {
     Cancelled,
     /// It has not started, and its service no longer asks for it.
     Unwanted,
+    /// A restored backup has it, but its node no longer runs it.
+    Gone,
 }
 
 /// Stops the task with this ID, if it exists.
@@ -126,9 +128,18 @@ pub(crate) fn dismiss(tx: &mut Tx, id: &str, dismissal: Dismissal) -> Result<(),
         Dismissal::Deadline => (SHUTDOWN, StopReason::Deadline),
         Dismissal::Cancelled => (SHUTDOWN, StopReason::Cancelled),
         Dismissal::Unwanted => (SHUTDOWN, StopReason::Update),
+        Dismissal::Gone => (SHUTDOWN, StopReason::Terminated),
     };
+    // These tasks have not failed: the lost cluster may have replaced them in an update. So their
+    // slots are filled again whatever the restart policy, as after the stop of a service.
+    let is_restored = matches!(dismissal, Dismissal::Unwanted | Dismissal::Gone);
     if let Some(task) = tx.get::<Task>(id)?.filter(|it| it.desired_state < desired) {
-        edit(tx, &task, |it| stop(it, desired, &reason))?;
+        edit(tx, &task, |it| {
+            stop(it, desired, &reason);
+            if is_restored && it.job_iteration.is_none() {
+                TaskFacts::edit(it, |facts| facts.is_suspended = true);
+            }
+        })?;
     }
     Ok(())
 }

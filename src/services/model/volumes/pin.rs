@@ -190,10 +190,7 @@ pub(crate) fn record_removal(tx: &mut Tx, service: &Service) -> Result<(), Store
 }
 
 /// Returns the ID of the only node that meets the constraints, in whichever state it is.
-pub(crate) fn sole_node(
-    source: &impl Source,
-    constraints: &[String],
-) -> Result<Option<String>, StoreError> {
+fn sole_node(source: &impl Source, constraints: &[String]) -> Result<Option<String>, StoreError> {
     let constraints = parse_all(constraints).unwrap_or_default();
     let mut nodes = source.find::<Node>(By::All)?;
     nodes.retain(|node| pair::engine_id(node).is_none() && matches_all(&constraints, node));

@@ -141,7 +141,7 @@ impl SlotData {
 
 /// Returns the slots in which a replicated service has written to a volume that it still mounts.
 pub(crate) fn slots_with_data(
-    view: &ReadTx,
+    view: &impl Source,
     service: &Service,
 ) -> Result<BTreeMap<u64, SlotData>, StoreError> {
     let mut slots = BTreeMap::new();

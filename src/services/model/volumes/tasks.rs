@@ -317,6 +317,50 @@ pub(crate) fn before_new_spec(
     Ok(())
 }
 
+/// Makes a node the final home of a replica, although no task has started there.
+pub(crate) fn set_home(
+    tx: &mut Tx,
+    service: &Service,
+    replica: &Replica,
+    node_id: &str,
+) -> Result<(), StoreError> {
+    let home = new_home(tx, replica, &stored::policy(&*tx, service)?, node_id)?;
+    for name in &replica.writable {
+        let mut volume = stored::get(&*tx, name, replica.slot)?;
+        let mut copies = stored::copies_of(&volume, &replica.service);
+        if let Some(left) = copies.first_mut() {
+            left.role = Role::LeftByPin;
+        }
+        copies.insert(0, home.clone());
+        stored::set_copies(&mut volume, &replica.service, copies);
+        stored::put(tx, &volume)?;
+    }
+    // A task that seems to run on the old home would be adopted, and take the home back.
+    let (service_id, slot) = (service.id.clone(), replica.slot);
+    let mut tasks = tx.find::<Task>(By::Slot { service_id, slot })?;
+    tasks.retain(|task| is_started(task) && task.node_id != node_id);
+    tasks.iter().try_for_each(|task| mark_released(tx, task))
+}
+
+/// Returns the copy for a home that a replica gets in this transaction.
+fn new_home(
+    tx: &Tx,
+    replica: &Replica,
+    policy: &Policy,
+    node_id: &str,
+) -> Result<DataCopy, StoreError> {
+    let node = tx.get::<Node>(node_id)?;
+    Ok(DataCopy {
+        service: replica.service.clone(),
+        node_id: node_id.to_owned(),
+        hostname: node.as_deref().map(node_display_name).unwrap_or_default(),
+        stack: policy.stack.clone().unwrap_or_default(),
+        role: Role::Home,
+        since: Since::Version(tx.stamp().version),
+        first_task: None,
+    })
+}
+
 /// Returns the replica of a task that writes to local volumes.
 fn writer(task: &Task) -> Option<Replica> {
     Replica::of_task(task).filter(|replica| !replica.writable.is_empty())
@@ -418,20 +462,10 @@ impl Slot {
 
     /// Makes the copies on the task's node the current ones.
     fn record(mut self, tx: &mut Tx, task: &Task, occasion: Use) -> Result<(), StoreError> {
-        let node = tx.get::<Node>(&task.node_id)?;
-        let new = DataCopy {
-            service: self.replica.service.clone(),
-            node_id: task.node_id.clone(),
-            hostname: node.as_deref().map(node_display_name).unwrap_or_default(),
-            stack: self.policy.stack.clone().unwrap_or_default(),
-            role: if self.gets_home(tx, task)? {
-                Role::Home
-            } else {
-                Role::Hint
-            },
-            since: Since::Version(tx.stamp().version),
-            first_task: None,
-        };
+        let mut new = new_home(tx, &self.replica, &self.policy, &task.node_id)?;
+        if !self.gets_home(tx, task)? {
+            new.role = Role::Hint;
+        }
         self.volumes.sort_by_key(|volume| volume.copies.len());
         for (position, volume) in self.volumes.iter_mut().enumerate() {
             let copies = stored::copies_of(volume, &new.service);

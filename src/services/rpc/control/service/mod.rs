@@ -26,6 +26,7 @@ use crate::api::{defaults, ids, pair, task, time};
 use crate::runtime::blocking;
 use crate::services::model::registries;
 use crate::services::model::release;
+use crate::services::model::restore;
 use crate::services::model::rollout::hold;
 use crate::services::model::rollout::revoked::revoked_secret;
 use crate::services::model::rollout::status::{set_hold, set_idle, set_run, show_if_stopped};
@@ -209,6 +210,7 @@ pub(super) fn create(
     check_secrets_and_configs(tx, spec)?;
     let name = spec.annotations().name.clone();
     pin::record(tx, &service, None)?;
+    restore::data::apply_pin(tx, &service)?;
     match tx.create(service) {
         Err(StoreError::NameConflict) => Err(ControlError::AlreadyExists(format!(
             "{}: service {name} already exists",

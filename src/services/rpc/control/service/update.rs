@@ -23,6 +23,7 @@ use crate::api::types::*;
 use crate::api::{task, time};
 use crate::services::controllers::orchestrator::jobs::run::{RunStatus, run_status};
 use crate::services::model::registries::{adopt_credential, record_credential};
+use crate::services::model::restore;
 use crate::services::model::rollout::status::{set_idle, start_run};
 use crate::services::model::rollout::{self, status};
 use crate::services::model::volumes::pin;
@@ -174,6 +175,7 @@ pub(crate) fn update(
     if change.rollback {
         pin::check_return(tx, &service)?;
     }
+    restore::data::apply_pin(tx, &service)?;
     record_credential(tx, &service, Some(&before))?;
     set_version(&mut service, version);
     Ok(tx.update(service)?)

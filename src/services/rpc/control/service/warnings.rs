@@ -351,10 +351,11 @@ fn missed_data(
                 all.filter(|id| !homes.excludes(replica, id)).collect()
             }
         };
-        if old.is_some_and(|old| pin::changes_constraints(old, service.spec()))
-            && let Some(text) = diagnosis::describe_lasting_move(&homes, service, replica)
-        {
-            texts.push(format!("service {name} {text}"));
+        if old.is_some_and(|old| pin::changes_constraints(old, service.spec())) {
+            // After a restore, the operator needs to see which copy the cluster now believes in.
+            let text = restore::is_paused(view).then(|| decision.to_string());
+            let text = text.or_else(|| diagnosis::describe_lasting_move(&homes, service, replica));
+            texts.extend(text.map(|text| format!("service {name} {text}")));
         }
         let before = old.and_then(|old| Replica::of_spec(&service.id, old, replica.slot));
         let foreign = homes.foreign_homes(replica);

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::api::admin::{Placeholder, RestoredNode};
+use crate::api::admin::RestoredNode;
 use crate::api::ids::is_valid_id;
-use crate::api::task::RUNNING;
+use crate::api::task::{COMPLETE, RUNNING};
 use crate::api::types::TaskStatus;
 use crate::api::types::task_status::RuntimeStatus;
 use crate::services::model::restore::{Inventory, TASKS_PER_NODE_MAX};
@@ -59,13 +59,13 @@ impl Collector {
         is_paused: bool,
     ) -> Option<Inventory> {
         let has_assignments = self.has_reported && !is_paused;
-        let has_ended = status.state > RUNNING;
+        let (has_ended, has_completed) = (status.state > RUNNING, status.state == COMPLETE);
         let unknown = &mut self.inventory.unknown;
         if let Some(placeholder) = unknown.get_mut(task_id) {
             if placeholder.has_ended || !has_ended {
                 return None;
             }
-            placeholder.has_ended = true;
+            (placeholder.has_ended, placeholder.has_completed) = (true, has_completed);
             let was_last = unknown.values().all(|it| it.has_ended);
             self.restart_wait();
             return (was_last && has_assignments).then(|| self.inventory.clone());
@@ -79,19 +79,13 @@ impl Collector {
         } else {
             TASKS_PER_NODE_MAX
         };
-        if unknown.len() >= limit {
+        if unknown.len() < limit {
+            let placeholder = unknown.entry(task_id.to_owned()).or_default();
+            placeholder.container_id = container_id(status).unwrap_or_default().to_owned();
+            (placeholder.has_ended, placeholder.has_completed) = (has_ended, has_completed);
+        } else {
             self.inventory.is_truncated = true;
-            self.restart_wait();
-            return None;
         }
-        let container_id = container_id(status).unwrap_or_default().to_owned();
-        unknown.insert(
-            task_id.to_owned(),
-            Placeholder {
-                container_id,
-                has_ended,
-            },
-        );
         self.restart_wait();
         None
     }

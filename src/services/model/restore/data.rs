@@ -1,0 +1,60 @@
+//! The homes that a restored cluster cannot trust.
+//!
+//! A database may have moved since the backup, or be newer than it. Only a node that still runs the
+//! backup's task proves its home. For any other replica, the operator says where the data is.
+
+use crate::api::admin::{RestorePhase, RestoredNode, VolumePin};
+use crate::api::task;
+use crate::api::types::{Service, Task, TaskState};
+use crate::services::model::volumes::spec::{Replica, Scale};
+use crate::services::model::volumes::{stored, tasks};
+use crate::storage::{By, Source, StoreError, Tx};
+
+/// Maximum number of a service's replicas that are examined.
+const REPLICAS_MAX: u64 = 64;
+
+/// Returns the stateful replicas of a service that no node has reported as running. A service that
+/// is stopped or scaled to zero counts too, because it may be started later.
+pub(super) fn unproven(
+    source: &impl Source,
+    service: &Service,
+) -> Result<Vec<Replica>, StoreError> {
+    let mut policy = stored::policy(source, service)?;
+    let count = task::replicas(service).clamp(1, REPLICAS_MAX);
+    policy.scale = Scale::Replicas(count);
+    let is_stateful = Replica::of_service(service, 1).is_some_and(|it| it.is_stateful(&policy));
+    if !is_stateful || !task::is_replicated(service) {
+        return Ok(Vec::new());
+    }
+    let with_data = stored::slots_with_data(source, service)?;
+    let mut slots = Vec::from_iter(with_data.keys().copied());
+    slots.sort_by_key(|slot| with_data[slot]);
+    slots.extend((1..=count).filter(|slot| !with_data.contains_key(slot)));
+    slots.truncate(count as usize);
+    for task in source.find::<Task>(By::ServiceId(service.id.clone()))? {
+        if tasks::is_started(&task) && task.status().state() >= TaskState::Starting {
+            let node = source.record_or_default::<RestoredNode>(&task.node_id)?;
+            let is_running = node.has_reported && !node.missing_task_ids.contains(&task.id);
+            slots.retain(|slot| !is_running || *slot != task.slot);
+        }
+    }
+    let replica = |slot| Replica::of_service(service, slot);
+    Ok(slots.into_iter().filter_map(replica).collect())
+}
+
+/// Makes the node of a pin in this transaction the home of the [`unproven`] replicas.
+///
+/// An ordinary pin only permits a move, and a deploy without the constraint withdraws it. During a
+/// restore the pin says where the data already is, so that deploy must not lead back to an old copy.
+pub(crate) fn apply_pin(tx: &mut Tx, service: &Service) -> Result<(), StoreError> {
+    if super::phase(&*tx)? != RestorePhase::Running
+        && let Some(pin) = tx.get_record::<VolumePin>(&service.spec().annotations().name)?
+        && pin.since == tx.stamp().version
+        && !pin.node_id.is_empty()
+    {
+        for replica in unproven(&*tx, service)? {
+            tasks::set_home(tx, service, &replica, &pin.node_id)?;
+        }
+    }
+    Ok(())
+}
