@@ -101,13 +101,9 @@ pub(super) fn may_overlap(service: &Service, task: &Task) -> bool {
 }
 
 /// Returns false if a start-first task would share its files with a predecessor that no longer
-/// serves. That is not known until the task has a node.
+/// serves. Another node is no protection, since the files may be on shared storage.
 fn is_overlap_useful(predecessor: &Task, task: &Task) -> bool {
-    if !share_data(predecessor, task) {
-        return true;
-    }
-    !task.node_id.is_empty()
-        && (task.node_id != predecessor.node_id || task::is_runnable(predecessor))
+    !share_data(predecessor, task) || (!task.node_id.is_empty() && task::is_runnable(predecessor))
 }
 
 /// Returns true if `predecessor` could run at the same time as `task`, were `task` started now.

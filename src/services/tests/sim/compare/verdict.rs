@@ -39,6 +39,11 @@ const EXCEPTIONS: &[Exception] = &[
         measures: &[Measure::OldRelease],
         applies: skips_unproven_release,
     },
+    Exception {
+        name: "never-runs-twice",
+        measures: &[Measure::BelowScale],
+        applies: waits_for_stop,
+    },
 ];
 
 /// Returns true if the story has kept the service from its host, and only Docker has moved it away
@@ -127,6 +132,41 @@ fn skips_unproven_release(service: &str, _: &Story, _: &Timeline, ours: &Timelin
             .find(|it| it.at >= superseded_at && it.details[1].starts_with("rollback"));
         rollback.is_some_and(|it| settled.count() < it.details[0].parse::<usize>().unwrap_or(1))
     })
+}
+
+/// Returns true if Docker has more often started a replica while its last container was stopping,
+/// although the replica has a mount or stops first.
+fn waits_for_stop(service: &str, story: &Story, docker: &Timeline, ours: &Timeline) -> bool {
+    let starts_first = story
+        .0
+        .iter()
+        .any(|it| it.contains(&format!(" {service} ")) && it.contains("start-first"));
+    let overlaps = |run: &Timeline| {
+        let starts = Vec::from_iter(
+            run.events(Kind::Start)
+                .filter(|it| service_of(it) == service),
+        );
+        let overlap = |old: &Event, new: &Event| {
+            let time = |kind| {
+                run.events(kind)
+                    .find(|it| it.subject == old.subject)
+                    .map(|it| it.at)
+            };
+            let (a, b) = (Container::new(old), Container::new(new));
+            a.slot == b.slot
+                && (a.host == b.host || !a.slot.ends_with(".0"))
+                && (!starts_first || !a.settings("mount:").is_empty())
+                && old.at < new.at
+                // An Engine signals a container up to 3 s after it was told to.
+                && time(Kind::Stop).is_some_and(|at| at < new.at + 3.0)
+                && time(Kind::Exit).is_some_and(|at| at > new.at)
+        };
+        starts
+            .iter()
+            .filter(|new| starts.iter().any(|old| overlap(old, new)))
+            .count()
+    };
+    overlaps(docker) > overlaps(ours)
 }
 
 /// Returns true if a lost host has come back, and the service has not started since.
