@@ -238,9 +238,10 @@ fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
 fn judge_run(old: &Service, new: &Service, trace: &mut Trace) {
     let schedule = |job: &Service| job.spec().annotations().labels.get(SCHEDULE_LABEL).cloned();
     let is_forced = new.spec().task().force_update > old.spec().task().force_update;
-    let is_renewal = old.spec != new.spec && settings(old.spec()) == settings(new.spec());
+    let is_stop_or_start =
+        is_stopped(old) != is_stopped(new) && settings(old.spec()) == settings(new.spec());
     let is_due = match (schedule(old), schedule(new)) {
-        (None, None) => !is_renewal,
+        (None, None) => !is_stop_or_start,
         (_, Some(schedule)) => schedule != "never" && old.spec == new.spec,
         (Some(_), None) => false,
     };
