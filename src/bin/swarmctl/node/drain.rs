@@ -100,6 +100,10 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
         let current = resolve::node(context, &node.id).await?;
         if !budgeted.is_empty() && !is_drained(&current) {
             budgeted.retain(|it| remaining.iter().any(|task| task.service_id == it.id));
+            anyhow::ensure!(
+                !budgeted.is_empty(),
+                "the drain was called off by another client"
+            );
             return report_failure(context, &node, &budgeted).await;
         }
         // A down node cannot report that its tasks have stopped.

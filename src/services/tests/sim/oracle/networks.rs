@@ -352,6 +352,7 @@ pub(super) fn survey(facts: &Facts, hosts: &Hosts, allocator: &Allocator, backlo
                 && task.status().state() == TaskState::New
                 && task.spec == spec.task
                 && are_dependencies_ready(service, facts, hosts)
+                && !super::budgets::may_defer(task, facts, hosts)
             {
                 add(format!("{} is not allocated", task_name(task)));
             }
