@@ -507,13 +507,18 @@ impl State {
         }
         if !ports.is_empty() {
             self.queue
-                .park(Key::Predecessor(old_id), Wait::PortRequests);
+                .park(Key::Predecessor(old_id.clone()), Wait::PortRequests);
         }
         for config in service.endpoint.iter().flat_map(|it| &it.ports) {
             ports.remove(&published_port(config));
         }
         ports.retain(|port| self.ledger.ports.has_several_holders(*port));
-        (!ports.is_empty()).then(|| Update::FreePorts {
+        if ports.is_empty() {
+            return None;
+        }
+        // A drain can spare the old task, so ask again if the drain is called off.
+        self.queue.park(Key::Predecessor(old_id), Wait::Nodes);
+        Some(Update::FreePorts {
             id: id.clone(),
             ports: Vec::from_iter(ports),
         })
