@@ -216,7 +216,7 @@ async fn choose_and_start(
     if mode != StartMode::Bootstrap {
         log_ignored_bootstrap_flags(config);
     }
-    ballast::reserve(dir);
+    ballast::reserve(dir.path());
     let mut started = launch(config, data, &peers).await?;
     if let (StartMode::Resume, RaftData::Intact(log)) = (&mode, condition) {
         let found_no_leader = !peers.iter().any(|peer| peer.has_leader(&log));

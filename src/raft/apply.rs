@@ -10,7 +10,7 @@ use super::convert;
 use super::error::Fatal;
 use super::inbox::{ApplyProgress, Inbox};
 use super::membership::Members;
-use super::storage::{DiskError, entry_memory_bytes};
+use super::storage::{DiskError, UNKNOWN_OUTCOME, entry_memory_bytes};
 use crate::api::types::Cluster;
 use crate::storage::log::{LogError, RaftLog};
 use crate::storage::snapshot::{Incoming, SnapshotError};
@@ -486,9 +486,9 @@ impl StateMachine for StoreMachine {
 fn disk_error(error: impl ToString) -> DiskError {
     let text = error.to_string();
     if text.contains(".log: No space left") {
-        DiskError::NeedsReopen(text)
+        DiskError::NeedsReopen(text + UNKNOWN_OUTCOME)
     } else if text.contains("No space left") {
-        DiskError::Full(text)
+        DiskError::Full(text + UNKNOWN_OUTCOME)
     } else {
         DiskError::Broken(text)
     }

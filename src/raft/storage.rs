@@ -163,11 +163,14 @@ impl LogStore for RaftLog {
     }
 }
 
+/// The end of the error of a write that finds the disk full. Its entry is retried once there is room.
+pub(super) const UNKNOWN_OUTCOME: &str = "; a request that was under way may still take effect";
+
 impl From<log::LogError> for DiskError {
     fn from(error: log::LogError) -> DiskError {
         let text = error.to_string();
         match error {
-            log::LogError::NoSpace { .. } => DiskError::Full(text),
+            log::LogError::NoSpace { .. } => DiskError::Full(text + UNKNOWN_OUTCOME),
             _ => DiskError::Broken(text),
         }
     }

@@ -8,7 +8,7 @@
 
 use crate::raft::inbox::{ApplyProgress, Restriction};
 use crate::storage::ProposeError;
-use crate::storage::dir::state_dir;
+use crate::storage::dir::{ballast, state_dir};
 use crate::storage::store::shortage::Shortage;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -29,6 +29,8 @@ pub(super) struct DiskSpace {
     reserve_bytes: u64,
     next_poll: Instant,
     below_reserve: Option<Shortage>,
+    /// Whether the last check found room for the ballast.
+    had_room: bool,
     log_full: Option<String>,
     store_full: Option<String>,
     /// The last seen [`ApplyProgress::disk_full_count`].
@@ -42,6 +44,7 @@ impl DiskSpace {
             reserve_bytes,
             next_poll: now,
             below_reserve: None,
+            had_room: true,
             log_full: None,
             store_full: None,
             store_full_count: 0,
@@ -86,6 +89,13 @@ impl DiskSpace {
     }
 
     fn observe_free_bytes(&mut self, free: u64) -> bool {
+        // A start on a full disk has used up the ballast, and the disk may well fill again.
+        let has_room = free >= ballast::ROOM_BYTES;
+        if has_room && !self.had_room {
+            ballast::reserve(&self.dir);
+        }
+        self.had_room = has_room;
+
         let stop_below = self.reserve_bytes;
         let resume_at = stop_below.saturating_add(stop_below / 4);
         let required = if self.below_reserve.is_none() {
@@ -152,6 +162,21 @@ mod tests {
         for (mib, restricted) in [(100, false), (99, true), (124, true), (125, false)] {
             space.observe_free_bytes(mib << 20);
             assert_eq!(space.error().is_some(), restricted, "{mib} MiB");
+        }
+    }
+
+    #[test]
+    fn ballast_returns_with_the_room_for_it() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("raft")).unwrap();
+        let mut space = DiskSpace::new(dir.path().into(), 96 << 20, Instant::now());
+        for (mib, exists) in [(20, false), (130, false), (400, true)] {
+            space.observe_free_bytes(mib << 20);
+            assert_eq!(
+                dir.path().join("raft/BALLAST").exists(),
+                exists,
+                "{mib} MiB"
+            );
         }
     }
 

@@ -1,10 +1,10 @@
 //! A file that holds disk space for a start on a full disk.
 //!
 //! RocksDB and the raft log need free space to open. A manager that cannot start cannot delete
-//! objects either, so it gives up this file instead, and creates it again at a start with room.
+//! objects either, so it gives up this file instead, and creates it again once there is room.
 
 use std::fs::{self, File};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::{FallocateFlags, fallocate};
 
@@ -14,18 +14,18 @@ use super::state_dir::{self, StateDir, StateDirError};
 pub(super) const FILE_NAME: &str = "BALLAST";
 /// Room for the database's WAL, which is flushed when it opens, and for the new files.
 const BYTES: u64 = 32 << 20;
-/// The free space that must remain beside the file, so that it does not itself stop writes.
-const SPARE_BYTES: u64 = 128 << 20;
+/// The free space that is needed to create the file, so that it does not itself stop writes.
+pub(crate) const ROOM_BYTES: u64 = BYTES + (128 << 20);
 
-fn path(dir: &StateDir) -> PathBuf {
-    dir.raft().join(FILE_NAME)
+fn path(state_dir: &Path) -> PathBuf {
+    state_dir.join("raft").join(FILE_NAME)
 }
 
 /// Creates the file if there is room. The manager works without it, so a failure is only logged.
-pub(crate) fn reserve(dir: &StateDir) {
+pub(crate) fn reserve(dir: &Path) {
     let path = path(dir);
     let exists = path.metadata().is_ok_and(|file| file.len() == BYTES);
-    if exists || dir.free_bytes().unwrap_or(0) < BYTES + SPARE_BYTES {
+    if exists || state_dir::free_bytes(dir).unwrap_or(0) < ROOM_BYTES {
         return;
     }
     let allocate = |file| Ok(fallocate(file, FallocateFlags::empty(), 0, BYTES)?);
@@ -45,5 +45,5 @@ pub(crate) fn require_space(dir: &StateDir, needed: u64) -> Result<(), StateDirE
 
 /// Removes the file, and returns whether there was one.
 pub(super) fn release(dir: &StateDir) -> bool {
-    fs::remove_file(path(dir)).is_ok()
+    fs::remove_file(path(dir.path())).is_ok()
 }

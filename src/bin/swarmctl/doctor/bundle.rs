@@ -48,7 +48,10 @@ pub async fn write(socket: &Path, path: &Path) -> Result<()> {
         section("Log", async { Ok(redact::log(&output_of(JOURNAL).await?)) }),
     );
     let text = redact::tokens(&<[String; 8]>::from(sections).join("\n"))?;
-    file.write_all(text.as_bytes()).with_context(failure)?;
+    // A partial file, as on a full disk, would be in the way of the next attempt.
+    file.write_all(text.as_bytes())
+        .inspect_err(|_| drop(std::fs::remove_file(path)))
+        .with_context(failure)?;
     eprintln!(
         "Wrote {}. It names hosts, addresses and services; read it before you share it.",
         path.display()
