@@ -257,16 +257,23 @@ fn successor_starts_although_the_drained_manager_is_turned_off() {
     }
     let mut site = Site::start(Setup::Pair, /* pull_seconds */ 12);
     let image = site.publish("1");
-    site.manager.sh("docker network create -d overlay front");
-    site.create("--network front --constraint node.role==manager", &image);
-    site.update("--constraint-rm node.role==manager");
+    let set_worker = "docker node update $(docker node ls -q -f role=worker) --availability";
+    site.manager.sh(&format!(
+        "docker network create -d overlay front; {set_worker} pause
+         docker service create -d --no-resolve-image --name app --stop-grace-period 0s \
+         --network front {image} sleep 100000"
+    ));
+    site.manager
+        .wait_output("docker service ls --format {{.Replicas}}", "1/1");
+    site.manager.sh(&format!("{set_worker} active"));
     site.drain(DOCKER_DRAIN);
+    // The old task has stopped, and its successor is meant to run.
     site.manager.wait_output(
-        "docker service ps -f desired-state=running --format {{.Node}} app | wc -l; docker ps -q",
-        "1",
+        "docker service ps --format {{.DesiredState}} app | sort | xargs",
+        "Running Shutdown",
     );
     // This is the sleep of a maintenance script, which ends during the worker's pull.
-    site.manager.sh("sleep 4");
+    site.manager.sh("sleep 3");
     site.manager.power_off();
     site.worker.wait_output("docker ps -q | wc -l", "1");
 }
