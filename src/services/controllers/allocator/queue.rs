@@ -34,6 +34,8 @@ pub(super) enum Wait {
     Ports,
     /// A change to the ports that any service has or asks for.
     PortRequests,
+    /// The time to ask again for the ports that old tasks still publish.
+    PortRetry,
     /// A change to the allocation of any network.
     Networks,
     /// A change to the attachments of a node.

@@ -41,6 +41,9 @@ const PAUSE_PER_ATTACHMENT: Duration = Duration::from_micros(100);
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 pub(super) const PAUSE_MAX: Duration = Duration::from_millis(200);
 
+/// Time between two requests for a port that an old task still publishes.
+const PORT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
 /// The allocation status of a service, on which its tasks depend.
 #[derive(Debug, Clone, PartialEq)]
 enum ServiceStatus {
@@ -70,6 +73,8 @@ pub(super) struct State {
     nodes: HashMap<String, Vec<AttachmentKey>>,
     /// The end of the current pause; see [`PAUSE_PER_ATTACHMENT`].
     nodes_paused_until: Option<Instant>,
+    /// The time at which [`Wait::PortRetry`] ends.
+    port_retry_at: Option<Instant>,
     services: HashMap<String, (Arc<ServiceInput>, ServiceStatus)>,
     /// The tasks that await allocation.
     new_tasks: BTreeMap<String, TaskInput>,
@@ -140,7 +145,8 @@ impl State {
         if self.queue.has_ready() || self.available_capacity().next().is_some() {
             return Some(now);
         }
-        self.nodes_paused_until.filter(|_| self.paused_count() > 0)
+        let pause_end = self.nodes_paused_until.filter(|_| self.paused_count() > 0);
+        pause_end.into_iter().chain(self.port_retry_at).min()
     }
 
     /// Returns the number of nodes whose next write waits for the end of the pause.
@@ -162,6 +168,9 @@ impl State {
         if self.nodes_paused_until.take_if(|end| *end <= now).is_some() {
             self.queue.wake(&Wait::NodePause);
         }
+        if self.port_retry_at.take_if(|at| *at <= now).is_some() {
+            self.queue.wake(&Wait::PortRetry);
+        }
         let mut space = None;
         let mut updates = Vec::new();
         for _ in 0..PLAN_OBJECTS_MAX {
@@ -182,7 +191,7 @@ impl State {
                     self.plan_task(id, /* is_heir */ true)
                 }
                 Some(Key::Task(id)) => self.plan_task(id, /* is_heir */ false),
-                Some(Key::Predecessor(id)) => self.plan_predecessor(id),
+                Some(Key::Predecessor(id)) => self.plan_predecessor(id, now),
                 None => break,
             });
         }
@@ -497,7 +506,7 @@ impl State {
     }
 
     /// Asks for the ports that a predecessor's service has given up, and another one has claimed.
-    fn plan_predecessor(&mut self, old_id: String) -> Option<Update> {
+    fn plan_predecessor(&mut self, old_id: String, now: Instant) -> Option<Update> {
         let (id, service_id) = self.successors.get(&old_id)?;
         let (service, _) = self.services.get(service_id)?;
         let published = self.ledger.ports_of_tasks(service_id);
@@ -516,11 +525,18 @@ impl State {
         if ports.is_empty() {
             return None;
         }
-        // A drain can spare the old task, so ask again if the drain is called off.
-        self.queue.park(Key::Predecessor(old_id), Wait::Nodes);
+        let mut claims = Vec::new();
+        for (other, _) in self.services.values() {
+            let requested = other.spec.iter().flat_map(|it| &it.ports);
+            let claimed = requested.filter(|it| ports.contains(&published_port(it)));
+            claims.extend(claimed.map(|it| (other.id.clone(), it.clone())));
+        }
+        // A drain, a disruption budget or a claimant's constraints may spare the old task for now.
+        self.queue.park(Key::Predecessor(old_id), Wait::PortRetry);
+        self.port_retry_at.get_or_insert(now + PORT_RETRY_INTERVAL);
         Some(Update::FreePorts {
             id: id.clone(),
-            ports: Vec::from_iter(ports),
+            claims,
         })
     }
 

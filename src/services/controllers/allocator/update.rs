@@ -4,14 +4,13 @@ use std::sync::Arc;
 
 use prost_types::Timestamp;
 
-use super::ports::Port;
 use crate::api::network::needs_ingress;
 use crate::api::network::trim_attachments;
 use crate::api::task::{self, COMPLETE, NEW, PENDING};
 use crate::api::types::endpoint::VirtualIp;
 use crate::api::types::{
-    Endpoint, EndpointSpec, Network, NetworkAttachment, NetworkAttachmentConfig, Node, Service,
-    Task, TaskStatus,
+    Endpoint, EndpointSpec, Network, NetworkAttachment, NetworkAttachmentConfig, Node, PortConfig,
+    Service, Task, TaskStatus,
 };
 use crate::services::model::facts::{Lack, Succession, TaskFacts};
 use crate::services::model::rollout::fallback;
@@ -155,10 +154,10 @@ pub(super) enum Update {
         /// The IDs of the nodes that can run the task, if a subnet has no address for any other.
         node_ids: Vec<String>,
     },
-    /// Stops the predecessor of a task if it publishes one of these ports.
+    /// Stops the predecessor of a task if another service needs its port; see [`Request::Ports`].
     FreePorts {
         id: String,
-        ports: Vec<Port>,
+        claims: Vec<(String, PortConfig)>,
     },
     /// Records in the task's status why it cannot be allocated.
     TaskError {
@@ -281,8 +280,8 @@ impl Update {
                 });
                 tx.update(task)?;
             }
-            Update::FreePorts { id, ports } => {
-                slot::advance_task(tx, id, &Input::new(now, Request::Ports { id, ports }))?;
+            Update::FreePorts { id, claims } => {
+                slot::advance_task(tx, id, &Input::new(now, Request::Ports { id, claims }))?;
             }
             Update::StartTask { id } => slot::start_attachment(tx, id)?,
             Update::TaskError {

@@ -105,8 +105,7 @@ use super::tasks::lifecycle::{SlotKey, TaskFactory};
 use super::wait::Cause;
 use super::workload::is_stale_iteration;
 use crate::api::task::{self, READY};
-use crate::api::types::port_config::Protocol;
-use crate::api::types::{Service, Task};
+use crate::api::types::{PortConfig, Service, Task};
 use crate::storage::{Source, StoreError};
 pub(crate) use executor::{Dismissal, advance, advance_task, dismiss, start_attachment};
 pub(crate) use next::next;
@@ -237,7 +236,8 @@ pub(crate) enum Request<'a> {
     /// The task's service has given up these published ports, and another service has claimed them.
     Ports {
         id: &'a str,
-        ports: &'a [(Protocol, u32)],
+        /// The ID of each claiming service, and the port as that service publishes it.
+        claims: &'a [(String, PortConfig)],
     },
     /// The scheduler has just given the task a node. `is_in_place` means that the task was given
     /// what its predecessor holds, such as a host port, and so cannot run beside it.

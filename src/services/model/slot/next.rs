@@ -141,7 +141,7 @@ fn grant(source: &impl Source, slot: &Slot, input: &Input) -> Changes {
         Request::Address { id, network_ids } => {
             for_successor(id, &|it| it.free_address(source, network_ids))
         }
-        Request::Ports { id, ports } => for_successor(id, &|it| it.free_ports(source, ports)),
+        Request::Ports { id, claims } => for_successor(id, &|it| it.free_ports(source, claims)),
         Request::Assigned { id, is_in_place } => for_task(id, &|new| {
             replace::after_assignment(source, slot, new, is_in_place)
         }),

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use prost_types::Timestamp;
 
 use super::{Change, Changes, Input, Slot, Step, Wake, predecessors};
+use crate::api::network::is_ingress_port;
 use crate::api::stack;
 use crate::api::task::{self, READY, RUNNING};
-use crate::api::types::port_config::Protocol;
-use crate::api::types::{Node, Service, Task};
+use crate::api::types::{Node, PortConfig, Service, Task};
 use crate::services::model::facts::{
     Order, StopReason, Succession, TaskFacts, Trigger, record_run, was_evicted,
 };
@@ -294,15 +294,18 @@ impl<'a> Replacement<'a> {
     /// Stops the old task if it publishes a port that has passed to another service. That service
     /// must not wait for this update, which may fail or may itself be waiting for that service.
     /// With start-first the old task stays, as in Docker, unless the update awaits a dependency.
-    pub(super) fn free_ports(&self, source: &impl Source, ports: &[(Protocol, u32)]) -> Changes {
-        let mut published = self.old.endpoint().ports.iter();
+    pub(super) fn free_ports(
+        &self,
+        source: &impl Source,
+        claims: &[(String, PortConfig)],
+    ) -> Changes {
         let stops_first = self
             .succession
             .as_ref()
             .is_some_and(|it| it.order != Order::StartFirst);
-        if published.any(|it| ports.contains(&(it.protocol(), it.published_port)))
-            && !is_fallback(self.new)
+        if !is_fallback(self.new)
             && (stops_first || TaskFacts::is_deferred(self.new))
+            && blocks_claim(source, self.old, claims)?
         {
             return self.make_room(source);
         }
@@ -382,6 +385,30 @@ pub(super) fn has_reached(
     Ok(task::observed_state(new) == state
         && !was_evicted(new)
         && source.get::<Node>(&new.node_id)?.is_some_and(is_open))
+}
+
+/// Returns true if `old` publishes a claimed port. Two host-mode ports conflict only if the claiming
+/// service could run on the node of `old`.
+fn blocks_claim(
+    source: &impl Source,
+    old: &Task,
+    claims: &[(String, PortConfig)],
+) -> Result<bool, StoreError> {
+    let key = |port: &PortConfig| (port.protocol, port.published_port);
+    for own in &old.endpoint().ports {
+        for (service_id, claimed) in claims.iter().filter(|(_, it)| key(it) == key(own)) {
+            if is_ingress_port(own) || is_ingress_port(claimed) {
+                return Ok(true);
+            }
+            if let Some(claimant) = source.get::<Service>(service_id)?
+                && let Some(node) = source.get::<Node>(&old.node_id)?
+                && Requirements::of_spec(claimant.spec().task()).may_fit_on(&node)
+            {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
 }
 
 /// Returns false if no node could take `new`, so that stopping `old` would leave the slot empty.

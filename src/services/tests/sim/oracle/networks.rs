@@ -9,6 +9,7 @@ use super::super::{Hosts, Rule, Trace, live_containers};
 use super::backlog::{Backlog, PROMPTLY};
 use super::facts::{Facts, has_ended, is_active, is_open, is_serving, is_wanted};
 use super::order::are_dependencies_ready;
+use crate::api::network::is_ingress_port;
 use crate::api::release::is_owned;
 use crate::api::types::port_config::PublishMode;
 use crate::api::types::{
@@ -16,6 +17,7 @@ use crate::api::types::{
 };
 use crate::services::controllers::allocator::Allocator;
 use crate::services::model::facts::{Order, Succession};
+use crate::services::model::filters::Requirements;
 use crate::services::model::rollout::fallback::is_fallback;
 use crate::services::testutil::is_held;
 
@@ -253,8 +255,15 @@ fn survey_containers(facts: &Facts, hosts: &Hosts, backlog: &mut Backlog) {
                 && !is_fallback(new)
                 && link.is_some_and(|it| it.predecessor_id == task.id)
         });
-        let others = facts.services.values().map(|it| &**it);
+        let others = facts.services.values().map(|it| &**it).filter(|other| {
+            let requirements = Requirements::of_spec(other.spec().task());
+            let node = facts.nodes.get(&task.node_id);
+            task.endpoint().ports.iter().all(is_ingress_port)
+                || other.spec().endpoint().ports.iter().all(is_ingress_port)
+                || node.is_some_and(|it| requirements.may_fit_on(it))
+        });
         if has_successor
+            && !super::budgets::may_defer(task, facts, hosts)
             && !is_held(service)
             && facts.nodes.get(&task.node_id).is_some_and(|it| is_open(it))
             && has_lost_port(task, facts, others.filter(|it| !is_held(it)))
