@@ -4,8 +4,7 @@
 //! the data for `docker service rollback`, but the managers never use it of their own accord: not for
 //! a restart with the last good spec, and not for an automatic rollback.
 
-use crate::api::network::attachments;
-use crate::api::types::{Network, Secret, ServiceSpec, TaskSpec};
+use crate::api::types::{Network, NetworkAttachmentConfig, Secret, ServiceSpec, TaskSpec};
 use crate::api::versions::is_hidden;
 use crate::storage::{Source, StoreError};
 
@@ -32,11 +31,11 @@ pub(crate) fn revoked_secret<'a>(
 }
 
 /// Returns the ID of a network of an earlier spec that a client has removed since.
-pub(super) fn removed_network(
+pub(crate) fn removed_network<'a>(
     source: &impl Source,
-    spec: &ServiceSpec,
+    attachments: impl IntoIterator<Item = &'a NetworkAttachmentConfig>,
 ) -> Result<Option<String>, StoreError> {
-    for id in attachments(spec).map(|it| &it.target) {
+    for id in attachments.into_iter().map(|it| &it.target) {
         if source
             .get::<Network>(id)?
             .is_none_or(|it| it.pending_delete)

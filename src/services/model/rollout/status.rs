@@ -9,7 +9,7 @@ use prost_types::Timestamp;
 
 use super::revoked::{removed_network, revoked_secret};
 use super::{policy, records};
-use crate::api::network::find_port_conflict;
+use crate::api::network::{attachments, find_port_conflict};
 use crate::api::release::job_name;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{JobStatus, Service, UpdateStatus, Version};
@@ -311,7 +311,7 @@ fn rollback_blocker(tx: &Tx, service: &Service) -> Result<Option<String>, StoreE
     if let Some(name) = revoked_secret(tx, previous.task(), service.spec())? {
         return Ok(Some(format!("secret {name} was removed")));
     }
-    if let Some(id) = removed_network(tx, previous)? {
+    if let Some(id) = removed_network(tx, attachments(previous))? {
         return Ok(Some(format!("network {id} no longer exists")));
     }
     if previous.endpoint == service.spec().endpoint {

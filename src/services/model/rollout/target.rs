@@ -21,7 +21,7 @@ use super::policy::{blocks_replacement, has_unfinished_update};
 use super::revoked::{removed_network, revoked_secret};
 use super::{records, status, stored};
 use crate::api::admin::stored_rollout::Proof;
-use crate::api::network::is_ingress_port;
+use crate::api::network::{attachments, is_ingress_port};
 use crate::api::task;
 use crate::api::types::{EndpointSpec, Node, Service, Task};
 use crate::services::model::drain;
@@ -101,7 +101,7 @@ pub(crate) fn of(
             .or_else(|| kept_while_held(service, old, occasion))
         && let Some(earlier) = unless_revoked(source, service, earlier)?
         && can_follow(source, &earlier, old)?
-        && removed_network(source, earlier.spec())?.is_none()
+        && removed_network(source, attachments(earlier.spec()))?.is_none()
         && !records::is_barred(source, &service.id, earlier.spec_version)?
     {
         return Ok(Target::Earlier(Box::new(earlier)));

@@ -11,7 +11,7 @@ use crate::api::types::{Service, Task};
 use crate::services::model::progress::Nodes;
 use crate::services::model::remedy::TaskRemedy;
 use crate::services::model::rollout::earlier::EarlierReplicas;
-use crate::services::model::rollout::revoked::revoked_secret;
+use crate::services::model::rollout::revoked::{removed_network, revoked_secret};
 use crate::services::model::rollout::status::{show_if_stopped, state_name};
 use crate::services::model::rollout::{dependencies, describe_skipped_nodes, is_paused};
 use crate::services::model::tasks::failures::{self, Failures};
@@ -51,6 +51,11 @@ pub(super) fn explain(
         {
             explanation.unfilled_reason +=
                 &format!(", because the earlier release needs the removed secret {name}");
+        } else if let Some(last) = &scan.ended
+            && let Some(id) = removed_network(context.view, &last.spec().networks)?
+        {
+            explanation.unfilled_reason +=
+                &format!(", because the earlier release needs the removed network {id}");
         }
     } else if unfilled > 0 {
         explanation.unfilled_reason = unfilled_reason(scan.ended.as_deref());

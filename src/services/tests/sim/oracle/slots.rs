@@ -277,6 +277,10 @@ fn outlasts_hold(task: &Task, service: &Service, facts: &Facts) -> bool {
     task.desired_state != TaskState::Remove as i32
         && !is_former
         && !facts.needs_removed_secret(task.spec())
+        && task.spec().networks.iter().all(|it| {
+            let network = facts.networks.get(&it.target);
+            network.is_some_and(|it| !it.pending_delete)
+        })
         && !changes.any(|it| {
             is_stopped(&it[0].service)
                 && Workload::of(&it[0].service).hold != Workload::of(&it[1].service).hold
