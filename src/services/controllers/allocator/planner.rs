@@ -66,11 +66,13 @@ impl Planner<'_> {
         })
     }
 
-    /// Returns the task's attachments, ingress first.
+    /// Returns the task's attachments, ingress first. No address is held back from an *heir*, a task
+    /// whose predecessor has just ended.
     pub(crate) fn task_attachments(
         &mut self,
         task: &TaskInput,
         service: Option<&ServiceInput>,
+        is_heir: bool,
     ) -> Result<Vec<Attachment>, Blocked> {
         let ingress = self
             .ingress_for(service.filter(|_| !task.skips_ingress))?
@@ -90,7 +92,7 @@ impl Planner<'_> {
             .filter(|config| attached_ids.insert(&config.target))
         {
             attachments.push(Attachment {
-                addresses: self.task_addresses(task, config)?,
+                addresses: self.task_addresses(task, config, is_heir)?,
                 network: self.ipam(&config.target)?.network().clone(),
                 config: config.clone(),
             });
@@ -216,6 +218,7 @@ impl Planner<'_> {
         &mut self,
         task: &TaskInput,
         config: &NetworkAttachmentConfig,
+        is_heir: bool,
     ) -> Result<Vec<String>, Blocked> {
         let network_id = &config.target;
         if self.ipam(network_id)?.is_node_local() {
@@ -240,8 +243,7 @@ impl Planner<'_> {
                     _ => Blocked::new(Wait::Networks, error),
                 })?;
             self.claim_address(network_id, address, Holder::UnassignedTask)
-        } else if (task.is_heir && ipam.free() > 0)
-            || ipam.free_for_tasks(node_count, paused_count) > 0
+        } else if (is_heir && ipam.free() > 0) || ipam.free_for_tasks(node_count, paused_count) > 0
         {
             self.next_address(network_id, Holder::UnassignedTask)?
         } else {

@@ -63,6 +63,8 @@ pub(super) struct State {
     /// The addresses and ports chosen so far by the running call of [`State::plan`]. They are in
     /// the ledger, so that none is chosen twice, and are removed from it before the call returns.
     tentative_claims: Vec<Claim>,
+    /// The results of [`State::preferred_nodes`] in the running plan, by the IDs of the short networks.
+    preferred_cache: HashMap<Vec<String>, Vec<String>>,
     queue: Queue,
     /// The cluster object, for its address pools, which are fixed when the cluster is created.
     cluster: Option<Arc<Cluster>>,
@@ -198,6 +200,7 @@ impl State {
         for claim in std::mem::take(&mut self.tentative_claims) {
             self.ledger.remove(&claim);
         }
+        self.preferred_cache.clear();
         let rewritten: u32 = updates.iter().map(Update::kept_attachments).sum();
         let pause = (PAUSE_PER_ATTACHMENT * rewritten).min(PAUSE_MAX);
         if pause >= PAUSE_MIN {
@@ -541,8 +544,7 @@ impl State {
     }
 
     fn plan_task(&mut self, id: String, is_heir: bool) -> Option<Update> {
-        let mut task = self.new_tasks.get(&id)?.clone();
-        task.is_heir = is_heir;
+        let task = self.new_tasks.get(&id)?.clone();
         let service_wait = Wait::Service(task.service_id.clone());
         let service = match self.services.get(&task.service_id) {
             None if task.service_id.is_empty() => Ok(None),
@@ -554,7 +556,7 @@ impl State {
         };
         let allocation = service.and_then(|service| {
             self.try_allocate(|planner| {
-                let networks = planner.task_attachments(&task, service.as_deref())?;
+                let networks = planner.task_attachments(&task, service.as_deref(), is_heir)?;
                 let former_vips = match service.as_deref() {
                     Some(it) if task.is_fallback => planner.former_virtual_ips(it, &networks),
                     _ => Vec::new(),
@@ -610,24 +612,26 @@ impl State {
 
     /// Returns the IDs of the nodes that are attached to those of a task's networks which may have
     /// no address for a further node. Returns none if there is no such network.
-    fn preferred_nodes(&self, networks: &[Attachment]) -> Vec<String> {
+    fn preferred_nodes(&mut self, networks: &[Attachment]) -> Vec<String> {
         let is_short = |ipam: &Ipam| ipam.is_short_for_nodes(self.nodes.len(), self.paused_count());
         let ids = networks.iter().map(|it| &it.network.id);
-        let short = Vec::from_iter(ids.filter(|id| self.ledger.ipam(id).is_some_and(is_short)));
+        let short = Vec::from_iter(
+            ids.filter(|id| self.ledger.ipam(id).is_some_and(is_short))
+                .cloned(),
+        );
         if short.is_empty() {
             return Vec::new();
         }
-        let attached = self.nodes.iter().filter(|(_, attachments)| {
-            short
+        let entry = self.preferred_cache.entry(short);
+        let preferred = entry.or_insert_with_key(|short| {
+            let attached = self
+                .nodes
                 .iter()
-                .all(|id| attachments.iter().any(|it| it.0 == **id))
+                .filter(|(_, keys)| short.iter().all(|id| keys.iter().any(|it| it.0 == *id)));
+            let sorted = BTreeSet::from_iter(attached.map(|(id, _)| id));
+            Vec::from_iter(sorted.into_iter().take(PREFERRED_NODES_MAX).cloned())
         });
-        let sorted = BTreeSet::from_iter(attached.map(|(id, _)| id));
-        sorted
-            .into_iter()
-            .take(PREFERRED_NODES_MAX)
-            .cloned()
-            .collect()
+        preferred.clone()
     }
 
     /// Starts a standalone container's task once its node is attached to the task's network.

@@ -74,8 +74,6 @@ pub(super) struct TaskInput {
     pub skips_ingress: bool,
     /// Whether the task is to replace a running one.
     pub is_successor: bool,
-    /// Whether that task has just ended. Nothing is then held back from this one.
-    pub is_heir: bool,
     pub is_fallback: bool,
 }
 
@@ -89,7 +87,6 @@ impl TaskInput {
             skips_ingress: fallback::is_fallback(task)
                 && !needs_ingress(task.endpoint().spec.as_ref()),
             is_successor: Succession::of(task).is_some(),
-            is_heir: false,
             is_fallback: fallback::is_fallback(task),
         })
     }

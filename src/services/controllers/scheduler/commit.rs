@@ -177,9 +177,12 @@ fn assign(task: &mut Task, placement: &Placement, status: TaskStatus) -> bool {
     task.assigned_generic_resources
         .clone_from(&placement.generic);
     task.volumes.clone_from(&placement.volumes);
-    if let Some(note) = &placement.volume_note {
-        TaskFacts::edit(task, |facts| facts.note = Some(note.clone().into()));
-    }
+    TaskFacts::edit(task, |facts| {
+        facts.preferred_nodes = None;
+        if let Some(note) = &placement.volume_note {
+            facts.note = Some(note.clone().into());
+        }
+    });
     task.status = Some(status);
     task::is_runnable(task)
 }

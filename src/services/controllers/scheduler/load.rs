@@ -6,31 +6,43 @@ use crate::services::model::filters::SpreadLabel;
 use crate::services::model::filters::nodes::{HashMap, NodeIndex, Nodes};
 
 /// A service's task counts.
-pub(super) struct Load<'a> {
-    spread: &'a [SpreadLabel],
+#[derive(Default)]
+pub(super) struct Load {
     by_node: HashMap<NodeIndex, i64>,
-    /// By branch: a path of spread label values, such as `[zone, rack]`.
-    by_branch: BTreeMap<Vec<String>, i64>,
+    /// By the number of a branch, which is a path of spread label values such as `[zone, rack]`.
+    by_branch: HashMap<usize, i64>,
+    /// The branches that contain each node, outermost first.
+    branches: HashMap<NodeIndex, Vec<usize>>,
 }
 
-impl<'a> Load<'a> {
-    pub(super) fn of(nodes: &Nodes, service: &str, spread: &'a [SpreadLabel]) -> Load<'a> {
-        let mut load = Load {
-            spread,
-            by_node: HashMap::default(),
-            by_branch: BTreeMap::new(),
-        };
+impl Load {
+    pub(super) fn of(nodes: &Nodes, service: &str, spread: &[SpreadLabel]) -> Load {
+        let mut load = Load::default();
+        if !spread.is_empty() {
+            let mut numbers = BTreeMap::new();
+            for index in nodes.ranking().chain(nodes.with_service(service)) {
+                let Some((node, _)) = nodes.node_and_info(index) else {
+                    continue;
+                };
+                let mut path: Vec<usize> = Vec::new();
+                for label in spread {
+                    let (key, next) = ((path.last().copied(), label.value(node)), numbers.len());
+                    path.push(*numbers.entry(key).or_insert(next));
+                }
+                load.branches.insert(index, path);
+            }
+        }
         for index in nodes.with_service(service) {
-            load.add(nodes, index, nodes.service_tasks(service, index).into());
+            load.add(index, nodes.service_tasks(service, index).into());
         }
         load
     }
 
     /// Counts more tasks on a node, or fewer if `count` is negative.
-    pub(super) fn add(&mut self, nodes: &Nodes, index: NodeIndex, count: i64) {
+    pub(super) fn add(&mut self, index: NodeIndex, count: i64) {
         *self.by_node.entry(index).or_default() += count;
-        for branch in self.branches_of(nodes, index) {
-            *self.by_branch.entry(branch).or_default() += count;
+        for branch in self.branches.get(&index).into_iter().flatten() {
+            *self.by_branch.entry(*branch).or_default() += count;
         }
     }
 
@@ -39,20 +51,9 @@ impl<'a> Load<'a> {
     }
 
     /// Returns the counts in each branch that contains a node, and on the node. Lower is better.
-    pub(super) fn score(&self, nodes: &Nodes, index: NodeIndex) -> (Vec<i64>, i64) {
-        let branches = self.branches_of(nodes, index).into_iter();
-        let counts = branches.map(|branch| self.by_branch.get(&branch).copied().unwrap_or(0));
+    pub(super) fn score(&self, index: NodeIndex) -> (Vec<i64>, i64) {
+        let branches = self.branches.get(&index).into_iter().flatten();
+        let counts = branches.map(|branch| self.by_branch.get(branch).copied().unwrap_or(0));
         (counts.collect(), self.on_node(index))
-    }
-
-    /// Returns the branches that contain a node, outermost first.
-    fn branches_of(&self, nodes: &Nodes, index: NodeIndex) -> Vec<Vec<String>> {
-        let Some((node, _)) = nodes.node_and_info(index) else {
-            return Vec::new();
-        };
-        let values = self.spread.iter().map(|label| label.value(node).to_owned());
-        let values: Vec<String> = values.collect();
-        let branches = (1..=values.len()).map(|depth| values[..depth].to_vec());
-        branches.collect()
     }
 }

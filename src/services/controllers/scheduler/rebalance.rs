@@ -95,13 +95,13 @@ impl State {
 }
 
 /// Returns a node's load for a service, and then the number of all its tasks.
-fn score(nodes: &Nodes, load: &Load<'_>, index: NodeIndex) -> ((Vec<i64>, i64), u32) {
+fn score(nodes: &Nodes, load: &Load, index: NodeIndex) -> ((Vec<i64>, i64), u32) {
     let active = nodes.info(index).map_or(0, |info| info.active_tasks());
-    (load.score(nodes, index), active)
+    (load.score(index), active)
 }
 
 /// Returns the highest-scoring node that has a movable task.
-fn most_loaded(nodes: &Nodes, load: &Load<'_>, movable: &MovableTasks) -> Option<NodeIndex> {
+fn most_loaded(nodes: &Nodes, load: &Load, movable: &MovableTasks) -> Option<NodeIndex> {
     movable
         .tasks_by_node
         .iter()

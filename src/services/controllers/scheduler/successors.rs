@@ -57,11 +57,11 @@ impl Scope {
 }
 
 /// The results of comparing nodes that the tasks of one group share.
-struct Ranking<'a> {
+struct Ranking {
     /// The nodes that the filters have rejected.
     unfit: HashSet<NodeIndex>,
     /// Counts a replica that is moving only on its new node.
-    load: Load<'a>,
+    load: Load,
     /// A lower bound on the service's tasks on any node that is not `unfit`.
     fewest_tasks: i64,
 }
@@ -147,12 +147,12 @@ impl State {
     }
 
     /// Chooses a successor's node. The group's `ranking` is built only if a task needs it.
-    fn choose<'a>(
+    fn choose(
         &self,
         task: &Waiting,
-        requirements: &'a Arc<Requirements>,
+        requirements: &Arc<Requirements>,
         inputs: &SortKeyInputs,
-        ranking: &mut Option<Ranking<'a>>,
+        ranking: &mut Option<Ranking>,
     ) -> Option<(NodeIndex, Placement)> {
         let may_stay = task.succession.order != Order::StartFirst && task.scope.allows(task.from);
         let in_place = self.try_in_place(&task.id, &task.service, requirements);
@@ -165,10 +165,10 @@ impl State {
         }
 
         let ranking = ranking.get_or_insert_with(|| self.rank(&task.service, requirements));
-        ranking.load.add(&self.nodes, task.from, -1);
+        ranking.load.add(task.from, -1);
         let chosen = self.best_ranked(task, in_place, inputs, ranking);
         let to = chosen.as_ref().map_or(task.from, |(index, _)| *index);
-        ranking.load.add(&self.nodes, to, 1);
+        ranking.load.add(to, 1);
         ranking.fewest_tasks = ranking.fewest_tasks.min(ranking.load.on_node(task.from));
         chosen
     }
@@ -181,7 +181,7 @@ impl State {
         task: &Waiting,
         in_place: Option<Placement>,
         inputs: &SortKeyInputs,
-        ranking: &mut Ranking<'_>,
+        ranking: &mut Ranking,
     ) -> Option<(NodeIndex, Placement)> {
         let fit = |index| try_node(&self.nodes, index, &task.service, &task.requirements).ok();
         let own_cost = self.cost(task, task.from, inputs, &ranking.load);
@@ -222,7 +222,7 @@ impl State {
         task: &Waiting,
         index: NodeIndex,
         inputs: &SortKeyInputs,
-        load: &Load<'_>,
+        load: &Load,
     ) -> Option<Cost> {
         let (id, rank) = (&*self.nodes.info(index)?.id, self.nodes.rank_of(index)?);
         let (link, is_own) = (&task.succession, index == task.from);
@@ -233,7 +233,7 @@ impl State {
             is_unproven: link.is_retry() && !is_own,
             failures: inputs.faulty.get(&index).copied(),
             is_second_choice: !preferred.is_empty() && preferred.iter().all(|it| it != id),
-            spread: load.score(&self.nodes, index),
+            spread: load.score(index),
             lacks_volume: match &task.scope {
                 Scope::Any(ties) => !ties.is_empty() && !ties.contains(&index),
                 Scope::Only(_) => false,
@@ -242,10 +242,10 @@ impl State {
         })
     }
 
-    fn rank<'a>(&self, service: &Arc<str>, requirements: &'a Requirements) -> Ranking<'a> {
+    fn rank(&self, service: &Arc<str>, requirements: &Requirements) -> Ranking {
         let mut load = Load::of(&self.nodes, service, &requirements.spread);
         for from in self.vacated_by(service) {
-            load.add(&self.nodes, from, -1);
+            load.add(from, -1);
         }
         Ranking {
             unfit: HashSet::new(),
