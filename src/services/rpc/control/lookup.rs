@@ -1,8 +1,8 @@
 //! Lookups shared by the handlers of several object kinds.
 
 use super::error::{ControlError, ControlResult};
-use crate::api::types::{Cluster, ServiceSpec};
-use crate::api::{network, task, time};
+use crate::api::time;
+use crate::api::types::Cluster;
 use crate::identity::pki::root_ca::RootCa;
 use crate::services::model::cluster::DEFAULT_CLUSTER;
 use crate::storage::{By, Tx};
@@ -27,10 +27,4 @@ pub(super) fn load_root_ca(cluster: &Cluster) -> ControlResult<RootCa> {
             "cannot load the cluster's root certificate: {error}"
         ))
     })
-}
-
-/// Yields the IDs of the secrets, configs and networks of a spec.
-pub(super) fn referenced_ids(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
-    let networks = network::attachments(spec).map(|attachment| attachment.target.as_str());
-    networks.chain(task::data_references(spec.task()).map(String::as_str))
 }

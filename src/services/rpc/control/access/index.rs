@@ -14,11 +14,10 @@ use tokio::sync::{Mutex, OwnedMappedMutexGuard, OwnedMutexGuard};
 use super::names::{self, Namespace, Pattern, stack_of};
 use super::totals::{self, Tasks, Total};
 use crate::api::admin::VolumesWithOptions;
-use crate::api::task::{COMPLETE, RUNNING};
+use crate::api::task::{COMPLETE, RUNNING, data_references};
 use crate::api::types::{Config, Network, Secret, Service};
 use crate::runtime::blocking;
 use crate::services::rpc::control::error::{ControlError, ControlResult};
-use crate::services::rpc::control::lookup::referenced_ids;
 use crate::storage::{
     Action, AnyObject, By, Change, Interest, Query, ReadTx, RecordTable, RecvError, Source as _,
     Store, StoreError, StoreObject, Stored, Subscription, Table, Tx,
@@ -121,7 +120,7 @@ pub(crate) struct Index {
     peaks: HashMap<String, HashMap<String, Peak>>,
     /// The stacks and IDs of the removed services that are still in `peaks`.
     removed: BTreeSet<(String, String)>,
-    /// The IDs of the services whose last update has dropped a secret, config or network.
+    /// The IDs of the services whose last update has dropped a secret or config.
     dropping: BTreeSet<String>,
 }
 
@@ -346,6 +345,6 @@ impl Index {
 }
 
 fn is_dropping_references(service: &Service) -> bool {
-    let current: HashSet<&str> = referenced_ids(service.spec()).collect();
-    referenced_ids(service.previous_spec()).any(|id| !current.contains(id))
+    let current: HashSet<&String> = data_references(service.spec().task()).collect();
+    data_references(service.previous_spec().task()).any(|id| !current.contains(id))
 }
