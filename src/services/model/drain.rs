@@ -28,7 +28,8 @@ use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::{Cluster, Node, Service, Task};
 use crate::storage::{By, Source, StoreError, Tx};
 
-/// Gives a node's replicas time to move, if this transaction has just drained the node.
+/// Gives a node's replicas time to move, if the node is drained. `drain` has the options, and
+/// replaces any drain in progress.
 pub(crate) fn begin(tx: &mut Tx, node_id: &str, mut drain: NodeDrain) -> Result<(), StoreError> {
     let now = tx.stamp().now;
     (drain.node_id, drain.started_unix_seconds) = (node_id.to_owned(), now.seconds);

@@ -21,6 +21,7 @@ use crate::api::types::TaskState;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State;
 use crate::api::{release, stack};
+use crate::raft::transport::handshake::FEATURE_LEVEL_BUDGET;
 use crate::raft::{QuorumStatus, RECENT_MINUTES, Voter, check_removal};
 use crate::services::model::budget;
 use crate::services::model::diagnosis::Diagnosis;
@@ -1052,7 +1053,20 @@ impl Checks<'_> {
         }
     }
 
+    /// Reports the managers that are too old for a disruption budget, and the services that lack one.
     fn budgets(&mut self) {
+        let facts = self.facts;
+        let services = facts.workload.services.values();
+        let names = format_names(services.filter(|it| budget::limit(&it.service).is_some()));
+        for member in &facts.raft_status().members {
+            // The level is 0 until a manager has been reached.
+            if !names.is_empty() && (1..FEATURE_LEVEL_BUDGET).contains(&member.feature_level) {
+                let (name, fix) = (&member.name, [ManagerRemedy::Upgrade]);
+                let message =
+                    format!("if manager {name} leads, it ignores the budgets of: {names}");
+                self.add(Kind::LabelsIgnored, Warning, name, message, fix);
+            }
+        }
         let names = format_names(self.facts.workload.services.values().filter(|it| {
             it.data.is_stateful && replicas(&it.service) > 1 && budget::limit(&it.service).is_none()
         }));

@@ -391,6 +391,40 @@ fn manager_that_would_start_a_stopped_service_is_reported() {
 }
 
 #[test]
+fn missing_or_ignored_budget_is_reported() {
+    use crate::api::types::{ReplicatedService, service_spec};
+    for (level, limit, expected) in [
+        (3, "1", "labels_ignored"),
+        (4, "1", ""),
+        (3, "", "budget_missing"),
+    ] {
+        findings(|facts| {
+            facts.local.status.members[1].feature_level = level;
+            let mut db = ServiceFacts::default();
+            db.data.is_stateful = true;
+            let spec = Arc::make_mut(&mut db.service).spec.get_or_insert_default();
+            spec.mode = Some(service_spec::Mode::Replicated(ReplicatedService {
+                replicas: 3,
+            }));
+            let annotations = spec.annotations.get_or_insert_default();
+            annotations.name = "etcd".to_owned();
+            let label = crate::api::labels::MAX_UNAVAILABLE_LABEL.to_owned();
+            annotations.labels.insert(label, limit.to_owned());
+            facts.workload = Arc::new(WorkloadFacts {
+                services: [("etcd".to_owned(), db)].into(),
+                ..Default::default()
+            });
+            let mut found = checks::diagnose(facts);
+            found.retain(|it| it.message.ends_with("etcd"));
+            assert_eq!(
+                String::from_iter(found.into_iter().map(|it| it.check)),
+                expected
+            );
+        });
+    }
+}
+
+#[test]
 fn nearly_full_network_is_reported() {
     let with_free = |free| {
         findings(|facts| {

@@ -49,7 +49,7 @@ pub struct DrainArgs {
     /// Stop replicas even if that exceeds their label swarmmanager.max-unavailable
     #[arg(long, conflicts_with = "start_first")]
     force: bool,
-    /// Give up waiting after this time; the node stays drained
+    /// Give up waiting after this time; the drain goes on
     #[arg(long, default_value = "180s", value_parser = humantime::parse_duration)]
     timeout: Duration,
 }
@@ -125,6 +125,11 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
             return Ok(());
         }
         if Instant::now() >= deadline {
+            if !budgeted.is_empty() {
+                eprintln!(
+                    "Warning: the drain may still fail, and the node then takes tasks again."
+                );
+            }
             bail!(
                 "the node is drained, but after {} s {} of its tasks have not stopped and \
                  {} replacements are not running: {}",

@@ -282,7 +282,7 @@ impl Wait {
     }
 
     /// Returns true if a label makes the task wait for another service or replica.
-    pub(crate) fn is_for_dependency(&self) -> bool {
+    pub(crate) fn is_for_label(&self) -> bool {
         matches!(self.cause, Cause::Dependency(_) | Cause::Budget(_))
     }
 

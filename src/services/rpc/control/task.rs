@@ -154,7 +154,7 @@ fn with_wait(
 ) -> ControlResult<Task> {
     if may_hide_wait(tx, &task, now)?
         && let Some(wait) = waits.of(&task)?
-        && (wait.is_overdue() || wait.is_for_dependency())
+        && (wait.is_overdue() || wait.is_for_label())
     {
         let mut task = Task::clone(&task);
         let error = wait.error();

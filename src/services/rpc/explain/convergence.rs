@@ -54,7 +54,7 @@ pub(super) fn assess(
     let has_no_node = total == 0 && task::is_global(service);
     let wait = match (scan.blocked.as_ref().or(scan.slow.as_ref()), &scan.prepared) {
         (Some(task), _) => context.waits.of(task)?,
-        (None, Some(task)) => context.waits.of(task)?.filter(Wait::is_for_dependency),
+        (None, Some(task)) => context.waits.of(task)?.filter(Wait::is_for_label),
         (None, None) => None,
     };
     let wait = context.waits.of_held(service)?.or(wait);
