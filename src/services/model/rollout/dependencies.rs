@@ -29,7 +29,7 @@ use crate::api::types::service_spec::Mode;
 use crate::api::types::{Node, Service, Task, TaskState};
 use crate::services::model::facts::{Succession, TaskFacts};
 use crate::services::model::release;
-use crate::services::model::tasks::failures::seems_finished;
+use crate::services::model::tasks::failures::{CRASH_LOOP_FAILURES, seems_finished};
 use crate::services::model::tasks::lifecycle::{SETTLING_TIME, SlotKey};
 use crate::services::model::workload::{Goal, Phase, Workload};
 use crate::storage::{By, Source, StoreError};
@@ -95,6 +95,8 @@ pub(crate) struct Readiness {
     /// The time at which the leader loaded its state, if this is the leader's view.
     loaded_at: Option<Timestamp>,
     by_dependent: Mutex<HashMap<String, Option<Awaited>>>,
+    /// The results of [`Readiness::is_stuck`], by the name of the dependency.
+    stuck: Mutex<HashMap<String, bool>>,
 }
 
 impl Readiness {
@@ -103,6 +105,7 @@ impl Readiness {
             now,
             loaded_at: None,
             by_dependent: Mutex::default(),
+            stuck: Mutex::default(),
         }
     }
 
@@ -168,6 +171,9 @@ impl Readiness {
         source: &impl Source,
         awaited: &Awaited,
     ) -> Result<bool, StoreError> {
+        if let Some(&is_stuck) = self.stuck.lock().get(&awaited.name) {
+            return Ok(is_stuck);
+        }
         let Some(service) = source
             .find::<Service>(By::Name(awaited.name.clone()))?
             .pop()
@@ -182,12 +188,13 @@ impl Readiness {
                 return Ok(false);
             }
             Ok(task::is_serving(&task)
-                || (task.status().err.is_empty()
-                    && TaskFacts::failures(&task).is_none()
+                || ((task::is_placed(&task) || task.status().err.is_empty())
+                    && TaskFacts::failures(&task) < Some(CRASH_LOOP_FAILURES)
                     && self
                         .awaited_by(source, &service, &task, /* is_covered */ false)?
                         .is_none()))
         })?;
+        self.stuck.lock().insert(awaited.name.clone(), !is_coming);
         Ok(!is_coming)
     }
 }

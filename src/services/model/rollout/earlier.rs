@@ -38,11 +38,12 @@ impl EarlierReplicas {
         };
         source.any::<Task>(By::ServiceId(service.id.clone()), |task| {
             if task::is_serving(&task) {
-                found.add(
-                    service,
-                    &task,
-                    source.get::<Node>(&task.node_id)?.as_deref(),
-                );
+                let node = if differs(service, &task, None) {
+                    source.get::<Node>(&task.node_id)?
+                } else {
+                    None
+                };
+                found.add(service, &task, node.as_deref());
             }
             Ok(false)
         })?;

@@ -66,7 +66,8 @@
 //!    drain moves all replicas at once, so the last one that serves also waits for another to run.
 //! 8. **With start-first, the predecessor stops once the successor has settled:** it has stayed
 //!    running for [`SETTLING_TIME`](super::tasks::lifecycle::SETTLING_TIME) on a node where it can
-//!    stay. An Engine briefly reports even an unhealthy container as running.
+//!    stay. An Engine briefly reports even an unhealthy container as running. A predecessor with the
+//!    last good spec is kept even if it has yet to start.
 //! 9. **A task starts once its [`predecessors`] have stopped,** so that a database never runs beside
 //!    an earlier one that is still writing. A release command also waits for the other commands of
 //!    its stack, because two migrations usually change the same database.

@@ -92,7 +92,11 @@ pub(super) fn restart(
         if task::is_global(service) || slot.runnable().count() > 1 {
             return Ok(Vec::new());
         }
-        return replace::begin(source, service, old, Trigger::Drain, factory);
+        // A replica that can get no successor stops now, but a release command may finish.
+        let changes = replace::begin(source, service, old, Trigger::Drain, factory)?;
+        if !changes.is_empty() || task::is_job(service) {
+            return Ok(changes);
+        }
     }
     if is_stale_iteration(old, service) {
         return Ok(vec![Change::Remove(old.clone(), StopReason::NextIteration)]);

@@ -133,13 +133,14 @@ impl Replacements {
     }
 }
 
-/// Returns true if a successor of `old` has failed, or may be waiting for a service that is down.
+/// Returns true if a successor of `old` has failed, lacks a secret, or may await a service that is down.
 fn waits_in_vain(old: &Task, facts: &Facts) -> bool {
     let mut later = facts
         .slot_of(old)
         .iter()
         .filter(|it| facts.created(it) > facts.created(old));
     later.any(|it| matches!(reason_of(it), Some(("ended", _))))
+        || facts.needs_removed_secret(old.spec())
         || facts.service_of(old).is_some_and(|service| {
             stack::dependency_candidates(service.spec())
                 .into_iter()
