@@ -87,8 +87,6 @@ fn failed_rollback_pauses_and_shows_the_crash_loop(cluster: &Cluster) {
     );
     cluster.ctl("service update -d --secret-rm old --update-failure-action rollback api");
     cluster.wait_output("service explain api", "update in progress");
-    // The rollback needs the secret again.
-    cluster.ctl("secret rm old");
 
     fs::remove_file(&cluster.ok_file).unwrap();
     cluster.wait_output("service updates api", "rollback paused");
