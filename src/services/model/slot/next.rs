@@ -10,6 +10,7 @@ use super::{
 use crate::api::task::{self, READY, REMOVE};
 use crate::api::types::Task;
 use crate::services::model::budget::Shortage;
+use crate::services::model::drain;
 use crate::services::model::facts::{StopReason, Succession, TaskFacts};
 use crate::services::model::rollout::policy::blocks_replacement;
 use crate::services::model::tasks::delay;
@@ -56,7 +57,10 @@ fn keep_budget(
             _ => {}
         }
     }
-    if !must_wait {
+    // A task that is lost anyway, as on a down node, must not have its restart held up.
+    let is_lost = restart::need(source, slot, old)? != restart::Need::None
+        && drain::in_progress(source, &old.node_id)?.is_none();
+    if !must_wait || is_lost {
         return Ok(Step::Change(changes));
     }
     // A successor that has failed is restarted, but does not take its predecessor with it.

@@ -295,6 +295,8 @@ fn budget_holds_back_only_deliberate_stops() {
     let history = RestartHistory::default();
     check(one_of_two, Request::Restart(&FACTORY, &history), table);
 
+    let table = "running/running old @down, new/ready deferred update:stop-first @ => admit b";
+    check(one_of_two, Request::Continue, table);
     let table = "running/running old, pending/ready update:stop-first @ => remove b surplus";
     check(one_of_two, Request::Room("b"), table);
     let (id, is_in_place) = ("b", false);

@@ -19,6 +19,7 @@ pub(super) fn judge_stop(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut 
     let keeps_slot =
         |it: &Task| is_available(it) || (is_serving(it) && facts.created(it) < facts.created(task));
     if is_on_purpose
+        && !facts.is_lost(&task.node_id)
         && is_used_up(task, facts, is_available)
         && !facts.slot_of(task).iter().any(|it| keeps_slot(it))
     {
