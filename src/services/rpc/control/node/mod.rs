@@ -45,8 +45,9 @@ use removed::Removal;
 
 /// How long `RemoveNode` waits for a demoted node to leave the raft group.
 const DEMOTION_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long `RemoveNode` waits for the tasks of a drained node to stop.
-const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long `RemoveNode` waits for the tasks of a drained node to stop. Its agent only has to
+/// receive the stops, so this need not cover a grace period.
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl ControlService {
