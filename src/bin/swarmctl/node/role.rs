@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use super::spec::update_spec;
 use crate::context::Context;
+use crate::errors::retry_transient;
 use crate::resolve;
 use swarm_manager::api::task::is_ready;
 use swarm_manager::api::types::*;
@@ -122,7 +123,9 @@ async fn wait_for_role(
 ) -> anyhow::Result<()> {
     let mut next_progress = Instant::now() + PROGRESS_INTERVAL;
     loop {
-        let node = resolve::role_holder(context, id).await?;
+        // A leader that is demoted hands over its leadership, which fails the calls in progress.
+        let left = deadline.saturating_duration_since(Instant::now());
+        let node = retry_transient(left, async || resolve::role_holder(context, id).await).await?;
         if is_done(&node) {
             return Ok(());
         }
