@@ -79,7 +79,7 @@ fn is_available(
     }
     match requirements.run_filters(&state.nodes, index, &inputs.service) {
         Some((_, None)) => true,
-        Some((_, Some(Filter::Ready))) => closure(node).is_none(),
+        Some((_, Some(Filter::Ready))) => unavailable_reason(node).is_none(),
         Some((_, Some(Filter::ClusterVolume))) => {
             let obstacle = obstacle(&state.nodes, index, requirements);
             obstacle.is_some_and(|it| {
@@ -103,7 +103,7 @@ fn is_available(
 pub(super) fn waiting_reason(state: &State, home: &Home, filter: Option<Filter>) -> String {
     let cause = match (find(state, &home.node_id), filter) {
         (Some((_, node)), Some(Filter::Ready)) => {
-            closure(node).unwrap_or("the node is unreachable")
+            unavailable_reason(node).unwrap_or("the node is unreachable")
         }
         (Some(_), Some(filter)) => filter.text(),
         _ => "the node was removed",
@@ -169,11 +169,11 @@ fn find<'a>(state: &'a State, node_id: &str) -> Option<(NodeIndex, &'a Arc<Node>
 
 /// Returns true if an active node is neither ready nor down, as after a leader change.
 pub(super) fn is_reconnecting(node: &Node) -> bool {
-    !task::is_ready(node) && closure(node).is_none()
+    !task::is_ready(node) && unavailable_reason(node).is_none()
 }
 
 /// Returns the lasting reason for which a node takes no tasks.
-fn closure(node: &Node) -> Option<&'static str> {
+fn unavailable_reason(node: &Node) -> Option<&'static str> {
     if task::is_down(node) {
         Some("the node is down")
     } else if task::is_drained(node) {
