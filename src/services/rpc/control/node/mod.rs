@@ -48,6 +48,9 @@ const DEMOTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long `RemoveNode` waits for the tasks of a drained node to stop. Its agent only has to
 /// receive the stops, so this need not cover a grace period.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long it first waits for that agent to reconnect to a new leader. An Engine tries at least
+/// every 8 s.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl ControlService {
@@ -212,26 +215,31 @@ impl ControlService {
     /// and removes in one go, and an agent that is cut off would keep its containers running.
     async fn finish_drain(&self, id: &str) -> ControlResult<()> {
         let members = self.members.members().unwrap_or_default();
-        let is_leaving = |node: Arc<Node>| {
-            let member = members::of_node(&members, pair::swarmd_id(&node).unwrap_or(id));
-            task::is_drained(&node) && !task::is_down(&node) && member.is_none()
+        let is_leaving = |node: &Node| {
+            let member = members::of_node(&members, pair::swarmd_id(node).unwrap_or(id));
+            task::is_drained(node) && !task::is_down(node) && member.is_none()
         };
-        let has_tasks = |view: &ReadTx| -> Result<bool, StoreError> {
-            Ok(view.get::<Node>(id)?.is_some_and(is_leaving)
-                && view.any::<Task>(By::NodeId(id.to_owned()), |task| {
-                    Ok(!task.service_id.is_empty() && !task::has_stopped(&task))
-                })?)
+        let has_tasks = |view: &ReadTx| {
+            view.any::<Task>(By::NodeId(id.to_owned()), |task| {
+                Ok(!task.service_id.is_empty() && !task::has_stopped(&task))
+            })
         };
-        let deadline = Instant::now() + STOP_TIMEOUT;
-        while self.store.view(has_tasks)? && Instant::now() < deadline {
-            if self
-                .store
-                .view(|view| drain::in_progress(view, id))?
-                .is_some()
-            {
+        let (start, mut connected_at) = (Instant::now(), Instant::now());
+        while connected_at.elapsed() < STOP_TIMEOUT
+            && let Some(node) = self.store.view(|view| view.get::<Node>(id))?
+            && is_leaving(&node)
+            && self.store.view(has_tasks)?
+        {
+            let drain = self.store.view(|view| drain::in_progress(view, id))?;
+            if drain.is_some() {
                 let id = id.to_owned();
                 self.update(move |tx: &mut Tx| Ok(drain::cut_short(tx, &id)?))
                     .await?;
+            }
+            if node.status().state() == node_status::State::Unknown
+                && start.elapsed() < RECONNECT_TIMEOUT
+            {
+                connected_at = Instant::now();
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
