@@ -11,7 +11,8 @@
 //! The secrets, configs and registry credentials of the last good spec still exist, since
 //! they are kept for a rollback. Its ingress ports are kept only while the new spec is held, and
 //! may later belong to another service. A spec whose secret is [revoked](super::revoked) gives way
-//! to the newest one that is not held.
+//! to the newest one that is not held. So does a spec that writes to a volume which the update has
+//! given up, because another service may be writing there by now.
 
 use std::sync::Arc;
 
@@ -28,6 +29,7 @@ use crate::services::model::drain;
 use crate::services::model::facts::{Origin, Succession, TaskFacts, was_evicted};
 use crate::services::model::tasks::eligibility::is_eligible;
 use crate::services::model::tasks::lifecycle::{SlotKey, TaskFactory};
+use crate::services::model::volumes::spec::gives_up_data;
 use crate::services::model::workload::{Goal, Workload};
 use crate::storage::{Source, StoreError, StoreObject as _};
 
@@ -173,7 +175,13 @@ fn last_good_for(
         }
         Occasion::Successor(_) => return Ok(None),
     };
-    Ok(last_good.filter(|it| was_replaced || has_template(it, old)))
+    if was_replaced || last_good.is_none() {
+        return Ok(last_good);
+    }
+    // If only the constraints are new and `old` meets them, the old ones could only hinder a restart.
+    let node = source.get::<Node>(&old.node_id)?;
+    let is_behind = Workload::of(service).hold.is_some() || differs(service, old, node.as_deref());
+    Ok(last_good.filter(|it| is_behind && has_template(it, old)))
 }
 
 /// Returns true if `ended` is a rejected task of a paused update, in a slot whose old task had to
@@ -201,6 +209,8 @@ fn last_good(
     };
     // The proof is stored a moment after a task has become ready, so the slot may know better.
     if previous.endpoint().mode != published_endpoint(service).mode
+        || (Workload::of(service).hold.is_none()
+            && gives_up_data(previous.task(), service.spec().task()))
         || slot.iter().any(|task| has_tried_later_spec(service, task))
         || stored::proof(source, service)? != Proof::Untried
         || records::previous_hold(source, service)?.is_some()

@@ -188,6 +188,11 @@ fn next_for_task(
         return replacement.withdraw(source).map(Step::Change);
     }
 
+    // The exception to rules 6 and 7: data that another writer may be about to get.
+    if let Some(replacement) = replacement.as_ref().filter(|it| it.gives_up_data()) {
+        return Ok(Step::Change(replacement.stop_old()));
+    }
+
     // Rule 6: the dependencies. A deferral ends as soon as it no longer protects a predecessor.
     let state = State::of(task);
     if let State::Deferred | State::Prepared = state

@@ -22,7 +22,7 @@ use crate::services::model::rollout::fallback::{is_fallback, is_restarted_fallba
 use crate::services::model::rollout::outdated::differs;
 use crate::services::model::rollout::target::{self, Occasion};
 use crate::services::model::tasks::lifecycle::TaskFactory;
-use crate::services::model::volumes::spec::has_exclusive_volume;
+use crate::services::model::volumes::spec::{gives_up_data, has_exclusive_volume};
 use crate::services::model::wait::Cause;
 use crate::services::model::{drain, rollout};
 use crate::storage::{By, Source, StoreError};
@@ -185,6 +185,16 @@ impl<'a> Replacement<'a> {
         matches!(self.reason, Some(StopReason::NodeDrained(_)))
     }
 
+    fn stops_first(&self) -> bool {
+        let link = self.succession.as_ref();
+        link.is_some_and(|it| it.order != Order::StartFirst)
+    }
+
+    /// Returns true if a stop-first update takes a writable mount away from the old task.
+    pub(super) fn gives_up_data(&self) -> bool {
+        self.stops_first() && gives_up_data(self.old.spec(), self.new.spec())
+    }
+
     pub(super) fn may_overlap(&self) -> bool {
         predecessors::may_overlap(&self.slot.service, self.new)
     }
@@ -299,12 +309,8 @@ impl<'a> Replacement<'a> {
         source: &impl Source,
         claims: &[(String, PortConfig)],
     ) -> Changes {
-        let stops_first = self
-            .succession
-            .as_ref()
-            .is_some_and(|it| it.order != Order::StartFirst);
         if !is_fallback(self.new)
-            && (stops_first || TaskFacts::is_deferred(self.new))
+            && (self.stops_first() || TaskFacts::is_deferred(self.new))
             && blocks_claim(source, self.old, claims)?
         {
             return self.make_room(source);
@@ -317,10 +323,9 @@ impl<'a> Replacement<'a> {
     pub(super) fn free_address(&self, source: &impl Source, network_ids: &[String]) -> Changes {
         let (old, new) = (self.old, self.new);
         let has_address = |id: &String| old.networks.iter().any(|it| it.network().id == *id);
-        if let Some(Succession { order, .. }) = self.succession
-            && network_ids.iter().all(has_address)
+        if network_ids.iter().all(has_address)
             && (self.trigger == Trigger::Drain
-                || (order != Order::StartFirst && suits_a_node(source, new, old)?))
+                || (self.stops_first() && suits_a_node(source, new, old)?))
         {
             return self.make_room(source);
         }

@@ -298,6 +298,20 @@ pub(crate) fn has_exclusive_volume(service: &Service, old: &Task, new: &Task) ->
     })
 }
 
+/// Returns true if the template `old` writes to a volume or a host directory that `new` does not
+/// write to. Another directory at the same target does not count, since its path may be mistyped.
+pub(crate) fn gives_up_data(old: &TaskSpec, new: &TaskSpec) -> bool {
+    let [old, new] = [old, new].map(|it| it.container().mounts.iter().filter(|it| !it.readonly));
+    old.filter(|it| !it.source.is_empty()).any(|own| {
+        let mut kept = new.clone();
+        match own.r#type() {
+            MountType::Volume => kept.all(|it| it.source != own.source),
+            MountType::Bind => kept.all(|it| it.source != own.source && it.target != own.target),
+            _ => false,
+        }
+    })
+}
+
 /// Returns the name of each mount's volume. A name that depends on the node or on the task's ID is
 /// `None`, because a replacement would not use it.
 fn expand(

@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::super::host::task_name;
 use super::super::{Hosts, Rule, Trace, process_of};
 use super::facts::{Facts, is_serving, is_wanted};
+use super::replacements::loses_mount;
 use crate::api::release::is_attempt;
 use crate::api::time;
 use crate::api::types::Task;
@@ -67,6 +68,7 @@ pub(super) fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
         && service.spec().endpoint().mode == previous.endpoint().mode
         && task.spec == previous.task
         && !facts.needs_removed_secret(task.spec())
+        && !loses_mount(task, service.spec().task())
         && later.all(|it| image(it) == "missing");
     let mut slot = facts.slot_of(task).iter();
     if is_due && !slot.any(|it| is_wanted(it) && image(it) == image(task)) {

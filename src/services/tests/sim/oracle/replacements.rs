@@ -15,7 +15,7 @@ use super::placement::fits;
 use crate::api::stack;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::restart_policy::RestartCondition;
-use crate::api::types::{Node, Task, TaskState};
+use crate::api::types::{Node, Task, TaskSpec, TaskState, mount};
 use crate::services::model::facts::reason_of;
 use crate::storage::{Action, AnyObject, Change, StoreObject as _};
 
@@ -69,6 +69,9 @@ impl Replacements {
             is_wanted(it) || (is_later && it.status().state() == TaskState::Complete)
         });
         others.any(|new| {
+            if loses_mount(old, new.spec()) {
+                return true;
+            }
             if is_drain && self.is_drain_move(old, new, facts) && must_outlast(old, new, facts) {
                 false
             } else if process_of(hosts, new).was_prepared
@@ -169,6 +172,14 @@ fn must_outlast(old: &Task, new: &Task, facts: &Facts) -> bool {
     let mut revisions = facts.revisions_of(old).iter();
     new.status().state() == TaskState::Ready
         && (is_last || revisions.all(Revision::always_starts_first))
+}
+
+/// Returns true if `new` lacks a writable mount of the task.
+pub(super) fn loses_mount(task: &Task, new: &TaskSpec) -> bool {
+    let mut mounts = task.spec().container().mounts.iter();
+    mounts.any(|it| {
+        !it.readonly && it.r#type() != mount::Type::Cluster && !new.container().mounts.contains(it)
+    })
 }
 
 fn holds_something(task: &Task) -> bool {
