@@ -27,13 +27,15 @@ pub(super) enum Measure {
     RemovedSecret,
     /// Seconds in which a serving container shared an address or ingress port with another service.
     SharedAddress,
-    /// Seconds in which a drained host still had a container of the service.
+    /// Seconds in which a drained host had a container of the service that it had not signalled. How
+    /// long the program then takes to exit is not up to the manager.
     SlowDrain,
     /// The service's containers on removed hosts at the end.
     LeftBehind,
     /// The service's containers that serve at the end beyond its scale, or after its removal.
     Surplus,
-    /// Of the subject `hosts`: the containers that the fullest host has above an even share.
+    /// Of the subject `hosts`: the containers that the fullest host has above an even share. Those
+    /// that serve in excess of the other run do not count, or losing replicas would be the better result.
     Share,
     /// Of a subject such as `line7`: 1 if that request has failed.
     Refused,
@@ -56,8 +58,8 @@ impl Measure {
     /// Returns how much a service may lose, with any manager, when a command takes its host away.
     pub(super) fn cost_of(self, loss: &str) -> f64 {
         match (self, loss) {
-            // The Engine's delays and the grace period.
-            (Measure::SlowDrain, "drain") => 7.0,
+            // The Engine's delays.
+            (Measure::SlowDrain, "drain") => 3.0,
             // The grace period and the successor's health check.
             (Measure::BelowScale, "drain") => 7.0,
             // Three heartbeats, the restart delay and the successor's health check.
@@ -90,6 +92,7 @@ pub(super) struct Container<'a> {
     release: &'a str,
     addresses: &'a [String],
     is_up: bool,
+    is_signalled: bool,
     /// Whether it is bound to crash. The moments for which a crash loop is up serve no user.
     is_doomed: bool,
 }
@@ -103,6 +106,7 @@ impl<'a> Container<'a> {
             release: &start.details[1],
             addresses: &start.details[2..],
             is_up: false,
+            is_signalled: false,
             is_doomed: false,
         }
     }
@@ -126,12 +130,28 @@ pub(super) struct Outcomes {
     pub values: BTreeMap<Outcome, f64>,
     /// For each command that took hosts away, its verb and the services that had a container on them.
     victims: Vec<(String, BTreeSet<String>)>,
+    /// The number of containers that serve at the end.
+    serving: usize,
 }
 
 impl Outcomes {
+    /// Measures our run and one of Docker's, and returns them in this order.
+    pub(super) fn of_both(ours: &Timeline, docker: &Timeline, hosts: &[String]) -> [Outcomes; 2] {
+        let mut both = [ours, docker].map(|run| Outcomes::of(run, docker, hosts));
+        let fewest = both[0].serving.min(both[1].serving);
+        for it in &mut both {
+            let share = it
+                .values
+                .entry(("hosts".to_owned(), Measure::Share))
+                .or_default();
+            *share = f64::max(0.0, *share - (it.serving - fewest) as f64);
+        }
+        both
+    }
+
     /// Measures a run. The requests in `docker` define which releases are newer than others. A
     /// release that they lack, because only Docker had rolled back before, has its age in `run`.
-    pub(super) fn of(run: &Timeline, docker: &Timeline, hosts: &[String]) -> Outcomes {
+    fn of(run: &Timeline, docker: &Timeline, hosts: &[String]) -> Outcomes {
         let mut replay = Replay {
             hosts,
             ..Default::default()
@@ -154,6 +174,7 @@ impl Outcomes {
         }
         let at_end = replay.end_state(run, docker);
         replay.outcomes.values.extend(at_end);
+        replay.outcomes.serving = replay.serving().len();
         replay.outcomes
     }
 
@@ -221,6 +242,7 @@ impl<'a> Replay<'a> {
             Kind::Up | Kind::Stop => {
                 let container = self.containers.get_mut(subject).expect("it has started");
                 container.is_up = event.kind == Kind::Up;
+                container.is_signalled |= event.kind == Kind::Stop;
             }
             Kind::Exit => {
                 self.containers.remove(subject);
@@ -307,7 +329,7 @@ impl<'a> Replay<'a> {
             }
         }
         for own in self.containers.values() {
-            if self.drained.contains(own.host) && self.is_reachable(own.host) {
+            if self.drained.contains(own.host) && self.is_reachable(own.host) && !own.is_signalled {
                 add(own.service, Measure::SlowDrain);
             }
             // The replicas of one service share a mount on purpose. Global tasks all have slot 0.

@@ -44,10 +44,20 @@ const EXCEPTIONS: &[Exception] = &[
         measures: &[Measure::BelowScale],
         applies: waits_for_stop,
     },
+    Exception {
+        name: "update-goes-ahead",
+        measures: &[
+            Measure::BelowScale,
+            Measure::OldRelease,
+            Measure::TwoWriters,
+        ],
+        applies: gets_further,
+    },
 ];
 
 /// Returns true if the story has kept the service from its host, and only Docker has moved it away
-/// from its data. The second alone would excuse too much, since Docker moves tasks in any update.
+/// from its data, or has tried to with an image that the other hosts lack. The second alone would
+/// excuse too much, since Docker moves tasks in any update.
 fn waits_for_data(service: &str, story: &Story, docker: &Timeline, ours: &Timeline) -> bool {
     let loses_host = |start: &Event| {
         let mut later = ours.events(Kind::Command).filter(|it| it.at > start.at);
@@ -67,12 +77,74 @@ fn waits_for_data(service: &str, story: &Story, docker: &Timeline, ours: &Timeli
     let mut starts = ours
         .events(Kind::Start)
         .filter(|it| service_of(it) == service);
-    let is_excluded = story
-        .0
-        .iter()
-        .any(|it| it.starts_with(&format!("update {service} ")) && it.contains("not-on="));
+    let is_excluded = has_setting(service, story, "not-on=");
     (is_excluded || starts.any(loses_host))
-        && moves_without_data(service, docker) > moves_without_data(service, ours)
+        && (moves_without_data(service, docker) > moves_without_data(service, ours)
+            || fails_to_move(service, docker))
+}
+
+/// Returns true if a service with a volume has not started since its last host was lost.
+fn fails_to_move(service: &str, run: &Timeline) -> bool {
+    let last = run
+        .events(Kind::Start)
+        .rfind(|it| service_of(it) == service);
+    last.is_some_and(|start| {
+        let mut later = run.events(Kind::Command).filter(|it| it.at > start.at);
+        Container::new(start)
+            .settings("mount:")
+            .iter()
+            .any(|it| !it.starts_with('/'))
+            && later.any(|it| {
+                HOST_LOSSES.contains(&it.subject.as_str()) && it.details.contains(&start.details[0])
+            })
+    })
+}
+
+/// Returns true if an update has started more replicas than on Docker before the next event of the
+/// story, for one of two reasons: only one host has the image, or Docker has left a start-first task
+/// pending because it does not fit beside its predecessor.
+fn gets_further(service: &str, story: &Story, docker: &Timeline, ours: &Timeline) -> bool {
+    let has = |setting: &str| has_setting(service, story, setting);
+    let lacks_room = has("start-first")
+        && ["max-replicas", "host-port", "gigabytes"]
+            .into_iter()
+            .any(has);
+    let progress = |run: &Timeline| {
+        let updates = run
+            .events(Kind::Asked)
+            .filter(|it| it.subject == service)
+            .skip(1);
+        Vec::from_iter(updates.map(|update| {
+            let release = &update.details[0];
+            let is_built = run
+                .events(Kind::Command)
+                .any(|it| it.subject == "build" && release.starts_with(&it.details[0]));
+            let later = run
+                .0
+                .iter()
+                .skip_while(|it| !std::ptr::eq(*it, update))
+                .skip(1);
+            let starts = later
+                .take_while(|it| !matches!(it.kind, Kind::Asked | Kind::Command | Kind::End))
+                .filter(|it| {
+                    it.kind == Kind::Start && service_of(it) == service && it.details[1] == *release
+                });
+            (
+                is_built,
+                BTreeSet::from_iter(starts.map(|it| Container::new(it).slot)).len(),
+            )
+        }))
+    };
+    let mut updates = progress(ours).into_iter().zip(progress(docker));
+    updates.any(|((is_built, own), (_, other))| {
+        own > other && (is_built || (lacks_room && other == 0))
+    })
+}
+
+/// Returns true if any command of the story gives the service a setting that contains this text.
+fn has_setting(service: &str, story: &Story, setting: &str) -> bool {
+    let mut commands = story.0.iter();
+    commands.any(|it| it.contains(&format!(" {service} ")) && it.contains(setting))
 }
 
 /// Returns true if other services leave no address in the network `tiny` for a missing replica of
@@ -137,10 +209,7 @@ fn skips_unproven_release(service: &str, _: &Story, _: &Timeline, ours: &Timelin
 /// Returns true if Docker has more often started a replica while its last container was stopping,
 /// although the replica has a mount or stops first.
 fn waits_for_stop(service: &str, story: &Story, docker: &Timeline, ours: &Timeline) -> bool {
-    let starts_first = story
-        .0
-        .iter()
-        .any(|it| it.contains(&format!(" {service} ")) && it.contains("start-first"));
+    let starts_first = has_setting(service, story, "start-first");
     let overlaps = |run: &Timeline| {
         let starts = Vec::from_iter(
             run.events(Kind::Start)
@@ -233,7 +302,7 @@ impl Verdict {
         let pairs = Vec::from_iter(
             docker
                 .iter()
-                .map(|run| [ours, run].map(|it| Outcomes::of(it, run, &hosts))),
+                .map(|run| Outcomes::of_both(ours, run, &hosts)),
         );
         let outcomes: BTreeSet<&Outcome> = pairs
             .iter()
