@@ -28,15 +28,58 @@ use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::{Cluster, Node, Service, Task};
 use crate::storage::{By, Source, StoreError, Tx};
 
-/// Gives a node's replicas time to move, if the node is drained. `drain` has the options, and
-/// replaces any drain in progress.
-pub(crate) fn begin(tx: &mut Tx, node_id: &str, mut drain: NodeDrain) -> Result<(), StoreError> {
-    let now = tx.stamp().now;
-    (drain.node_id, drain.started_unix_seconds) = (node_id.to_owned(), now.seconds);
-    if is_over(&*tx, &drain, now)? && shortage(&*tx, &drain, now)?.is_none() {
-        return cut_short(tx, node_id);
+/// A kind of `swarmctl node drain`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DrainMode {
+    /// Each replica runs until its successor is ready.
+    PrepareFirst,
+    /// Replicas move start-first, whatever their update order.
+    StartFirst,
+    /// Like `PrepareFirst`, but `swarmmanager.max-unavailable` does not apply.
+    IgnoreBudgets,
+}
+
+impl DrainMode {
+    pub(crate) const ALL: [Self; 3] = [Self::PrepareFirst, Self::StartFirst, Self::IgnoreBudgets];
+
+    /// Returns the request metadata whose presence selects this mode in `UpdateNode`. Without a mode
+    /// all tasks stop at once, which matches SwarmKit.
+    pub fn metadata_key(self) -> &'static str {
+        match self {
+            Self::PrepareFirst => "swarm-prepare-first",
+            Self::StartFirst => "swarm-start-first",
+            Self::IgnoreBudgets => "swarm-ignore-budgets",
+        }
     }
-    tx.put_record(&drain, node_id)
+}
+
+/// The way in which a drain ends.
+enum Outcome {
+    Done,
+    Failed(Shortage),
+}
+
+/// Gives a drained node's replicas time to move, and replaces any drain in progress. A drain that
+/// fails restores the `earlier` availability.
+pub(crate) fn begin(
+    tx: &mut Tx,
+    node_id: &str,
+    mode: DrainMode,
+    earlier: Availability,
+) -> Result<(), StoreError> {
+    let now = tx.stamp().now;
+    // The mode is stored as flags, because a leader of release 0.4 reads `start_first`.
+    let drain = NodeDrain {
+        node_id: node_id.to_owned(),
+        started_unix_seconds: now.seconds,
+        start_first: mode == DrainMode::StartFirst,
+        force: mode == DrainMode::IgnoreBudgets,
+        was_paused: earlier == Availability::Pause,
+    };
+    match outcome(&*tx, &drain, now)? {
+        Some(Outcome::Done) => cut_short(tx, node_id),
+        _ => tx.put_record(&drain, node_id),
+    }
 }
 
 /// Ends the node's drain now, so that its remaining tasks stop.
@@ -74,7 +117,9 @@ pub(crate) fn is_due(
     now: Timestamp,
 ) -> Result<bool, StoreError> {
     let drain = source.get_record(node_id)?;
-    drain.map_or(Ok(false), |drain| is_over(source, &drain, now))
+    drain.map_or(Ok(false), |drain| {
+        Ok(outcome(source, &drain, now)?.is_some())
+    })
 }
 
 /// Ends the node's drain, if that is due.
@@ -83,7 +128,7 @@ pub(crate) fn end(tx: &mut Tx, node_id: &str, now: Timestamp) -> Result<(), Stor
         return Ok(());
     }
     if let Some(drain) = in_progress(&*tx, node_id)?
-        && let Some(Shortage { replica, .. }) = shortage(&*tx, &drain, now)?
+        && let Some(Outcome::Failed(Shortage { replica, .. })) = outcome(&*tx, &drain, now)?
         && let Some(node) = tx.get::<Node>(node_id)?
     {
         tracing::warn!(node = node_id, %replica, "drain failed: too few replicas are available");
@@ -105,10 +150,12 @@ fn shortage(
     drain: &NodeDrain,
     now: Timestamp,
 ) -> Result<Option<Shortage>, StoreError> {
+    if drain.force {
+        return Ok(None);
+    }
     let node_id = drain.node_id.as_str();
     for task in source.find::<Task>(By::NodeId(node_id.to_owned()))? {
-        if !drain.force
-            && task::is_serving(&task)
+        if task::is_serving(&task)
             && let Some(service) = source.get::<Service>(&task.service_id)?
             && let Some(found) = Shortage::without(source, &service, &task, Some(node_id), now)?
         {
@@ -118,22 +165,28 @@ fn shortage(
     Ok(None)
 }
 
-fn is_over(source: &impl Source, drain: &NodeDrain, now: Timestamp) -> Result<bool, StoreError> {
+/// Returns `None` while the drain goes on.
+fn outcome(
+    source: &impl Source,
+    drain: &NodeDrain,
+    now: Timestamp,
+) -> Result<Option<Outcome>, StoreError> {
+    if !is_drained_and_up(source, &drain.node_id)? {
+        return Ok(Some(Outcome::Done));
+    }
     let mut clusters = source.find::<Cluster>(By::Name(DEFAULT_CLUSTER.to_owned()))?;
     let cluster = clusters.pop().unwrap_or_default();
     let deadline = labels::deadline(cluster.spec().annotations(), DRAIN_DEADLINE_LABEL);
     // A clock that was set far back must not prolong the drain.
     let elapsed = Duration::from_secs(now.seconds.abs_diff(drain.started_unix_seconds));
-    if deadline.is_none_or(|deadline| elapsed >= deadline)
-        || !is_drained_and_up(source, &drain.node_id)?
-    {
-        return Ok(true);
+    if deadline.is_none_or(|deadline| elapsed >= deadline) {
+        let shortage = shortage(source, drain, now)?;
+        return Ok(Some(shortage.map_or(Outcome::Done, Outcome::Failed)));
     }
-    let tasks = source.find::<Task>(By::NodeId(drain.node_id.clone()))?;
-    Ok(tasks
-        .iter()
-        .all(|task| (task.slot == 0 && !is_attempt(task)) || task::has_stopped(task))
-        && shortage(source, drain, now)?.is_none())
+    let is_awaited = |it: &Task| (it.slot != 0 || is_attempt(it)) && !task::has_stopped(it);
+    let is_moving =
+        source.any::<Task>(By::NodeId(drain.node_id.clone()), |it| Ok(is_awaited(&it)))?;
+    Ok((!is_moving && shortage(source, drain, now)?.is_none()).then_some(Outcome::Done))
 }
 
 fn is_drained_and_up(source: &impl Source, node_id: &str) -> Result<bool, StoreError> {

@@ -287,7 +287,7 @@ fn revert_names_the_stack_settings_that_engines_would_ignore() {
         let spec = service.spec.get_or_insert_default();
         let annotations = spec.annotations.get_or_insert_default();
         annotations.name = name.into();
-        annotations.labels.insert(label.into(), "value".into());
+        annotations.labels.insert(label.into(), "1".into());
         spec.mode = Some(mode);
         spec.task.get_or_insert_default().runtime = Some(task_spec::Runtime::Container(container));
         service
@@ -322,6 +322,12 @@ fn revert_names_the_stack_settings_that_engines_would_ignore() {
         services: vec![
             held,
             stopped,
+            service(
+                "etcd",
+                "swarmmanager.max-unavailable",
+                replicated,
+                ContainerSpec::default(),
+            ),
             service("report", "swarmmanager.schedule", job, container.clone()),
             service("db", "com.docker.stack.namespace", replicated, container),
         ],
@@ -335,6 +341,7 @@ fn revert_names_the_stack_settings_that_engines_would_ignore() {
             "Blocker: Engines would start the stopped services: api",
             "Blocker: Engines would roll out services whose release command has not succeeded: web",
             "Risk: Engines would ignore the logins to registries: registry.example",
+            "Risk: Engines would ignore the label swarmmanager.max-unavailable of services: etcd",
             "Risk: Engines would ignore the schedules of jobs: report",
             "Note: Engines would not run the release commands of services: web",
             "Note: Engines would not wait for the dependencies of services: api",

@@ -21,11 +21,9 @@ use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::*;
 use swarm_manager::cli::output::{print_line, sanitize};
 use swarm_manager::services::model::budget;
+use swarm_manager::services::model::drain::DrainMode;
 use swarm_manager::services::model::tasks::failures::Failures;
 use swarm_manager::services::model::volumes::spec::{Affinity, local_volumes};
-use swarm_manager::services::rpc::control::{
-    METADATA_IGNORE_BUDGETS, METADATA_PREPARE_FIRST, METADATA_START_FIRST,
-};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -67,15 +65,15 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
     budgeted.retain(|it| !args.force && budget::limit(it).is_some());
     budgeted.retain(|it| initial_tasks.iter().any(|task| task.service_id == it.id));
     initial_tasks.retain(|task| !staying.contains(&replica_of(task)));
-    let flag = if args.start_first {
-        METADATA_START_FIRST
+    let mode = if args.start_first {
+        DrainMode::StartFirst
     } else if args.force {
-        METADATA_IGNORE_BUDGETS
+        DrainMode::IgnoreBudgets
     } else {
-        METADATA_PREPARE_FIRST
+        DrainMode::PrepareFirst
     };
     let drain = |spec: &mut NodeSpec| spec.set_availability(Availability::Drain);
-    print_line(update_spec(context, &node.id, Some(flag), drain).await?)?;
+    print_line(update_spec(context, &node.id, Some(mode.metadata_key()), drain).await?)?;
     if !args.wait && !args.start_first && budgeted.is_empty() {
         return Ok(());
     }

@@ -76,7 +76,8 @@
 //!
 //! **A service's [disruption budget](super::budget) limits all these rules.** While other replicas
 //! have used it up, no update, drain or rebalance stops the slot's serving task, and a new successor
-//! is deferred. An existing successor waits too, but is withdrawn in two cases:
+//! is deferred. A successor that fails during a drain is restarted, and its predecessor serves on.
+//! Any other successor waits too, but is withdrawn in two cases:
 //!
 //! - It needs its predecessor to stop early. It could otherwise mount a disk that is still in use.
 //!   The update or drain then creates a deferred one, for which the allocator and the scheduler ask

@@ -63,11 +63,6 @@ fn keep_budget(
     if !must_wait || is_lost {
         return Ok(Step::Change(changes));
     }
-    // A successor that has failed is restarted, but does not take its predecessor with it.
-    if matches!(changes.first(), Some(Change::Stop(it, _)) if task::is_terminal(it)) {
-        changes.retain(|it| !matches!(it, Change::Stop(task, _) if task.id == old.id));
-        return Ok(Step::Change(changes));
-    }
     let is_early = matches!(
         input.request,
         Request::Room(_) | Request::Address { .. } | Request::Assigned { .. }

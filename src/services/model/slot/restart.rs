@@ -8,6 +8,7 @@ use super::{Change, Changes, Slot};
 use crate::api::task::{self, ORPHANED, READY, REJECTED, RUNNING, SHUTDOWN};
 use crate::api::types::{Node, Service, Task};
 use crate::api::{stack, time};
+use crate::services::model::budget::Shortage;
 use crate::services::model::drain;
 use crate::services::model::facts::{StopReason, Succession, TaskFacts, Trigger, was_evicted};
 use crate::services::model::rollout::fallback::{is_fallback, is_restarted_fallback};
@@ -142,6 +143,7 @@ pub(super) fn restart(
         && let Some(it) = Replacement::of(source, slot, old)?
         && it.is_off_drained_node()
         && !it.may_fall_back(source)?
+        && Shortage::without(source, service, it.old, None, factory.now)?.is_none()
     {
         changes.extend(it.stop_old());
     }

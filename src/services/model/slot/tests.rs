@@ -290,6 +290,7 @@ fn budget_holds_back_only_deliberate_stops() {
         running/running old, running/running settled fresh          => a awaits web.2, b awaits web.2
         running/running old, running/running settled                => stop a update
         running/running old, ready/ready update:stop-first, running/running peer => stop a update
+        running/running @draining, failed/running drain:start-first => stop b ended, UseAttempt, defer
         running/running @drained => stop a node-drained, prepare for 0s
         running/running @gone    => stop a node-removed, prepare for 5s";
     let history = RestartHistory::default();

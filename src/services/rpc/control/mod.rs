@@ -81,13 +81,6 @@ pub const METADATA_APPLIED_INDEX: &str = "swarm-applied-index";
 /// verification of a demotion in `UpdateNode`, or the Engine version check of a root rotation in
 /// `UpdateCluster`.
 pub const METADATA_FORCE: &str = "swarm-force";
-/// Request metadata of an `UpdateNode` that drains the node, whose presence keeps each replica
-/// running until its successor is ready. Otherwise all tasks stop at once, which matches SwarmKit.
-pub const METADATA_PREPARE_FIRST: &str = "swarm-prepare-first";
-/// Like [`METADATA_PREPARE_FIRST`], but replicas move start-first whatever their update order.
-pub const METADATA_START_FIRST: &str = "swarm-start-first";
-/// Like [`METADATA_PREPARE_FIRST`], but the drain ignores `swarmmanager.max-unavailable`.
-pub const METADATA_IGNORE_BUDGETS: &str = "swarm-ignore-budgets";
 /// Request metadata of `ListConfigs` whose presence leaves the data out of the response.
 pub const METADATA_OMIT_DATA: &str = "swarm-omit-data";
 /// Request metadata of `UpdateSecret` and `UpdateConfig` whose presence allows new data for an

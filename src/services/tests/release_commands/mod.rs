@@ -32,6 +32,7 @@ use crate::api::types::*;
 use crate::api::{release, task};
 use crate::identity::testutil::TestCluster;
 use crate::services::controllers::orchestrator::jobs::schedule::JobTimer;
+use crate::services::model::drain::{self, DrainMode};
 use crate::services::monitor::diagnose_store;
 use crate::services::rpc::control::{ControlOptions, ControlService};
 use crate::services::testutil::group::FakeGroup;
@@ -287,7 +288,12 @@ impl Runner for Script {
                     node_spec::Availability::Drain as i32;
                 self.world.update(|tx| {
                     tx.update(node)?;
-                    crate::services::model::drain::begin(tx, name, Default::default())
+                    drain::begin(
+                        tx,
+                        name,
+                        DrainMode::PrepareFirst,
+                        node_spec::Availability::Active,
+                    )
                 });
             }
             "new-leader" => {

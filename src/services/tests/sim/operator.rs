@@ -30,7 +30,7 @@ use crate::api::types::{
     RemoveServiceRequest, RemoveTaskRequest, Service, ServiceSpec, UpdateNodeRequest,
     UpdateServiceRequest,
 };
-use crate::services::rpc::control::{METADATA_IGNORE_BUDGETS, METADATA_PREPARE_FIRST};
+use crate::services::model::drain::DrainMode;
 use crate::storage::Tx;
 
 /// Number of attempts at an update, which fails if the leader changes the object at the same time.
@@ -304,27 +304,27 @@ impl Operator<'_> {
 
     /// Updates a node as `docker node update` does.
     pub(super) async fn update_node(self, id: &str, change: impl Fn(&mut NodeSpec)) -> Result<()> {
-        self.send_node_update(id, /* flag */ None, change).await
+        self.send_node_update(id, /* mode */ None, change).await
     }
 
     /// Drains a node as `swarmctl node drain` does.
     pub(super) async fn drain(self, id: &str) -> Result<()> {
         let drain = |spec: &mut NodeSpec| spec.set_availability(Availability::Drain);
-        self.send_node_update(id, Some(METADATA_PREPARE_FIRST), drain)
+        self.send_node_update(id, Some(DrainMode::PrepareFirst), drain)
             .await
     }
 
     /// Drains a node as `swarmctl node drain --force` does.
     pub(super) async fn force_drain(self, id: &str) -> Result<()> {
         let drain = |spec: &mut NodeSpec| spec.set_availability(Availability::Drain);
-        self.send_node_update(id, Some(METADATA_IGNORE_BUDGETS), drain)
+        self.send_node_update(id, Some(DrainMode::IgnoreBudgets), drain)
             .await
     }
 
     async fn send_node_update(
         self,
         id: &str,
-        flag: Option<&'static str>,
+        mode: Option<DrainMode>,
         change: impl Fn(&mut NodeSpec),
     ) -> Result<()> {
         let attempt = async || -> Result<()> {
@@ -334,11 +334,11 @@ impl Operator<'_> {
             if spec.availability() == Availability::Drain {
                 let begins = node.spec().availability() != Availability::Drain;
                 let preparing = &mut self.0.model.lock().oracle.facts.preparing_drains;
-                if flag == Some(METADATA_IGNORE_BUDGETS) {
+                if mode == Some(DrainMode::IgnoreBudgets) {
                     preparing.remove(id);
-                } else if flag.is_some() && begins {
+                } else if mode.is_some() && begins {
                     preparing.insert(id.to_owned());
-                } else if flag.is_none() && (begins || spec == *node.spec()) {
+                } else if mode.is_none() && (begins || spec == *node.spec()) {
                     preparing.remove(id);
                 }
             }
@@ -347,8 +347,8 @@ impl Operator<'_> {
                 node_version: node.meta.unwrap_or_default().version,
                 spec: Some(spec),
             });
-            if let Some(flag) = flag {
-                request.metadata_mut().insert(flag, "true".parse().unwrap());
+            if let Some(key) = mode.map(DrainMode::metadata_key) {
+                request.metadata_mut().insert(key, "true".parse().unwrap());
             }
             Control::update_node(&self.0.managers.control, request)
                 .await

@@ -24,10 +24,9 @@ use super::list::{Emit, Scan};
 use super::lookup::default_cluster;
 use super::validate::labels::check_values;
 use super::{
-    ControlService, METADATA_FORCE, METADATA_IGNORE_BUDGETS, METADATA_PREPARE_FIRST,
-    METADATA_START_FIRST, fetch, fetch_for_update, known_enum, present, required, set_version,
+    ControlService, METADATA_FORCE, fetch, fetch_for_update, known_enum, present, required,
+    set_version,
 };
-use crate::api::admin::NodeDrain;
 use crate::api::naming::{is_desired_manager, is_docker_engine, node_name};
 use crate::api::network::trim_attachments;
 use crate::api::types::*;
@@ -37,7 +36,7 @@ use crate::identity::keys::ca_key;
 use crate::raft::MemberView;
 use crate::services::controllers::keys::network;
 use crate::services::members;
-use crate::services::model::drain;
+use crate::services::model::drain::{self, DrainMode};
 use crate::services::model::node_limits::truncate_description;
 use crate::storage::{By, ReadTx, Source as _, StoreError, Tx};
 use orphans::OrphanOutcome;
@@ -79,11 +78,8 @@ impl ControlService {
         request: Request<UpdateNodeRequest>,
     ) -> ControlResult<Response<UpdateNodeResponse>> {
         let force = request.metadata().contains_key(METADATA_FORCE);
-        let start_first = request.metadata().contains_key(METADATA_START_FIRST);
-        let ignores_budgets = request.metadata().contains_key(METADATA_IGNORE_BUDGETS);
-        let prepare_first = start_first
-            || ignores_budgets
-            || request.metadata().contains_key(METADATA_PREPARE_FIRST);
+        let is_selected = |mode: &DrainMode| request.metadata().contains_key(mode.metadata_key());
+        let drain_mode = DrainMode::ALL.into_iter().find(is_selected);
         let merge_pairs = request.metadata().contains_key(pair::METADATA_MERGE);
         let request = request.into_inner();
         required(&request.node_id)?;
@@ -137,17 +133,13 @@ impl ControlService {
             trim_attachments(&mut node);
             let node = tx.update(node)?;
             let changes_availability = current.availability != requested.availability;
-            if (prepare_first && changes_availability) || ignores_budgets {
-                let drain = NodeDrain {
-                    start_first,
-                    force: ignores_budgets,
-                    was_paused: current.availability() == node_spec::Availability::Pause,
-                    ..NodeDrain::default()
-                };
-                drain::begin(tx, &node.id, drain)?;
+            if let Some(mode) = drain_mode
+                && (changes_availability || mode == DrainMode::IgnoreBudgets)
+            {
+                drain::begin(tx, &node.id, mode, current.availability())?;
             }
             // Docker's drain of a node that is already drained sends the same spec again.
-            if !prepare_first
+            if drain_mode.is_none()
                 && task::is_drained(&node)
                 && (changes_availability || current == requested)
             {

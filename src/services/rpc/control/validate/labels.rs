@@ -62,15 +62,15 @@ pub(super) fn check_service(spec: &ServiceSpec, is_job: bool) -> Result<(), Inva
 }
 
 fn check_budget(spec: &ServiceSpec, is_job: bool) -> Result<(), Invalid> {
-    let fault = match (
-        spec.annotations().labels.get(MAX_UNAVAILABLE_LABEL),
-        &spec.mode,
-    ) {
-        (Some(_), _) if is_job => "has no effect on a job; remove it".to_owned(),
-        (Some(value), _) if value.parse::<std::num::NonZeroU64>().is_err() => {
+    let Some(value) = spec.annotations().labels.get(MAX_UNAVAILABLE_LABEL) else {
+        return Ok(());
+    };
+    let fault = match &spec.mode {
+        _ if is_job => "has no effect on a job; remove it".to_owned(),
+        _ if value.parse::<std::num::NonZeroU64>().is_err() => {
             "must be a positive integer, such as 1".to_owned()
         }
-        (Some(_), Some(Mode::Replicated(mode))) if mode.replicas > REPLICAS_MAX => {
+        Some(Mode::Replicated(mode)) if mode.replicas > REPLICAS_MAX => {
             format!("allows at most {REPLICAS_MAX} replicas; use the update's parallelism instead")
         }
         _ => return Ok(()),
