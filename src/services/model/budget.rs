@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use prost_types::Timestamp;
 
+use super::cluster::default_cluster;
 use super::facts::was_evicted;
 use super::filters::{Filter, Requirements};
 use super::rollout::policy::{Policy, changes_resolution_mode};
@@ -21,7 +22,8 @@ use crate::api::admin::NodeDrain;
 use crate::api::labels::{self, MAX_UNAVAILABLE_LABEL};
 use crate::api::naming::node_display_name;
 use crate::api::task;
-use crate::api::types::{Node, Service, Task};
+use crate::api::types::service_spec::Mode;
+use crate::api::types::{Node, Service, ServiceSpec, Task};
 use crate::storage::{By, Source, StoreError};
 
 /// Maximum scale of a service with a budget. Each slot that waits reads all tasks of the service.
@@ -31,6 +33,20 @@ pub(crate) const REPLICAS_MAX: u64 = 100;
 pub fn limit(service: &Service) -> Option<u64> {
     let limit = labels::number(service.spec().annotations(), MAX_UNAVAILABLE_LABEL);
     (limit > 0 && !task::is_job(service)).then_some(limit)
+}
+
+/// Gives a `restored` spec without a budget that of the `newer` spec which it replaces. If the deploy
+/// that adds the label turns out bad, its rollback would otherwise stop all members at once.
+pub(crate) fn carry_over(restored: &mut ServiceSpec, newer: &ServiceSpec) {
+    if let Some((label, value)) = newer
+        .annotations()
+        .labels
+        .get_key_value(MAX_UNAVAILABLE_LABEL)
+        && !matches!(restored.mode, Some(Mode::Replicated(it)) if it.replicas > REPLICAS_MAX)
+    {
+        let labels = &mut restored.annotations.get_or_insert_default().labels;
+        labels.entry(label.clone()).or_insert_with(|| value.clone());
+    }
 }
 
 /// The reason why a service cannot do without a task.
@@ -62,14 +78,15 @@ impl Shortage {
             return Ok(None);
         }
         let monitor = Policy::of(service, 0).monitor;
-        let mut tasks = source.find::<Task>(By::ServiceId(service.id.clone()))?;
-        tasks.retain(|it| task::is_runnable(it));
+        let tasks = source.find::<Task>(By::ServiceId(service.id.clone()))?;
         let mut unavailable = replicas(source, service, &tasks)?;
         unavailable.remove(&slot_of(task));
-        for other in tasks.iter().filter(|it| it.id != task.id) {
+        for other in tasks
+            .iter()
+            .filter(|it| it.id != task.id && task::is_serving(it))
+        {
             let node = source.get::<Node>(&other.node_id)?;
-            if task::is_serving(other)
-                && task::time_in_state(other, now) >= monitor
+            if task::time_in_state(other, now) >= monitor
                 && node.is_some_and(|it| task::is_ready(&it) && vacated_id != Some(it.id.as_str()))
                 && !must_leave(source, other)?
             {
@@ -102,10 +119,11 @@ fn slot_of(task: &Task) -> SlotId {
     (task.slot, (task.slot == 0).then(|| task.node_id.clone()))
 }
 
-/// Returns the name of each replica that a service with these runnable tasks should have.
+/// Returns the name of each replica that a service with these tasks should have.
 ///
-/// A global service gets no task on a node that is drained or down. That node counts all the same,
-/// because the other members still need its vote.
+/// A global service gets no task on a node that is drained, paused or down. That node counts all the
+/// same, because the other members still need its vote. The exception is a drained or paused node that
+/// has never had a task, such as a dedicated manager. Only the task history can tell us that.
 fn replicas(
     source: &impl Source,
     service: &Service,
@@ -120,8 +138,13 @@ fn replicas(
             Filter::Platform,
             Filter::Plugin,
         ];
+        let cluster = default_cluster(source)?.unwrap_or_default();
+        let has_history = cluster.spec().orchestration().task_history_retention_limit != 0;
         for node in source.find::<Node>(By::All)? {
-            if filters.iter().all(|it| needs.passes_static(*it, &node)) {
+            let is_left_out = has_history
+                && (task::is_paused(&node) || task::is_drained(&node))
+                && tasks.iter().all(|it| it.node_id != node.id);
+            if !is_left_out && filters.iter().all(|it| needs.passes_static(*it, &node)) {
                 let name = format!("{name} on node {}", node_display_name(&node));
                 replicas.insert((0, Some(node.id.clone())), name);
             }
@@ -129,7 +152,8 @@ fn replicas(
         return Ok(replicas);
     }
     let entry = |slot: u64| ((slot, None), format!("{name}.{slot}"));
-    replicas.extend(tasks.iter().map(|it| entry(it.slot)));
+    let runnable = tasks.iter().filter(|it| task::is_runnable(it));
+    replicas.extend(runnable.map(|it| entry(it.slot)));
     // A replica whose restart policy has given up has no runnable task.
     let scale = task::replicas(service).min(REPLICAS_MAX);
     for slot in 1..=scale {

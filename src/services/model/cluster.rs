@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::api::time;
 use crate::api::types::Cluster;
-use crate::storage::{By, ReadTx, StoreError};
+use crate::storage::{By, Source, StoreError};
 
 /// Name of the one cluster object.
 pub(crate) const DEFAULT_CLUSTER: &str = "default";
@@ -21,7 +21,7 @@ const HEARTBEAT_PERIOD_MAX: Duration = Duration::from_secs(86_400);
 pub(crate) const GRACE_PERIODS_MIN: u32 = 2;
 
 /// Returns the cluster object, if there is exactly one.
-pub(crate) fn default_cluster(view: &ReadTx) -> Result<Option<Arc<Cluster>>, StoreError> {
+pub(crate) fn default_cluster(view: &impl Source) -> Result<Option<Arc<Cluster>>, StoreError> {
     let mut clusters = view.find::<Cluster>(By::Name(DEFAULT_CLUSTER.to_owned()))?;
     let cluster = clusters.pop();
     Ok(cluster.filter(|_| clusters.is_empty()))

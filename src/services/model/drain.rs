@@ -17,7 +17,7 @@ use std::time::Duration;
 use prost_types::Timestamp;
 
 use super::budget::Shortage;
-use super::cluster::DEFAULT_CLUSTER;
+use super::cluster::default_cluster;
 use super::facts::{TaskFacts, was_evicted};
 use crate::api::admin::NodeDrain;
 use crate::api::labels::{self, DRAIN_DEADLINE_LABEL};
@@ -25,7 +25,7 @@ use crate::api::release::is_attempt;
 use crate::api::task;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::restart_policy::RestartCondition;
-use crate::api::types::{Cluster, Node, Service, Task};
+use crate::api::types::{Node, Service, Task};
 use crate::storage::{By, Source, StoreError, Tx};
 
 /// A kind of `swarmctl node drain`.
@@ -174,8 +174,7 @@ fn outcome(
     if !is_drained_and_up(source, &drain.node_id)? {
         return Ok(Some(Outcome::Done));
     }
-    let mut clusters = source.find::<Cluster>(By::Name(DEFAULT_CLUSTER.to_owned()))?;
-    let cluster = clusters.pop().unwrap_or_default();
+    let cluster = default_cluster(source)?.unwrap_or_default();
     let deadline = labels::deadline(cluster.spec().annotations(), DRAIN_DEADLINE_LABEL);
     // A clock that was set far back must not prolong the drain.
     let elapsed = Duration::from_secs(now.seconds.abs_diff(drain.started_unix_seconds));

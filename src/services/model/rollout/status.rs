@@ -14,6 +14,7 @@ use crate::api::release::job_name;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{JobStatus, Service, UpdateStatus, Version};
 use crate::api::{stack, task};
+use crate::services::model::budget;
 use crate::services::model::cron::{NEVER, Schedule};
 use crate::services::model::registries::adopt_credential;
 use crate::services::model::workload::{Goal, Phase, Workload, iteration, last_run};
@@ -265,11 +266,13 @@ pub(crate) fn roll_back(service: &mut Service, now: Timestamp) {
     });
 }
 
-/// Exchanges the spec and the previous spec. Neither credentials nor a stop are rolled back.
+/// Exchanges the spec and the previous spec. Neither credentials, nor a stop, nor the addition of a
+/// disruption budget are rolled back.
 fn swap_specs(service: &mut Service) {
     std::mem::swap(&mut service.spec, &mut service.previous_spec);
     if let (Some(restored), Some(newer)) = (&mut service.spec, &mut service.previous_spec) {
         adopt_credential(restored, newer);
+        budget::carry_over(restored, newer);
         stack::set_stopped(restored, stack::is_stopped(newer));
         stack::set_stopped(newer, false);
     }

@@ -16,6 +16,7 @@ use crate::api::stack;
 use crate::api::task::data_references;
 use crate::api::types::privileges::credential_spec::Source;
 use crate::api::types::*;
+use crate::services::model::budget;
 use crate::services::model::diagnosis;
 use crate::services::model::history::{query, stack_of};
 use crate::services::model::registries::{find_login, registry_of};
@@ -416,6 +417,7 @@ impl Target {
         let mut errors = resolve(tx, &mut spec, &self.versions)?;
         let existing = self.existing::<Service>(tx)?;
         if let Some(existing) = &existing {
+            budget::carry_over(&mut spec, existing.spec());
             // A stop, the force counter and the credentials are no settings, so they stay.
             stack::set_stopped(&mut spec, stack::is_stopped(existing.spec()));
             let (task, current) = (spec.task.get_or_insert_default(), existing.spec().task());

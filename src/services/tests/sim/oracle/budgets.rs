@@ -5,7 +5,8 @@ use super::super::{Hosts, Rule, Trace, process_of};
 use super::facts::{Facts, is_serving, meets_constraints, replicas};
 use crate::api::labels::MAX_UNAVAILABLE_LABEL;
 use crate::api::time;
-use crate::api::types::Task;
+use crate::api::types::node_spec::Availability;
+use crate::api::types::{Node, Task};
 use crate::services::model::facts::reason_of;
 
 /// Checks that the hosts have enough other containers for a serving task to be stopped on purpose.
@@ -18,9 +19,14 @@ pub(super) fn judge_stop(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut 
     let is_available = |it: &Task| has_run(it, facts, hosts) && !facts.is_lost(&it.node_id);
     let keeps_slot =
         |it: &Task| is_available(it) || (is_serving(it) && facts.created(it) < facts.created(task));
+    let is_member = |node: &Node| {
+        let mut slots = facts.slots_of(&task.service_id);
+        node.spec().availability() == Availability::Active
+            || slots.any(|(slot, _)| slot.node_id == node.id)
+    };
     if is_on_purpose
         && !facts.is_lost(&task.node_id)
-        && is_used_up(task, facts, is_available)
+        && is_used_up(task, facts, is_available, is_member)
         && !facts.slot_of(task).iter().any(|it| keeps_slot(it))
     {
         trace.violate(Rule::KeepsQuorum, task_name(task));
@@ -30,7 +36,8 @@ pub(super) fn judge_stop(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut 
 /// Returns true if a successor may be waiting for the other replicas.
 pub(super) fn may_defer(new: &Task, facts: &Facts, hosts: &Hosts) -> bool {
     let is_available = |it: &Task| has_run(it, facts, hosts) && facts.is_reporting(&it.node_id);
-    is_used_up(new, facts, is_available) && facts.slot_of(new).iter().any(|it| is_serving(it))
+    is_used_up(new, facts, is_available, |_| true)
+        && facts.slot_of(new).iter().any(|it| is_serving(it))
 }
 
 /// Returns true if a task's container became healthy a monitor period ago, and no end was reported.
@@ -44,7 +51,12 @@ fn has_run(task: &Task, facts: &Facts, hosts: &Hosts) -> bool {
 }
 
 /// Returns true if the task's service has a budget, and cannot do without the task's slot.
-fn is_used_up(task: &Task, facts: &Facts, is_available: impl Fn(&Task) -> bool) -> bool {
+fn is_used_up(
+    task: &Task,
+    facts: &Facts,
+    is_available: impl Fn(&Task) -> bool,
+    is_member: impl Fn(&Node) -> bool,
+) -> bool {
     let Some(service) = facts.service_of(task) else {
         return false;
     };
@@ -55,7 +67,7 @@ fn is_used_up(task: &Task, facts: &Facts, is_available: impl Fn(&Task) -> bool) 
     let nodes = facts
         .nodes
         .values()
-        .filter(|it| meets_constraints(it, service));
+        .filter(|it| meets_constraints(it, service) && is_member(it));
     let scale = replicas(service).unwrap_or(nodes.count() as u64);
     let others = facts.slots_of(&service.id).filter(|(slot, tasks)| {
         **slot != facts.life(task).slot && tasks.iter().any(|it| is_available(it))

@@ -13,7 +13,7 @@ use super::facts::{
     Facts, Revision, credential, is_automatic_rollback, is_current, is_open, is_serving,
     is_unfinished, is_wanted, replicas,
 };
-use crate::api::labels::SCHEDULE_LABEL;
+use crate::api::labels::{MAX_UNAVAILABLE_LABEL, SCHEDULE_LABEL};
 use crate::api::release::{is_owned, owner_id};
 use crate::api::stack::set_stopped;
 use crate::api::task::is_job;
@@ -177,8 +177,14 @@ fn judge_target(old: &Service, new: &Service, facts: &Facts, hosts: &Hosts, trac
     };
     let is_right = if new.update_status().state() == UpdateState::RollbackStarted {
         let credentials = ["", credential(new.spec().task())];
-        target(old) == Some(settings(new.spec()))
-            && credentials.contains(&credential(old.spec().task()))
+        let mut expected = target(old).unwrap_or_default();
+        if let Some(limit) = old.spec().annotations().labels.get(MAX_UNAVAILABLE_LABEL) {
+            let labels = &mut expected.annotations.get_or_insert_default().labels;
+            labels
+                .entry(MAX_UNAVAILABLE_LABEL.into())
+                .or_insert(limit.clone());
+        }
+        expected == settings(new.spec()) && credentials.contains(&credential(old.spec().task()))
     } else {
         let tasks = Vec::from_iter(facts.tasks_of(old).filter(|task| is_wanted(task)));
         let is_proven = !is_unfinished(old)
