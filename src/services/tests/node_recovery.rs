@@ -431,9 +431,9 @@ fn late_starting_task_replaces_old_task() {
     assert_eq!(running_with_image(&world, None), 0, "{}", world.trace);
 }
 
-/// The new task is rejected for a missing image, and the update waits for its restart.
+/// The new task is rejected for a missing image, and its restarts go on after the update has ended.
 #[test]
-fn update_waits_until_missing_image_is_available() {
+fn old_task_serves_until_missing_image_is_available() {
     let mut world = start_world(&["n1"], replicated(1));
     update_with_continue(&world, 20 * SECOND);
     world.agents = Agents::Silent;
@@ -449,7 +449,8 @@ fn update_waits_until_missing_image_is_available() {
     world.advance(10 * SECOND);
     let service = world.get::<Service>("web").expect("the service exists");
     let state = service.update_status.map(|status| status.state());
-    assert_eq!(state, Some(UpdateState::Updating), "{}", world.trace);
+    assert_eq!(state, Some(UpdateState::Completed), "{}", world.trace);
+    assert_eq!(running_with_image(&world, None), 1, "{}", world.trace);
     world.agents = Agents::Normal;
     world.advance(60 * SECOND);
     assert_eq!(running_with_image(&world, Some("v2")), 1, "{}", world.trace);

@@ -104,12 +104,10 @@ pub(crate) fn is_paused(service: &Service) -> bool {
     Phase::of(service).is_paused()
 }
 
-/// Returns true if no further task may be replaced. With the failure action `continue`, the paused
-/// state only reports that tasks failed, and replacement goes on.
+/// Returns true if no further task may be replaced.
 pub(crate) fn blocks_replacement(service: &Service) -> bool {
     let Workload { goal, phase, .. } = Workload::of(service);
-    goal != Goal::Run
-        || (phase.is_paused() && config(service).failure_action() != FailureAction::Continue)
+    goal != Goal::Run || phase.is_paused()
 }
 
 /// Returns true if two versions of a service have the same settings and goal, and both or neither

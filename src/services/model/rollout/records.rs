@@ -63,7 +63,6 @@ pub(crate) fn append(
 pub(crate) fn failure_cause(task: &Task) -> String {
     match Failures::before(task) {
         Some(failures) if !has_exited(task) => failures.error,
-        // With the failure action `continue`, the update ends some time after the deadline.
         None if task::observed_state(task) == task::RUNNING => {
             "started too late for the update deadline".to_owned()
         }

@@ -30,9 +30,9 @@ pub(crate) enum StatusChange {
     /// All slots were updated, with this many tolerated failures.
     Complete {
         failures: usize,
-        /// Whether every slot has failed, which a failure ratio of 1 tolerates.
+        /// Whether every slot has failed, which `continue` or a failure ratio of 1 tolerates.
         has_failed: bool,
-        /// Whether a task was seen to outlast the monitor period.
+        /// Whether a task was seen to outlast the monitor period, and the failure ratio was kept.
         is_proven: bool,
     },
     /// Stop and wait for the user, because this task failed.

@@ -8,7 +8,6 @@ use crate::api::task;
 use crate::api::types::node_status::State;
 use crate::api::types::{Node, Service, Task};
 use crate::services::model::progress::{Nodes, TaskScan, is_refused};
-use crate::services::model::rollout::policy::blocks_replacement;
 use crate::services::model::rollout::{is_in_progress, is_paused};
 use crate::services::model::tasks::eligibility::{Eligibility, NodeRequirements};
 use crate::services::model::tasks::failures::Failures;
@@ -76,9 +75,8 @@ pub(super) fn assess(
         Phase::Converged
     };
     // The restarts of the task that has paused an update are no progress.
-    let is_halted = is_paused(service) && blocks_replacement(service);
     let phase = match phase {
-        Phase::Progressing | Phase::Monitoring if is_halted => Phase::Blocked,
+        Phase::Progressing | Phase::Monitoring if is_paused(service) => Phase::Blocked,
         other => other,
     };
     let endless_restarts = scan

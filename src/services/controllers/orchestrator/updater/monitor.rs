@@ -1,11 +1,10 @@
 //! The monitor period of an update.
 //!
 //! A slot (one replica of the service) succeeds when a new task has run in it for the whole period,
-//! and fails when a new task exits earlier. A failed slot can still succeed through a restarted
-//! task, until it has used up its attempts. A task that the manager stops, for example to drain its
+//! and fails when a new task exits earlier. A task that the manager stops, for example to drain its
 //! node, counts as neither; its replacement is monitored instead.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -22,20 +21,10 @@ pub(crate) struct Monitor {
     by_deadline: BTreeSet<(Instant, String)>,
     /// Slots whose success or failure is final.
     decided_slots: HashSet<SlotKey>,
-    /// The IDs of the exited tasks of each slot that has not succeeded.
-    exits_by_slot: BTreeMap<SlotKey, Vec<String>>,
-    attempts_max: usize,
+    failed_slots: HashSet<SlotKey>,
 }
 
 impl Monitor {
-    /// Creates a monitor in which a slot's failure is final after `attempts_max` exits.
-    pub(crate) fn new(attempts_max: usize) -> Monitor {
-        Monitor {
-            attempts_max,
-            ..Monitor::default()
-        }
-    }
-
     /// Starts monitoring a task, unless its slot's result is final.
     pub(crate) fn add(&mut self, task_id: &str, slot: SlotKey) {
         if !self.decided_slots.contains(&slot) {
@@ -62,41 +51,18 @@ impl Monitor {
     /// Records that a task has exited. Returns true if the exit counts as a failure of its slot.
     pub(crate) fn record_exit(&mut self, task_id: &str) -> bool {
         let slot = self.remove(task_id);
-        let Some(slot) = slot.filter(|slot| !self.decided_slots.contains(slot)) else {
-            return false;
-        };
-        let exits = self.exits_by_slot.entry(slot.clone()).or_default();
-        if exits.iter().any(|id| id == task_id) {
-            return false;
-        }
-        exits.push(task_id.to_owned());
-        if exits.len() >= self.attempts_max {
-            self.decided_slots.insert(slot);
-        }
-        true
+        slot.is_some_and(|it| self.decided_slots.insert(it.clone()) && self.failed_slots.insert(it))
     }
 
     /// Records that a task will not be waited for any longer, which fails its slot for good.
     pub(crate) fn give_up(&mut self, task_id: &str, slot: SlotKey) {
         self.remove(task_id);
-        let exits = self.exits_by_slot.entry(slot.clone()).or_default();
-        exits.push(task_id.to_owned());
+        self.failed_slots.insert(slot.clone());
         self.decided_slots.insert(slot);
     }
 
     pub(crate) fn has_failed(&self, slot: &SlotKey) -> bool {
-        self.exits_by_slot.contains_key(slot)
-    }
-
-    /// Returns true if the slot has failed but has attempts left.
-    pub(crate) fn is_retrying(&self, slot: &SlotKey) -> bool {
-        self.has_failed(slot) && !self.decided_slots.contains(slot)
-    }
-
-    /// Returns the ID of a task to name as the cause of a failed update: the one that exited last
-    /// in the lowest failed slot.
-    pub(crate) fn failed_task(&self) -> Option<&String> {
-        self.exits_by_slot.values().next()?.last()
+        self.failed_slots.contains(slot)
     }
 
     /// Iterates over the IDs and slots of the tasks that are not running yet.
@@ -124,11 +90,8 @@ impl Monitor {
         while let Some((end, task_id)) = self.by_deadline.first().cloned()
             && end <= now
         {
-            if let Some(slot) = self.remove(&task_id)
-                && self.decided_slots.insert(slot.clone())
-            {
-                self.exits_by_slot.remove(&slot);
-            }
+            let slot = self.remove(&task_id);
+            self.decided_slots.extend(slot);
         }
     }
 
@@ -148,6 +111,6 @@ impl Monitor {
     }
 
     pub(crate) fn failed_slot_count(&self) -> usize {
-        self.exits_by_slot.len()
+        self.failed_slots.len()
     }
 }

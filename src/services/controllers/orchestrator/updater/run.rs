@@ -40,9 +40,6 @@ use crate::storage::Action;
 /// Interval at which an update without progress logs a warning.
 const STALL_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Number of failed tasks after which a slot's failure is final, with failure action `continue`.
-const CONTINUE_ATTEMPTS: usize = 3;
-
 /// Minimum duration of a rollback, which may have no task to replace. The `docker` CLI polls the
 /// status, and version 20.10 reports a plain success unless it has seen the rollback in progress.
 const ROLLBACK_TIME_MIN: Duration = Duration::from_secs(1);
@@ -167,10 +164,7 @@ impl Run {
             settling_tasks: HashMap::new(),
             settling_ends: VecDeque::new(),
             delay_ends: VecDeque::new(),
-            monitor: Monitor::new(match policy.on_failure {
-                FailureAction::Continue => CONTINUE_ATTEMPTS,
-                FailureAction::Pause | FailureAction::Rollback => 1,
-            }),
+            monitor: Monitor::default(),
             earliest_end: if policy::is_rolling_back(&service) {
                 now.instant + ROLLBACK_TIME_MIN
             } else {
@@ -222,7 +216,7 @@ impl Run {
             let time_running = task::time_in_state(task, now.wall);
             let remaining = self.policy.monitor.saturating_sub(time_running);
             let has_passed = (is_running && remaining.is_zero()) || self.has_passed(task);
-            if has_passed && !self.monitor.is_retrying(&slot) {
+            if has_passed {
                 continue;
             }
             self.monitor.add(&task.id, slot);
@@ -269,8 +263,8 @@ impl Run {
         None
     }
 
-    /// Records an exit, and fails the run if the failure ratio is exceeded. With failure action
-    /// `continue`, the ratio is checked only at the end of the run.
+    /// Records an exit, and fails the run if the failure ratio is exceeded, unless the failure
+    /// action is `continue`.
     fn task_exited(&mut self, task_id: &str) {
         if self.monitor.record_exit(task_id)
             && self.outcome.is_none()
@@ -504,8 +498,6 @@ impl Run {
         let settling = self.settling_tasks.remove(task_id).map(|task| task.slot);
         if is_stopped {
             self.exited_tasks.remove(task_id);
-        } else if self.monitor.is_retrying(&slot) {
-            self.exited_tasks.insert(task_id.to_owned(), slot.clone());
         }
         // A task that had failed before the run reached its slot does not decide that slot.
         let exited = exited && (!is_stopped || self.monitor.has_failed(&slot));
@@ -666,17 +658,13 @@ impl Run {
         }
         if !self.writes_status {
             self.finished = true;
-        } else if self.exceeds_failure_ratio()
-            && let Some(task_id) = self.monitor.failed_task().cloned()
-        {
-            self.fail(&task_id);
         } else {
             let failures = self.monitor.failed_slot_count();
             let has_failed = failures > 0 && failures >= self.slot_count();
             self.outcome = Some(StatusChange::Complete {
                 failures,
                 has_failed,
-                is_proven: self.monitor.slot_count() > failures,
+                is_proven: self.monitor.slot_count() > failures && !self.exceeds_failure_ratio(),
             });
         }
     }

@@ -314,9 +314,7 @@ impl Update {
                 Some("without enough failures")
             }
             (Paused, FailureAction::Rollback) if can_roll_back => Some("instead of rolling back"),
-            (Paused, FailureAction::Continue) if slots().any(<[_]>::is_empty) => {
-                Some("instead of continuing")
-            }
+            (Paused | RollbackPaused, FailureAction::Continue) => Some("instead of continuing"),
             (RollbackStarted, FailureAction::Pause | FailureAction::Continue) => Some("unasked"),
             _ => None,
         }
