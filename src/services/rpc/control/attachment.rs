@@ -8,14 +8,13 @@
 //! streams, in either order. The task therefore starts with the desired state ACCEPTED. The
 //! allocator raises that to RUNNING once the node has its address and has accepted the task.
 
-use ipnet::IpNet;
 use tonic::{Request, Response, Status};
 
 use super::{ControlError, ControlResult, ControlService, fetch_for_update, present, required};
 use crate::api::types::resource_allocator_server::ResourceAllocator;
 use crate::api::types::task_spec::Runtime;
 use crate::api::types::*;
-use crate::api::{ids, network, pair, task, time};
+use crate::api::{ids, time};
 use crate::identity::Caller;
 use crate::services::controllers::allocator::parse_address;
 use crate::services::model::node_limits::truncate_name;
@@ -23,9 +22,6 @@ use crate::storage::{By, Tx};
 
 /// Maximum number of attachments per node, which bounds what one worker can add to the store.
 pub(super) const NODE_ATTACHMENTS_MAX: usize = 1000;
-/// Number of addresses that a worker may hold in a network of any size. A small one may serve only
-/// the containers of that worker.
-const WORKER_ADDRESSES_MIN: usize = 128;
 
 #[tonic::async_trait]
 impl ResourceAllocator for ControlService {
@@ -73,7 +69,14 @@ fn attach(tx: &mut Tx, node_id: String, request: AttachNetworkRequest) -> Contro
             "network {target} not manually attachable"
         )));
     }
-    check_limits(tx, &node_id, &network, &config)?;
+    // The node may have been removed since the call was authorized, with its tasks orphaned.
+    fetch_for_update::<Node>(tx, &node_id)?;
+    let tasks = tx.find::<Task>(By::NodeId(node_id.clone()))?;
+    if tasks.iter().filter(|it| it.service_id.is_empty()).count() >= NODE_ATTACHMENTS_MAX {
+        return Err(ControlError::ResourceExhausted(format!(
+            "cannot attach container: node {node_id} already has {NODE_ATTACHMENTS_MAX} attachments"
+        )));
+    }
     let task = tx.create(Task {
         id: ids::new_id(),
         node_id,
@@ -98,56 +101,6 @@ fn attach(tx: &mut Tx, node_id: String, request: AttachNetworkRequest) -> Contro
         ..Default::default()
     })?;
     Ok(task.id.clone())
-}
-
-/// Limits the number of a node's attachments, and a worker's to half of the addresses that an
-/// overlay network assigns automatically, or [`WORKER_ADDRESSES_MIN`] if that is more.
-fn check_limits(
-    tx: &Tx,
-    node_id: &str,
-    network: &Network,
-    requested: &NetworkAttachmentConfig,
-) -> ControlResult<()> {
-    let exhausted = |count: usize, remedy: &str| {
-        Err(ControlError::ResourceExhausted(format!(
-            "cannot attach container: node {node_id} already has {count} attachments{remedy}"
-        )))
-    };
-    let mut attachments = tx.find::<Task>(By::NodeId(node_id.to_owned()))?;
-    attachments.retain(|task| task.service_id.is_empty());
-    if attachments.len() >= NODE_ATTACHMENTS_MAX {
-        return exhausted(NODE_ATTACHMENTS_MAX, "");
-    }
-    // The node may have been removed since the call was authorized, with its tasks orphaned.
-    let node = fetch_for_update::<Node>(tx, node_id)?;
-    let is_trusted = pair::effective_role(&node) == NodeRole::Manager as i32;
-    if is_trusted || network::driver(network) != network::OVERLAY_DRIVER {
-        return Ok(());
-    }
-    let ranges = network.ipam().configs.iter().filter_map(|config| {
-        let range = config.range.parse().or_else(|_| config.subnet.parse());
-        range.ok().filter(|range| matches!(range, IpNet::V4(_)))
-    });
-    let ranges: Vec<IpNet> = ranges.collect();
-    // The allocator assigns the first address that is requested, or else one from the ranges.
-    let uses_ranges = |config: &NetworkAttachmentConfig| {
-        let address = config.addresses.iter().find_map(|text| parse_address(text));
-        address.is_none_or(|ip| ranges.is_empty() || ranges.iter().any(|range| range.contains(&ip)))
-    };
-    let live = attachments.iter().filter(|task| !task::is_terminal(task));
-    let configs = live.flat_map(|task| &task.spec().networks);
-    let held = configs
-        .filter(|config| config.target == network.id && uses_ranges(config))
-        .count();
-    let size_of = |range: &IpNet| 1usize << (32 - range.prefix_len());
-    let size = ranges.iter().map(size_of).reduce(usize::saturating_add);
-    // A network that is not allocated yet is assumed to have the default size.
-    let size = size.unwrap_or(1 << (32 - network::DEFAULT_SUBNET_SIZE));
-    if uses_ranges(requested) && held >= size.div_ceil(2).max(WORKER_ADDRESSES_MIN) {
-        let remedy = ", which hold half of the network's addresses or more; use a larger subnet";
-        return exhausted(held, remedy);
-    }
-    Ok(())
 }
 
 fn detach(tx: &mut Tx, node_id: &str, id: &str) -> ControlResult<()> {

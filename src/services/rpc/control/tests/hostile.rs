@@ -201,41 +201,6 @@ fn attach_request(addresses: &[&str]) -> AttachNetworkRequest {
 }
 
 #[tokio::test]
-async fn worker_takes_at_most_half_of_a_network() {
-    check_address_limit("10.0.0.0/23", 256).await;
-    // It may fill a small one.
-    check_address_limit("10.0.0.0/28", 128).await;
-}
-
-async fn check_address_limit(range: &str, limit: usize) {
-    let env = Fixture::new();
-    let mut network = small_network();
-    let config = &mut network.ipam.get_or_insert_default().configs[0];
-    (config.subnet, config.range) = ("10.0.0.0/16".into(), range.into());
-    env.put([network]).await;
-    env.put([node("m1", Manager, Ready)]).await;
-    env.put(["w1", "w2"].map(|id| node(id, Worker, Ready)))
-        .await;
-    let attach = async |node_id: &str, addresses: &[&str]| {
-        let request = from_node(node_id, attach_request(addresses));
-        status_text(&env.control.attach_network(request).await)
-    };
-    for node_id in ["w1", "m1"] {
-        for _ in 0..limit {
-            assert_eq!(attach(node_id, &[]).await, "OK");
-        }
-    }
-    for addresses in [&[][..], &[""], &["10.0.0.9"]] {
-        let result = attach("w1", addresses).await;
-        assert!(result.starts_with("ResourceExhausted"), "{result}");
-    }
-    // An address outside the range, another worker and a manager are not affected.
-    assert_eq!(attach("w1", &["10.0.9.9"]).await, "OK");
-    assert_eq!(attach("w2", &[]).await, "OK");
-    assert_eq!(attach("m1", &[]).await, "OK");
-}
-
-#[tokio::test]
 async fn attachment_stores_no_control_characters() {
     let env = Fixture::new();
     env.put([small_network()]).await;
