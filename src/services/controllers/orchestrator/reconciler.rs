@@ -47,8 +47,8 @@ pub(crate) struct Orchestrator<M> {
     keeps_tasks: HashMap<String, bool>,
     /// IDs of the services of this mode.
     services: HashSet<String>,
-    /// The IDs of the tasks that have secrets and have yet to start.
-    revocable: HashSet<String>,
+    /// The IDs of the secrets of each task that has some and has yet to start, by task ID.
+    revocable: HashMap<String, Vec<String>>,
     wakeups: Wakeups,
     /// `history` and `mode` are moved into each pass, and are empty until it returns them.
     history: RestartHistory,
@@ -78,7 +78,7 @@ impl<M: ServiceMode> TaskLoader for Orchestrator<M> {
 
     fn load_task(&mut self, search: &mut Search, task: &Arc<Task>, _now: Now) {
         self.revocable
-            .extend(is_revocable(task).then(|| task.id.clone()));
+            .extend(is_revocable(task).then(|| (task.id.clone(), secret_ids(task))));
         search.add(task, |task| {
             self.may_need_restart(task) || is_revocable(task)
         });
@@ -100,7 +100,8 @@ impl<M: ServiceMode> TaskLoader for Orchestrator<M> {
                 .schedule(service_id, Duration::ZERO, now.instant);
         }
         self.pending = unfinished.pending;
-        self.revocable.retain(|id| self.pending.tasks.contains(id));
+        self.revocable
+            .retain(|id, _| self.pending.tasks.contains(id));
         let updating = self.updates.service_ids().cloned();
         self.pending.services.extend(updating);
         self.pending_since = None;
@@ -184,7 +185,11 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
                     if change.action == Action::Remove
                         || is_hidden(&secret.spec().annotations().labels) =>
                 {
-                    self.pending.tasks.extend(self.revocable.iter().cloned());
+                    let users = self
+                        .revocable
+                        .iter()
+                        .filter(|(_, ids)| ids.contains(&secret.id));
+                    self.pending.tasks.extend(users.map(|(id, _)| id.clone()));
                 }
                 AnyObject::Cluster(cluster) if is_default(cluster) => {
                     self.cluster = (change.action != Action::Remove).then(|| Arc::clone(cluster));
@@ -300,7 +305,7 @@ impl<M: ServiceMode> Orchestrator<M> {
     fn observe_task(&mut self, task: &Task, action: Action, now: Now) {
         M::queue_for_task(&mut self.pending, task, action);
         if action != Action::Remove && is_revocable(task) {
-            self.revocable.insert(task.id.clone());
+            self.revocable.insert(task.id.clone(), secret_ids(task));
         } else {
             self.revocable.remove(&task.id);
         }
@@ -391,6 +396,11 @@ fn is_revocable(task: &Task) -> bool {
     task::is_runnable(task)
         && task::observed_state(task) <= READY
         && !task.spec().container().secrets.is_empty()
+}
+
+fn secret_ids(task: &Task) -> Vec<String> {
+    let secrets = task.spec().container().secrets.iter();
+    secrets.map(|it| it.secret_id.clone()).collect()
 }
 
 fn is_default(cluster: &Cluster) -> bool {
