@@ -182,14 +182,14 @@ pub(crate) fn write_status(
     {
         status::add_detail(&mut service, &format!("left {earlier}"));
     }
-    let outcome = status::state_name(&service)
+    let state = status::state_name(&service)
         .unwrap_or_default()
         .to_lowercase();
     info!(
         service = service.id,
         name = service.spec().annotations().name,
-        outcome,
-        "update ended"
+        state,
+        "update status changed"
     );
     let has_failed = matches!(change, StatusChange::Complete { has_failed, .. } if *has_failed);
     let failed_task = failed_task.as_deref();
