@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::bail;
-use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 
 use crate::api::admin::stored_rollout::Proof;
@@ -15,7 +14,7 @@ use crate::api::types::{Node, Service, Task};
 use crate::api::{stack, time};
 use crate::services::leader::reconcile::{read, update_in_batches};
 use crate::services::leader::scan::SharedScan;
-use crate::services::leader::{LeaderService, Ready, Term, TermEnd, run_term};
+use crate::services::leader::{LeaderService, Ready, Serving, Term, TermEnd, run_term};
 use crate::services::model::restore;
 use crate::services::model::rollout::outdated::differs;
 use crate::services::model::rollout::{records, stored};
@@ -181,12 +180,7 @@ impl LeaderService for AfterRestore {
         self.0.waits_for_earlier()
     }
 
-    fn run(
-        &self,
-        term: Term,
-        ready: Ready,
-        scan: &mut SharedScan,
-    ) -> BoxFuture<'static, anyhow::Result<()>> {
+    fn run(&self, term: Term, ready: Ready, scan: &mut SharedScan) -> Serving {
         if let Ok(RestorePhase::Running) = term.store.view(restore::phase) {
             return self.0.run(term, ready, scan);
         }

@@ -76,13 +76,11 @@ pub trait LeaderService: Send + Sync {
     /// Runs until `term.cancel` is cancelled, calling `ready.loaded()` once the state is loaded. An
     /// error ends the term. The service may add its load to `scan`, which begins once all services
     /// that start together have been called.
-    fn run(
-        &self,
-        term: Term,
-        ready: Ready,
-        scan: &mut SharedScan,
-    ) -> BoxFuture<'static, anyhow::Result<()>>;
+    fn run(&self, term: Term, ready: Ready, scan: &mut SharedScan) -> Serving;
 }
+
+/// The work of a [`LeaderService`] during one term.
+pub type Serving = BoxFuture<'static, anyhow::Result<()>>;
 
 /// Returns a service that has no state to load. Its `work` is dropped when the term ends, and may
 /// return earlier.
@@ -90,58 +88,44 @@ pub(crate) fn background<F: Future<Output = ()> + Send + 'static>(
     name: &'static str,
     work: impl Fn(Term) -> F + Send + Sync + 'static,
 ) -> Arc<dyn LeaderService> {
-    let work = Box::new(move |term: Term| work(term).boxed());
-    Arc::new(Background { name, work })
-}
-
-struct Background {
-    name: &'static str,
-    work: Box<dyn Fn(Term) -> BoxFuture<'static, ()> + Send + Sync>,
-}
-
-impl LeaderService for Background {
-    fn name(&self) -> &'static str {
-        self.name
-    }
-
-    fn run(
-        &self,
-        term: Term,
-        ready: Ready,
-        _: &mut SharedScan,
-    ) -> BoxFuture<'static, anyhow::Result<()>> {
-        let (cancel, work) = (term.cancel.clone(), (self.work)(term));
+    from_fn(name, move |term, ready, _| {
+        let (cancel, work) = (term.cancel.clone(), work(term));
         Box::pin(async move {
             ready.loaded();
             cancel.run_until_cancelled(work).await;
             cancel.cancelled().await;
             Ok(())
         })
-    }
+    })
 }
 
 /// Returns a leader service that drives a reconciler, created by `new`, in each leadership term.
 pub(crate) fn control_loop<R: Reconciler>(
     new: impl Fn(&Term) -> R + Send + Sync + 'static,
 ) -> Arc<dyn LeaderService> {
-    Arc::new(ControlLoop(new))
+    from_fn(R::NAME, move |term, ready, _| {
+        let reconciler = new(&term);
+        drive(term, ready, reconciler).boxed()
+    })
 }
 
-struct ControlLoop<F>(F);
+/// Returns a service whose [`LeaderService::run`] calls `run`.
+fn from_fn(
+    name: &'static str,
+    run: impl Fn(Term, Ready, &mut SharedScan) -> Serving + Send + Sync + 'static,
+) -> Arc<dyn LeaderService> {
+    Arc::new(FromFn(name, run))
+}
 
-impl<R: Reconciler, F: Fn(&Term) -> R + Send + Sync> LeaderService for ControlLoop<F> {
+struct FromFn<F>(&'static str, F);
+
+impl<F: Fn(Term, Ready, &mut SharedScan) -> Serving + Send + Sync> LeaderService for FromFn<F> {
     fn name(&self) -> &'static str {
-        R::NAME
+        self.0
     }
 
-    fn run(
-        &self,
-        term: Term,
-        ready: Ready,
-        _: &mut SharedScan,
-    ) -> BoxFuture<'static, anyhow::Result<()>> {
-        let reconciler = self.0(&term);
-        drive(term, ready, reconciler).boxed()
+    fn run(&self, term: Term, ready: Ready, scan: &mut SharedScan) -> Serving {
+        self.1(term, ready, scan)
     }
 }
 

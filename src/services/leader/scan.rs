@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 use super::reconcile::{Now, Reconciler, drive_from, subscribe};
-use super::{LeaderService, Ready, Term};
+use super::{LeaderService, Term};
 use crate::api::task::observed_state;
 use crate::api::types::Task;
 use crate::runtime::spawn_blocking;
@@ -67,28 +67,13 @@ pub(crate) fn load_alone<R: TaskLoader>(
 pub(crate) fn scanning_loop<R: TaskLoader>(
     new: impl Fn(&Term) -> R + Send + Sync + 'static,
 ) -> Arc<dyn LeaderService> {
-    Arc::new(ScanningLoop(new))
-}
-
-struct ScanningLoop<F>(F);
-
-impl<R: TaskLoader, F: Fn(&Term) -> R + Send + Sync> LeaderService for ScanningLoop<F> {
-    fn name(&self) -> &'static str {
-        R::NAME
-    }
-
-    fn run(
-        &self,
-        term: Term,
-        ready: Ready,
-        scan: &mut SharedScan,
-    ) -> BoxFuture<'static, anyhow::Result<()>> {
-        let reconciler = self.0(&term);
+    super::from_fn(R::NAME, move |term, ready, scan| {
+        let reconciler = new(&term);
         // The subscription precedes the scan's view, so that it misses no change.
         let events = subscribe(&term.store, &reconciler);
         let loading = scan.add(reconciler);
         drive_from(term, ready, events, loading).boxed()
-    }
+    })
 }
 
 /// The loads that wait for a scan.

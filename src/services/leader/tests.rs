@@ -33,12 +33,7 @@ impl LeaderService for FakeService {
     fn waits_for_earlier(&self) -> bool {
         self.behavior == Behavior::WaitsForEarlier
     }
-    fn run(
-        &self,
-        term: Term,
-        ready: Ready,
-        _: &mut SharedScan,
-    ) -> BoxFuture<'static, anyhow::Result<()>> {
+    fn run(&self, term: Term, ready: Ready, _: &mut SharedScan) -> Serving {
         let (name, behavior, journal) = (self.name, self.behavior, self.journal.clone());
         Box::pin(async move {
             journal.lock().push(format!("start {name}"));

@@ -5,7 +5,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
-use futures::future::BoxFuture;
 use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
@@ -17,7 +16,7 @@ use crate::api::task::{has_stopped, is_runnable};
 use crate::api::types::{Node, Task, Volume};
 use crate::services::leader::reconcile::{Now, Reconciler, drive, update_in_batches};
 use crate::services::leader::scan::SharedScan;
-use crate::services::leader::{LeaderService, Ready, Term};
+use crate::services::leader::{LeaderService, Ready, Serving, Term};
 use crate::services::model::csi::full_name;
 use crate::storage::{
     Action, AnyObject, By, Change, EventBatch, Interest, Query, ReadTx, Store, StoreError, Table,
@@ -38,12 +37,7 @@ impl LeaderService for VolumeService {
         Workers::NAME
     }
 
-    fn run(
-        &self,
-        term: Term,
-        ready: Ready,
-        _: &mut SharedScan,
-    ) -> BoxFuture<'static, anyhow::Result<()>> {
+    fn run(&self, term: Term, ready: Ready, _: &mut SharedScan) -> Serving {
         let workers = Workers {
             term: term.clone(),
             connector: self.0.clone(),

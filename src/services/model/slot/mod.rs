@@ -55,7 +55,8 @@
 //!    During `swarmctl node drain`, a serving task gets a successor first and stops by rule 7 or 8.
 //!    If that successor fails, as with an image that only the old node has, the task stops at once.
 //!    [`target`](super::rollout::target) chooses the spec of every new task. If that is an old spec
-//!    in a crash loop, the newest is prepared beside it.
+//!    in a crash loop, the newest is prepared beside it. After a node has rejected a task, its restart
+//!    prefers the replica's last node, which may be the only one with the image.
 //! 5. **A successor that is no longer needed is withdrawn.** If an operator rolls back while the new
 //!    image is being pulled, the old container never stops.
 //! 6. **A task waits for its service's dependencies.** This comes before the predecessor is stopped,
@@ -69,7 +70,7 @@
 //! 8. **With start-first, the predecessor stops once the successor has settled:** it has stayed
 //!    running for [`SETTLING_TIME`](super::tasks::lifecycle::SETTLING_TIME) on a node where it can
 //!    stay. An Engine briefly reports even an unhealthy container as running. A predecessor with the
-//!    last good spec is kept even if it has yet to start.
+//!    last good spec is [kept](Change::Keep) even if it has yet to start.
 //! 9. **A task starts once its [`predecessors`] have stopped,** so that a database never runs beside
 //!    an earlier one that is still writing. A release command also waits for the other commands of
 //!    its stack, because two migrations usually change the same database.

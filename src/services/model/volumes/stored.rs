@@ -5,20 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::copy::{DataCopy, Role, Since};
 use super::spec::{Policy, Replica};
 use crate::api::admin::LocalVolume;
-use crate::api::types::{Cluster, Service};
-use crate::services::model::cluster::DEFAULT_CLUSTER;
-use crate::storage::{By, Query, ReadTx, Source, StoreError, Tx};
+use crate::api::types::Service;
+use crate::services::model::cluster::default_cluster;
+use crate::storage::{Query, ReadTx, Source, StoreError, Tx};
 
 /// Maximum number of one service's copies in a record. The newest and the very first are kept.
 const COPIES_PER_SERVICE_MAX: usize = 8;
 
 /// Returns a service's policy under the stored cluster settings.
 pub(crate) fn policy(source: &impl Source, service: &Service) -> Result<Policy, StoreError> {
-    let mut clusters = source.find::<Cluster>(By::Name(DEFAULT_CLUSTER.to_owned()))?;
-    Ok(Policy::new(
-        service.spec(),
-        &clusters.pop().unwrap_or_default(),
-    ))
+    let cluster = default_cluster(source)?.unwrap_or_default();
+    Ok(Policy::new(service.spec(), &cluster))
 }
 
 /// Returns the record of a volume and slot, which has no copies if none is stored.

@@ -30,7 +30,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
-use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
@@ -49,7 +48,7 @@ use crate::runtime::sleep_until;
 use crate::services::controllers::keys::kek_rotation;
 use crate::services::leader::reconcile::drive;
 use crate::services::leader::scan::SharedScan;
-use crate::services::leader::{LeaderService, Ready, Term};
+use crate::services::leader::{LeaderService, Ready, Serving, Term};
 use crate::services::server::quota::RateLimiter;
 use crate::services::server::{MESSAGE_BYTES_MAX, store_status};
 use crate::storage::{Interest, RecvError, Store, StoreError, StoreObject, Table};
@@ -244,12 +243,7 @@ impl LeaderService for CaService {
         signing::NAME
     }
 
-    fn run(
-        &self,
-        term: Term,
-        ready: Ready,
-        _: &mut SharedScan,
-    ) -> BoxFuture<'static, anyhow::Result<()>> {
+    fn run(&self, term: Term, ready: Ready, _: &mut SharedScan) -> Serving {
         let service = self.clone();
         Box::pin(async move {
             let guard = SigningGuard::start(service)?;

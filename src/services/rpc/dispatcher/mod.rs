@@ -49,7 +49,6 @@ use std::time::Duration;
 use anyhow::bail;
 use arc_swap::ArcSwapOption;
 use futures::FutureExt as _;
-use futures::future::BoxFuture;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tonic::service::Routes;
@@ -57,7 +56,7 @@ use tonic::service::Routes;
 use crate::api::types::WeightedPeer;
 use crate::api::types::dispatcher_server::{Dispatcher as _, DispatcherServer};
 use crate::services::leader::scan::SharedScan;
-use crate::services::leader::{LeaderService, Ready, Term};
+use crate::services::leader::{LeaderService, Ready, Serving, Term};
 use crate::services::server::{MESSAGE_BYTES_MAX, streaming};
 use active::ActiveTerm;
 use counters::Counters;
@@ -232,12 +231,7 @@ impl LeaderService for Dispatcher {
         true
     }
 
-    fn run(
-        &self,
-        term: Term,
-        ready: Ready,
-        _: &mut SharedScan,
-    ) -> BoxFuture<'static, anyhow::Result<()>> {
+    fn run(&self, term: Term, ready: Ready, _: &mut SharedScan) -> Serving {
         self.clone().run_term(term, ready).boxed()
     }
 }

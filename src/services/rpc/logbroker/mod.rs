@@ -22,7 +22,6 @@ mod tests;
 use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
-use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
@@ -37,7 +36,7 @@ use crate::api::types::{
 };
 use crate::identity::Caller;
 use crate::services::leader::scan::SharedScan;
-use crate::services::leader::{LeaderService, Ready, Term};
+use crate::services::leader::{LeaderService, Ready, Serving, Term};
 use crate::services::server::{MESSAGE_BYTES_MAX, streaming};
 
 /// The `LogBroker` gRPC service for nodes and the `Logs` service for clients. Cheap to clone.
@@ -73,12 +72,7 @@ impl LeaderService for LogServices {
         "log-broker"
     }
 
-    fn run(
-        &self,
-        term: Term,
-        ready: Ready,
-        _: &mut SharedScan,
-    ) -> BoxFuture<'static, anyhow::Result<()>> {
+    fn run(&self, term: Term, ready: Ready, _: &mut SharedScan) -> Serving {
         let broker = self.broker.clone();
         Box::pin(async move {
             broker.store(Some(Broker::new(term.store, term.cancel.clone())));

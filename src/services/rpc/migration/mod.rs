@@ -12,7 +12,6 @@ mod requests;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use tokio::sync::{Mutex, MutexGuard};
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
@@ -34,7 +33,7 @@ use crate::runtime::blocking;
 use crate::services::controllers::retention;
 use crate::services::leader::reconcile::{read, update_in_batches};
 use crate::services::leader::scan::SharedScan;
-use crate::services::leader::{LeaderService, Ready, Term};
+use crate::services::leader::{LeaderService, Ready, Serving, Term};
 use crate::services::members::find_engine_manager;
 use crate::services::model::engine_key::{self, Replacement};
 use crate::services::model::workload::{Goal, Workload};
@@ -331,12 +330,7 @@ impl LeaderService for MigrationService {
         "migration"
     }
 
-    fn run(
-        &self,
-        term: Term,
-        ready: Ready,
-        _: &mut SharedScan,
-    ) -> BoxFuture<'static, anyhow::Result<()>> {
+    fn run(&self, term: Term, ready: Ready, _: &mut SharedScan) -> Serving {
         let service = self.clone();
         Box::pin(async move {
             let managers = term.store.view(|tx| tx.find(By::Role(NodeRole::Manager)))?;

@@ -4,10 +4,10 @@ use prost::Message as _;
 
 use crate::api::labels::{self, MAX_REPLICAS_LABEL};
 use crate::api::types::service_spec::Mode;
-use crate::api::types::{Annotations, Cluster, ServiceSpec};
-use crate::services::model::cluster::DEFAULT_CLUSTER;
+use crate::api::types::{Annotations, ServiceSpec};
+use crate::services::model::cluster::default_cluster;
 use crate::services::rpc::control::error::{ControlError, ControlResult};
-use crate::storage::{By, Tx};
+use crate::storage::Tx;
 
 /// The limit on job completions, as a multiple of the replica limit. A job retains all its
 /// completed tasks.
@@ -49,10 +49,9 @@ impl TaskTotals {
 /// Rejects a spec that exceeds a limit. A service that is already above it can be updated as long
 /// as it does not grow.
 pub(crate) fn check(tx: &Tx, spec: &ServiceSpec, old: Option<&ServiceSpec>) -> ControlResult<()> {
-    let clusters = tx.find::<Cluster>(By::Name(DEFAULT_CLUSTER.to_owned()))?;
+    let cluster = default_cluster(tx)?.unwrap_or_default();
     let unset = Annotations::default();
-    let settings = clusters.first().map_or(&unset, |c| c.spec().annotations());
-    let replicas_max = labels::number(settings, MAX_REPLICAS_LABEL);
+    let replicas_max = labels::number(cluster.spec().annotations(), MAX_REPLICAS_LABEL);
     // A replica limit below the default does not lower the completion and size limits.
     let base = replicas_max.max(labels::number(&unset, MAX_REPLICAS_LABEL));
     let completions_max = base.saturating_mul(COMPLETIONS_PER_REPLICA);
