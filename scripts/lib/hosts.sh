@@ -10,7 +10,7 @@ PATH="$(realpath "${CARGO_TARGET_DIR:-target}/${PROFILE:-debug}"):/usr/bin:/usr/
 work=$(mktemp -d -t swarm-hosts.XXXXXX)
 export SWARMD_CONFIG=/dev/null DOCKER_CONFIG="$work/cli"
 unset DOCKER_HOST DOCKER_CONTEXT http_proxy https_proxy HTTP_PROXY HTTPS_PROXY
-declare -A namespace
+declare -A namespace engine_pid
 
 cleanup() {
     local status=$?
@@ -56,14 +56,21 @@ add_namespace() {
     retry test -e "$work/$1.ready"
 }
 
+# start_engine HOST SOCKET
+start_engine() {
+    spawn "$1" dockerd --config-file "$work/daemon.json" --data-root "$work/$1" -H "unix://$2"
+    # shellcheck disable=SC2034 # For the scripts that source this file.
+    engine_pid[$1]=$!
+    retry on "$1" docker -H "unix://$2" version
+}
+
 # add_host HOST ADDRESS SOCKET: creates a host whose Engine has the image "busybox".
 add_host() {
     add_namespace "$1"
     on switch ip link add "$1" up master lan type veth peer name eth0 netns "${namespace[$1]}"
     on "$1" ip addr add "$2/24" dev eth0
     on "$1" ip link set eth0 up
-    spawn "$1" dockerd --config-file "$work/daemon.json" --data-root "$work/$1" -H "unix://$3"
-    retry on "$1" docker -H "unix://$3" version
+    start_engine "$1" "$3"
     tar -C "$work/image" -c . | on "$1" docker -H "unix://$3" import - busybox >/dev/null
 }
 
