@@ -50,12 +50,15 @@ deps-test:
 build: deps
 	$(CARGO) build --locked $(PROGRAMS:%=--bin %)
 
-# The demo needs no faster allocator, so it does not wait for jemalloc to compile.
+# The demo builds a part of what the tests need. There are no Rust examples, but asking for them makes
+# Cargo enable the features that the dev-dependencies add to other crates, such as tokio's test-util.
+DEMO_BUILD = $(CARGO) build $(DEV) $(PROGRAMS:%=--bin %) --bin demo --examples
+
 demo: deps
-	@test -e $(TARGET_DIR)/debug/examples/demo || \
+	@test -e $(TARGET_DIR)/debug/demo || \
 		echo "The first build takes about ten minutes on two cores. Later runs start at once."
-	$(CARGO) build --locked --no-default-features $(PROGRAMS:%=--bin %) --example demo
-	@$(TARGET_DIR)/debug/examples/demo
+	$(DEMO_BUILD)
+	@$(TARGET_DIR)/debug/demo
 
 check: deps
 	$(CARGO) check $(DEV) --all-targets
@@ -199,17 +202,23 @@ reference: deps
 book:
 	@scripts/book $(TARGET_DIR)/book
 
-# A clean build must finish in ten minutes, offline and with an unusable protoc. A second clone that
-# shares its target directory must compile only this package.
+# A clean build must finish in ten minutes, offline and with an unusable protoc. It must not compile
+# the dev-dependencies, and the tests must reuse its library. A second clone that shares its target
+# directory must compile only this package.
 check-build: deps
 	$(CARGO) fetch --locked --quiet
 	@set -e; work=$$(mktemp -d); trap 'rm -rf "$$work"' EXIT; \
 	printf '#!/bin/sh\necho libprotoc 0.0; exit 1\n' >"$$work/protoc"; chmod +x "$$work/protoc"; \
 	export PATH="$$work:$$PATH" CARGO_TARGET_DIR="$$work/target" CARGO_TERM_COLOR=never; \
 	offline=$$(unshare --net echo unshare --net 2>/dev/null || true); \
-	$$offline timeout --verbose 10m $(CARGO) build --locked --offline --quiet; \
+	$$offline timeout --verbose 10m $(DEMO_BUILD) --offline --quiet; \
+	expect_builds() { [ "$$(find "$$work/target" -name "lib$$2-*.rlib" | wc -l)" = $$1 ] || \
+		{ echo "expected $$1 builds of $$2"; exit 1; }; }; \
+	expect_builds 0 proptest; \
+	$(CARGO) test $(DEV) --quiet --no-run --test wire; \
+	expect_builds 1 swarm_manager; \
 	git clone --quiet . "$$work/clone"; cd "$$work/clone"; \
-	$(CARGO) build --locked 2>"$$work/log" || { cat "$$work/log"; exit 1; }; \
+	$(DEMO_BUILD) 2>"$$work/log" || { cat "$$work/log"; exit 1; }; \
 	! grep Compiling "$$work/log" | grep -v 'Compiling swarm-manager'
 
 release: deps

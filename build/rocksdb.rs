@@ -152,11 +152,8 @@ fn configure(root: &Path) -> cc::Build {
     }
     if env::var("OPT_LEVEL").is_ok_and(|level| level != "0") {
         build.opt_level(2);
-    } else if cfg!(feature = "failpoints") {
-        // The tests would otherwise spend much of their time in RocksDB.
-        build.opt_level(1);
     } else {
-        // This is the first build of a newcomer. Without optimization, and with less garbage
+        // The demo and the tests share this build. Without optimization, and with less garbage
         // collection in GCC, it takes little more than half as long.
         build.opt_level(0).flag("--param=ggc-min-heapsize=1048576");
     }

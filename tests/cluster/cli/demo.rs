@@ -1,8 +1,8 @@
 //! `make demo`.
 
 #[expect(dead_code, reason = "the test replaces `main`")]
-#[path = "../../../examples/demo.rs"]
-mod example;
+#[path = "../../../src/bin/demo.rs"]
+mod program;
 
 use crate::harness::{cleanup, free_port};
 use std::path::Path;
@@ -10,9 +10,9 @@ use std::path::Path;
 #[tokio::test]
 async fn demo_runs_to_its_end() {
     let programs = Path::new(env!("CARGO_BIN_EXE_swarmd")).parent().unwrap();
-    let mut demo = example::Demo::new(programs, cleanup::directory());
+    let mut demo = program::Demo::new(programs, cleanup::directory());
     let ports = std::array::from_fn(|_| free_port());
-    let report = example::story(&mut demo, ports).await.unwrap();
+    let report = program::story(&mut demo, ports).await.unwrap();
     assert!(report.contains("service/web@"), "{report}");
     assert!(!report.contains("swarmmanager.history"), "{report}");
     for line in report.lines() {

@@ -115,9 +115,8 @@ async fn main() -> Result<()> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut hangup = signal(SignalKind::hangup())?;
-    // Cargo puts examples in a subdirectory of the programs.
-    let example = std::env::current_exe()?;
-    let programs = example.ancestors().nth(2).context("cannot find swarmd")?;
+    let this_program = std::env::current_exe()?;
+    let programs = this_program.parent().context("cannot find swarmd")?;
     let mut demo = Demo::new(programs, TempDir::with_prefix("swarm-demo.")?);
     let ports = free_ports()?;
     tokio::select! {
