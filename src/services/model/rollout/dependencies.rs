@@ -19,7 +19,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use prost_types::Timestamp;
 
-use super::policy::is_paused;
+use super::policy::{has_unfinished_update, is_paused};
 use crate::api::labels::AFTER_LABEL;
 use crate::api::release::{command, is_attempt};
 use crate::api::stack;
@@ -228,6 +228,16 @@ fn awaited(
                 State::NotReady
             }
         };
+        if awaited.changes_in.is_none() && may_make_room(service, &dependency) {
+            let id = By::ServiceId(dependency.id.clone());
+            let lacks_node = |it: &Task| {
+                task::is_runnable(it) && !task::is_placed(it) && !it.status().err.is_empty()
+            };
+            if source.any::<Task>(id, |it| Ok(lacks_node(&it)))? {
+                continue;
+            }
+            awaited.changes_in = Some(RECHECK_INTERVAL);
+        }
         if awaited.changes_in != Some(Duration::ZERO)
             && why_ignored(source, service, dependency, &mut awaited.watched)?.is_none()
         {
@@ -235,6 +245,20 @@ fn awaited(
         }
     }
     Ok(None)
+}
+
+/// Returns true if the service's update gives up a port or a reservation that its dependency asks
+/// for. If the dependency then finds no node, each would wait for the other, so the update goes first.
+fn may_make_room(service: &Service, dependency: &Service) -> bool {
+    let specs = [service.previous_spec(), service.spec(), dependency.spec()];
+    let [old, new, wanted] = specs.map(|it| it.task().resources().reservations());
+    let [old_ports, new_ports, wanted_ports] =
+        specs.map(|it| BTreeSet::from_iter(it.endpoint().ports.iter().map(|it| it.published_port)));
+    has_unfinished_update(service)
+        && ((wanted.nano_cpus > 0 && new.nano_cpus < old.nano_cpus)
+            || (wanted.memory_bytes > 0 && new.memory_bytes < old.memory_bytes)
+            || (!wanted.generic.is_empty() && new.generic != old.generic)
+            || !(&old_ports - &new_ports).is_disjoint(&wanted_ports))
 }
 
 /// Returns the dependencies of a service that have no effect.

@@ -13,6 +13,7 @@ use super::facts::{
     COMMIT_TIME_MAX, Facts, Index, Slot, has_ended, is_active, is_serving, is_to_run, is_wanted,
 };
 use super::networks::may_have_lost_port;
+use super::replacements::loses_mount;
 use super::slots::restart_delay;
 use crate::api::labels::AFTER_LABEL;
 use crate::api::release::is_attempt;
@@ -86,7 +87,10 @@ impl Order {
             .is_none_or(|limit| age < limit)
         {
             for name in dependencies(service, facts) {
-                if !is_ready(name, facts, hosts) && !stops_after(name, task, facts) {
+                if !is_ready(name, facts, hosts)
+                    && !stops_after(name, task, facts)
+                    && !needs_room_of(name, service, facts)
+                {
                     let detail = format!("{} starts before {name}", task_name(task));
                     trace.violate(Rule::StartsInOrder, detail);
                 }
@@ -106,7 +110,10 @@ impl Order {
             Some(("update", _)) if was_only_server && !may_have_lost_port(task, facts) => {
                 for new in slot.iter().filter(|it| is_wanted(it) && !is_to_run(it)) {
                     for name in dependencies(service, facts) {
-                        if self.served_at.get(name) < Some(&facts.created(new)) {
+                        if self.served_at.get(name) < Some(&facts.created(new))
+                            && !needs_room_of(name, service, facts)
+                            && !loses_mount(task, new.spec())
+                        {
                             let detail = format!("{} stops without {name}", task_name(task));
                             trace.violate(Rule::StartsInOrder, detail);
                         }
@@ -246,4 +253,17 @@ fn is_ready(name: &str, facts: &Facts, hosts: &Hosts) -> bool {
             && healthy_at.is_some_and(|at| at.elapsed() >= SETTLING_TIME)
             && healthy_at > facts.cold_start_at
     })
+}
+
+/// Returns true if a dependency has no node, while an update changes what the service holds.
+fn needs_room_of(name: &str, service: &Service, facts: &Facts) -> bool {
+    let (old, new) = (service.previous_spec(), service.spec());
+    let mut tasks = facts
+        .services
+        .get(name)
+        .into_iter()
+        .flat_map(|it| facts.tasks_of(it));
+    service.previous_spec.is_some()
+        && (old.endpoint != new.endpoint || old.task().resources != new.task().resources)
+        && tasks.any(|it| is_wanted(it) && it.status().state() == TaskState::Pending)
 }
