@@ -4,9 +4,9 @@
 //! of its tasks has passed, no outdated task is left on an active node, and the slots that have
 //! only failed are within the failure ratio.
 //!
-//! A spec that is healthy in every slot is also good once the next release arrives, even within its
-//! monitor period. If release 2 has upgraded a database and release 3 is mistyped, the rollback must
-//! not start release 1.
+//! A spec that has served, and has not failed, is also good once the next release arrives, even
+//! within its monitor period. If release 2 has upgraded a database and release 3 is mistyped, the
+//! rollback must not start release 1. One replica is enough to have upgraded the data.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ pub(crate) struct Evidence {
     pub proof: Proof,
     /// Whether every slot runs a task of the spec that has passed and no other, or has succeeded.
     pub is_complete: bool,
-    /// Whether every slot runs a settled task of the spec, and none has failed with it.
+    /// Whether a task of the spec has settled, and none has failed.
     pub is_healthy: bool,
     /// Whether the last task of every slot has succeeded with the spec.
     pub has_succeeded: bool,
@@ -46,7 +46,6 @@ struct Slot {
     has_succeeded: bool,
     /// Whether a task that has passed is still running.
     is_serving: bool,
-    has_settled: bool,
     has_outdated_task: bool,
 }
 
@@ -61,7 +60,7 @@ impl Evidence {
         let tasks = source.find::<Task>(By::ServiceId(service.id.clone()))?;
         let was_tried = tasks.iter().any(|task| has_tried_later_spec(service, task));
         let (mut slots, mut waits) = (Vec::new(), Vec::new());
-        let mut runs_outdated_task = false;
+        let (mut runs_outdated_task, mut has_settled) = (false, false);
         for tasks in group_by(tasks, |task| SlotKey::of(task, service)).into_values() {
             let Some(last) = task::last_in_slot(&tasks) else {
                 continue;
@@ -86,10 +85,11 @@ impl Evidence {
                 if task::is_runnable(task) && task::observed_state(task) == RUNNING {
                     let run = known_run(task, node, now);
                     let wait = policy.monitor.saturating_sub(run);
-                    slot.has_settled |= run >= SETTLING_TIME;
+                    has_settled |= run >= SETTLING_TIME;
                     slot.is_serving |= wait.is_zero();
                     waits.push(wait);
                 }
+                has_settled |= TaskFacts::longest_run(task) >= SETTLING_TIME;
                 slot.has_succeeded |= task.id == last.id && has_succeeded(task);
                 slot.has_passed |= slot.is_serving
                     || has_succeeded(task)
@@ -117,10 +117,7 @@ impl Evidence {
                 Proof::Untried
             },
             is_complete,
-            is_healthy: is_full
-                && slots
-                    .iter()
-                    .all(|slot| slot.has_settled && !slot.has_failed),
+            is_healthy: has_settled && slots.iter().all(|slot| !slot.has_failed),
             has_succeeded: is_complete && slots.iter().all(|slot| slot.has_succeeded),
             changes_in: waits.into_iter().filter(|wait| !wait.is_zero()).min(),
         })

@@ -186,7 +186,7 @@ fn lacks_address(service: &str, _: &Story, _: &Timeline, ours: &Timeline) -> boo
 }
 
 /// Returns true if the service was rolled back, and one of its updates had been superseded before it
-/// served in every slot. Docker returns to that update, which is only by luck the better release.
+/// served. Docker returns to that update, which is only by luck the better release.
 fn skips_unproven_release(service: &str, _: &Story, _: &Timeline, ours: &Timeline) -> bool {
     let events = |kind| Vec::from_iter(ours.events(kind).filter(|it| service_of(it) == service));
     let [requests, states, starts, ups] =
@@ -202,7 +202,7 @@ fn skips_unproven_release(service: &str, _: &Story, _: &Timeline, ours: &Timelin
         let rollback = states
             .iter()
             .find(|it| it.at >= superseded_at && it.details[1].starts_with("rollback"));
-        rollback.is_some_and(|it| settled.count() < it.details[0].parse::<usize>().unwrap_or(1))
+        rollback.is_some() && settled.count() == 0
     })
 }
 

@@ -19,7 +19,7 @@ use crate::api::stack::set_stopped;
 use crate::api::task::is_job;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, ServiceSpec, Task, TaskState};
-use crate::services::model::facts::reason_of;
+use crate::services::model::facts::{TaskFacts, reason_of};
 use crate::services::testutil::is_stopped;
 use crate::storage::{Action, AnyObject, EventBatch};
 
@@ -35,7 +35,7 @@ pub(crate) struct Releases {
     tried: BTreeSet<Release>,
     /// The releases that the managers may take for good: the first of a service, and those that
     /// were never tried, completed with nothing left to run, were chosen by a manual rollback, or
-    /// were serving in every slot when the next release came.
+    /// had served when the next release came.
     /// A bad image gets here in no other way, since none of its containers keeps running.
     accepted: BTreeSet<Release>,
     /// The time of the last change to a service or its tasks, by service ID.
@@ -100,11 +100,14 @@ impl Releases {
 
     fn judge_rollback(&mut self, old: &Service, new: &Service, facts: &Facts, trace: &mut Trace) {
         let has_new_spec = old.spec != new.spec;
-        let serving = facts
-            .tasks_of(old)
-            .filter(|it| is_serving(it) && is_current(it, old));
-        let is_healthy = old.spec().task != new.spec().task
-            && serving.count() as u64 >= replicas(old).unwrap_or(1).max(1);
+        let has_served = |it: &Task| {
+            is_current(it, old)
+                && (is_serving(it)
+                    || (TaskFacts::failures(it).is_none()
+                        && it.status().state() != TaskState::Failed
+                        && !TaskFacts::longest_run(it).is_zero()))
+        };
+        let is_healthy = old.spec().task != new.spec().task && facts.tasks_of(old).any(has_served);
         if has_new_spec && (is_healthy || !self.tried.contains(&release(old))) {
             self.accepted.insert(release(old));
         }
