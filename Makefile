@@ -145,7 +145,8 @@ ENGINE_BENCH = SWARM_TEST_REQUIRE_ALL=1 SWARM_TEST_ON_DISK=1 \
 WORKLOADS = "writes --managers 1 --callers 64 --count 20000" "failover --runs 3" \
 	"failover --runs 3 --event stop" "failover --runs 3 --event restart" \
 	"orchestrate --work create --nodes 100 --tasks 5000" \
-	"orchestrate --work create --nodes 1000 --tasks 20000"
+	"orchestrate --work create --nodes 1000 --tasks 20000" \
+	"orchestrate --work restart --tasks 3000" "orchestrate --work restart,restart-configs"
 
 # Runs a command with the Engine of Debian sid (28 or newer), or of SWARM_COMPAT_SUITE, first on PATH.
 WITH_NEWEST_ENGINE = PATH=$$PATH:/usr/sbin SWARM_COMPAT_SUITE=$${SWARM_COMPAT_SUITE:-sid} \

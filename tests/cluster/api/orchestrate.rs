@@ -33,7 +33,7 @@ fn run_benchmark(args: &str) -> serde_json::Value {
 #[test]
 fn services_converge_on_simulated_nodes() {
     let report = run_benchmark(
-        "orchestrate --scale 0.01 --nodes 3 --work lifecycle,step,overlay,mix,config-list",
+        "orchestrate --scale 0.01 --nodes 3 --work lifecycle,step,overlay,mix,restart,config-list",
     );
     let rows = report["rows"].as_array().unwrap();
     let steps: Vec<_> = rows.iter().map(|row| &row["work"]).collect();
@@ -46,6 +46,10 @@ fn services_converge_on_simulated_nodes() {
             "one of 2 steps of an update",
             "100 replicas on 3 nodes, on an overlay",
             "20 services with overlays, ports and secrets",
+            "300 tasks on 3 nodes",
+            "first write after a restart with 300 tasks",
+            "restarted manager schedules",
+            "first write after a restart with 2 MB of configs",
             "config ls with 2 MB of configs"
         ]
     );

@@ -49,6 +49,10 @@ enum Workload {
     Million,
     /// Kill the leader of three managers, then schedule a task: 100,000 tasks on 1,000 nodes
     NewLeader,
+    /// Kill and restart the only manager, then schedule a task: 30,000 tasks on 100 nodes
+    Restart,
+    /// Kill and restart the only manager, which has 500 MB of configs
+    RestartConfigs,
     /// `swarmctl config ls` with 100 MB of configs
     ConfigList,
     /// Time from a ready dependency to the start of its dependent, while 1,000 services wait
@@ -58,12 +62,12 @@ enum Workload {
 impl Workload {
     fn default_tasks(self) -> u64 {
         match self {
-            Self::Crowd | Self::ConfigList => 0,
+            Self::Crowd | Self::ConfigList | Self::RestartConfigs => 0,
             Self::Step => 50,
             Self::After => 1_000,
             Self::Mix | Self::Services => 5_000,
             Self::Create | Self::Lifecycle | Self::Overlay => 10_000,
-            Self::Wide => 30_000,
+            Self::Wide | Self::Restart => 30_000,
             Self::NewLeader => 100_000,
             Self::Million => 1_000_000,
         }
@@ -148,6 +152,8 @@ async fn measure(workload: Workload, args: &OrchestrateArgs) -> anyhow::Result<V
         Workload::Crowd => run.idle_then_restart(args.idle).await?,
         Workload::Million => run.create_large_services().await?,
         Workload::NewLeader => run.new_leader().await?,
+        Workload::Restart => run.restart_with_tasks().await?,
+        Workload::RestartConfigs => run.restart_with_configs(scaled(500)).await?,
         Workload::ConfigList => {
             args.cluster.require_swarmd()?;
             let swarmctl = args

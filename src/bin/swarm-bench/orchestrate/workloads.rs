@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _};
 
 use super::measurement::{Measurement, Stopwatch};
-use crate::requests::{fill_with_configs, probe_write};
+use crate::requests::{create_config, fill_with_configs};
 use crate::services::{self, STACK_REPLICAS, Stack, bare_container, overlay_spec, service_spec};
 use crate::testbed::Testbed;
 use crate::timing::percentiles;
@@ -203,11 +203,7 @@ impl Run {
         let killed_at = SystemTime::now();
         testbed.cluster.managers[testbed.leader_position].kill();
         testbed.connect_to_leader(managers - 1).await?;
-        let spec = || service_spec(1, bare_container(), None);
-        let service_id = testbed
-            .wait(async || services::create_service(&testbed.control, spec()).await)
-            .await?;
-        self.wait_assigned(service_id).await?;
+        self.schedule_task().await?;
         let work = format!("new leader schedules, with {} tasks", self.tasks);
         self.record(&stopwatch, work).await?;
 
@@ -226,17 +222,42 @@ impl Run {
         Ok(())
     }
 
+    /// Measures the time from killing the only manager until it acknowledges a write, and until a
+    /// new service's task is assigned to a node.
+    pub async fn restart_with_tasks(&mut self) -> Result<()> {
+        self.create_large_services().await?;
+        let stopwatch = self.restart(&format!("{} tasks", self.tasks)).await?;
+        self.schedule_task().await?;
+        let work = "restarted manager schedules".to_owned();
+        self.record(&stopwatch, work).await
+    }
+
+    /// Measures a restart with `total_mb` of configs.
+    pub async fn restart_with_configs(&mut self, total_mb: u64) -> Result<()> {
+        self.tasks = 0;
+        fill_with_configs(&mut self.testbed.control, total_mb * 1_000_000).await?;
+        self.restart(&format!("{total_mb} MB of configs")).await?;
+        Ok(())
+    }
+
+    /// Kills and starts the manager, and records the time until it acknowledges a write. `state`
+    /// describes the contents of its store. Returns the stopwatch, which runs from the kill.
+    async fn restart(&mut self, state: &str) -> Result<Stopwatch> {
+        let stopwatch = Stopwatch::start(&self.testbed).await?;
+        self.testbed.restart_leader().await?;
+        let mut control = self.testbed.control.clone();
+        let write = async || Ok(create_config(&mut control, vec![0]).await?);
+        self.testbed.wait(write).await?;
+        let work = format!("first write after a restart with {state}");
+        self.record(&stopwatch, work).await?;
+        Ok(stopwatch)
+    }
+
     /// Measures `swarmctl config ls` with `total_mb` of configs.
     pub async fn list_configs(&mut self, swarmctl: &Path, total_mb: u64) -> Result<()> {
-        self.tasks = 0;
-        let testbed = &mut self.testbed;
-        fill_with_configs(&mut testbed.control, total_mb * 1_000_000).await?;
         // Without a restart, listing could reuse memory that the writes freed, hiding its cost.
-        testbed.restart_leader().await?;
-        testbed
-            .wait(async || probe_write(&mut testbed.control.clone()).await)
-            .await?;
-
+        self.restart_with_configs(total_mb).await?;
+        let testbed = &self.testbed;
         let stopwatch = Stopwatch::start(testbed).await?;
         let output = tokio::process::Command::new(swarmctl)
             .env("SWARM_SOCKET", &testbed.leader().control_socket)
@@ -379,8 +400,11 @@ impl Run {
         self.testbed.wait(check).await
     }
 
-    /// Waits until a task of the service has a node.
-    async fn wait_assigned(&self, service_id: String) -> Result<()> {
+    /// Creates a service with one task, and waits until that task has a node.
+    async fn schedule_task(&self) -> Result<()> {
+        let spec = || service_spec(1, bare_container(), None);
+        let create = async || services::create_service(&self.testbed.control, spec()).await;
+        let service_id = self.testbed.wait(create).await?;
         let request = ListTasksRequest {
             filters: Some(list_tasks_request::Filters {
                 service_ids: vec![service_id],
