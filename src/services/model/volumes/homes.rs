@@ -95,6 +95,23 @@ struct User {
     reported: Option<String>,
 }
 
+/// The replicas that one search for neighbors has expanded, by service name and slot. Without it, a
+/// neighbor that shares 16 volumes would have all their names expanded 16 times.
+#[derive(Default)]
+struct Expansions<'a>(HashMap<(&'a str, u64), Option<Replica>>);
+
+impl<'a> Expansions<'a> {
+    /// Returns a service's replica in a slot, if that replica writes to the volume.
+    fn writer(&mut self, owner: Option<&'a Owner>, slot: u64, volume: &str) -> Option<&Replica> {
+        let service = owner?.service.as_deref()?;
+        let entry = self
+            .0
+            .entry((service.spec().annotations().name.as_str(), slot));
+        let replica = entry.or_insert_with(|| Replica::of_service(service, slot));
+        replica.as_ref().filter(|replica| replica.writes(volume))
+    }
+}
+
 /// The data that a running task has left on another node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct LeftData {
@@ -717,11 +734,11 @@ impl Homes {
     /// Returns the uses of a replica's volumes by other services. The only replica of a service
     /// also gets those of its service in other slots.
     fn neighbors(&self, facts: &Facts<'_>) -> Vec<Neighbor> {
-        let mut neighbors = Vec::new();
+        let (mut neighbors, mut expansions) = (Vec::new(), Expansions::default());
         for volume in facts.replica.volumes() {
             for service in self.services_using(volume) {
                 if service != facts.replica.service || facts.policy.is_single() {
-                    neighbors.extend(self.uses_by(service, volume, facts));
+                    neighbors.extend(self.uses_by(service, volume, facts, &mut expansions));
                 }
             }
         }
@@ -743,7 +760,13 @@ impl Homes {
     }
 
     /// Returns one service's uses of a volume, in those of its slots that run or would run first.
-    fn uses_by(&self, service: &str, volume: &str, facts: &Facts<'_>) -> Vec<Neighbor> {
+    fn uses_by<'a>(
+        &'a self,
+        service: &str,
+        volume: &str,
+        facts: &Facts<'_>,
+        expansions: &mut Expansions<'a>,
+    ) -> Vec<Neighbor> {
         let owner = self.services.get(service);
         if owner.is_some_and(|it| {
             it.policy.affinity() == Affinity::None || it.policy.scale == Scale::Global
@@ -778,13 +801,8 @@ impl Homes {
             },
             data,
         };
-        // Returns `None` if the service does not write to the volume in that slot.
-        let writer_in = |slot| {
-            let replica = Replica::of_service(owner?.service.as_deref()?, slot)?;
-            replica.writes(volume).then_some(replica)
-        };
         let is_stateful =
-            |replica: Replica| owner.is_some_and(|it| replica.is_stateful(&it.policy));
+            |replica: &Replica| owner.is_some_and(|it| replica.is_stateful(&it.policy));
         if copies.is_empty() {
             let slot = entries.first().map_or(1, |(key, _)| key.slot);
             // A held service gets its first home only after a release command, which chooses it.
@@ -792,12 +810,15 @@ impl Homes {
                 && owner
                     .and_then(|it| it.service.as_deref())
                     .is_some_and(|it| Workload::of(it).hold.is_some());
-            let is_pending =
-                replicas > 0 && !follows_command && writer_in(slot).is_some_and(is_stateful);
+            let is_pending = replicas > 0
+                && !follows_command
+                && expansions
+                    .writer(owner, slot, volume)
+                    .is_some_and(is_stateful);
             return Vec::from_iter(is_pending.then(|| neighbor("", NeighborData::Pending)));
         }
         let uses = copies.into_iter().map(|(slot, copy)| {
-            let writer = writer_in(slot);
+            let writer = expansions.writer(owner, slot, volume);
             let is_current = writer.is_some();
             let is_unbound = copy.is_hint()
                 && (service == facts.replica.service || !writer.is_some_and(is_stateful));
@@ -831,15 +852,13 @@ impl Homes {
         facts: &Facts<'_>,
     ) -> Vec<(&Key, &Entry)> {
         let key = |slot| Key::new(volume, service, slot);
-        let all = self.entries.range(key(0)..=key(u64::MAX));
-        if facts.policy.is_single() || facts.policy.scale == Scale::Job {
-            return all.take(FOLLOWED_SLOTS_MAX).collect();
-        }
+        let is_sole = |policy: &Policy| policy.is_single() || policy.scale == Scale::Job;
         let has_one_writer = self
             .services
             .get(service)
-            .is_none_or(|it| it.policy.is_single() || it.policy.scale == Scale::Job);
-        if has_one_writer && !facts.replica.writes(volume) {
+            .is_none_or(|it| is_sole(&it.policy));
+        if is_sole(facts.policy) || (has_one_writer && !facts.replica.writes(volume)) {
+            let all = self.entries.range(key(0)..=key(u64::MAX));
             return all.take(FOLLOWED_SLOTS_MAX).collect();
         }
         Vec::from_iter(self.entries.get_key_value(&key(facts.replica.slot)))
@@ -949,5 +968,39 @@ impl Homes {
         entries
             .chain(stale_pins.into_iter().cloned().map(Chore::DropPin))
             .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::types::service_spec::Mode;
+    use crate::api::types::task_spec::Runtime;
+    use crate::api::types::{ContainerSpec, Mount, ReplicatedService, mount};
+    use crate::services::model::volumes::spec::EXPANDED_REPLICAS;
+
+    /// Each pass of the scheduler decides for all pending tasks, so this cost delays every stack.
+    #[test]
+    fn decision_expands_each_neighbor_once() {
+        let volume = |number: u8| Mount {
+            r#type: mount::Type::Volume as i32,
+            source: format!("data{number}"),
+            ..Default::default()
+        };
+        let (mut homes, mut service) = (Homes::default(), Service::default());
+        for name in ["a", "b", "c", "d"] {
+            let spec = service.spec.get_or_insert_default();
+            spec.annotations.get_or_insert_default().name = name.to_owned();
+            spec.mode = Some(Mode::Replicated(ReplicatedService { replicas: 2 }));
+            spec.task.get_or_insert_default().runtime = Some(Runtime::Container(ContainerSpec {
+                mounts: (0..16).map(volume).collect(),
+                ..Default::default()
+            }));
+            homes.observe_service(&service);
+        }
+        let replica = Replica::of_service(&service, 2).unwrap();
+        EXPANDED_REPLICAS.set(0);
+        assert_eq!(homes.decide_for(&replica), Decision::ANYWHERE);
+        assert_eq!(EXPANDED_REPLICAS.get(), 3);
     }
 }

@@ -18,6 +18,12 @@ const VOLUMES_PER_TASK_MAX: usize = 16;
 /// A volume's name is the name of a directory on its node.
 const NAME_BYTES_MAX: usize = 255;
 
+#[cfg(test)]
+thread_local! {
+    /// The number of replicas whose volume names this thread has expanded.
+    pub(super) static EXPANDED_REPLICAS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
+
 /// The strength of the tie between a task and the node that holds its volumes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, strum_macros::EnumString)]
 #[strum(serialize_all = "lowercase")]
@@ -150,6 +156,8 @@ impl Replica {
         if mounts.is_empty() {
             return None;
         }
+        #[cfg(test)]
+        EXPANDED_REPLICAS.set(EXPANDED_REPLICAS.get() + 1);
         mounts.sort_by_key(|mount| mount.readonly);
         mounts.truncate(VOLUMES_PER_TASK_MAX);
         let names = expand(&mounts, service_id, service, slot);
@@ -324,6 +332,9 @@ fn expand(
     // The usual names need no parser. Any other action leaves braces, which no valid name has.
     let task_slot = slot.to_string();
     let substituted = Vec::from_iter(sources.clone().map(|source| {
+        if is_valid_name(source) {
+            return Some(source.clone());
+        }
         let name = source.replace("{{.Task.Slot}}", &task_slot);
         Some(name).filter(|name| is_valid_name(name))
     }));
