@@ -38,7 +38,7 @@ use crate::services::controllers::keys::network;
 use crate::services::members;
 use crate::services::model::drain::{self, DrainMode};
 use crate::services::model::node_limits::truncate_description;
-use crate::storage::{By, ReadTx, Source as _, StoreError, Tx};
+use crate::storage::{By, ReadTx, Source as _, Tx};
 use orphans::OrphanOutcome;
 use removed::Removal;
 
