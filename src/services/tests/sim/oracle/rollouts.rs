@@ -9,9 +9,11 @@ use super::backlog::{Backlog, PROMPTLY};
 use super::facts::{
     Facts, Revision, has_platform, is_current, is_open, is_serving, is_wanted, replicas, share_slot,
 };
+use crate::api::labels::UPDATE_DEADLINE_LABEL;
 use crate::api::task::is_job;
 use crate::api::time;
 use crate::api::types::node_spec::Availability;
+use crate::api::types::update_config::FailureAction;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, Task, TaskState};
 use crate::services::model::facts::reason_of;
@@ -72,13 +74,24 @@ impl Rollouts {
             _ => service.spec().rollback(),
         };
         let monitor = time::to_std_or_zero(config.monitor.as_ref());
+        let continues = config.failure_action() == FailureAction::Continue;
+        let tolerates_failure = continues || config.max_failure_ratio > 0.0;
+        // A slot that missed the deadline has failed, even if its task has started since.
+        let has_deadline = service
+            .spec()
+            .annotations()
+            .labels
+            .contains_key(UPDATE_DEADLINE_LABEL);
+        if continues && has_deadline && service.update_status().message.contains(" failed") {
+            return;
+        }
         for task in facts.tasks.values() {
             if task.service_id != service.id || !is_wanted(task) || may_skip(task, service, facts) {
                 continue;
             }
             // The failure ratio is judged with the pace of the update.
             let has_failed = |other: &Arc<Task>| is_current(other, service) && !is_serving(other);
-            if config.max_failure_ratio > 0.0 && facts.slot_of(task).iter().any(has_failed) {
+            if tolerates_failure && facts.slot_of(task).iter().any(has_failed) {
                 continue;
             }
             let has_passed = |(other, run): &(Arc<Task>, Duration)| {
