@@ -7,6 +7,7 @@
 //! spec, the next crash or reboot would take the service down after all. So they are restarted with
 //! their own spec, until a task of a later one has been ready or its release command has succeeded.
 //! From then on the new release may have changed its data in a way that the old one cannot read.
+//! With a disruption budget, only the tasks of the same slot count.
 //!
 //! The secrets, configs and registry credentials of the last good spec still exist, since
 //! they are kept for a rollback. Its ingress ports are kept only while the new spec is held, and
@@ -23,14 +24,14 @@ use super::revoked::{removed_network, revoked_secret};
 use super::{records, status, stored};
 use crate::api::admin::stored_rollout::Proof;
 use crate::api::network::{attachments, is_ingress_port};
-use crate::api::task;
 use crate::api::types::{EndpointSpec, Node, Service, Task};
-use crate::services::model::drain;
+use crate::api::{release, task};
 use crate::services::model::facts::{Origin, Succession, TaskFacts, was_evicted};
 use crate::services::model::tasks::eligibility::is_eligible;
 use crate::services::model::tasks::lifecycle::{SlotKey, TaskFactory};
 use crate::services::model::volumes::spec::gives_up_data;
 use crate::services::model::workload::{Goal, Workload};
+use crate::services::model::{budget, drain};
 use crate::storage::{Source, StoreError, StoreObject as _};
 
 /// Returns true if an update must replace the task. `node` is the task's node, if known.
@@ -157,7 +158,7 @@ fn last_good_for(
     let (last_good, was_replaced) = match occasion {
         // The task with that spec may have been deleted, but its successors tell of it.
         Occasion::Vacancy(slot) => (
-            last_good(source, service, slot)?,
+            last_good(source, service, old, slot)?,
             Succession::of(old).is_some() || Workload::of(service).hold.is_some(),
         ),
         // Once the update has ended, its constraints would evict the new task too.
@@ -165,13 +166,13 @@ fn last_good_for(
             return Ok(None);
         }
         Occasion::Restart(_, slot) => (
-            last_good(source, service, slot)?,
+            last_good(source, service, old, slot)?,
             gives_up(service, old, slot),
         ),
         // While an update is paused, a drain does not wait for a spec that no node could prepare.
         Occasion::Successor(_) if blocks_replacement(service) && drain::spares(source, old)? => {
             let slot = SlotKey::of(old, service).tasks(source)?;
-            (last_good(source, service, &slot)?, false)
+            (last_good(source, service, old, &slot)?, false)
         }
         Occasion::Successor(_) => return Ok(None),
     };
@@ -202,22 +203,37 @@ fn gives_up(service: &Service, ended: &Task, slot: &[Arc<Task>]) -> bool {
 fn last_good(
     source: &impl Source,
     service: &Service,
+    old: &Task,
     slot: &[Arc<Task>],
 ) -> Result<Option<Service>, StoreError> {
     let Some(previous) = &service.previous_spec else {
         return Ok(None);
+    };
+    let is_untried = || -> Result<bool, StoreError> {
+        let proof = stored::proof(source, service)?;
+        Ok(proof == Proof::Untried || (proof == Proof::Tried && awaits_turn(service, old)))
     };
     // The proof is stored a moment after a task has become ready, so the slot may know better.
     if previous.endpoint().mode != published_endpoint(service).mode
         || (Workload::of(service).hold.is_none()
             && gives_up_data(previous.task(), service.spec().task()))
         || slot.iter().any(|task| has_tried_later_spec(service, task))
-        || stored::proof(source, service)? != Proof::Untried
+        || !is_untried()?
         || records::previous_hold(source, service)?.is_some()
     {
         return Ok(None);
     }
     Ok(Some(with_previous_spec(service)))
+}
+
+/// Returns true if `old` is a member of a clustered service that the update has not reached. If a bad
+/// release has cost one etcd member, the reboot of a second must not give that release to it too.
+/// After a stop or a release command, however, the data of all members may have been converted.
+fn awaits_turn(service: &Service, old: &Task) -> bool {
+    budget::limit(service).is_some()
+        && release::command(service.spec()).is_none()
+        && !TaskFacts::is_suspended(old)
+        && has_template(&with_previous_spec(service), old)
 }
 
 fn with_previous_spec(service: &Service) -> Service {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use crate::api::task::{self, RUNNING};
 use crate::api::time::timestamp_nanos;
-use crate::api::types::{Service, Task};
+use crate::api::types::{Node, Service, Task};
 use crate::services::model::facts::TaskFacts;
 use crate::services::model::rollout::is_outdated;
 use crate::services::model::rollout::policy::{self, Policy};
@@ -183,6 +183,15 @@ impl Survey {
 }
 
 fn priority(view: &ReadTx, tasks: &[Arc<Task>], key: &SlotKey) -> Result<Priority, StoreError> {
+    // A replica that waits for the down node with its data must not hold up the others.
+    let mut placed = tasks.iter().filter(|task| task::is_placed(task));
+    if let (Some(only), None) = (placed.next(), placed.next())
+        && view
+            .get::<Node>(&only.node_id)?
+            .is_some_and(|it| task::is_down(&it))
+    {
+        return Ok(Priority::Unplaced);
+    }
     Ok(match tasks {
         [_, _, ..] => Priority::Started,
         [only] if task::observed_state(only) == RUNNING => Priority::Running,

@@ -6,6 +6,7 @@ use super::super::host::task_name;
 use super::super::{Hosts, Rule, Trace, process_of};
 use super::facts::{Facts, is_serving, is_wanted};
 use super::replacements::loses_mount;
+use crate::api::labels::MAX_UNAVAILABLE_LABEL;
 use crate::api::release::is_attempt;
 use crate::api::time;
 use crate::api::types::Task;
@@ -25,9 +26,15 @@ pub(super) fn judge_creation(task: &Task, facts: &Facts, hosts: &Hosts, trace: &
     }
     // While a spec is held, each slot keeps the one that it had.
     let is_held = facts.service_of(task).is_some_and(is_held);
+    // So does each member of a clustered service, until the update reaches it.
+    let has_budget = task
+        .service_annotations()
+        .labels
+        .contains_key(MAX_UNAVAILABLE_LABEL);
     let is_noted = |other: &Task| {
         let applied_at = other.status().applied_at.unwrap_or_default();
         !is_held
+            && !has_budget
             && image(other) != image(task)
             && facts.term_length() > NOTED_AFTER
             && time::now().seconds - applied_at.seconds > NOTED_AFTER.as_secs() as i64
