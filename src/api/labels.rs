@@ -182,7 +182,7 @@ pub(crate) fn duration(annotations: &Annotations, name: &str) -> Option<Duration
 }
 
 /// Returns the time limit in a label, or `None` if it is missing or zero.
-pub(crate) fn deadline(annotations: &Annotations, name: &str) -> Option<Duration> {
+pub fn deadline(annotations: &Annotations, name: &str) -> Option<Duration> {
     duration(annotations, name).filter(|limit| !limit.is_zero())
 }
 

@@ -5,7 +5,8 @@
 //! the cluster's deadline has passed. A drained node without a record loses all tasks at once. That
 //! is how global tasks stop last, and how the deadline takes effect.
 //!
-//! If stopping the remaining tasks would exceed a [disruption budget](super::budget), the drain goes
+//! A drain is refused while the [disruption budget](super::budget) of one of the node's tasks is used
+//! up, and `swarmctl` asks again. If a budget runs out later, the drain goes
 //! on, and at its deadline it fails: the node gets its earlier availability back.
 //!
 //! A drain through the Docker API has no record, because scripts rely on its timing. For example, a
@@ -57,6 +58,28 @@ impl DrainMode {
 enum Outcome {
     Done,
     Failed(Shortage),
+}
+
+/// Returns the reason, if any, why a drain of this node must not begin yet. It would stop the node's
+/// database at once, only to wait for a budget and perhaps fail. A member that is restarting counts
+/// too, because the drain would keep it from returning.
+pub(crate) fn obstacle(
+    source: &impl Source,
+    node: &Node,
+    now: Timestamp,
+) -> Result<Option<Shortage>, StoreError> {
+    if task::is_down_drained_or_removed(Some(node)) {
+        return Ok(None);
+    }
+    for task in source.find::<Task>(By::NodeId(node.id.clone()))? {
+        if task::is_runnable(&task)
+            && let Some(service) = source.get::<Service>(&task.service_id)?
+            && let Some(found) = Shortage::without(source, &service, &task, None, now)?
+        {
+            return Ok(Some(found));
+        }
+    }
+    Ok(None)
 }
 
 /// Gives a drained node's replicas time to move, and replaces any drain in progress. A drain that

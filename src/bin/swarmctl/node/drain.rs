@@ -13,6 +13,7 @@ use super::spec::update_spec;
 use crate::context::Context;
 use crate::progress::Progress;
 use crate::resolve;
+use swarm_manager::api::labels;
 use swarm_manager::api::naming::{node_display_name, short_task_name};
 use swarm_manager::api::task::{
     has_stopped, is_completed_job_task, is_down, is_drained, is_runnable,
@@ -72,8 +73,7 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
     } else {
         DrainMode::PrepareFirst
     };
-    let drain = |spec: &mut NodeSpec| spec.set_availability(Availability::Drain);
-    print_line(update_spec(context, &node.id, Some(mode.metadata_key()), drain).await?)?;
+    begin(context, &node.id, mode, args.timeout).await?;
     if !args.wait && !args.start_first && budgeted.is_empty() {
         return Ok(());
     }
@@ -141,6 +141,35 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
     }
 }
 
+/// Asks for the drain until the budgets allow it, for at most `timeout` or the drain's deadline.
+async fn begin(
+    context: &mut Context,
+    id: &str,
+    mode: DrainMode,
+    timeout: Duration,
+) -> anyhow::Result<()> {
+    let cluster = resolve::default_cluster(context).await?;
+    let limit = labels::deadline(cluster.spec().annotations(), labels::DRAIN_DEADLINE_LABEL);
+    let deadline = Instant::now() + limit.unwrap_or_default().min(timeout);
+    let drain = |spec: &mut NodeSpec| spec.set_availability(Availability::Drain);
+    let mut shown = String::new();
+    while let Err(error) = update_spec(context, id, Some(mode.metadata_key()), drain).await {
+        let reason = match error.downcast_ref::<tonic::Status>() {
+            Some(it) if it.code() == tonic::Code::FailedPrecondition => sanitize(it.message()),
+            _ => return Err(error),
+        };
+        if Instant::now() >= deadline {
+            bail!("{reason}; bring that replica back, or add --force");
+        }
+        if reason != shown {
+            eprintln!("{reason}");
+            shown = reason;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    print_line(id)
+}
+
 /// Fails with the replicas that these services lack, after the drain has been called off.
 async fn report_failure(
     context: &mut Context,
@@ -156,7 +185,8 @@ async fn report_failure(
     let missing = blockers(&[], &pending_replacements(context, &ids, &node.id).await?);
     bail!(
         "node {} was not drained, and has its earlier availability again: {} cannot spare a \
-         replica (swarmmanager.max-unavailable); {}bring the other replicas back, or add --force",
+         replica (swarmmanager.max-unavailable); {}repeat the command once all replicas run, or \
+         add --force",
         sanitize(&node_display_name(node)),
         names.join(", "),
         String::from_iter(missing.iter().map(|reason| format!("{reason}; ")))

@@ -307,11 +307,16 @@ impl Operator<'_> {
         self.send_node_update(id, /* mode */ None, change).await
     }
 
-    /// Drains a node as `swarmctl node drain` does.
+    /// Drains a node as `swarmctl node drain` does, but gives up at once if a budget forbids that.
     pub(super) async fn drain(self, id: &str) -> Result<()> {
         let drain = |spec: &mut NodeSpec| spec.set_availability(Availability::Drain);
-        self.send_node_update(id, Some(DrainMode::PrepareFirst), drain)
+        match self
+            .send_node_update(id, Some(DrainMode::PrepareFirst), drain)
             .await
+        {
+            Err(status) if status.message().starts_with("cannot drain") => Ok(()),
+            result => result,
+        }
     }
 
     /// Drains a node as `swarmctl node drain --force` does.

@@ -126,6 +126,14 @@ impl ControlService {
             } else {
                 check_role(tx, &node)?;
             }
+            if drain_mode.is_some_and(|mode| mode != DrainMode::IgnoreBudgets)
+                && let Some(shortage) = drain::obstacle(&*tx, &node, tx.stamp().now)?
+            {
+                let name = node_name(&node);
+                return Err(ControlError::precondition(format!(
+                    "cannot drain node {name} yet: {shortage}"
+                )));
+            }
             if !only_drains_or_demotes(&current, &requested) {
                 set_version(&mut node, version);
             }
