@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use futures::future::LocalBoxFuture;
 use http::StatusCode;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, watch};
@@ -234,22 +235,31 @@ impl Daemon {
         unlock_keys: impl FnOnce() -> anyhow::Result<Vec<UnlockKey>>,
     ) -> anyhow::Result<()> {
         locked::resolve_key(&mut self.config, &self.state_dir, unlock_keys)?;
-        let security = ephemeral_credentials().map_err(NodeError::EphemeralCredentials)?;
-        let sockets = [
-            (leave::socket_path(self.state_dir.path()), None),
-            (
-                leave::socket_beside(&self.config.control_socket),
-                self.config.control_group,
-            ),
-        ];
-        let servers = sockets.map(|(path, group)| {
-            leave::serve(&path, group, security.clone(), self.lifecycle.clone())
-        });
-        let result = self.run_phases(flag).await;
-        for server in servers.into_iter().flatten() {
-            server.stop().await;
-        }
-        result
+        self.serve(flag).await
+    }
+
+    // Boxed, because an `async fn` is compiled in the crate that polls it. Most of the library would
+    // otherwise be compiled again for `swarmd`.
+    #[inline(never)]
+    fn serve(&self, flag: Option<RecoveryRequest>) -> LocalBoxFuture<'_, anyhow::Result<()>> {
+        Box::pin(async move {
+            let security = ephemeral_credentials().map_err(NodeError::EphemeralCredentials)?;
+            let sockets = [
+                (leave::socket_path(self.state_dir.path()), None),
+                (
+                    leave::socket_beside(&self.config.control_socket),
+                    self.config.control_group,
+                ),
+            ];
+            let servers = sockets.map(|(path, group)| {
+                leave::serve(&path, group, security.clone(), self.lifecycle.clone())
+            });
+            let result = self.run_phases(flag).await;
+            for server in servers.into_iter().flatten() {
+                server.stop().await;
+            }
+            result
+        })
     }
 
     async fn run_phases(&self, flag: Option<RecoveryRequest>) -> anyhow::Result<()> {
@@ -786,14 +796,22 @@ impl Daemon {
 }
 
 /// Runs `swarmd proxy`, which serves `socket` in front of an Engine and the manager paired with it.
-pub async fn run_proxy(socket: ApiSocket, engine: PathBuf, manager: PathBuf) -> anyhow::Result<()> {
-    let listener = listen(socket, [engine.as_path(), manager.as_path()])?;
-    let router = proxy::standalone::router(engine, manager);
-    let mut terminate = signal(SignalKind::terminate())?;
-    listener
-        .serve_until(MAIN_LISTENER.into(), router, terminate.recv())
-        .await;
-    Ok(())
+// Boxed for the same reason as `Daemon::serve`.
+#[inline(never)]
+pub fn run_proxy(
+    socket: ApiSocket,
+    engine: PathBuf,
+    manager: PathBuf,
+) -> LocalBoxFuture<'static, anyhow::Result<()>> {
+    Box::pin(async move {
+        let listener = listen(socket, [engine.as_path(), manager.as_path()])?;
+        let router = proxy::standalone::router(engine, manager);
+        let mut terminate = signal(SignalKind::terminate())?;
+        listener
+            .serve_until(MAIN_LISTENER.into(), router, terminate.recv())
+            .await;
+        Ok(())
+    })
 }
 
 /// Opens the socket. Fails if it is one of the `upstreams` that requests are forwarded to.
