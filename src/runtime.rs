@@ -1,12 +1,14 @@
 //! Small additions to tokio that all modules share.
 
-use std::panic::AssertUnwindSafe;
-use std::sync::LazyLock;
+use std::collections::VecDeque;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use futures::FutureExt as _;
-use tokio::sync::watch;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -20,7 +22,7 @@ pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     match spawn_blocking(work).await {
         Ok(result) => result,
-        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+        Err(error) if error.is_panic() => resume_unwind(error.into_panic()),
         // The runtime is shutting down and will drop the caller.
         Err(_) => std::future::pending().await,
     }
@@ -35,6 +37,57 @@ pub(crate) fn spawn_blocking<T: Send + 'static>(
         return tokio::spawn(async move { work() });
     }
     tokio::task::spawn_blocking(work)
+}
+
+/// A first-come, first-served queue of work for a limited number of threads of the blocking pool.
+///
+/// A thread takes the next job as soon as it has finished one. With a semaphore it would be idle
+/// until the runtime has polled the next caller, which on a busy runtime takes longer than the job.
+pub(crate) struct BlockingQueue(Arc<Mutex<Jobs>>);
+
+struct Jobs {
+    waiting: VecDeque<Box<dyn FnOnce() + Send>>,
+    unused_threads: usize,
+}
+
+impl BlockingQueue {
+    pub(crate) fn new(threads: usize) -> BlockingQueue {
+        BlockingQueue(Arc::new(Mutex::new(Jobs {
+            waiting: VecDeque::new(),
+            unused_threads: threads,
+        })))
+    }
+
+    /// Runs `work` like [`blocking`]. Skips it if the caller is cancelled before its turn.
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> T {
+        let (done, result) = oneshot::channel();
+        self.push(Box::new(move || {
+            if !done.is_closed() {
+                let _ = done.send(catch_unwind(AssertUnwindSafe(work)));
+            }
+        }));
+        let result = result.await.expect("a job that is awaited is run");
+        result.unwrap_or_else(|panic| resume_unwind(panic))
+    }
+
+    fn push(&self, job: Box<dyn FnOnce() + Send>) {
+        let mut jobs = self.0.lock();
+        jobs.waiting.push_back(job);
+        if jobs.unused_threads > 0 {
+            jobs.unused_threads -= 1;
+            let shared = Arc::clone(&self.0);
+            spawn_blocking(move || {
+                let mut jobs = shared.lock();
+                while let Some(job) = jobs.waiting.pop_front() {
+                    MutexGuard::unlocked(&mut jobs, job);
+                }
+                jobs.unused_threads += 1;
+            });
+        }
+    }
 }
 
 /// Returns the number of processors that this process may use.
@@ -194,5 +247,23 @@ mod tests {
         });
         tasks.shutdown().await;
         assert_eq!(Arc::strong_count(&resource), 1);
+    }
+
+    #[tokio::test]
+    async fn queue_runs_jobs_in_order_without_polls_and_skips_cancelled_ones() {
+        let queue = BlockingQueue::new(1);
+        let (log, logged) = std::sync::mpsc::sync_channel(0);
+        let [_first, second, _third] = [1, 2, 3].map(|number| {
+            let log = log.clone();
+            let mut call = Box::pin(queue.run(move || log.send(number)));
+            assert!(call.as_mut().now_or_never().is_none());
+            call
+        });
+        drop((second, log));
+        assert_eq!(Vec::from_iter(logged), [1, 3]);
+
+        let panicking = AssertUnwindSafe(queue.run::<()>(|| panic!("in a job")));
+        assert!(panicking.catch_unwind().await.is_err());
+        assert_eq!(queue.run(|| 4).await, 4);
     }
 }

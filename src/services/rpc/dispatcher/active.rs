@@ -34,7 +34,7 @@ use crate::api::task::is_down;
 use crate::api::types::node_status::State as NodeState;
 use crate::api::types::{Cluster, EncryptionKey, Node, Peer, WeightedPeer};
 use crate::api::{pair, time};
-use crate::runtime::processors;
+use crate::runtime::{BlockingQueue, processors};
 use crate::services::leader::Term;
 use crate::services::model::cluster::heartbeat_period;
 use crate::services::server::quota::RateLimiter;
@@ -93,8 +93,9 @@ pub(crate) struct ActiveTerm {
     /// Limits concurrent registrations.
     pub registration_permits: Arc<Semaphore>,
     /// Limits the assignment streams that read their node's tasks at the same time, so that half of
-    /// the processors remain for registrations and heartbeats.
-    pub assignment_load_permits: Arc<Semaphore>,
+    /// the processors remain for registrations and heartbeats. A node's reports read the same tasks,
+    /// so a load that keeps pace with the registrations finds them in the store's cache.
+    pub assignment_loads: BlockingQueue,
     /// Cancelled when the term ends, before teardown.
     pub cancel: CancellationToken,
     /// Tracks streams, registrations and pending calls.
@@ -130,7 +131,7 @@ impl ActiveTerm {
         let booted_nodes = booted.map(|node| node.id.clone()).collect();
         let active = ActiveTerm {
             store: term.store.clone(),
-            assignment_load_permits: Arc::new(Semaphore::new(processors().div_ceil(2))),
+            assignment_loads: BlockingQueue::new(processors().div_ceil(2)),
             registration_permits: Arc::new(Semaphore::new(REGISTRATIONS_MAX)),
             pacer: Pacer::new(writer.backlogged()),
             revisions: RateLimiter::new(REVISIONS_MAX, WRITE_PERIOD),

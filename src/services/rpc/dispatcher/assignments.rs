@@ -47,7 +47,6 @@ use crate::api::types::{
     TaskState, Volume, VolumeAssignment,
 };
 use crate::identity::auth::audit::warn_limited;
-use crate::runtime::blocking;
 use crate::services::model::csi::state::{can_unmount_released, current_secret, status};
 use crate::services::model::facts::without_internal_labels;
 use crate::services::model::registries;
@@ -757,14 +756,10 @@ async fn load(
     node_id: &str,
     mut set: AssignmentSet,
 ) -> Result<(AssignmentSet, Subscription), DispatcherError> {
-    let permit = Arc::clone(&active.assignment_load_permits).acquire_owned();
-    let Some(Ok(permit)) = active.cancel.run_until_cancelled(permit).await else {
-        return Err(DispatcherError::Stopped);
-    };
-    let guards = (permit, active.tracker.token());
+    let tracked = active.tracker.token();
     let (store, node_id) = (active.store.clone(), node_id.to_owned());
-    blocking(move || {
-        let _guards = guards;
+    let load = active.assignment_loads.run(move || {
+        let _tracked = tracked;
         let interests = [Interest::TaskNode, Interest::VolumeNode].map(|of| of(node_id.clone()));
         let mut interests = Vec::from(interests);
         if store.view(|view| restore::concerns(view, &node_id))? {
@@ -789,8 +784,9 @@ async fn load(
         tasks.extend(placeholders.map(Arc::new));
         set.resync(&tasks, &tx)?;
         Ok((set, events))
-    })
-    .await
+    });
+    let loaded = active.cancel.run_until_cancelled(load).await;
+    loaded.unwrap_or(Err(DispatcherError::Stopped))
 }
 
 /// Leaves out the tasks that the node has yet to accept, and keeps the others from starting.
