@@ -139,11 +139,19 @@ fn spec_for<'a>(service: &'a Service, registry: &str) -> Option<&'a TaskSpec> {
 /// That is its service's newest for the registry. The login is used if the service has none, or if
 /// it is newer and for the same user. A release command has the credential of its owner.
 pub(crate) fn credential_for(view: &ReadTx, task: &Task) -> Result<Option<String>, StoreError> {
+    let service_id = release::owner_id(task.service_annotations()).unwrap_or(&task.service_id);
+    let service = view.get::<Service>(service_id)?;
+    // Without any credential to choose from, the images need not be parsed.
+    let is_anonymous = |spec: &ServiceSpec| spec.task().container().pull_options.is_none();
+    let mut specs = service
+        .iter()
+        .flat_map(|it| [it.spec(), it.previous_spec()]);
+    if specs.all(is_anonymous) && view.count::<Secret>(all_logins())? == 0 {
+        return Ok(None);
+    }
     let Some(registry) = registry_of(task.spec()) else {
         return Ok(None);
     };
-    let service_id = release::owner_id(task.service_annotations()).unwrap_or(&task.service_id);
-    let service = view.get::<Service>(service_id)?;
     let newest = service.as_deref().and_then(|it| spec_for(it, &registry));
     let own = credential_in(newest.unwrap_or(task.spec()), &registry);
     if let Some(login) = find_login(view, &registry)? {

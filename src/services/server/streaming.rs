@@ -89,7 +89,7 @@ fn encode(message: &impl Message) -> Result<Bytes, Status> {
     let mut frame = Vec::with_capacity(PREFIX_BYTES + length as usize);
     frame.put_u8(0); // Not compressed.
     frame.put_u32(length);
-    message.encode(&mut frame).map_err(|_| too_large())?;
+    message.encode_raw(&mut frame);
     Ok(frame.into())
 }
 

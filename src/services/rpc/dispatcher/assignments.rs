@@ -78,9 +78,9 @@ type Key = (Kind, Arc<str>);
 
 /// An update or removal of one object that has not been sent yet.
 enum PendingChange {
-    /// An encoded task. Many can pile up while messages are rate-limited, and a decoded task takes
-    /// kilobytes.
-    Task(Vec<u8>),
+    Task(Arc<Task>),
+    /// A task beyond [`DECODED_CHANGES_MAX`].
+    EncodedTask(Vec<u8>),
     Secret(Arc<Secret>),
     Config(Arc<Config>),
     Volume(Step, Box<VolumeAssignment>),
@@ -94,6 +94,10 @@ pub(crate) type Fingerprint = u64;
 /// and logs only while the task is assigned, so recently stopped tasks are sent too. All stopped
 /// tasks together could exceed the 4 MiB that older Engines accept.
 const STOPPED_TASKS_BYTES_MAX: usize = 1 << 20;
+
+/// Number of pending changes beyond which tasks wait in encoded form. Many can pile up while
+/// messages are rate-limited, and a decoded task takes several times the memory.
+const DECODED_CHANGES_MAX: usize = 16;
 
 /// Size at which a message is split. Engines before 20.10 may accept only 4 MiB.
 const MESSAGE_BYTES_MAX: usize = 3 << 20;
@@ -168,7 +172,7 @@ impl AssignmentSet {
             return Ok(false);
         }
         self.withheld.remove(&task.id);
-        let shown = without_internal_labels(task.clone());
+        let mut shown = without_internal_labels(task.clone());
         let mut encoded = shown.encode_to_vec();
         let fingerprint = fingerprint(&encoded);
         let needs_dependencies = state <= TaskState::Running as i32;
@@ -182,11 +186,16 @@ impl AssignmentSet {
         let resend = changed || state == TaskState::Assigned as i32;
         if resend {
             if needs_dependencies && let Some(credential) = source.credential(task)? {
-                let mut shown = Arc::unwrap_or_clone(shown);
+                let shown = Arc::make_mut(&mut shown);
                 registries::set_credential(shown.spec.get_or_insert_default(), &credential);
                 encoded = shown.encode_to_vec();
             }
-            let pending = PendingChange::Task(encoded);
+            // The complete set is not rate-limited.
+            let pending = if self.sequence == 0 || self.pending.len() < DECODED_CHANGES_MAX {
+                PendingChange::Task(shown)
+            } else {
+                PendingChange::EncodedTask(encoded)
+            };
             self.pending.insert((Kind::Task, Arc::clone(&id)), pending);
         }
         if changed {
@@ -362,9 +371,10 @@ impl AssignmentSet {
             previous => (MessageType::Incremental, previous.to_string()),
         };
         self.sequence += 1;
-        let pending = std::mem::take(&mut self.pending).into_iter();
-        let changes = pending.map(|(key, pending)| to_wire_change(key, pending));
-        let mut changes = changes.collect::<Result<Vec<_>, _>>()?;
+        let mut changes = Vec::with_capacity(self.pending.len());
+        for (key, pending) in std::mem::take(&mut self.pending) {
+            changes.push(to_wire_change(key, pending)?);
+        }
         changes.iter_mut().for_each(presence::fill_assignment);
         Ok(AssignmentsMessage {
             r#type: kind as i32,
@@ -478,7 +488,8 @@ fn to_wire_change(
         _ => AssignmentAction::Update,
     };
     let item = match pending {
-        PendingChange::Task(encoded) => Item::Task(Task::decode(encoded.as_slice())?),
+        PendingChange::Task(task) => Item::Task(Arc::unwrap_or_clone(task)),
+        PendingChange::EncodedTask(encoded) => Item::Task(Task::decode(encoded.as_slice())?),
         PendingChange::Secret(secret) => Item::Secret(Arc::unwrap_or_clone(secret)),
         PendingChange::Config(config) => Item::Config(Arc::unwrap_or_clone(config)),
         PendingChange::Volume(step, mut assignment) => {
