@@ -6,8 +6,8 @@
 //! codes.
 //!
 //! Reads are linearizable on the leader and may be stale on a follower, as reported in
-//! [`METADATA_READ`] and [`METADATA_APPLIED_INDEX`]. Writes succeed only on the leader, and run to
-//! completion even if the client disconnects.
+//! [`METADATA_READ`] and [`METADATA_APPLIED_INDEX`]. Writes succeed only on the leader. One that
+//! has begun runs to completion even if the client disconnects.
 //!
 //! Requests are authorized before they reach this module, except for the limits in [`access`].
 
@@ -282,11 +282,8 @@ impl ControlService {
         Ok(with_read_metadata(result?, applied, from))
     }
 
-    /// Runs a write to completion, even if the caller is cancelled.
-    ///
-    /// An error that depends on the stored state could be stale, so it is returned only after
-    /// leadership is confirmed. On a follower the error becomes `NotLeader`, and the request can be
-    /// retried on the leader.
+    /// Runs a write to completion, even if the caller is cancelled, and
+    /// [confirms its error](ControlService::confirm_error).
     // Not `async`, which would embed the large `write` in the future of every caller.
     fn write<R: Send + 'static>(
         &self,
@@ -298,7 +295,14 @@ impl ControlService {
     async fn await_write<R>(&self, task: JoinHandle<ControlResult<R>>) -> ControlResult<R> {
         let interrupted =
             |_| ControlError::Internal("the write was interrupted; its outcome is unknown".into());
-        match task.await.map_err(interrupted)? {
+        self.confirm_error(task.await.map_err(interrupted)?).await
+    }
+
+    /// Returns the result of a write. An error that depends on the stored state could be stale, so
+    /// it is returned only after leadership is confirmed. On a follower the error becomes
+    /// `NotLeader`, and the request can be retried on the leader.
+    async fn confirm_error<R>(&self, result: ControlResult<R>) -> ControlResult<R> {
+        match result {
             Err(error) if error.depends_on_state() => match self.members.prepare_read().await? {
                 ReadFrom::Leader => Err(error),
                 ReadFrom::Local => Err(ProposeError::NotLeader.into()),
@@ -307,17 +311,23 @@ impl ControlService {
         }
     }
 
-    /// Runs one transaction with the guarantees of [`ControlService::write`].
-    fn update<R: Send + 'static>(
+    /// Runs a write that consists of one transaction, which commits even if the caller is cancelled
+    /// after it has run.
+    async fn update<R: Send + 'static>(
         &self,
         f: impl FnOnce(&mut Tx) -> ControlResult<R> + Send + 'static,
-    ) -> impl Future<Output = ControlResult<R>> {
-        let control = self.clone();
-        self.write(async move { control.transact(f).await })
+    ) -> ControlResult<R> {
+        if self.actor.scope.is_some() {
+            // A limited role must keep its turn until the commit, so it needs a task of its own.
+            let control = self.clone();
+            return self.write(async move { control.transact(f).await }).await;
+        }
+        let result = Box::pin(self.transact(f)).await;
+        self.confirm_error(result).await
     }
 
     /// Runs one transaction for a client. Every change that a client makes passes through here.
-    /// Call it within [`ControlService::write`].
+    /// Call it within [`ControlService::write`], or use [`ControlService::update`].
     async fn transact<R: Send>(
         &self,
         f: impl FnOnce(&mut Tx) -> ControlResult<R> + Send,

@@ -22,7 +22,7 @@ use crate::services::controllers::allocator::{
     AddressSpace, Allocator, remove_network, tasks_on_network, validate_ipam_config,
 };
 use crate::services::leader::reconcile::read;
-use crate::storage::{By, ReadTx, StoreError, Tx};
+use crate::storage::{By, ReadTx, Source as _, StoreError, Tx};
 
 /// Maximum encoded size of a spec. Every attached task and node stores a copy of it.
 const SPEC_BYTES_MAX: usize = 64 << 10;
@@ -107,12 +107,8 @@ impl Scan for ListNetworksRequest {
 
 /// Returns whether an ingress network takes new users. Tries the default name before a scan.
 pub(super) fn has_ingress(tx: &Tx) -> Result<bool, StoreError> {
-    let exists = |by| -> Result<bool, StoreError> {
-        let networks = tx.find::<Network>(by)?;
-        Ok(networks
-            .iter()
-            .any(|it| network::is_ingress(it) && !it.pending_delete))
-    };
+    let is_usable = |it: Arc<Network>| Ok(network::is_ingress(&it) && !it.pending_delete);
+    let exists = |by| tx.any(by, is_usable);
     Ok(exists(By::Name(INGRESS_NAME.into()))? || exists(By::All)?)
 }
 
