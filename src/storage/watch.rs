@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
+use foldhash::fast::RandomState;
 use parking_lot::Mutex;
 
 use crate::api::types::{Task, Volume};
@@ -207,7 +208,7 @@ pub(crate) struct Registry {
 #[derive(Default)]
 struct Subscribers {
     closed: bool,
-    queues: HashMap<u64, SharedQueue>,
+    queues: HashMap<u64, SharedQueue, RandomState>,
     by_interest: ByInterest,
     with_backpressure: SubscriberIds,
 }
@@ -216,7 +217,7 @@ type SubscriberIds = BTreeSet<u64>;
 
 /// An index of subscribers by [`Interest::key`].
 #[derive(Default)]
-struct ByInterest(BTreeMap<Scope, HashMap<String, SubscriberIds>>);
+struct ByInterest(BTreeMap<Scope, HashMap<String, SubscriberIds, RandomState>>);
 
 impl ByInterest {
     fn add(&mut self, interest: &Interest, subscriber_id: u64) {
