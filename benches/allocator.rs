@@ -86,7 +86,7 @@ fn task(network: &Network, node: &Node) -> Task {
         id: new_id(),
         node_id: node.id.clone(),
         desired_state: TaskState::Running as i32,
-        spec: Some(TaskSpec {
+        spec: Some(Shared::new(TaskSpec {
             runtime: Some(task_spec::Runtime::Container(ContainerSpec {
                 image: "example/web:1".into(),
                 env: (0..5).map(|i| format!("SETTING_{i}=value")).collect(),
@@ -97,7 +97,7 @@ fn task(network: &Network, node: &Node) -> Task {
                 ..Default::default()
             }],
             ..Default::default()
-        }),
+        })),
         ..Default::default()
     }
 }

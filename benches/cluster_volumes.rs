@@ -67,10 +67,10 @@ fn service(replicas: u64) -> ServiceSpec {
     let mode = service_spec::Mode::Replicated(ReplicatedService { replicas });
     ServiceSpec {
         annotations: named("db".into()),
-        task: Some(TaskSpec {
+        task: Some(Shared::new(TaskSpec {
             runtime: Some(task_spec::Runtime::Container(container)),
             ..Default::default()
-        }),
+        })),
         mode: Some(mode),
         ..Default::default()
     }

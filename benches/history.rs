@@ -139,10 +139,10 @@ fn service_spec(name: String) -> ServiceSpec {
             name,
             ..Default::default()
         }),
-        task: Some(TaskSpec {
+        task: Some(Shared::new(TaskSpec {
             runtime: Some(task_spec::Runtime::Container(container)),
             ..Default::default()
-        }),
+        })),
         mode: Some(service_spec::Mode::Replicated(ReplicatedService {
             replicas: 0,
         })),

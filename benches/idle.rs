@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::api::types::{
     Annotations, ConfigSpec, ContainerSpec, CreateConfigRequest, CreateServiceRequest,
-    ReplicatedJob, ServiceSpec, TaskSpec, service_spec, task_spec,
+    ReplicatedJob, ServiceSpec, Shared, TaskSpec, service_spec, task_spec,
 };
 use swarm_manager::cli::calibrate::sync_rate;
 
@@ -70,13 +70,13 @@ async fn create_scheduled_jobs(manager: &Swarmd) {
                 labels: [("swarmmanager.schedule".to_owned(), schedule)].into(),
                 ..Default::default()
             }),
-            task: Some(TaskSpec {
+            task: Some(Shared::new(TaskSpec {
                 runtime: Some(task_spec::Runtime::Container(ContainerSpec {
                     image: "busybox".to_owned(),
                     ..Default::default()
                 })),
                 ..Default::default()
-            }),
+            })),
             mode: Some(service_spec::Mode::ReplicatedJob(ReplicatedJob {
                 max_concurrent: 1,
                 total_completions: 1,

@@ -15,7 +15,8 @@ use std::time::{Duration, Instant};
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::{
     Driver, EngineDescription, Network, NetworkAttachment, Node, NodeDescription, NodeSpec,
-    NodeStatus, PluginDescription, Resources, Task, TaskSpec, TaskState, TaskStatus, node_status,
+    NodeStatus, PluginDescription, Resources, Shared, Task, TaskSpec, TaskState, TaskStatus,
+    node_status,
 };
 use swarm_manager::services::controllers::scheduler::commit::DecisionKind;
 use swarm_manager::services::controllers::scheduler::state::State;
@@ -101,20 +102,20 @@ fn node(number: usize) -> Node {
 
 fn task(number: usize, needs_plugin: bool) -> Task {
     let network = NetworkAttachment {
-        network: Some(Network {
+        network: Some(Shared::new(Network {
             id: "network".to_owned(),
             driver_state: Some(Driver {
                 name: DRIVER.to_owned(),
                 ..Driver::default()
             }),
             ..Network::default()
-        }),
+        })),
         ..NetworkAttachment::default()
     };
     Task {
         id: format!("task{number:021}"),
         desired_state: TaskState::Running as i32,
-        spec: Some(TaskSpec::default()),
+        spec: Some(Shared::new(TaskSpec::default())),
         status: Some(TaskStatus {
             state: TaskState::Pending as i32,
             ..TaskStatus::default()

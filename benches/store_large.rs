@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use swarm_manager::api::types::task_spec::Runtime;
 use swarm_manager::api::types::{
-    Annotations, Cluster, ContainerSpec, RaftConfig, Service, ServiceSpec, Task, TaskSpec,
+    Annotations, Cluster, ContainerSpec, RaftConfig, Service, ServiceSpec, Shared, Task, TaskSpec,
     TaskState, TaskStatus,
 };
 use swarm_manager::cli::calibrate::sync_rate;
@@ -83,10 +83,10 @@ fn task(number: u64) -> Task {
             message: "started".into(),
             ..Default::default()
         }),
-        spec: Some(TaskSpec {
+        spec: Some(Shared::new(TaskSpec {
             runtime: Some(Runtime::Container(container)),
             ..Default::default()
-        }),
+        })),
         service_annotations: Some(Annotations {
             name: format!("service-{}", number / TASKS_PER_SERVICE),
             ..Default::default()

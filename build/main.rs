@@ -26,6 +26,13 @@ const WIRE_SCHEMA: &str = "proto/swarmkit-wire.json";
 /// Rust path by which other generated packages refer to `raftpb`.
 const RAFTPB_PATH: &str = "crate::api::raftpb";
 
+/// The fields whose type is wrapped in `Shared`.
+const SHARED_FIELDS: [&str; 3] = [
+    ".docker.swarmkit.v1.NetworkAttachment.network",
+    ".docker.swarmkit.v1.ServiceSpec.task",
+    ".docker.swarmkit.v1.Task.spec",
+];
+
 fn main() {
     rocksdb::link();
 
@@ -49,7 +56,11 @@ fn main() {
     // Extern types are referenced but not generated, so two passes are needed: first the swarm
     // packages with `raftpb` as extern, then the raft packages.
     let swarm = builder().extern_path(".raftpb", RAFTPB_PATH);
+    let swarm = SHARED_FIELDS
+        .iter()
+        .fold(swarm, |swarm, it| swarm.boxed(it));
     generate(swarm, descriptors.clone());
+    share_boxed_fields(&out_dir.join("docker.swarmkit.v1.rs"));
     descriptors
         .file
         .retain(|file| matches!(file.package(), "raftpb" | "walpb" | "snappb"));
@@ -85,6 +96,14 @@ fn generate(builder: tonic_prost_build::Builder, descriptors: FileDescriptorSet)
     builder
         .compile_fds_with_config(descriptors, config)
         .expect("generated code can be written");
+}
+
+/// Replaces `Box`, the only wrapper that prost can give a field, with `Shared`.
+fn share_boxed_fields(file: &Path) {
+    const BOX: &str = "::prost::alloc::boxed::Box<";
+    let code = fs::read_to_string(file).expect("generated code");
+    assert_eq!(code.matches(BOX).count(), SHARED_FIELDS.len());
+    fs::write(file, code.replace(BOX, "Shared<")).expect("writable OUT_DIR");
 }
 
 /// Writes the descriptors without source information.

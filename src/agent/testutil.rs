@@ -333,10 +333,10 @@ pub(crate) fn update(id: &str, desired: TaskState, labels: &[(&str, &str)]) -> A
             state: TaskState::Assigned as i32,
             ..Default::default()
         }),
-        spec: Some(TaskSpec {
+        spec: Some(Shared::new(TaskSpec {
             runtime: Some(task_spec::Runtime::Container(container)),
             ..Default::default()
-        }),
+        })),
         ..Default::default()
     };
     change(assignment::Item::Task(task), AssignmentAction::Update)

@@ -84,14 +84,14 @@ pub fn fill_service_spec(spec: &mut ServiceSpec) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::types::{GenericRuntimeSpec, TaskSpec};
+    use crate::api::types::{GenericRuntimeSpec, Shared, TaskSpec};
 
     fn with_runtime(runtime: task_spec::Runtime) -> ServiceSpec {
         ServiceSpec {
-            task: Some(TaskSpec {
+            task: Some(Shared::new(TaskSpec {
                 runtime: Some(runtime),
                 ..Default::default()
-            }),
+            })),
             ..Default::default()
         }
     }
@@ -100,7 +100,7 @@ mod tests {
     fn empty_spec_gets_defaults() {
         let mut spec = with_runtime(task_spec::Runtime::Container(ContainerSpec::default()));
         fill_service_spec(&mut spec);
-        let task = spec.task.unwrap();
+        let task = spec.task().clone();
         let Some(task_spec::Runtime::Container(container)) = task.runtime else {
             panic!("the runtime has changed");
         };
@@ -143,7 +143,7 @@ mod tests {
             ..Default::default()
         });
         fill_service_spec(&mut spec);
-        let task = spec.task.unwrap();
+        let task = spec.task().clone();
         let Some(task_spec::Runtime::Container(container)) = task.runtime else {
             panic!("the runtime has changed");
         };
@@ -165,7 +165,7 @@ mod tests {
         let generic = task_spec::Runtime::Generic(GenericRuntimeSpec::default());
         let mut spec = with_runtime(generic.clone());
         fill_service_spec(&mut spec);
-        assert_eq!(spec.task.unwrap().runtime, Some(generic));
+        assert_eq!(spec.task().runtime, Some(generic));
         let mut empty = ServiceSpec::default();
         fill_service_spec(&mut empty);
         assert_eq!(empty.task.unwrap().runtime, None);

@@ -37,6 +37,7 @@ pub mod pair;
 pub(crate) mod presence;
 pub mod release;
 pub mod roles;
+mod shared;
 pub mod stack;
 pub mod task;
 pub mod template;
@@ -54,6 +55,8 @@ pub mod warnings;
 #[allow(missing_docs, clippy::all, clippy::pedantic, clippy::nursery)]
 pub mod types {
     use std::sync::LazyLock;
+
+    pub use super::shared::Shared;
 
     tonic::include_proto!("docker.swarmkit.v1");
     include!(concat!(env!("OUT_DIR"), "/getters.rs"));

@@ -9,8 +9,8 @@ use prost_types::Any;
 use super::admin::NetworkStatus;
 use super::types::port_config::PublishMode;
 use super::types::{
-    Annotations, EndpointSpec, Network, NetworkAttachmentConfig, NetworkSpec, Node, PortConfig,
-    Service, ServiceSpec,
+    Annotations, EndpointSpec, Meta, Network, NetworkAttachmentConfig, NetworkSpec, Node,
+    PortConfig, Service, ServiceSpec,
 };
 use super::validate::Invalid;
 
@@ -168,14 +168,21 @@ pub fn is_allocated(network: &Network) -> bool {
 /// that has changed any. Full copies could make the node too large to update. An Engine creates only
 /// the ingress network from its node, and all others from their tasks.
 pub(crate) fn trim_attachments(node: &mut Node) -> bool {
-    let bytes = node.encoded_len();
+    // Only a trimmed network has version 0. Trimming it again would copy it, since it is shared.
+    let trimmed_meta = Some(Meta {
+        version: Some(Default::default()),
+        ..Default::default()
+    });
+    let mut is_changed = false;
     let networks = node.attachments.iter_mut().flat_map(|a| &mut a.network);
-    for network in networks.filter(|network| !is_ingress(network)) {
+    for network in networks.filter(|it| it.meta != trimmed_meta && !is_ingress(it)) {
+        is_changed = true;
+        let network = &mut **network;
         let annotations = Some(Annotations {
             name: name(network).to_owned(),
             ..Default::default()
         });
-        network.meta = None;
+        network.meta = trimmed_meta;
         network.spec = Some(NetworkSpec {
             annotations,
             ..Default::default()
@@ -186,7 +193,7 @@ pub(crate) fn trim_attachments(node: &mut Node) -> bool {
             driver.options.clear();
         }
     }
-    node.encoded_len() != bytes
+    is_changed
 }
 
 /// Returns the networks in a service's task spec, and those in the deprecated field.

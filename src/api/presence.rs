@@ -44,7 +44,10 @@ pub(crate) fn fill_node(node: &mut Node) {
 }
 
 fn fill_attachment(attachment: &mut NetworkAttachment) {
-    if let Some(network) = &mut attachment.network {
+    // Mutable access would copy a shared network.
+    if let Some(network) = &mut attachment.network
+        && (network.meta().version.is_none() || network.spec().annotations.is_none())
+    {
         fill_meta(&mut network.meta);
         fill(&mut fill(&mut network.spec).annotations);
     }

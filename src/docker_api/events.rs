@@ -362,7 +362,7 @@ fn tracked_values(object: &Object) -> TrackedValues {
         }
         Object::Service(service) => {
             let (spec, update) = (service.spec.as_ref(), service.update_status.as_ref());
-            let container = models::container_of(spec.and_then(|spec| spec.task.as_ref()));
+            let container = models::container_of(spec.and_then(|spec| spec.task.as_deref()));
             set("image", container.map(|container| container.image.as_str()));
             if let Some(service_spec::Mode::Replicated(mode)) = spec.and_then(|spec| spec.mode) {
                 set("replicas", Some(&mode.replicas.to_string()));

@@ -87,7 +87,7 @@ fn blank_command(service: &mut Annotations) {
     }
 }
 
-fn blank_task(task: &mut TaskSpec) {
+fn blank_task(task: &mut Shared<TaskSpec>) {
     blank_options(&mut task.log_driver);
     let Some(task_spec::Runtime::Container(container)) = &mut task.runtime else {
         return;

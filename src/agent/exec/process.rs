@@ -313,7 +313,7 @@ fn stop_signal(text: &str) -> Result<Signal, String> {
 mod tests {
     use super::*;
     use crate::api::types::task_spec::Runtime;
-    use crate::api::types::{ContainerSpec, HealthConfig, TaskSpec};
+    use crate::api::types::{ContainerSpec, HealthConfig, Shared, TaskSpec};
 
     fn accept(script: &str, edit: fn(&mut ContainerSpec)) -> Result<ProcessTask, String> {
         let mut container = ContainerSpec {
@@ -324,10 +324,10 @@ mod tests {
         };
         edit(&mut container);
         ProcessTask::new(&Task {
-            spec: Some(TaskSpec {
+            spec: Some(Shared::new(TaskSpec {
                 runtime: Some(Runtime::Container(container)),
                 ..Default::default()
-            }),
+            })),
             ..Default::default()
         })
     }

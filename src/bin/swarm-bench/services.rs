@@ -30,11 +30,11 @@ pub fn service_spec(
     });
     ServiceSpec {
         annotations: named(new_id()),
-        task: Some(TaskSpec {
+        task: Some(Shared::new(TaskSpec {
             runtime: Some(Runtime::Container(container)),
             networks: attachment.into_iter().collect(),
             ..Default::default()
-        }),
+        })),
         mode: Some(Mode::Replicated(ReplicatedService { replicas })),
         update: Some(UpdateConfig {
             // The default monitor period would add seconds of idle time to every update.

@@ -6,8 +6,8 @@ use crate::api::admin::{ExplainServiceRequest, ExplainTaskRequest, SimulateServi
 use crate::api::types::node_spec::Availability;
 use crate::api::types::{
     JobStatus, Meta, Network, NetworkAttachment, NetworkAttachmentConfig, Node, Placement,
-    ReplicatedJob, ReplicatedService, ResourceRequirements, Resources, Service, Task, TaskState,
-    TaskStatus, node_status, service_spec,
+    ReplicatedJob, ReplicatedService, ResourceRequirements, Resources, Service, Shared, Task,
+    TaskState, TaskStatus, node_status, service_spec,
 };
 use crate::services::controllers::scheduler::{SchedulerLoop, SchedulerView};
 use crate::services::leader::reconcile::{Now, Reconciler as _};
@@ -367,10 +367,10 @@ async fn each_stage_is_explained() {
 
 fn attachment(address: &str) -> NetworkAttachment {
     NetworkAttachment {
-        network: Some(Network {
+        network: Some(Shared::new(Network {
             id: "net".into(),
             ..Default::default()
-        }),
+        })),
         addresses: vec![address.into()],
         ..Default::default()
     }

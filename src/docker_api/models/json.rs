@@ -22,6 +22,7 @@ use prost_types::{Duration, Timestamp};
 use serde_json::Value;
 
 use crate::api::time;
+use crate::api::types::Shared;
 use crate::docker_api::error::{Error, Result};
 use crate::docker_api::request::{ApiVersion, Call};
 
@@ -649,6 +650,12 @@ impl<T: ToJson> ToJson for Option<T> {
 impl<T: FromJson> FromJson for Option<T> {
     fn from_json(input: Input) -> Result<Self> {
         input.is_set().then(|| input.decode()).transpose()
+    }
+}
+
+impl<T: Fields> Fields for Shared<T> {
+    fn write_fields(&self, w: &mut Writer) {
+        T::write_fields(self, w);
     }
 }
 

@@ -106,7 +106,7 @@ model!(ServiceSpec {
     w.object("TaskTemplate", |w| {
         Inline.write(w, "", &this.task);
         // Docker writes out the default runtime for services, but omits it for tasks.
-        if container_of(this.task.as_ref()).is_some() {
+        if container_of(this.task.as_deref()).is_some() {
             w.always("Runtime", &"container");
         }
     });
@@ -118,7 +118,7 @@ model!(ServiceSpec {
         None => {}
     });
 } read |this, input| {
-    this.task = Some(input.field("TaskTemplate").decode()?);
+    this.task = Some(Shared::new(input.field("TaskTemplate").decode()?));
     this.mode = Some(read_mode(input.field("Mode").object()?)?);
 });
 

@@ -34,7 +34,7 @@ pub(crate) async fn list(client: Client, call: &Call) -> Result<Response> {
     let services = retain(client.pages(request).await?, move |service| {
         service.spec.as_ref().is_some_and(|spec| {
             filters.allows("mode", mode_name(spec))
-                && filters.allows_runtime(runtime_name(spec.task.as_ref()))
+                && filters.allows_runtime(runtime_name(spec.task.as_deref()))
         })
     });
     let version = call.version;

@@ -51,7 +51,7 @@ pub(crate) async fn list(client: Client, call: &Call) -> Result<Response> {
     };
     let matches = move |task: &Task| {
         let names_job = |name: &String| name.starts_with(&task.service_annotations().name);
-        filters.allows_runtime(runtime_name(task.spec.as_ref()))
+        filters.allows_runtime(runtime_name(task.spec.as_deref()))
             && (lists_attempts || !is_attempt(task) || filters.get("name").iter().any(names_job))
     };
     array(retain(client.pages(request).await?, matches)).await

@@ -20,7 +20,7 @@ use crate::api::release;
 use crate::api::types::container_spec::PullOptions;
 use crate::api::types::task_spec::Runtime;
 use crate::api::types::{
-    Annotations, ContainerSpec, Secret, SecretSpec, Service, ServiceSpec, Task, TaskSpec,
+    Annotations, ContainerSpec, Secret, SecretSpec, Service, ServiceSpec, Shared, Task, TaskSpec,
 };
 use crate::storage::{By, ReadTx, Source, StoreError, StoreObject as _, Tx};
 
@@ -105,10 +105,10 @@ pub(crate) fn only_credentials(service: &Service) -> Option<Service> {
         };
         (!container.pull_options().registry_auth.is_empty()).then(|| ServiceSpec {
             annotations: Some(named(spec.annotations().name.clone())),
-            task: Some(TaskSpec {
+            task: Some(Shared::new(TaskSpec {
                 runtime: Some(Runtime::Container(reduced)),
                 ..Default::default()
-            }),
+            })),
             ..Default::default()
         })
     };

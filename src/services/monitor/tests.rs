@@ -721,10 +721,10 @@ async fn page_shows_a_wait_for_a_cluster_volume() {
     };
     let stored = store.view(|view| view.get::<Service>("web")).unwrap();
     let mut service = Arc::unwrap_or_clone(stored.unwrap());
-    service.spec.get_or_insert_default().task = Some(spec.clone());
+    service.spec.get_or_insert_default().task = Some(Shared::new(spec.clone()));
     store.update(|tx| tx.update(service)).await.unwrap();
     let mut task = Task::clone(&*add_task(&store, TaskState::Pending, 1).await);
-    task.spec = Some(spec);
+    task.spec = Some(Shared::new(spec));
     store.update(|tx| tx.update(task)).await.unwrap();
 
     let row = page::status(&facts_at(&store, 100), &Default::default())["services"][0].take();
@@ -746,10 +746,10 @@ async fn page_expects_no_task_of_a_command_that_has_succeeded() {
     };
     let stored = store.view(|view| view.get::<Service>("web")).unwrap();
     let mut service = Arc::unwrap_or_clone(stored.unwrap());
-    service.spec.get_or_insert_default().task = Some(once.clone());
+    service.spec.get_or_insert_default().task = Some(Shared::new(once.clone()));
     store.update(|tx| tx.update(service)).await.unwrap();
     let mut task = Task::clone(&*add_task(&store, TaskState::Complete, 1).await);
-    task.spec = Some(once);
+    task.spec = Some(Shared::new(once));
     task.desired_state = TaskState::Shutdown.into();
     store.update(|tx| tx.overwrite(task)).await.unwrap();
 

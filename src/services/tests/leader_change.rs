@@ -12,7 +12,7 @@ use crate::api::types::service_spec::Mode;
 use crate::api::types::task_spec::Runtime;
 use crate::api::types::{
     ContainerSpec, GlobalJob, GlobalService, JobStatus, Node, ReplicatedJob, ReplicatedService,
-    Service, Task, TaskSpec, Version,
+    Service, Shared, Task, TaskSpec, Version,
 };
 use crate::services::testutil::World;
 use crate::services::testutil::objects::{node, service};
@@ -39,13 +39,13 @@ impl Scenario {
         let spec = service.spec.get_or_insert_default();
         spec.mode = Some(self.mode);
         if self.is_job {
-            spec.task = Some(TaskSpec {
+            spec.task = Some(Shared::new(TaskSpec {
                 runtime: Some(Runtime::Container(ContainerSpec {
                     image: "completes".to_owned(),
                     ..ContainerSpec::default()
                 })),
                 ..TaskSpec::default()
-            });
+            }));
             service.job_status = Some(JobStatus::default());
         }
         world.put(service);

@@ -23,7 +23,7 @@ use crate::api::types::update_config::{FailureAction, UpdateOrder};
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{
     Config, ContainerSpec, GlobalService, Node, ReplicatedService, ResourceRequirements, Resources,
-    RestartPolicy, Secret, Service, Task, TaskSpec, UpdateConfig, Version,
+    RestartPolicy, Secret, Service, Shared, Task, TaskSpec, UpdateConfig, Version,
 };
 use crate::services::model::facts::start_delay;
 use crate::services::rpc::dispatcher::assignments::{AssignmentSet, DependencySource};
@@ -461,14 +461,14 @@ fn old_task_serves_until_missing_image_is_available() {
 #[test]
 fn oversized_task_does_not_block_other_services() {
     let mut large = service("large");
-    large.spec.get_or_insert_default().task = Some(TaskSpec {
+    large.spec.get_or_insert_default().task = Some(Shared::new(TaskSpec {
         runtime: Some(Runtime::Container(ContainerSpec {
             image: "fails".to_owned(),
             env: vec!["x".repeat(MAX_REQUEST_BYTES / 2)],
             ..ContainerSpec::default()
         })),
         ..TaskSpec::default()
-    });
+    }));
     let mut world = start_world(&["n1"], large);
     world.put(replicated(3));
     world.advance(SECOND);
@@ -641,7 +641,7 @@ mod counted {
     fn terminated_tasks_release_resources() {
         const CPU: i64 = 1_000_000_000;
         let mut service = replicated(1);
-        service.spec.get_or_insert_default().task = Some(TaskSpec {
+        service.spec.get_or_insert_default().task = Some(Shared::new(TaskSpec {
             runtime: Some(Runtime::Container(ContainerSpec {
                 image: "crashes".to_owned(),
                 ..ContainerSpec::default()
@@ -659,7 +659,7 @@ mod counted {
                 ..RestartPolicy::default()
             }),
             ..TaskSpec::default()
-        });
+        }));
         let mut world = start_world(&[], service);
         let mut node = node("n1");
         let description = node.description.get_or_insert_default();

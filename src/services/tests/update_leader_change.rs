@@ -14,8 +14,8 @@ use crate::api::types::task_spec::Runtime;
 use crate::api::types::update_config::{FailureAction, UpdateOrder};
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{
-    ContainerSpec, ReplicatedService, Resource, RestartPolicy, Service, TaskSpec, UpdateConfig,
-    Version,
+    ContainerSpec, ReplicatedService, Resource, RestartPolicy, Service, Shared, TaskSpec,
+    UpdateConfig, Version,
 };
 use crate::services::model::workload::Phase;
 use crate::services::testutil::objects::service;
@@ -69,7 +69,7 @@ impl Scenario {
             failure_action: FailureAction::Pause as i32,
             ..config
         });
-        spec.task = Some(TaskSpec {
+        spec.task = Some(Shared::new(TaskSpec {
             runtime: Some(Runtime::Container(ContainerSpec {
                 image: image.to_owned(),
                 ..ContainerSpec::default()
@@ -79,7 +79,7 @@ impl Scenario {
                 ..RestartPolicy::default()
             }),
             ..TaskSpec::default()
-        });
+        }));
         service
     }
 
@@ -271,7 +271,7 @@ fn rollout_is_rebuilt_without_restarting_a_task() {
 fn new_leader_does_not_rerun_completed_task() {
     let mut world = World::with_nodes(&["n1"], /* history_limit */ 0);
     let mut once = service("once");
-    once.spec.get_or_insert_default().task = Some(TaskSpec {
+    once.spec.get_or_insert_default().task = Some(Shared::new(TaskSpec {
         runtime: Some(Runtime::Container(ContainerSpec {
             image: "completes".to_owned(),
             ..ContainerSpec::default()
@@ -281,7 +281,7 @@ fn new_leader_does_not_rerun_completed_task() {
             ..RestartPolicy::default()
         }),
         ..TaskSpec::default()
-    });
+    }));
     world.put(once);
     for _ in 0..3 {
         world.advance(Duration::from_secs(10));

@@ -22,7 +22,8 @@ use crate::api::types::{
     Mount, NetworkAttachmentConfig, Node, NodeDescription, NodeRole, NodeSpec, NodeStatus,
     Placement, PlacementPreference, Platform, PluginDescription, PortConfig, ReplicatedJob,
     ReplicatedService, ResourceRequirements, Resources, RestartPolicy, Service, ServiceSpec,
-    SpreadOver, TaskSpec, TaskState, UpdateConfig, Version, node_status, placement_preference,
+    Shared, SpreadOver, TaskSpec, TaskState, UpdateConfig, Version, node_status,
+    placement_preference,
 };
 use crate::api::{generic, time};
 
@@ -132,13 +133,13 @@ pub(crate) fn service(id: &str) -> Service {
                 name: id.to_owned(),
                 ..Annotations::default()
             }),
-            task: Some(TaskSpec {
+            task: Some(Shared::new(TaskSpec {
                 runtime: Some(Runtime::Container(ContainerSpec {
                     image: "image".to_owned(),
                     ..ContainerSpec::default()
                 })),
                 ..TaskSpec::default()
-            }),
+            })),
             mode: Some(Mode::Replicated(ReplicatedService { replicas: 1 })),
             ..ServiceSpec::default()
         }),

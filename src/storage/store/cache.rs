@@ -159,7 +159,7 @@ impl ObjectCache {
 
 /// Estimates an entry's memory. The payload is doubled to cover per-string allocation overhead.
 fn entry_bytes(object: &AnyObject, payload_bytes: usize) -> usize {
-    ENTRY_OVERHEAD_BYTES + object.inline_bytes() + 2 * payload_bytes
+    ENTRY_OVERHEAD_BYTES + object.base_bytes() + 2 * payload_bytes
 }
 
 /// 64-bit words per Bloom filter block. Blocks are allocated lazily to keep an idle manager small.

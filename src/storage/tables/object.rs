@@ -11,7 +11,7 @@ use super::table::Table;
 use crate::api::naming::HISTORY_ID_PREFIX;
 use crate::api::types::{
     Annotations, Cluster, Config, Extension, Meta, Network, Node, Resource, Secret, Service, Task,
-    Volume,
+    TaskSpec, Volume,
 };
 use crate::storage::StoreError;
 
@@ -28,6 +28,12 @@ pub trait StoreObject:
     Schema + prost::Message + Default + Clone + PartialEq + Send + Sync + 'static
 {
     const TABLE: Table;
+    /// The memory of an object without its strings and lists, if it shares no task spec.
+    const BASE_BYTES: usize = size_of::<Self>()
+        + match Self::TABLE {
+            Table::Task | Table::Service => size_of::<TaskSpec>(),
+            _ => 0,
+        };
 
     fn id(&self) -> &str;
     fn meta(&self) -> Option<&Meta>;
@@ -87,9 +93,9 @@ macro_rules! store_objects {
                     $(AnyObject::$kind(object) => index_keys(Table::$kind, &object.id, &**object)),+
                 }
             }
-            /// Returns the size of the struct, excluding heap allocations.
-            pub(crate) fn inline_bytes(&self) -> usize {
-                match self { $(AnyObject::$kind(_) => size_of::<$kind>()),+ }
+            /// Returns [`StoreObject::BASE_BYTES`].
+            pub(crate) fn base_bytes(&self) -> usize {
+                match self { $(AnyObject::$kind(_) => $kind::BASE_BYTES),+ }
             }
         }
 

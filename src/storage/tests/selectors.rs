@@ -60,10 +60,10 @@ async fn service_networks_are_indexed_only_without_task_networks() {
     let by_network = |network: &str| ids::<Service>(&store, By::ReferencedNetwork(network.into()));
     assert_eq!(by_network("N"), ["s"]);
     let mut moved = (*stored).clone();
-    moved.spec.as_mut().unwrap().task = Some(TaskSpec {
+    moved.spec.as_mut().unwrap().task = Some(Shared::new(TaskSpec {
         networks: attachments("M"),
         ..Default::default()
-    });
+    }));
     let moved = store.update::<_, StoreError>(|tx| tx.update(moved)).await;
     moved.unwrap();
     assert_eq!(by_network("N"), [""; 0]);
@@ -164,13 +164,13 @@ async fn custom_index_entries_are_found_by_value_and_by_prefix() {
 async fn runtime_selector_ignores_case() {
     let store = TestStore::new();
     let mut plugin = service("s", "web");
-    plugin.spec.as_mut().unwrap().task = Some(TaskSpec {
+    plugin.spec.as_mut().unwrap().task = Some(Shared::new(TaskSpec {
         runtime: Some(Runtime::Generic(GenericRuntimeSpec {
             kind: "Plug-In".into(),
             ..Default::default()
         })),
         ..Default::default()
-    });
+    }));
     create(&store, plugin).await;
     create(&store, service("t", "none")).await;
     for kind in ["plug-in", "Plug-In", "PLUG-IN"] {

@@ -64,14 +64,14 @@ pub(crate) fn typical_task(number: u64) -> Task {
     let env = (0..16)
         .map(|i| format!("VARIABLE_{i}=some value of it {i}"))
         .collect();
-    task.spec = Some(TaskSpec {
+    task.spec = Some(Shared::new(TaskSpec {
         runtime: Some(task_spec::Runtime::Container(ContainerSpec {
             image: "registry.example.com/team/app:1.2.3".into(),
             env,
             ..Default::default()
         })),
         ..Default::default()
-    });
+    }));
     task.status = Some(TaskStatus::default());
     task
 }

@@ -208,7 +208,7 @@ fn registry_credentials_survive_updates_and_are_never_returned() {
             .services
             .remove(0);
         let Some(task_spec::Runtime::Container(container)) =
-            stored.spec.unwrap().task.unwrap().runtime
+            stored.spec.unwrap().task.unwrap().into_inner().runtime
         else {
             panic!("not a container service");
         };
@@ -232,7 +232,7 @@ fn update_keeps_fields_that_its_api_version_lacks() {
             }],
             ..Default::default()
         }),
-        task: Some(types::TaskSpec {
+        task: Some(types::Shared::new(types::TaskSpec {
             runtime: Some(task_spec::Runtime::Container(types::ContainerSpec {
                 image: image.into(),
                 ..Default::default()
@@ -251,7 +251,7 @@ fn update_keeps_fields_that_its_api_version_lacks() {
                 resource_type: 1,
             }],
             ..Default::default()
-        }),
+        })),
         mode: Some(types::service_spec::Mode::Replicated(Default::default())),
         ..Default::default()
     };

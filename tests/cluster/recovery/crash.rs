@@ -22,14 +22,14 @@ fn spec(name: &str) -> ServiceSpec {
             name: name.to_string(),
             ..Default::default()
         }),
-        task: Some(TaskSpec {
+        task: Some(Shared::new(TaskSpec {
             runtime: Some(Runtime::Container(ContainerSpec {
                 image: "host".to_string(),
                 command: vec!["true".to_string()],
                 ..Default::default()
             })),
             ..Default::default()
-        }),
+        })),
         mode: Some(Mode::Replicated(ReplicatedService { replicas: 0 })),
         ..Default::default()
     }

@@ -40,13 +40,13 @@ pub fn replicated(replicas: u64) -> Option<Mode> {
 pub fn service(name: &str) -> ServiceSpec {
     ServiceSpec {
         annotations: annotations(name),
-        task: Some(TaskSpec {
+        task: Some(Shared::new(TaskSpec {
             runtime: Some(Runtime::Container(ContainerSpec {
                 image: "busybox".to_owned(),
                 ..Default::default()
             })),
             ..Default::default()
-        }),
+        })),
         mode: replicated(0),
         ..Default::default()
     }

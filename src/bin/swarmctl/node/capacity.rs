@@ -65,7 +65,7 @@ fn usage_line(
 mod tests {
     use super::*;
     use swarm_manager::api::types::{
-        Annotations, NodeDescription, ResourceRequirements, TaskSpec, TaskStatus,
+        Annotations, NodeDescription, ResourceRequirements, Shared, TaskSpec, TaskStatus,
     };
 
     const GIB: i64 = 1 << 30;
@@ -86,13 +86,13 @@ mod tests {
                 name: "db".into(),
                 ..Default::default()
             }),
-            spec: Some(TaskSpec {
+            spec: Some(Shared::new(TaskSpec {
                 resources: Some(ResourceRequirements {
                     reservations: resources(0, memory_bytes),
                     ..Default::default()
                 }),
                 ..Default::default()
-            }),
+            })),
             status: Some(TaskStatus {
                 state: state as i32,
                 ..Default::default()

@@ -132,7 +132,7 @@ fn row<'a>(service: Service, status: &ServiceStatus, args: &'a ListArgs) -> Serv
             _ => 0,
         },
         update,
-        image: container_of(spec.task.as_ref())
+        image: container_of(spec.task.as_deref())
             .map_or("", |container| &container.image)
             .to_owned(),
         ports: view::ports(ports.iter().filter(|port| is_ingress_port(port))),

@@ -75,14 +75,15 @@ fn time_to_unhealthy(check: &HealthConfig) -> Option<Duration> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use swarm_manager::api::types::Shared;
 
     fn spec() -> ServiceSpec {
         ServiceSpec {
             mode: Some(Mode::Replicated(ReplicatedService { replicas: 6 })),
-            task: Some(TaskSpec {
+            task: Some(Shared::new(TaskSpec {
                 runtime: Some(Runtime::Container(ContainerSpec::default())),
                 ..Default::default()
-            }),
+            })),
             ..Default::default()
         }
     }

@@ -4,7 +4,6 @@
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
-use std::sync::Arc;
 
 use ipnet::IpNet;
 use tracing::warn;
@@ -13,7 +12,7 @@ use super::error::AllocError;
 use super::pool::Pool;
 use crate::api::admin::SubnetStatus;
 use crate::api::network::{self, NODE_LOCAL_DRIVERS};
-use crate::api::types::{IpamConfig, Network};
+use crate::api::types::{IpamConfig, Network, Shared};
 
 /// Address usage, in percent, at which a warning is logged.
 const USAGE_WARNING_PERCENT: u128 = 80;
@@ -135,7 +134,7 @@ pub(super) enum Holder {
 /// the overlay driver requires an IPv4 address on every endpoint.
 #[derive(Debug)]
 pub(super) struct Ipam {
-    network: Arc<Network>,
+    network: Shared<Network>,
     subnets: Vec<Subnet>,
     /// Number of addresses available for automatic allocation when nothing is allocated.
     capacity: u128,
@@ -153,7 +152,7 @@ impl PartialEq for Ipam {
 
 impl Ipam {
     /// Creates empty pools for the network's recorded subnets. Logs and skips invalid ones.
-    pub(crate) fn new(network: Arc<Network>) -> Ipam {
+    pub(crate) fn new(network: Shared<Network>) -> Ipam {
         let subnets = network.ipam().configs.iter().filter_map(|config| {
             Subnet::parse(config)
                 .inspect_err(|error| warn!(network = network.id, %error, "ignoring invalid subnet"))
@@ -170,7 +169,7 @@ impl Ipam {
         ipam
     }
 
-    pub(crate) fn network(&self) -> &Arc<Network> {
+    pub(crate) fn network(&self) -> &Shared<Network> {
         &self.network
     }
 

@@ -13,7 +13,6 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
@@ -23,7 +22,7 @@ use super::ipam::{Holder, Ipam, parse_address};
 use super::ports::{Port, Ports, published_port};
 use crate::api::network::{self, OVERLAY_DRIVER, is_ingress_port};
 use crate::api::task::{self, ASSIGNED, COMPLETE};
-use crate::api::types::{Network, NetworkAttachment, Service, Task};
+use crate::api::types::{Network, NetworkAttachment, Service, Shared, Task};
 use crate::storage::AnyObject;
 use crate::storage::tables::Schema as _;
 
@@ -102,7 +101,7 @@ fn address_claims(attachments: &[NetworkAttachment], holder: Holder) -> Vec<Clai
     claims.collect()
 }
 
-fn networks_of(attachments: &[NetworkAttachment]) -> impl Iterator<Item = &Network> {
+fn networks_of(attachments: &[NetworkAttachment]) -> impl Iterator<Item = &Shared<Network>> {
     attachments
         .iter()
         .flat_map(|attachment| &attachment.network)
@@ -233,13 +232,13 @@ impl Ledger {
         self.ingress_id.as_deref()
     }
 
-    pub(crate) fn networks(&self) -> impl Iterator<Item = &Arc<Network>> {
+    pub(crate) fn networks(&self) -> impl Iterator<Item = &Shared<Network>> {
         self.networks.values().map(Ipam::network)
     }
 
     /// Forgets the networks that are unused and have been retired for at least [`REUSE_DELAY`].
     /// Returns the remaining retired networks.
-    pub(crate) fn prune_retired(&mut self, now: Instant) -> impl Iterator<Item = &Arc<Network>> {
+    pub(crate) fn prune_retired(&mut self, now: Instant) -> impl Iterator<Item = &Shared<Network>> {
         self.retired
             .retain(|_, (ipam, since)| !ipam.is_unused() || now < *since + REUSE_DELAY);
         self.retired.values().map(|(ipam, _)| ipam.network())
@@ -286,9 +285,9 @@ impl Ledger {
     }
 
     /// Adds an allocated network, unless it is already present: an allocation never changes.
-    pub(crate) fn insert_network(&mut self, network: &Arc<Network>) {
+    pub(crate) fn insert_network(&mut self, network: &Network) {
         let entry = self.networks.entry(network.id.clone());
-        entry.or_insert_with(|| Ipam::new(network.clone()));
+        entry.or_insert_with(|| Ipam::new(Shared::new(network.clone())));
         if network::is_ingress(network) {
             self.ingress_id.get_or_insert_with(|| network.id.clone());
         }
@@ -307,7 +306,7 @@ impl Ledger {
         for network in networks_of(attachments) {
             if !self.networks.contains_key(&network.id) {
                 let entry = self.retired.entry(network.id.clone());
-                entry.or_insert_with(|| (Ipam::new(Arc::new(network.clone())), now));
+                entry.or_insert_with(|| (Ipam::new(network.clone()), now));
             }
         }
     }

@@ -254,6 +254,13 @@ impl State {
             return;
         }
         self.revision += 1;
+        // A node keeps most of its attachments, and new ones are appended.
+        let kept = old
+            .iter()
+            .zip(new)
+            .take_while(|(old, new)| old == new)
+            .count();
+        let (old, new) = (&old[kept..], &new[kept..]);
         for claim in new {
             if let Claim::NodeAttachment { node_id, .. } = claim
                 && !self.ledger.is_held(claim)

@@ -10,7 +10,7 @@ use crate::api::task::{self, COMPLETE, NEW, PENDING};
 use crate::api::types::endpoint::VirtualIp;
 use crate::api::types::{
     Endpoint, EndpointSpec, Network, NetworkAttachment, NetworkAttachmentConfig, Node, PortConfig,
-    Service, Task, TaskStatus,
+    Service, Shared, Task, TaskStatus,
 };
 use crate::services::model::facts::{Lack, Succession, TaskFacts};
 use crate::services::model::rollout::fallback;
@@ -106,10 +106,10 @@ pub(super) fn attachment_key(attachment: &NetworkAttachment) -> AttachmentKey {
     (attachment.network().id.clone(), address.unwrap_or_default())
 }
 
-/// A planned attachment. To keep plans small, the network is cloned only when it is written.
+/// A planned attachment.
 #[derive(Debug)]
 pub(super) struct Attachment {
-    pub network: Arc<Network>,
+    pub network: Shared<Network>,
     pub addresses: Vec<String>,
     pub config: NetworkAttachmentConfig,
 }
@@ -117,7 +117,7 @@ pub(super) struct Attachment {
 impl Attachment {
     fn to_proto(&self) -> NetworkAttachment {
         NetworkAttachment {
-            network: Some(Network::clone(&self.network)),
+            network: Some(self.network.clone()),
             addresses: self.addresses.clone(),
             aliases: self.config.aliases.clone(),
             driver_attachment_opts: self.config.driver_attachment_opts.clone(),

@@ -4,26 +4,26 @@ use super::*;
 use crate::api::types::port_config::PublishMode;
 use crate::api::types::{
     ContainerSpec, Driver, Endpoint, Mount, PlacementPreference, PluginDescription, PortConfig,
-    SpreadOver, mount,
+    Shared, SpreadOver, mount,
 };
 use crate::services::testutil::objects;
 
 fn task_with_container(container: ContainerSpec) -> Task {
     Task {
-        spec: Some(TaskSpec {
+        spec: Some(Shared::new(TaskSpec {
             runtime: Some(Runtime::Container(container)),
             ..TaskSpec::default()
-        }),
+        })),
         ..Task::default()
     }
 }
 
 fn task_with_placement(placement: Placement) -> Task {
     Task {
-        spec: Some(TaskSpec {
+        spec: Some(Shared::new(TaskSpec {
             placement: Some(placement),
             ..TaskSpec::default()
-        }),
+        })),
         ..Task::default()
     }
 }
@@ -158,13 +158,13 @@ fn plugin_filter_requires_named_volume_and_log_drivers() {
         })
     };
     let log_driver_task = |name: &str| Task {
-        spec: Some(TaskSpec {
+        spec: Some(Shared::new(TaskSpec {
             log_driver: Some(Driver {
                 name: name.to_owned(),
                 ..Driver::default()
             }),
             ..TaskSpec::default()
-        }),
+        })),
         ..Task::default()
     };
     let nodes = [

@@ -19,7 +19,7 @@ use crate::api::types::service_spec::Mode;
 use crate::api::types::task_spec::Runtime;
 use crate::api::types::{
     Annotations, ContainerSpec, EndpointSpec, HealthConfig, ReplicatedJob, RestartPolicy, Service,
-    ServiceSpec, TaskSpec,
+    ServiceSpec, Shared, TaskSpec,
 };
 
 const ATTEMPTS: u64 = 3;
@@ -65,7 +65,7 @@ pub(crate) fn for_run(owner: &Service) -> ServiceSpec {
     }
     ServiceSpec {
         annotations: Some(annotations(owner)),
-        task: Some(task),
+        task: Some(Shared::new(task)),
         mode: Some(Mode::ReplicatedJob(ReplicatedJob {
             max_concurrent: 1,
             total_completions: 1,
@@ -82,19 +82,19 @@ pub(crate) fn for_run(owner: &Service) -> ServiceSpec {
 /// Reduces the spec of a job whose run has ended to what its logs need. A job that clients do not
 /// see must not keep them from removing a secret, a network or a volume.
 pub(crate) fn retire(spec: &mut ServiceSpec) {
-    let task = spec.task.take().unwrap_or_default();
+    let task = spec.task.take().unwrap_or_default().into_inner();
     let container = ContainerSpec {
         image: task.container().image.clone(),
         tty: task.container().tty,
         ..ContainerSpec::default()
     };
-    spec.task = Some(TaskSpec {
+    spec.task = Some(Shared::new(TaskSpec {
         runtime: Some(Runtime::Container(container)),
         log_driver: task.log_driver,
         // The reaper keeps as many tasks as this allows attempts, whatever the history limit.
         restart: task.restart,
         ..TaskSpec::default()
-    });
+    }));
 }
 
 /// Returns the job's name and labels, and the index entry by which the jobs of a stack are found.

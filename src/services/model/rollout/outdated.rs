@@ -85,6 +85,7 @@ pub(super) fn has_new_template(service: &Service) -> bool {
 mod tests {
     use super::*;
     use crate::api::task::RUNNING;
+    use crate::api::types::Shared;
     use crate::api::types::container_spec::PullOptions;
     use crate::api::types::task_spec::Runtime;
     use crate::api::types::{
@@ -148,7 +149,7 @@ mod tests {
     fn service(task: TaskSpec) -> Service {
         Service {
             spec: Some(ServiceSpec {
-                task: Some(task),
+                task: Some(Shared::new(task)),
                 ..Default::default()
             }),
             ..Default::default()
@@ -157,7 +158,7 @@ mod tests {
 
     fn task(spec: TaskSpec, desired: TaskState, state: TaskState) -> Task {
         Task {
-            spec: Some(spec),
+            spec: Some(Shared::new(spec)),
             desired_state: desired as i32,
             status: Some(TaskStatus {
                 state: state as i32,

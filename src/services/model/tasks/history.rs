@@ -197,7 +197,7 @@ fn window_ns(task: &Task) -> Option<i128> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::types::{Meta, RestartPolicy, TaskSpec, TaskStatus};
+    use crate::api::types::{Meta, RestartPolicy, Shared, TaskSpec, TaskStatus};
     use crate::services::model::facts::EVICTED_MESSAGE;
 
     const SECOND: i128 = 1_000_000_000;
@@ -229,10 +229,10 @@ mod tests {
                 ..Meta::default()
             }),
             spec_version: Some(Version { index: version }),
-            spec: Some(TaskSpec {
+            spec: Some(Shared::new(TaskSpec {
                 restart: Some(policy),
                 ..TaskSpec::default()
-            }),
+            })),
             status: Some(TaskStatus {
                 state: task::FAILED,
                 timestamp: Some(at(ended_s)),

@@ -80,7 +80,7 @@ fn attach(tx: &mut Tx, node_id: String, request: AttachNetworkRequest) -> Contro
     let task = tx.create(Task {
         id: ids::new_id(),
         node_id,
-        spec: Some(TaskSpec {
+        spec: Some(Shared::new(TaskSpec {
             runtime: Some(Runtime::Attachment(NetworkAttachmentSpec {
                 container_id: request.container_id,
             })),
@@ -90,7 +90,7 @@ fn attach(tx: &mut Tx, node_id: String, request: AttachNetworkRequest) -> Contro
                 ..Default::default()
             }],
             ..Default::default()
-        }),
+        })),
         status: Some(TaskStatus {
             state: TaskState::New as i32,
             timestamp: Some(time::now()),

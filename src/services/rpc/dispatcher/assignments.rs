@@ -883,7 +883,7 @@ mod tests {
     use crate::api::types::task_spec::Runtime;
     use crate::api::types::{
         ConfigReference, ContainerSpec, Meta, ResourceReference, SecretReference, SecretSpec,
-        TaskSpec, TaskStatus, Version,
+        Shared, TaskSpec, TaskStatus, Version,
     };
 
     /// All states, in order.
@@ -983,7 +983,7 @@ mod tests {
         Task {
             id: id.to_owned(),
             node_id: "n1".to_owned(),
-            spec: Some(spec),
+            spec: Some(Shared::new(spec)),
             status: Some(TaskStatus {
                 state: state as i32,
                 ..Default::default()
@@ -1044,8 +1044,10 @@ mod tests {
     #[test]
     fn undecodable_task_is_an_error() {
         let mut set = AssignmentSet::default();
-        set.pending
-            .insert((Kind::Task, "t1".into()), PendingChange::Task(vec![0xff]));
+        set.pending.insert(
+            (Kind::Task, "t1".into()),
+            PendingChange::EncodedTask(vec![0xff]),
+        );
         assert!(set.take_message().is_err());
     }
 

@@ -28,7 +28,7 @@ struct ServiceConstraints {
 impl ServiceConstraints {
     fn of(service: &Service) -> ServiceConstraints {
         ServiceConstraints {
-            constraints: constraint::from_spec(service.spec().task.as_ref()),
+            constraints: constraint::from_spec(service.spec().task.as_deref()),
             has_unfinished_update: has_unfinished_update(service),
         }
     }
@@ -126,7 +126,7 @@ impl Evictor {
     /// constraints move tasks at the pace of the update instead of evicting them all at once.
     fn may_stay(&self, task: &Task, node: &Node) -> bool {
         let matches_task_spec =
-            || constraint::matches_all(&constraint::from_spec(task.spec.as_ref()), node);
+            || constraint::matches_all(&constraint::from_spec(task.spec.as_deref()), node);
         match self.services.get(&task.service_id) {
             Some(Some(service)) => {
                 constraint::matches_all(&service.constraints, node)

@@ -7,8 +7,8 @@ use super::eviction::Evictor;
 use crate::api::generic;
 use crate::api::task::{COMPLETE, PENDING, RUNNING};
 use crate::api::types::{
-    GenericResource, Meta, Node, Placement, ResourceRequirements, Resources, Task, TaskSpec,
-    TaskStatus,
+    GenericResource, Meta, Node, Placement, ResourceRequirements, Resources, Shared, Task,
+    TaskSpec, TaskStatus,
 };
 use crate::services::leader::reconcile::{Now, Reconciler as _};
 use crate::services::testutil::objects;
@@ -28,7 +28,7 @@ fn task(id: &str, created_s: i64, cpus: i64, assigned: Vec<GenericResource>) -> 
             }),
             ..Meta::default()
         }),
-        spec: Some(TaskSpec {
+        spec: Some(Shared::new(TaskSpec {
             resources: Some(ResourceRequirements {
                 reservations: Some(Resources {
                     nano_cpus: cpus * 1_000_000_000,
@@ -37,7 +37,7 @@ fn task(id: &str, created_s: i64, cpus: i64, assigned: Vec<GenericResource>) -> 
                 ..ResourceRequirements::default()
             }),
             ..TaskSpec::default()
-        }),
+        })),
         status: Some(TaskStatus {
             state: RUNNING,
             ..TaskStatus::default()

@@ -7,7 +7,7 @@ use crate::api::task::{COMPLETE, FAILED, NEW, READY, REJECTED, RUNNING, SHUTDOWN
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{
-    JobStatus, Meta, ReplicatedJob, RestartPolicy, Task, TaskSpec, TaskStatus, Version,
+    JobStatus, Meta, ReplicatedJob, RestartPolicy, Shared, Task, TaskSpec, TaskStatus, Version,
 };
 use crate::services::model::tasks::history::RestartHistory;
 
@@ -99,13 +99,13 @@ fn task(id: &str, desired: i32, observed: i32, restart: RestartCondition) -> Arc
         desired_state: desired,
         job_iteration: Some(Version { index: 1 }),
         meta: Some(Meta::default()),
-        spec: Some(TaskSpec {
+        spec: Some(Shared::new(TaskSpec {
             restart: Some(RestartPolicy {
                 condition: restart as i32,
                 ..RestartPolicy::default()
             }),
             ..TaskSpec::default()
-        }),
+        })),
         status: Some(TaskStatus {
             state: observed,
             ..TaskStatus::default()

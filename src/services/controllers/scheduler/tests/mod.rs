@@ -18,8 +18,8 @@ use super::state::State;
 use crate::api::task::{PENDING, RUNNING};
 use crate::api::types::placement_preference::Preference;
 use crate::api::types::{
-    Node, Placement, PlacementPreference, ResourceRequirements, Resources, SpreadOver, Task,
-    TaskSpec, TaskStatus, Version,
+    Node, Placement, PlacementPreference, ResourceRequirements, Resources, Shared, SpreadOver,
+    Task, TaskSpec, TaskStatus, Version,
 };
 use crate::services::testutil::objects;
 
@@ -55,7 +55,7 @@ fn task(id: &str, service_id: &str, cpus: i64, spread: &[&str]) -> Task {
         id: id.to_owned(),
         service_id: service_id.to_owned(),
         spec_version: Some(Version { index: 1 }),
-        spec: Some(TaskSpec {
+        spec: Some(Shared::new(TaskSpec {
             resources: Some(ResourceRequirements {
                 reservations: Some(Resources {
                     nano_cpus: cpus * CPU,
@@ -68,7 +68,7 @@ fn task(id: &str, service_id: &str, cpus: i64, spread: &[&str]) -> Task {
                 ..Placement::default()
             }),
             ..TaskSpec::default()
-        }),
+        })),
         status: Some(TaskStatus {
             state: PENDING,
             ..TaskStatus::default()

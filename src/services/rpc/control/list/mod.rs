@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use prost::Message;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
@@ -20,7 +19,7 @@ use tonic::{Request, Response};
 use super::{ControlError, ControlResult, ControlService, with_read_metadata};
 use crate::api::list::{ListRequest, METADATA_PAGED, Pages};
 use crate::services::server::streaming;
-use crate::storage::{ReadTx, StoreError};
+use crate::storage::{ReadTx, StoreError, StoreObject};
 
 /// Maximum number of open paged lists, each of which holds a thread. Further requests wait,
 /// unless their result fits into one page.
@@ -36,7 +35,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) type Emit<'a, T> = &'a mut dyn FnMut(T) -> ControlResult<()>;
 
 /// The server side of a [`ListRequest`].
-pub(crate) trait Scan: ListRequest {
+pub(crate) trait Scan: ListRequest<Object: StoreObject> {
     /// Emits the objects that match `request`.
     fn scan(
         control: &ControlService,
@@ -174,6 +173,6 @@ pub(super) async fn acquire(permits: &Arc<Semaphore>) -> ControlResult<OwnedSema
 }
 
 /// Estimates the memory of a decoded object, in bytes.
-fn estimated_bytes<T: Message>(object: &T) -> usize {
-    size_of::<T>() + object.encoded_len()
+fn estimated_bytes<T: StoreObject>(object: &T) -> usize {
+    T::BASE_BYTES + object.encoded_len()
 }

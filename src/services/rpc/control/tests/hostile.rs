@@ -117,7 +117,7 @@ async fn node_with_large_networks_is_drained_and_removed() {
     network.spec.get_or_insert_default().annotations =
         labelled("net", &[("a", &"x".repeat(60_000))]);
     let attachment = NetworkAttachment {
-        network: Some(network),
+        network: Some(Shared::new(network)),
         ..Default::default()
     };
     let attached = |id| Node {

@@ -212,7 +212,7 @@ async fn tasks_are_filtered_by_name_service_node_runtime_and_state() {
         ..Default::default()
     };
     let mut outdated = web_task("t3", "n2", 2);
-    outdated.spec = Some(generic("Custom"));
+    outdated.spec = Some(Shared::new(generic("Custom")));
     outdated.desired_state = TaskState::Shutdown as i32;
     env.put([
         web_task("t1", "n1", 1),

@@ -165,13 +165,13 @@ pub(super) fn strings(texts: &[&str]) -> Vec<String> {
 pub(super) fn replicated_spec(name: &str) -> ServiceSpec {
     ServiceSpec {
         annotations: named(name),
-        task: Some(TaskSpec {
+        task: Some(Shared::new(TaskSpec {
             runtime: Some(task_spec::Runtime::Container(ContainerSpec {
                 image: "busybox".into(),
                 ..Default::default()
             })),
             ..Default::default()
-        }),
+        })),
         mode: Some(service_spec::Mode::Replicated(ReplicatedService {
             replicas: 1,
         })),

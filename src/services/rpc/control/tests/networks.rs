@@ -235,7 +235,7 @@ async fn removed_ingress_network_stays_until_the_tasks_with_ports_have_stopped()
         .await;
     let mut tasks = ["published", "other"].map(|id| task(id, "removed", "n", TaskState::Running));
     tasks[0].networks.push(NetworkAttachment {
-        network: Some(ingress_network()),
+        network: Some(Shared::new(ingress_network())),
         ..Default::default()
     });
     env.put(tasks).await;

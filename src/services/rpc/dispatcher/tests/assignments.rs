@@ -8,7 +8,7 @@ use crate::api::types::assignment_change::AssignmentAction;
 use crate::api::types::assignments_message::Type;
 use crate::api::types::task_spec::Runtime;
 use crate::api::types::{
-    Annotations, Config, ConfigReference, ContainerSpec, Secret, SecretReference, TaskSpec,
+    Annotations, Config, ConfigReference, ContainerSpec, Secret, SecretReference, Shared, TaskSpec,
     TasksMessage, TasksRequest,
 };
 use crate::services::testutil::scaled;
@@ -75,10 +75,10 @@ fn with_secret_and_config(mut task: Task) -> Task {
         }],
         ..Default::default()
     };
-    task.spec = Some(TaskSpec {
+    task.spec = Some(Shared::new(TaskSpec {
         runtime: Some(Runtime::Container(container)),
         ..Default::default()
-    });
+    }));
     task
 }
 
