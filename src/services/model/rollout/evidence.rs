@@ -6,7 +6,8 @@
 //!
 //! A spec that has served, and has not failed, is also good once the next release arrives, even
 //! within its monitor period. If release 2 has upgraded a database and release 3 is mistyped, the
-//! rollback must not start release 1. One replica is enough to have upgraded the data.
+//! rollback must not start release 1. One replica is enough to have upgraded the data. A database
+//! does that before its health check passes, so a task with a writable mount need only have started.
 
 use std::time::Duration;
 
@@ -32,6 +33,8 @@ pub(crate) struct Evidence {
     pub is_complete: bool,
     /// Whether a task of the spec has settled, and none has failed.
     pub is_healthy: bool,
+    /// Whether a task of the spec has started with a writable mount, and none has failed.
+    pub has_written: bool,
     /// Whether the last task of every slot has succeeded with the spec.
     pub has_succeeded: bool,
     /// The time after which a task that is running now may have passed.
@@ -60,7 +63,7 @@ impl Evidence {
         let tasks = source.find::<Task>(By::ServiceId(service.id.clone()))?;
         let was_tried = tasks.iter().any(|task| has_tried_later_spec(service, task));
         let (mut slots, mut waits) = (Vec::new(), Vec::new());
-        let (mut runs_outdated_task, mut has_settled) = (false, false);
+        let (mut runs_outdated_task, mut has_settled, mut has_written) = (false, false, false);
         for tasks in group_by(tasks, |task| SlotKey::of(task, service)).into_values() {
             let Some(last) = task::last_in_slot(&tasks) else {
                 continue;
@@ -90,6 +93,11 @@ impl Evidence {
                     waits.push(wait);
                 }
                 has_settled |= TaskFacts::longest_run(task) >= SETTLING_TIME;
+                has_written |= task::writes_to_mount(task)
+                    && matches!(
+                        task.status().state(),
+                        TaskState::Starting | TaskState::Running
+                    );
                 slot.has_succeeded |= task.id == last.id && has_succeeded(task);
                 slot.has_passed |= slot.is_serving
                     || has_succeeded(task)
@@ -108,6 +116,7 @@ impl Evidence {
             |slot: &Slot| (slot.is_serving || slot.has_succeeded) && !slot.has_outdated_task;
         let is_full = slots.len() as u64 >= task::replicas(service).max(1);
         let is_complete = is_full && slots.iter().all(is_done);
+        let has_failed = slots.iter().any(|slot| slot.has_failed);
         Ok(Evidence {
             proof: if is_good {
                 Proof::Good
@@ -117,7 +126,8 @@ impl Evidence {
                 Proof::Untried
             },
             is_complete,
-            is_healthy: has_settled && slots.iter().all(|slot| !slot.has_failed),
+            is_healthy: has_settled && !has_failed,
+            has_written: has_written && !has_failed,
             has_succeeded: is_complete && slots.iter().all(|slot| slot.has_succeeded),
             changes_in: waits.into_iter().filter(|wait| !wait.is_zero()).min(),
         })

@@ -68,11 +68,14 @@ pub(crate) fn replace_spec(
             let evidence = Evidence::read(&*tx, service, now)?;
             let mut templates = [service.spec().task().clone(), spec.task().clone()];
             templates.iter_mut().for_each(normalize);
-            old_proof = if evidence.is_healthy && templates[0] != templates[1] {
-                Proof::Good
-            } else {
-                old_proof.max(evidence.proof)
-            };
+            let [from, to] = &templates;
+            let has_new_image = from.container().image != to.container().image;
+            old_proof =
+                if (evidence.is_healthy && from != to) || (evidence.has_written && has_new_image) {
+                    Proof::Good
+                } else {
+                    old_proof.max(evidence.proof)
+                };
         }
         // The new spec may outdate no task, and those of the unfinished rollout must be monitored.
         let is_unfinished = old_proof.is_lacking() || old.phase.is_unfinished_update();

@@ -16,7 +16,7 @@ use super::facts::{
 use crate::api::labels::{MAX_UNAVAILABLE_LABEL, SCHEDULE_LABEL};
 use crate::api::release::{is_owned, owner_id};
 use crate::api::stack::set_stopped;
-use crate::api::task::is_job;
+use crate::api::task::{is_job, writes_to_mount};
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, ServiceSpec, Task, TaskState};
 use crate::services::model::facts::{TaskFacts, reason_of};
@@ -103,6 +103,11 @@ impl Releases {
         let has_served = |it: &Task| {
             is_current(it, old)
                 && (is_serving(it)
+                    || (writes_to_mount(it)
+                        && matches!(
+                            it.status().state(),
+                            TaskState::Starting | TaskState::Running
+                        ))
                     || (TaskFacts::failures(it).is_none()
                         && it.status().state() != TaskState::Failed
                         && !TaskFacts::longest_run(it).is_zero()))
