@@ -17,7 +17,7 @@ use prost_types::Timestamp;
 use super::cluster::default_cluster;
 use super::facts::was_evicted;
 use super::filters::{Filter, Requirements};
-use super::rollout::policy::{Policy, changes_resolution_mode};
+use super::rollout::policy::{changes_resolution_mode, configured_monitor};
 use crate::api::admin::NodeDrain;
 use crate::api::labels::{self, MAX_UNAVAILABLE_LABEL};
 use crate::api::naming::node_display_name;
@@ -77,7 +77,7 @@ impl Shortage {
         if vacated_id.is_none() && must_leave(source, task)? {
             return Ok(None);
         }
-        let monitor = Policy::of(service, 0).monitor;
+        let monitor = configured_monitor(service);
         let tasks = source.find::<Task>(By::ServiceId(service.id.clone()))?;
         let mut unavailable = replicas(source, service, &tasks)?;
         unavailable.remove(&slot_of(task));

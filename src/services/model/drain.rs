@@ -22,6 +22,7 @@ use super::cluster::default_cluster;
 use super::facts::{TaskFacts, was_evicted};
 use crate::api::admin::NodeDrain;
 use crate::api::labels::{self, DRAIN_DEADLINE_LABEL};
+use crate::api::naming::node_display_name;
 use crate::api::release::is_attempt;
 use crate::api::task;
 use crate::api::types::node_spec::Availability;
@@ -154,7 +155,8 @@ pub(crate) fn end(tx: &mut Tx, node_id: &str, now: Timestamp) -> Result<(), Stor
         && let Some(Outcome::Failed(Shortage { replica, .. })) = outcome(&*tx, &drain, now)?
         && let Some(node) = tx.get::<Node>(node_id)?
     {
-        tracing::warn!(node = node_id, %replica, "drain failed: too few replicas are available");
+        let name = node_display_name(&node);
+        tracing::warn!(node = node_id, name, %replica, "drain failed: too few replicas are available");
         let mut node = Node::clone(&node);
         let earlier = if drain.was_paused {
             Availability::Pause

@@ -85,6 +85,12 @@ pub(crate) fn changes_resolution_mode(service: &Service) -> bool {
         && (Phase::of(service) == Phase::Pending || is_in_progress(service))
 }
 
+/// Returns the monitor period as it is configured, whereas [`Policy::monitor`] covers the delay too.
+pub(crate) fn configured_monitor(service: &Service) -> Duration {
+    let period = config(service).monitor.unwrap_or(defaults::UPDATE_MONITOR);
+    time::to_std_or_zero(Some(&period)).max(SETTLING_TIME)
+}
+
 /// Returns true if a new task may start before the old one is stopped.
 pub(crate) fn is_start_first(service: &Service) -> bool {
     config(service).order() == UpdateOrder::StartFirst

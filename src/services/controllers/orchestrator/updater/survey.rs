@@ -9,7 +9,9 @@ use std::sync::Arc;
 use crate::api::task::{self, RUNNING};
 use crate::api::time::timestamp_nanos;
 use crate::api::types::{Node, Service, Task};
+use crate::services::model::budget;
 use crate::services::model::facts::TaskFacts;
+use crate::services::model::rollout::fallback::is_restarted_fallback;
 use crate::services::model::rollout::is_outdated;
 use crate::services::model::rollout::policy::{self, Policy};
 use crate::services::model::slot;
@@ -96,7 +98,7 @@ pub(crate) fn survey(
             }
             continue;
         }
-        outdated.push((priority(view, &tasks, &key)?, key));
+        outdated.push((priority(view, &service, &tasks, &key)?, key));
     }
     outdated.sort();
     for (priority, key) in outdated {
@@ -182,7 +184,17 @@ impl Survey {
     }
 }
 
-fn priority(view: &ReadTx, tasks: &[Arc<Task>], key: &SlotKey) -> Result<Priority, StoreError> {
+fn priority(
+    view: &ReadTx,
+    service: &Service,
+    tasks: &[Arc<Task>],
+    key: &SlotKey,
+) -> Result<Priority, StoreError> {
+    // The slot in progress may be waiting until this member is available.
+    let is_up = |task: &Arc<Task>| task::is_serving(task) || is_restarted_fallback(task);
+    if budget::limit(service).is_some() && !tasks.iter().any(is_up) {
+        return Ok(Priority::Unplaced);
+    }
     // A replica that waits for the down node with its data must not hold up the others.
     let mut placed = tasks.iter().filter(|task| task::is_placed(task));
     if let (Some(only), None) = (placed.next(), placed.next())
