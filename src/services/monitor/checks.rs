@@ -1299,8 +1299,13 @@ impl Checks<'_> {
                 service: name.into(),
             }]
         };
-        // A new service can be held, and has nothing to roll back to.
-        if !is_held || service.service.previous_spec.is_some() {
+        if let (Remedy::RollBack { .. }, Some(secret)) = (&remedy, &service.revoked_secret) {
+            message += &format!("; a rollback would bring back the removed secret {secret}");
+            fix.push(Remedy::Update {
+                service: name.into(),
+            });
+        } else if !is_held || service.service.previous_spec.is_some() {
+            // A new service can be held, and has nothing to roll back to.
             fix.push(remedy);
         }
         let finding = self.add(Kind::UpdateBlocked, Warning, name, message, fix);

@@ -31,6 +31,7 @@ use crate::services::model::remedy::{NodeNames, Remedy};
 use crate::services::model::rollout::dependencies::{self, Ignored};
 use crate::services::model::rollout::earlier::EarlierReplicas;
 use crate::services::model::rollout::has_unfinished_update;
+use crate::services::model::rollout::revoked::revoked_secret;
 use crate::services::model::volumes::homes::Homes;
 use crate::services::model::volumes::spec::Affinity;
 use crate::services::model::wait::{PendingReason, Wait, Waits};
@@ -90,6 +91,8 @@ pub(super) struct ServiceFacts {
     /// May be empty unless the service has an unfinished update, or starting or exited tasks.
     pub scan: TaskScan,
     pub earlier: Option<EarlierReplicas>,
+    /// The name of a removed secret that a rollback would bring back.
+    pub revoked_secret: Option<String>,
     /// The number of tasks that have no node yet.
     pub pending: BTreeMap<PendingReason, u64>,
     /// The reasons why tasks are not running, most urgent first, each with its number of tasks.
@@ -318,6 +321,8 @@ fn service_facts(
     }
     facts.progress = Progress::of(view, service, nodes)?;
     facts.earlier = earlier_replicas(view, service, nodes)?;
+    let revoked = revoked_secret(view, service.previous_spec().task(), service.spec())?;
+    facts.revoked_secret = revoked.map(str::to_owned);
     let starting_or_exited = counts.sum(|desired, state| match state {
         FAILED | REJECTED => true,
         COMPLETE => !is_job,
