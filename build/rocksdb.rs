@@ -153,9 +153,9 @@ fn configure(root: &Path) -> cc::Build {
     if env::var("OPT_LEVEL").is_ok_and(|level| level != "0") {
         build.opt_level(2);
     } else {
-        // The demo and the tests share this build. Without optimization, and with less garbage
-        // collection in GCC, it takes little more than half as long.
-        build.opt_level(0).flag("--param=ggc-min-heapsize=1048576");
+        // The demo and the tests share this build. Without optimization it would take a third
+        // less time once, but many tests would take a quarter longer on every run.
+        build.opt_level(1);
     }
     build
         .include(root.join("rocksdb"))
