@@ -13,7 +13,7 @@ use crate::services::model::rollout::{changes_resolution_mode, is_in_progress, i
 use crate::services::model::tasks::failures::has_succeeded;
 use crate::services::model::tasks::history::is_own_failure;
 use crate::services::model::tasks::lifecycle::TaskFactory;
-use crate::services::model::workload::started_at;
+use crate::services::model::workload::{Phase, started_at};
 use crate::storage::{Source, StoreError};
 
 /// The runnable tasks of a slot, as an update sees them.
@@ -63,6 +63,13 @@ pub(super) fn update(
         // The restart policy decides about a task that has ended.
         Some(best) if task::is_terminal(&best) => return Ok(changes),
         None if is_current && others.is_empty() && !is_retried(service, last) => {
+            return Ok(changes);
+        }
+        // Once the update has tolerated a failure, only the restart policy grants further attempts.
+        None if is_current
+            && is_own_failure(last)
+            && matches!(Phase::of(service), Phase::Completed | Phase::RolledBack) =>
+        {
             return Ok(changes);
         }
         Some(best) => {
