@@ -46,8 +46,9 @@ pub enum DecisionKind {
     KeepPending { node_id: String, reason: String },
     /// Shut down a task that was told to stop before it was placed.
     ShutDown,
-    /// Stop the running task that this one replaces.
-    StopPredecessor,
+    /// Stop the running task that this one replaces. If the reason is a drain, this has the ID of the
+    /// node, which must still be drained.
+    StopPredecessor { drained_id: Option<String> },
 }
 
 /// A node and the resources that a task claims on it.
@@ -106,7 +107,14 @@ fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<CommitResul
             edit_pending(tx, id, node_id, |task| set_reason(task, reason, now))?;
             return Ok(CommitResult::Done);
         }
-        DecisionKind::StopPredecessor => {
+        DecisionKind::StopPredecessor { drained_id } => {
+            if let Some(node_id) = drained_id
+                && tx
+                    .get::<Node>(node_id)?
+                    .is_some_and(|it| !task::is_drained(&it))
+            {
+                return Ok(CommitResult::Done);
+            }
             slot::advance_task(tx, id, &Input::new(now, Request::Room(id)))?;
             return Ok(CommitResult::Done);
         }

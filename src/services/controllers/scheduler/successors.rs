@@ -13,7 +13,7 @@
 //! them. A task whose successor suits no node, as with a mistyped constraint, is no holder: it would
 //! stay down.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use tokio::time::Instant;
@@ -393,20 +393,20 @@ impl State {
             }
         }
         let mut searched = HashSet::new();
-        let mut yielding = BTreeSet::new();
+        let mut yielding = BTreeMap::new();
         for task in &waiting {
             let node = self.nodes.node_and_info(task.from);
-            if node.is_some_and(|(node, _)| task::is_drained(node)) {
-                yielding.insert(Arc::clone(&task.id));
+            if let Some((node, _)) = node.filter(|(node, _)| task::is_drained(node)) {
+                yielding.insert(Arc::clone(&task.id), Some(node.id.clone()));
             } else if searched.insert(kind(task)) {
                 let nodes = self.nodes_in(&task.scope).into_iter();
                 let options = nodes.filter_map(|index| self.obstacles_on(index, task, &holders));
                 let fewest = options.min_by_key(Vec::len).unwrap_or_default();
-                yielding.extend(fewest.iter().map(|it| Arc::clone(&it.id)));
+                yielding.extend(fewest.iter().map(|it| (Arc::clone(&it.id), None)));
             }
         }
-        for id in yielding {
-            pass.decide(id, DecisionKind::StopPredecessor);
+        for (id, drained_id) in yielding {
+            pass.decide(id, DecisionKind::StopPredecessor { drained_id });
         }
     }
 
