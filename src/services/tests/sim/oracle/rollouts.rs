@@ -19,7 +19,7 @@ use crate::api::types::{Service, Task, TaskState};
 use crate::services::model::facts::reason_of;
 use crate::services::model::tasks::failures::has_succeeded;
 use crate::services::model::tasks::lifecycle::SETTLING_TIME;
-use crate::storage::{Action, AnyObject, EventBatch};
+use crate::storage::{Action, AnyObject, EventBatch, StoreObject as _};
 
 /// The longest time from the updater's reading of a node to the commit of its decision.
 const DECISION_TIME: Duration = Duration::from_secs(2);
@@ -198,7 +198,17 @@ fn needs_cpus_of(new: &Task, old: &Task, facts: &Facts) -> bool {
             free -= cpus(other);
         }
     }
-    let may_have_grown = cpus(new) > 0 && facts.was_disturbed(&node.id, facts.created(new));
+    // The scheduler has decided by the room that the node had at the assignment.
+    let has_left_since = |it: &Arc<Task>| {
+        it.node_id == node.id
+            && it.id != old.id
+            && cpus(it) > 0
+            && !is_wanted(it)
+            && it.version() > facts.life(new).assigned
+    };
+    let may_have_grown = cpus(new) > 0
+        && (facts.was_disturbed(&node.id, facts.created(new))
+            || facts.tasks.values().any(has_left_since));
     is_wanted(new)
         && new.status().state() == TaskState::Ready
         && new.node_id == old.node_id
