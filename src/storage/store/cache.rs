@@ -1,14 +1,14 @@
 //! The decoded object cache and the ID Bloom filter, both shared by all views.
 
 use std::hash::BuildHasher;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use foldhash::fast::RandomState;
 use lru::LruCache;
 use parking_lot::Mutex;
 
-use crate::storage::tables::keys::{Key, is_history_row};
+use crate::storage::tables::keys::{self, Key, is_history_row};
 use crate::storage::tables::{AnyObject, Table};
 
 /// Number of shards for tasks; other objects get as many. Sharding reduces lock contention.
@@ -89,6 +89,22 @@ impl ObjectCache {
         let mut shard = self.shard(row).lock();
         let entry = shard.entries.get(row)?;
         (entry.index <= applied).then(|| entry.object.clone())
+    }
+
+    /// Makes a newly decoded task share the spec of its cached service, if the two are equal. That
+    /// halves the memory of a small task.
+    pub(crate) fn share_spec(&self, object: &mut AnyObject) {
+        let AnyObject::Task(task) = object else {
+            return;
+        };
+        let row = keys::row(Table::Service, &task.service_id);
+        let shard = self.shard(&row).lock();
+        if let Some(entry) = shard.entries.peek(row.as_slice())
+            && let AnyObject::Service(service) = &entry.object
+            && service.spec().task == task.spec
+        {
+            Arc::make_mut(task).spec.clone_from(&service.spec().task);
+        }
     }
 
     /// Caches an object written at `index` and read by a view at `applied`, unless it may be stale.
@@ -212,11 +228,8 @@ impl IdBloomFilter {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use super::*;
-    use crate::api::types::Node;
-    use crate::storage::tables::keys;
+    use crate::api::types::{Node, Service, Shared, Task};
 
     fn node(id: &str) -> (Key, AnyObject) {
         let object = AnyObject::Node(Arc::new(Node {
@@ -242,6 +255,27 @@ mod tests {
         // The same fill from a view at index 6 is accepted: the cache trusts an up-to-date view.
         cache.fill(&row, &object, 10, 5, 6);
         assert!(cache.get(&row, 6).is_some());
+    }
+
+    #[test]
+    fn task_shares_only_an_equal_spec() {
+        let cache = ObjectCache::new(1 << 20);
+        let mut service = Service::default();
+        service.spec.get_or_insert_default().task = Some(Shared::default());
+        let stored = AnyObject::Service(Arc::new(service.clone()));
+        cache.apply_change(
+            &keys::row(Table::Service, "").into(),
+            Some((&stored, 10)),
+            1,
+        );
+        let is_shared = |force_update| {
+            let mut task = Task::default();
+            task.spec.get_or_insert_default().force_update = force_update;
+            let mut object = AnyObject::Task(Arc::new(task));
+            cache.share_spec(&mut object);
+            matches!(object, AnyObject::Task(it) if std::ptr::eq(it.spec(), service.spec().task()))
+        };
+        assert!(is_shared(0) && !is_shared(1));
     }
 
     #[test]

@@ -84,10 +84,11 @@ impl State {
     ) -> Result<AnyObject, StoreError> {
         let db = self.view.db();
         let row = rows::open(db, key, sealed)?;
-        let object = row
+        let mut object = row
             .decode(key)
             .inspect_err(|error| db.record_corruption(error))?;
         if fill_cache {
+            self.cache.share_spec(&mut object);
             let bytes = row.payload.len();
             self.cache
                 .fill(key, &object, bytes, row.index, self.applied.index);

@@ -284,7 +284,8 @@ impl Tx {
         table: Table,
         payload: Bytes,
     ) -> Result<(), ReplayError> {
-        let object = AnyObject::decode(table, &payload)?;
+        let mut object = AnyObject::decode(table, &payload)?;
+        self.state.cache.share_spec(&mut object);
         match action {
             Action::Create => {
                 self.check_create(&object)?;
