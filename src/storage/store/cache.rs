@@ -128,10 +128,11 @@ impl ObjectCache {
         let mut shard = self.shard(row).lock();
         shard.last_change_index = index;
         match object {
+            // No control loop reads a config back, so it is cached only once a task needs it.
+            None | Some((AnyObject::Config(_), _)) => shard.remove(row),
             Some((object, payload_bytes)) => {
                 self.insert(&mut shard, row.clone(), object, payload_bytes, index);
             }
-            None => shard.remove(row),
         }
     }
 
