@@ -220,6 +220,43 @@ fn removed_secret_reaches_no_new_container(site: &Site) {
 }
 
 fn forced_updates_spread_services(site: &Site) {
+    let set_worker = "docker node update $(docker node ls -q -f role=worker) --availability";
+    site.manager.sh(&format!(
+        "docker service rm app; {set_worker} pause
+         for name in a b c d e f; do
+             docker service create -d --no-resolve-image --name $name --stop-grace-period 0s \
+                 {IMAGE} sleep 100000
+         done"
+    ));
+    site.manager
+        .wait_output("docker service ls | grep -c 1/1", "6");
+    site.manager.sh(&format!(
+        "{set_worker} active
+         docker service ls -q | xargs -n1 docker service update -d --force"
+    ));
+    for machine in [&site.manager, &site.worker] {
+        machine.wait_output("docker ps -q | wc -l", "3");
+    }
+}
+
+fn node_that_is_drained_and_removed_is_empty(site: &Site) {
+    site.create(
+        "--mode global --update-order start-first --constraint node.role==worker",
+        IMAGE,
+    );
+    site.manager.sh(&format!(
+        "node=$(docker node ls -q -f role=worker); {DOCKER_DRAIN} $node; docker node rm -f $node"
+    ));
+    site.worker.wait_output("docker ps -q", "");
+}
+
+#[test]
+fn successor_starts_although_the_drained_manager_is_turned_off() {
+    if !engine_available() {
+        return;
+    }
+    let mut site = Site::start(Setup::Pair, /* pull_seconds */ 12);
+    let image = site.publish("1");
     site.manager.sh("docker network create -d overlay front");
     site.create("--network front --constraint node.role==manager", &image);
     site.update("--constraint-rm node.role==manager");
