@@ -2,7 +2,7 @@
 
 use super::super::host::task_name;
 use super::super::{Hosts, Rule, Trace, process_of};
-use super::facts::{Facts, is_serving, meets_constraints, replicas};
+use super::facts::{COMMIT_TIME_MAX, Facts, is_serving, meets_constraints, replicas};
 use crate::api::labels::MAX_UNAVAILABLE_LABEL;
 use crate::api::time;
 use crate::api::types::node_spec::Availability;
@@ -24,7 +24,13 @@ pub(super) fn judge_stop(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut 
         node.spec().availability() == Availability::Active
             || slots.any(|(slot, _)| slot.node_id == node.id)
     };
+    // A drain that has found the node down does not wait, even if the node returns at that moment.
+    let changed_at = facts.node_changed_at.get(&task.node_id);
+    let has_just_returned = facts.was_lost(&task.node_id, facts.created(task))
+        && matches!(reason_of(task), Some(("node-drained", _)))
+        && changed_at.is_some_and(|at| at.elapsed() <= COMMIT_TIME_MAX);
     if is_on_purpose
+        && !has_just_returned
         && !facts.is_lost(&task.node_id)
         && is_used_up(task, facts, is_available, is_member)
         && !facts.slot_of(task).iter().any(|it| keeps_slot(it))

@@ -195,7 +195,13 @@ fn judge_target(old: &Service, new: &Service, facts: &Facts, hosts: &Hosts, trac
         expected == settings(new.spec()) && credentials.contains(&credential(old.spec().task()))
     } else {
         let tasks = Vec::from_iter(facts.tasks_of(old).filter(|task| is_wanted(task)));
+        let has_given_up = replicas(old).is_none()
+            && facts.slots_of(&old.id).any(|(_, slot)| {
+                slot.last()
+                    .is_some_and(|it| matches!(reason_of(it), Some(("ended", _))))
+            });
         let is_proven = !is_unfinished(old)
+            && !has_given_up
             && tasks.len() as u64 >= replicas(old).unwrap_or(0).max(1)
             && tasks.iter().all(|task| {
                 has_worked(task) && task.spec().placement == old.spec().task().placement
