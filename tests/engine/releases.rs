@@ -91,7 +91,22 @@ fn rollback_returns_to_what_worked() {
     container_of_a_database_is_replaced_instead_of_restarted(&host);
     pulls_use_the_newest_password(&host);
     identical_update_answers_for_itself(&host);
+    rollback_of_a_stack_spares_its_unchanged_services(&host);
     failed_job_ends_the_wait_with_its_reason(&host);
+}
+
+fn rollback_of_a_stack_spares_its_unchanged_services(host: &Host) {
+    let release = "inspect shop_db {{.Spec.TaskTemplate.ContainerSpec.Env}}";
+    host.sh(
+        "docker service create -d --no-resolve-image --name shop_db --replicas 0 -e RELEASE=1 \
+             -l com.docker.stack.namespace=shop $IMAGE
+         for deploy in first second; do docker service update -d --env-add RELEASE=2 shop_db; done
+         docker service rollback -d shop_db",
+    );
+    assert_eq!(host.sh(release), "[RELEASE=2]");
+    host.sh("swarmctl service rollback -d shop_db");
+    assert_eq!(host.sh(release), "[RELEASE=1]");
+    host.sh("docker service rm shop_db");
 }
 
 fn identical_update_answers_for_itself(host: &Host) {
