@@ -62,6 +62,10 @@ impl Restarts {
             let detail = format!("{} follows {exits} exits", task_name(task));
             trace.violate(Rule::RestartsAsAsked, detail);
         }
+        // A global service gets its task at once on a node that was paused during the exit.
+        if task.slot == 0 && facts.node_changed_at.get(&task.node_id) > Some(&last_exit) {
+            return;
+        }
         self.delay_ends
             .insert(task.id.clone(), last_exit + restart_delay(last));
     }
