@@ -252,8 +252,15 @@ fn awaited(
 fn may_make_room(service: &Service, dependency: &Service) -> bool {
     let specs = [service.previous_spec(), service.spec(), dependency.spec()];
     let [old, new, wanted] = specs.map(|it| it.task().resources().reservations());
-    let [old_ports, new_ports, wanted_ports] =
-        specs.map(|it| BTreeSet::from_iter(it.endpoint().ports.iter().map(|it| it.published_port)));
+    let [old_ports, new_ports, wanted_ports] = specs.map(|it| {
+        BTreeSet::from_iter(
+            it.endpoint()
+                .ports
+                .iter()
+                .map(|it| (it.protocol, it.published_port))
+                .filter(|(_, number)| *number != 0),
+        )
+    });
     has_unfinished_update(service)
         && ((wanted.nano_cpus > 0 && new.nano_cpus < old.nano_cpus)
             || (wanted.memory_bytes > 0 && new.memory_bytes < old.memory_bytes)

@@ -23,6 +23,7 @@ use crate::services::model::tasks::eligibility::is_eligible;
 use crate::services::model::tasks::failures::has_succeeded;
 use crate::services::model::tasks::history::is_own_failure;
 use crate::services::model::tasks::lifecycle::{SETTLING_TIME, SlotKey, group_by};
+use crate::services::model::volumes::spec::data_mounts;
 use crate::services::model::workload::{Phase, Workload};
 use crate::storage::{By, Source, StoreError};
 
@@ -33,7 +34,8 @@ pub(crate) struct Evidence {
     pub is_complete: bool,
     /// Whether a task of the spec has settled, and none has failed.
     pub is_healthy: bool,
-    /// Whether a task of the spec has started with a writable mount, and none has failed.
+    /// Whether a task of the spec has started with data to write to, none has failed, and no
+    /// outdated task is left that a rollback would replace with it.
     pub has_written: bool,
     /// Whether the last task of every slot has succeeded with the spec.
     pub has_succeeded: bool,
@@ -93,7 +95,7 @@ impl Evidence {
                     waits.push(wait);
                 }
                 has_settled |= TaskFacts::longest_run(task) >= SETTLING_TIME;
-                has_written |= task::writes_to_mount(task)
+                has_written |= data_mounts(task.spec()).next().is_some()
                     && matches!(
                         task.status().state(),
                         TaskState::Starting | TaskState::Running
@@ -127,7 +129,7 @@ impl Evidence {
             },
             is_complete,
             is_healthy: has_settled && !has_failed,
-            has_written: has_written && !has_failed,
+            has_written: has_written && !has_failed && !runs_outdated_task,
             has_succeeded: is_complete && slots.iter().all(|slot| slot.has_succeeded),
             changes_in: waits.into_iter().filter(|wait| !wait.is_zero()).min(),
         })

@@ -306,17 +306,26 @@ pub(crate) fn has_exclusive_volume(service: &Service, old: &Task, new: &Task) ->
     })
 }
 
+/// Iterates over the writable mounts that may hold data. Stack files often mount the Docker socket
+/// or the time zone without `:ro`.
+pub(crate) fn data_mounts(spec: &TaskSpec) -> impl Iterator<Item = &Mount> {
+    spec.container().mounts.iter().filter(|it| {
+        !it.readonly
+            && !it.source.ends_with(".sock")
+            && !matches!(it.source.as_str(), "" | "/etc/localtime" | "/etc/timezone")
+    })
+}
+
 /// Returns true if the template `old` writes to a volume or a host directory that `new` does not
 /// write to. Another directory at the same target does not count, since its path may be mistyped.
+/// Nor does a cluster volume, whose writers the scheduler limits.
 pub(crate) fn gives_up_data(old: &TaskSpec, new: &TaskSpec) -> bool {
-    let [old, new] = [old, new].map(|it| it.container().mounts.iter().filter(|it| !it.readonly));
-    old.filter(|it| !it.source.is_empty()).any(|own| {
-        let mut kept = new.clone();
-        match own.r#type() {
-            MountType::Volume => kept.all(|it| it.source != own.source),
-            MountType::Bind => kept.all(|it| it.source != own.source && it.target != own.target),
-            _ => false,
+    data_mounts(old).any(|own| match own.r#type() {
+        MountType::Volume => data_mounts(new).all(|it| it.source != own.source),
+        MountType::Bind => {
+            data_mounts(new).all(|it| it.source != own.source && it.target != own.target)
         }
+        _ => false,
     })
 }
 
