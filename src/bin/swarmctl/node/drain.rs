@@ -48,7 +48,7 @@ pub struct DrainArgs {
     /// Stop replicas even if that exceeds their label swarmmanager.max-unavailable
     #[arg(long, conflicts_with = "start_first")]
     force: bool,
-    /// Give up waiting after this time; the drain goes on
+    /// Give up waiting after this time; a drain that has begun goes on
     #[arg(long, default_value = "180s", value_parser = humantime::parse_duration)]
     timeout: Duration,
 }
@@ -62,10 +62,6 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
     if !args.yes && (can_ask || args.start_first) {
         super::outage::confirm(context, &node, &initial_tasks, &homes, &staying, can_ask).await?;
     }
-    let mut budgeted = resolve::services(context).await?;
-    budgeted.retain(|it| !args.force && budget::limit(it).is_some());
-    budgeted.retain(|it| initial_tasks.iter().any(|task| task.service_id == it.id));
-    initial_tasks.retain(|task| !staying.contains(&replica_of(task)));
     let mode = if args.start_first {
         DrainMode::StartFirst
     } else if args.force {
@@ -73,7 +69,16 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
     } else {
         DrainMode::PrepareFirst
     };
+    let deadline = Instant::now() + args.timeout;
     begin(context, &node.id, mode, args.timeout).await?;
+    // The node has kept taking tasks while the drain waited to begin.
+    let mut arrived = tasks_on_node(context, &node.id).await?;
+    arrived.retain(|new| initial_tasks.iter().all(|it| it.id != new.id));
+    initial_tasks.append(&mut arrived);
+    let mut budgeted = resolve::services(context).await?;
+    budgeted.retain(|it| !args.force && budget::limit(it).is_some());
+    budgeted.retain(|it| initial_tasks.iter().any(|task| task.service_id == it.id));
+    initial_tasks.retain(|task| !staying.contains(&replica_of(task)));
     if !args.wait && !args.start_first && budgeted.is_empty() {
         return Ok(());
     }
@@ -87,7 +92,6 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
         .iter()
         .filter(|task| task.slot != 0 || task.job_iteration.is_some());
     let moving = BTreeSet::from_iter(moving.map(replica_of));
-    let deadline = Instant::now() + args.timeout;
     let staying_volumes = homes
         .iter()
         .filter(|(replica, _)| staying.contains(*replica));
@@ -159,7 +163,7 @@ async fn begin(
             _ => return Err(error),
         };
         if Instant::now() >= deadline {
-            bail!("{reason}; bring that replica back, or add --force");
+            bail!("{reason}; bring that replica back, or run `swarmctl node drain --force {id}`");
         }
         if reason != shown {
             eprintln!("{reason}");

@@ -127,6 +127,7 @@ impl ControlService {
                 check_role(tx, &node)?;
             }
             if drain_mode.is_some_and(|mode| mode != DrainMode::IgnoreBudgets)
+                && requested.availability() == node_spec::Availability::Drain
                 && let Some(shortage) = drain::obstacle(&*tx, &node, tx.stamp().now)?
             {
                 let name = node_name(&node);
