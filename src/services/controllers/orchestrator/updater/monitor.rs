@@ -51,7 +51,11 @@ impl Monitor {
     /// Records that a task has exited. Returns true if the exit counts as a failure of its slot.
     pub(crate) fn record_exit(&mut self, task_id: &str) -> bool {
         let slot = self.remove(task_id);
-        slot.is_some_and(|it| self.decided_slots.insert(it.clone()) && self.failed_slots.insert(it))
+        let Some(slot) = slot.filter(|it| !self.decided_slots.contains(it)) else {
+            return false;
+        };
+        self.give_up(task_id, slot);
+        true
     }
 
     /// Records that a task will not be waited for any longer, which fails its slot for good.

@@ -156,10 +156,16 @@ impl ControlService {
             }
             Ok(node)
         };
-        let result = self.update(update).await;
-        if let (Some(id), Err(_)) = (&forced_id, &result) {
-            self.members.set_force_demotion(id, false);
-        }
+        // A cancelled request must not leave the force set for a later demotion.
+        let control = self.clone();
+        let write = async move {
+            let result = control.transact(update).await;
+            if let (Some(id), Err(_)) = (&forced_id, &result) {
+                control.members.set_force_demotion(id, false);
+            }
+            result
+        };
+        let result = self.write(write).await;
         let node = Some(Arc::unwrap_or_clone(result?));
         Ok(Response::new(UpdateNodeResponse { node }))
     }
