@@ -12,7 +12,7 @@
 //!
 //! There are two exceptions:
 //!
-//! - With start-first, the operator has asked for an overlap, so one other task of the slot may run.
+//! - With start-first, the operator has asked for an overlap, so other tasks of the slot may run.
 //!   That does not extend to a task that is already stopping and writes to the same files: it serves
 //!   no requests, so the overlap would risk the data for nothing.
 //! - A predecessor on a down node does not delay a task on another node, or no replica could ever
@@ -76,9 +76,7 @@ pub(super) fn awaited(
             awaited.push(Arc::clone(other));
         }
     }
-    if may_overlap(service, task)
-        && matches!(awaited.as_slice(), [only] if is_overlap_useful(only, task))
-    {
+    if may_overlap(service, task) && awaited.iter().all(|it| is_overlap_useful(it, task)) {
         awaited.clear();
     }
     for other in retired_writers(source, service, task)? {
@@ -89,7 +87,7 @@ pub(super) fn awaited(
     Ok(awaited)
 }
 
-/// Returns true if a task may start beside one other task of its slot. The successor of a
+/// Returns true if a task may start beside the other tasks of its slot. The successor of a
 /// running task must get a node first, because it may turn out to need the old task's host port.
 pub(super) fn may_overlap(service: &Service, task: &Task) -> bool {
     let Some(succession) = Succession::of(task) else {

@@ -2,7 +2,7 @@
 
 use super::super::host::{service_name, task_name, volume_mounts};
 use super::super::{Hosts, Rule, Trace, live_containers};
-use super::facts::{Facts, Revision, replicas, share_slot};
+use super::facts::{Facts, Revision, is_wanted, replicas, share_slot};
 use crate::api::types::Task;
 
 pub(super) fn judge_start(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut Trace) {
@@ -21,7 +21,13 @@ pub(super) fn judge_start(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut
     let allows_two = |revision: &Revision| {
         revision.has_start_first() && !(has_common_state && revision.affinity() == Some("require"))
     };
-    if rivals.len() > 1 || !facts.revisions_of(newer).iter().any(allows_two) {
+    // As on Docker, a start-first task does not wait for a stateless one that is being stopped.
+    let is_leaving = |other: &Task| {
+        !share_state(task, other, facts)
+            && facts.tasks.get(&other.id).is_none_or(|it| !is_wanted(it))
+    };
+    let is_crowded = !is_leaving(task) && rivals.iter().filter(|it| !is_leaving(it)).count() > 1;
+    if is_crowded || !facts.revisions_of(newer).iter().any(allows_two) {
         let kind = if has_common_state {
             "stateful"
         } else {
