@@ -10,7 +10,9 @@ use crate::api::types::{Node, Service, Task};
 use crate::api::{stack, time};
 use crate::services::model::budget::Shortage;
 use crate::services::model::drain;
-use crate::services::model::facts::{StopReason, Succession, TaskFacts, Trigger, was_evicted};
+use crate::services::model::facts::{
+    StopKind, StopReason, Succession, TaskFacts, Trigger, was_evicted,
+};
 use crate::services::model::rollout::fallback::{is_fallback, is_restarted_fallback};
 use crate::services::model::rollout::policy::{blocks_replacement, is_rolling_back};
 use crate::services::model::rollout::revoked::revoked_secret;
@@ -153,6 +155,9 @@ pub(super) fn restart(
 /// Prepares the service's spec beside the `restart` of an old release that keeps failing. A paused
 /// update begins no slot, in order to protect the replicas that serve. This one does not serve, and
 /// the new spec may be its fix, deployed a moment before the registry had the image.
+///
+/// The same goes for an old release that returns after it has ended by itself during the update. Only
+/// one that was stopped for its successor would be stopped again by a further attempt.
 fn prepare_fix(
     source: &impl Source,
     slot: &Slot,
@@ -160,8 +165,11 @@ fn prepare_fix(
     factory: &TaskFactory,
 ) -> Changes {
     let service = &*slot.service;
+    let earlier = slot.tasks.iter().filter(|it| it.spec == restart.spec);
+    let last = earlier.max_by_key(|it| task::creation_key(it));
+    let had_ended = last.is_some_and(|it| TaskFacts::stop(it) == Some(StopKind::Terminated));
     if is_restarted_fallback(restart)
-        && TaskFacts::failures(restart) > Some(1)
+        && (had_ended || TaskFacts::failures(restart) > Some(1))
         && slot.runnable().count() == 1
         && blocks_replacement(service)
         && is_outdated(source, service, restart)?
