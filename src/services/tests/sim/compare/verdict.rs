@@ -36,7 +36,7 @@ const EXCEPTIONS: &[Exception] = &[
     },
     Exception {
         name: "returns-to-what-worked",
-        measures: &[Measure::OldRelease],
+        measures: &[Measure::BelowScale, Measure::OldRelease],
         applies: skips_unproven_release,
     },
     Exception {
@@ -52,6 +52,11 @@ const EXCEPTIONS: &[Exception] = &[
             Measure::TwoWriters,
         ],
         applies: gets_further,
+    },
+    Exception {
+        name: "network-in-use",
+        measures: &[Measure::Refused],
+        applies: keeps_network,
     },
 ];
 
@@ -139,6 +144,24 @@ fn gets_further(service: &str, story: &Story, docker: &Timeline, ours: &Timeline
     updates.any(|((is_built, own), (_, other))| {
         own > other && (is_built || (lacks_room && other == 0))
     })
+}
+
+/// Returns true if the request on a line such as `line7` was to remove the network of a container
+/// that was serving.
+fn keeps_network(line: &str, _: &Story, _: &Timeline, ours: &Timeline) -> bool {
+    ours.events(Kind::Refused).any(|refusal| {
+        line == format!("line{}", refusal.subject)
+            && refusal.details.join(" ").contains("is in use by task")
+            && ours
+                .events(Kind::Start)
+                .any(|it| it.details[1].contains("+net:") && runs_at(it, refusal.at, ours))
+    })
+}
+
+/// Returns true if the container with this start has neither been signalled nor ended at a time.
+fn runs_at(start: &Event, time: f64, run: &Timeline) -> bool {
+    let mut ends = run.events(Kind::Stop).chain(run.events(Kind::Exit));
+    start.at <= time && ends.all(|it| it.subject != start.subject || it.at > time)
 }
 
 /// Returns true if any command of the story gives the service a setting that contains this text.
@@ -238,7 +261,7 @@ fn waits_for_stop(service: &str, story: &Story, docker: &Timeline, ours: &Timeli
     overlaps(docker) > overlaps(ours)
 }
 
-/// Returns true if a lost host has come back, and the service has not started since.
+/// Returns true if a lost host has come back, and the service has neither stayed nor started since.
 fn misses_return(service: &str, loss: &Event, run: &Timeline) -> bool {
     let remedy = match loss.subject.as_str() {
         "drain" | "pause" => "activate",
@@ -251,7 +274,9 @@ fn misses_return(service: &str, loss: &Event, run: &Timeline) -> bool {
     let mut starts = run
         .events(Kind::Start)
         .filter(|it| service_of(it) == service);
-    back.is_some_and(|back| starts.all(|it| it.at < back.at))
+    let has_stayed =
+        |it: &Event| loss.details.contains(&it.details[0]) && runs_at(it, f64::INFINITY, run);
+    back.is_some_and(|back| starts.all(|it| it.at < back.at && !has_stayed(it)))
 }
 
 /// Counts the service's starts on another host than the one on which their volume was last written.
