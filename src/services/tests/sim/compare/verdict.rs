@@ -50,13 +50,27 @@ const EXCEPTIONS: &[Exception] = &[
             Measure::BelowScale,
             Measure::OldRelease,
             Measure::TwoWriters,
+            Measure::Share,
         ],
         applies: gets_further,
     },
     Exception {
-        name: "network-in-use",
-        measures: &[Measure::Refused],
-        applies: keeps_network,
+        name: "old-task-serves",
+        measures: &[Measure::Refused, Measure::UpdateHangs],
+        applies: |subject, _, docker, ours| {
+            keeps_network(subject, ours)
+                || (runs_to_end(subject, ours) && !runs_to_end(subject, docker))
+        },
+    },
+    Exception {
+        name: "skips-empty-update",
+        measures: &[Measure::OldRelease],
+        applies: rolls_back_past_empty_update,
+    },
+    Exception {
+        name: "prefers-its-node",
+        measures: &[Measure::BelowScale],
+        applies: is_updated_on_silent_host,
     },
 ];
 
@@ -148,7 +162,7 @@ fn gets_further(service: &str, story: &Story, docker: &Timeline, ours: &Timeline
 
 /// Returns true if the request on a line such as `line7` was to remove the network of a container
 /// that was serving.
-fn keeps_network(line: &str, _: &Story, _: &Timeline, ours: &Timeline) -> bool {
+fn keeps_network(line: &str, ours: &Timeline) -> bool {
     ours.events(Kind::Refused).any(|refusal| {
         line == format!("line{}", refusal.subject)
             && refusal.details.join(" ").contains("is in use by task")
@@ -156,6 +170,48 @@ fn keeps_network(line: &str, _: &Story, _: &Timeline, ours: &Timeline) -> bool {
                 .events(Kind::Start)
                 .any(|it| it.details[1].contains("+net:") && runs_at(it, refusal.at, ours))
     })
+}
+
+fn runs_to_end(service: &str, run: &Timeline) -> bool {
+    run.events(Kind::Start)
+        .any(|it| service_of(it) == service && runs_at(it, f64::INFINITY, run))
+}
+
+/// Returns true if an operator's rollback has left the release as it was only on Docker.
+fn rolls_back_past_empty_update(
+    service: &str,
+    _: &Story,
+    docker: &Timeline,
+    ours: &Timeline,
+) -> bool {
+    let has_empty_rollback = |run: &Timeline| {
+        let mut rollbacks = run
+            .events(Kind::Command)
+            .filter(|it| it.subject == "rollback");
+        rollbacks.any(|rollback| {
+            let requests = run.events(Kind::Asked).filter(|it| it.subject == service && it.at <= rollback.at);
+            matches!(Vec::from_iter(requests)[..], [.., before, after] if before.details == after.details)
+        })
+    };
+    has_empty_rollback(docker) && !has_empty_rollback(ours)
+}
+
+/// Returns true if a start-first service was updated before the loss of its host could be noticed.
+fn is_updated_on_silent_host(service: &str, story: &Story, _: &Timeline, ours: &Timeline) -> bool {
+    let mut losses = ours
+        .events(Kind::Command)
+        .filter(|it| matches!(it.subject.as_str(), "power-off" | "unplug"));
+    has_setting(service, story, "start-first")
+        && losses.any(|loss| {
+            let was_there = |it: &Event| {
+                service_of(it) == service
+                    && loss.details == it.details[..1]
+                    && runs_at(it, loss.at - 0.1, ours)
+            };
+            let is_soon =
+                |it: &Event| it.subject == service && (loss.at..loss.at + 10.0).contains(&it.at);
+            ours.events(Kind::Start).any(was_there) && ours.events(Kind::Asked).any(is_soon)
+        })
 }
 
 /// Returns true if the container with this start has neither been signalled nor ended at a time.
@@ -342,11 +398,20 @@ impl Verdict {
                     .iter()
                     .map(|[own, other]| (own.get(outcome), other.get(outcome))),
             );
+            // Any service can make a host's share uneven.
+            let subjects = match measure {
+                Measure::Share => {
+                    BTreeSet::from_iter(ours.events(Kind::Asked).map(|it| &it.subject))
+                }
+                _ => BTreeSet::from([subject]),
+            };
             let excuses = |exception: &&Exception| {
                 exception.measures.contains(measure)
-                    && docker
-                        .iter()
-                        .all(|run| (exception.applies)(subject, story, run, ours))
+                    && docker.iter().all(|run| {
+                        subjects
+                            .iter()
+                            .any(|it| (exception.applies)(it, story, run, ours))
+                    })
             };
             let is_bad_luck = |[own, other]: &[Outcomes; 2]| {
                 !measure.is_worse(
