@@ -461,8 +461,8 @@ impl Run {
             || self.uncounted_tasks.contains_key(task_id)
             || self.settling_tasks.contains_key(task_id);
         let slot = SlotKey::of(task, &self.service);
-        // A replica that fails goes first, because the slot in progress may be waiting for it.
-        if exited
+        // A replica that ends goes first, because the slot in progress may be waiting for it.
+        if (exited || (is_running && is_stopped))
             && budget::limit(&self.service).is_some()
             && let Some(position) = self.slots_not_started.iter().position(|it| *it == slot)
         {

@@ -28,7 +28,8 @@ pub(crate) struct Survey {
     pub service: Arc<Service>,
     /// Outdated slots, in the order in which to update them.
     pub outdated: Vec<SlotKey>,
-    /// Outdated slots whose task is unplaced. They are not listed in `outdated`.
+    /// Outdated slots whose task is unplaced or on a down node, and the unavailable members of a
+    /// service with a disruption budget. They are not listed in `outdated`.
     pub unplaced: Vec<SlotKey>,
     /// New tasks that are not running although their predecessor was stopped. These slots count
     /// towards parallelism.
@@ -191,7 +192,9 @@ fn priority(
     key: &SlotKey,
 ) -> Result<Priority, StoreError> {
     // The slot in progress may be waiting until this member is available.
-    let is_up = |task: &Arc<Task>| task::is_serving(task) || is_restarted_fallback(task);
+    let is_up = |task: &Arc<Task>| {
+        task::is_serving(task) || (is_restarted_fallback(task) && task::is_placed(task))
+    };
     if budget::limit(service).is_some() && !tasks.iter().any(is_up) {
         return Ok(Priority::Unplaced);
     }
