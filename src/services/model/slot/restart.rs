@@ -5,14 +5,12 @@ use std::time::Duration;
 
 use super::replace::{self, Replacement, is_outdated};
 use super::{Change, Changes, Slot};
-use crate::api::task::{self, ORPHANED, READY, REJECTED, RUNNING, SHUTDOWN};
+use crate::api::task::{self, COMPLETE, FAILED, ORPHANED, READY, REJECTED, RUNNING, SHUTDOWN};
 use crate::api::types::{Node, Service, Task};
 use crate::api::{stack, time};
 use crate::services::model::budget::Shortage;
 use crate::services::model::drain;
-use crate::services::model::facts::{
-    StopKind, StopReason, Succession, TaskFacts, Trigger, was_evicted,
-};
+use crate::services::model::facts::{StopReason, Succession, TaskFacts, Trigger, was_evicted};
 use crate::services::model::rollout::fallback::{is_fallback, is_restarted_fallback};
 use crate::services::model::rollout::policy::{blocks_replacement, is_rolling_back};
 use crate::services::model::rollout::revoked::revoked_secret;
@@ -167,7 +165,9 @@ fn prepare_fix(
     let service = &*slot.service;
     let earlier = slot.tasks.iter().filter(|it| it.spec == restart.spec);
     let last = earlier.max_by_key(|it| task::creation_key(it));
-    let had_ended = last.is_some_and(|it| TaskFacts::stop(it) == Some(StopKind::Terminated));
+    let had_ended = last.is_some_and(|it| {
+        !task::is_runnable(it) && matches!(task::observed_state(it), COMPLETE | FAILED)
+    });
     if is_restarted_fallback(restart)
         && (had_ended || TaskFacts::failures(restart) > Some(1))
         && slot.runnable().count() == 1
