@@ -67,11 +67,6 @@ const EXCEPTIONS: &[Exception] = &[
         measures: &[Measure::OldRelease],
         applies: rolls_back_past_empty_update,
     },
-    Exception {
-        name: "prefers-its-node",
-        measures: &[Measure::BelowScale],
-        applies: is_updated_on_silent_host,
-    },
 ];
 
 /// Returns true if the story has kept the service from its host, and only Docker has moved it away
@@ -194,24 +189,6 @@ fn rolls_back_past_empty_update(
         })
     };
     has_empty_rollback(docker) && !has_empty_rollback(ours)
-}
-
-/// Returns true if a start-first service was updated before the loss of its host could be noticed.
-fn is_updated_on_silent_host(service: &str, story: &Story, _: &Timeline, ours: &Timeline) -> bool {
-    let mut losses = ours
-        .events(Kind::Command)
-        .filter(|it| matches!(it.subject.as_str(), "power-off" | "unplug"));
-    has_setting(service, story, "start-first")
-        && losses.any(|loss| {
-            let was_there = |it: &Event| {
-                service_of(it) == service
-                    && loss.details == it.details[..1]
-                    && runs_at(it, loss.at - 0.1, ours)
-            };
-            let is_soon =
-                |it: &Event| it.subject == service && (loss.at..loss.at + 10.0).contains(&it.at);
-            ours.events(Kind::Start).any(was_there) && ours.events(Kind::Asked).any(is_soon)
-        })
 }
 
 /// Returns true if the container with this start has neither been signalled nor ended at a time.
