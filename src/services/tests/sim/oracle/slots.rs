@@ -42,6 +42,15 @@ impl Restarts {
         let ([.., last, _], Some(service)) = (tasks, facts.service_of(task)) else {
             return;
         };
+        // An old task that has outlived its failed successors is restarted under its own policy.
+        let ended_at = |it: &Task| facts.life(it).ended_at;
+        if tasks.iter().any(|it| {
+            it.spec_version != last.spec_version
+                && matches!(reason_of(it), Some(("ended", _)))
+                && ended_at(it) > ended_at(last)
+        }) {
+            return;
+        }
         let exited_at = |old: &Task| {
             let counts = old.spec_version == service.spec_version
                 && old.job_iteration == task.job_iteration
