@@ -45,28 +45,27 @@ fn conflicting_versions(status: &Status) -> Option<(&str, &str)> {
     version(METADATA_VERSION_GIVEN).zip(version(METADATA_VERSION_STORED))
 }
 
-/// The backoff of a read-modify-write loop.
-#[derive(Default)]
-pub struct ConflictBackoff {
-    conflict_count: u64,
-}
-
-impl ConflictBackoff {
-    /// The retry limit. Each conflict means that another client's write succeeded, so this many
-    /// concurrent updates of one object can all complete.
+/// Repeats `attempt`, which reads an object and updates it, as long as it fails with a version
+/// conflict. Even a sole client meets conflicts, because the leader also writes to its objects.
+pub async fn retry_conflicts<T>(
+    mut attempt: impl AsyncFnMut() -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
+    /// Each conflict means that another write succeeded, so this many concurrent updates of one
+    /// object can all complete.
     const RETRIES_MAX: u64 = 100;
-
-    /// Sleeps for a random time, up to 10 ms per conflict so far. Fails with `status` if it is not
-    /// a version conflict, or if the retry limit is reached.
-    pub async fn back_off(&mut self, status: Status) -> tonic::Result<()> {
-        self.conflict_count += 1;
-        if self.conflict_count > Self::RETRIES_MAX || conflicting_versions(&status).is_none() {
-            return Err(status);
+    for conflicts in 1..=RETRIES_MAX {
+        match attempt().await {
+            Err(error)
+                if error
+                    .downcast_ref()
+                    .and_then(conflicting_versions)
+                    .is_some() => {}
+            result => return result,
         }
-        let millis = rand::random_range(0..10 * self.conflict_count);
+        let millis = rand::random_range(0..10 * conflicts);
         sleep(Duration::from_millis(millis)).await;
-        Ok(())
     }
+    attempt().await
 }
 
 /// Repeats `attempt` for up to `timeout`, as long as it fails with a transient gRPC status.

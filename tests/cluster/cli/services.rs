@@ -103,9 +103,13 @@ fn concurrent_updates_are_all_applied() {
         for number in 0..20 {
             scope.spawn(move || {
                 let label = format!("--label-add=l{number}");
-                for (kind, name) in [("service", "web"), ("node", "self")] {
-                    let output =
-                        crate::harness::swarmd::swarmctl(socket, &[kind, "update", &label, name]);
+                let expiry = format!("{}h", 100 + number);
+                for args in [
+                    ["service", "update", &label, "web"],
+                    ["node", "update", &label, "self"],
+                    ["ca", "set", "--cert-expiry", &expiry],
+                ] {
+                    let output = crate::harness::swarmd::swarmctl(socket, &args);
                     assert!(output.status.success(), "{output:?}");
                 }
             });

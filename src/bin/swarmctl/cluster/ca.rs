@@ -9,6 +9,7 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use crate::context::{Context, request_with_flag};
+use crate::errors::retry_conflicts;
 use crate::progress::Progress;
 use crate::resolve;
 use swarm_manager::api::time;
@@ -129,23 +130,26 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
 async fn update(
     context: &mut Context,
     flag: Option<&'static str>,
-    edit: impl FnOnce(&mut CaConfig, &RootCa) -> anyhow::Result<()>,
+    edit: impl Fn(&mut CaConfig, &RootCa) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let cluster = resolve::default_cluster(context).await?;
-    let mut spec = cluster.spec.clone().unwrap_or_default();
-    edit(spec.ca_config.get_or_insert_default(), cluster.root_ca())?;
-    if Some(&spec) == cluster.spec.as_ref() && flag.is_none() {
-        return Ok(());
-    }
-    let update = UpdateClusterRequest {
-        cluster_id: cluster.id.clone(),
-        cluster_version: cluster.meta().version,
-        spec: Some(spec),
-        rotation: None,
-    };
-    let request = request_with_flag(update, flag);
-    context.control.update_cluster(request).await?;
-    Ok(())
+    retry_conflicts(async || {
+        let cluster = resolve::default_cluster(context).await?;
+        let mut spec = cluster.spec.clone().unwrap_or_default();
+        edit(spec.ca_config.get_or_insert_default(), cluster.root_ca())?;
+        if Some(&spec) == cluster.spec.as_ref() && flag.is_none() {
+            return Ok(());
+        }
+        let update = UpdateClusterRequest {
+            cluster_id: cluster.id.clone(),
+            cluster_version: cluster.meta().version,
+            spec: Some(spec),
+            rotation: None,
+        };
+        let request = request_with_flag(update, flag);
+        context.control.update_cluster(request).await?;
+        Ok(())
+    })
+    .await
 }
 
 /// Parses `--external-ca` values. `root` is the PEM certificate of the root that a CA signs for,
@@ -188,12 +192,12 @@ async fn rotate(context: &mut Context, args: RotateArgs) -> anyhow::Result<()> {
                 existing.ca_cert.clone_from(&root.ca_cert);
             }
         }
-        match certificate {
+        match &certificate {
             Some(certificate) => {
-                let added = parse_external_cas(&args.external_ca, &certificate)?;
+                let added = parse_external_cas(&args.external_ca, certificate)?;
                 config.external_cas.extend(added);
-                config.signing_ca_cert = certificate;
-                config.signing_ca_key = key.unwrap_or_default();
+                config.signing_ca_cert.clone_from(certificate);
+                config.signing_ca_key = key.clone().unwrap_or_default();
             }
             None => config.force_rotate = root.last_forced_rotation.wrapping_add(1),
         }

@@ -15,7 +15,7 @@ use clap::Subcommand;
 use serde_json::{Value, json};
 
 use crate::context::Context;
-use crate::errors::ConflictBackoff;
+use crate::errors::retry_conflicts;
 use crate::resolve::{self, cluster_name};
 use crate::{doctor, key_value};
 use swarm_manager::api::admin::{MemberStatus, RotateDataKeyRequest, StatusResponse};
@@ -186,13 +186,7 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
         Command::CheckDowngrade => restore::check_downgrade(context).await,
         Command::RotateDataKey => rotate_data_key(context).await,
         Command::RotateKek => unlock::rotate_kek(context).await,
-        Command::Update(args) => {
-            let mut conflicts = ConflictBackoff::default();
-            while let Err(error) = update(context, &args).await {
-                conflicts.back_off(error.downcast()?).await?;
-            }
-            Ok(())
-        }
+        Command::Update(args) => retry_conflicts(async || update(context, &args).await).await,
     }
 }
 

@@ -14,6 +14,7 @@ use tonic::transport::Channel;
 use zeroize::Zeroizing;
 
 use crate::context::Context;
+use crate::errors::retry_conflicts;
 use crate::resolve;
 use swarm_manager::api::admin::admin_client::AdminClient;
 use swarm_manager::api::admin::root_key_client::RootKeyClient;
@@ -92,21 +93,7 @@ pub async fn send_key(admin: &mut AdminClient<Channel>, args: &UnlockArgs) -> an
 /// Prints the unlock key of the cluster, after replacing it if `--rotate` is given.
 pub async fn unlock_key(context: &mut Context, args: &UnlockKeyArgs) -> anyhow::Result<()> {
     if args.rotate {
-        let cluster = resolve::default_cluster(context).await?;
-        let spec = cluster.spec.clone().unwrap_or_default();
-        if !spec.encryption_config().auto_lock_managers {
-            bail!("autolock is off; enable it with `swarmctl cluster update --autolock=true`");
-        }
-        let request = UpdateClusterRequest {
-            cluster_id: cluster.id.clone(),
-            cluster_version: cluster.meta().version,
-            spec: Some(spec),
-            rotation: Some(KeyRotation {
-                manager_unlock_key: true,
-                ..Default::default()
-            }),
-        };
-        context.control.update_cluster(request).await?;
+        retry_conflicts(async || rotate_unlock_key(context).await).await?;
     }
     match fetch_key(context).await? {
         Some(key) if args.quiet && context.format == Format::Table => {
@@ -114,6 +101,25 @@ pub async fn unlock_key(context: &mut Context, args: &UnlockKeyArgs) -> anyhow::
         }
         key => print_key(context.format, key),
     }
+}
+
+async fn rotate_unlock_key(context: &mut Context) -> anyhow::Result<()> {
+    let cluster = resolve::default_cluster(context).await?;
+    let spec = cluster.spec.clone().unwrap_or_default();
+    if !spec.encryption_config().auto_lock_managers {
+        bail!("autolock is off; enable it with `swarmctl cluster update --autolock=true`");
+    }
+    let request = UpdateClusterRequest {
+        cluster_id: cluster.id.clone(),
+        cluster_version: cluster.meta().version,
+        spec: Some(spec),
+        rotation: Some(KeyRotation {
+            manager_unlock_key: true,
+            ..Default::default()
+        }),
+    };
+    context.control.update_cluster(request).await?;
+    Ok(())
 }
 
 /// Returns the unlock key as text, or `None` if autolock is off.

@@ -1,7 +1,7 @@
 //! Updates of a node's spec.
 
 use crate::context::{Context, request_with_flag};
-use crate::errors::ConflictBackoff;
+use crate::errors::retry_conflicts;
 use crate::resolve;
 use swarm_manager::api::pair;
 use swarm_manager::api::types::node_spec::Availability;
@@ -35,8 +35,7 @@ pub async fn update_spec(
     flag: Option<&'static str>,
     edit: impl Fn(&mut NodeSpec),
 ) -> anyhow::Result<String> {
-    let mut conflicts = ConflictBackoff::default();
-    loop {
+    retry_conflicts(async || {
         let node = resolve::node(context, reference).await?;
         let mut spec = node.spec.clone().unwrap_or_default();
         edit(&mut spec);
@@ -49,9 +48,8 @@ pub async fn update_spec(
             spec: Some(spec),
         };
         let request = request_with_flag(update, flag);
-        match context.control.update_node(pair::merged(request)).await {
-            Ok(_) => return Ok(node.id),
-            Err(status) => conflicts.back_off(status).await?,
-        }
-    }
+        context.control.update_node(pair::merged(request)).await?;
+        Ok(node.id)
+    })
+    .await
 }

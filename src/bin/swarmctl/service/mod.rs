@@ -14,7 +14,7 @@ use anyhow::{Context as _, ensure};
 use clap::Subcommand;
 
 use crate::context::Context;
-use crate::errors::ConflictBackoff;
+use crate::errors::retry_conflicts;
 use crate::resolve;
 use crate::task;
 use crate::view::{InspectArgs, ListArgs};
@@ -244,8 +244,7 @@ pub async fn update_spec(
     reference: &str,
     edit: impl AsyncFn(&mut Context, &mut ServiceSpec) -> anyhow::Result<()>,
 ) -> anyhow::Result<Service> {
-    let mut conflicts = ConflictBackoff::default();
-    loop {
+    retry_conflicts(async || {
         let mut service = resolve::service(context, reference).await?;
         let before = service.spec.clone();
         edit(context, service.spec.get_or_insert_default()).await?;
@@ -253,34 +252,30 @@ pub async fn update_spec(
         if service.spec == before && !phase.is_paused() && phase != Phase::Failed {
             return Ok(service);
         }
-        match send_update(context, service, Rollback::None).await {
-            Ok(service) => return Ok(service),
-            Err(status) => conflicts.back_off(status).await?,
-        }
-    }
+        send_update(context, service, Rollback::None).await
+    })
+    .await
 }
 
 async fn roll_back(context: &mut Context, reference: &str) -> anyhow::Result<Service> {
-    let (mut conflicts, mut first_spec) = (ConflictBackoff::default(), None);
-    loop {
+    let mut first_spec = None;
+    retry_conflicts(async || {
         let service = resolve::service(context, reference).await?;
         // If the conflict was another rollback, a retry would restore the faulty spec.
         ensure!(
             *first_spec.get_or_insert_with(|| service.spec.clone()) == service.spec,
             "cannot roll back service {reference}: its spec has just changed"
         );
-        match send_update(context, service, Rollback::Previous).await {
-            Ok(service) => return Ok(service),
-            Err(status) => conflicts.back_off(status).await?,
-        }
-    }
+        send_update(context, service, Rollback::Previous).await
+    })
+    .await
 }
 
 async fn send_update(
     context: &mut Context,
     service: Service,
     rollback: Rollback,
-) -> tonic::Result<Service> {
+) -> anyhow::Result<Service> {
     let request = UpdateServiceRequest {
         service_version: service.meta().version,
         service_id: service.id,
