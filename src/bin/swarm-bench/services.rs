@@ -135,12 +135,15 @@ async fn remove_network(control: &Control, network_id: String) -> anyhow::Result
 /// Replaces the ingress network with a /16. The default /24 is too small, because every node and
 /// every task with a published port takes an address.
 pub async fn enlarge_ingress(control: &Control) -> anyhow::Result<()> {
-    let request = ListNetworksRequest::default();
-    let response = control.clone().list_networks(request).await?;
-    let mut networks = response.into_inner().networks.into_iter();
-    if let Some(ingress) = networks.find(|network| network.spec().ingress) {
-        remove_network(control, ingress.id).await?;
-    }
+    // A new cluster answers before its leader has created the network.
+    let ingress = retry(CONFLICT_TIMEOUT, async || {
+        let request = ListNetworksRequest::default();
+        let response = control.clone().list_networks(request).await?;
+        let mut networks = response.into_inner().networks.into_iter();
+        let ingress = networks.find(|network| network.spec().ingress);
+        ingress.context("the cluster has no ingress network")
+    });
+    remove_network(control, ingress.await?.id).await?;
     let spec = NetworkSpec {
         ingress: true,
         ..overlay_spec(Some("10.255.0.0/16"))
