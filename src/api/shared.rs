@@ -28,11 +28,6 @@ impl<T: Message + Clone> Shared<T> {
         Shared(Arc::new(Inner { message, encoded }))
     }
 
-    /// Returns the message, which is cloned if it has other owners.
-    pub fn into_inner(self) -> T {
-        Arc::unwrap_or_clone(self.0).message
-    }
-
     /// Returns the encoded message, or `None` if no other owner could reuse it.
     fn encoded(&self) -> Option<&Vec<u8>> {
         let Inner { message, encoded } = &*self.0;

@@ -36,7 +36,7 @@ use tokio_util::task::AbortOnDropHandle;
 pub use error::{Error, Result};
 pub(crate) use listener::{Capacity, Listener};
 pub use listener::{ListenAddress, ListenerSetting, TlsFiles};
-pub use models::{NetworkResource, ToJson, container_of, mode_name};
+pub use models::{NetworkResource, ToJson, mode_name};
 pub use proxy::{Upstream, engine_config};
 pub use registry::{LoginCheck, check_login};
 pub use request::ApiVersion;

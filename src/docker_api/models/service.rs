@@ -284,7 +284,7 @@ model!(NetworkAttachmentConfig {
 });
 
 /// Returns the container spec of a task that runs a container.
-pub fn container_of(task: Option<&TaskSpec>) -> Option<&ContainerSpec> {
+pub(crate) fn container_of(task: Option<&TaskSpec>) -> Option<&ContainerSpec> {
     match &task?.runtime {
         Some(Runtime::Container(container)) => Some(container),
         _ => None,

@@ -110,7 +110,7 @@ pub(crate) fn control_loop<R: Reconciler>(
 }
 
 /// Returns a service whose [`LeaderService::run`] calls `run`.
-fn from_fn(
+pub(crate) fn from_fn(
     name: &'static str,
     run: impl Fn(Term, Ready, &mut SharedScan) -> Serving + Send + Sync + 'static,
 ) -> Arc<dyn LeaderService> {

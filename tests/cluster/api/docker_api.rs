@@ -208,7 +208,7 @@ fn registry_credentials_survive_updates_and_are_never_returned() {
             .services
             .remove(0);
         let Some(task_spec::Runtime::Container(container)) =
-            stored.spec.unwrap().task.unwrap().into_inner().runtime
+            stored.spec.unwrap().task().runtime.clone()
         else {
             panic!("not a container service");
         };

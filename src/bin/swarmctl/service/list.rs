@@ -12,7 +12,7 @@ use swarm_manager::api::types::update_status::UpdateState;
 use swarm_manager::api::types::*;
 use swarm_manager::api::{task, time};
 use swarm_manager::cli::output::Row;
-use swarm_manager::docker_api::{container_of, mode_name};
+use swarm_manager::docker_api::mode_name;
 use swarm_manager::services::model::cron;
 use swarm_manager::services::model::workload::{Goal, Workload, last_run};
 use swarm_manager::services::rpc::control::METADATA_PROGRESS;
@@ -132,9 +132,7 @@ fn row<'a>(service: Service, status: &ServiceStatus, args: &'a ListArgs) -> Serv
             _ => 0,
         },
         update,
-        image: container_of(spec.task.as_deref())
-            .map_or("", |container| &container.image)
-            .to_owned(),
+        image: spec.task().container().image.clone(),
         ports: view::ports(ports.iter().filter(|port| is_ingress_port(port))),
         last_run: last_run.map_or(String::new(), |at| time::rfc3339_secs(at.seconds)),
         next_run: next_run.map_or(String::new(), time::rfc3339_secs),

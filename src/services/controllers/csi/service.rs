@@ -15,8 +15,7 @@ use crate::api::admin::ClusterVolumeState;
 use crate::api::task::{has_stopped, is_runnable};
 use crate::api::types::{Node, Task, Volume};
 use crate::services::leader::reconcile::{Now, Reconciler, drive, update_in_batches};
-use crate::services::leader::scan::SharedScan;
-use crate::services::leader::{LeaderService, Ready, Serving, Term};
+use crate::services::leader::{LeaderService, Ready, Term, from_fn};
 use crate::services::model::csi::full_name;
 use crate::storage::{
     Action, AnyObject, By, Change, EventBatch, Interest, Query, ReadTx, Store, StoreError, Table,
@@ -27,20 +26,10 @@ const CONCURRENT_READS_MAX: usize = 2;
 
 /// Returns the service that creates, attaches, detaches and deletes cluster volumes.
 pub(crate) fn leader_service(connector: Arc<dyn Connector>) -> Arc<dyn LeaderService> {
-    Arc::new(VolumeService(connector))
-}
-
-struct VolumeService(Arc<dyn Connector>);
-
-impl LeaderService for VolumeService {
-    fn name(&self) -> &'static str {
-        Workers::NAME
-    }
-
-    fn run(&self, term: Term, ready: Ready, _: &mut SharedScan) -> Serving {
+    from_fn(Workers::NAME, move |term, ready, _| {
         let workers = Workers {
             term: term.clone(),
-            connector: self.0.clone(),
+            connector: connector.clone(),
             read_permits: Arc::new(Semaphore::new(CONCURRENT_READS_MAX)),
             drivers: BTreeMap::new(),
             running: BTreeMap::new(),
@@ -53,7 +42,7 @@ impl LeaderService for VolumeService {
             term.cancel.run_until_cancelled(first_volume).await;
             drive(term, Ready(oneshot::channel().0), workers).await
         })
-    }
+    })
 }
 
 async fn wait_for_volume(store: &Store) {

@@ -82,7 +82,7 @@ pub(crate) fn for_run(owner: &Service) -> ServiceSpec {
 /// Reduces the spec of a job whose run has ended to what its logs need. A job that clients do not
 /// see must not keep them from removing a secret, a network or a volume.
 pub(crate) fn retire(spec: &mut ServiceSpec) {
-    let task = spec.task.take().unwrap_or_default().into_inner();
+    let task = spec.task().clone();
     let container = ContainerSpec {
         image: task.container().image.clone(),
         tty: task.container().tty,

@@ -87,7 +87,7 @@ impl Evidence {
                     runs_outdated_task |= task::is_runnable(task) && is_active(node);
                     continue;
                 }
-                if task::is_runnable(task) && task::observed_state(task) == RUNNING {
+                if task::is_serving(task) {
                     let run = known_run(task, node, now);
                     let wait = policy.monitor.saturating_sub(run);
                     has_settled |= run >= SETTLING_TIME;

@@ -10,7 +10,7 @@
 
 use tonic::{Request, Response, Status};
 
-use super::{ControlError, ControlResult, ControlService, fetch_for_update, present, required};
+use super::{ControlError, ControlResult, ControlService, fetch, present, required};
 use crate::api::types::resource_allocator_server::ResourceAllocator;
 use crate::api::types::task_spec::Runtime;
 use crate::api::types::*;
@@ -70,7 +70,7 @@ fn attach(tx: &mut Tx, node_id: String, request: AttachNetworkRequest) -> Contro
         )));
     }
     // The node may have been removed since the call was authorized, with its tasks orphaned.
-    fetch_for_update::<Node>(tx, &node_id)?;
+    fetch::<Node>(tx, &node_id)?;
     let tasks = tx.find::<Task>(By::NodeId(node_id.clone()))?;
     if tasks.iter().filter(|it| it.service_id.is_empty()).count() >= NODE_ATTACHMENTS_MAX {
         return Err(ControlError::ResourceExhausted(format!(

@@ -14,8 +14,7 @@ use super::lookup::load_root_ca;
 use super::node::removed::purge_expired_revocations;
 use super::validate::cluster::check_spec;
 use super::{
-    ControlService, METADATA_ABORT_ROTATION, METADATA_FORCE, fetch_for_update, present, required,
-    set_version,
+    ControlService, METADATA_ABORT_ROTATION, METADATA_FORCE, fetch, present, required, set_version,
 };
 use crate::api::admin::CaHistory;
 use crate::api::labels::AFFINITY_LABEL;
@@ -40,7 +39,7 @@ impl ControlService {
     ) -> ControlResult<Response<GetClusterResponse>> {
         let id = required(&request.cluster_id)?;
         self.read(|tx| {
-            let cluster = Some(redacted(&super::fetch(tx, id)?));
+            let cluster = Some(redacted(&fetch(tx, id)?));
             Ok(GetClusterResponse { cluster })
         })
         .await
@@ -61,8 +60,8 @@ impl ControlService {
         let control = self.clone();
         let write = async move {
             // Read in a write transaction, which also sees proposed but unapplied changes.
-            let fetch = |tx: &mut Tx| fetch_for_update::<Cluster>(tx, &request.cluster_id);
-            let current = control.store.update(fetch).await?;
+            let read = |tx: &mut Tx| fetch::<Cluster>(tx, &request.cluster_id);
+            let current = control.store.update(read).await?;
             // Fail early if the stored root is invalid.
             load_root_ca(&current)?;
             let new_root = if current.version() == version.index && !abort {
@@ -75,7 +74,7 @@ impl ControlService {
                 if check_engine_versions {
                     reject_if_engines_too_old(tx)?;
                 }
-                let mut cluster = fetch_for_update::<Cluster>(tx, &request.cluster_id)?;
+                let mut cluster = fetch::<Cluster>(tx, &request.cluster_id)?;
                 set_version(&mut cluster, version);
                 if let Some(mut root) = new_root {
                     check_key_encryption(tx, root.clone())?;

@@ -5,7 +5,7 @@ use tonic::{Request, Response, Status};
 
 use super::error::{ControlError, ControlResult};
 use super::lookup::load_root_ca;
-use super::{ControlService, fetch_for_update, required};
+use super::{ControlService, fetch, required};
 use crate::api::admin::join_tokens_server::JoinTokens;
 use crate::api::admin::*;
 use crate::api::types::{Cluster, NodeRole};
@@ -125,7 +125,7 @@ fn create(
              finish the migration first"
         )));
     }
-    let cluster = fetch_for_update::<Cluster>(tx, cluster_id)?;
+    let cluster = fetch::<Cluster>(tx, cluster_id)?;
     let root_ca = load_root_ca(&cluster)?;
     let text =
         TokenText::generate(root_ca.digest(), cluster.fips).map_err(ControlError::internal)?;
@@ -190,7 +190,7 @@ fn unusable_since(stored: &StoredJoinToken) -> i64 {
 }
 
 fn revoke(tx: &mut Tx, cluster_id: &str, id: &str, now: i64) -> ControlResult<JoinToken> {
-    let cluster = fetch_for_update::<Cluster>(tx, cluster_id)?;
+    let cluster = fetch::<Cluster>(tx, cluster_id)?;
     let not_found = || ControlError::not_found("join token", id);
     let mut stored = tx.record_or_default::<StoredJoinToken>(id)?;
     let token = stored.token.as_mut().ok_or_else(not_found)?;

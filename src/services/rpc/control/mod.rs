@@ -60,7 +60,7 @@ use crate::runtime::blocking;
 use crate::services::controllers::allocator::Allocator;
 use crate::services::model::history::record;
 use crate::services::plugins::Plugins;
-use crate::storage::{By, ProposeError, ReadTx, Store, StoreObject, Tx};
+use crate::storage::{By, ProposeError, ReadTx, Source, Store, StoreObject, Tx};
 
 pub use crate::services::members::METADATA_READ;
 use crate::services::members::{Group, ReadFrom, find_engine_manager};
@@ -387,7 +387,7 @@ impl ControlService {
     ) -> ControlResult<()> {
         required(&id)?;
         let remove = move |tx: &mut Tx| {
-            let object = fetch_for_update(tx, &id)?;
+            let object = fetch(tx, &id)?;
             before_delete(tx, &object)?;
             Ok(tx.delete::<T>(&id)?)
         };
@@ -417,14 +417,7 @@ fn present<T>(field: Option<T>) -> ControlResult<T> {
 }
 
 /// Returns a copy of an object, or `NotFound`.
-pub(super) fn fetch<T: StoreObject>(tx: &ReadTx, id: &str) -> ControlResult<T> {
-    let object = tx.get::<T>(id)?;
-    let object = object.ok_or_else(|| ControlError::not_found(T::TABLE.name(), id))?;
-    Ok(Arc::unwrap_or_clone(object))
-}
-
-/// Returns a copy of an object from a write transaction, or `NotFound`.
-fn fetch_for_update<T: StoreObject>(tx: &Tx, id: &str) -> ControlResult<T> {
+pub(super) fn fetch<T: StoreObject>(tx: &impl Source, id: &str) -> ControlResult<T> {
     let object = tx.get::<T>(id)?;
     let object = object.ok_or_else(|| ControlError::not_found(T::TABLE.name(), id))?;
     Ok(Arc::unwrap_or_clone(object))

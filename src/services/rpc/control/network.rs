@@ -10,7 +10,7 @@ use tonic::{Request, Response};
 
 use super::list::filter::{NameFilters, first_or_all, labels_match};
 use super::list::{Emit, Scan};
-use super::{ControlError, ControlResult, ControlService, fetch, fetch_for_update, required};
+use super::{ControlError, ControlResult, ControlService, fetch, required};
 use crate::api::admin::SubnetStatus;
 use crate::api::network::{
     self, INGRESS_NAME, OVERLAY_DRIVER, PREDEFINED_LABEL, STATUS_REQUEST_TYPE, STATUS_TYPE,
@@ -72,7 +72,7 @@ impl ControlService {
         let id = request.network_id.clone();
         let tasks = read(&self.store, move |view| tasks_on_network(view, &id)).await?;
         let remove = move |tx: &mut Tx| -> ControlResult<()> {
-            let network = fetch_for_update::<Network>(tx, &request.network_id)?;
+            let network = fetch::<Network>(tx, &request.network_id)?;
             check_removable(tx, &network)?;
             Ok(remove_network(tx, &network, tasks)?)
         };

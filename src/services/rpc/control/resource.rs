@@ -11,7 +11,7 @@ use tonic::{Request, Response};
 use super::list::filter::{NameFilters, labels_match};
 use super::list::{Emit, Scan};
 use super::{
-    ControlError, ControlResult, ControlService, create_named, fetch_for_update, present, required,
+    ControlError, ControlResult, ControlService, create_named, fetch, present, required,
     set_version,
 };
 use crate::api::types::*;
@@ -100,7 +100,7 @@ impl ControlService {
         required(&request.resource_id)?;
         let version = present(request.resource_version)?;
         let resource = self.update(move |tx| {
-            let mut resource = fetch_for_update::<Resource>(tx, &request.resource_id)?;
+            let mut resource = fetch::<Resource>(tx, &request.resource_id)?;
             reject_reserved(&resource.kind)?;
             if let Some(annotations) = request.annotations {
                 if annotations.name != name_of(&resource) {

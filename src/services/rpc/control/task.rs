@@ -9,7 +9,7 @@ use tonic::{Request, Response};
 use super::error::ControlResult;
 use super::list::filter::{NameFilters, Values, enum_matches, first_or_all, labels_match};
 use super::list::{Emit, Scan};
-use super::{ControlService, fetch, fetch_for_update, required};
+use super::{ControlService, fetch, required};
 use crate::api::naming::{STACK_LABEL, runtime_name, task_name};
 use crate::api::task::{
     READY, has_stopped, is_runnable, is_terminal, time_in_state, writes_to_mount,
@@ -59,7 +59,7 @@ impl ControlService {
         self.write(async move {
             let id = request.task_id.as_str();
             let remove = |tx: &mut Tx| -> ControlResult<(Task, bool)> {
-                let task = fetch_for_update::<Task>(tx, id)?;
+                let task = fetch::<Task>(tx, id)?;
                 let has_service = tx.get::<Service>(&task.service_id)?.is_some();
                 if writes_to_mount(&task) && !has_stopped(&task) {
                     dismiss(tx, id, Dismissal::TaskRemoved)?;

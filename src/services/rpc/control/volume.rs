@@ -9,8 +9,8 @@ use super::list::filter::{NameFilters, Values, first_or_all, labels_match};
 use super::list::{Emit, Scan};
 use super::validate::volume::{check_spec, check_update};
 use super::{
-    ControlError, ControlResult, ControlService, create_named, fetch_for_update, required,
-    set_version, versions,
+    ControlError, ControlResult, ControlService, create_named, fetch, required, set_version,
+    versions,
 };
 use crate::api::ids;
 use crate::api::types::*;
@@ -46,7 +46,7 @@ impl ControlService {
         let spec = field(request.spec, "Spec")?;
         let version = field(request.volume_version, "VolumeVersion")?;
         let update = move |tx: &mut Tx| {
-            let mut volume: Volume = fetch_for_update(tx, &id)?;
+            let mut volume: Volume = fetch(tx, &id)?;
             check_update(volume.spec(), &spec)?;
             set_version(&mut volume, version);
             let stored = volume.spec.get_or_insert_default();
@@ -64,7 +64,7 @@ impl ControlService {
     ) -> ControlResult<Response<RemoveVolumeResponse>> {
         required(&request.volume_id)?;
         let remove = move |tx: &mut Tx| {
-            let mut volume: Volume = fetch_for_update(tx, &request.volume_id)?;
+            let mut volume: Volume = fetch(tx, &request.volume_id)?;
             if request.force {
                 return Ok(state::delete(tx, &volume.id)?);
             }

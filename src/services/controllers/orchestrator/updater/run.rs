@@ -215,8 +215,7 @@ impl Run {
             let is_running = task::observed_state(task) == RUNNING;
             let time_running = task::time_in_state(task, now.wall);
             let remaining = self.policy.monitor.saturating_sub(time_running);
-            let has_passed = (is_running && remaining.is_zero()) || self.has_passed(task);
-            if has_passed {
+            if (is_running && remaining.is_zero()) || self.has_passed(task) {
                 continue;
             }
             self.monitor.add(&task.id, slot);

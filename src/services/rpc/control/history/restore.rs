@@ -27,8 +27,7 @@ use crate::services::rpc::control::service::ports::PortClaim;
 use crate::services::rpc::control::service::update::ServiceUpdate;
 use crate::services::rpc::control::versions::{self, Versioned};
 use crate::services::rpc::control::{
-    ControlError, ControlResult, ControlService, create_named, fetch_for_update, network, service,
-    validate,
+    ControlError, ControlResult, ControlService, create_named, fetch, network, service, validate,
 };
 use crate::storage::{AnyObject, By, ReadTx, StoreError, StoreObject, Tx};
 
@@ -315,7 +314,7 @@ impl Step {
     fn run(&self, tx: &mut Tx) -> ControlResult<Action> {
         match self {
             Step::Prune(added) => {
-                let stored = fetch_for_update::<Service>(tx, &added.id)?;
+                let stored = fetch::<Service>(tx, &added.id)?;
                 service::prepare_removal(tx, &stored)?;
                 tx.delete::<Service>(&added.id)?;
                 Ok(Action::Remove)

@@ -23,10 +23,7 @@ use super::list::filter::{NameFilters, any_of, enum_matches, first_or_all, label
 use super::list::{Emit, Scan};
 use super::lookup::default_cluster;
 use super::validate::labels::check_values;
-use super::{
-    ControlService, METADATA_FORCE, fetch, fetch_for_update, known_enum, present, required,
-    set_version,
-};
+use super::{ControlService, METADATA_FORCE, fetch, known_enum, present, required, set_version};
 use crate::api::naming::{is_desired_manager, is_docker_engine, node_name};
 use crate::api::network::trim_attachments;
 use crate::api::types::*;
@@ -101,7 +98,7 @@ impl ControlService {
         }
         let group = self.members.clone();
         let update = move |tx: &mut Tx| -> ControlResult<Arc<Node>> {
-            let mut node = fetch_for_update::<Node>(tx, &request.node_id)?;
+            let mut node = fetch::<Node>(tx, &request.node_id)?;
             pair::preserve_record(&node, &mut spec);
             let (mut current, requested) = (node.spec().clone(), spec.clone());
             let check_role = |tx: &Tx, node: &Node| -> ControlResult<()> {
@@ -117,7 +114,7 @@ impl ControlService {
             };
             if let Some(id) = pair::hidden_swarmd_id(&node).filter(|_| merge_pairs) {
                 // The role belongs to the swarmd node; the Engine stays a worker.
-                let mut swarmd = fetch_for_update::<Node>(tx, id)?;
+                let mut swarmd = fetch::<Node>(tx, id)?;
                 check_role(tx, &swarmd)?;
                 current.desired_role = swarmd.spec().desired_role;
                 swarmd.spec.get_or_insert_default().desired_role = spec.desired_role;
@@ -390,7 +387,7 @@ pub(super) fn remove(
     members: Option<&[MemberView]>,
     removal: &Removal,
 ) -> ControlResult<OrphanOutcome> {
-    let mut node = fetch_for_update::<Node>(tx, id)?;
+    let mut node = fetch::<Node>(tx, id)?;
     if is_desired_manager(&node) {
         let members = members.ok_or_else(membership_unknown)?;
         if members::of_node(members, id).is_some() {

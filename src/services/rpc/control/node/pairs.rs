@@ -11,7 +11,7 @@ use crate::api::types::{Node, NodeRole};
 use crate::raft::MemberView;
 use crate::services::members;
 use crate::services::rpc::control::error::{ControlError, ControlResult};
-use crate::services::rpc::control::{fetch, fetch_for_update};
+use crate::services::rpc::control::fetch;
 use crate::storage::{ReadTx, Tx};
 
 /// Pairs a `swarmd` manager with an Engine and dissolves any other pair that either belongs to.
@@ -20,8 +20,8 @@ pub(super) fn create(
     manager_id: &str,
     request: &PairEngineRequest,
 ) -> ControlResult<()> {
-    let mut swarmd = fetch_for_update::<Node>(tx, manager_id)?;
-    let mut engine = fetch_for_update::<Node>(tx, &request.engine_id)?;
+    let mut swarmd = fetch::<Node>(tx, manager_id)?;
+    let mut engine = fetch::<Node>(tx, &request.engine_id)?;
     // The join address is the manager address through which the Engine joined the cluster.
     let stored_addr = pair::join_addr(&engine).map(str::to_owned);
     let join_addr = match request.join_addr.as_str() {
@@ -114,7 +114,7 @@ pub(super) fn remove_swarmd<T>(
     engine_id: &str,
     remove: impl FnOnce(&mut Tx, &str) -> ControlResult<T>,
 ) -> ControlResult<()> {
-    let engine = fetch_for_update::<Node>(tx, engine_id)?;
+    let engine = fetch::<Node>(tx, engine_id)?;
     let Some(id) = pair::swarmd_id(&engine) else {
         return Ok(());
     };

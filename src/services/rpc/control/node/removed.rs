@@ -33,7 +33,7 @@ use crate::services::rpc::ca::history::certificate_not_after;
 use crate::services::rpc::ca::rotation::request_renewal;
 use crate::services::rpc::control::error::{ControlError, ControlResult};
 use crate::services::rpc::control::lookup::{default_cluster, load_root_ca};
-use crate::services::rpc::control::{ControlService, fetch_for_update, required};
+use crate::services::rpc::control::{ControlService, fetch, required};
 use crate::storage::{Interest, Query, ReadTx, Source as _, Store, StoreError, Table, Tx};
 
 /// Maximum length of the cluster's revocation list. A full list takes about 400 kB.
@@ -250,7 +250,7 @@ impl Nodes for ControlService {
         let id = request.into_inner().node_id;
         required(&id)?;
         let renew = move |tx: &mut Tx| {
-            let node = fetch_for_update::<Node>(tx, &id)?;
+            let node = fetch::<Node>(tx, &id)?;
             Ok(request_renewal(tx, &node)?)
         };
         control.finish("renew_node_certificate", control.update(renew).await)?;

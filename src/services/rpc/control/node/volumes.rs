@@ -15,7 +15,7 @@ use crate::services::model::volumes::copy::{DataCopy, Role, Since};
 use crate::services::model::volumes::spec::local_volumes;
 use crate::services::model::volumes::{stored, tasks};
 use crate::services::rpc::control::error::{ControlError, ControlResult};
-use crate::services::rpc::control::{ControlService, fetch_for_update, required};
+use crate::services::rpc::control::{ControlService, fetch, required};
 use crate::storage::{By, StoreError, Tx};
 
 /// Number of records per transaction. Each may bring the rewrite of a task.
@@ -100,10 +100,7 @@ pub(super) async fn transfer(
         if copy.node_id != request.from_node_id {
             return Ok(Edit::Keep);
         }
-        Ok(Edit::MoveTo(Box::new(fetch_for_update(
-            tx,
-            &request.to_node_id,
-        )?)))
+        Ok(Edit::MoveTo(Box::new(fetch(tx, &request.to_node_id)?)))
     });
     Ok(TransferVolumesResponse {
         transferred: transferred.await?,

@@ -32,7 +32,7 @@ use crate::services::model::workload::{Goal, Phase, Workload};
 use crate::services::rpc::control::error::{ControlError, ControlResult};
 use crate::services::rpc::control::validate::{affinity, limits, release, service};
 use crate::services::rpc::control::{
-    ControlService, fetch_for_update, known_enum, present, required, set_version,
+    ControlService, fetch, known_enum, present, required, set_version,
 };
 use crate::storage::Tx;
 
@@ -99,7 +99,7 @@ pub(crate) fn update(
     ports: &PortClaim,
 ) -> ControlResult<Arc<Service>> {
     check_networks(tx, &change.spec)?;
-    let mut service = fetch_for_update::<Service>(tx, &change.id)?;
+    let mut service = fetch::<Service>(tx, &change.id)?;
     let old = service.spec.clone().unwrap_or_default();
     // After an update that changed nothing, Docker's previous spec equals the spec.
     if change.rollback

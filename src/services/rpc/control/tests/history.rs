@@ -678,11 +678,11 @@ async fn cluster_and_node_changes_are_recorded_without_keys() {
     let request = by("alice", ());
     let control = f.control.acting_for(&request).unwrap();
     let change = |tx: &mut Tx| -> ControlResult<()> {
-        let mut cluster = fetch_for_update::<Cluster>(tx, "cluster")?;
+        let mut cluster = fetch::<Cluster>(tx, "cluster")?;
         let root = cluster.root_ca.get_or_insert_default();
         root.join_tokens.get_or_insert_default().worker = "needle-token".into();
         tx.update(cluster)?;
-        let mut node = fetch_for_update::<Node>(tx, "n1")?;
+        let mut node = fetch::<Node>(tx, "n1")?;
         let spec = node.spec.get_or_insert_default();
         spec.set_availability(node_spec::Availability::Drain);
         Ok(tx.update(node).map(drop)?)
@@ -716,7 +716,7 @@ async fn first_recorded_change_of_a_pair_can_be_its_removal() {
     let f = with_pair().await;
     let control = f.control.acting_for(&by("alice", ())).unwrap();
     let remove = |tx: &mut Tx| -> ControlResult<()> {
-        let mut engine = fetch_for_update::<Node>(tx, "e1")?;
+        let mut engine = fetch::<Node>(tx, "e1")?;
         crate::api::pair::unlink(&mut engine);
         tx.update(engine)?;
         tx.delete::<Node>("m1")?;
@@ -731,13 +731,13 @@ async fn pair_is_recorded_as_one_node() {
     let f = with_pair().await;
     let control = f.control.acting_for(&by("alice", ())).unwrap();
     let demote = |tx: &mut Tx| -> ControlResult<()> {
-        let mut swarmd = fetch_for_update::<Node>(tx, "m1")?;
+        let mut swarmd = fetch::<Node>(tx, "m1")?;
         swarmd
             .spec
             .get_or_insert_default()
             .set_desired_role(NodeRole::Worker);
         tx.update(swarmd)?;
-        let engine = fetch_for_update::<Node>(tx, "e1")?;
+        let engine = fetch::<Node>(tx, "e1")?;
         Ok(tx.update(engine).map(drop)?)
     };
     control.update(demote).await.unwrap();
@@ -924,7 +924,7 @@ async fn leader_sweeps_when_the_settings_change_or_records_are_added() {
     };
     assert_eq!(count_after_deploys(0..5).await, 5);
     let limit = |tx: &mut Tx| -> ControlResult<()> {
-        let mut cluster = fetch_for_update::<Cluster>(tx, "cluster")?;
+        let mut cluster = fetch::<Cluster>(tx, "cluster")?;
         let spec = cluster.spec.get_or_insert_default();
         spec.annotations = labelled("default", &[(HISTORY_SPECS_LABEL, "2")]);
         Ok(tx.update(cluster).map(drop)?)

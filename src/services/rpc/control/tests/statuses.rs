@@ -203,7 +203,7 @@ async fn running_count_follows_the_node_state() {
     env.put([task("t1", "s1", "n1", Running)]).await;
     for (state, running) in [(Ready, 1), (Down, 0), (Ready, 1)] {
         let change = env.control.update(move |tx| {
-            let mut node = fetch_for_update::<Node>(tx, "n1")?;
+            let mut node = fetch::<Node>(tx, "n1")?;
             node.status.get_or_insert_default().set_state(state);
             Ok(tx.update(node)?)
         });
