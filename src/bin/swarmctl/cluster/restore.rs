@@ -102,7 +102,14 @@ pub async fn remove_placeholders(context: &Context, args: &Args) -> anyhow::Resu
 
 pub async fn check_downgrade(context: &Context) -> anyhow::Result<()> {
     let request = CheckDowngradeRequest {};
-    let response = client(context).check_downgrade(request).await?.into_inner();
+    let response = match client(context).check_downgrade(request).await {
+        // An operator may turn back in the middle of an upgrade.
+        Err(status) if status.code() == tonic::Code::Unimplemented => {
+            let text = "There is nothing to check, because the leader runs an earlier release.\n";
+            return print_text_or_message(context.format, text, &CheckDowngradeResponse::default());
+        }
+        response => response?.into_inner(),
+    };
     let release = &response.release;
     if response.obstacles.is_empty() {
         let text = format!("Release {release} can run this cluster.\n");

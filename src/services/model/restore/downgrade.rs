@@ -1,13 +1,13 @@
 //! The state that the previous minor release would not honour.
 //!
 //! That release opens the data of this one, so going back needs no restore. But it skips the
-//! records and labels that it does not know.
+//! records that it does not know, and refuses a service spec with a label that it does not know.
 
 use crate::api::admin::RestorePhase;
 use crate::api::labels::PREFIX;
 use crate::api::naming::node_display_name;
 use crate::api::types::{Annotations, Cluster, Node, Service};
-use crate::services::model::rollout::{records, stored};
+use crate::services::model::rollout::{revoked, stored};
 use crate::storage::{By, ReadTx, StoreError};
 
 pub(crate) const PREVIOUS_RELEASE: &str = "0.4";
@@ -50,11 +50,11 @@ pub(crate) fn obstacles(view: &ReadTx) -> Result<Vec<String>, StoreError> {
     for service in view.find::<Service>(By::All)? {
         let annotations = service.spec().annotations();
         let subject = format!("service {}", annotations.name);
-        if records::is_barred(view, &service.id, service.previous_spec_version)?
+        if let Some(reason) = revoked::withdrawal_reason(view, &service)?
             && stored::proof(view, &service)?.is_lacking()
         {
             found.push(format!(
-                "{subject} could return to its spec from before the restore; finish its update"
+                "{subject} could roll back although {reason}; finish its update"
             ));
         }
         found.extend(new_labels(&subject, annotations));
@@ -75,7 +75,8 @@ fn new_labels(subject: &str, annotations: &Annotations) -> impl Iterator<Item = 
         .filter_map(|name| name.strip_prefix(PREFIX))
         .filter(|name| !PREVIOUS_LABELS.split(' ').any(|known| known == *name))
         .map(move |name| {
-            format!("the label {PREFIX}{name} of {subject} would have no effect; remove it")
+            format!("the label {PREFIX}{name} of {subject} would have no effect, and could make updates \
+                 fail; remove it, also from any stack file")
         })
 }
 
@@ -93,8 +94,8 @@ mod tests {
         assert_eq!(
             Vec::from_iter(new_labels("service db", &annotations)),
             [
-                "the label swarmmanager.max-unavailable of service db would have no effect; \
-                 remove it"
+                "the label swarmmanager.max-unavailable of service db would have no effect, and \
+                 could make updates fail; remove it, also from any stack file"
             ]
         );
     }

@@ -4,9 +4,29 @@
 //! the data for `docker service rollback`, but the managers never use it of their own accord: not for
 //! a restart with the last good spec, and not for an automatic rollback.
 
-use crate::api::types::{Network, NetworkAttachmentConfig, Secret, ServiceSpec, TaskSpec};
+use super::records;
+use crate::api::network::attachments;
+use crate::api::types::{Network, NetworkAttachmentConfig, Secret, Service, ServiceSpec, TaskSpec};
 use crate::api::versions::is_hidden;
 use crate::storage::{Source, StoreError};
+
+/// Returns the reason why only an operator may bring back a service's previous spec, if any.
+pub(crate) fn withdrawal_reason(
+    source: &impl Source,
+    service: &Service,
+) -> Result<Option<String>, StoreError> {
+    let previous = service.previous_spec();
+    if records::is_barred(source, &service.id, service.previous_spec_version)? {
+        return Ok(Some(
+            "the previous spec comes from a restored backup".to_owned(),
+        ));
+    }
+    if let Some(name) = revoked_secret(source, previous.task(), service.spec())? {
+        return Ok(Some(format!("secret {name} was removed")));
+    }
+    let network = removed_network(source, attachments(previous))?;
+    Ok(network.map(|id| format!("network {id} no longer exists")))
+}
 
 /// Returns the name of a removed secret that `template` needs. The secrets of the service's
 /// `current` spec do not count, since only an operator can have brought a removed one back there.

@@ -7,9 +7,9 @@
 
 use prost_types::Timestamp;
 
-use super::revoked::{removed_network, revoked_secret};
+use super::revoked::withdrawal_reason;
 use super::{policy, records};
-use crate::api::network::{attachments, find_port_conflict};
+use crate::api::network::find_port_conflict;
 use crate::api::release::job_name;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{JobStatus, Service, UpdateStatus, Version};
@@ -306,16 +306,8 @@ fn rollback_blocker(tx: &Tx, service: &Service) -> Result<Option<String>, StoreE
             "the previous spec's release command has not succeeded".to_owned(),
         ));
     }
-    if records::is_barred(tx, &service.id, service.previous_spec_version)? {
-        return Ok(Some(
-            "the previous spec comes from a restored backup".to_owned(),
-        ));
-    }
-    if let Some(name) = revoked_secret(tx, previous.task(), service.spec())? {
-        return Ok(Some(format!("secret {name} was removed")));
-    }
-    if let Some(id) = removed_network(tx, attachments(previous))? {
-        return Ok(Some(format!("network {id} no longer exists")));
+    if let Some(reason) = withdrawal_reason(tx, service)? {
+        return Ok(Some(reason));
     }
     if previous.endpoint == service.spec().endpoint {
         return Ok(None);
