@@ -179,7 +179,7 @@ recipe() {
     commands=$(sed -n "/<!-- recipe: $2 -->/,/\`\`\`\$/p" docs/*.md | sed '1,2d;$d')
     tested+="$2 "
     [ -n "$commands" ] || { echo "no recipe $2" >&2; return 1; }
-    on "$1" env STATE=/var/lib/swarmd "${@:3}" bash -eo pipefail -c "$commands" >"$work/out" 2>&1 ||
+    on "$1" env STATE=/var/lib/swarmd "${@:3}" bash -eo pipefail -c "$commands" </dev/null >"$work/out" 2>&1 ||
         { cat "$work/out" >&2; return 1; }
 }
 

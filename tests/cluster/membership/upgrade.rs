@@ -165,7 +165,8 @@ mod slow {
     #[test]
     fn rollouts_pass_between_leaders_of_two_releases() {
         let mut old = Swarmd::prepare(&[]);
-        if let Some(program) = std::env::var_os("SWARM_TEST_PREVIOUS_SWARMD") {
+        let previous = std::env::var_os("SWARM_TEST_PREVIOUS_SWARMD");
+        if let Some(program) = &previous {
             old.program = program.into();
         }
         old.start_and_wait_ready();
@@ -205,6 +206,12 @@ mod slow {
                 }
             }
             make_leader(&mut nodes, 1 - first);
+            // The leader trusts the state of a task only once its worker has reconnected.
+            let probe = format!(
+                "service create --name probe{first} --constraint node.role==worker host sleep 100000"
+            );
+            wait_ctl(&nodes[1 - first], &probe, "");
+            let previous_leads = first == 1 && previous.is_some();
             for (name, ..) in &updates {
                 let ctl = |command: &str, expected: &str| {
                     wait_ctl(
@@ -215,10 +222,12 @@ mod slow {
                 };
                 assert_eq!(ctl("ps -q", "").lines().count(), 2, "{name}");
                 ctl("update -d --env-add RELEASE=3", "");
-                ctl("rollback", "");
+                ctl("rollback -d", "");
+                // Release 0.4 skips a healthy spec that is still in its monitor period.
+                let is_skipped = name.starts_with("bad") || previous_leads;
                 ctl(
                     "inspect --format {{.Spec.TaskTemplate.ContainerSpec.Env}}",
-                    "RELEASE=1",
+                    if is_skipped { "RELEASE=1" } else { "RELEASE=2" },
                 );
             }
         }
