@@ -52,7 +52,7 @@ fn assert_same_bytes<R: Record>(
 #[test]
 fn records_of_earlier_releases_are_encoded_as_they_were() {
     let mut covered = BTreeSet::new();
-    for release in ["0.3.0", "0.4.0"] {
+    for release in ["0.3.0", "0.4.0", "0.5.0"] {
         let temp = tempfile::tempdir().unwrap();
         let archive = format!("tests/data/release-{release}/manager.tar.gz");
         let mut tar = assert_cmd::Command::new("tar");
@@ -81,6 +81,8 @@ fn records_of_earlier_releases_are_encoded_as_they_were() {
             NetworkKeyRotation: |_, _| ();
             OpenFindings: |_, _| ();
             StoredRemovedNode: |_, id| id;
+            StoredRestore: |_, _| ();
+            RestoredNode: |it, _| &it.node_id;
             RootKeyReencryption: |_, _| ();
             ScheduleState: |_, id| id;
             StoredUpdates: |_, id| id;
@@ -91,7 +93,7 @@ fn records_of_earlier_releases_are_encoded_as_they_were() {
         assert!(!view.history_salt().unwrap().is_empty());
         covered.extend(rows);
     }
-    assert_eq!(covered.len(), 8, "{covered:?}");
+    assert_eq!(covered.len(), 10, "{covered:?}");
 }
 
 #[test]

@@ -14,6 +14,7 @@ const RECOVERED: Fixture = Fixture("recovered", 1_798_266_963);
 const RELEASE_0_2_0: Fixture = Fixture("release-0.2.0", 1_798_288_811);
 const RELEASE_0_3_0: Fixture = Fixture("release-0.3.0", 1_798_502_099);
 const RELEASE_0_4_0: Fixture = Fixture("release-0.4.0", 1_798_611_794);
+const RELEASE_0_5_0: Fixture = Fixture("release-0.5.0", 1_798_711_661);
 /// The recovery epoch of [`RECOVERED`].
 const EPOCH: &str = "10189293447242451809";
 
@@ -175,4 +176,28 @@ async fn backups_of_0_4_0_are_restored() {
     offline(&node, "restore backup other");
     offline(&node, "restore encrypted-backup state");
     assert_serves_rollouts(&mut node);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn state_directory_of_0_5_0_stays_paused() {
+    let mut node = unpack(RELEASE_0_5_0, &[]);
+    assert_contains(&offline(&node, "verify state --index"), "no corruption");
+    assert_contains(&offline(&node, "ls state config"), "unflushed");
+    node.start_and_wait_ready();
+    let report = node.ctl(&["cluster", "resume", "--dry-run"]);
+    assert_contains(&report, "l5zdqzulw1dz536kdrc3mi0rl  running");
+    assert_contains(&report, "\ngone ");
+    assert_contains(&report, "The cluster is paused");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backups_of_0_5_0_are_restored() {
+    let mut node = unpack(RELEASE_0_5_0, &[FORCE]);
+    std::fs::remove_dir_all(node.state_dir()).unwrap();
+    offline(&node, "restore backup other");
+    offline(&node, "restore encrypted-backup state");
+    assert_contains(&offline(&node, "verify state --index"), "no corruption");
+    node.start_and_wait_ready();
+    let service = node.ctl(&["service", "inspect", "quorum"]);
+    assert_contains(&service, "swarmmanager.max-unavailable");
 }
