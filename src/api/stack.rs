@@ -26,7 +26,7 @@ pub(crate) fn dependency_names(spec: &ServiceSpec) -> impl Iterator<Item = &str>
 
 /// Returns the two names that each dependency may have, in order of precedence. In the stack
 /// `shop`, `db` stands for `shop_db`, or else for a service `db` with that stack's label.
-pub(crate) fn dependency_candidates(spec: &ServiceSpec) -> Vec<[String; 2]> {
+pub fn dependency_candidates(spec: &ServiceSpec) -> Vec<[String; 2]> {
     let Some(stack) = name(spec) else {
         return Vec::new();
     };

@@ -2,6 +2,7 @@
 
 use std::time::SystemTime;
 
+use crate::harness::members::start_joiner;
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, assert_contains, failure_stderr, output_text, wait_for};
 
@@ -15,6 +16,28 @@ fn wait_output(node: &Swarmd, command: &str, expected: &str) {
         let output = Vec::from_iter(ctl(node, command).split_whitespace()).join(" ");
         output.ends_with(expected).then_some(()).ok_or(output)
     });
+}
+
+#[test]
+fn drain_does_not_wait_for_tasks_that_need_the_drained_node() {
+    let manager = Swarmd::start(&["--executor", "sim"]);
+    for flags in [
+        "shop_db --mount source=data,target=/d",
+        "shop_api --label swarmmanager.after=db",
+        "shop_web --label swarmmanager.after=api",
+        "shop_proxy --constraint node.role==manager",
+    ] {
+        let create = "service create --update-monitor 0s --label com.docker.stack.namespace=shop";
+        ctl(&manager, &format!("{create} --name {flags} app:1"));
+    }
+    let _worker = start_joiner(&manager, "worker", &["--executor", "sim"]);
+    wait_output(&manager, "node ls --format {{.Status}}", "Ready Ready");
+    // A replacement gives up on its dependency only after two minutes.
+    ctl(&manager, "node drain --wait --yes --timeout 60s self");
+    assert_contains(
+        &ctl(&manager, "service explain shop_api"),
+        "waiting for shop_db",
+    );
 }
 
 #[test]

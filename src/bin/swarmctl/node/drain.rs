@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::bail;
 use tokio::time::Instant;
 
+use super::outage;
 use super::spec::update_spec;
 use crate::context::Context;
 use crate::progress::Progress;
@@ -57,10 +58,15 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
     let node = resolve::node(context, &args.node).await?;
     let mut initial_tasks = tasks_on_node(context, &node.id).await?;
     let homes = crate::volume::homes_on(context, &node.id).await?;
-    let staying = report_volumes(context, &node, &homes, &initial_tasks).await?;
+    let mut staying = report_volumes(context, &node, &homes, &initial_tasks).await?;
     let can_ask = std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
-    if !args.yes && (can_ask || args.start_first) {
-        super::outage::confirm(context, &node, &initial_tasks, &homes, &staying, can_ask).await?;
+    if args.yes || can_ask || args.start_first {
+        let stranded = outage::stranded(context, &node, &initial_tasks, &homes, &staying).await?;
+        if !args.yes {
+            outage::confirm(&node, &stranded, can_ask)?;
+        }
+        // The operator has accepted their outage, which waiting for them would only prolong.
+        staying.extend(stranded.iter().map(|(task, _)| replica_of(task)));
     }
     let mode = if args.start_first {
         DrainMode::StartFirst
@@ -75,7 +81,10 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
     let mut arrived = tasks_on_node(context, &node.id).await?;
     arrived.retain(|new| initial_tasks.iter().all(|it| it.id != new.id));
     initial_tasks.append(&mut arrived);
-    let mut budgeted = resolve::services(context).await?;
+    let services = resolve::services(context).await?;
+    let down = staying.iter().map(|(name, _)| name.clone()).collect();
+    let down = outage::with_dependents(&services, down);
+    let mut budgeted = services;
     budgeted.retain(|it| !args.force && budget::limit(it).is_some());
     budgeted.retain(|it| initial_tasks.iter().any(|task| task.service_id == it.id));
     initial_tasks.retain(|task| !staying.contains(&replica_of(task)));
@@ -114,7 +123,7 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
         }
         let mut replacements = pending_replacements(context, &service_ids, &node.id).await?;
         replacements.retain(|task| {
-            moving.contains(&replica_of(task)) && !waits_with(task, &staying_volumes)
+            moving.contains(&replica_of(task)) && !waits_with(task, &staying_volumes, &down)
         });
         let blockers = blockers(&remaining, &replacements);
         // A stopping task and its starting replacement are one move, so take the larger count.
@@ -230,13 +239,19 @@ async fn report_volumes(
     Ok(staying)
 }
 
-/// Returns true if a task has found no node and mounts one of the volumes that stay, as a backup
-/// container or a dump job does. It waits with the service that writes to the volume.
-fn waits_with(task: &Task, volumes: &BTreeSet<&String>) -> bool {
-    let mut mounts = task.spec().container().mounts.iter();
-    task.node_id.is_empty()
-        && !task.status().err.is_empty()
-        && mounts.any(|mount| volumes.contains(&mount.source))
+/// Returns true if a replacement waits with a replica that stays on the drained node.
+///
+/// A backup container or a dump job finds no node, because it mounts one of the `volumes` that stay.
+/// A web server gets a node, but is among the `services` that start after the database.
+fn waits_with(task: &Task, volumes: &BTreeSet<&String>, services: &BTreeSet<String>) -> bool {
+    if task.status().err.is_empty() {
+        return false;
+    }
+    if task.node_id.is_empty() {
+        let mut mounts = task.spec().container().mounts.iter();
+        return mounts.any(|mount| volumes.contains(&mount.source));
+    }
+    task.desired_state() == TaskState::Ready && services.contains(&task.service_annotations().name)
 }
 
 /// Returns the name of a task's service, and its slot.
