@@ -105,9 +105,11 @@ pub async fn check_downgrade(context: &Context) -> anyhow::Result<()> {
     let response = match client(context).check_downgrade(request).await {
         // An operator may turn back in the middle of an upgrade.
         Err(status) if status.code() == tonic::Code::Unimplemented => {
-            let text = "An earlier release already leads, so nothing was checked. Remove any label \
-                        that `swarmctl doctor` reports as `labels_ignored`.\n";
-            return print_text_or_message(context.format, text, &CheckDowngradeResponse::default());
+            eprintln!(
+                "Warning: an earlier release already leads, so nothing was checked. Remove any \
+                 label that `swarmctl doctor` reports as `labels_ignored`."
+            );
+            return print_text_or_message(context.format, "", &CheckDowngradeResponse::default());
         }
         response => response?.into_inner(),
     };

@@ -75,8 +75,10 @@ fn new_labels(subject: &str, annotations: &Annotations) -> impl Iterator<Item = 
         .filter_map(|name| name.strip_prefix(PREFIX))
         .filter(|name| !PREVIOUS_LABELS.split(' ').any(|known| known == *name))
         .map(move |name| {
-            format!("the label {PREFIX}{name} of {subject} would have no effect, and could make updates \
-                 fail; remove it, also from any stack file")
+            format!(
+                "the label {PREFIX}{name} of {subject} would have no effect, and could make \
+                 updates fail; remove it, also from any stack file"
+            )
         })
 }
 
