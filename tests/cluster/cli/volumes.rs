@@ -26,18 +26,26 @@ fn drain_does_not_wait_for_tasks_that_need_the_drained_node() {
         "shop_api --label swarmmanager.after=db",
         "shop_web --label swarmmanager.after=api",
         "shop_proxy --constraint node.role==manager",
+        "shop_cache",
     ] {
         let create = "service create --update-monitor 0s --label com.docker.stack.namespace=shop";
         ctl(&manager, &format!("{create} --name {flags} app:1"));
     }
-    let _worker = start_joiner(&manager, "worker", &["--executor", "sim"]);
+    let _worker = start_joiner(&manager, "worker", &["--executor=sim", "--hostname=other"]);
     wait_output(&manager, "node ls --format {{.Status}}", "Ready Ready");
+    let drain =
+        |node, timeout| manager.ctl_output(&["node", "drain", "-wy", "--timeout", timeout, node]);
     // A replacement gives up on its dependency only after two minutes.
-    ctl(&manager, "node drain --wait --yes --timeout 60s self");
-    assert_contains(
-        &ctl(&manager, "service explain shop_api"),
-        "waiting for shop_db",
-    );
+    let output = drain("self", "60s");
+    let text = output_text(&output);
+    assert!(output.status.success(), "{text}");
+    assert_contains(&text, "shop_proxy.1: no other active node");
+    assert_contains(&text, "shop_api.1 is not running: waiting for shop_db");
+
+    // The cache is tied to no node, so the drain of the last active one must not report success.
+    let error = failure_stderr(&drain("other", "1s"));
+    assert_contains(&error, "shop_cache.1: no other active node");
+    assert_contains(&error, "replacements are not running");
 }
 
 #[test]

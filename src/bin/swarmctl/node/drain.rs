@@ -3,7 +3,6 @@
 //! The leader moves the tasks, so interrupting the command does not interrupt the drain.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::IsTerminal as _;
 use std::time::Duration;
 
 use anyhow::bail;
@@ -59,13 +58,13 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
     let mut initial_tasks = tasks_on_node(context, &node.id).await?;
     let homes = crate::volume::homes_on(context, &node.id).await?;
     let mut staying = report_volumes(context, &node, &homes, &initial_tasks).await?;
-    let can_ask = std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
-    if args.yes || can_ask || args.start_first {
-        let stranded = outage::stranded(context, &node, &initial_tasks, &homes, &staying).await?;
-        if !args.yes {
-            outage::confirm(&node, &stranded, can_ask)?;
-        }
-        // The operator has accepted their outage, which waiting for them would only prolong.
+    if args.yes || args.start_first || outage::can_ask() {
+        let mut stranded =
+            outage::stranded(context, &node, &initial_tasks, &homes, &staying).await?;
+        outage::confirm(&node, &stranded, args.yes)?;
+        // Waiting for a replica that is tied to this node would only prolong its outage. But a script
+        // that patches hosts in turn must fail if the previous host has not come back.
+        stranded.retain(|(_, reason)| *reason != outage::Reason::OthersUnavailable);
         staying.extend(stranded.iter().map(|(task, _)| replica_of(task)));
     }
     let mode = if args.start_first {
@@ -121,10 +120,11 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
         if is_down(&current) {
             remaining.retain(is_runnable);
         }
-        let mut replacements = pending_replacements(context, &service_ids, &node.id).await?;
-        replacements.retain(|task| {
-            moving.contains(&replica_of(task)) && !waits_with(task, &staying_volumes, &down)
-        });
+        let mut pending = pending_replacements(context, &service_ids, &node.id).await?;
+        pending.retain(|task| moving.contains(&replica_of(task)));
+        let (waiting, replacements): (Vec<Task>, Vec<Task>) = pending
+            .into_iter()
+            .partition(|task| waits_with(task, &staying_volumes, &down));
         let blockers = blockers(&remaining, &replacements);
         // A stopping task and its starting replacement are one move, so take the larger count.
         let in_progress = remaining.len().max(replacements.len());
@@ -133,6 +133,10 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
         progress.show((total - in_progress) as u64, total as u64, diagnosis);
         if blockers.is_empty() {
             progress.finish();
+            for task in &waiting {
+                let (name, reason) = (short_task_name(task), sanitize(&task.status().err));
+                eprintln!("Warning: {name} is not running: {reason}");
+            }
             return Ok(());
         }
         if Instant::now() >= deadline {
