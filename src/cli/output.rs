@@ -48,7 +48,7 @@ pub fn print_rows<R: Row>(format: Format, rows: &[R]) -> anyhow::Result<()> {
 pub fn table(columns: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();
     table
-        .load_preset(presets::NOTHING)
+        .load_style(presets::NOTHING)
         .set_content_arrangement(ContentArrangement::Disabled)
         .set_header(columns);
     for row in rows {
