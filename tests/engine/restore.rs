@@ -145,7 +145,6 @@ fn older_backup_destroys_nothing() {
     assert_contains(&server.sh("docker ps -a -f name=uploads"), "Exited");
     assert_eq!(server.sh(VOLUMES), "2");
     server.wait_output("swarmctl doctor | grep -c 'NOTE placeholders'", "1");
-    server.assert_fails("swarmctl cluster check-downgrade", "remove-placeholders");
     server.sh("echo y | swarmctl cluster remove-placeholders");
     server.wait_output(VOLUMES, "1");
 }

@@ -7,18 +7,18 @@ use crate::api::admin::RestorePhase;
 use crate::api::labels::PREFIX;
 use crate::api::naming::node_display_name;
 use crate::api::types::{Annotations, Cluster, Node, Service};
-use crate::services::model::rollout::{revoked, stored};
 use crate::storage::{By, ReadTx, StoreError};
 
-pub(crate) const PREVIOUS_RELEASE: &str = "0.4";
+pub(crate) const PREVIOUS_RELEASE: &str = "0.5";
 
 /// The labels of clusters, nodes and services that [`PREVIOUS_RELEASE`] knows, without the prefix.
 const PREVIOUS_LABELS: &str = "after down-node-retention drain-deadline failed-task-retention \
     heartbeat-grace history-bytes history-retention history-secret-retention history-specs \
-    immutable-stack-data max-replicas release-command release-of restart-delay-max run-deadline \
-    schedule stopped update-deadline volume-affinity";
+    immutable-stack-data max-replicas max-unavailable release-command release-of \
+    restart-delay-max run-deadline schedule stopped update-deadline volume-affinity";
 
-/// Returns the [`obstacles`] for which an earlier release would delete containers or split the overlays.
+/// Returns the reasons why a manager that knows nothing of restores must not join yet. As the leader,
+/// a Docker Engine or a release before 0.5 would delete containers or split the overlays.
 pub(crate) fn restore_obstacles(view: &ReadTx) -> Result<Vec<String>, StoreError> {
     let mut found = Vec::new();
     if super::phase(view)? != RestorePhase::Running {
@@ -46,17 +46,10 @@ pub(crate) fn restore_obstacles(view: &ReadTx) -> Result<Vec<String>, StoreError
 
 /// Returns a sentence for each obstacle to a downgrade, with its remedy.
 pub(crate) fn obstacles(view: &ReadTx) -> Result<Vec<String>, StoreError> {
-    let mut found = restore_obstacles(view)?;
+    let mut found = Vec::new();
     for service in view.find::<Service>(By::All)? {
         let annotations = service.spec().annotations();
         let subject = format!("service {}", annotations.name);
-        if let Some(reason) = revoked::withdrawal_reason(view, &service)?
-            && stored::proof(view, &service)?.is_lacking()
-        {
-            found.push(format!(
-                "{subject} could roll back although {reason}; finish its update"
-            ));
-        }
         found.extend(new_labels(&subject, annotations));
     }
     for node in view.find::<Node>(By::All)? {
@@ -88,7 +81,11 @@ mod tests {
 
     #[test]
     fn only_a_label_that_the_previous_release_lacks_is_named() {
-        let names = ["swarmmanager.after", "swarmmanager.max-unavailable", "team"];
+        let names = [
+            "swarmmanager.max-unavailable",
+            "swarmmanager.pull-first",
+            "team",
+        ];
         let annotations = Annotations {
             labels: names.map(|name| (name.to_owned(), String::new())).into(),
             ..Annotations::default()
@@ -96,7 +93,7 @@ mod tests {
         assert_eq!(
             Vec::from_iter(new_labels("service db", &annotations)),
             [
-                "the label swarmmanager.max-unavailable of service db would have no effect, and \
+                "the label swarmmanager.pull-first of service db would have no effect, and \
                  could make updates fail; remove it, also from any stack file"
             ]
         );

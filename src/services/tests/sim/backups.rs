@@ -7,6 +7,7 @@
 //! | `backup report` | prints the phase, the differences and doctor's findings about them |
 //! | `backup redeploy` | deploys the specs that the lost cluster had |
 //! | `backup resume`, `remove-placeholders`, `check-downgrade` | as in `swarmctl cluster` |
+//! | `backup check-join` | prints why a Docker Engine cannot become a manager yet |
 
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ use crate::api::admin::{
 use crate::api::time;
 use crate::api::types::ServiceSpec;
 use crate::cli::restore::describe;
+use crate::services::model::restore::downgrade::restore_obstacles;
 use crate::services::monitor::diagnose_store;
 
 /// The files that outlive the managers.
@@ -63,6 +65,7 @@ pub(super) async fn run_command(sim: &mut Simulation, verb: &str) -> ScriptResul
                 .remove_placeholders(request(RemovePlaceholdersRequest {}))
                 .await?;
         }
+        "check-join" => return Ok(sim.managers.store.view(restore_obstacles)?.join("\n")),
         "check-downgrade" => {
             let response = control
                 .check_downgrade(request(CheckDowngradeRequest {}))
