@@ -291,7 +291,7 @@ mod tests {
     use super::*;
     use crate::api::roles::Role;
     use crate::identity::testutil::TestCluster;
-    use crate::services::controllers::keys::kek_rotation;
+    use crate::services::controllers::keys::autolock;
     use crate::storage::By;
     use crate::storage::testutil::TestStore;
 
@@ -333,7 +333,7 @@ mod tests {
         assert_eq!(entry.subsystem, "swarm-manager");
         assert_eq!(entry.key, key.as_bytes());
         assert_eq!(
-            kek_rotation::current_unlock_key(&clusters[0]),
+            autolock::current_unlock_key(&clusters[0]),
             Some(key.clone())
         );
 

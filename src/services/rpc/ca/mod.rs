@@ -45,7 +45,7 @@ use crate::api::types::{
 };
 use crate::identity::{Caller, SecurityConfig};
 use crate::runtime::sleep_until;
-use crate::services::controllers::keys::kek_rotation;
+use crate::services::controllers::keys::autolock;
 use crate::services::leader::reconcile::drive;
 use crate::services::leader::scan::SharedScan;
 use crate::services::leader::{LeaderService, Ready, Serving, Term};
@@ -180,7 +180,7 @@ impl Ca for CaService {
         let cluster = self
             .cluster()?
             .ok_or_else(|| Status::unavailable("cluster is not initialized yet; retry shortly"))?;
-        let key = kek_rotation::current_unlock_key(&cluster);
+        let key = autolock::current_unlock_key(&cluster);
         Ok(Response::new(GetUnlockKeyResponse {
             unlock_key: key.map_or_else(Vec::new, |key| key.as_bytes().to_vec()),
             version: Some(Version {

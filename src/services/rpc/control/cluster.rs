@@ -22,7 +22,7 @@ use crate::api::network::{DEFAULT_ADDRESS_POOL, DEFAULT_SUBNET_SIZE, DEFAULT_VXL
 use crate::api::types::*;
 use crate::identity::enroll::token::JoinToken;
 use crate::identity::keys::ca_key;
-use crate::services::controllers::keys::kek_rotation;
+use crate::services::controllers::keys::autolock;
 use crate::services::controllers::keys::root_key::ca_keys_mut;
 use crate::services::members::find_engine_manager;
 use crate::services::model::cluster::DEFAULT_HEARTBEAT_PERIOD;
@@ -89,7 +89,7 @@ impl ControlService {
                 cluster.spec = Some(with_volume_affinity(without_signing_ca(spec), &cluster));
                 purge_expired_revocations(tx, &mut cluster)?;
                 rotate_requested_tokens(tx, &mut cluster, &rotation)?;
-                kek_rotation::update_unlock_key(&mut cluster, rotation.manager_unlock_key)
+                autolock::update_unlock_key(&mut cluster, rotation.manager_unlock_key)
                     .map_err(ControlError::internal)?;
                 Ok(tx.update(cluster)?)
             };

@@ -334,7 +334,7 @@ async fn unlock_key_exists_only_with_autolock() {
         assert_redacted(&returned.await.unwrap());
         let stored = env.get::<Cluster>("c1").unwrap();
         assert!(stored.unlock_keys.contains(&other_subsystem_key));
-        let key = crate::services::controllers::keys::kek_rotation::current_unlock_key(&stored);
+        let key = crate::services::controllers::keys::autolock::current_unlock_key(&stored);
         assert_eq!(
             (key.is_some(), stored.unlock_keys.len()),
             (autolock, 1 + usize::from(autolock))
