@@ -19,34 +19,18 @@
 
 pub mod agent;
 pub mod api;
-#[cfg(test)]
-#[path = "testutil/child.rs"]
-mod child;
 pub mod cli;
-#[cfg(test)]
-#[path = "testutil/determinism.rs"]
-mod determinism;
 pub mod docker_api;
-#[cfg(test)]
-#[path = "testutil/fuzz.rs"]
-mod fuzz;
 pub mod identity;
 pub mod manager;
 pub mod node;
 pub mod raft;
-#[cfg(test)]
-#[path = "testutil/reference/page.rs"]
-mod reference;
 mod runtime;
-#[cfg(test)]
-#[path = "testutil/scale.rs"]
-mod scale;
 pub mod services;
 pub mod spawn;
 pub mod storage;
 #[cfg(test)]
-#[path = "testutil/syncs.rs"]
-mod syncs;
+mod testutil;
 
 /// The memory allocator. Writers, the raft thread and the apply thread free each other's memory,
 /// which causes lock contention in the system allocator. RocksDB allocates through jemalloc too.

@@ -33,7 +33,7 @@ pub(crate) fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> JoinHandle<T> {
     #[cfg(test)]
-    if crate::determinism::is_enabled() {
+    if crate::testutil::determinism::is_enabled() {
         return tokio::spawn(async move { work() });
     }
     tokio::task::spawn_blocking(work)

@@ -26,7 +26,7 @@ pub fn new_id() -> String {
     let mut bytes = [0u8; RANDOM_BYTES];
     rand::rng().fill_bytes(&mut bytes);
     #[cfg(test)]
-    crate::determinism::replace_id(&mut bytes);
+    crate::testutil::determinism::replace_id(&mut bytes);
     id_from_bytes(bytes)
 }
 

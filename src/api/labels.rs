@@ -199,8 +199,8 @@ pub(crate) fn is_true(annotations: &Annotations, name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::reference::{self, code_list};
     use crate::services::model::facts;
+    use crate::testutil::reference::{self, code_list};
 
     #[test]
     fn names_are_unique_and_defaults_are_valid() {

@@ -27,7 +27,7 @@ pub fn now() -> Timestamp {
 /// Returns the wall-clock time. Unlike `SystemTime::now`, tests can shift it.
 pub fn system_now() -> SystemTime {
     #[cfg(test)]
-    if let Some(simulated) = crate::determinism::wall_clock() {
+    if let Some(simulated) = crate::testutil::determinism::wall_clock() {
         return simulated;
     }
     let now = SystemTime::now();

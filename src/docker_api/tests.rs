@@ -29,7 +29,7 @@ fn fuzz_docker_json() {
     let mut seeds: Vec<Vec<u8>> = bodies.map(Vec::from).collect();
     // Names every field.
     seeds.push(std::fs::read("tests/data/docker-api/schemas.json").unwrap());
-    crate::fuzz::run("docker_json", seeds, |bytes| {
+    crate::testutil::fuzz::run("docker_json", seeds, |bytes| {
         let _ = Filters::parse(&String::from_utf8_lossy(bytes));
         let Ok(body) = serde_json::from_slice::<Value>(bytes) else {
             return;
@@ -61,7 +61,7 @@ fn fuzz_docker_request() {
     let node = watch::Sender::new(LocalNode::default());
     let api = runtime.block_on(async { Api::new(node.subscribe(), Lifecycle::channel().0) });
     let seeds = scripted_requests().into_iter().map(String::into_bytes);
-    crate::fuzz::run("docker_request", seeds.collect(), move |bytes| {
+    crate::testutil::fuzz::run("docker_request", seeds.collect(), move |bytes| {
         let _keeps_channel_open = &node;
         let line = String::from_utf8_lossy(bytes);
         let mut parts = line.splitn(3, ' ');

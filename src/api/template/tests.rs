@@ -340,7 +340,7 @@ fn fuzz_template() {
         r#"{{with $x := index .Service.Labels "a"}}{{len $x}}{{end}}{{json .List | upper}}"#,
     ];
     let document = serde_json::json!({ "List": [1, "a", null], "Service": { "Name": "web" } });
-    crate::fuzz::run("template", seeds.map(Vec::from).into(), move |bytes| {
+    crate::testutil::fuzz::run("template", seeds.map(Vec::from).into(), move |bytes| {
         let text = String::from_utf8_lossy(bytes);
         if let Ok(Some(expanded)) = expand(&text) {
             assert!(expanded.len() <= EXPANDED_BYTES_MAX);

@@ -33,7 +33,7 @@ const ALLOC_LIMIT_PER_BYTE: u64 = 256;
 const ALLOC_LIMIT_BASE: u64 = 1 << 20;
 
 fn time_per_parser() -> Duration {
-    Duration::from_secs(crate::scale::scaled(60) as u64)
+    Duration::from_secs(crate::testutil::scale::scaled(60) as u64)
 }
 
 /// A mutation of a seed.
@@ -186,7 +186,7 @@ fn certificate_requests() {
 #[test]
 fn fuzz_csr() {
     let (seeds, parse) = request_target();
-    crate::fuzz::run("csr", seeds, parse);
+    crate::testutil::fuzz::run("csr", seeds, parse);
 }
 
 fn token_seeds() -> Vec<Vec<u8>> {
@@ -212,7 +212,7 @@ fn join_tokens() {
 
 #[test]
 fn fuzz_token() {
-    crate::fuzz::run("token", token_seeds(), parse_token);
+    crate::testutil::fuzz::run("token", token_seeds(), parse_token);
 }
 
 fn node_key_files() {

@@ -345,7 +345,7 @@ fn process_aborts_when_its_member_fails() {
     if std::env::var_os(CHILD_ENV_VAR).is_some() {
         return child_with_a_failing_member();
     }
-    let mut child = crate::child::rerun_test()
+    let mut child = crate::testutil::child::rerun_test()
         .env(CHILD_ENV_VAR, "1")
         .stdout(Stdio::null())
         .stderr(Stdio::null())

@@ -23,8 +23,8 @@ use super::storage::DiskError;
 use super::testutil::{Call, MemLog, RecordingMachine, TIMEOUT, Watched};
 use super::transport::{NoPeers, Outbox};
 use crate::api::types::RaftMember;
-use crate::scale::scaled;
 use crate::storage::{Proposal, ProposeError, Proposer};
+use crate::testutil::scale::scaled;
 
 /// A tick short enough for tests that wait for elections.
 const TICK: Duration = Duration::from_millis(10);

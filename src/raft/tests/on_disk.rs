@@ -240,7 +240,7 @@ fn child_that_writes_until_it_is_killed(dir: &Path) {
 }
 
 fn spawn_child(dir: &Path, round: usize) -> Child {
-    crate::child::rerun_test()
+    crate::testutil::child::rerun_test()
         .env(CHILD_DIR, dir)
         .env("SWARM_TEST_RAFT_CHILD_ROUND", round.to_string())
         .stdout(Stdio::piped())

@@ -328,7 +328,7 @@ fn fuzz_gossip() {
     (0..10).for_each(|tick| member.tick(now + TICK * tick));
     seeds.extend(member.take_packets().into_iter().map(|(_, packet)| packet));
     let [keys, ..] = keyrings();
-    crate::fuzz::run("gossip", seeds, move |plain| {
+    crate::testutil::fuzz::run("gossip", seeds, move |plain| {
         assert!(keys.open(&[], plain).is_err());
         let mut member = Swim::new(addr(1), now);
         member.merge(known.clone(), now);

@@ -200,7 +200,7 @@ mod tests {
     use strum::{EnumMessage as _, IntoEnumIterator as _};
 
     use super::Kind;
-    use crate::reference;
+    use crate::testutil::reference;
     use Trial::{NoCommand, Run};
 
     /// The evidence that the first remedy of a finding works.

@@ -13,7 +13,6 @@ use super::facts::Facts;
 use super::gauges::Gauges;
 use super::tests::healthy;
 use crate::api::admin::{BackupSchedule, NetworkUsage};
-use crate::reference::{check, code_list, table};
 use crate::services::controllers::allocator;
 use crate::services::controllers::orchestrator::updater;
 use crate::services::rpc::dispatcher::{Dispatcher, Settings};
@@ -21,6 +20,7 @@ use crate::services::rpc::watch::WatchService;
 use crate::services::{gossip, leader, server};
 use crate::storage::Store;
 use crate::storage::testutil::TestStore;
+use crate::testutil::reference::{check, code_list, table};
 
 /// Returns the metrics that a manager registers at their first use, or that start without a series.
 fn late_metrics() -> Vec<&'static dyn Collector> {

@@ -764,7 +764,7 @@ mod tests {
             updates: vec![TaskStatusUpdate::default(); 3],
         });
         let seeds = (0..methods.len() as u8).map(|method| [&[method][..], &body[..]].concat());
-        crate::fuzz::run("grpc_framing", seeds.collect(), move |input| {
+        crate::testutil::fuzz::run("grpc_framing", seeds.collect(), move |input| {
             if let Some((method, body)) = input.split_first() {
                 let path = methods[usize::from(*method) % methods.len()].path;
                 let code = runtime.block_on(call(&limited, &worker("w"), path, body.to_vec()));

@@ -23,7 +23,6 @@ use crate::api::task::{self, ASSIGNED, COMPLETE, FAILED, READY, RUNNING, SHUTDOW
 use crate::api::time;
 use crate::api::types::task_spec::Runtime as TaskRuntime;
 use crate::api::types::{Node, Service, Task, TaskStatus, node_status};
-pub(crate) use crate::scale::scaled;
 use crate::services::controllers::allocator::AllocatorLoop;
 use crate::services::controllers::orchestrator::enforcer::Enforcer;
 use crate::services::controllers::orchestrator::global::GlobalOrchestrator;
@@ -38,6 +37,7 @@ use crate::storage::testutil::TestStore;
 use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, Store, StoreError, Subscription, Tx,
 };
+pub(crate) use crate::testutil::scale::scaled;
 
 /// Number of steps after which a scenario is considered not to converge.
 const STEPS_MAX: usize = 10_000;

@@ -547,7 +547,7 @@ fn fuzz_backup() {
     let temp = tempfile::tempdir().unwrap();
     let completed = back_up(&TestStore::new(), &temp.path().join("backups"), None).unwrap();
     let seeds = vec![read_manifest(&completed.path).into_bytes()];
-    crate::fuzz::run("backup", seeds, move |document| {
+    crate::testutil::fuzz::run("backup", seeds, move |document| {
         forge_manifest(&completed.path, document);
         let target = temp.path().join("state");
         if restore_to(&completed.path, None, &target).is_ok() {

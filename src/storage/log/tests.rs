@@ -1,11 +1,11 @@
 //! Tests of the raft log on real files.
 
 use super::*;
-use crate::scale::scaled;
 use crate::storage::db::{Db, meta};
 use crate::storage::dir::state_dir::StateDir;
 use crate::storage::recovery::{RaftStoreOptions, RaftStores};
 use crate::storage::testutil::ring;
+use crate::testutil::scale::scaled;
 
 /// Returns the log's owner. Its raft ID, 11, is also the vote in most hard states below.
 fn identity() -> Identity {

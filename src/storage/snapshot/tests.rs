@@ -14,7 +14,7 @@ use crate::storage::recovery::{RaftStoreOptions, RaftStores};
 use crate::storage::testutil::{TestStore, ring};
 use crate::storage::watch::QUEUE_CHANGES_MAX;
 use crate::storage::{By, Interest, RecvError, Tx};
-use crate::syncs::assert_syncs;
+use crate::testutil::syncs::assert_syncs;
 
 fn config(id: &str, bytes: usize) -> Config {
     Config {

@@ -198,5 +198,5 @@ async fn sync_makes_applied_entries_durable() {
     };
     let created: Result<_, StoreError> = store.update(|tx| tx.create(task)).await;
     created.unwrap();
-    crate::syncs::assert_syncs(&[".log"], || store.sync()).unwrap();
+    crate::testutil::syncs::assert_syncs(&[".log"], || store.sync()).unwrap();
 }

@@ -7,9 +7,9 @@ use tokio::task::JoinHandle;
 
 use crate::api::types::store_action::Target;
 use crate::api::types::*;
-pub(crate) use crate::scale::scaled;
 use crate::storage::testutil::TestStore;
 use crate::storage::{By, CommittedEntry, Payload, Store, StoreError, StoreObject};
+pub(crate) use crate::testutil::scale::scaled;
 
 pub(crate) use StoreActionKind::StoreActionCreate as CREATE;
 pub(crate) use StoreActionKind::StoreActionRemove as REMOVE;

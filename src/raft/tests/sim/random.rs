@@ -7,7 +7,7 @@ use rand::seq::IndexedRandom as _;
 
 use super::cluster::{Cluster, HOSTS, Mechanism, Result, SECOND, Violation};
 use super::disk::{Crash, Fault};
-use crate::scale::short_or_full;
+use crate::testutil::scale::short_or_full;
 
 const SEEDS: u64 = 200;
 const SOAK_SEEDS: u64 = 20_000;

@@ -210,7 +210,7 @@ impl PeriodInUse {
 /// Returns the configured period with uniform jitter.
 pub(crate) fn jittered_period(configured: Duration) -> Duration {
     #[cfg(test)]
-    if crate::determinism::is_enabled() {
+    if crate::testutil::determinism::is_enabled() {
         return configured;
     }
     let jitter = JITTER_MAX.min(configured / 10);

@@ -619,7 +619,7 @@ mod counted {
     use super::super::operator::Operator;
     use super::*;
     use crate::api::types::update_status::UpdateState;
-    use crate::scale::{scaled, short_or_full};
+    use crate::testutil::scale::{scaled, short_or_full};
 
     /// The number of seeds that each test runs in `make soak`. All must fit into one of its parts.
     const SOAK_SEEDS: u64 = 2_000;

@@ -74,9 +74,9 @@ use crate::api::types::{
     ClusterSpec, Mount, Network, NetworkAttachmentConfig, NodeSpec, Platform, PortConfig, Service,
     ServiceSpec, Task, TaskState, mount,
 };
-use crate::determinism::Determinism;
 use crate::services::testutil::START_UNIX_SECS;
 use crate::services::testutil::objects::{self, parse_duration, set_service_key};
+use crate::testutil::determinism::Determinism;
 
 pub(super) type ScriptResult<T> = Result<T, Box<dyn Error>>;
 

@@ -2,7 +2,7 @@
 //! `create_member(dir, n)` writes and applies entries 1 to `n`.
 
 use super::*;
-use crate::scale::scaled;
+use crate::testutil::scale::scaled;
 
 /// An offset within a raft-engine batch that is past the header, in the entry data.
 const INSIDE_ENTRY: usize = 30;

@@ -3,8 +3,8 @@
 //! order, so these tests assert that too.
 
 use super::*;
-use crate::scale::scaled;
-use crate::syncs::assert_syncs;
+use crate::testutil::scale::scaled;
+use crate::testutil::syncs::assert_syncs;
 
 /// The endings of the paths of the raft log, the watermark and RocksDB's WAL.
 const LOG: &str = ".raftlog";

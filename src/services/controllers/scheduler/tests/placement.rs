@@ -270,7 +270,7 @@ mod counted {
 
     #[test]
     fn large_clusters_are_filled_evenly() {
-        let nodes = crate::scale::scaled(10_000);
+        let nodes = crate::testutil::scale::scaled(10_000);
         let tasks = nodes * 10;
         let all_tasks = (0..tasks).map(|number| {
             task(

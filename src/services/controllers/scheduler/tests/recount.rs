@@ -351,7 +351,7 @@ mod counted {
         /// reservations, and a node without enough of it must receive no further reservations.
         #[test]
         fn nodes_are_never_overcommitted(
-            steps in prop::collection::vec(step(), crate::scale::scaled(10_000))
+            steps in prop::collection::vec(step(), crate::testutil::scale::scaled(10_000))
         ) {
             let now = Instant::now();
             let mut store = FakeStore::default();

@@ -285,7 +285,7 @@ fn fuzz_grpc_control() {
     let seeds = (0u8..)
         .zip(requests)
         .map(|(rpc, request)| [vec![rpc], request].concat());
-    crate::fuzz::run("grpc_control", seeds.collect(), move |input| {
+    crate::testutil::fuzz::run("grpc_control", seeds.collect(), move |input| {
         let Some((rpc, bytes)) = input.split_first() else {
             return;
         };
@@ -313,7 +313,7 @@ mod counted {
     use super::*;
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(crate::scale::scaled(30) as u32))]
+        #![proptest_config(ProptestConfig::with_cases(crate::testutil::scale::scaled(30) as u32))]
 
         #[test]
         fn node_with_the_largest_state_is_removed(shape in list_shapes(), task_count in 0..220usize) {

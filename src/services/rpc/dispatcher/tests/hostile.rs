@@ -144,7 +144,7 @@ fn fuzz_grpc_dispatcher() {
         ..Default::default()
     };
     let seeds = vec![registration.encode_to_vec(), reports.encode_to_vec()];
-    crate::fuzz::run("grpc_dispatcher", seeds, move |input| {
+    crate::testutil::fuzz::run("grpc_dispatcher", seeds, move |input| {
         let description = SessionRequest::decode(input)
             .unwrap_or_default()
             .description;

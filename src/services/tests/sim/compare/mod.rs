@@ -32,7 +32,7 @@ use parking_lot::Mutex;
 use strum_macros::EnumString;
 
 use super::random::{parse_seeds, shrink};
-use crate::scale::short_or_full;
+use crate::testutil::scale::short_or_full;
 use files::Recordings;
 use real_time::{Program, WorkerKind};
 use story::{Grammar, Story};
