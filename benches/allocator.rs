@@ -4,6 +4,9 @@
 //! without writing. For end-to-end convergence, see `swarm-bench orchestrate --work overlay`. A
 //! numeric argument sets the number of tasks.
 
+#[path = "../src/bin/swarmd/jemalloc.rs"]
+mod jemalloc;
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 

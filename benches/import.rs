@@ -2,6 +2,8 @@
 //!
 //! Goal: at most 30 s and 500 MB of memory. `SWARM_BENCH_TASKS` changes the number of tasks.
 
+#[path = "../src/bin/swarmd/jemalloc.rs"]
+mod jemalloc;
 #[allow(clippy::unwrap_used)]
 #[path = "../src/bin/swarm-db/docker/testutil.rs"]
 mod testutil;

@@ -10,6 +10,9 @@
 //!
 //! Arguments filter cases by name.
 
+#[path = "../src/bin/swarmd/jemalloc.rs"]
+mod jemalloc;
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use swarm_manager::api::types::node_spec::Availability;

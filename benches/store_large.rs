@@ -9,6 +9,9 @@
 //! * `swarm-db inspect` in 5 s and 300 MB;
 //! * write p99 up by under 10% during raft log compaction and under 25% during a backup.
 
+#[path = "../src/bin/swarmd/jemalloc.rs"]
+mod jemalloc;
+
 use criterion::Criterion;
 use std::hint::black_box;
 use std::ops::ControlFlow;

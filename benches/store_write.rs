@@ -8,6 +8,9 @@
 //!
 //! To run one case: `cargo bench --bench store_write -- in-process/256`.
 
+#[path = "../src/bin/swarmd/jemalloc.rs"]
+mod jemalloc;
+
 use criterion::{BenchmarkId, Criterion, Throughput};
 use hdrhistogram::Histogram;
 use parking_lot::Mutex;

@@ -4,6 +4,8 @@
 pub(crate) mod child;
 pub(crate) mod determinism;
 pub(crate) mod fuzz;
+#[path = "../bin/swarmd/jemalloc.rs"]
+mod jemalloc;
 #[path = "reference/page.rs"]
 pub(crate) mod reference;
 pub(crate) mod scale;

@@ -10,6 +10,8 @@ pub mod engine;
 pub mod group;
 pub mod history;
 pub mod image;
+#[path = "../../src/bin/swarmd/jemalloc.rs"]
+mod jemalloc;
 pub mod lan;
 pub mod machine;
 pub mod members;

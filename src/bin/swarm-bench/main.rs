@@ -8,6 +8,8 @@ mod churn;
 mod cluster;
 mod disk;
 mod failover;
+#[path = "../swarmd/jemalloc.rs"]
+mod jemalloc;
 mod join;
 mod orchestrate;
 mod requests;

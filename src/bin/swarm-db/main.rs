@@ -9,6 +9,8 @@ mod commands;
 mod crash;
 mod directory;
 mod docker;
+#[path = "../swarmd/jemalloc.rs"]
+mod jemalloc;
 mod node_files;
 mod print;
 mod records;

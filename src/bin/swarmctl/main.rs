@@ -10,6 +10,8 @@ mod errors;
 mod events;
 mod explain;
 mod history;
+#[path = "../swarmd/jemalloc.rs"]
+mod jemalloc;
 mod key_value;
 mod migrate;
 mod network;

@@ -8,6 +8,7 @@ mod config_file;
 #[cfg(feature = "failpoints")]
 mod crash;
 mod dev;
+mod jemalloc;
 mod leave;
 mod notify;
 #[cfg(test)]
