@@ -139,7 +139,7 @@ churn: release
 	$(BINARIES)/swarm-bench churn --duration 12m --interval 800ms --dir $(TARGET_DIR)
 
 ENGINE_BENCH = SWARM_TEST_REQUIRE_ALL=1 SWARM_TEST_ON_DISK=1 \
-	$(CARGO) nextest run --locked --release --test engine --profile bench --no-capture
+	$(CARGO) nextest run --locked --release --test engine --profile bench --run-ignored all --no-capture
 
 # The swarm-bench commands that run against both managers.
 WORKLOADS = "writes --managers 1 --callers 64 --count 20000" "failover --runs 3" \

@@ -385,6 +385,9 @@ mod tests {
     // After any sequence of changes and crashes, one of the last two unlock keys opens the file.
     #[test]
     fn key_files_stay_readable_across_crashes() {
+        if crate::testutil::child::passed_in_own_process() {
+            return;
+        }
         let scenario = fail::FailScenario::setup();
         for seed in 0..SEQUENCES {
             let mut random = StdRng::seed_from_u64(seed);

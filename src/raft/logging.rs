@@ -88,6 +88,9 @@ mod tests {
 
     #[test]
     fn info_records_become_debug_records_with_their_fields() {
+        if crate::testutil::child::passed_in_own_process() {
+            return;
+        }
         let sink = Sink::default();
         let writer = sink.clone();
         let subscriber = tracing_subscriber::fmt()

@@ -10,3 +10,4 @@ mod jemalloc;
 pub(crate) mod reference;
 pub(crate) mod scale;
 pub(crate) mod syncs;
+mod tiers;

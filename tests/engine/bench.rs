@@ -88,6 +88,7 @@ fn populate(machine: &Machine) {
 }
 
 #[test]
+#[ignore = "a benchmark: make bench-docker-api"]
 fn commands_on_a_large_swarm() {
     if !engine_available() {
         return;
@@ -153,6 +154,7 @@ fn commands_on_a_large_swarm() {
 
 /// Goal: `view` takes at most 1.2 times as long as `admin`.
 #[test]
+#[ignore = "a benchmark: make bench-docker-api"]
 fn service_list_by_role() {
     if !engine_available() {
         return;
@@ -194,6 +196,7 @@ fn service_list_by_role() {
 /// Goals: `swarmd` and the proxy wake at most 15 times a second, and with their Engine use at most
 /// 1.2 times the CPU of an Engine that is the manager.
 #[test]
+#[ignore = "a benchmark: make bench-docker-api"]
 fn idle_host_with_five_services() {
     if !engine_available() {
         return;

@@ -200,6 +200,7 @@ mod slow {
     use crate::migration::{BACKUPS, create_docker_swarm, migrate_managers, swarmctl_migrate};
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn volume_stays_through_an_update_and_a_reboot_and_leaves_a_released_node() {
         if !newest_engine_available() {
             return;
@@ -242,6 +243,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn failing_drivers_affect_only_their_volumes_and_show_in_service_ps() {
         if !newest_engine_available() {
             return;
@@ -268,6 +270,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn commands_of_the_guide_work() {
         if !newest_engine_available() {
             return;
@@ -283,6 +286,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn migration_and_revert_carry_a_volume_that_is_in_use() {
         if !newest_engine_available() {
             return;

@@ -20,6 +20,7 @@ mod slow {
         awk 'NR == 2 {print $4}'";
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn firewall_rule_of_the_guide_keeps_containers_out_of_other_overlays() {
         if !engine_available() {
             return;
@@ -51,6 +52,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn demotion_replaces_the_key_of_a_live_engine_and_refuses_that_of_an_absent_one() {
         if !engine_available() {
             return;

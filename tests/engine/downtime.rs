@@ -377,11 +377,13 @@ mod bench {
     }
 
     #[test]
+    #[ignore = "a benchmark: make bench-compare"]
     fn downtime_with_swarmd() {
         measure("swarmd", Setup::Pair, SWARMCTL_DRAIN);
     }
 
     #[test]
+    #[ignore = "a benchmark: make bench-compare"]
     fn downtime_with_engine_manager() {
         measure("Docker", Setup::Engine, DOCKER_DRAIN);
     }

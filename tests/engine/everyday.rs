@@ -277,6 +277,7 @@ mod slow {
     use super::*;
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn overlay_avoids_the_subnets_of_every_manager_and_explains_a_workers() {
         if !engine_available() {
             return;
@@ -306,6 +307,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn name_resolves_after_a_change_of_endpoint_mode() {
         let Some(machine) = manager() else { return };
         machine.sh("docker network create -d overlay --attachable app");
@@ -336,6 +338,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn paused_log_reader_gets_every_line() {
         const LINES: usize = 100_000;
         let Some(machine) = manager() else { return };
@@ -359,6 +362,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn membership_errors_begin_with_the_words_of_docker() {
         if !engine_available() {
             return;
@@ -399,6 +403,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn network_of_a_global_plugin_is_refused_with_the_reason() {
         let Some(machine) = manager() else { return };
         let (name, _plugin) = serve_plugin(r#"{"Implements":["NetworkDriver"],"Scope":"global"}"#);

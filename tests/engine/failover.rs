@@ -160,6 +160,7 @@ mod slow {
     use super::*;
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn engine_survives_manager_failover() {
         if !engine_available() {
             return;

@@ -217,11 +217,13 @@ mod bench {
     }
 
     #[test]
+    #[ignore = "a benchmark: make bench-compare"]
     fn silent_host_with_swarmd() {
         measure(Setup::Pair, &[Role::Leader, Role::Follower], Death::Silent);
     }
 
     #[test]
+    #[ignore = "a benchmark: make bench-compare"]
     fn silent_host_with_engine_managers() {
         measure(
             Setup::Engine,
@@ -231,11 +233,13 @@ mod bench {
     }
 
     #[test]
+    #[ignore = "a benchmark: make bench-compare"]
     fn refusing_host_with_swarmd() {
         measure(Setup::Pair, &[Role::Leader], Death::Refusing);
     }
 
     #[test]
+    #[ignore = "a benchmark: make bench-compare"]
     fn refusing_host_with_engine_managers() {
         measure(Setup::Engine, &[Role::Leader], Death::Refusing);
     }
@@ -257,21 +261,25 @@ mod slow {
         use super::*;
 
         #[test]
+        #[ignore = "slow: make soak"]
         fn healthy_nodes_outlast_a_killed_manager() {
             check_healthy_nodes(&[Fault::Killed], "");
         }
 
         #[test]
+        #[ignore = "slow: make soak"]
         fn healthy_nodes_outlast_a_partitioned_host() {
             check_healthy_nodes(&[Fault::Partitioned], "");
         }
 
         #[test]
+        #[ignore = "slow: make soak"]
         fn healthy_nodes_outlast_a_filtered_manager() {
             check_healthy_nodes(&[Fault::Filtered], "");
         }
 
         #[test]
+        #[ignore = "slow: make soak"]
         fn healthy_nodes_outlast_a_failed_manager_with_autolock() {
             check_healthy_nodes(&[Fault::Killed, Fault::Frozen], "--autolock");
         }

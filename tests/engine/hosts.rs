@@ -195,6 +195,7 @@ mod slow {
     use super::*;
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn swarm_of_one_survives_a_stale_advertised_address() {
         if !engine_available() {
             return;
@@ -207,6 +208,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn init_and_join_accept_the_addresses_that_docker_accepts() {
         if !engine_available() {
             return;
@@ -242,6 +244,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn join_keeps_trying_while_the_manager_is_silent() {
         if !engine_available() {
             return;
@@ -261,6 +264,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn autolock_covers_the_engine() {
         if !engine_available() {
             return;
@@ -303,6 +307,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn join_that_cannot_pair_leaves_no_node_behind() {
         if !engine_available() {
             return;
@@ -320,6 +325,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn doctor_names_a_removal_that_works_for_a_fenced_pair() {
         if !engine_available() {
             return;

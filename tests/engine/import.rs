@@ -130,6 +130,7 @@ mod slow {
     use super::*;
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn takeover_recovers_from_quorum_loss() {
         if engine_available() {
             take_over("manager");
@@ -137,6 +138,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn in_place_import_replaces_one_of_three_managers() {
         if !engine_available() {
             return;

@@ -107,6 +107,7 @@ mod slow {
     use super::*;
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn revert_with_autolock_restarts_no_container() {
         migrate_and_revert(
             "docker swarm update --autolock >/dev/null
@@ -115,6 +116,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn service_with_a_managed_secret_plugin_gets_new_tasks_after_a_migration() {
         const SECRETS: &str =
             "for id in $(docker ps -q); do docker exec $id cat /run/secrets/key; done";
@@ -155,6 +157,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn backup_brings_back_a_migrated_cluster_that_lost_all_managers() {
         if !engine_available() {
             return;

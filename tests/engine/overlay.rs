@@ -135,6 +135,7 @@ mod slow {
 
     /// The manager's rendezvous and an Engine both use port 7946. The manager must give it up.
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn engine_on_the_managers_host_gets_the_gossip_port() {
         if !engine_available() {
             return;
@@ -230,18 +231,21 @@ mod slow {
 
     #[cfg(feature = "failpoints")]
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn overlay_survives_a_restore_that_missed_up_to_one_rotation() {
         (0..=1).for_each(restore_after_rotations);
     }
 
     #[cfg(feature = "failpoints")]
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn overlay_survives_a_restore_that_missed_several_rotations() {
         (2..=3).for_each(restore_after_rotations);
     }
 
     #[cfg(feature = "failpoints")]
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn traffic_survives_leader_kill_and_key_rotations() {
         use crate::harness::members::wait_converged;
 

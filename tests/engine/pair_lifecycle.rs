@@ -27,6 +27,7 @@ mod slow {
     use super::*;
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn promoted_pair_survives_an_outage_and_leaves_as_one_node() {
         if !engine_available() {
             return;
@@ -83,6 +84,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn engine_follows_its_manager_to_a_new_address() {
         if !engine_available() {
             return;

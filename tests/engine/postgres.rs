@@ -301,6 +301,7 @@ mod slow {
     use super::*;
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn rows_survive_a_slow_update_and_a_mistyped_image_before_a_reboot() {
         if !engine_available() {
             return;
@@ -312,6 +313,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn rows_survive_a_lost_link_a_power_cut_a_move_and_other_reboots() {
         if !engine_available() {
             return;

@@ -190,6 +190,7 @@ mod slow {
     use super::*;
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn leader_that_dies_in_a_deploy_loses_no_version() {
         let Some(mut shop) = Shop::start(3) else {
             return;
@@ -225,6 +226,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn job_serves_no_time_twice_through_leader_kills_and_deploys() {
         let Some(mut shop) = Shop::start(3) else {
             return;

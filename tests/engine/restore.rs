@@ -153,6 +153,7 @@ mod slow {
     use super::*;
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn rebooted_host_starts_nothing_until_the_cluster_resumes() {
         if !engine_available() {
             return;
@@ -171,6 +172,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn current_backup_needs_an_answer_only_if_a_host_is_lost() {
         if !engine_available() {
             return;
@@ -208,6 +210,7 @@ mod slow {
 
     /// The earlier release is the program in `SWARM_TEST_PREVIOUS_SWARMD`, or else this build too.
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn previous_release_leads_with_this_state() {
         if !engine_available() {
             return;

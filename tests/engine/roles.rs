@@ -52,6 +52,7 @@ mod slow {
     use super::*;
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn swarmd_joins_engine_managers_only_if_allowed() {
         if !engine_available() {
             return;
@@ -74,6 +75,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn interrupted_join_under_an_engine_leader_resumes_but_rejoin_is_refused() {
         if !engine_available() {
             return;
@@ -147,6 +149,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn joiner_resumes_after_a_sole_engine_has_stepped_down() {
         if !engine_available() {
             return;
@@ -176,6 +179,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn engine_resumes_after_a_sole_swarmd_died_admitting_it() {
         if !engine_available() {
             return;

@@ -172,6 +172,7 @@ mod slow {
 
     /// SwarmKit would start the replacement after a minute.
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn stop_first_waits_longer_than_a_minute() {
         if engine_available() {
             check_stop_first(Duration::from_secs(70));

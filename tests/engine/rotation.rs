@@ -232,6 +232,7 @@ mod slow {
     /// passed.
     #[cfg(feature = "failpoints")]
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn an_engine_renews_by_itself() {
         if !engine_available() {
             return;

@@ -307,6 +307,7 @@ mod slow {
     use super::*;
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn order_holds_through_a_leader_kill_a_long_stop_and_a_power_cut() {
         if !newest_engine_available() {
             return;

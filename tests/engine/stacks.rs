@@ -134,6 +134,7 @@ mod slow {
     use super::*;
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn application_reaches_its_database() {
         let Some(cluster) = Cluster::start() else {
             return;
@@ -165,6 +166,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn proxy_finds_labelled_services() {
         let Some(cluster) = Cluster::start() else {
             return;
@@ -198,6 +200,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn agents_see_their_own_node() {
         let Some(cluster) = Cluster::start() else {
             return;
@@ -233,6 +236,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn controller_starts_a_dormant_service() {
         let Some(cluster) = Cluster::start() else {
             return;
@@ -270,6 +274,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn collector_scrapes_every_node() {
         let Some(cluster) = Cluster::start() else {
             return;

@@ -173,6 +173,7 @@ mod slow {
     use crate::harness::{DAY_SECS, pair};
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn stalls_of_all_disks_links_and_machines_are_harmless() {
         let Some(site) = Site::start(Setup::Pair) else {
             return;
@@ -223,6 +224,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn longer_pause_of_the_leader_or_all_links_restarts_no_task() {
         let Some(site) = Site::start(Setup::Pair) else {
             return;
@@ -239,6 +241,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn broken_link_to_one_follower_is_reported_as_such() {
         let Some(site) = Site::start(Setup::Pair) else {
             return;
@@ -257,6 +260,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn worker_that_is_slow_to_find_the_survivor_keeps_its_tasks() {
         let Some(mut site) = Site::start(Setup::Pair) else {
             return;
@@ -283,6 +287,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn engine_with_an_invalid_certificate_is_renewed_and_keeps_its_id() {
         if !engine_available() {
             return;
@@ -332,6 +337,7 @@ mod bench {
     const SETUPS: [(&str, Setup); 2] = [("swarmd", Setup::Pair), ("Engine", Setup::Engine)];
 
     #[test]
+    #[ignore = "a benchmark: make bench-compare"]
     fn disk_of_the_leader_hangs() {
         for (name, setup) in SETUPS.repeat(scaled(3)) {
             let Some(site) = Site::start(setup) else {
@@ -353,6 +359,7 @@ mod bench {
     }
 
     #[test]
+    #[ignore = "a benchmark: make bench-compare"]
     fn idle_traffic_and_cpu() {
         const MINUTE: Duration = Duration::from_secs(60);
         for (name, setup) in SETUPS {

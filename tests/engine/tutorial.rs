@@ -29,6 +29,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn commands_of_the_tutorial_work() {
         if !newest_engine_available() {
             return;

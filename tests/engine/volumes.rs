@@ -115,6 +115,7 @@ mod slow {
 
     /// With `prefer`, a drain takes `db` from its data, and doctor's first command returns it.
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn first_remedy_returns_a_task_to_its_data() {
         if !engine_available() {
             return;
@@ -144,6 +145,7 @@ mod slow {
 
     /// The task ignores SIGTERM, and appends its ID to a file until it is killed.
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn pinned_task_with_a_bind_mount_is_replaced_without_overlap() {
         if !engine_available() {
             return;
@@ -170,6 +172,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn replicas_stay_spread_when_a_manager_boots_late_after_a_power_cut() {
         /// Longer than every deadline of a node outside a cold start.
         const BOOT_DELAY: Duration = Duration::from_secs(60);

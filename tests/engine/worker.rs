@@ -153,6 +153,7 @@ mod slow {
     use super::*;
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn large_engine_stays_within_the_limits() {
         if !engine_available() {
             return;

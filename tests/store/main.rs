@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod backup;
+#[allow(dead_code)]
 #[path = "../../src/testutil/child.rs"]
 mod child;
 mod crash;

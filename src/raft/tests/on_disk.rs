@@ -265,6 +265,9 @@ fn check_after_kill(dir: &Path, acknowledged: &[String]) {
 #[cfg(feature = "failpoints")]
 #[test]
 fn writes_resume_after_a_full_disk() {
+    if crate::testutil::child::passed_in_own_process() {
+        return;
+    }
     let scenario = fail::FailScenario::setup();
     let dir = tempfile::tempdir().unwrap();
     block_on(async {
@@ -430,6 +433,9 @@ mod counted {
     #[cfg(all(target_arch = "x86_64", target_os = "linux"))]
     #[test]
     fn no_tokio_worker_waits_for_the_disk() {
+        if crate::testutil::child::passed_in_own_process() {
+            return;
+        }
         const WRITES: [u64; 4] = [1, 18, 20, 296]; // write, pwrite64, writev, pwritev
         const SYNCS: [u64; 3] = [74, 75, 277]; // fsync, fdatasync, sync_file_range
         let dir = tempfile::tempdir().unwrap();

@@ -419,6 +419,9 @@ async fn interrupted_backup_is_unusable_and_cleaned_up() {
 #[cfg(feature = "failpoints")]
 #[tokio::test]
 async fn crash_at_any_step_leaves_no_complete_backup() {
+    if crate::testutil::child::passed_in_own_process() {
+        return;
+    }
     let scenario = fail::FailScenario::setup();
     let temp = tempfile::tempdir().unwrap();
     let store = TestStore::new();

@@ -412,6 +412,9 @@ mod failpoints {
 
     #[test]
     fn full_disk_rejects_appends_until_space_returns() {
+        if crate::testutil::child::passed_in_own_process() {
+            return;
+        }
         let scenario = fail::FailScenario::setup();
         let fixture = Fixture::new();
         let mut log = fixture.log_with_entries(9);
@@ -436,6 +439,9 @@ mod failpoints {
 
     #[test]
     fn failed_sync_panics_before_acknowledging() {
+        if crate::testutil::child::passed_in_own_process() {
+            return;
+        }
         let scenario = fail::FailScenario::setup();
         let fixture = Fixture::new();
         let mut log = fixture.log_with_entries(9);
@@ -508,6 +514,9 @@ mod counted {
     /// Per-entry overhead must stay small even when entries carry almost no data.
     #[test]
     fn tiny_entries_need_little_memory() {
+        if crate::testutil::child::passed_in_own_process() {
+            return;
+        }
         let total = scaled(2_000_000) as u64;
         let allowed_bytes = scaled(300) as u64 * (1 << 20);
         let fixture = Fixture::new();

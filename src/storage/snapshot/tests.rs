@@ -644,6 +644,9 @@ mod failpoints {
     /// the following sync fails. The new database must therefore not be deleted.
     #[tokio::test]
     async fn active_database_is_kept_after_failed_sync() {
+        if crate::testutil::child::passed_in_own_process() {
+            return;
+        }
         let (_dir, state_dir) = member_with_accepted_snapshot().await;
         let open = || RaftStores::open(&state_dir, &ring(), &RaftStoreOptions::default());
         let scenario = fail::FailScenario::setup();

@@ -137,6 +137,7 @@ mod slow {
         use super::*;
 
         #[tokio::test]
+        #[ignore = "slow: make soak"]
         async fn attachment_churn_leaks_nothing() {
             let manager = Swarmd::start(&words("--executor sim"));
             manager.ctl(&words("network create --attachable app"));

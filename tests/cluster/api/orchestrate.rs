@@ -115,6 +115,7 @@ mod slow {
     /// Checks only that the churn benchmark runs. Detecting growth in memory or disk usage needs a
     /// longer run; see `make churn`.
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn churn_cycles_complete() {
         // The growth limit, in percent, is too high to fail. The report has one row per resource.
         let trends = run_benchmark(
@@ -126,6 +127,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn interrupted_benchmark_cleans_up() {
         let dir = tempfile::tempdir().unwrap();
         let child = bench()
@@ -160,6 +162,7 @@ mod slow {
         use super::*;
 
         #[test]
+        #[ignore = "slow: make soak"]
         fn idle_nodes_stay_ready_and_reconnect_after_manager_restart() {
             let (nodes, seconds) = short_or_full((30, 1), (1000, 60));
             let report = run_benchmark(&format!(

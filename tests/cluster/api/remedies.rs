@@ -215,6 +215,7 @@ mod slow {
     use super::*;
 
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn diverged_manager_rejoins() {
         let mut nodes = vec![start(&[])];
         for _ in 0..2 {

@@ -218,6 +218,7 @@ mod slow {
         use super::*;
 
         #[tokio::test(flavor = "multi_thread")]
+        #[ignore = "slow: make soak"]
         async fn four_workers_are_promoted_at_once() {
             let first = Swarmd::start(&[]);
             create_large_configs(&first, scaled(100)).await;
@@ -244,6 +245,7 @@ mod slow {
         }
 
         #[tokio::test(flavor = "multi_thread")]
+        #[ignore = "slow: make soak"]
         async fn managers_are_replaced_under_load() {
             let mut nodes = start_managers(3);
             let started = Instant::now();

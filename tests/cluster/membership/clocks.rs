@@ -49,6 +49,7 @@ mod slow {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow: make test-slow"]
     async fn clock_jumps_cause_no_disruption() {
         // Create the CA in the past, so that its certificate is still valid after a backward jump.
         let mut group = Group::start_with_clock_offset(3, -2 * HOUR_SECS).await;

@@ -159,6 +159,7 @@ mod slow {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow: make test-slow"]
     async fn leader_stalled_on_writer_lock_is_replaced() {
         check_stalled_leader("store::writing", "store").await;
     }

@@ -218,6 +218,7 @@ mod slow {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow: make test-slow"]
     async fn stalled_join_names_its_stage_and_resumes() {
         for (point, stage) in [("join::Snapshot", "snapshot"), ("node::agent", "promotion")] {
             let mut group = Group::start_with_proxies(1).await;

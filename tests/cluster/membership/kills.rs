@@ -52,6 +52,7 @@ mod slow {
 
         /// No acknowledged write is lost, and the history is linearizable.
         #[tokio::test(flavor = "multi_thread")]
+        #[ignore = "slow: make soak"]
         async fn random_kills_under_load() {
             let mut group = Group::start(3).await;
             let load = Load::start(&group.nodes, CALLERS_PER_MANAGER, usize::MAX, CALL_INTERVAL);
@@ -76,6 +77,7 @@ mod slow {
         /// All managers crash at once. Any two elect a leader, and every acknowledged write
         /// survives.
         #[tokio::test(flavor = "multi_thread")]
+        #[ignore = "slow: make soak"]
         async fn cold_start_in_any_order() {
             const ORDERS: [[usize; 3]; 6] = [
                 [2, 0, 1],
@@ -116,6 +118,7 @@ mod slow {
             /// Excess requests get an explicit error, and the cluster recovers immediately. A
             /// follower that was down (for 100,000 entries at full scale) catches up.
             #[tokio::test(flavor = "multi_thread")]
+            #[ignore = "slow: make soak"]
             async fn write_overload_causes_no_election() {
                 const WRITERS: usize = 400;
                 let mut group = Group::start(3).await;

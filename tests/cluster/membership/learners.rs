@@ -152,6 +152,7 @@ mod slow {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow: make test-slow"]
     async fn stalled_snapshot_transfers_do_not_delay_another() {
         let mut leader = Swarmd::prepare(&[]);
         // Keep the leader from removing the stalled learners during the test.

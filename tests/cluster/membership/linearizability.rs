@@ -116,6 +116,7 @@ mod slow {
         use super::*;
 
         #[tokio::test(flavor = "multi_thread")]
+        #[ignore = "slow: make soak"]
         async fn five_managers_are_linearizable() {
             assert_linearizable_under_faults(5, short_or_full(1_000, 20_000)).await;
         }

@@ -234,6 +234,7 @@ mod slow {
         /// No worker is marked DOWN. Each is UNKNOWN, with the leadership change as the reason,
         /// until it registers again. All are READY within ten seconds of the election.
         #[tokio::test(flavor = "multi_thread")]
+        #[ignore = "slow: make soak"]
         async fn all_nodes_are_ready_soon_after_a_failover() {
             let mut managers = start_managers(3);
             let dir = cleanup::directory();
@@ -296,6 +297,7 @@ mod slow {
         /// A leader is frozen past the heartbeat timeout and later re-elected. It must not act on
         /// the heartbeats it missed, so no task is replaced.
         #[test]
+        #[ignore = "slow: make soak"]
         fn frozen_leader_marks_no_node_down() {
             let mut managers = start_managers(3);
             let set_heartbeat = ["cluster", "update", "--dispatcher-heartbeat", "1s"];
@@ -363,6 +365,7 @@ mod slow {
         /// if the last heartbeat came a full period before the outage, the silence lasts only 4.2
         /// s.
         #[tokio::test(flavor = "multi_thread")]
+        #[ignore = "slow: make soak"]
         async fn short_outage_replaces_no_task() {
             let network = Network::new();
             let mut manager = Swarmd::prepare(PROCESS_EXECUTOR);

@@ -174,6 +174,7 @@ mod slow {
     /// The leader can only send or only receive. The others elect a new leader, and the old one
     /// steps down.
     #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow: make test-slow"]
     async fn leader_with_one_way_links_steps_down() {
         let group = Group::start_with_proxies(3).await;
         for drops_inbound in [true, false] {
@@ -201,6 +202,7 @@ mod slow {
 
     /// Covers a link between leader and follower that is cut in either direction, and slow links.
     #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow: make test-slow"]
     async fn degraded_links_cause_no_election() {
         let group = Group::start_with_proxies(3).await;
         let leader = group.wait_leader().await;
@@ -214,6 +216,7 @@ mod slow {
         /// Docker Engine's ten-second election timeout tolerates repeated two-second network
         /// stalls.
         #[tokio::test(flavor = "multi_thread")]
+        #[ignore = "slow: make soak"]
         async fn network_stalls_cause_no_election() {
             let group = Group::start_with_slow_elections(3).await;
             let leader = group.wait_leader().await;
@@ -233,6 +236,7 @@ mod slow {
 
         /// A follower that is repeatedly isolated neither deposes the leader nor misses a write.
         #[tokio::test(flavor = "multi_thread")]
+        #[ignore = "slow: make soak"]
         async fn a_flapping_follower_causes_no_election() {
             let group = Group::start_with_proxies(3).await;
             let leader = group.wait_leader().await;

@@ -163,6 +163,7 @@ mod slow {
 
     /// One manager runs the program in `SWARM_TEST_PREVIOUS_SWARMD`, or else this build too.
     #[test]
+    #[ignore = "slow: make test-slow"]
     fn rollouts_pass_between_leaders_of_two_releases() {
         let mut old = Swarmd::prepare(&[]);
         let previous = std::env::var_os("SWARM_TEST_PREVIOUS_SWARMD");

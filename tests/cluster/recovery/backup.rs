@@ -792,6 +792,7 @@ mod slow {
 
         /// Forcing a new cluster is atomic across a crash.
         #[test]
+        #[ignore = "slow: make soak"]
         fn restored_manager_retries_force_new_cluster_after_crash() {
             let node = Swarmd::start(&[]);
             let backups = node.dir.path().join("backups");

@@ -223,6 +223,7 @@ mod slow {
         use super::*;
 
         #[tokio::test(flavor = "multi_thread")]
+        #[ignore = "slow: make soak"]
         async fn recovery_at_a_new_address_survives_kills() {
             let mut nodes = start_managers(3);
             let mut control = nodes[0].control().await;

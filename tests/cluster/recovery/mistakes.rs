@@ -650,6 +650,7 @@ mod slow {
         use super::*;
 
         #[test]
+        #[ignore = "slow: make soak"]
         fn deleted_objects_free_their_space() {
             let mut node = Swarmd::prepare(&[]);
             let Some(disk) = SmallDisk::mount(&node.state_dir(), "2g") else {

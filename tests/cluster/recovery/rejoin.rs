@@ -308,6 +308,7 @@ mod slow {
         use super::*;
 
         #[tokio::test(flavor = "multi_thread")]
+        #[ignore = "slow: make soak"]
         async fn rejoin_survives_kills() {
             let mut nodes = start_managers(3);
             create_config(&nodes[0], "kept").await;

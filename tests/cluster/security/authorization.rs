@@ -443,6 +443,7 @@ mod slow {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "slow: make test-slow"]
     async fn idle_connections_time_out_without_delaying_others() {
         let manager = Manager::start().await;
         let worker = manager.authority.issue(Role::Worker);

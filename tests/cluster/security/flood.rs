@@ -10,6 +10,7 @@ mod slow {
         use super::*;
 
         #[test]
+        #[ignore = "slow: make test-slow"]
         fn managers_outlast_a_flood() {
             scenario::run();
         }

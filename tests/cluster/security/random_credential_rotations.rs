@@ -48,6 +48,7 @@ mod slow {
         use super::*;
 
         #[test]
+        #[ignore = "slow: make soak"]
         fn rotations_and_kills_in_any_order() {
             let mut nodes = start_managers(MANAGERS);
             nodes.push(join_worker(&nodes[0], &[]));

@@ -11,6 +11,7 @@ mod slow {
             use crate::security::roles::scenario;
 
             #[test]
+            #[ignore = "slow: make soak"]
             fn manager_outlasts_the_worst_of_view_and_deploy() {
                 let outcome = scenario::run(Swarmd::prepare(&[]), Swarmd::prepare(&[]));
                 assert!(outcome.growth_mb <= scenario::GROWTH_MB_MAX);

@@ -146,6 +146,7 @@ mod current_cli {
     use super::*;
 
     #[test]
+    #[ignore = "needs a current docker CLI: make test-compat"]
     fn cli_sees_the_same_behaviour_as_on_an_engine() {
         if !engine_available() {
             return;
