@@ -32,12 +32,16 @@ pub fn raise_open_files_limit() {
 
 /// Keeps a crash from writing the keys in this process's memory to the disk.
 pub fn disable_core_dumps() {
+    // Tests read a node's sockets and system calls in `/proc`. If the node is not dumpable, that
+    // takes CAP_SYS_PTRACE, which root lacks in a container.
+    let is_observed = cfg!(feature = "failpoints")
+        && std::env::var_os("SWARM_TEST_DUMPABLE").is_some_and(|value| value == "1");
     let mut limit = rustix::process::getrlimit(Resource::Core);
     limit.current = Some(0);
     let mut result = rustix::process::setrlimit(Resource::Core, limit);
     // A crash reporter in `kernel.core_pattern` may ignore the limit, but gets nothing of a process
     // that is not dumpable. Another user than root would lose the access to its files in `/proc`.
-    if rustix::process::geteuid().is_root() {
+    if rustix::process::geteuid().is_root() && !is_observed {
         result = rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable);
     }
     if let Err(error) = result {

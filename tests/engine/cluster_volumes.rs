@@ -6,7 +6,10 @@ use crate::harness::csi::{Call, Driver, FAILURE, Fault};
 use crate::harness::lan::Lan;
 use crate::harness::machine::{Machine, Setup};
 use crate::harness::plugin::Plugin;
-use crate::harness::{TIMEOUT, assert_contains, newest_engine_available, pair, recipe, wait_for};
+use crate::harness::{
+    TIMEOUT, assert_contains, loop_device_available, newest_engine_available, pair, recipe,
+    wait_for,
+};
 
 const CREATE_VOLUME: &str = "docker volume create -d disk:latest --type mount";
 /// Creates the service `db`. Each of its tasks adds its hostname to the volume's file `starts`.
@@ -163,7 +166,7 @@ fn file_follows_its_task_through_a_drain_a_leader_kill_and_a_dead_node() {
 
 #[test]
 fn synced_writes_survive_a_move_and_a_return_with_a_driver_that_does_not_attach() {
-    if !newest_engine_available() {
+    if !newest_engine_available() || !loop_device_available() {
         return;
     }
     let site = Site::with_driver(&[Setup::Pair, Setup::Engine], Driver::staging_only());

@@ -131,7 +131,7 @@ impl Site {
 
 #[test]
 fn old_container_runs_until_the_new_one_exists() {
-    if !engine_available() {
+    if !engine_available() || !Registry::available() {
         return;
     }
     let mut site = Site::start(Setup::Pair, /* pull_seconds */ 0);
@@ -252,7 +252,7 @@ fn node_that_is_drained_and_removed_is_empty(site: &Site) {
 
 #[test]
 fn successor_starts_although_the_drained_manager_is_turned_off() {
-    if !engine_available() {
+    if !engine_available() || !Registry::available() {
         return;
     }
     let mut site = Site::start(Setup::Pair, /* pull_seconds */ 12);
@@ -322,7 +322,7 @@ mod bench {
 
     /// Prints a line for each case, from which `scripts/chart` draws the chart in the README.
     fn measure(manager: &str, setup: Setup, drain: &str) {
-        if !engine_available() {
+        if !engine_available() || !Registry::available() {
             return;
         }
         let site = Site::start(setup, /* pull_seconds */ 15);

@@ -287,7 +287,7 @@ impl Shop {
 
 #[test]
 fn rows_survive_a_reboot_a_drain_an_update_and_an_undone_removal() {
-    if !engine_available() {
+    if !engine_available() || !postgres::available() || !Registry::available() {
         return;
     }
     let mut shop = Shop::deploy();
@@ -303,7 +303,7 @@ mod slow {
     #[test]
     #[ignore = "slow: make test-slow"]
     fn rows_survive_a_slow_update_and_a_mistyped_image_before_a_reboot() {
-        if !engine_available() {
+        if !engine_available() || !postgres::available() || !Registry::available() {
             return;
         }
         let mut shop = Shop::deploy();
@@ -315,7 +315,7 @@ mod slow {
     #[test]
     #[ignore = "slow: make test-slow"]
     fn rows_survive_a_lost_link_a_power_cut_a_move_and_other_reboots() {
-        if !engine_available() {
+        if !engine_available() || !postgres::available() || !Registry::available() {
             return;
         }
         let mut shop = Shop::deploy();

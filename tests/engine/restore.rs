@@ -112,7 +112,7 @@ impl Shop {
 #[test]
 fn older_backup_destroys_nothing() {
     const VOLUMES: &str = "docker volume ls -q | wc -l";
-    if !engine_available() {
+    if !engine_available() || !postgres::available() {
         return;
     }
     let mut shop = Shop::upgraded();
@@ -155,7 +155,7 @@ mod slow {
     #[test]
     #[ignore = "slow: make test-slow"]
     fn rebooted_host_starts_nothing_until_the_cluster_resumes() {
-        if !engine_available() {
+        if !engine_available() || !postgres::available() {
             return;
         }
         let mut shop = Shop::upgraded();
@@ -174,7 +174,7 @@ mod slow {
     #[test]
     #[ignore = "slow: make test-slow"]
     fn current_backup_needs_an_answer_only_if_a_host_is_lost() {
-        if !engine_available() {
+        if !engine_available() || !postgres::available() {
             return;
         }
         let lan = Lan::new();
@@ -212,7 +212,7 @@ mod slow {
     #[test]
     #[ignore = "slow: make test-slow"]
     fn previous_release_leads_with_this_state() {
-        if !engine_available() {
+        if !engine_available() || !postgres::available() {
             return;
         }
         let mut shop = Shop::upgraded();

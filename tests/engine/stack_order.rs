@@ -293,7 +293,7 @@ impl Shop {
 
 #[test]
 fn stack_starts_in_order_migrates_once_stops_and_survives_a_failed_migration() {
-    if !newest_engine_available() {
+    if !newest_engine_available() || !postgres::available() {
         return;
     }
     let mut shop = Shop::start(1);
@@ -309,7 +309,7 @@ mod slow {
     #[test]
     #[ignore = "slow: make test-slow"]
     fn order_holds_through_a_leader_kill_a_long_stop_and_a_power_cut() {
-        if !newest_engine_available() {
+        if !newest_engine_available() || !postgres::available() {
             return;
         }
         let mut shop = Shop::start(3);

@@ -10,7 +10,7 @@ use tempfile::NamedTempFile;
 use crate::harness::lan::{Host, Lan};
 use crate::harness::machine::{Machine, Setup};
 use crate::harness::mounts::StallingDisk;
-use crate::harness::{assert_contains, engine_available, stdout};
+use crate::harness::{assert_contains, engine_available, loop_device_available, stdout};
 use crate::host_failure::{Death, NOT_READY, Role, time_to_recover};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -34,7 +34,9 @@ struct Site {
 
 impl Site {
     fn start(setup: Setup) -> Option<Site> {
-        engine_available().then_some(())?;
+        if !engine_available() || !loop_device_available() {
+            return None;
+        }
         let mut site = Site {
             disks: Vec::new(),
             machines: Vec::new(),

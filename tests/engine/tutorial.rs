@@ -31,7 +31,7 @@ mod slow {
     #[test]
     #[ignore = "slow: make test-slow"]
     fn commands_of_the_tutorial_work() {
-        if !newest_engine_available() {
+        if !newest_engine_available() || !postgres::available() {
             return;
         }
         let dir = cleanup::directory_on_disk();

@@ -133,36 +133,55 @@ pub fn wait_for_file(path: &std::path::Path) -> String {
 /// and is skipped elsewhere. On success, the test continues in a private network namespace, so call
 /// this first.
 pub fn engine_available() -> bool {
-    let missing = if !rustix::process::geteuid().is_root() {
-        Some("root")
-    } else {
-        ["dockerd", "docker", "busybox"]
-            .into_iter()
-            .find(|program| which(program).is_none())
-    };
-    match missing {
-        None => {
-            lan::isolate_thread();
-            true
-        }
-        Some(prerequisite) => {
-            mounts::skip(&format!("needs {prerequisite}"));
-            false
-        }
+    // The user ID is not enough: by default, root in a container has neither capability.
+    const NAMESPACES: &str = "unshare --net --uts --mount ip link add probe type bridge";
+    const CGROUPS: &str = "test -w /sys/fs/cgroup/cgroup.procs || test -w /sys/fs/cgroup/devices";
+    const PROGRAMS: [&str; 7] = [
+        "dockerd", "docker", "busybox", "ip", "iptables", "curl", "jq",
+    ];
+    let is_available = require("root", rustix::process::geteuid().is_root())
+        && PROGRAMS.into_iter().all(program_available)
+        && require(
+            "network namespaces (CAP_SYS_ADMIN and CAP_NET_ADMIN)",
+            succeeds(NAMESPACES),
+        )
+        && require("writable cgroups", succeeds(CGROUPS));
+    if is_available {
+        lan::isolate_thread();
     }
+    is_available
+}
+
+/// Returns true if a program is installed. Otherwise reports the test as skipped.
+pub fn program_available(program: &str) -> bool {
+    require(
+        &format!("{program}; run `scripts/deps test`"),
+        which(program).is_some(),
+    )
+}
+
+/// Returns true if a disk image can be mounted. Otherwise reports the test as skipped.
+pub fn loop_device_available() -> bool {
+    require("a loop device", succeeds(r#"test -w "$(losetup --find)""#))
+}
+
+/// Returns `is_met`. If it is false, reports the test as skipped for lack of `prerequisite`.
+fn require(prerequisite: &str, is_met: bool) -> bool {
+    if !is_met {
+        mounts::skip(&format!("needs {prerequisite}"));
+    }
+    is_met
+}
+
+fn succeeds(script: &str) -> bool {
+    let output = Command::new("sh").args(["-c", script]).output();
+    output.is_ok_and(|output| output.status.success())
 }
 
 /// Like [`engine_available`], and selects the release of Debian sid. The Engines of Debian 12 and
 /// 13 cannot use CSI drivers, and the CLI of Debian 12 cannot wait for a stack.
 pub fn newest_engine_available() -> bool {
-    if !engine_available() {
-        return false;
-    }
-    let is_downloaded = engine::select_newest();
-    if !is_downloaded {
-        mounts::skip("needs the Engine of Debian sid");
-    }
-    is_downloaded
+    engine_available() && require("the Engine of Debian sid", engine::select_newest())
 }
 
 /// Finds an installed program, preferring Debian's directories.

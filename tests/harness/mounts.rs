@@ -26,11 +26,15 @@ pub fn skip(reason: &str) {
 
 /// Lists the current test as skipped in whole or in part, even if all tests are required.
 pub fn report_skipped(reason: &str) {
-    eprintln!("SKIPPED: {reason}");
-    // Test runners hide the output of passing tests, so `make test` prints this file.
+    let thread = std::thread::current();
+    let test = thread.name().unwrap_or_default();
+    // `cargo test` would hide the output of `eprintln!`, but not a direct write.
+    let line = format!("SKIPPED {test}: {reason}\n");
+    std::io::stderr()
+        .write_all(line.as_bytes())
+        .expect("report the skip");
+    // nextest hides all output of passing tests, so `make test` prints this file.
     if let Some(path) = std::env::var_os("SWARM_TEST_SKIP_LOG") {
-        let thread = std::thread::current();
-        let test = thread.name().unwrap_or_default();
         let mut log = File::options()
             .append(true)
             .open(path)
@@ -69,7 +73,7 @@ pub fn run_with_read_only_dir(dir: &Path, command: &[&str]) -> Option<Output> {
             Some(output)
         }
         _ => {
-            skip("needs root to mount a directory read-only");
+            skip("needs root with CAP_SYS_ADMIN to mount a directory read-only");
             None
         }
     }
@@ -101,7 +105,7 @@ impl SmallDisk {
         if mounted.is_ok_and(|status| status.success()) {
             Some(SmallDisk(path.to_owned()))
         } else {
-            skip("needs root to mount a small disk");
+            skip("needs root with CAP_SYS_ADMIN to mount a small disk");
             None
         }
     }
@@ -118,7 +122,7 @@ impl SmallDisk {
             .arg(size)
             .status();
         if !mounted.is_ok_and(|status| status.success()) {
-            skip("needs root and a loop device to mount ext4");
+            skip("needs root with CAP_SYS_ADMIN and a loop device to mount ext4");
             return None;
         }
         Some(SmallDisk(path.to_owned()))

@@ -16,14 +16,25 @@ const WRITE_INTERVAL: Duration = Duration::from_millis(250);
 /// Adds the server, its libraries and its user to the busybox image `$TAR`. `$BIN` has the programs.
 const EXTEND_IMAGE: &str = include_str!("../../scripts/lib/postgres-image.sh");
 
+/// Returns true if PostgreSQL is installed. Otherwise reports the test as skipped.
+pub fn available() -> bool {
+    super::require(
+        "PostgreSQL; run `scripts/deps test`",
+        find_bin_dir().is_some(),
+    )
+}
+
 /// Returns the directory of the programs of Debian's PostgreSQL.
-fn bin_dir() -> PathBuf {
+fn find_bin_dir() -> Option<PathBuf> {
     let versions = std::fs::read_dir("/usr/lib/postgresql")
         .into_iter()
         .flatten();
     let mut dirs = versions.flatten().map(|entry| entry.path().join("bin"));
-    let server = dirs.find(|dir| dir.join("initdb").exists());
-    server.expect("PostgreSQL is missing; run `scripts/deps test`")
+    dirs.find(|dir| dir.join("initdb").exists())
+}
+
+fn bin_dir() -> PathBuf {
+    find_bin_dir().expect("PostgreSQL is missing; run `scripts/deps test`")
 }
 
 /// Writes a root file system with PostgreSQL into `dir`. The user `postgres` owns its `/data`.

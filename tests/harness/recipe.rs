@@ -53,6 +53,7 @@ pub fn run(commands: &str, dir: &Path, variables: &[(&str, String)]) -> Backgrou
         .current_dir(dir)
         // `cleanup::kill_processes_using` finds the background processes by this variable.
         .env("PWD", dir)
+        .env(super::swarmd::DUMPABLE_VARIABLE, "1")
         .env("PATH", std::env::join_paths(path).expect("PATH is valid"))
         .envs(variables.iter().map(|(name, value)| (name, value)))
         .stdin(Stdio::null())

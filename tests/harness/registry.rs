@@ -19,6 +19,11 @@ pub struct Registry {
 }
 
 impl Registry {
+    /// Returns true if the registry is installed. Otherwise reports the test as skipped.
+    pub fn available() -> bool {
+        super::program_available("docker-registry")
+    }
+
     /// Starts a registry from which each [published](Registry::publish) image takes this long to pull.
     pub fn start(lan: &Lan, pull_seconds: u64) -> Registry {
         let (host, dir) = (lan.add_host(), TempDir::new().expect("create a directory"));

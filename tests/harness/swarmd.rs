@@ -21,6 +21,9 @@ const READY_LINE: &str = "node is ready";
 /// The exit code of `swarmctl` while the cluster has no leader.
 pub const EXIT_NO_LEADER: i32 = 3;
 
+/// The variable that, if it is 1, lets a test without CAP_SYS_PTRACE read a node's files in `/proc`.
+pub const DUMPABLE_VARIABLE: &str = "SWARM_TEST_DUMPABLE";
+
 /// Returns the `swarmd` to run: the one in `SWARM_TEST_SWARMD`, or else that of this build.
 pub fn program() -> PathBuf {
     let other = std::env::var_os("SWARM_TEST_SWARMD");
@@ -141,6 +144,7 @@ impl Swarmd {
             .arg("--listen-control-api")
             .arg(self.socket())
             .args(&self.flags)
+            .env(DUMPABLE_VARIABLE, "1")
             .envs(self.env.iter().map(|(name, value)| (name, value)));
         command
     }

@@ -138,6 +138,9 @@ mod counted {
         let mut node = Swarmd::prepare(&[]);
         node.dir = crate::harness::cleanup::directory_on_disk();
         node.start_and_wait_ready();
+        if let Err(error) = std::fs::read(format!("/proc/{}/syscall", node.pid())) {
+            return crate::harness::mounts::skip(&format!("needs to trace a child: {error}"));
+        }
         let control = node.control().await;
         let should_stop = Arc::new(AtomicBool::new(false));
         let writers = (0..WRITERS).map(|writer| {

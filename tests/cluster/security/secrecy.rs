@@ -191,10 +191,17 @@ fn abort_dumps_no_core() {
     use rustix::process::{Resource, Signal, getrlimit, setrlimit};
     use std::os::unix::process::ExitStatusExt as _;
 
+    let pattern = std::fs::read_to_string("/proc/sys/kernel/core_pattern").unwrap_or_default();
+    if pattern.starts_with(['|', '@']) && !rustix::process::geteuid().is_root() {
+        return crate::harness::mounts::skip("needs root to keep a core from a crash reporter");
+    }
     let mut limit = getrlimit(Resource::Core);
     limit.current = limit.maximum;
     setrlimit(Resource::Core, limit).unwrap();
-    let mut node = Swarmd::start(&[]);
+    let mut node = Swarmd::prepare(&[]);
+    node.env
+        .push((crate::harness::swarmd::DUMPABLE_VARIABLE.into(), "0".into()));
+    node.start_and_wait_ready();
     node.signal(Signal::ABORT);
     let status = node.wait_exit();
     assert_eq!(status.signal(), Some(libc::SIGABRT));
