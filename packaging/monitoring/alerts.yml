@@ -119,6 +119,16 @@ groups:
         for: 1m
         annotations:
           summary: A copy of node {{ $labels.subject }} is running
+      - alert: SwarmOldHostRunning
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="old_host_running"})
+        for: 30s
+        annotations:
+          summary: The host that was node {{ $labels.subject }} before a restore is running
+      - alert: SwarmAddressStale
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="address_stale"})
+        for: 5m
+        annotations:
+          summary: Host {{ $labels.subject }} advertises an address that it no longer has
       - alert: SwarmAddressesLow
         expr: max by (job, severity, subject) (swarm_doctor_finding{check="addresses_low"})
         for: 5m

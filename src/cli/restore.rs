@@ -50,8 +50,34 @@ pub fn describe(report: &RestoreReport, names: &ContainerNames) -> String {
             report.unknown_hosts.join(", ")
         ));
     }
+    sections.push(old_host(report));
     sections.retain(|text| !text.is_empty());
     String::from_iter(sections.iter().flat_map(|text| [text.trim_end(), "\n\n"]))
+}
+
+/// Says what must hold for the host that made the backup, if another has taken its place.
+fn old_host(report: &RestoreReport) -> String {
+    let mut text = String::new();
+    if let Some(host) = &report.new_host {
+        let name = sanitize(&host.name);
+        let former = sanitize(&host.former_name);
+        text += &format!(
+            "This host takes the place of node {former}, with its ID and labels. The old host must \
+             be off, and stay off.\n"
+        );
+        if name != former {
+            text += &format!(
+                "The node is now named {name}, so change any constraint node.hostname=={former}.\n"
+            );
+        }
+    }
+    if let Some(addr) = &report.old_host_addr {
+        text += &format!(
+            "WARNING: the old host still runs at {}. If you resume, its services run twice.\n",
+            sanitize(addr)
+        );
+    }
+    text
 }
 
 /// Lists the placeholders, those that run first.

@@ -112,9 +112,11 @@ impl Manager {
             store.clone(),
             config.security.current().node_id().to_owned(),
         );
+        let old_hosts = services.old_hosts.clone();
         let authorizer = Arc::new(
             Authorizer::new(config.security.clone(), removed_node_predicate(&store))
                 .with_path_check(move |method, caller, connection| {
+                    nodes.view(|view| old_hosts.check_key(view, caller, connection))?;
                     engine_key::check_path(&nodes, &own_id, method, caller, connection)
                 })
                 .with_epoch(directory.epoch().id),

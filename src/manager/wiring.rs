@@ -40,6 +40,7 @@ use crate::services::gossip::Rendezvous;
 use crate::services::leader::scan::scanning_loop;
 use crate::services::leader::{LeaderService, background, control_loop};
 use crate::services::members::{Group, local_subnets};
+use crate::services::model::restore::host::OldHosts;
 use crate::services::monitor::{Collector, FactSources, explain_no_leader};
 use crate::services::plugins::Plugins;
 use crate::services::rpc::admin::AdminService;
@@ -72,6 +73,7 @@ pub(super) struct Services {
     pub control: ControlService,
     dispatcher: Dispatcher,
     logs: LogServices,
+    pub old_hosts: Arc<OldHosts>,
     raft: RaftRpc,
     migration: MigrationService,
     member: Handle,
@@ -121,9 +123,14 @@ impl Services {
             ..ControlOptions::default()
         };
         let group = Arc::new(member.clone());
+        let old_hosts = Arc::new(OldHosts::new(
+            admin.node_id.clone(),
+            started.directory.clone(),
+        ));
         Services {
             collector: Collector::running(
                 FactSources {
+                    old_hosts: old_hosts.clone(),
                     admin: admin.clone(),
                     security: security.clone(),
                     allocator: allocator.clone(),
@@ -136,10 +143,12 @@ impl Services {
             ca: CaService::new(store.clone(), security.clone()),
             control: ControlService::new(store.clone(), security.clone(), group, options)
                 .with_allocator(allocator.clone())
+                .with_old_hosts(old_hosts.clone())
                 .with_plugins(config.plugins.clone()),
             allocator,
             dispatcher: dispatcher.clone(),
             logs: LogServices::default(),
+            old_hosts,
             migration: MigrationService {
                 dispatcher,
                 member: member.clone(),

@@ -91,6 +91,15 @@ pub(super) fn preferred_interface(bridges: &[String]) -> Option<String> {
     Some(chosen.interface)
 }
 
+/// Returns the address that `docker swarm init` would advertise on this host, if it could choose.
+pub(super) fn default_ip() -> Option<IpAddr> {
+    if let Ok(ip) = only_address(&usable_addresses().ok()?) {
+        return Some(ip);
+    }
+    let addr = parse_socket_addr("interface", &preferred_interface(&[])?).ok()?;
+    Some(addr.ip())
+}
+
 /// Returns whether an interface has hardware, real or emulated, unlike a bridge or a tunnel.
 fn is_device(interface: &if_addrs::Interface) -> bool {
     // The label of an address may have a suffix, as in `eth0:1`.

@@ -22,6 +22,7 @@ mod hosts;
 mod import;
 mod lifecycle;
 mod logs;
+mod lost_server;
 mod migration;
 mod modes;
 mod overlay;

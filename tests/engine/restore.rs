@@ -39,11 +39,12 @@ if [ ! -e /data/pg ]; then
 fi
 exec postgres -D /data/pg -k /data -h 0.0.0.0";
 
-const BACK_UP: &str = "swarmctl backup create --dir $STATE-saved >/dev/null; ls -d $STATE-saved/*";
+pub const BACK_UP: &str =
+    "swarmctl backup create --dir $STATE-saved >/dev/null; ls -d $STATE-saved/*";
 const DOCTOR: &str = "swarmctl doctor || true";
 
 /// Replaces the state of the machine's manager with a backup, which then awaits its recovery.
-fn restore(machine: &mut Machine, backup: &str) {
+pub fn restore(machine: &mut Machine, backup: &str) {
     machine.swarmd().kill();
     machine.sh(&format!("rm -r $STATE; swarm-db restore {backup} $STATE"));
     // A restored manager waits for its recovery only under systemd.
@@ -199,11 +200,9 @@ mod slow {
         rebuilt.reboot_at(manager.host.ip);
         restore(&mut rebuilt, &backup);
         let output = rebuilt.sh("swarmctl cluster recover --yes");
-        assert_contains(&output, "`swarmctl node rm --force host1`");
-        assert_eq!(
-            rebuilt.sh("docker node inspect -f {{.Status.State}} host1"),
-            "down"
-        );
+        assert_contains(&output, "takes the place of node host1");
+        let names = rebuilt.sh("docker node ls --format {{.Hostname}} | xargs");
+        assert_eq!(names, "host2 host3");
         rebuilt.wait_output("docker ps -q -f name=proxy | wc -l", "1");
         assert_eq!(worker.sh("docker ps -q"), before[1]);
     }

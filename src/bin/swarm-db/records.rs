@@ -54,6 +54,7 @@ fn describe(table: RecordTable, row: &AnyObject, line: &mut ObjectLine) -> Optio
         T::NetworkKeys => format!("{} exposed", read::<NetworkKeyRotation>(row)?.exposed_keys),
         T::OpenFindings => format!("{} open", read::<OpenFindings>(row)?.findings.len()),
         T::RemovedNode => read::<StoredRemovedNode>(row)?.info?.name,
+        T::ReplacedKeys => read::<ReplacedKeys>(row)?.node_id,
         T::Restore => format!("{:?}", read::<StoredRestore>(row)?.phase()).to_lowercase(),
         T::RestoredNode => format!(
             "{} placeholders",

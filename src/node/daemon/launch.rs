@@ -218,6 +218,8 @@ impl Launch {
         }
         if !node.advertise_addr.is_empty() {
             self.settings.advertise_addr = Some(node.advertise_addr);
+            // The operator may name a former address that is now forwarded to this host.
+            self.settings.own_addrs.clear();
         }
         if !node.data_path_addr.is_empty() {
             check_data_path_addr(&node.data_path_addr)?;

@@ -13,6 +13,7 @@
 mod launch;
 mod mounts;
 mod pairing;
+mod restored_address;
 mod settings;
 mod status;
 
@@ -57,8 +58,9 @@ use crate::storage::recovery::OPEN_BYTES_MIN;
 use launch::Launch;
 pub use mounts::stale_containers;
 use pairing::Pairing;
+pub use restored_address::{Adopted, adopt_address};
 use settings::Settings;
-pub use settings::{adopt_address, engine_data_root, start_remedy};
+pub use settings::{engine_data_root, start_remedy};
 use status::StatusTask;
 
 /// The process exits if a graceful stop takes longer. A leader whose peers have just fallen silent
@@ -481,6 +483,9 @@ impl Daemon {
         {
             launch.settings.initial_availability = Some(config.availability.into());
             config.availability = Availability::Drain;
+        }
+        if let Ok(addr) = launch.check_advertise_addr() {
+            launch.settings.record_advertised(addr.ip());
         }
         launch.settings.save(&dir)?;
         let identity = cancel.run_until_cancelled(checked_identity(&config, &dir, recovery));

@@ -4,8 +4,10 @@
 //! for workers. One transaction then records the pair and unpauses the Engine. An Engine that is
 //! already a member of this cluster is only recorded, and an Engine of another cluster is never
 //! touched. Each step is idempotent, and the sequence repeats after either process restarts.
+//!
+//! After a restore, the Engine instead joins as the node that the backup has for this host.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,7 +25,9 @@ use super::launch::{Launch, find_manager};
 use super::mounts::{self, text};
 use super::settings::Settings;
 use crate::api::admin::nodes_client::NodesClient;
-use crate::api::admin::{ForgetVolumeRequest, PairEngineRequest};
+use crate::api::admin::{
+    ForgetVolumeRequest, PairEngineRequest, ReplaceEngineRequest, StaleAddress,
+};
 use crate::api::pair::{self, JOIN_ADDR_UNKNOWN, METADATA_ENGINE_TOKEN};
 use crate::api::types::control_client::ControlClient;
 use crate::api::types::node_ca_client::NodeCaClient;
@@ -39,12 +43,17 @@ use crate::node::control::{RPC_TIMEOUT, get_node, update_node};
 use crate::node::{NodeConfig, addresses};
 use crate::services::plugins;
 use crate::services::server::bind_remote;
+use crate::storage::dir::files;
 use crate::storage::dir::remedy::shell_word;
 use crate::storage::dir::state_dir::StateDir;
 
 /// The stream of the Engine's events with the type `volume` and the action `destroy`.
 const VOLUME_REMOVALS_URI: &str =
     "/events?filters=%7B%22type%22:%5B%22volume%22%5D,%22event%22:%5B%22destroy%22%5D%7D";
+
+/// The list of the Engine's containers that belong to tasks, including stopped ones.
+const TASK_CONTAINERS_URI: &str =
+    "/containers/json?all=1&filters=%7B%22label%22:%5B%22com.docker.swarm.task.id%22%5D%7D";
 
 /// A failure to pair that is not reported like the others.
 #[derive(Debug, thiserror::Error)]
@@ -63,6 +72,9 @@ pub(super) enum PairError {
 struct SwarmInfo {
     #[serde(rename = "NodeID")]
     node_id: String,
+    /// The IP address that the Engine advertises, which is fixed when it joins.
+    #[serde(default)]
+    node_addr: String,
     local_node_state: String,
     #[serde(default)]
     error: String,
@@ -79,6 +91,34 @@ struct SwarmInfo {
 impl SwarmInfo {
     fn is_inactive(&self) -> bool {
         self.local_node_state == "inactive"
+    }
+
+    /// Returns the address that the Engine advertises, if it is not the manager's.
+    fn other_address(&self, manager_ip: IpAddr) -> Option<IpAddr> {
+        self.node_addr.parse().ok().filter(|ip| *ip != manager_ip)
+    }
+
+    /// Returns the address that the manager or else the Engine advertises, if the host has lost it.
+    fn stale_address(&self, settings: &Settings, manager_ip: IpAddr) -> Option<StaleAddress> {
+        if settings.own_addrs.contains(&manager_ip) && !addresses::is_local(manager_ip) {
+            return Some(StaleAddress {
+                ip: manager_ip.to_string(),
+                engine_command: None,
+            });
+        }
+        let ip = self.other_address(manager_ip)?;
+        if addresses::is_local(ip) {
+            return None;
+        }
+        // No request changes the address of an Engine that has joined.
+        let file = self.data_root.join("swarm/docker-state.json");
+        let file = shell_word(&file.to_string_lossy());
+        Some(StaleAddress {
+            ip: ip.to_string(),
+            engine_command: Some(format!(
+                r"sed -i 's/\b{ip}\b/{manager_ip}/g' {file} && systemctl restart docker"
+            )),
+        })
     }
 
     fn manager_addrs(&self) -> Vec<String> {
@@ -102,6 +142,7 @@ pub(crate) struct Pairing {
     migrating: AtomicBool,
     /// From the last `/info`. That request is costly: the Engine runs several programs for it.
     authorization_plugins: Mutex<Vec<String>>,
+    stale_address: Mutex<Option<StaleAddress>>,
 }
 
 impl Pairing {
@@ -116,6 +157,7 @@ impl Pairing {
             api_sockets,
             migrating: AtomicBool::new(false),
             authorization_plugins: Mutex::default(),
+            stale_address: Mutex::default(),
         }
     }
 
@@ -160,6 +202,11 @@ impl Pairing {
     /// Returns the Engine's authorization plugins, as of the last pairing.
     pub(crate) fn authorization_plugins(&self) -> Vec<String> {
         self.authorization_plugins.lock().clone()
+    }
+
+    /// Returns an address that this host advertises but no longer has, as of the last pairing.
+    pub(crate) fn stale_address(&self) -> Option<StaleAddress> {
+        self.stale_address.lock().clone()
     }
 
     /// Returns the interfaces of the Engine's networks that were given a name.
@@ -225,8 +272,8 @@ impl Pairing {
         }
         let local_addr = addresses::loopback_or_bound(listen);
         let mut swarm = self.swarm_info().await?;
-        if swarm.is_inactive() {
-            let token = tokio::time::timeout(RPC_TIMEOUT, worker_token(manager.clone())).await??;
+        let token = self.prepare_join(&manager, &swarm, local_addr, advertise.ip());
+        if let Some(token) = token.await? {
             // After a join through loopback, the Engine would bind its overlays to 127.0.0.1.
             let addr = addresses::on_interface(listen, advertise.ip())?.to_string();
             let ip = advertise.ip().to_string();
@@ -238,6 +285,7 @@ impl Pairing {
         let mut settings = Settings::load(&self.state_dir)?;
         settings.engine_data_root = Some(swarm.data_root.clone());
         settings.save(&self.state_dir)?;
+        *self.stale_address.lock() = swarm.stale_address(&settings, advertise.ip());
         if swarm.node_id.is_empty() && swarm.local_node_state == "error" {
             return Err(self.engine_failure(swarm).into());
         }
@@ -297,6 +345,65 @@ impl Pairing {
             }
             Err(status) => bail!("{}", status.message()),
         }
+    }
+
+    /// Returns a token if the Engine has to join. After a restore, that token stands for the node ID
+    /// in the backup, and the Engine has first given up any swarm state of the old host.
+    async fn prepare_join(
+        &self,
+        manager: &Channel,
+        swarm: &SwarmInfo,
+        local_addr: SocketAddr,
+        advertised_ip: IpAddr,
+    ) -> anyhow::Result<Option<String>> {
+        if !swarm.is_inactive() && !self.should_join_again(swarm, advertised_ip).await? {
+            return Ok(None);
+        }
+        let token = replacement_token(manager.clone(), local_addr, advertised_ip).await;
+        if !swarm.is_inactive() {
+            // The Engine works as it is, and the next pairing asks again.
+            let Ok(Some(token)) = token else {
+                return Ok(None);
+            };
+            self.engine.post("/swarm/leave", None).await?;
+            return Ok(Some(token));
+        }
+        let Some(token) = token? else {
+            let token = tokio::time::timeout(RPC_TIMEOUT, worker_token(manager.clone())).await??;
+            return Ok(Some(token));
+        };
+        // If the old host's directory was copied here while Docker ran, the Engine would take its
+        // key and tasks from there, and ignore the token.
+        for name in ["certificates", "worker"] {
+            let path = swarm.data_root.join("swarm").join(name);
+            if let Err(error) = files::if_exists(tokio::fs::remove_dir_all(&path).await) {
+                tracing::warn!(?path, %error, "cannot remove copied state of the Docker Engine");
+            }
+        }
+        Ok(Some(token))
+    }
+
+    /// Returns true if the paired Engine has the key or the address of another host, as after a copy
+    /// of Docker's directory. An Engine with containers of tasks stays, because a leave deletes them.
+    async fn should_join_again(
+        &self,
+        swarm: &SwarmInfo,
+        advertised_ip: IpAddr,
+    ) -> anyhow::Result<bool> {
+        let settings = Settings::load(&self.state_dir)?;
+        let is_paired = settings.engine_id.as_ref() == Some(&swarm.node_id);
+        if !is_paired || settings.engine_joining || swarm.control_available {
+            return Ok(false);
+        }
+        // A migrated Engine may rightly use another interface than its manager.
+        let has_wrong_address = swarm
+            .other_address(advertised_ip)
+            .is_some_and(|ip| !addresses::is_local(ip) || !addresses::is_local(advertised_ip));
+        if settings.engine_daemon_id == swarm.daemon_id && !has_wrong_address {
+            return Ok(false);
+        }
+        let containers = self.engine.get(TASK_CONTAINERS_URI).await?;
+        Ok(containers.as_array().is_some_and(Vec::is_empty))
     }
 
     fn engine_failure(&self, swarm: SwarmInfo) -> PairError {
@@ -560,6 +667,27 @@ async fn redirect_tasks(
         update_node(&manager, swarmd).await?;
     }
     Ok(())
+}
+
+/// Asks for the token with which an Engine takes over this host's node. Returns `None` unless this
+/// manager has just restored a backup.
+async fn replacement_token(
+    manager: Channel,
+    local_addr: SocketAddr,
+    advertised_ip: IpAddr,
+) -> anyhow::Result<Option<String>> {
+    let mut request = tonic::Request::new(ReplaceEngineRequest {
+        local_addr: local_addr.to_string(),
+        advertised_ip: advertised_ip.to_string(),
+    });
+    request.set_timeout(RPC_TIMEOUT);
+    match NodesClient::new(manager).replace_engine(request).await {
+        Ok(response) => Ok(Some(response.into_inner().token)),
+        Err(status) => match status.code() {
+            Code::FailedPrecondition | Code::Unimplemented => Ok(None),
+            _ => bail!("{}", status.message()),
+        },
+    }
 }
 
 async fn worker_token(manager: Channel) -> anyhow::Result<String> {

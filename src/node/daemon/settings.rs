@@ -6,12 +6,14 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 
-use crate::api::pair::ENGINE_PORT;
 use crate::node::NodeConfig;
 use crate::node::addresses::{self, DEFAULT_REMOTE_PORT};
 use crate::storage::dir::files;
 use crate::storage::dir::remedy::Remedy;
 use crate::storage::dir::state_dir::{FILE_MODE, StateDir, write_atomic};
+
+/// Maximum length of [`Settings::own_addrs`].
+const OWN_ADDRS_MAX: usize = 8;
 
 /// The contents of `node.json`.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -23,9 +25,13 @@ pub(crate) struct Settings {
     /// restored backup know. Used unless a port is given.
     #[serde(rename = "restored_port")]
     pub cluster_port: Option<u16>,
-    /// This host's address on the route to the manager that it joined through, or the one that the
-    /// workers of a restored backup know.
+    /// This host's address on the route to the manager that it joined through, or the one that a
+    /// restore has chosen.
     pub source_addr: Option<IpAddr>,
+    /// The addresses that this node has advertised while its host had them, newest first.
+    pub own_addrs: Vec<IpAddr>,
+    /// The advertised address, if the host has never had it, and so must be behind NAT.
+    pub nat_addr: Option<IpAddr>,
     pub data_path_addr: Option<String>,
     /// The manager to dial until the agent has saved a list of managers.
     pub join_addr: Option<String>,
@@ -89,6 +95,21 @@ impl Settings {
         given.or_else(|| Some(self.source_addr.filter(is_usable)?.to_string()))
     }
 
+    /// Notes whether this host has the address that it advertises. That tells a later restore
+    /// whether the address is lost with the host, or belongs to a gateway.
+    pub(crate) fn record_advertised(&mut self, ip: IpAddr) {
+        self.nat_addr = None;
+        if self.own_addrs.contains(&ip) || ip.is_loopback() {
+            return;
+        }
+        if addresses::is_local(ip) {
+            self.own_addrs.insert(0, ip);
+            self.own_addrs.truncate(OWN_ADDRS_MAX);
+        } else {
+            self.nat_addr = Some(ip);
+        }
+    }
+
     /// Overrides the listen and advertise addresses. The saved join address is only a fallback.
     pub(crate) fn apply(&self, config: &mut NodeConfig, dir: &StateDir) {
         config.listen_remote = self.listen_addr(config);
@@ -107,61 +128,10 @@ pub fn engine_data_root(dir: &Path) -> PathBuf {
     recorded.unwrap_or_else(|| "/var/lib/docker".into())
 }
 
-/// Makes the backup that was restored to `dir` serve at an address that its workers know, even if
-/// the backed-up manager had it from a flag or this is another manager's host.
-///
-/// `managers` are the advertised addresses, beginning with that of the backed-up manager. Returns
-/// one that this host has. Without one, only the port is adopted.
-pub fn adopt_address(dir: &Path, managers: &[SocketAddr]) -> anyhow::Result<Option<SocketAddr>> {
-    let dir = StateDir::open(dir)?;
-    let mut settings = Settings::load(&dir)?;
-    let local = managers
-        .iter()
-        .filter(|addr| addresses::is_local(addr.ip()));
-    // During a migration a host has two managers. Workers forget the Engine's port when it ends.
-    let local =
-        local.min_by_key(|addr| (Some(*addr) != managers.first(), addr.port() == ENGINE_PORT));
-    if local.is_some() && local != managers.first() {
-        (settings.listen_addr, settings.advertise_addr) = (None, None);
-        settings.data_path_addr = None;
-    }
-    settings.source_addr = local.map(SocketAddr::ip).filter(|ip| !ip.is_loopback());
-    settings.cluster_port = local.or(managers.first()).map(SocketAddr::port);
-    settings.save(&dir)?;
-    Ok(local.copied())
-}
-
 /// Returns the way to start the backup that was restored to `dir`.
 pub fn start_remedy(dir: &Path) -> anyhow::Result<Remedy<'static>> {
     Ok(match Settings::load(&StateDir::open(dir)?)?.engine_id {
         Some(_) => Remedy::StartRestoredPair,
         None => Remedy::StartRestored,
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn restored_manager_adopts_the_address_that_this_host_has() {
-        let [own, local] = ["198.51.100.1:2400", "127.0.0.1:2378"].map(|a| a.parse().unwrap());
-        let restore = |managers: &[SocketAddr]| {
-            let dir = tempfile::tempdir().unwrap();
-            let saved = r#"{"advertise_addr": "198.51.100.1"}"#;
-            std::fs::write(dir.path().join("node.json"), saved).unwrap();
-            let adopted = adopt_address(dir.path(), managers).unwrap();
-            let settings = Settings::load(&StateDir::open(dir.path()).unwrap()).unwrap();
-            (adopted, settings.advertise_addr, settings.cluster_port)
-        };
-        assert_eq!(restore(&[own, local]), (Some(local), None, Some(2378)));
-        let engine = "127.0.0.1:2377".parse().unwrap();
-        assert_eq!(restore(&[own, engine, local]).2, Some(2378));
-        assert_eq!(restore(&[own, engine]).2, Some(2377));
-        // The address may be that of a NAT gateway.
-        assert_eq!(
-            restore(&[own]),
-            (None, Some("198.51.100.1".into()), Some(2400))
-        );
-    }
 }

@@ -163,6 +163,7 @@ impl StatusTask<'_> {
             *running.host_facts.lock() = HostFacts {
                 pairing_error: error.map(|error| format!("{error:#}")).unwrap_or_default(),
                 pairing_command: command,
+                stale_address: self.pairing.and_then(Pairing::stale_address),
                 engine_socket: self.pairing.map(Pairing::engine_socket),
                 stale_mounts: self.status.borrow().stale_mounts.clone(),
                 bypassed_plugins: bypassed_plugins.to_vec(),

@@ -111,14 +111,20 @@ fn is_retired(retired: &RetiredKeys, certificate: &Certificate) -> bool {
     certificate.not_before < retired.not_before || fingerprint(certificate) == retired.fingerprint
 }
 
-fn fingerprint(certificate: &Certificate) -> String {
+/// Returns the SHA-256 hash of a certificate's public key, in hexadecimal.
+pub(super) fn fingerprint(certificate: &Certificate) -> String {
     HEXLOWER.encode(&sha256(&certificate.public_key_info))
 }
 
 /// Returns the last certificate that was issued to a node, unless it is being renewed.
-fn issued_certificate(node: &Node) -> Option<Certificate> {
+pub(super) fn issued_certificate(node: &Node) -> Option<Certificate> {
     let chain = Certificate::parse_bundle(&node.certificate().certificate).ok()?;
     chain.into_iter().next()
+}
+
+/// Returns the start of a certificate that is issued now, in Unix seconds.
+pub(super) fn next_not_before() -> i64 {
+    time::now().seconds / 60 * 60 - LEAF_BACKDATE.as_secs() as i64
 }
 
 /// The result of [`replace`].
@@ -181,7 +187,7 @@ fn retire(tx: &mut Tx, engine_id: &str) -> Result<Option<Arc<Node>>, StoreError>
         },
         // A renewal is under way, and its certificate will begin no earlier than this.
         None => RetiredKeys {
-            not_before: time::now().seconds / 60 * 60 - LEAF_BACKDATE.as_secs() as i64,
+            not_before: next_not_before(),
             ..pair::retired_keys(&stored).unwrap_or_default()
         },
     };

@@ -92,6 +92,7 @@ fn run_all(facts: &Facts) -> Checks<'_> {
     for manager in facts.managers() {
         checks.disk(manager);
         checks.host(manager);
+        checks.stale_address(manager);
         checks.plugins(manager);
         checks.backups(manager);
         checks.notifications(manager);
@@ -99,6 +100,7 @@ fn run_all(facts: &Facts) -> Checks<'_> {
     checks.certificates();
     checks.nodes();
     checks.copied_nodes();
+    checks.old_hosts();
     checks.addresses();
     checks.engine_managers();
     checks.ignored_labels();
@@ -960,6 +962,40 @@ impl Checks<'_> {
             ];
             self.add(Kind::NodeCopied, Warning, name, message, fix);
         }
+    }
+
+    fn old_hosts(&mut self) {
+        let facts = self.facts;
+        let callers = BTreeMap::from_iter(facts.managers().flat_map(|manager| &manager.old_hosts));
+        for (node_id, addr) in callers {
+            let node = facts.workload.nodes.get(node_id);
+            let name = node.map_or(node_id, |node| &node.name);
+            let message = format!(
+                "the host that was node {name} before the restore still runs at {addr}; its key is \
+                 refused, but its containers may run on"
+            );
+            let fix = [Remedy::StopOldHost { addr: addr.clone() }];
+            self.add(Kind::OldHostRunning, Critical, name, message, fix);
+        }
+    }
+
+    fn stale_address(&mut self, manager: &Manager) {
+        let Some(stale) = &manager.host.stale_address else {
+            return;
+        };
+        let name = self.facts.node_name(&manager.status.node_id);
+        let message = format!(
+            "host {name} advertises {}, which it no longer has, so overlay traffic from other \
+             nodes does not reach it",
+            stale.ip
+        );
+        let fix = match stale.engine_command.clone() {
+            Some(command) => [ManagerRemedy::RepairEngine { command }],
+            None => [ManagerRemedy::ChangeAddress],
+        };
+        let is_alone = self.facts.workload.nodes.len() <= 1;
+        let severity = if is_alone { Note } else { Warning };
+        self.add(Kind::AddressStale, severity, name, message, fix);
     }
 
     fn addresses(&mut self) {

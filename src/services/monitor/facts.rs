@@ -36,6 +36,8 @@ pub(super) struct Manager {
     pub networks: Vec<NetworkUsage>,
     pub services_sharing_addresses: Vec<String>,
     pub host: HostFacts,
+    /// The addresses of replaced hosts that have called, by node ID.
+    pub old_hosts: BTreeMap<String, String>,
     /// The reason for each driver in use that its host lacks, by name.
     pub missing_plugins: BTreeMap<String, String>,
     /// `None` if it has no receiver of notifications.
@@ -53,6 +55,7 @@ impl From<ManagerFacts> for Manager {
             networks: facts.networks,
             services_sharing_addresses: facts.services_sharing_addresses,
             host: facts.host.unwrap_or_default(),
+            old_hosts: facts.old_hosts,
             missing_plugins: facts.missing_plugins,
             notify: facts.notify,
         }

@@ -119,6 +119,11 @@ pub(super) enum Kind {
     Placeholders,
     /// Warning. A second host with the identity of a node has called within the last minute.
     NodeCopied,
+    /// Critical. A host that a restore has replaced has used its key within the last minute.
+    OldHostRunning,
+    /// Warning, or a note in a cluster of one node. A manager or its Engine advertises an address
+    /// that the host no longer has.
+    AddressStale,
     /// Warning. Running tasks share an address, as Docker's manager may leave them.
     AddressConflict,
     /// Warning. 90% of a network or of the default address pool is in use.
@@ -261,6 +266,8 @@ mod tests {
             }
             Kind::PlaceholdersRunning => NoCommand("the node's log has the cause"),
             Kind::NodeCopied => Run(HOSTS, "copied_worker"),
+            Kind::OldHostRunning => NoCommand("the host must be turned off"),
+            Kind::AddressStale => Run("scripts/compat/lost-server", "whole_data_root"),
             Kind::AddressConflict => Run(REMEDIES, "tasks_that_share_an_address_are_replaced"),
             Kind::AddressesLow | Kind::SubnetExhausted => {
                 NoCommand("the operator chooses what to scale down, move or remove")

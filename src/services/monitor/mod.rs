@@ -49,6 +49,7 @@ use crate::api::{network, time};
 use crate::identity::SecurityConfig;
 use crate::identity::tls::connect::{claimed_subject, connect_manager};
 use crate::services::controllers::allocator::Allocator;
+use crate::services::model::restore::host::OldHosts;
 use crate::services::rpc::admin::AdminService;
 use crate::services::rpc::dispatcher::Dispatcher;
 use crate::storage::dir::state_dir;
@@ -76,6 +77,7 @@ pub(crate) struct FactSources {
     pub security: Arc<SecurityConfig>,
     pub allocator: Allocator,
     pub dispatcher: Dispatcher,
+    pub old_hosts: Arc<OldHosts>,
     pub plugins: Plugins,
 }
 
@@ -283,6 +285,7 @@ impl FactSources {
             }),
             networks: Vec::from_iter(networks.filter_map(|network| self.ipv4_usage(network))),
             host: None,
+            old_hosts: self.old_hosts.callers(),
             missing_plugins: BTreeMap::new(),
             notify: None,
             services_sharing_addresses: self

@@ -143,6 +143,10 @@ tables! {
         key(node_id: &'k str) => node_id;
     }
 
+    ReplacedKeys(ReplacedKeys) = "replaced-keys", "keys of hosts that a restore has replaced" {
+        key(node_id: &'k str) => format!("replaced-{node_id}");
+    }
+
     Restore(StoredRestore) = "restore", "the phase of a restore in progress" {
         key(_: ()) => "restore";
     }

@@ -81,6 +81,7 @@ fn records_of_earlier_releases_are_encoded_as_they_were() {
             NetworkKeyRotation: |_, _| ();
             OpenFindings: |_, _| ();
             StoredRemovedNode: |_, id| id;
+            ReplacedKeys: |it, _| &it.node_id;
             StoredRestore: |_, _| ();
             RestoredNode: |it, _| &it.node_id;
             RootKeyReencryption: |_, _| ();

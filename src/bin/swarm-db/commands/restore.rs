@@ -2,7 +2,6 @@
 
 use std::fmt::Write as _;
 use std::io::{self, Write as _};
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use super::Outcome;
@@ -10,7 +9,7 @@ use swarm_manager::cli::passphrase::{PassphraseArgs, warn_if_ca_passphrase_missi
 use swarm_manager::cli::progress::ByteProgress;
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::identity::NodeKey;
-use swarm_manager::node::daemon::{adopt_address, start_remedy};
+use swarm_manager::node::daemon::{Adopted, adopt_address, start_remedy};
 use swarm_manager::storage::backup::{self, Backup};
 use swarm_manager::storage::dir::remedy::Remedy;
 
@@ -48,17 +47,11 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     let adopted = adopt_address(staging.path(), &addresses)?;
     let next = start_remedy(staging.path())?;
     staging.commit()?;
-    if adopted.is_none() {
-        eprintln!(
-            "warning: this host has no address that the workers know; if one is forwarded to it, \
-             give that as --advertise-addr"
-        );
-    }
     let _ = io::stdout().write_all(report(&backup, adopted, next, &args.dir).as_bytes());
     Ok(Outcome::Success)
 }
 
-fn report(backup: &Backup, adopted: Option<SocketAddr>, next: Remedy<'_>, dir: &Path) -> String {
+fn report(backup: &Backup, adopted: Adopted, next: Remedy<'_>, dir: &Path) -> String {
     let (header, manifest) = (&backup.header, &backup.manifest);
     let objects: u64 = manifest.objects.values().sum();
     let mut text = format!(
@@ -68,7 +61,9 @@ fn report(backup: &Backup, adopted: Option<SocketAddr>, next: Remedy<'_>, dir: &
         dir.display()
     );
     let (node, origin) = (&header.node_id, &manifest.address);
-    if let Some(own) = adopted.filter(|own| own.to_string() != *origin) {
+    if let Adopted::Known(own) = adopted
+        && own.to_string() != *origin
+    {
         let _ = writeln!(
             text,
             "this host becomes node {node}, but stays at {own}; the manager at {origin} can return \
@@ -82,6 +77,7 @@ fn report(backup: &Backup, adopted: Option<SocketAddr>, next: Remedy<'_>, dir: &
             .map(|member| member.address.as_str()),
     );
     let _ = writeln!(text, "workers reconnect only to: {}", addresses.join(", "));
+    text.push_str(&adopted.advice());
     if manifest.members.len() > 1 {
         let others = manifest.members.len() - 1;
         let _ = writeln!(

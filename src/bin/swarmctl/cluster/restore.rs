@@ -61,8 +61,9 @@ pub async fn resume(context: &Context, args: &Args) -> anyhow::Result<()> {
             eprintln!("{STAYS_PAUSED}");
             return Ok(());
         }
+        let ignores_old_host = !args.yes && report.old_host_addr.is_some();
         client(context)
-            .resume_cluster(ResumeClusterRequest {})
+            .resume_cluster(ResumeClusterRequest { ignores_old_host })
             .await?;
         eprintln!("Waiting for unknown containers to stop...");
     }

@@ -113,6 +113,11 @@ pub enum ManagerRemedy {
     #[strum(to_string = "run `{command}` there")]
     RepairEngine { command: String },
     #[strum(
+        to_string = "correct `advertise-addr` in its swarmd.toml or, on a sole manager, run `docker \
+                     swarm init --force-new-cluster --advertise-addr ADDRESS`"
+    )]
+    ChangeAddress,
+    #[strum(
         to_string = "keep restricted users from its Docker socket, and give them a \
                      `listen-docker-api` socket with a role; then remove the plugins"
     )]

@@ -190,6 +190,10 @@ pub enum Remedy {
         addr: String,
     },
     KeepCopy,
+    /// Stop the host at `addr`, which a restore has replaced.
+    StopOldHost {
+        addr: String,
+    },
     /// End the pause after a restore.
     Resume,
     RemovePlaceholders,
@@ -417,6 +421,9 @@ impl Remedy {
                 "save what you need of their logs and anonymous volumes, then run `swarmctl \
                  cluster remove-placeholders`",
             ),
+            Remedy::StopOldHost { addr } => {
+                format!("turn off the host at {addr}, and keep its disk, which may have newer data")
+            }
             Remedy::KeepCopy => String::from(
                 "to go on with its volumes instead, shut both hosts down, and after a minute \
                  start only that one",

@@ -56,6 +56,7 @@ pub(crate) fn obstacles(view: &ReadTx) -> Result<Vec<String>, StoreError> {
         let subject = format!("node {}", node_display_name(&node));
         found.extend(new_labels(&subject, node.spec().annotations()));
     }
+    found.extend(super::host::downgrade_obstacles(view)?);
     for cluster in view.find::<Cluster>(By::All)? {
         found.extend(new_labels("the cluster", cluster.spec().annotations()));
     }

@@ -14,6 +14,7 @@
 
 pub(crate) mod data;
 pub(crate) mod downgrade;
+pub(crate) mod host;
 pub(crate) mod report;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -35,6 +35,14 @@ impl RestoreReport {
         report.is_preliminary =
             report.phase() == RestorePhase::Comparing && !states.iter().any(|it| it.is_awaited());
         for state in states {
+            if let Some(former_name) = &state.former_name
+                && let Some(node) = view.get::<Node>(&state.node_id)?
+            {
+                report.new_host = Some(restore_report::NewHost {
+                    name: node_display_name(&node),
+                    former_name: former_name.clone(),
+                });
+            }
             if report.phase().is_paused() {
                 report.unknown_hosts.extend(state.unknown_host.clone());
             }

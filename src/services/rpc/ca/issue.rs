@@ -20,6 +20,7 @@ use crate::api::types::{
 use crate::identity::Caller;
 use crate::identity::enroll::token::same_token;
 use crate::identity::pki::cert::{Digest, sha256};
+use crate::services::model::restore::host;
 use crate::services::server::quota::Holder;
 use crate::storage::{Source as _, Tx};
 
@@ -179,8 +180,8 @@ impl From<AdmissionError> for Status {
     }
 }
 
-/// Creates a node. `paired_worker_id` is the worker to pair the node with, if the caller used a
-/// pairing token.
+/// Creates a node, unless the token is that of a restored [`host`]. `paired_worker_id` is the worker
+/// to pair the node with, if the caller used a pairing token.
 fn admit_in_tx(
     tx: &mut Tx,
     cluster_id: &str,
@@ -189,6 +190,18 @@ fn admit_in_tx(
     address: Option<std::net::IpAddr>,
     now_unix_s: i64,
 ) -> Result<Admission, AdmissionError> {
+    if let Some(stored) = host::redeem(tx, &request.token)? {
+        CaHistory::record_replaced_certificate(tx, &stored)?;
+        let mut node = Node::clone(&stored);
+        request_certificate(&mut node, request.csr, State::Pending);
+        tx.update(node)?;
+        return Ok(Admission {
+            node_id: stored.id.clone(),
+            scoped_token_id: None,
+            time_unix_s: now_unix_s,
+            is_repeat: false,
+        });
+    }
     let cluster = tx
         .get::<Cluster>(cluster_id)?
         .ok_or(AdmissionError::NoCluster)?;

@@ -59,6 +59,7 @@ use crate::identity::auth::actor;
 use crate::runtime::blocking;
 use crate::services::controllers::allocator::Allocator;
 use crate::services::model::history::record;
+use crate::services::model::restore::host::OldHosts;
 use crate::services::plugins::Plugins;
 use crate::storage::{By, ProposeError, ReadTx, Source, Store, StoreObject, Tx};
 
@@ -131,6 +132,7 @@ pub struct ControlService {
     paged_list_permits: Arc<Semaphore>,
     allocator: Allocator,
     plugins: Plugins,
+    old_hosts: Arc<OldHosts>,
     ports: service::ports::PortIndex,
     stacks: access::SharedIndex,
     /// The client of the request being served; see [`ControlService::acting_for`].
@@ -149,6 +151,7 @@ impl ControlService {
         ControlService {
             allocator: Allocator::default(),
             plugins: Plugins::default(),
+            old_hosts: Arc::default(),
             scan_permits: Arc::new(Semaphore::new(options.scans_max)),
             paged_list_permits: Arc::new(Semaphore::new(list::PAGED_LISTS_MAX)),
             ports: service::ports::PortIndex::new(store.clone()),
@@ -171,6 +174,11 @@ impl ControlService {
     /// Sets the plugins among which the driver of a new secret must be.
     pub(crate) fn with_plugins(self, plugins: Plugins) -> ControlService {
         ControlService { plugins, ..self }
+    }
+
+    /// Sets the source that tells whether a host that a restore has replaced still runs.
+    pub(crate) fn with_old_hosts(self, old_hosts: Arc<OldHosts>) -> ControlService {
+        ControlService { old_hosts, ..self }
     }
 
     /// Returns the gRPC services. Requests have tonic's 4 MiB limit; responses have none.

@@ -14,7 +14,9 @@ impl Restore for ControlService {
         &self,
         _request: Request<GetRestoreReportRequest>,
     ) -> Result<Response<RestoreReport>, Status> {
-        Ok(self.list(|view| Ok(RestoreReport::read(view)?)).await?)
+        let mut report = self.list(|view| Ok(RestoreReport::read(view)?)).await?;
+        report.get_mut().old_host_addr = self.old_hosts.running_at();
+        Ok(report)
     }
 
     async fn resume_cluster(
@@ -22,8 +24,16 @@ impl Restore for ControlService {
         request: Request<ResumeClusterRequest>,
     ) -> Result<Response<ResumeClusterResponse>, Status> {
         let control = self.acting_for(&request)?;
-        let resume = control.update(|tx| {
+        let old_host_addr = self.old_hosts.running_at();
+        let ignores_old_host = request.get_ref().ignores_old_host;
+        let resume = control.update(move |tx| {
             if restore::phase(&*tx)?.is_paused() {
+                if !ignores_old_host && let Some(addr) = old_host_addr {
+                    return Err(ControlError::precondition(format!(
+                        "cannot resume: the old host still runs at {addr}, so its services would \
+                         run twice; turn it off, wait a minute, and run `swarmctl cluster resume`"
+                    )));
+                }
                 restore::set_phase(tx, RestorePhase::Stopping)?;
             }
             Ok(())

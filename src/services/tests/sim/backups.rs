@@ -56,7 +56,7 @@ pub(super) async fn run_command(sim: &mut Simulation, verb: &str) -> ScriptResul
         "resume" => {
             tell_oracle(sim, |it| it.has_consent = true);
             control
-                .resume_cluster(request(ResumeClusterRequest {}))
+                .resume_cluster(request(ResumeClusterRequest::default()))
                 .await?;
         }
         "remove-placeholders" => {

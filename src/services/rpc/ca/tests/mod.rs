@@ -4,6 +4,7 @@ mod external;
 mod joining;
 mod pairing;
 mod removed;
+mod restored_host;
 mod rotation;
 mod signer;
 mod tokens;

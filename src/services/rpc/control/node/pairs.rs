@@ -3,15 +3,18 @@
 
 use std::sync::Arc;
 
-use crate::api::admin::PairEngineRequest;
+use crate::api::admin::{PairEngineRequest, ReplaceEngineRequest};
 use crate::api::naming::is_docker_engine;
 use crate::api::pair::{self, hidden_swarmd_id, is_worker};
 use crate::api::types::node_status::State;
 use crate::api::types::{Node, NodeRole};
+use crate::identity::{Caller, JoinToken};
 use crate::raft::MemberView;
 use crate::services::members;
+use crate::services::model::restore::host;
 use crate::services::rpc::control::error::{ControlError, ControlResult};
 use crate::services::rpc::control::fetch;
+use crate::services::rpc::control::lookup::{default_cluster, load_root_ca};
 use crate::storage::{ReadTx, Tx};
 
 /// Pairs a `swarmd` manager with an Engine and dissolves any other pair that either belongs to.
@@ -80,6 +83,42 @@ pub(super) fn create(
     tx.update(swarmd)?;
     tx.update(engine)?;
     Ok(())
+}
+
+/// Returns the token with which a new Engine takes over the node of the caller's Engine; see
+/// [`host`]. Only the leader's own host may ask, so not even a manager's join token leads to the ID
+/// of another node.
+pub(super) fn replace_engine(
+    tx: &mut Tx,
+    caller: &Caller,
+    request: &ReplaceEngineRequest,
+) -> ControlResult<String> {
+    let swarmd = fetch::<Node>(tx, &caller.node_id)?;
+    let refusal = || {
+        ControlError::precondition(format!(
+            "cannot replace the Engine of node {}: it is no pair that has just restored a backup",
+            swarmd.id
+        ))
+    };
+    let engine_id = pair::engine_id(&swarmd).ok_or_else(refusal)?;
+    if !caller.local || !host::is_replaceable(&*tx, engine_id)? {
+        return Err(refusal());
+    }
+    let cluster = default_cluster(tx)?;
+    let token = JoinToken::generate(load_root_ca(&cluster)?.digest(), cluster.fips);
+    let token = token.map_err(ControlError::internal)?;
+    let mut engine = fetch::<Node>(tx, engine_id)?;
+    host::replace(tx, &engine, token.as_str())?;
+
+    // In a backup that a migration has made, the Engine may still be a manager.
+    engine.set_role(NodeRole::Worker);
+    let spec = engine.spec.get_or_insert_default();
+    spec.set_desired_role(NodeRole::Worker);
+    // The first session replaces the Engine's list of managers, so it must not name the old host.
+    pair::set_addresses(&mut engine, None, Some(&request.local_addr));
+    engine.status.get_or_insert_default().addr = request.advertised_ip.clone();
+    tx.update(engine)?;
+    Ok(token.as_str().to_owned())
 }
 
 /// Marks the former node of an Engine as down. That node will never report again, so waiting for

@@ -226,6 +226,18 @@ impl Nodes for ControlService {
         Ok(Response::new(PairEngineResponse {}))
     }
 
+    async fn replace_engine(
+        &self,
+        request: Request<ReplaceEngineRequest>,
+    ) -> Result<Response<ReplaceEngineResponse>, Status> {
+        let caller = Caller::of(&request)?;
+        let request = request.into_inner();
+        let replace = move |tx: &mut Tx| super::pairs::replace_engine(tx, &caller, &request);
+        let token = self.update(replace).await?;
+        tracing::info!(target: "audit", "replacing the Engine of the restored host");
+        Ok(Response::new(ReplaceEngineResponse { token }))
+    }
+
     async fn withdraw_node(
         &self,
         request: Request<WithdrawNodeRequest>,
