@@ -75,5 +75,6 @@ test-dist: dist
 	install -D -m 644 -t $(HOST_DIST) dist/*_$$(dpkg --print-architecture).deb dist/$(TARBALL).tar.gz
 	@SWARM_DIST=$(HOST_DIST) scripts/parts scripts/compat/rpm scripts/compat/arm64 \
 		$(foreach suite,bookworm trixie,"SWARM_COMPAT_SUITE=$(suite) scripts/compat/systemd") \
-		$(if $(SWARM_PREVIOUS),"SWARM_PREVIOUS=$(SWARM_PREVIOUS) scripts/compat/month")
+		$(if $(SWARM_PREVIOUS),"SWARM_PREVIOUS=$(SWARM_PREVIOUS) scripts/compat/month" \
+			"SWARM_PREVIOUS=$(SWARM_PREVIOUS) scripts/compat/lost-server autolock_at_another_address")
 	@$(if $(SWARM_PREVIOUS),,echo "The upgrade was not tested, because SWARM_PREVIOUS names no package.")
