@@ -779,6 +779,10 @@ impl Checks<'_> {
             }];
             self.add(Kind::BackupUnprotected, Warning, name, message, fix);
         }
+        // The remedy for a stale backup would save a state that the operator has not accepted yet.
+        if backups.paused {
+            return;
+        }
         if backups.outdated {
             let message = format!(
                 "the last backup of manager {name} predates a rotation of the root CA or unlock key"

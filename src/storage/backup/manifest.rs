@@ -56,6 +56,18 @@ pub struct BackupHeader {
     pub credentials: String,
 }
 
+/// The host and the recovery epoch of a backup. A restored manager keeps its node ID, so only these
+/// tell its backups from those of the original, for example after a drill.
+///
+/// They are readable without the passphrase, and are not authenticated. They cannot be part of the
+/// [`BackupHeader`], because earlier releases could then not decrypt the backup.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin {
+    /// The name of the host that wrote the backup. Empty before release 0.6.
+    pub host: String,
+    pub epoch: u64,
+}
+
 /// A description of a backup's source member, objects and files.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
@@ -99,6 +111,9 @@ pub struct FileEntry {
 pub(crate) struct ManifestFile {
     #[serde(rename = "label")]
     pub header: BackupHeader,
+    /// `None` before release 0.6.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    origin: Option<Origin>,
     /// The encryption parameters; `None` unless the backup is sealed.
     #[serde(skip_serializing_if = "Option::is_none")]
     sealing: Option<CipherParams>,
@@ -113,6 +128,7 @@ pub(crate) struct ManifestFile {
 /// Encodes a `BACKUP` file. With a cipher, the manifest is sealed.
 pub(crate) fn encode(
     header: &BackupHeader,
+    origin: Option<&Origin>,
     manifest: &Manifest,
     cipher: Option<&Cipher>,
 ) -> Result<Vec<u8>, BackupError> {
@@ -126,6 +142,7 @@ pub(crate) fn encode(
     }
     let document = ManifestFile {
         header: header.clone(),
+        origin: origin.cloned(),
         sealing: cipher.map(Cipher::params).cloned(),
         manifest: cipher.is_none().then(|| manifest.clone()),
         sealed,
@@ -175,6 +192,17 @@ impl ManifestFile {
             other => other.map_err(BackupError::io("read", &path))?,
         };
         ManifestFile::parse(backup, &text)
+    }
+
+    /// Returns the origin, or `None` for a sealed backup from before release 0.6.
+    pub(crate) fn origin(&self) -> Option<Origin> {
+        if self.origin.is_some() {
+            return self.origin.clone();
+        }
+        Some(Origin {
+            host: String::new(),
+            epoch: self.manifest.as_ref()?.epoch,
+        })
     }
 
     fn parse(backup: &Path, text: &str) -> Result<ManifestFile, BackupError> {
@@ -306,7 +334,7 @@ mod tests {
     #[test]
     fn round_trips_and_detects_any_changed_byte() {
         let path = Path::new("b");
-        let text = encode(&header(), &manifest("state.json"), None).unwrap();
+        let text = encode(&header(), None, &manifest("state.json"), None).unwrap();
         let (decoded_header, decoded_manifest, cipher) =
             parse(&text).unwrap().open(path, None).unwrap();
         assert_eq!(
@@ -323,7 +351,7 @@ mod tests {
 
     #[test]
     fn newer_format_is_rejected_with_both_versions() {
-        let text = encode(&header(), &manifest("state.json"), None).unwrap();
+        let text = encode(&header(), None, &manifest("state.json"), None).unwrap();
         let text = String::from_utf8(text).unwrap();
         let text = text.replace("format 1\n", "format 2\n");
         let error = parse(text.as_bytes()).err().unwrap().to_string();
@@ -337,7 +365,7 @@ mod tests {
         let path = Path::new("b");
         let passphrase = Passphrase::new(b"correct horse").unwrap();
         let cipher = Cipher::create(&passphrase).unwrap();
-        let text = encode(&header(), &manifest("state.json"), Some(&cipher)).unwrap();
+        let text = encode(&header(), None, &manifest("state.json"), Some(&cipher)).unwrap();
         assert!(
             !String::from_utf8(text.clone())
                 .unwrap()
@@ -367,7 +395,7 @@ mod tests {
             "LOCK",
             "raft/db/./x",
         ] {
-            let text = encode(&header(), &manifest(path), None).unwrap();
+            let text = encode(&header(), None, &manifest(path), None).unwrap();
             let opened = parse(&text).unwrap().open(Path::new("b"), None);
             assert!(opened.is_err(), "{path}");
         }

@@ -38,7 +38,7 @@ pub mod write;
 pub(crate) use cipher::Passphrase;
 pub use error::BackupError;
 pub(crate) use files::require_reserve;
-pub use manifest::{BackupHeader, FileEntry, Manifest};
+pub use manifest::{BackupHeader, FileEntry, Manifest, Origin};
 pub(crate) use name::BackupName;
 pub use progress::{Observer, Progress, Step};
 pub use read::{Backup, list};

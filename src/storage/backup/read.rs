@@ -11,7 +11,7 @@ use zeroize::Zeroizing;
 use super::cipher::{CHUNK_BYTES, CHUNK_OVERHEAD_BYTES, ChunkPosition, Cipher, Passphrase};
 use super::error::BackupError;
 use super::files::read_chunk;
-use super::manifest::{BackupHeader, FileEntry, Manifest, ManifestFile};
+use super::manifest::{BackupHeader, FileEntry, Manifest, ManifestFile, Origin};
 use super::name::BackupName;
 use super::progress::{Observer, ProgressMeter, Step};
 use crate::storage::dir::files::if_exists;
@@ -26,6 +26,7 @@ const SMALL_FILE_BYTES_MAX: u64 = 1 << 20;
 pub struct Backup {
     pub path: PathBuf,
     pub header: BackupHeader,
+    pub origin: Option<Origin>,
     pub manifest: Manifest,
     pub(super) cipher: Option<Cipher>,
 }
@@ -39,10 +40,13 @@ impl Backup {
                 reason: "there is no such directory".to_owned(),
             });
         }
-        let (header, manifest, cipher) = ManifestFile::read(path)?.open(path, passphrase)?;
+        let file = ManifestFile::read(path)?;
+        let origin = file.origin();
+        let (header, manifest, cipher) = file.open(path, passphrase)?;
         Ok(Backup {
             path: path.to_owned(),
             header,
+            origin,
             manifest,
             cipher,
         })
@@ -150,6 +154,7 @@ pub enum BackupStatus {
     /// Finished. `manifest` is `None` if the backup is encrypted.
     Complete {
         header: Box<BackupHeader>,
+        origin: Option<Origin>,
         manifest: Option<Box<Manifest>>,
     },
     /// In progress or interrupted.
@@ -197,6 +202,7 @@ fn read_status(name: &BackupName, path: &Path) -> BackupStatus {
     }
     match ManifestFile::read(path) {
         Ok(manifest_file) => BackupStatus::Complete {
+            origin: manifest_file.origin(),
             manifest: manifest_file.manifest.map(Box::new),
             header: Box::new(manifest_file.header),
         },

@@ -11,6 +11,7 @@ use crate::api::admin::Epoch;
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::db::{Db, DbOptions, ROCKSDB_VERSION, active};
 use crate::storage::dir::files;
+use crate::storage::dir::safety::Marker;
 use crate::storage::dir::staging::Staging;
 use crate::storage::dir::state_dir::{self, StateDir};
 use crate::storage::log::{Identity, LogOptions, RaftLog};
@@ -34,7 +35,11 @@ pub fn restore(
     let staging = Staging::begin(target, STAGING)?;
     require_free(target, backup.header.bytes.saturating_add(OVERHEAD_BYTES))?;
     copy_files(backup, staging.path(), observe)?;
-    create_log(backup, &StateDir::open(staging.path())?, ring)?;
+    let dir = StateDir::open(staging.path())?;
+    create_log(backup, &dir, ring)?;
+    if backup.is_sealed() {
+        Marker::SealBackups.set(&dir, "")?;
+    }
     Ok(staging)
 }
 

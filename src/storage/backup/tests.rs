@@ -156,7 +156,10 @@ async fn backup_round_trips() {
 
         let listed = list(&directory).unwrap();
         assert_eq!(listed.len(), 1);
-        let BackupStatus::Complete { header, manifest } = &listed[0].status else {
+        let BackupStatus::Complete {
+            header, manifest, ..
+        } = &listed[0].status
+        else {
             panic!("{listed:?}")
         };
         assert_eq!(**header, completed.header);
@@ -169,8 +172,10 @@ async fn backup_round_trips() {
             .unwrap()
             .map(|entry| entry.unwrap().file_name().into_string().unwrap())
             .collect();
-        // Only `certificates`, `raft` and `state.json`: no staging directory is left.
-        assert_eq!(names.len(), 3, "{names:?}");
+        // Only `certificates`, `raft`, `state.json` and, after a sealed backup, `safety`. No staging
+        // directory is left.
+        let expected = if passphrase.is_some() { 4 } else { 3 };
+        assert_eq!(names.len(), expected, "{names:?}");
         assert_eq!(mode(&target.join("certificates/swarm-node.crt")), 0o644);
         let dir = StateDir::open(&target).unwrap();
         let stores = RaftStores::open(&dir, &ring(), &RaftStoreOptions::default()).unwrap();

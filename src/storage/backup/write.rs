@@ -8,7 +8,7 @@ use std::{fs, io};
 use super::cipher::{Cipher, Passphrase};
 use super::error::BackupError;
 use super::files::{Content, Writer, require_free, require_reserve};
-use super::manifest::{self, BackupHeader, Manifest};
+use super::manifest::{self, BackupHeader, Manifest, Origin};
 use super::name::BackupName;
 use super::progress::{Observer, ProgressMeter, Step};
 use super::read::Backup;
@@ -214,8 +214,13 @@ fn write_contents(
         bytes: manifest.files.iter().map(|file| file.bytes).sum(),
         credentials: source.credentials.clone(),
     };
+    let system = rustix::system::uname();
+    let origin = Origin {
+        host: system.nodename().to_string_lossy().into_owned(),
+        epoch: source.epoch,
+    };
     fail::fail_point!("backup::before_manifest");
-    let text = manifest::encode(&header, &manifest, cipher.as_ref())?;
+    let text = manifest::encode(&header, Some(&origin), &manifest, cipher.as_ref())?;
     let file = partial.join(BACKUP_FILE);
     files::replace(&file, &text, FILE_MODE).map_err(BackupError::io("write", &file))?;
     fail::fail_point!("backup::after_manifest");
@@ -226,6 +231,7 @@ fn write_contents(
     Ok(Backup {
         path: partial.clone(),
         header,
+        origin: Some(origin),
         manifest,
         cipher,
     })

@@ -19,6 +19,9 @@ pub enum Marker {
     BackupCommand,
     /// The directories that backups were written to, one per line.
     BackupDirectories,
+    /// The state comes from an encrypted backup, and no passphrase has been configured since. The
+    /// manager makes no unencrypted backup meanwhile.
+    SealBackups,
     /// The manager has met a successor of its epoch. The text is the record of its fence.
     Fence,
     /// The raft data is older than the nodes, and the cluster must be paused before it serves them.
@@ -52,12 +55,13 @@ impl Marker {
         state_dir::sync_dir(&dir.safety())
     }
 
-    fn path(self, dir: &StateDir) -> PathBuf {
+    pub(crate) fn path(self, dir: &StateDir) -> PathBuf {
         dir.safety().join(match self {
             Marker::ForceFlagUsed => "force-new-cluster",
             Marker::JoinPending => "join-pending",
             Marker::BackupCommand => "backup-command",
             Marker::BackupDirectories => "backup-directories",
+            Marker::SealBackups => "seal-backups",
             Marker::Fence => "fence",
             Marker::PausePending => "pause-pending",
         })

@@ -428,15 +428,91 @@ fn rotations_cause_a_backup_and_each_backup_runs_the_command() {
     node.flags.push(format!("--unlock-key={key}"));
     node.kill();
     node.start_and_wait_ready();
-    wait_for("doctor reports it", TIMEOUT, || {
-        let report = output_text(&node.ctl_output(&["doctor"]));
-        report.contains(failure).then_some(()).ok_or(report)
-    });
+    wait_for_finding(&node, failure);
     node.kill();
     std::fs::remove_file(&copies).unwrap();
     std::fs::create_dir(&copies).unwrap();
     node.start_and_wait_ready();
     wait_for_copies(1);
+}
+
+/// Waits until `directory` holds at least `count` complete backups, and returns them, oldest first.
+fn wait_for_backups(node: &Swarmd, directory: &Path, count: usize) -> Vec<serde_json::Value> {
+    wait_for("the backups", TIMEOUT, || {
+        let listing = node.ctl_json(&["backup", "ls", "--dir", path_text(directory)]);
+        let mut all = listing["backups"].as_array().cloned().unwrap_or_default();
+        all.retain(|info| info["state"] == "complete");
+        (all.len() >= count)
+            .then_some(all)
+            .ok_or(listing.to_string())
+    })
+}
+
+fn wait_for_finding(node: &Swarmd, text: &str) {
+    wait_for("doctor reports it", TIMEOUT, || {
+        let report = output_text(&node.ctl_output(&["doctor"]));
+        report.contains(text).then_some(()).ok_or(report)
+    });
+}
+
+#[test]
+fn restored_manager_backs_up_once_it_has_resumed_and_has_its_passphrase() {
+    let dir = tempfile::tempdir().unwrap();
+    let passphrase = dir.path().join("passphrase");
+    std::fs::write(&passphrase, "correct horse battery").unwrap();
+    let directory_flag = format!("--backup-dir={}", dir.path().display());
+    let passphrase_flag = format!("--backup-passphrase-file={}", passphrase.display());
+    let mut original = Swarmd::start(&[&directory_flag, &passphrase_flag, "--backup-interval=0s"]);
+    // This worker is lost, so the restored cluster does not resume by itself.
+    let token = original.token("worker");
+    Swarmd::start(&["--join-addr", &original.remote(), "--join-token", &token]).kill();
+    let backup = create_backup(&original, dir.path());
+    original.kill();
+    let path = backup["path"].as_str().unwrap();
+    let start_restored = |flags: &[&str]| {
+        let common = [
+            "--force-new-cluster",
+            "--backup-interval=1s",
+            &directory_flag,
+        ];
+        let mut node = Swarmd::prepare(&[&common[..], flags].concat());
+        restore(path, &node, &["--passphrase-file", path_text(&passphrase)]);
+        node.start_and_wait_ready();
+        node
+    };
+
+    let mut paused = start_restored(&[&passphrase_flag]);
+    assert_contains(
+        &paused.ctl(&["backup", "ls"]),
+        "none until the cluster resumes",
+    );
+    wait_for("three backups would have been due", TIMEOUT, || {
+        let uptime = paused.ctl_json(&["cluster", "status"])["uptimeSeconds"].as_u64();
+        (uptime > Some(3))
+            .then_some(())
+            .ok_or(format!("{uptime:?}"))
+    });
+    assert_eq!(wait_for_backups(&paused, dir.path(), 1).len(), 1);
+    paused.kill();
+
+    let mut node = start_restored(&[]);
+    let worker = node.ctl(&["node", "ls", "--quiet", "--filter", "role=worker"]);
+    node.ctl(&["node", "rm", "--force", worker.trim()]);
+    node.ctl(&["cluster", "resume", "--yes"]);
+    wait_for_finding(&node, "set backup-passphrase-file");
+    assert!(!node.ctl_output(&["backup", "create"]).status.success());
+    assert_eq!(wait_for_backups(&node, dir.path(), 1).len(), 1);
+
+    node.stop();
+    node.flags.push(passphrase_flag);
+    node.start_and_wait_ready();
+    let all = wait_for_backups(&node, dir.path(), 2);
+    assert_eq!(all[1]["sealed"], true);
+    assert_ne!(all[1]["epoch"], all[0]["epoch"]);
+    let table = node.ctl(&["backup", "ls"]);
+    for field in ["host", "epoch"] {
+        assert_contains(&table, all[0][field].as_str().expect(field));
+    }
 }
 
 #[test]

@@ -137,8 +137,8 @@ pub async fn create(
     Ok(())
 }
 
-const COLUMNS: [&str; 7] = [
-    "BACKUP", "CREATED", "STATE", "NODE", "INDEX", "SIZE", "SEALED",
+const COLUMNS: [&str; 9] = [
+    "BACKUP", "CREATED", "STATE", "HOST", "NODE", "EPOCH", "INDEX", "SIZE", "SEALED",
 ];
 
 /// Returns a table row. INDEX is the applied raft index; SEALED means encrypted with a passphrase.
@@ -150,7 +150,9 @@ fn row(info: &BackupInfo) -> Vec<String> {
             "" => info.state.clone(),
             reason => format!("{}: {reason}", info.state),
         },
+        info.host,
         info.node_id,
+        info.epoch,
         info.applied_index,
         format!("{:.1} MiB", info.bytes as f64 / (1 << 20) as f64),
         if info.sealed { "yes" } else { "no" },
@@ -208,6 +210,7 @@ pub fn schedule_text(schedule: &BackupSchedule) -> String {
     let next = match (schedule.interval_seconds, schedule.running) {
         (_, true) => ", one is being written".to_owned(),
         (0, false) => ", on demand only".to_owned(),
+        (_, false) if schedule.paused => ", none until the cluster resumes".to_owned(),
         (_, false) => {
             let now = time::now().seconds;
             let remaining = schedule.next_unix_seconds.saturating_sub(now);

@@ -32,7 +32,7 @@ use crate::services::controllers::keys::root_key::RootKeyService;
 use crate::services::server::health::Liveness;
 use crate::services::server::proxy::LeaderLookup;
 use crate::storage::backup::{
-    BackupError, BackupHeader, BackupStatus, ListedBackup, Manifest, Passphrase,
+    BackupError, BackupHeader, BackupStatus, ListedBackup, Manifest, Origin, Passphrase,
 };
 use crate::storage::dek_rotation::RotationProgress;
 use crate::storage::dir::files::disk_usage;
@@ -173,7 +173,12 @@ impl Admin for AdminService {
             let final_event = match result {
                 Ok(written) => {
                     let manifest = (!written.is_sealed()).then_some(&written.manifest);
-                    let info = complete_backup_info(&written.path, &written.header, manifest);
+                    let info = complete_backup_info(
+                        &written.path,
+                        &written.header,
+                        written.origin.as_ref(),
+                        manifest,
+                    );
                     Ok(CreateBackupResponse {
                         event: Some(Event::Finished(info)),
                     })
@@ -212,10 +217,12 @@ fn requested_directory(text: String) -> Option<PathBuf> {
 
 impl From<BackupFailure> for Status {
     fn from(error: BackupFailure) -> Status {
-        use BackupFailure::{Backup, Busy, InStateDir, NoDirectory, NoState, Relative};
+        use BackupFailure::{
+            Backup, Busy, InStateDir, NoDirectory, NoState, PassphraseMissing, Relative,
+        };
         let code = match &error {
             Relative(_) | InStateDir(_) => Code::InvalidArgument,
-            Busy | NoDirectory | NoState => Code::FailedPrecondition,
+            Busy | NoDirectory | NoState | PassphraseMissing(_) => Code::FailedPrecondition,
             Backup(BackupError::Cancelled) => Code::Cancelled,
             Backup(error) if error.is_disk_full() => Code::ResourceExhausted,
             _ => Code::Internal,
@@ -228,6 +235,7 @@ impl From<BackupFailure> for Status {
 fn complete_backup_info(
     path: &Path,
     header: &BackupHeader,
+    origin: Option<&Origin>,
     manifest: Option<&Manifest>,
 ) -> BackupInfo {
     BackupInfo {
@@ -237,6 +245,10 @@ fn complete_backup_info(
         node_id: header.node_id.clone(),
         created_unix_seconds: header.created_unix_s,
         cluster_id: header.cluster_id.clone(),
+        host: origin.map(|origin| origin.host.clone()).unwrap_or_default(),
+        epoch: origin
+            .map(|origin| format!("{:x}", origin.epoch))
+            .unwrap_or_default(),
         applied_index: header.applied,
         bytes: header.bytes,
         sealed: manifest.is_none(),
@@ -251,8 +263,17 @@ fn complete_backup_info(
 /// Converts a backup directory entry to its API form. Also used for offline listing.
 pub fn to_backup_info(listed: &ListedBackup) -> BackupInfo {
     let (state, reason) = match &listed.status {
-        BackupStatus::Complete { header, manifest } => {
-            return complete_backup_info(&listed.path, header, manifest.as_deref());
+        BackupStatus::Complete {
+            header,
+            origin,
+            manifest,
+        } => {
+            return complete_backup_info(
+                &listed.path,
+                header,
+                origin.as_ref(),
+                manifest.as_deref(),
+            );
         }
         BackupStatus::Partial => ("partial", String::new()),
         BackupStatus::Unusable(reason) => ("unusable", reason.clone()),
@@ -286,6 +307,7 @@ fn backup_schedule(backups: &Backups) -> BackupSchedule {
         next_unix_seconds: state.next_unix_s.unwrap_or_default(),
         unprotected: state.unprotected,
         stays_on_host: state.stays_on_host,
+        paused: backups.is_paused(),
         outdated: backups.is_outdated(),
         unsaved_since_unix_seconds: backups.unsaved_since().unwrap_or_default(),
     }

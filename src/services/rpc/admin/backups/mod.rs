@@ -31,6 +31,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
 
+use crate::api::admin::RestorePhase;
 use crate::api::types::Service;
 use crate::identity::pki::cert::sha256;
 use crate::identity::{SecurityConfig, UnlockKey};
@@ -38,6 +39,7 @@ use crate::raft::Handle;
 use crate::runtime::{TaskSet, blocking, sleep_aligned};
 use crate::services::model::cluster::default_cluster;
 use crate::services::model::history::{Row, each_change_from};
+use crate::services::model::restore;
 use crate::storage::backup::throttle::{self, IoThrottle};
 use crate::storage::backup::{
     self, Backup, BackupError, BackupStatus, ListedBackup, Passphrase, Plan, Progress, SourceInfo,
@@ -45,6 +47,7 @@ use crate::storage::backup::{
 };
 use crate::storage::db::DbError;
 use crate::storage::dir::files;
+use crate::storage::dir::remedy::shell_word;
 use crate::storage::dir::safety::Marker;
 use crate::storage::dir::state_dir::{StateDir, StateDirError, create_dir, require_free};
 use crate::storage::{Interest, ReadTx, RecordTable, Store, StoreError, Table};
@@ -100,6 +103,12 @@ pub enum BackupFailure {
     InStateDir(PathBuf),
     #[error("cannot use the passphrase in {path}: {reason}", path = path.display())]
     Passphrase { path: PathBuf, reason: String },
+    /// Holds the path of [`Marker::SealBackups`], quoted for a shell.
+    #[error(
+        "this manager was restored from an encrypted backup, and has no passphrase for new ones; \
+         set backup-passphrase-file and reload swarmd, or allow unencrypted backups with `rm {0}`"
+    )]
+    PassphraseMissing(String),
     #[error("this manager has no state yet; try again after it has joined")]
     NoState,
     /// The state of a stopped node is unreadable.
@@ -194,6 +203,13 @@ impl Backups {
         saved.is_some_and(|saved| !saved.is_empty() && !saved.starts_with(&self.credentials()))
     }
 
+    /// Returns whether the schedule waits for the end of a restore. The operator may have restored
+    /// the wrong backup, and a backup of that state would then pass for the newest.
+    pub(crate) fn is_paused(&self) -> bool {
+        let phase = self.parts.store.view(restore::phase);
+        phase.is_ok_and(|phase| phase != RestorePhase::Running)
+    }
+
     /// Returns the Unix time of the oldest change that the latest backup lacks. Changes are followed
     /// only if backups are scheduled.
     pub(crate) fn unsaved_since(&self) -> Option<i64> {
@@ -242,12 +258,7 @@ impl Backups {
                 }
             };
             backups.state.lock().running = true;
-            let passphrase = match (&backups.parts.options.passphrase_file, passphrase) {
-                (Some(path), None) => read_passphrase(path).map(Some),
-                (_, requested) => Ok(requested),
-            };
-            let result = passphrase
-                .and_then(|passphrase| backups.write(&directory, passphrase, &mut observe));
+            let result = backups.write(&directory, passphrase, &mut observe);
             if let Err(BackupFailure::Backup(BackupError::Db(DbError::CorruptTable { .. }))) =
                 result
             {
@@ -321,7 +332,8 @@ impl Backups {
         let Some(interval) = parts.options.interval else {
             return;
         };
-        while !self.has_joined() {
+        // A restore begins before the manager starts, so the cluster cannot pause later.
+        while !self.has_joined() || self.is_paused() {
             sleep(POLL_INTERVAL).await;
         }
         futures::future::join(self.watch_history(), self.repeat(directory, interval)).await;
@@ -562,6 +574,27 @@ impl Backups {
         }
     }
 
+    /// Returns the passphrase of a backup: the `requested` one, or else the configured one. Blocks.
+    fn passphrase(
+        &self,
+        requested: Option<Passphrase>,
+    ) -> Result<Option<Passphrase>, BackupFailure> {
+        if requested.is_some() {
+            return Ok(requested);
+        }
+        let dir = &self.parts.state_dir;
+        if let Some(path) = &self.options().passphrase_file {
+            // The settings are back, so from now on they alone decide.
+            Marker::SealBackups.clear(dir).map_err(BackupError::from)?;
+            return read_passphrase(path).map(Some);
+        }
+        if Marker::SealBackups.is_set(dir).map_err(BackupError::from)? {
+            let marker = shell_word(&Marker::SealBackups.path(dir).to_string_lossy());
+            return Err(BackupFailure::PassphraseMissing(marker));
+        }
+        Ok(None)
+    }
+
     /// Writes and verifies a backup. Blocks.
     fn write(
         &self,
@@ -572,6 +605,7 @@ impl Backups {
         if self.parts.store.len(Table::Cluster) == 0 {
             return Err(BackupFailure::NoState);
         }
+        let passphrase = self.passphrase(passphrase)?;
         let written = self.write_via_staging(&self.staging(), directory, passphrase, observe);
         self.remove_staging();
         Ok(written?)

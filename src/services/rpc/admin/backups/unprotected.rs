@@ -49,6 +49,7 @@ pub(super) fn find(dir: &StateDir, configured: Option<PathBuf>, cluster_id: &str
         BackupStatus::Complete {
             header,
             manifest: Some(manifest),
+            ..
         } => header.cluster_id == cluster_id && !manifest.locked,
         _ => false,
     });
