@@ -58,13 +58,14 @@ pub(crate) fn remove_partials(
 ///
 /// The backup `newest` must have been verified. It is always kept, even if a clock change makes it
 /// look older. Corrupt backups are neither counted nor removed, so that an operator can examine
-/// them.
+/// them. The backups `in_use` are left for a later call.
 pub fn prune(
     directory: &Path,
     node_id: &str,
     keep: usize,
     interval: Duration,
     newest: &Path,
+    in_use: &[PathBuf],
 ) -> Result<Vec<PathBuf>, BackupError> {
     let mark = newest.join(SCHEDULED_FILE);
     File::create(&mark).map_err(BackupError::io("create", &mark))?;
@@ -84,6 +85,7 @@ pub fn prune(
         let is_recent = current.saturating_sub(interval_of(backup)) < keep as u64;
         !(is_first && is_recent)
     });
+    others.retain(|backup| !in_use.contains(&backup.path));
     // Rename first, so that a crash cannot leave a half-deleted backup that looks complete.
     let mut renamed = Vec::new();
     for backup in &others {

@@ -474,7 +474,7 @@ async fn prune_keeps_the_backups_of_an_operator() {
     let temp = tempfile::tempdir().unwrap();
     let all = backups_at(temp.path(), &["01T03", "02T03", "03T03"]).await;
     fs::remove_file(all[0].join(super::retention::SCHEDULED_FILE)).unwrap();
-    let pruned = prune(temp.path(), NODE, 1, DAY, &all[2]).unwrap();
+    let pruned = prune(temp.path(), NODE, 1, DAY, &all[2], &[]).unwrap();
     assert_eq!(pruned, all[1..2]);
 }
 
@@ -483,7 +483,7 @@ async fn burst_of_backups_does_not_displace_those_of_earlier_days() {
     let temp = tempfile::tempdir().unwrap();
     let times = ["01T03", "02T03", "03T03", "03T09", "03T10", "03T11"];
     let all = backups_at(temp.path(), &times).await;
-    let pruned = prune(temp.path(), NODE, 2, DAY, &all[5]).unwrap();
+    let pruned = prune(temp.path(), NODE, 2, DAY, &all[5], &[]).unwrap();
     assert_eq!(pruned, [all[0].clone(), all[3].clone()]);
 }
 
@@ -500,17 +500,17 @@ async fn prune_removes_oldest_complete_backups_of_the_node() {
     // A corrupt backup is neither counted nor removed.
     fs::write(completed[1].join(BACKUP_FILE), "nonsense").unwrap();
     // Keep two of the three intact backups.
-    let pruned = prune(temp.path(), NODE, 2, DAY, &completed[3]).unwrap();
+    let pruned = prune(temp.path(), NODE, 2, DAY, &completed[3], &[]).unwrap();
     assert_eq!(pruned, completed[..1]);
     let exists: Vec<bool> = completed.iter().map(|path| path.exists()).collect();
     assert_eq!(exists, [false, true, true, true]);
     assert!(foreign.exists() && other.exists());
     assert_eq!(
-        prune(temp.path(), NODE, 2, DAY, &completed[3]).unwrap(),
+        prune(temp.path(), NODE, 2, DAY, &completed[3], &[]).unwrap(),
         Vec::<PathBuf>::new()
     );
     // The backup passed as the newest is kept even if its name is older, as after a clock change.
-    prune(temp.path(), NODE, 0, DAY, &completed[2]).unwrap();
+    prune(temp.path(), NODE, 0, DAY, &completed[2], &[]).unwrap();
     assert!(completed[2].exists() && !completed[3].exists());
 }
 

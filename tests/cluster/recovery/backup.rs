@@ -516,6 +516,46 @@ fn restored_manager_backs_up_once_it_has_resumed_and_has_its_passphrase() {
 }
 
 #[test]
+fn failed_command_is_repeated_without_a_new_backup() {
+    let dir = tempfile::tempdir().unwrap();
+    let copies = dir.path().join("copies");
+    let node = Swarmd::start(&[
+        &format!("--backup-dir={}", dir.path().display()),
+        &format!("--backup-command=cp -rt {} $BACKUP", copies.display()),
+        "--backup-interval=0s",
+    ]);
+    assert!(!node.ctl_output(&["backup", "create"]).status.success());
+    wait_for_finding(&node, "--backup-command failed");
+    std::fs::create_dir(&copies).unwrap();
+    wait_for_backups(&node, &copies, 1);
+    wait_for("the finding ends", TIMEOUT, || {
+        crate::harness::stdout(node.ctl_output(&["doctor"]))
+    });
+}
+
+#[test]
+fn hanging_command_keeps_its_backup_and_delays_no_other() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = Swarmd::start(&[
+        &format!("--backup-dir={}", dir.path().display()),
+        "--backup-command=sleep 300",
+        "--backup-interval=1s",
+        "--backup-keep=1",
+    ]);
+    let first = wait_for_backups(&node, dir.path(), 1).remove(0);
+    let mut seen = BTreeSet::new();
+    wait_for("backups are made and pruned", TIMEOUT, || {
+        let all = wait_for_backups(&node, dir.path(), 1);
+        assert_eq!(all[0], first);
+        seen.extend(all.iter().map(|info| info["path"].to_string()));
+        (seen.len() > all.len())
+            .then_some(())
+            .ok_or(format!("{seen:?}"))
+    });
+    node.stop();
+}
+
+#[test]
 fn newest_backup_follows_the_nodes_and_the_homes_of_data() {
     let mut node = Swarmd::prepare(&[]);
     let backups = node.dir.path().join("backups");

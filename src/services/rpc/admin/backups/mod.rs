@@ -11,8 +11,7 @@
 //! change by a client does so after a short delay; see `unsaved`.
 //!
 //! A failure does not affect the manager. It is shown in the status, and a failed scheduled backup
-//! is also logged and retried. A `--backup-command` that has not succeeded runs again at the next
-//! start.
+//! is also logged and retried. So is a failed `--backup-command`; see `command`.
 
 mod command;
 mod layout;
@@ -51,6 +50,7 @@ use crate::storage::dir::remedy::shell_word;
 use crate::storage::dir::safety::Marker;
 use crate::storage::dir::state_dir::{StateDir, StateDirError, create_dir, require_free};
 use crate::storage::{Interest, ReadTx, RecordTable, Store, StoreError, Table};
+use command::{CommandError, CommandRunner, Ticket};
 
 pub use stopped::{OfflineBackupOptions, back_up_stopped};
 
@@ -116,8 +116,8 @@ pub enum BackupFailure {
     Unusable(String),
     #[error("cannot start a thread for the backup: {0}")]
     Thread(std::io::Error),
-    #[error("{path} was written, but --backup-command failed: {reason}")]
-    Command { path: PathBuf, reason: String },
+    #[error(transparent)]
+    Command(#[from] CommandError),
     #[error(transparent)]
     Backup(#[from] BackupError),
 }
@@ -128,7 +128,7 @@ pub(crate) struct BackupState {
     pub running: bool,
     /// The latest complete backup in the default directory.
     pub newest: Option<backup::BackupHeader>,
-    /// Error and Unix time of the last attempt, if it failed.
+    /// Error and Unix time of the last attempt, or else of the last command, if that failed.
     pub error: Option<(String, i64)>,
     /// Unix time of the next scheduled backup.
     pub next_unix_s: Option<i64>,
@@ -138,6 +138,14 @@ pub(crate) struct BackupState {
     pub stays_on_host: bool,
     /// The Unix time at which the layout was found to differ from that of `newest`.
     layout_changed_unix_s: Option<i64>,
+}
+
+/// The reason for a backup.
+#[derive(Clone, Copy)]
+enum Occasion {
+    Request,
+    /// The schedule with this interval. Older scheduled backups are pruned afterwards.
+    Schedule(Duration),
 }
 
 /// The dependencies of [`Backups`].
@@ -162,6 +170,7 @@ pub(crate) struct Backups {
     /// Held while a backup is written.
     backup_lock: Arc<tokio::sync::Mutex<()>>,
     state: Mutex<BackupState>,
+    command: Option<CommandRunner>,
     unsaved: Mutex<unsaved::Unsaved>,
     /// Notified after a backup was written or removed.
     changed: tokio::sync::Notify,
@@ -172,7 +181,9 @@ impl Backups {
     /// Creates the service and starts the scheduled backups, if they are configured.
     /// Shutting down `tasks` cancels any backup, and waits until it has released the store.
     pub(crate) fn start(parts: BackupParts, tasks: &mut TaskSet) -> Arc<Backups> {
+        let script = parts.options.command.clone();
         let backups = Arc::new(Backups {
+            command: script.map(|script| CommandRunner::new(script, &parts.state_dir)),
             parts,
             backup_lock: Arc::default(),
             state: Mutex::default(),
@@ -182,7 +193,11 @@ impl Backups {
         });
         let service = backups.clone();
         tasks.spawn("backups", |stop| async move {
-            let run = futures::future::join(service.run_schedule(), service.watch_unprotected());
+            let run = futures::future::join3(
+                service.run_schedule(),
+                service.run_commands(),
+                service.watch_unprotected(),
+            );
             stop.run_until_cancelled(run).await;
             drop(service.backup_lock.lock().await);
         });
@@ -194,7 +209,11 @@ impl Backups {
     }
 
     pub(crate) fn state(&self) -> BackupState {
-        self.state.lock().clone()
+        let mut state = self.state.lock().clone();
+        if state.error.is_none() {
+            state.error = self.command.as_ref().and_then(CommandRunner::error);
+        }
+        state
     }
 
     /// Returns whether the root CA or the unlock key has changed since the latest backup.
@@ -230,14 +249,32 @@ impl Backups {
         }
     }
 
-    /// Writes and verifies a backup, reporting progress to `observe`. `requested` overrides the
-    /// configured directory. Dropping the future cancels the backup.
+    /// Makes a backup for a client, and waits for its command. `requested` overrides the configured
+    /// directory. Dropping the future cancels the backup, but not the command.
     pub(crate) async fn create(
         self: &Arc<Self>,
         requested: Option<PathBuf>,
         passphrase: Option<Passphrase>,
-        mut observe: impl FnMut(Progress) + Send + 'static,
+        observe: impl FnMut(Progress) + Send + 'static,
     ) -> Result<Backup, BackupFailure> {
+        let (written, ticket) = self
+            .back_up(Occasion::Request, requested, passphrase, observe)
+            .await?;
+        if let Some(ticket) = ticket {
+            let result = self.stop.run_until_cancelled(ticket.wait()).await;
+            result.ok_or(BackupError::Cancelled)??;
+        }
+        Ok(written)
+    }
+
+    /// Writes and verifies a backup, reporting progress to `observe`, and queues its command.
+    async fn back_up(
+        self: &Arc<Self>,
+        occasion: Occasion,
+        requested: Option<PathBuf>,
+        passphrase: Option<Passphrase>,
+        mut observe: impl FnMut(Progress) + Send + 'static,
+    ) -> Result<(Backup, Option<Ticket>), BackupFailure> {
         let directory = self.directory(requested)?;
         require_outside(&self.parts.state_dir, &directory)?;
         let backup_lock = timeout(BUSY_TIMEOUT, self.backup_lock.clone().lock_owned()).await;
@@ -265,44 +302,36 @@ impl Backups {
                 // The checkpoint shares its files with the live database, which must report this too.
                 let _ = backups.parts.store.db().verify_tables();
             }
-            if result.is_ok() {
-                unprotected::remember(&backups.parts.state_dir, &directory);
-            }
             backups.record_result(&directory, &result);
+            let result = result.map(|written| {
+                let ticket = backups.follow_up(occasion, &directory, &written.path);
+                (written, ticket)
+            });
             (result, backup_lock)
         });
         let written = result.map_err(BackupFailure::Thread)?.await;
-        let (written, backup_lock) = written.map_err(|_| BackupError::Cancelled)?;
-        let (written, backups) = (written?, self.clone());
-        // The command continues if the client disconnects. The lock keeps two from overlapping.
-        let finished = tokio::spawn(async move {
-            backups.changed.notify_one();
-            let result = backups.run_command(&written.path).await;
-            drop(backup_lock);
-            result.map(|()| written)
-        });
-        finished.await.map_err(|_| BackupError::Cancelled)?
+        let (written, _backup_lock) = written.map_err(|_| BackupError::Cancelled)?;
+        written
     }
 
-    /// Runs the configured command, if any, for the backup at `path`.
-    async fn run_command(self: &Arc<Self>, path: &Path) -> Result<(), BackupFailure> {
-        let Some(script) = &self.options().command else {
-            return Ok(());
-        };
-        let (backups, text) = (self.clone(), path.to_string_lossy().into_owned());
-        // On a full disk, copying the backup matters more than the marker.
-        let _ = blocking(move || Marker::BackupCommand.set(&backups.parts.state_dir, &text)).await;
-        let run = self.stop.run_until_cancelled(command::run(script, path));
-        if let Err(error) = run.await.ok_or(BackupError::Cancelled)? {
-            tracing::error!(%error, "backup command failed");
-            let (path, reason) = (path.to_owned(), error.to_string());
-            let failure = BackupFailure::Command { path, reason };
-            self.state.lock().error = Some((failure.to_string(), unix_now()));
-            return Err(failure);
+    /// Does the work that follows a new backup at `path`. The command comes last, because it may
+    /// move the backup. Blocks.
+    fn follow_up(&self, occasion: Occasion, directory: &Path, path: &Path) -> Option<Ticket> {
+        if let Some(command) = &self.command {
+            command.remember(path);
         }
-        let backups = self.clone();
-        let _ = blocking(move || Marker::BackupCommand.clear(&backups.parts.state_dir)).await;
-        Ok(())
+        unprotected::remember(&self.parts.state_dir, directory);
+        if let Occasion::Schedule(interval) = occasion {
+            self.prune(directory, interval, path);
+        }
+        self.changed.notify_one();
+        self.command.as_ref().map(|command| command.submit(path))
+    }
+
+    async fn run_commands(&self) {
+        if let Some(command) = &self.command {
+            command.run().await;
+        }
     }
 
     async fn run_schedule(self: &Arc<Self>) {
@@ -310,25 +339,21 @@ impl Backups {
         // An interrupted backup may have left its checkpoint behind, or its command undone.
         let guard = self.backup_lock.clone().lock_owned().await;
         let backups = self.clone();
-        let (unfinished, guard) = blocking(move || {
+        let tidy = move || {
             backups.remove_staging();
-            let marker = Marker::BackupCommand.read(&backups.parts.state_dir);
-            (marker.ok().flatten(), guard)
-        })
-        .await;
+            if let Some(command) = &backups.command {
+                command.submit_remembered();
+            }
+            guard
+        };
+        drop(blocking(tidy).await);
         let Some(directory) = parts.options.directory.clone() else {
             return;
         };
-        let guard = unfinished.is_some().then_some(guard);
         self.load_newest(directory.clone()).await;
         let path = directory.clone();
         let is_remote = blocking(move || is_on_network(&path)).await;
         self.state.lock().stays_on_host = !is_remote && parts.options.command.is_none();
-        if let Some(path) = unfinished {
-            // A failure is recorded in the status.
-            let _ = self.run_command(Path::new(&path)).await;
-        }
-        drop(guard);
         let Some(interval) = parts.options.interval else {
             return;
         };
@@ -373,13 +398,9 @@ impl Backups {
                 () = self.wait_for_change(&mut layout_budget), if failures == 0 => {}
                 () = self.wait_for_deploy(&mut deploy_budget, &directory), if failures == 0 => {}
             }
-            match self.create(None, None, |_| {}).await {
-                // If only the command failed, more backups would only fill the disk.
-                Ok(Backup { path, .. }) | Err(BackupFailure::Command { path, .. }) => {
-                    failures = 0;
-                    self.prune(directory.clone(), interval, path).await;
-                    self.changed.notify_one();
-                }
+            let occasion = Occasion::Schedule(interval);
+            match self.back_up(occasion, None, None, |_| {}).await {
+                Ok(_) => failures = 0,
                 // Check again shortly: the backup in progress may make this one unnecessary.
                 Err(BackupFailure::Busy) => sleep(POLL_INTERVAL).await,
                 Err(_) if self.stop.is_cancelled() => return,
@@ -516,11 +537,12 @@ impl Backups {
         }
     }
 
-    /// Applies the retention limit after a successful backup.
-    async fn prune(&self, directory: PathBuf, interval: Duration, newest: PathBuf) {
-        let parts = &self.parts;
-        let (node_id, keep) = (parts.node_id.clone(), parts.options.keep);
-        match blocking(move || backup::prune(&directory, &node_id, keep, interval, &newest)).await {
+    /// Applies the retention limit after a successful backup. Blocks.
+    fn prune(&self, directory: &Path, interval: Duration, newest: &Path) {
+        let node_id = &self.parts.node_id;
+        let keep = self.options().keep;
+        let in_use = Vec::from_iter(self.command.iter().flat_map(CommandRunner::backups_in_use));
+        match backup::prune(directory, node_id, keep, interval, newest, &in_use) {
             Ok(pruned) => {
                 for path in pruned {
                     tracing::info!(path = %path.display(), "removed old backup");
