@@ -7,15 +7,13 @@ use similar::TextDiff;
 use tempfile::TempDir;
 
 use super::output::{message_json, object_json, sanitize, table};
-use super::passphrase::PassphraseArgs;
-use super::progress::ByteProgress;
+use super::passphrase::{PassphraseArgs, unseal};
 use super::unlock::UnlockArgs;
 use crate::api::admin::*;
 use crate::api::time;
 use crate::identity::NodeKey;
 use crate::services::model::history::query::{self, actor_text};
-use crate::storage::backup::{self, Backup};
-use crate::storage::dir::state_dir::{BACKUP_FILE, StateDir};
+use crate::storage::dir::state_dir::StateDir;
 use crate::storage::inspect::Inspection;
 use crate::storage::store::ReadTx;
 use crate::storage::{AnyObject, RaftStoreOptions};
@@ -150,25 +148,16 @@ pub fn render_diff(
 }
 
 /// Runs `read` on the state in a backup or in the directory of a stopped manager. A sealed backup is
-/// first restored into a private temporary directory.
+/// first decrypted into a private temporary directory.
 pub fn read_offline<R>(
     path: &Path,
     unlock: &UnlockArgs,
     passphrase: &PassphraseArgs,
     read: impl FnOnce(&ReadTx) -> anyhow::Result<R>,
 ) -> anyhow::Result<R> {
-    let (keys, temporary) = (unlock.read()?, TempDir::with_prefix("swarm-history-")?);
-    let mut path = path.to_owned();
-    if path.join(BACKUP_FILE).exists() {
-        let backup = Backup::open(&path, passphrase.read()?.as_ref())?;
-        if backup.is_sealed() {
-            let ring = NodeKey::of_backup(&backup, &keys)?.ring()?;
-            path = temporary.path().join("state");
-            ByteProgress::track(|observer| backup::restore(&backup, &path, &ring, observer))?
-                .commit()?;
-        }
-    }
-    let dir = StateDir::open_shared(&path)?;
+    let keys = unlock.read()?;
+    let unsealed = unseal(path, passphrase.read()?.as_ref())?;
+    let dir = StateDir::open_shared(unsealed.as_ref().map_or(path, TempDir::path))?;
     let ring = NodeKey::read(&dir, &keys)?.ring()?;
     let inspection = Inspection::open(dir, &ring, &RaftStoreOptions::default())?;
     let store = inspection.store()?;

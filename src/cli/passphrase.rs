@@ -1,12 +1,16 @@
 //! The backup passphrase. It comes from a file or the environment, because command lines are
 //! visible to every process on the host.
 
+use super::progress::ByteProgress;
 use crate::identity::CaPassphrases;
 use crate::services::rpc::admin::backups::read_passphrase;
-use crate::storage::backup::{Manifest, Passphrase};
+use crate::storage::backup::{self, Backup, BackupError, Manifest, Passphrase};
 use anyhow::Context as _;
+use std::fs::Permissions;
 use std::os::unix::ffi::OsStringExt;
-use std::path::PathBuf;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use tempfile::TempDir;
 use zeroize::Zeroizing;
 
 const PASSPHRASE_ENV: &str = "SWARM_BACKUP_PASSPHRASE";
@@ -33,6 +37,27 @@ impl PassphraseArgs {
             Passphrase::new(&bytes).with_context(|| format!("cannot use ${PASSPHRASE_ENV}"));
         passphrase.map(Some)
     }
+}
+
+/// Decrypts the backup at `path` into a private temporary directory. Returns `None` if `path` is not
+/// an encrypted backup.
+pub fn unseal(path: &Path, passphrase: Option<&Passphrase>) -> anyhow::Result<Option<TempDir>> {
+    // The objects of an unencrypted backup are readable even if its manifest is damaged.
+    if !matches!(
+        Backup::open(path, None),
+        Err(BackupError::NeedsPassphrase { .. })
+    ) {
+        return Ok(None);
+    }
+    let backup = Backup::open(path, passphrase)?;
+    let copy = tempfile::Builder::new()
+        .prefix("swarm-db-")
+        .permissions(Permissions::from_mode(0o700))
+        .tempdir()
+        .context("cannot create a directory in $TMPDIR")?;
+    ByteProgress::track(|observer| backup::restore::unseal(&backup, copy.path(), observer))
+        .context("cannot decrypt the backup into $TMPDIR")?;
+    Ok(Some(copy))
 }
 
 /// Warns on standard error if a backup needs a root CA passphrase and none is set.

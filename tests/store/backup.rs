@@ -155,3 +155,38 @@ fn backup_of_corrupt_database_fails_with_its_path() {
     assert_contains(&output_text(&rejection), "raft/db/1");
     assert!(!backups.exists() || fs::read_dir(&backups).expect("list backups").count() == 0);
 }
+
+#[test]
+fn encrypted_backup_is_read_with_its_passphrase() {
+    let temp = tempfile::tempdir().expect("create temp dir");
+    let [dir, backups, file] = ["state", "backups", "phrase"].map(|name| temp.path().join(name));
+    create_stopped_manager(&dir, None);
+    fs::write(&file, "correct horse battery").expect("write the file");
+    let with_passphrase =
+        |args: &[&str]| swarm_db(&[args, &["--passphrase-file", path_text(&file)]].concat());
+    with_passphrase(&["backup", path_text(&dir), path_text(&backups)]);
+    let backup = only_backup_in(&backups);
+    let before = read_files(&backup);
+    let path = path_text(&backup);
+    let name = service_name(7);
+    for (args, status, expected) in [
+        (vec!["inspect", path], 0, path),
+        (vec!["ls", path, "service"], 0, name.as_str()),
+        (vec!["get", path, "service", &name], 0, name.as_str()),
+        (vec!["diff", path_text(&dir), path], 3, name.as_str()),
+        (vec!["verify", path], 0, "no corruption"),
+    ] {
+        assert_contains(&output_text(&swarm_db(&args)), "--passphrase-file");
+        let output = with_passphrase(&args);
+        assert_contains(&output_text(&output), expected);
+        assert_eq!(
+            output.status.code(),
+            Some(status),
+            "{}",
+            output_text(&output)
+        );
+    }
+    assert!(read_files(&backup) == before, "the backup was modified");
+    fs::write(backup.join("raft/db/1/CURRENT"), "").expect("truncate the file");
+    assert_eq!(with_passphrase(&["verify", path]).status.code(), Some(2));
+}

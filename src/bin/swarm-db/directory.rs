@@ -4,31 +4,41 @@ use std::ops::Deref;
 use std::path::{Path, PathBuf};
 
 use anyhow::ensure;
+use tempfile::TempDir;
 
 use crate::docker::{Mode, OnCorruption, Source, TempConversion, is_docker_directory};
 use crate::print::Format;
+use swarm_manager::cli::passphrase::{PassphraseArgs, unseal};
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::identity::{NodeKey, UnlockKey};
 use swarm_manager::raft::is_incomplete;
 use swarm_manager::storage::RaftStoreOptions;
+use swarm_manager::storage::backup::Passphrase;
 use swarm_manager::storage::dir::state_dir::StateDir;
 use swarm_manager::storage::inspect::Inspection;
 
 /// The arguments that the read-only commands share.
 #[derive(clap::Args)]
 pub struct ReadArgs {
-    /// State directory of a stopped node
+    /// State directory of a stopped node, or a backup
     pub dir: PathBuf,
     /// Output format
     #[arg(long, value_enum, default_value_t)]
     pub format: Format,
     #[command(flatten)]
     pub unlock: UnlockArgs,
+    #[command(flatten)]
+    pub passphrase: PassphraseArgs,
 }
 
 impl ReadArgs {
     pub fn open(&self) -> anyhow::Result<Directory> {
-        Directory::open(&self.dir, &self.unlock.read()?)
+        self.open_with(&self.unlock.read()?)
+    }
+
+    /// Opens the directory with unlock keys that have already been read.
+    pub fn open_with(&self, keys: &[UnlockKey]) -> anyhow::Result<Directory> {
+        Directory::open(&self.dir, keys, self.passphrase.read()?.as_ref())
     }
 }
 
@@ -38,11 +48,17 @@ pub struct Directory {
     pub inspection: Inspection,
     /// The temporary conversion; `None` for a `swarmd` state directory.
     pub docker: Option<TempConversion>,
+    /// The temporary, decrypted copy of an encrypted backup.
+    pub unsealed: Option<TempDir>,
 }
 
 impl Directory {
     /// Opens a directory read-only, using whichever unlock key matches.
-    pub fn open(path: &Path, keys: &[UnlockKey]) -> anyhow::Result<Directory> {
+    pub fn open(
+        path: &Path,
+        keys: &[UnlockKey],
+        passphrase: Option<&Passphrase>,
+    ) -> anyhow::Result<Directory> {
         if is_docker_directory(path) {
             let mut source = Source::open(path, keys, OnCorruption::Fail)?;
             let (inspection, conversion) = TempConversion::create(&mut source, Mode::InPlace)?;
@@ -52,14 +68,17 @@ impl Directory {
             return Ok(Directory {
                 inspection,
                 docker: Some(conversion),
+                unsealed: None,
             });
         }
-        let dir = StateDir::open_shared(path)?;
+        let unsealed = unseal(path, passphrase)?;
+        let dir = StateDir::open_shared(unsealed.as_ref().map_or(path, TempDir::path))?;
         let ring = NodeKey::read(&dir, keys)?.ring()?;
         let inspection = Inspection::open(dir, &ring, &RaftStoreOptions::default())?;
         Ok(Directory {
             inspection,
             docker: None,
+            unsealed,
         })
     }
 

@@ -28,6 +28,7 @@ use commands::{
     restore, stats, verify,
 };
 use swarm_manager::cli::output::{error_chain, print_completion};
+use swarm_manager::storage::backup::BackupError;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -55,7 +56,8 @@ Exit status:
   2  corrupt or unreadable data (inspect: a manager would refuse to start)
   3  the directories differ (diff)
 
-A backup without a passphrase can be used in place of a state directory, but has no raft log.
+A backup can be used in place of a state directory, but has no raft log. An encrypted one needs
+--passphrase-file, and is decrypted in $TMPDIR.
 
 A copy of /var/lib/docker/swarm can be read too. It is converted in $TMPDIR, which needs 100 MiB
 plus three times the size of the data.
@@ -149,7 +151,8 @@ fn main() -> ExitCode {
     let exit_code = outcome.map(|outcome| ExitCode::from(outcome as u8));
     exit_code.unwrap_or_else(|error| {
         eprintln!("Error: {}", error_chain(&error));
-        if error.is::<docker::Corruption>() {
+        let is_corrupt_backup = matches!(error.downcast_ref(), Some(BackupError::Corrupt { .. }));
+        if is_corrupt_backup || error.is::<docker::Corruption>() {
             ExitCode::from(Outcome::Corrupt as u8)
         } else {
             ExitCode::FAILURE

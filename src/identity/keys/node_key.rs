@@ -59,7 +59,9 @@ impl NodeKey {
         keys: &[UnlockKey],
     ) -> anyhow::Result<NodeKey> {
         let Some(key_file) = ParsedKeyFile::parse(content) else {
-            bail!("{name} is not a node key; if this is a sealed backup, restore it first");
+            bail!(
+                "{name} is not a node key; if this is an encrypted backup, use `swarm-db restore`"
+            );
         };
         let kek = key_file.find_kek(keys).ok().with_context(|| {
             let hint = match keys {

@@ -41,7 +41,7 @@ pub enum BackupError {
          {ROCKSDB_VERSION}; restore it with a newer release"
     )]
     NewerRocksDb { path: PathBuf, found: String },
-    #[error("the backup {path} is sealed; give its passphrase")]
+    #[error("the backup {path} is encrypted; give its passphrase with --passphrase-file FILE")]
     NeedsPassphrase { path: PathBuf },
     #[error("the passphrase does not open the backup {path}")]
     WrongPassphrase { path: PathBuf },

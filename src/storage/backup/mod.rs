@@ -35,7 +35,7 @@ mod tests;
 pub mod throttle;
 pub mod write;
 
-pub(crate) use cipher::Passphrase;
+pub use cipher::Passphrase;
 pub use error::BackupError;
 pub(crate) use files::require_reserve;
 pub use manifest::{BackupHeader, FileEntry, Manifest, Origin};

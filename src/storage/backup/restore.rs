@@ -5,6 +5,7 @@ use std::path::Path;
 
 use super::error::BackupError;
 use super::files::{create, require_free, sync_and_evict};
+use super::manifest;
 use super::progress::{Observer, ProgressMeter, Step};
 use super::read::Backup;
 use crate::api::admin::Epoch;
@@ -13,7 +14,7 @@ use crate::storage::db::{Db, DbOptions, ROCKSDB_VERSION, active};
 use crate::storage::dir::files;
 use crate::storage::dir::safety::Marker;
 use crate::storage::dir::staging::Staging;
-use crate::storage::dir::state_dir::{self, StateDir};
+use crate::storage::dir::state_dir::{self, BACKUP_FILE, StateDir};
 use crate::storage::log::{Identity, LogOptions, RaftLog};
 
 const STAGING: &str = ".restoring";
@@ -41,6 +42,27 @@ pub fn restore(
         Marker::SealBackups.set(&dir, "")?;
     }
     Ok(staging)
+}
+
+/// Verifies a backup, and writes it without its encryption to the empty directory `target`.
+pub(crate) fn unseal(
+    backup: &Backup,
+    target: &Path,
+    observe: Observer<'_>,
+) -> Result<(), BackupError> {
+    require_free(target, backup.header.bytes)?;
+    copy_files(backup, target, observe)?;
+    let text = manifest::encode(
+        &backup.header,
+        backup.origin.as_ref(),
+        &backup.manifest,
+        None,
+    )?;
+    Ok(state_dir::write_atomic(
+        &target.join(BACKUP_FILE),
+        &text,
+        state_dir::FILE_MODE,
+    )?)
 }
 
 /// Rejects a backup from a newer major version of RocksDB.

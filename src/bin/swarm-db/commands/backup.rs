@@ -34,7 +34,7 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     let unlock_keys = args.unlock.read()?;
     let key = NodeKey::read(&dir, &unlock_keys)?;
     let ring = key.ring()?;
-    if let Ok(source) = crate::directory::Directory::open(&args.dir, &unlock_keys) {
+    if let Ok(source) = crate::directory::Directory::open(&args.dir, &unlock_keys, None) {
         source.warn_if_incomplete();
     }
     let passphrase = args.passphrase.read()?;

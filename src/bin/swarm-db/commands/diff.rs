@@ -14,6 +14,7 @@ use crate::records::summarize;
 use crate::redact::object_json;
 use swarm_manager::cells;
 use swarm_manager::cli::output::table;
+use swarm_manager::cli::passphrase::PassphraseArgs;
 use swarm_manager::cli::unlock::{self, UnlockArgs};
 use swarm_manager::storage::inspect::{DiffSummary, Difference, Inspection, diff};
 use swarm_manager::storage::records::{RecordTable, table_name};
@@ -36,9 +37,9 @@ a directory cannot be opened.";
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
-    /// State directory of a stopped node
+    /// State directory of a stopped node, or a backup
     first: PathBuf,
-    /// State directory to compare with
+    /// State directory or backup to compare with
     second: PathBuf,
     /// Output format
     #[arg(long, value_enum, default_value_t)]
@@ -48,6 +49,8 @@ pub struct Args {
     /// File containing the second node's unlock key, if it differs
     #[arg(long, value_name = "FILE")]
     second_unlock_key_file: Option<PathBuf>,
+    #[command(flatten)]
+    passphrase: PassphraseArgs,
     /// Print secrets, keys and tokens too
     #[arg(long)]
     show_secrets: bool,
@@ -79,10 +82,11 @@ struct Field {
 
 pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     let keys = args.unlock.read()?;
-    let first = Directory::open(&args.first, &keys)?;
+    let passphrase = args.passphrase.read()?;
+    let first = Directory::open(&args.first, &keys, passphrase.as_ref())?;
     let second = match &args.second_unlock_key_file {
-        Some(file) => Directory::open(&args.second, &unlock::read(file)?)?,
-        None => Directory::open(&args.second, &keys)?,
+        Some(file) => Directory::open(&args.second, &unlock::read(file)?, passphrase.as_ref())?,
+        None => Directory::open(&args.second, &keys, passphrase.as_ref())?,
     };
     // If the reader of the output goes away, the comparison stops and this value is returned. That
     // usually happens only to long output, which means that there were differences.

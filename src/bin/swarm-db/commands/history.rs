@@ -7,7 +7,6 @@ use crate::directory::{ReadArgs, reject_docker};
 use crate::print;
 use crate::redact::redact;
 use swarm_manager::cli::history::{DiffArgs, ListArgs, read_offline, render_diff};
-use swarm_manager::cli::passphrase::PassphraseArgs;
 use swarm_manager::services::model::history::query;
 
 #[derive(clap::Args)]
@@ -29,14 +28,12 @@ pub struct Args {
     /// Print environment values and the data of secrets and configs too
     #[arg(long, requires = "diff")]
     show_secrets: bool,
-    #[command(flatten)]
-    passphrase: PassphraseArgs,
 }
 
 pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     let (read, request) = (&args.read, args.list.request());
     reject_docker(&read.dir)?;
-    let (text, json) = read_offline(&read.dir, &read.unlock, &args.passphrase, |view| {
+    let (text, json) = read_offline(&read.dir, &read.unlock, &read.passphrase, |view| {
         if !args.diff {
             return args.list.render(&query::list(view, &request)?);
         }

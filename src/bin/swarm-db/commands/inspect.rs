@@ -27,7 +27,7 @@ pub struct Args {
 /// Prints the report. Succeeds if a manager can start from the directory.
 pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     let keys = args.read.unlock.read()?;
-    let mut inspection = Directory::open(&args.read.dir, &keys)?;
+    let mut inspection = args.read.open_with(&keys)?;
     let damage = inspection.inspection.read_past_damage();
     let mut report = inspection.report();
     if let Some(docker) = &inspection.docker {
@@ -37,6 +37,12 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     {
         report.startup.usable = false;
         report.startup.text = error_chain(&error);
+    }
+    if inspection.unsealed.is_some() {
+        report.state_dir = args.read.dir.display().to_string();
+        if let Part::Read(db) = &mut report.database {
+            db.path = args.read.dir.join("raft/db").display().to_string();
+        }
     }
     inspection.warn_if_incomplete();
     for warning in damage.into_iter().chain(inspection.warnings()) {

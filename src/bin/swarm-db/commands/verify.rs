@@ -50,7 +50,7 @@ struct Output<'a> {
 
 pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     let keys = args.read.unlock.read()?;
-    let inspection = match Directory::open(&args.read.dir, &keys) {
+    let inspection = match args.read.open_with(&keys) {
         Ok(inspection) => inspection,
         Err(error) if matches!(error.downcast_ref(), Some(OpenError::Refused { .. })) => {
             eprintln!("Error: {}", error_chain(&error));
