@@ -183,7 +183,9 @@ async fn choose_and_start(
     // A forced recovery removes the log's own mark of a restore. If we crashed between that and the
     // commit of the pause, the next start would otherwise serve the old state.
     match condition {
-        RaftData::Intact(log) if log.restored => Marker::PausePending.set(dir, "")?,
+        RaftData::Intact(log) if is_forced && may_be_outdated(&log, request) => {
+            Marker::PausePending.set(dir, "")?
+        }
         RaftData::Empty => Marker::PausePending.clear(dir)?,
         RaftData::Intact(_) | RaftData::Corrupt => {}
     }
@@ -233,11 +235,21 @@ async fn choose_and_start(
         pause(&started.member, &started.store).await?;
         Marker::PausePending.clear(dir)?;
         // Nodes that knew only one manager find it at once, so those that stay silent are dead.
-        if matches!(condition, RaftData::Intact(log) if log.restored && log.other_members == 0) {
+        if matches!(condition, RaftData::Intact(log) if may_be_outdated(&log, request) && log.other_members == 0)
+        {
             started.cold_start = None;
         }
     }
     Ok(started)
+}
+
+/// Returns whether the raft data may be older than the nodes, so that the cluster must be paused.
+///
+/// A group of one cannot have lost its quorum. An operator who starts it with `--force-new-cluster`
+/// has probably put back a copy of the state directory, as is the practice with Docker. The same
+/// request to a running manager causes no pause, because the nodes have been given its state already.
+fn may_be_outdated(log: &LocalLog, request: Option<RecoveryRequest>) -> bool {
+    log.restored || (request == Some(RecoveryRequest::Flag) && log.other_members == 0)
 }
 
 /// Pauses a cluster that starts from older state, before this manager accepts any call.

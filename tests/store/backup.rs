@@ -9,6 +9,7 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::Duration;
+use swarm_manager::storage::dir::state_dir::StateDir;
 
 fn swarm_db(args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_swarm-db"))
@@ -189,4 +190,32 @@ fn encrypted_backup_is_read_with_its_passphrase() {
     assert!(read_files(&backup) == before, "the backup was modified");
     fs::write(backup.join("raft/db/1/CURRENT"), "").expect("truncate the file");
     assert_eq!(with_passphrase(&["verify", path]).status.code(), Some(2));
+}
+
+#[test]
+fn copy_of_a_state_directory_is_restored_unless_it_lacks_a_file() {
+    let temp = tempfile::tempdir().expect("create temp dir");
+    let [dir, target, aside] = ["state", "restored", "aside"].map(|name| temp.path().join(name));
+    create_stopped_manager(&dir, None);
+    let before = read_files(&dir);
+    let restore = ["restore", path_text(&dir), path_text(&target)];
+    for name in [
+        "raft/log",
+        "raft/db/1/CURRENT",
+        "certificates/swarm-node.crt",
+    ] {
+        fs::rename(dir.join(name), &aside).expect("move the file aside");
+        assert_contains(&output_text(&swarm_db(&restore)), "cannot restore");
+        assert!(!target.exists(), "{name}");
+        fs::rename(&aside, dir.join(name)).expect("move the file back");
+    }
+
+    // This is all that a `swarmd` in no cluster does to its directory.
+    let idle_node = StateDir::open(&target).expect("lock the target");
+    assert_contains(&output_text(&swarm_db(&restore)), "is in use");
+    drop(idle_node);
+    assert_contains(&output_text(&swarm_db(&restore)), "as of entry 7");
+    let output = swarm_db(&["get", path_text(&target), "service", &service_name(7)]);
+    assert!(output.status.success(), "{}", output_text(&output));
+    assert!(read_files(&dir) == before, "the directory was modified");
 }

@@ -18,6 +18,7 @@ mod redact;
 #[cfg(test)]
 #[path = "../../testutil/reference/commands.rs"]
 mod reference;
+mod restore_source;
 
 use std::process::ExitCode;
 

@@ -140,6 +140,6 @@ fn advise_salvage(error: ManagerError, dir: &StateDir) -> ManagerError {
 }
 
 /// Returns the modification time of the watermark, which follows the end of the raft log.
-pub(crate) fn last_write(dir: &StateDir) -> Option<SystemTime> {
+pub fn last_write(dir: &StateDir) -> Option<SystemTime> {
     dir.raft_watermark().metadata().ok()?.modified().ok()
 }

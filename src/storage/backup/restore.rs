@@ -14,10 +14,9 @@ use crate::storage::db::{Db, DbOptions, ROCKSDB_VERSION, active};
 use crate::storage::dir::files;
 use crate::storage::dir::safety::Marker;
 use crate::storage::dir::staging::Staging;
-use crate::storage::dir::state_dir::{self, BACKUP_FILE, StateDir};
+use crate::storage::dir::state_dir::{self, BACKUP_FILE, RESTORE_STAGING, StateDir};
 use crate::storage::log::{Identity, LogOptions, RaftLog};
 
-const STAGING: &str = ".restoring";
 /// Space for an empty raft log and the working files of RocksDB and raft-engine.
 const OVERHEAD_BYTES: u64 = 32 << 20;
 
@@ -31,9 +30,9 @@ pub fn restore(
     observe: Observer<'_>,
 ) -> Result<Staging, BackupError> {
     check_rocksdb_version(backup)?;
-    Staging::check(target, STAGING)?;
+    Staging::check(target, RESTORE_STAGING)?;
     backup.verify(observe)?;
-    let staging = Staging::begin(target, STAGING)?;
+    let staging = Staging::begin(target, RESTORE_STAGING)?;
     require_free(target, backup.header.bytes.saturating_add(OVERHEAD_BYTES))?;
     copy_files(backup, staging.path(), observe)?;
     let dir = StateDir::open(staging.path())?;

@@ -9,10 +9,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::files;
-use super::state_dir::{self, StateDirError};
+use super::state_dir::{self, StateDir, StateDirError};
 
 /// The top-level files and directories that are moved into place.
 const ENTRY_NAMES: [&str; 5] = ["certificates", "state.json", "node.json", "safety", "raft"];
+/// The entries that a `swarmd` in no cluster may have. They stay in place.
+const IGNORED_NAMES: [&str; 3] = ["LOCK", "node.sock", "quarantine"];
 
 /// A state directory in the making. Dropping it before [`Staging::commit`] removes all that it has
 /// written.
@@ -23,10 +25,12 @@ pub struct Staging {
     path: PathBuf,
     created_target: bool,
     _lock: File,
+    /// Keeps a node from starting in the target.
+    _state_dir: StateDir,
 }
 
 impl Staging {
-    /// Checks that `target` is absent, empty or left by an interrupted attempt in `target/name`.
+    /// Checks that `target` holds no state, except that of an interrupted attempt in `target/name`.
     pub fn check(target: &Path, name: &str) -> Result<(), StateDirError> {
         let unsuitable = |reason| Err(StateDirError::unsuitable(target, reason));
         if target.is_file() {
@@ -35,6 +39,9 @@ impl Staging {
         let was_interrupted = target.join(name).exists();
         for entry in files::children(target).map_err(|error| StateDirError::read(target, error))? {
             let found = entry.file_name().unwrap_or_default().to_string_lossy();
+            if IGNORED_NAMES.contains(&&*found) {
+                continue;
+            }
             if !(was_interrupted && (found == name || ENTRY_NAMES.contains(&&*found))) {
                 return unsuitable(format!("is not empty (it contains {found})"));
             }
@@ -44,9 +51,18 @@ impl Staging {
 
     /// Creates and locks `target`, and gives it an empty subdirectory `name`.
     pub fn begin(target: &Path, name: &str) -> Result<Staging, StateDirError> {
-        let io_error = |operation| move |error| StateDirError::io(operation, target, error);
         let created_target = !target.exists();
         state_dir::create_dir(target)?;
+        let mut staging = Staging::begin_in(StateDir::open_shared(target)?, name)?;
+        staging.created_target = created_target;
+        Ok(staging)
+    }
+
+    /// Like [`Staging::begin`], for a target whose lock the caller already holds.
+    pub(crate) fn begin_in(dir: StateDir, name: &str) -> Result<Staging, StateDirError> {
+        let path = dir.path().to_owned();
+        let target = path.as_path();
+        let io_error = |operation| move |error| StateDirError::io(operation, target, error);
         let lock = File::open(target).map_err(io_error("open"))?;
         let in_use = "is being written by another restore or import";
         lock.try_lock()
@@ -55,8 +71,9 @@ impl Staging {
         let staging = Staging {
             target: target.to_owned(),
             path: target.join(name),
-            created_target,
+            created_target: false,
             _lock: lock,
+            _state_dir: dir,
         };
         staging.clear().map_err(io_error("clear"))?;
         state_dir::create_dir(&staging.path)?;

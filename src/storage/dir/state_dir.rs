@@ -32,6 +32,7 @@ use std::time::{Duration, Instant};
 use rustix::fs::{FlockOperation, flock};
 
 use super::files;
+use super::remedy::{PACKAGED_DIR, shell_word};
 use crate::storage::failure::FailureKind;
 
 const DIR_MODE: u32 = 0o700;
@@ -39,6 +40,9 @@ const DIR_MODE: u32 = 0o700;
 pub const FILE_MODE: u32 = 0o600;
 /// Name of the file that makes a directory a backup.
 pub(crate) const BACKUP_FILE: &str = "BACKUP";
+/// Names of the subdirectories in which a restore and an import build the state; see `staging`.
+pub(crate) const RESTORE_STAGING: &str = ".restoring";
+pub const IMPORT_STAGING: &str = ".importing";
 /// Time to wait for the lock. A killed process may still hold it when its successor starts.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -71,6 +75,14 @@ pub enum StateDirError {
     Missing { path: String },
     #[error("{path} {reason}; choose another state directory")]
     Unsuitable { path: String, reason: String },
+    /// Holds the path, quoted for a shell.
+    #[error(
+        "{0} is a backup, not a state directory; create one from it with `swarm-db restore {0} \
+         {PACKAGED_DIR}`"
+    )]
+    Backup(String),
+    #[error("{0} is left from an interrupted restore or import; run that command again")]
+    Interrupted(String),
     #[error("{path} belongs to user {uid}; run the command as that user (sudo -u '#{uid}')")]
     OtherOwner { path: String, uid: u32 },
     #[error("{free_mib} MiB are free at {path} and {needed_mib} MiB are needed; free some space")]
@@ -353,6 +365,14 @@ fn prepare_root(path: &Path) -> Result<(), StateDirError> {
     };
     if !metadata.is_dir() {
         return Err(StateDirError::unsuitable(path, "is not a directory".into()));
+    }
+    if path.join(BACKUP_FILE).exists() {
+        return Err(StateDirError::Backup(shell_word(&path.to_string_lossy())));
+    }
+    for staging in [RESTORE_STAGING, IMPORT_STAGING].map(|name| path.join(name)) {
+        if staging.exists() {
+            return Err(StateDirError::Interrupted(staging.display().to_string()));
+        }
     }
     if !path.join("LOCK").exists() {
         reject_unrelated_contents(path)?;

@@ -729,6 +729,19 @@ async fn backup_of_hard_links_leaves_the_disk_reserve_alone() {
 }
 
 #[test]
+fn backup_as_state_directory_names_the_restore_command() {
+    let node = Swarmd::start(&[]);
+    let backup = create_backup(&node, &node.dir.path().join("backups"));
+    let path = backup["path"].as_str().unwrap();
+    let output = Command::new(env!("CARGO_BIN_EXE_swarmd"))
+        .args(["-d", path, "--force-new-cluster"])
+        .output()
+        .expect("swarmd runs");
+    assert_contains(&output_text(&output), &format!("`swarm-db restore {path} "));
+    assert!(!Path::new(path).join("LOCK").exists());
+}
+
+#[test]
 fn invalid_backup_directory_is_rejected() {
     let node = Swarmd::start(&[]);
     let inside = node.state_dir().join("backups");

@@ -21,9 +21,8 @@ use swarm_manager::identity::pki::cert::Certificate;
 use swarm_manager::identity::{KeyFile, RootCa, tls};
 use swarm_manager::raft::quorum;
 use swarm_manager::storage::dir::staging::Staging;
-use swarm_manager::storage::dir::state_dir::{FILE_MODE, write_atomic};
+use swarm_manager::storage::dir::state_dir::{FILE_MODE, IMPORT_STAGING, write_atomic};
 
-const STAGING_DIR: &str = ".importing";
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 const EXAMPLES: &str = "\
@@ -147,7 +146,7 @@ fn import(args: &Args) -> anyhow::Result<Summary> {
         }
         summary
     } else {
-        let staging = Staging::begin(&args.state_dir, STAGING_DIR)?;
+        let staging = Staging::begin(&args.state_dir, IMPORT_STAGING)?;
         let (dir, certificates) = (staging.path(), staging.path().join("certificates"));
         // Keep the node's TLS key and unlock key. The raft data gets a new encryption key.
         let key_file = KeyFile::new(&certificates, source.kek.clone());
@@ -218,7 +217,7 @@ fn check_arguments(args: &Args) -> anyhow::Result<()> {
             .is_none_or(|addr| !addr.ip().is_unspecified() && addr.port() > 0),
         "--advertise-addr needs a non-zero IP address and port"
     );
-    Ok(Staging::check(target, STAGING_DIR)?)
+    Ok(Staging::check(target, IMPORT_STAGING)?)
 }
 
 /// Rejects an import that would duplicate a running member or split a working cluster. Probes the

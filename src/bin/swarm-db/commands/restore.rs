@@ -5,6 +5,7 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use super::Outcome;
+use crate::restore_source::Source;
 use swarm_manager::cli::passphrase::{PassphraseArgs, warn_if_ca_passphrase_missing};
 use swarm_manager::cli::progress::ByteProgress;
 use swarm_manager::cli::unlock::UnlockArgs;
@@ -23,7 +24,7 @@ The result is a single-manager cluster with the backup's objects, keys and token
 reconnect at the address they know; other managers must rejoin. The cluster starts paused, and
 waits for `swarmctl cluster resume` if the nodes' containers differ from the backup.")]
 pub struct Args {
-    /// Backup directory
+    /// A backup, or a copy of a state directory
     backup: PathBuf,
     /// State directory to create; must be empty or absent
     dir: PathBuf,
@@ -35,8 +36,12 @@ pub struct Args {
 
 /// Restores the backup and prints the command that starts the manager.
 pub fn run(args: &Args) -> anyhow::Result<Outcome> {
-    let backup = Backup::open(&args.backup, args.passphrase.read()?.as_ref())?;
-    let ring = NodeKey::of_backup(&backup, &args.unlock.read()?)?.ring()?;
+    let keys = args.unlock.read()?;
+    let Source {
+        backup,
+        scratch: _scratch,
+    } = Source::open(&args.backup, args.passphrase.read()?.as_ref(), &keys)?;
+    let ring = NodeKey::of_backup(&backup, &keys)?.ring()?;
     warn_if_ca_passphrase_missing(&backup.manifest);
     let staging =
         ByteProgress::track(|observer| backup::restore(&backup, &args.dir, &ring, observer))?;
