@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use super::output::{sanitize, table};
+use super::units::age;
 use crate::api::admin::RestoreReport;
+use crate::api::time;
 use crate::cells;
 
 /// Maximum number of containers that are listed for a node. `--format json` has them all.
@@ -17,7 +19,7 @@ pub type ContainerNames = BTreeMap<String, (String, String)>;
 /// Describes the differences between the restored state and the nodes, with an empty line after
 /// each kind. The text is empty if there are none.
 pub fn describe(report: &RestoreReport, names: &ContainerNames) -> String {
-    let mut sections = vec![containers(report, names)];
+    let mut sections = vec![archive_age(report), containers(report, names)];
     if !report.gone.is_empty() {
         let tasks = report.gone.iter();
         let rows = tasks.map(|it| cells![it.service, it.node, it.count]);
@@ -78,6 +80,19 @@ fn old_host(report: &RestoreReport) -> String {
         );
     }
     text
+}
+
+/// Gives the age of a backup from Docker's swarm directory, which `docker swarm init` cannot print.
+fn archive_age(report: &RestoreReport) -> String {
+    let Some(seconds) = report.archive_unix_seconds else {
+        return String::new();
+    };
+    let created = prost_types::Timestamp { seconds, nanos: 0 };
+    format!(
+        "The state comes from the backup in Docker's swarm directory, made {} ({}).",
+        age(Some(&created), &time::now()),
+        time::rfc3339_secs(seconds)
+    )
 }
 
 /// Lists the placeholders, those that run first.

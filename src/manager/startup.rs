@@ -39,6 +39,7 @@ use crate::raft::transport::handshake::{self, Capabilities, Hello, PeerDirectory
 use crate::raft::{self, Handle, Transport};
 use crate::runtime::blocking;
 use crate::services::bootstrap::begin_restore;
+use crate::services::model::restore;
 use crate::services::rpc::dispatcher::ColdStart;
 use crate::services::server::InterimServer;
 use crate::storage::dir::safety::Marker;
@@ -184,7 +185,8 @@ async fn choose_and_start(
     // commit of the pause, the next start would otherwise serve the old state.
     match condition {
         RaftData::Intact(log) if is_forced && may_be_outdated(&log, request) => {
-            Marker::PausePending.set(dir, "")?
+            let text = Marker::PausePending.read(dir)?.unwrap_or_default();
+            Marker::PausePending.set(dir, &text)?;
         }
         RaftData::Empty => Marker::PausePending.clear(dir)?,
         RaftData::Intact(_) | RaftData::Corrupt => {}
@@ -231,8 +233,11 @@ async fn choose_and_start(
         started.cold_start = Some(ColdStart::after_recovery(lost.collect()));
         await_leadership(&started.member).await?;
     }
-    if Marker::PausePending.is_set(dir)? {
+    if let Some(text) = Marker::PausePending.read(dir)? {
         pause(&started.member, &started.store).await?;
+        if let Ok(backup_unix_s) = text.parse() {
+            hold_pause(&started.store, backup_unix_s).await?;
+        }
         Marker::PausePending.clear(dir)?;
         // Nodes that knew only one manager find it at once, so those that stay silent are dead.
         if matches!(condition, RaftData::Intact(log) if may_be_outdated(&log, request) && log.other_members == 0)
@@ -266,6 +271,18 @@ async fn pause(member: &Handle, store: &Store) -> Result<(), ManagerError> {
         "restored cluster is paused"
     );
     Ok(())
+}
+
+/// Leaves the end of the pause to the operator; see [`restore::hold`].
+async fn hold_pause(store: &Store, backup_unix_s: i64) -> Result<(), ManagerError> {
+    let hold = store.update(|tx| restore::hold(tx, backup_unix_s));
+    match tokio::time::timeout(LEADER_TIMEOUT, hold).await {
+        Ok(result) => Ok(result?),
+        Err(error) => Err(ManagerError::Ended(
+            "pausing the restored cluster",
+            error.to_string(),
+        )),
+    }
 }
 
 fn log_ignored_bootstrap_flags(config: &ManagerConfig) {

@@ -33,6 +33,7 @@ use crate::services::monitor::Collector;
 use crate::services::monitor::http::Listeners;
 use crate::services::server::InterimServer;
 use crate::services::server::health::{self, HealthService};
+use crate::storage::backup::mirror;
 use crate::storage::dir::files::disk_usage;
 use crate::storage::dir::quarantine::{self, Scope};
 use crate::storage::dir::state_dir::StateDir;
@@ -100,6 +101,7 @@ pub fn erase_or_quarantine(dir: &StateDir) -> Result<Option<PathBuf>, LeaveError
     if dir.has_raft_data() || is_locked(dir) {
         path = Some(quarantine::create(dir, Scope::Node)?);
     }
+    mirror::remove(dir);
     quarantine::erase_node(dir)?;
     Ok(path)
 }

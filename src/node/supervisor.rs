@@ -33,6 +33,7 @@ use crate::runtime::{Backoff, blocking};
 use crate::services::rpc::control::DirectReader;
 use crate::services::server::bind_remote;
 use crate::storage::Store;
+use crate::storage::backup::mirror;
 use crate::storage::dir::quarantine::{self, Scope};
 use crate::storage::dir::safety::Marker;
 use crate::storage::dir::state_dir::StateDir;
@@ -126,6 +127,7 @@ impl Supervisor {
             if state_dir.has_raft_data() {
                 quarantine::create(&state_dir, Scope::RaftData)?;
             }
+            mirror::remove(&state_dir);
             if key_file.dek().is_some() {
                 key_file.clear_manager_keys().map_err(NodeError::DataKey)?;
             }

@@ -7,6 +7,7 @@
 mod harness;
 
 mod access;
+mod archives;
 mod attachments;
 mod bench;
 mod cluster_volumes;

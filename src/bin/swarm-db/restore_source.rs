@@ -12,7 +12,7 @@ use swarm_manager::identity::{NodeKey, UnlockKey};
 use swarm_manager::manager::recovery::last_write;
 use swarm_manager::raft::is_incomplete;
 use swarm_manager::services::rpc::admin::backups::{OfflineBackupOptions, back_up_stopped};
-use swarm_manager::storage::backup::{Backup, Passphrase};
+use swarm_manager::storage::backup::{Backup, Passphrase, mirror};
 
 /// The backup to restore.
 pub struct Source {
@@ -22,7 +22,7 @@ pub struct Source {
 }
 
 impl Source {
-    /// Opens a backup, or a copy of a state directory. Does not change `path`.
+    /// Opens a backup, a state directory or a pair's swarm directory. Does not change `path`.
     pub fn open(
         path: &Path,
         passphrase: Option<&Passphrase>,
@@ -33,6 +33,8 @@ impl Source {
             return Source::from_state_directory(path, keys)
                 .with_context(|| format!("cannot restore the state directory {}", path.display()));
         }
+        let mirror = mirror::find(path)?;
+        let path = mirror.as_ref().map_or(path, |mirror| mirror.path.as_path());
         reject_docker(path)?;
         Ok(Source {
             backup: Backup::open(path, passphrase)?,

@@ -35,7 +35,7 @@ pub fn load(
         engine_unit: flags.pair_engine_unit.clone(),
     };
     let mut node = node_config(flags)?;
-    node.backups = backup_options(backups)?;
+    node.backups = backup_options(backups, daemon.engine_socket.is_some())?;
     node.keys.autolock = autolock;
     node.keys.ca_passphrases = CaPassphrases::from_env()?.into();
     Ok((daemon, node))
@@ -145,7 +145,7 @@ pub fn node_config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
     })
 }
 
-fn backup_options(flags: BackupFlags) -> anyhow::Result<BackupOptions> {
+fn backup_options(flags: BackupFlags, is_paired: bool) -> anyhow::Result<BackupOptions> {
     let interval = flags.backup_interval;
     let absolute = |path: PathBuf| {
         std::path::absolute(&path).with_context(|| format!("cannot use {}", path.display()))
@@ -158,6 +158,7 @@ fn backup_options(flags: BackupFlags) -> anyhow::Result<BackupOptions> {
         interval: (flags.backup_dir.is_some() && !interval.is_zero()).then_some(interval),
         directory: flags.backup_dir.map(absolute).transpose()?,
         command: flags.backup_command,
+        is_paired,
         keep: flags.backup_keep.get(),
         passphrase_file: flags.backup_passphrase_file.map(absolute).transpose()?,
     })

@@ -8,8 +8,10 @@
 //! ```
 //!
 //! `leave` returns to `Inactive` from any phase, or exits if there is no Docker API. The daemon
-//! holds the state directory's lock throughout and executes one command at a time.
+//! holds the state directory's lock throughout and executes one command at a time. While it is
+//! `Inactive`, `force-new-cluster` restores the backup in the Engine's directory; see `archive`.
 
+mod archive;
 mod launch;
 mod mounts;
 mod pairing;
@@ -40,7 +42,7 @@ use super::running::checked_identity;
 use super::{Node, NodeConfig, offline};
 use crate::api::roles::Role;
 use crate::api::types::node_spec::Availability;
-use crate::docker_api::lifecycle::{Command, Lifecycle, Outcome, Reply};
+use crate::docker_api::lifecycle::{Command, Lifecycle, NodeOptions, Outcome, Reply};
 use crate::docker_api::proxy::{self, Upstream};
 use crate::docker_api::{
     Api, Capacity, Error, ListenAddress, Listener, ListenerSetting, LocalNode, NodeState,
@@ -51,10 +53,12 @@ use crate::identity::enroll::start::{StartError, read_subject};
 use crate::node::preflight::open_state_dir;
 use crate::raft::RecoveryRequest;
 use crate::runtime::blocking;
+use crate::storage::backup::restore::discard_interrupted;
 use crate::storage::dir::safety::Marker;
 use crate::storage::dir::state_dir::StateDir;
 use crate::storage::dir::{ballast, quarantine};
 use crate::storage::recovery::OPEN_BYTES_MIN;
+use archive::Archive;
 use launch::Launch;
 pub use mounts::stale_containers;
 use pairing::Pairing;
@@ -179,6 +183,11 @@ impl Daemon {
         daemon: DaemonConfig,
         shutdown: CancellationToken,
     ) -> anyhow::Result<Daemon> {
+        // The command that began the restore can be repeated only if this process runs. Without
+        // `wait_for_init`, the empty directory would become a new cluster.
+        if daemon.wait_for_init {
+            discard_interrupted(&config.state_dir)?;
+        }
         let state_dir = Arc::new(open_state_dir(&config.state_dir)?);
         let status = watch::Sender::new(LocalNode::default());
         if locked::has_node(&state_dir) || !daemon.wait_for_init {
@@ -265,7 +274,7 @@ impl Daemon {
     }
 
     async fn run_phases(&self, flag: Option<RecoveryRequest>) -> anyhow::Result<()> {
-        let mut phase = self.first_phase(flag)?;
+        let mut phase = self.first_phase(flag).await?;
         while !self.shutdown.is_cancelled() {
             phase = match phase {
                 Phase::Inactive if !self.api_servers.is_empty() => self.while_inactive().await,
@@ -283,7 +292,7 @@ impl Daemon {
         Ok(())
     }
 
-    fn first_phase(&self, mut flag: Option<RecoveryRequest>) -> anyhow::Result<Phase> {
+    async fn first_phase(&self, mut flag: Option<RecoveryRequest>) -> anyhow::Result<Phase> {
         let config = self.config.clone();
         quarantine::resume(&self.state_dir)?;
         // Ignoring the flag must not lead to a new, empty cluster.
@@ -297,6 +306,11 @@ impl Daemon {
                 "--force-new-cluster was already used; ignoring it"
             );
             flag = None;
+        }
+        if flag.is_some()
+            && let Some(archive) = self.find_archive().await?
+        {
+            self.restore_archive(archive, None).await?;
         }
         let settings = if locked::has_node(&self.state_dir) {
             Settings::load(&self.state_dir)?
@@ -315,22 +329,97 @@ impl Daemon {
     async fn while_inactive(&self) -> Phase {
         tracing::info!("waiting for `docker swarm init` or `docker swarm join`");
         while let Some((command, reply)) = self.next_command().await {
-            match self.plan_new_node(command).await {
-                Ok(launch) => return Phase::start(launch, Some(reply), OnFailure::Erase),
-                Err(error) => send_error(reply, error),
-            }
+            let error = match command {
+                Command::PreviewRecovery => {
+                    let _ = reply.send(self.preview_archive().await);
+                    continue;
+                }
+                Command::ForceNewCluster(options) => {
+                    let restore = async {
+                        let archive = self.require_archive().await?;
+                        self.restore_archive(archive, options).await
+                    };
+                    match restore.await {
+                        Ok(forced) => return Phase::recover(forced.clone(), forced, reply),
+                        Err(error) => error,
+                    }
+                }
+                command => match self.plan_new_node(command).await {
+                    Ok(launch) => return Phase::start(launch, Some(reply), OnFailure::Erase),
+                    Err(error) => error,
+                },
+            };
+            send_error(reply, error);
         }
         Phase::Exit
+    }
+
+    /// Returns the backup in the paired Engine's directory, if this node has no state of its own.
+    async fn find_archive(&self) -> anyhow::Result<Option<Archive>> {
+        if let Some(pairing) = &self.pairing
+            && !locked::has_node(&self.state_dir)
+        {
+            return Archive::find(pairing, &self.state_dir).await;
+        }
+        Ok(None)
+    }
+
+    async fn require_archive(&self) -> Result<Archive, Error> {
+        self.require_no_node()?;
+        let archive = self.find_archive().await.map_err(unavailable)?;
+        archive.ok_or_else(|| {
+            Error::unavailable(
+                "cannot force a new cluster: this node has no swarm state to recover; restore a \
+                 backup with `swarm-db restore` or, to create a cluster, omit --force-new-cluster",
+            )
+        })
+    }
+
+    async fn preview_archive(&self) -> Result<Outcome, Error> {
+        let archive = self.require_archive().await?;
+        let dir = self.state_dir.clone();
+        let preview = blocking(move || archive.preview(&dir)).await;
+        Ok(Outcome {
+            preview: preview.map_err(unavailable)?,
+            ..Outcome::default()
+        })
+    }
+
+    /// Restores `archive`, and returns the parameters of its forced start. If the `options` of that
+    /// start are invalid, nothing changes.
+    async fn restore_archive(
+        &self,
+        archive: Archive,
+        options: Option<NodeOptions>,
+    ) -> Result<Launch, Error> {
+        let dir = self.state_dir.clone();
+        let config = self.config.clone();
+        blocking(move || {
+            let staging = archive.restore(&dir).map_err(unavailable)?;
+            let staged = StateDir::open_shared(staging.path()).map_err(unavailable)?;
+            let settings = Settings::load(&staged).map_err(unavailable)?;
+            let launch = Launch::new(config, settings).force_new_cluster(options)?;
+            staging.commit().map_err(unavailable)?;
+            Ok(launch)
+        })
+        .await
+    }
+
+    /// Fails if a node's files were copied into the state directory while the daemon was inactive.
+    fn require_no_node(&self) -> Result<(), Error> {
+        if locked::has_node(&self.state_dir) {
+            return Err(Error::unavailable(
+                "the state directory is not empty; restart swarmd or, if this is an older copy, \
+                 stop swarmd, move the copy elsewhere and give it to `swarm-db restore`",
+            ));
+        }
+        Ok(())
     }
 
     /// Validates a command received while inactive. Only `init` and `join` are valid.
     async fn plan_new_node(&self, command: Command) -> Result<Launch, Error> {
         // A failed start erases the directory, so it must not hold files copied in since startup.
-        if locked::has_node(&self.state_dir) {
-            return Err(Error::unavailable(
-                "the state directory is not empty; restart swarmd",
-            ));
-        }
+        self.require_no_node()?;
         let launch = Launch::new(self.config.clone(), Settings::default());
         let mut launch = launch.without_one_shot_options();
         if !launch.config.keys.autolock {
@@ -772,12 +861,6 @@ impl Daemon {
             }
             (Command::Leave { .. }, NodeState::Locked, _) => unavailable(LeaveError::Locked),
             (Command::Leave { .. }, ..) => unavailable(LeaveError::NotRunning),
-            (Command::ForceNewCluster(_) | Command::PreviewRecovery, NodeState::Inactive, _) => {
-                Error::unavailable(
-                    "cannot force a new cluster: this node has no swarm state to recover; to create a \
-                 cluster, omit --force-new-cluster",
-                )
-            }
             (Command::ForceNewCluster(_) | Command::PreviewRecovery, _, Err(error))
             | (Command::Unlock(_), NodeState::Inactive, Err(error)) => error,
             (Command::Unlock(_), ..) => Error::new(StatusCode::CONFLICT, "swarm is not locked"),

@@ -43,6 +43,7 @@ use crate::node::control::{RPC_TIMEOUT, get_node, update_node};
 use crate::node::{NodeConfig, addresses};
 use crate::services::plugins;
 use crate::services::server::bind_remote;
+use crate::storage::backup::mirror;
 use crate::storage::dir::files;
 use crate::storage::dir::remedy::shell_word;
 use crate::storage::dir::state_dir::StateDir;
@@ -218,6 +219,12 @@ impl Pairing {
         names.map(str::to_owned).collect()
     }
 
+    /// Returns the Engine's swarm directory, and the addresses of the managers that it knows.
+    pub(crate) async fn swarm_dir_and_managers(&self) -> anyhow::Result<(PathBuf, Vec<String>)> {
+        let swarm = self.swarm_info().await?;
+        Ok((swarm.data_root.join("swarm"), swarm.manager_addrs()))
+    }
+
     /// Fails unless the Engine can join a new cluster.
     pub(crate) async fn check_inactive(&self) -> anyhow::Result<()> {
         let swarm = self.swarm_info().await?;
@@ -226,6 +233,14 @@ impl Pairing {
             "the Docker Engine on this host manages a swarm; to move it to swarmd, run `swarmctl \
              migrate`"
         );
+        // Both a leave and a failed join would make the Engine delete this backup.
+        if let Ok(Some(backup)) = mirror::find(&swarm.data_root.join("swarm")) {
+            bail!(
+                "Docker's swarm directory holds the backup of a cluster; to restore it, run \
+                 `swarmctl cluster recover`; to create an empty cluster, first move {} elsewhere",
+                backup.path.display()
+            );
+        }
         ensure!(swarm.is_inactive(), self.other_swarm_message());
         Ok(())
     }
@@ -334,6 +349,10 @@ impl Pairing {
         };
         match paired {
             Ok(()) => {
+                let swarm_dir = swarm.data_root.join("swarm");
+                if let Err(error) = mirror::set_swarm_dir(&self.state_dir, &swarm_dir) {
+                    tracing::warn!(%error, "cannot record Docker's swarm directory");
+                }
                 self.check_knows_a_manager(&swarm, local_addr).await?;
                 self.save_engine_id(swarm)
             }

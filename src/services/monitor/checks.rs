@@ -766,6 +766,14 @@ impl Checks<'_> {
             );
             self.add(Kind::BackupFailed, Warning, name, message, fix.clone());
         }
+        if !backups.mirror_error.is_empty() {
+            let message = format!(
+                "Docker's swarm directory on {name} lacks the newest backup: {}",
+                backups.mirror_error
+            );
+            let fix = [ManagerRemedy::RepairMirror];
+            self.add(Kind::BackupNotMirrored, Warning, name, message, fix);
+        }
         if manager.status.autolock
             && let Some(path) = backups.unprotected.last()
         {

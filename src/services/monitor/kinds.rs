@@ -68,6 +68,10 @@ pub(super) enum Kind {
     LowDisk,
     /// Warning. The last attempt, or its `--backup-command`, failed.
     BackupFailed,
+    /// Warning. The newest backup could not be copied to Docker's swarm directory, so
+    /// [an archive of that](../backups.md#restore-an-archive-of-dockers-directory) lacks it.
+    #[strum(serialize = "backup_failed")]
+    BackupNotMirrored,
     /// Warning. No scheduled backup succeeded for two intervals (at least 10 minutes), or the last
     /// backup predates the root CA or unlock key, or lacks a change that is 30 minutes old.
     BackupStale,
@@ -243,6 +247,9 @@ mod tests {
             Kind::StoreUnreadable => NoCommand("the result of a verification decides"),
             Kind::BackupFailed | Kind::BackupStale => {
                 Run(MONITORING, "doctor_reports_stale_backup")
+            }
+            Kind::BackupNotMirrored => {
+                Run("tests/engine/archives.rs", "archive_restores_on_a_new_host")
             }
             Kind::BackupUnprotected => {
                 Run(MONITORING, "doctor_names_a_backup_from_before_autolock")

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read};
+use std::net::SocketAddr;
 use std::path::Path;
 
 use data_encoding::{BASE64, HEXLOWER};
@@ -92,6 +93,15 @@ pub struct Manifest {
     #[serde(default)]
     pub ca_key_encrypted: bool,
     pub files: Vec<FileEntry>,
+}
+
+impl Manifest {
+    /// Returns the managers' addresses, beginning with that of the manager that made the backup.
+    pub fn addresses(&self) -> Vec<SocketAddr> {
+        let members = self.members.iter().map(|member| &member.address);
+        let all = [&self.address].into_iter().chain(members);
+        all.filter_map(|address| address.parse().ok()).collect()
+    }
 }
 
 /// A backed-up file. The size and hash are those of the plaintext.

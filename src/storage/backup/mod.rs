@@ -25,6 +25,7 @@ mod cipher;
 mod error;
 mod files;
 mod manifest;
+pub mod mirror;
 mod name;
 mod progress;
 mod read;

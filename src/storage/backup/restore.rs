@@ -33,7 +33,41 @@ pub fn restore(
     Staging::check(target, RESTORE_STAGING)?;
     backup.verify(observe)?;
     let staging = Staging::begin(target, RESTORE_STAGING)?;
-    require_free(target, backup.header.bytes.saturating_add(OVERHEAD_BYTES))?;
+    fill(staging, backup, ring, observe)
+}
+
+/// Like [`restore`], for the directory of a running `swarmd` that is in no cluster.
+pub(crate) fn restore_in(
+    backup: &Backup,
+    dir: &StateDir,
+    ring: &DekRing,
+    observe: Observer<'_>,
+) -> Result<Staging, BackupError> {
+    check_rocksdb_version(backup)?;
+    let staging = Staging::begin_in(dir.view(), RESTORE_STAGING)?;
+    fill(staging, backup, ring, observe)
+}
+
+/// Removes what an interrupted restore has left in `target`, if anything.
+pub(crate) fn discard_interrupted(target: &Path) -> Result<(), BackupError> {
+    if target.join(RESTORE_STAGING).exists() {
+        drop(Staging::begin(target, RESTORE_STAGING)?);
+        tracing::warn!("discarded an interrupted restore");
+    }
+    Ok(())
+}
+
+/// Builds a state directory from `backup` in `staging`.
+fn fill(
+    staging: Staging,
+    backup: &Backup,
+    ring: &DekRing,
+    observe: Observer<'_>,
+) -> Result<Staging, BackupError> {
+    require_free(
+        staging.path(),
+        backup.header.bytes.saturating_add(OVERHEAD_BYTES),
+    )?;
     copy_files(backup, staging.path(), observe)?;
     let dir = StateDir::open(staging.path())?;
     create_log(backup, &dir, ring)?;

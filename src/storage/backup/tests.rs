@@ -597,3 +597,28 @@ async fn backup_holds_no_remains_of_a_deleted_secret() {
         .unwrap();
     assert!(!is_held_by_a_backup("after"));
 }
+
+#[tokio::test]
+async fn mirror_is_replaced_only_by_a_complete_copy() {
+    let backups = tempfile::tempdir().unwrap();
+    let swarm = tempfile::tempdir().unwrap();
+    let store = TestStore::new();
+    let passphrase = Passphrase::new(b"correct horse").unwrap();
+    let assert_mirror_is = |expected: &Backup| {
+        let path = mirror::find(swarm.path()).unwrap().unwrap().path;
+        assert_eq!(fs::read_dir(path.parent().unwrap()).unwrap().count(), 1);
+        let copy = Backup::open(&path, Some(&passphrase)).unwrap();
+        copy.verify(&mut ignore_progress()).unwrap();
+        assert_eq!(copy.header, expected.header);
+        assert_eq!(copy.is_sealed(), expected.is_sealed());
+    };
+    create_nodes(&store, 0, 1).await;
+    let first = back_up(&store, backups.path(), None).unwrap();
+    mirror::update(swarm.path(), &first.path, &mut ignore_progress()).unwrap();
+    create_nodes(&store, 1, 2).await;
+    let second = back_up(&store, backups.path(), Some(&passphrase)).unwrap();
+    mirror::update(swarm.path(), &second.path, &mut |_| ControlFlow::Break(())).unwrap_err();
+    assert_mirror_is(&first);
+    mirror::update(swarm.path(), &second.path, &mut ignore_progress()).unwrap();
+    assert_mirror_is(&second);
+}

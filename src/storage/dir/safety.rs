@@ -19,12 +19,15 @@ pub enum Marker {
     BackupCommand,
     /// The directories that backups were written to, one per line.
     BackupDirectories,
+    /// The swarm directory of the paired Engine, which holds a copy of the newest backup.
+    BackupMirror,
     /// The state comes from an encrypted backup, and no passphrase has been configured since. The
     /// manager makes no unencrypted backup meanwhile.
     SealBackups,
     /// The manager has met a successor of its epoch. The text is the record of its fence.
     Fence,
     /// The raft data is older than the nodes, and the cluster must be paused before it serves them.
+    /// If `swarmd` has chosen the backup by itself, the text is the Unix time of that backup.
     PausePending,
 }
 
@@ -61,6 +64,7 @@ impl Marker {
             Marker::JoinPending => "join-pending",
             Marker::BackupCommand => "backup-command",
             Marker::BackupDirectories => "backup-directories",
+            Marker::BackupMirror => "backup-mirror",
             Marker::SealBackups => "seal-backups",
             Marker::Fence => "fence",
             Marker::PausePending => "pause-pending",

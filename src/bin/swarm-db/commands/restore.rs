@@ -24,7 +24,7 @@ The result is a single-manager cluster with the backup's objects, keys and token
 reconnect at the address they know; other managers must rejoin. The cluster starts paused, and
 waits for `swarmctl cluster resume` if the nodes' containers differ from the backup.")]
 pub struct Args {
-    /// A backup, or a copy of a state directory
+    /// A backup, a copy of a state directory, or a paired host's /var/lib/docker/swarm
     backup: PathBuf,
     /// State directory to create; must be empty or absent
     dir: PathBuf,
@@ -45,10 +45,7 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     warn_if_ca_passphrase_missing(&backup.manifest);
     let staging =
         ByteProgress::track(|observer| backup::restore(&backup, &args.dir, &ring, observer))?;
-    let manifest = &backup.manifest;
-    let members = manifest.members.iter().map(|member| &member.address);
-    let addresses = [&manifest.address].into_iter().chain(members);
-    let addresses = Vec::from_iter(addresses.filter_map(|address| address.parse().ok()));
+    let addresses = backup.manifest.addresses();
     let adopted = adopt_address(staging.path(), &addresses)?;
     let next = start_remedy(staging.path())?;
     staging.commit()?;

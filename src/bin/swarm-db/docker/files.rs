@@ -48,10 +48,14 @@ impl Corruption {
 /// Returns whether a Docker Engine or SwarmKit wrote this directory. Only `swarmd` writes
 /// `raft/FORMAT`.
 pub fn is_docker_directory(dir: &Path) -> bool {
-    let has_log = LAYOUT_SUFFIXES
+    (has_log(dir) || dir.join("docker-state.json").exists()) && !dir.join("raft/FORMAT").exists()
+}
+
+/// Returns whether an Engine's swarm directory has a raft log, as that of a manager does.
+pub(super) fn has_log(dir: &Path) -> bool {
+    LAYOUT_SUFFIXES
         .iter()
-        .any(|layout| dir.join(format!("raft/wal{layout}")).is_dir());
-    (has_log || dir.join("docker-state.json").exists()) && !dir.join("raft/FORMAT").exists()
+        .any(|layout| dir.join(format!("raft/wal{layout}")).is_dir())
 }
 
 /// A directory of raft log segments or snapshots.

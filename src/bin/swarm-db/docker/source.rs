@@ -10,6 +10,7 @@ use super::snapshot::{self, Snapshot};
 use super::wal::{Scan, Wal};
 use swarm_manager::identity::pki::cert::Certificate;
 use swarm_manager::identity::{CertAndKey, Kek, KeyFile, NodeKey, UnlockKey};
+use swarm_manager::storage::backup::mirror;
 use swarm_manager::storage::log::{Identity, LogPosition};
 
 /// The action to take if the raft log is corrupt.
@@ -40,6 +41,16 @@ impl Source {
         keys: &[UnlockKey],
         on_corruption: OnCorruption,
     ) -> anyhow::Result<Source> {
+        if !files::has_log(path)
+            && let Some(backup) = mirror::find(path)?
+        {
+            bail!(
+                "{} belongs to an Engine that was paired with swarmd, and the cluster is in the \
+                 backup {}; read that, or restore it with `swarm-db restore`",
+                path.display(),
+                backup.path.display()
+            );
+        }
         let certificates = path.join("certificates");
         let key_path = KeyFile::new(&certificates, Kek::default()).key_path();
         let content = Zeroizing::new(files::read(&key_path)?);

@@ -134,6 +134,8 @@ pub enum ManagerRemedy {
     InstallPlugin { driver: String },
     #[strum(to_string = "check its backup directory, then run `swarmctl backup create` there")]
     BackUp,
+    #[strum(to_string = "repair that directory, then run `swarmctl backup create` there")]
+    RepairMirror,
     #[strum(
         to_string = "set backup-dir and backup-interval in /etc/swarmd/swarmd.toml, then run \
                      `systemctl reload swarmd`"

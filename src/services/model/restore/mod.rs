@@ -99,8 +99,26 @@ pub(crate) fn set_phase(tx: &mut Tx, phase: RestorePhase) -> Result<(), StoreErr
     let restore = StoredRestore {
         phase: phase.into(),
         since_unix_seconds: time::now().seconds,
+        archive_unix_seconds: None,
     };
     tx.put_record(&restore, ())
+}
+
+/// Keeps a cluster that was just paused from resuming by itself, because the manager has taken its
+/// backup from Docker's swarm directory. The operator has not chosen that backup, and may have a
+/// newer one, or may only have forgotten to mount the state directory.
+pub(crate) fn hold(tx: &mut Tx, backup_unix_seconds: i64) -> Result<(), StoreError> {
+    let mut restore = tx.record_or_default::<StoredRestore>(())?;
+    restore.set_phase(RestorePhase::Differs);
+    restore.archive_unix_seconds = Some(backup_unix_seconds);
+    tx.put_record(&restore, ())
+}
+
+/// Returns the time that was given to [`hold`], if any.
+fn archive_time(source: &impl Source) -> Result<Option<i64>, StoreError> {
+    Ok(source
+        .record_or_default::<StoredRestore>(())?
+        .archive_unix_seconds)
 }
 
 /// Returns true if a restore has a say in the node's assignments. If not, it never will again.

@@ -30,6 +30,7 @@ impl RestoreReport {
     pub(crate) fn read_nodes(view: &ReadTx, homes: &Homes) -> Result<RestoreReport, StoreError> {
         let mut report = RestoreReport::default();
         report.set_phase(super::phase(view)?);
+        report.archive_unix_seconds = super::archive_time(view)?;
         let names = homes.node_names();
         let states = super::nodes(view)?;
         report.is_preliminary =

@@ -307,6 +307,7 @@ fn backup_schedule(backups: &Backups) -> BackupSchedule {
         next_unix_seconds: state.next_unix_s.unwrap_or_default(),
         unprotected: state.unprotected,
         stays_on_host: state.stays_on_host,
+        mirror_error: state.mirror_error.unwrap_or_default(),
         paused: backups.is_paused(),
         outdated: backups.is_outdated(),
         unsaved_since_unix_seconds: backups.unsaved_since().unwrap_or_default(),

@@ -3,7 +3,8 @@
 //! Each manager backs up its own state, one backup at a time, on a low-priority thread while writes
 //! continue. It takes a RocksDB checkpoint (hard links under `raft/backup`) together with the
 //! keys that decrypt it, copies both to the destination, verifies the copy, and only then gives it
-//! its final name. After a scheduled backup, the oldest scheduled ones are pruned.
+//! its final name. After a scheduled backup, the oldest scheduled ones are pruned. A pair also
+//! keeps a [`mirror`] of its newest backup.
 //!
 //! A rotation of the root CA or the unlock key makes a scheduled backup due at once: nodes would not
 //! trust a manager that is restored from an earlier one, or its key may have been discarded. So
@@ -42,7 +43,7 @@ use crate::services::model::restore;
 use crate::storage::backup::throttle::{self, IoThrottle};
 use crate::storage::backup::{
     self, Backup, BackupError, BackupStatus, ListedBackup, Passphrase, Plan, Progress, SourceInfo,
-    Step,
+    Step, mirror,
 };
 use crate::storage::db::DbError;
 use crate::storage::dir::files;
@@ -71,6 +72,8 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(60);
 const RESCAN_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval for noticing new ones, as in a directory that was mounted late.
 const IDLE_RESCAN_INTERVAL: Duration = Duration::from_secs(300);
+/// Interval between attempts to write a mirror that has failed.
+const MIRROR_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// The free space that a backup after a deploy must leave. Doctor warns of a disk that has less.
 const SPARE_BYTES_MIN: u64 = 1 << 30;
 const PASSPHRASE_FILE_BYTES_MAX: u64 = 4096;
@@ -88,6 +91,8 @@ pub struct BackupOptions {
     pub passphrase_file: Option<PathBuf>,
     /// Shell command that runs after each verified backup.
     pub command: Option<String>,
+    /// Whether the host has a paired Engine, whose swarm directory gets the [`mirror`].
+    pub is_paired: bool,
 }
 
 /// An error creating a backup.
@@ -136,6 +141,10 @@ pub(crate) struct BackupState {
     pub unprotected: Vec<String>,
     /// Whether the default directory is on a local disk, and no command copies backups from it.
     pub stays_on_host: bool,
+    /// Error of the last attempt to write the mirror, if it failed.
+    pub mirror_error: Option<String>,
+    /// The path of `newest`, until it is known to be the mirror.
+    unmirrored: Option<PathBuf>,
     /// The Unix time at which the layout was found to differ from that of `newest`.
     layout_changed_unix_s: Option<i64>,
 }
@@ -193,9 +202,10 @@ impl Backups {
         });
         let service = backups.clone();
         tasks.spawn("backups", |stop| async move {
-            let run = futures::future::join3(
+            let run = futures::future::join4(
                 service.run_schedule(),
                 service.run_commands(),
+                service.catch_up_mirror(),
                 service.watch_unprotected(),
             );
             stop.run_until_cancelled(run).await;
@@ -324,8 +334,73 @@ impl Backups {
         if let Occasion::Schedule(interval) = occasion {
             self.prune(directory, interval, path);
         }
+        self.update_mirror();
         self.changed.notify_one();
         self.command.as_ref().map(|command| command.submit(path))
+    }
+
+    /// Writes the mirror whenever that was not possible right after the backup, as when the backup
+    /// was made before the Engine had joined, or by an earlier release.
+    async fn catch_up_mirror(self: &Arc<Self>) {
+        if !self.options().is_paired {
+            return;
+        }
+        loop {
+            sleep_aligned(POLL_INTERVAL).await;
+            let is_current = self.state.lock().unmirrored.is_none();
+            if is_current || self.is_paused() {
+                continue;
+            }
+            let guard = self.backup_lock.clone().lock_owned().await;
+            let backups = self.clone();
+            let update = move || {
+                backups.update_mirror();
+                guard
+            };
+            drop(blocking(update).await);
+            if self.state().mirror_error.is_some() {
+                sleep(MIRROR_RETRY_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Makes the newest backup the mirror, if the pairing is complete. A failure is only recorded,
+    /// because the backup itself is intact. The caller must hold `backup_lock`. Blocks.
+    fn update_mirror(&self) {
+        if !self.options().is_paired {
+            return;
+        }
+        let Some(backup) = self.state().unmirrored else {
+            return;
+        };
+        let mut throttle = IoThrottle::new(self.parts.store.clone());
+        let mut observe = |_| {
+            throttle.pause();
+            if self.stop.is_cancelled() {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
+            }
+        };
+        let result = match mirror::swarm_dir(&self.parts.state_dir) {
+            Ok(Some(swarm_dir)) => mirror::update(&swarm_dir, &backup, &mut observe),
+            Ok(None) => return,
+            Err(error) => Err(error),
+        };
+        let error = match result {
+            Ok(()) => {
+                let mut state = self.state.lock();
+                state.unmirrored = None;
+                state.mirror_error = None;
+                return;
+            }
+            Err(BackupError::Cancelled) => return,
+            // Omit the advice to choose another directory.
+            Err(BackupError::NoSpace(cause)) => cause.to_string(),
+            Err(error) => error.to_string(),
+        };
+        tracing::warn!(error, "cannot copy the backup to Docker's swarm directory");
+        self.state.lock().mirror_error = Some(error);
     }
 
     async fn run_commands(&self) {
@@ -588,7 +663,16 @@ impl Backups {
             .iter()
             .flatten()
             .rfind(|backup| backup.is_complete() && backup.name.node_id == self.parts.node_id);
-        if let Some(BackupStatus::Complete { header, .. }) = newest.map(|backup| &backup.status) {
+        if let Some(newest) = newest
+            && let BackupStatus::Complete { header, origin, .. } = &newest.status
+        {
+            // A backup from before a restore must not replace the mirror that was restored.
+            if origin
+                .as_ref()
+                .is_none_or(|origin| origin.epoch == self.parts.epoch)
+            {
+                self.state.lock().unmirrored = Some(newest.path.clone());
+            }
             self.state.lock().newest = Some(*header.clone());
             // After the restore of an older backup, new changes reuse the indexes of this one.
             let applied = header.applied.min(self.parts.store.applied());
@@ -702,6 +786,7 @@ impl Backups {
                 );
                 if self.parts.options.directory.as_deref() == Some(directory) {
                     state.newest = Some(written.header.clone());
+                    state.unmirrored = Some(written.path.clone());
                     state.layout_changed_unix_s = None;
                     self.unsaved.lock().mark_saved(written.header.applied);
                 }

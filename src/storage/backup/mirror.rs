@@ -1,0 +1,144 @@
+//! The *mirror*: a copy of a pair's newest backup in the swarm directory of its Docker Engine.
+//!
+//! Docker's manual has operators archive `/var/lib/docker/swarm`. After a migration, such a job
+//! goes on succeeding, although the Engine is now a worker and has none of the cluster's state. The
+//! mirror puts that state back into the archive:
+//!
+//! ```text
+//! swarm/swarmd-backup/backup-<node ID>-<time>/
+//! ```
+//!
+//! The files are copied as they are, so the mirror of an encrypted backup is encrypted. They are
+//! not hard links: `tar` fails if a link count changes while it reads, and an archive that is copied
+//! over the directory must not write to the live database. All functions block.
+
+use std::fs::{self, File};
+use std::io::{BufReader, Write as _};
+use std::path::{Path, PathBuf};
+
+use super::cipher::CHUNK_BYTES;
+use super::error::BackupError;
+use super::files::{create, read_chunk, require_reserve, sync_and_evict};
+use super::progress::{Observer, ProgressMeter, Step};
+use super::read::{ListedBackup, list};
+use crate::storage::dir::files;
+use crate::storage::dir::safety::Marker;
+use crate::storage::dir::state_dir::{self, FILE_MODE, StateDir};
+
+/// The name of the mirror's parent in the swarm directory. The package's `postrm` has it too.
+const DIRECTORY: &str = "swarmd-backup";
+
+/// Returns the mirror in a swarm directory, which may be damaged. If archives were unpacked on top
+/// of each other, returns the newest.
+pub fn find(swarm_dir: &Path) -> Result<Option<ListedBackup>, BackupError> {
+    let directory = swarm_dir.join(DIRECTORY);
+    if !directory.is_dir() {
+        return Ok(None);
+    }
+    Ok(list(&directory)?
+        .into_iter()
+        .rfind(|backup| !backup.name.partial))
+}
+
+/// Records the swarm directory of the Engine that the manager in `dir` is paired with.
+pub(crate) fn set_swarm_dir(dir: &StateDir, swarm_dir: &Path) -> Result<(), BackupError> {
+    if self::swarm_dir(dir)?.as_deref() != Some(swarm_dir) {
+        Marker::BackupMirror.set(dir, &swarm_dir.to_string_lossy())?;
+    }
+    Ok(())
+}
+
+/// Returns the directory from [`set_swarm_dir`].
+pub(crate) fn swarm_dir(dir: &StateDir) -> Result<Option<PathBuf>, BackupError> {
+    Ok(Marker::BackupMirror.read(dir)?.map(PathBuf::from))
+}
+
+/// Makes the backup at `backup` the mirror. The previous mirror stays until this one is complete.
+pub(crate) fn update(
+    swarm_dir: &Path,
+    backup: &Path,
+    observe: Observer<'_>,
+) -> Result<(), BackupError> {
+    let directory = swarm_dir.join(DIRECTORY);
+    let target = directory.join(backup.file_name().unwrap_or_default());
+    if !target.is_dir() {
+        let partial = target.with_extension("partial");
+        let remove_partial = || files::remove_directory(&partial);
+        let bytes = files::disk_usage(backup);
+        // This also fails if the swarm directory is missing, which only the Engine may create.
+        require_reserve(swarm_dir, bytes)?;
+        state_dir::create_dir(&directory)?;
+        remove_partial().map_err(BackupError::io("write to", &directory))?;
+        let mut meter = ProgressMeter::new(observe, Step::Writing, bytes);
+        if let Err(error) = copy_directory(backup, &partial, &mut meter) {
+            let _ = remove_partial();
+            return Err(error);
+        }
+        fs::rename(&partial, &target).map_err(BackupError::io("rename to", &target))?;
+        state_dir::sync_dir(&directory)?;
+    }
+    for other in list(&directory)? {
+        if other.path != target {
+            files::remove_directory(&other.path).map_err(BackupError::io("remove", &other.path))?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes the mirror of a node that is no longer a manager. A worker's disk must not hold the
+/// cluster's keys, and a mirror that is no longer updated would restore ever older state.
+///
+/// A failure is only logged, because it must not keep a node from leaving or being demoted.
+pub(crate) fn remove(dir: &StateDir) {
+    if let Err(error) = try_remove(dir) {
+        tracing::warn!(%error, "cannot remove the backup in Docker's swarm directory");
+    }
+}
+
+fn try_remove(dir: &StateDir) -> Result<(), BackupError> {
+    let Some(swarm_dir) = swarm_dir(dir)? else {
+        return Ok(());
+    };
+    let directory = swarm_dir.join(DIRECTORY);
+    if directory.is_dir() {
+        files::remove_directory(&directory).map_err(BackupError::io("remove", &directory))?;
+        state_dir::sync_dir(&swarm_dir)?;
+    }
+    Ok(Marker::BackupMirror.clear(dir)?)
+}
+
+/// Durably copies the subdirectories and regular files of `from`.
+fn copy_directory(
+    from: &Path,
+    to: &Path,
+    meter: &mut ProgressMeter<'_>,
+) -> Result<(), BackupError> {
+    state_dir::create_dir(to)?;
+    for entry in fs::read_dir(from).map_err(BackupError::io("list", from))? {
+        let entry = entry.map_err(BackupError::io("list", from))?;
+        let kind = entry.file_type().map_err(BackupError::io("list", from))?;
+        let target = to.join(entry.file_name());
+        if kind.is_dir() {
+            copy_directory(&entry.path(), &target, meter)?;
+        } else if kind.is_file() {
+            copy_file(&entry.path(), &target, meter)?;
+        }
+    }
+    Ok(state_dir::sync_dir(to)?)
+}
+
+fn copy_file(from: &Path, to: &Path, meter: &mut ProgressMeter<'_>) -> Result<(), BackupError> {
+    let mut source = BufReader::new(File::open(from).map_err(BackupError::io("read", from))?);
+    let mut target = create(to, FILE_MODE)?;
+    loop {
+        let (chunk, is_last) =
+            read_chunk(&mut source, CHUNK_BYTES).map_err(BackupError::io("read", from))?;
+        target
+            .write_all(&chunk)
+            .map_err(BackupError::io("write", to))?;
+        meter.advance(chunk.len())?;
+        if is_last {
+            return sync_and_evict(&target).map_err(BackupError::io("sync", to));
+        }
+    }
+}

@@ -1,0 +1,230 @@
+//! Recovery as Docker's manual has it: from an archive of Docker's swarm directory, or from a copy
+//! of the state directory.
+
+use crate::harness::lan::Lan;
+use crate::harness::machine::{Machine, Setup};
+use crate::harness::{assert_contains, engine_available, pair};
+
+const FORCE: &str = "docker swarm init --force-new-cluster";
+
+/// Starts a pair with scheduled backups, as on a packaged host.
+fn start_pair(lan: &Lan) -> Machine {
+    let mut machine = Machine::prepare(lan, Setup::Pair);
+    let swarmd = machine.swarmd();
+    let flag = format!("--backup-dir={}-backups", swarmd.state_dir().display());
+    swarmd.flags.push(flag);
+    // A restored manager waits for its recovery only under systemd.
+    swarmd.env.push(("NOTIFY_SOCKET".into(), "@unused".into()));
+    machine.start_pair();
+    machine
+}
+
+fn swarm_dir(machine: &Machine) -> String {
+    machine.engine.swarm_dir().display().to_string()
+}
+
+/// Returns a script that counts the complete backups in the machine's swarm directory.
+fn count_mirrors(machine: &Machine) -> String {
+    format!("find {} -name 'backup-*[0-9]' | wc -l", swarm_dir(machine))
+}
+
+fn lose_state(machine: &mut Machine) {
+    machine.swarmd().kill();
+    machine.sh("rm -r $STATE");
+    pair::spawn(machine.swarmd());
+}
+
+#[track_caller]
+fn assert_refused(machine: &Machine, command: &str, expected: &str) {
+    machine.assert_fails(command, expected);
+    assert_eq!(machine.sh("ls -A $STATE | xargs"), "LOCK node.sock");
+    assert_eq!(machine.sh(&count_mirrors(machine)), "1");
+}
+
+#[test]
+fn archive_restores_on_a_new_host() {
+    if !engine_available() {
+        return;
+    }
+    let lan = Lan::new();
+    let mut old = start_pair(&lan);
+    old.sh("docker swarm init; echo hunter2 | docker secret create password -");
+    old.wait_output(&count_mirrors(&old), "1");
+    let id = old.sh("docker info -f {{.Swarm.NodeID}}");
+    old.create_service(
+        "web",
+        &format!("--secret password --constraint node.id=={id}"),
+    );
+    old.create_service("db", "--mount src=orders,dst=/data");
+    old.wait_output("docker service ls | grep -c 1/1", "2");
+    old.sh("docker exec $(docker ps -q -f name=db) sh -c 'echo 42 >/data/rows'");
+
+    let mirror = format!("{}/swarmd-backup", swarm_dir(&old));
+    old.wait_output(&format!("rm -r {mirror}; echo >{mirror}"), "");
+    old.sh("swarmctl backup create");
+    old.wait_output(
+        "swarmctl doctor | grep -c 'backup_failed.*swarm directory'",
+        "1",
+    );
+    old.sh(&format!("rm {mirror}; swarmctl backup create"));
+    old.wait_output("swarmctl doctor | grep backup_failed | wc -l", "0");
+    let archive = old.sh("echo $STATE.tar");
+    // A scheduled backup may replace the mirror meanwhile.
+    let save = format!(
+        "tar -cf {archive} -C {} .; tar -tf {archive} | grep -c BACKUP",
+        swarm_dir(&old)
+    );
+    old.wait_output(&save, "1");
+
+    let mut new = start_pair(&lan);
+    let unpack = format!("tar -xf {archive} -C {}", swarm_dir(&new));
+    new.sh(&unpack);
+    assert_refused(&new, FORCE, "still has the cluster's state");
+    old.power_off();
+    new.engine.restart();
+    for damage in ["truncate -s 9 raft/db/1/*.sst", "rm BACKUP"] {
+        new.sh(&format!(
+            "cd {}/swarmd-backup/*[0-9]; {damage}",
+            swarm_dir(&new)
+        ));
+        assert_refused(&new, FORCE, "damaged or incomplete");
+    }
+    new.sh(&format!("{unpack} ./swarmd-backup"));
+    assert_refused(&new, "docker swarm init", "swarmctl cluster recover");
+    assert_refused(
+        &new,
+        &format!("{FORCE} --advertise-addr nowhere"),
+        "advertise address",
+    );
+    assert_contains(&new.sh("swarmctl cluster recover --dry-run"), "s ago");
+
+    assert_contains(&new.sh(FORCE), &id);
+    assert_contains(
+        &new.sh("swarmctl cluster resume --yes"),
+        "swarm directory, made",
+    );
+    new.wait_output(
+        "docker exec $(docker ps -q -f name=web) cat /run/secrets/password",
+        "hunter2",
+    );
+
+    // The archive has no volumes, and the database must not start without its own.
+    new.wait_output(
+        "docker service ps --no-trunc db | grep -c 'waits for volume orders'",
+        "1",
+    );
+    assert_eq!(new.sh("docker ps -aq -f name=db"), "");
+    new.sh(&format!(
+        "cp -a {}/../volumes/orders {}/../volumes; swarmctl volume accept orders",
+        swarm_dir(&old),
+        swarm_dir(&new)
+    ));
+    new.wait_output(
+        "docker exec $(docker ps -q -f name=db) cat /data/rows",
+        "42",
+    );
+    new.wait_output(&count_mirrors(&new), "1");
+}
+
+#[test]
+fn older_copy_of_the_state_directory_destroys_nothing() {
+    if !engine_available() {
+        return;
+    }
+    let lan = Lan::new();
+    let mut server = Machine::start(&lan, Setup::Pair);
+    server.sh("docker swarm init");
+    server.swarmd().stop();
+    server.sh("cp -a $STATE $STATE-copy");
+    server.swarmd().start_and_wait_ready();
+    server.create_service("uploads", "--mount dst=/anonymous");
+    server.wait_output("docker service ls | grep -c 1/1", "1");
+    let container = server.sh("docker ps -q");
+
+    server.swarmd().flags.push("--force-new-cluster".to_owned());
+    for put_back in ["cp -a", "swarm-db restore"] {
+        server.swarmd().kill();
+        server.sh(&format!("rm -r $STATE; {put_back} $STATE-copy $STATE"));
+        server.swarmd().start_and_wait_ready();
+        let report = server.sh("swarmctl cluster resume --dry-run");
+        assert_contains(&report, "The cluster is paused");
+        assert_contains(&report, &container);
+        assert_eq!(server.sh("docker ps -q"), container);
+    }
+    server.sh("swarmctl cluster resume --yes");
+    assert_eq!(server.sh("docker volume ls -q | wc -l"), "1");
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    #[ignore = "slow: make test-slow"]
+    fn mirror_replaces_a_lost_state_directory() {
+        if !engine_available() {
+            return;
+        }
+        let lan = Lan::new();
+        let mut server = start_pair(&lan);
+        server.sh("docker swarm init");
+        server.create_service("web", "");
+        server.wait_output("docker service ls | grep -c 1/1", "1");
+        server.sh("swarmctl backup create");
+        let container = server.sh("docker ps -q");
+
+        // An earlier attempt was interrupted. Nothing differs, and the cluster still waits.
+        server.swarmd().kill();
+        server.sh("rm -r $STATE/raft; mkdir $STATE/.restoring");
+        server.swarmd().flags.push("--force-new-cluster".to_owned());
+        server.swarmd().start_and_wait_ready();
+        server.swarmd().flags.pop();
+        assert_contains(
+            &server.sh("swarmctl cluster resume --yes"),
+            "The cluster is paused",
+        );
+
+        server.sh("docker swarm update --autolock; docker swarm unlock-key -q >$STATE.key");
+        server.wait_output("swarmctl backup create 2>&1 | grep -c 'unlock key'", "1");
+        lose_state(&mut server);
+        let error = server.try_sh("swarmctl cluster recover").unwrap_err();
+        let remedy = error.split('`').nth(1).expect(&error);
+        let restore = remedy
+            .strip_prefix("systemctl stop swarmd && ")
+            .expect(remedy);
+        server.swarmd().stop();
+        server.sh(&restore.replace("FILE", "$STATE.key"));
+        let file = server.sh("echo correct horse battery >$STATE.phrase; echo $STATE.phrase");
+        server
+            .swarmd()
+            .flags
+            .push(format!("--backup-passphrase-file={file}"));
+        server.swarmd().start_and_wait_for_socket();
+        server.sh("swarmctl cluster recover --yes --unlock-key-file $STATE.key");
+        assert_eq!(server.sh("docker ps -q"), container);
+
+        server.sh("swarmctl backup create");
+        lose_state(&mut server);
+        server.assert_fails(FORCE, "swarm-db restore --passphrase-file");
+    }
+
+    #[test]
+    #[ignore = "slow: make test-slow"]
+    fn former_manager_keeps_no_mirror() {
+        if !engine_available() {
+            return;
+        }
+        let lan = Lan::new();
+        let mut first = start_pair(&lan);
+        let second = start_pair(&lan);
+        first.sh("docker swarm init");
+        second.join(&first, "manager");
+        second.wait_output(&count_mirrors(&second), "1");
+        first.sh("docker node demote host2");
+        second.wait_output(&count_mirrors(&second), "0");
+
+        first.wait_output(&count_mirrors(&first), "1");
+        first.swarmd().stop();
+        first.sh("swarmd leave --force --state-dir $STATE");
+        assert_eq!(first.sh(&count_mirrors(&first)), "0");
+    }
+}
