@@ -223,6 +223,11 @@ groups:
         for: 1m
         annotations:
           summary: Job {{ $labels.subject }} missed a run
+      - alert: SwarmJobWaiting
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="job_waiting"})
+        for: 1m
+        annotations:
+          summary: Job {{ $labels.subject }} skips runs, because the clock was set back
 
   # Conditions that need a history or an outside observer.
   - name: swarmd-trends

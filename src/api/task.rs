@@ -32,6 +32,9 @@ pub(crate) const REJECTED: i32 = TaskState::Rejected as i32;
 pub(crate) const REMOVE: i32 = TaskState::Remove as i32;
 pub(crate) const ORPHANED: i32 = TaskState::Orphaned as i32;
 
+/// The label that holds a task's [`creation_key`], if that is not its creation time.
+pub(crate) const ORDER_LABEL: &str = "swarmmanager.order";
+
 /// Returns the last reported state.
 pub(crate) fn observed_state(task: &Task) -> i32 {
     task.status.as_ref().map_or(NEW, |status| status.state)
@@ -107,9 +110,11 @@ pub fn is_placed(task: &Task) -> bool {
     !task.node_id.is_empty() && observed_state(task) >= ASSIGNED
 }
 
-/// Returns the time of the last status as a sort key, in Unix nanoseconds.
+/// Returns the time of the last status as a sort key, in Unix nanoseconds. It is at least the
+/// [`creation_key`], so that a new task sorts last in its slot even if the clock was set back.
 pub(crate) fn status_time_key(task: &Task) -> Option<i128> {
-    status_time(task).as_ref().map(time::timestamp_nanos)
+    let reported = status_time(task).as_ref().map(time::timestamp_nanos);
+    reported.max(creation_key(task))
 }
 
 /// Returns the time at which the manager stored the last status, or else the status's own time.
@@ -118,14 +123,27 @@ pub(crate) fn status_time(task: &Task) -> Option<Timestamp> {
     status.applied_at.or(status.timestamp)
 }
 
-/// Returns the time since the last status, or zero if clock skew puts it in the future.
+/// Returns the time that has [elapsed](time::elapsed) since the last status.
 pub(crate) fn time_in_state(task: &Task, now: Timestamp) -> Duration {
-    let since = status_time(task).unwrap_or_default();
-    time::to_std(&time::between(&since, &now)).unwrap_or_default()
+    time::elapsed(status_time(task).unwrap_or_default(), now)
 }
 
-/// Returns the creation time as a sort key, in Unix nanoseconds.
+/// Returns the time at which the task was created, by the leader's clock.
+pub(crate) fn creation_time(task: &Task) -> Timestamp {
+    task.meta().created_at.unwrap_or_default()
+}
+
+/// Returns a key that sorts the tasks of a slot in the order of their creation.
+///
+/// The key is a hybrid logical clock. It is normally the creation time in Unix nanoseconds, as for
+/// the tasks of Docker and of earlier releases. If the clock was set back, a new task gets a label
+/// with a key above all others in its slot instead. So never use the key as a time.
 pub(crate) fn creation_key(task: &Task) -> Option<i128> {
+    if let Some(text) = task.annotations().labels.get(ORDER_LABEL)
+        && let Ok(key) = text.parse()
+    {
+        return Some(key);
+    }
     task.meta().created_at.as_ref().map(time::timestamp_nanos)
 }
 

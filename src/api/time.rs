@@ -3,6 +3,16 @@
 //! A protobuf timestamp has nanoseconds in `0..1_000_000_000`. A protobuf duration has seconds and
 //! nanoseconds of the same sign and, unlike a standard duration, may be negative. No function here
 //! panics on out-of-range input.
+//!
+//! # Stored times in the future
+//!
+//! After a wrong clock has been corrected, the store holds times that have not come yet. Their
+//! events have happened all the same, so nothing should wait for the clock to catch up. A time that
+//! is more than a minute ahead therefore counts as lying equally far in the past. For example, a
+//! task that is dated two hours ahead has run for two hours, and started before any event that the
+//! corrected clock has dated. `elapsed` and `precedes` apply this rule.
+//!
+//! That age is a guess, so code that would kill a process for it checks `is_future` first.
 
 use std::time::{Duration as StdDuration, SystemTime};
 
@@ -19,6 +29,10 @@ const CLOCK_FILE_VARIABLE: &str = "SWARM_TEST_CLOCK_FILE";
 /// Maximum magnitude of a duration from a client. Engines and the Docker API use 64-bit
 /// nanoseconds, which cover 292 years. Adding that much to a clock cannot overflow.
 pub(super) const DURATION_SECONDS_MAX: i64 = i64::MAX / 1_000_000_000;
+
+/// A stored time that is at most this far ahead counts as the present. The managers' clocks differ
+/// a little, and a control loop reads the clock before it reads the store.
+const SKEW_MAX: StdDuration = StdDuration::from_secs(60);
 
 pub fn now() -> Timestamp {
     from_system(system_now())
@@ -84,6 +98,41 @@ pub fn add(time: &Timestamp, duration: &Duration) -> Timestamp {
 /// Returns `later - earlier`, which may be negative.
 pub(crate) fn between(earlier: &Timestamp, later: &Timestamp) -> Duration {
     duration_from_nanos(timestamp_nanos(later) - timestamp_nanos(earlier))
+}
+
+/// Converts Unix seconds to a timestamp.
+pub(crate) fn from_unix(seconds: i64) -> Timestamp {
+    Timestamp { seconds, nanos: 0 }
+}
+
+/// Returns true if a stored time is so far ahead of `now` that the clock has been set back since.
+pub(crate) fn is_future(stored: Timestamp, now: Timestamp) -> bool {
+    to_std(&between(&now, &stored)).is_some_and(|lead| lead > SKEW_MAX)
+}
+
+/// Returns the age of an event with the stored time `since`, which may be in the future.
+pub(crate) fn elapsed(since: Timestamp, now: Timestamp) -> StdDuration {
+    let age = if is_future(since, now) {
+        between(&now, &since)
+    } else {
+        between(&since, &now)
+    };
+    to_std(&age).unwrap_or_default()
+}
+
+/// Like [`elapsed`], for Unix seconds.
+pub(crate) fn elapsed_secs(since: i64, now: i64) -> i64 {
+    from_std(elapsed(from_unix(since), from_unix(now))).seconds
+}
+
+/// Returns true if the event with the stored time `first` happened before the one with `second`.
+/// Times in the future come before all others, because the clock has been set back since.
+pub fn precedes(first: Timestamp, second: Timestamp, now: Timestamp) -> bool {
+    match (is_future(first, now), is_future(second, now)) {
+        (true, false) => true,
+        (false, true) => false,
+        _ => timestamp_nanos(&first) < timestamp_nanos(&second),
+    }
 }
 
 pub(crate) fn duration_nanos(duration: &Duration) -> i128 {
@@ -180,6 +229,29 @@ mod tests {
             rfc3339_nano(&timestamp(i64::MAX, i32::MAX)),
             "9999-12-31T23:59:59.999999999Z"
         );
+    }
+
+    #[test]
+    fn time_in_the_future_counts_as_past() {
+        for (since, age) in [
+            (990, 10),
+            (1_000, 0),
+            (1_060, 0),
+            (1_061, 61),
+            (8_200, 7_200),
+        ] {
+            assert_eq!(elapsed_secs(since, 1_000), age, "{since}");
+        }
+        assert_eq!(elapsed_secs(i64::MAX, i64::MIN), i64::MAX);
+
+        // The clock was set back between the second event and the third.
+        let now = from_unix(1_000);
+        let events = [8_100, 8_200, 990, 1_001].map(from_unix);
+        for (i, first) in events.into_iter().enumerate() {
+            for (j, second) in events.into_iter().enumerate() {
+                assert_eq!(precedes(first, second, now), i < j, "{first} {second}");
+            }
+        }
     }
 
     #[test]

@@ -15,6 +15,8 @@ struct State {
     started: Instant,
     /// The wall-clock time at `started`.
     origin: SystemTime,
+    /// The seconds by which the wall clock is wrong, which are negative if it is behind.
+    error_secs: i64,
     ids: SmallRng,
 }
 
@@ -27,6 +29,7 @@ impl Determinism {
         STATE.set(Some(State {
             started: Instant::now(),
             origin,
+            error_secs: 0,
             ids: SmallRng::seed_from_u64(0),
         }));
         Determinism(())
@@ -46,8 +49,26 @@ pub(crate) fn is_enabled() -> bool {
 pub(crate) fn wall_clock() -> Option<SystemTime> {
     STATE.with_borrow(|state| {
         let state = state.as_ref()?;
-        Some(state.origin + state.started.elapsed())
+        let right = state.origin + state.started.elapsed();
+        let error = Duration::from_secs(state.error_secs.unsigned_abs());
+        if state.error_secs < 0 {
+            Some(right - error)
+        } else {
+            Some(right + error)
+        }
     })
+}
+
+/// Returns the seconds by which the wall clock is ahead.
+pub(crate) fn clock_error_secs() -> i64 {
+    STATE.with_borrow(|state| state.as_ref().map_or(0, |state| state.error_secs))
+}
+
+/// Steps the wall clock, so that it is ahead of the right time by so many seconds.
+pub(crate) fn set_clock_error(seconds: i64) {
+    STATE.with_borrow_mut(|state| {
+        state.as_mut().expect("a simulation runs").error_secs = seconds;
+    });
 }
 
 /// Overwrites the random bytes of a new ID. Also advances the wall clock, so that objects which

@@ -93,6 +93,10 @@ facts! {
     origin: Origin = "swarmmanager.last-good-spec",
         |_| Origin::EarlierSpec, |origin| mark(&(*origin == Origin::EarlierSpec));
 
+    /// On a task whose creation time is not the latest in its slot, as after the clock was set
+    /// back: a number that replaces that time, in Unix nanoseconds, when the tasks are ordered.
+    order: Option<i128> = task::ORDER_LABEL, parse, display;
+
     /// On the first task of a slot, for as long as it waits for its service's dependencies.
     is_first: bool = "swarmmanager.first-task", |_| true, mark;
 
@@ -472,6 +476,7 @@ mod tests {
             ("longest-run", "1m 1s 500ms"),
             ("one-shot", ""),
             ("last-good-spec", ""),
+            ("order", "7"),
             ("first-task", ""),
             ("deferred", ""),
             ("suspended", ""),
@@ -493,6 +498,7 @@ mod tests {
             longest_run: Duration::from_millis(61_500),
             is_one_shot: true,
             origin: Origin::EarlierSpec,
+            order: Some(7),
             is_first: true,
             is_deferred: true,
             is_suspended: true,

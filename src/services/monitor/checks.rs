@@ -16,7 +16,7 @@ use crate::api::admin::{
 use crate::api::findings::Severity::{self, Critical, Note, Warning};
 use crate::api::naming::{node_display_name, short_task_name};
 use crate::api::task::{has_failed, replicas};
-use crate::api::time::rfc3339_secs;
+use crate::api::time::{self, rfc3339_secs};
 use crate::api::types::TaskState;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State;
@@ -1221,7 +1221,7 @@ impl Checks<'_> {
             .as_deref()
             .filter(|task| !failures::seems_finished(task));
         if (failed.is_some() || service.has_lost_replica())
-            && self.facts.workload.now.saturating_sub(updated_at) > PENDING_SECS_MAX
+            && time::elapsed_secs(updated_at, self.facts.workload.now) > PENDING_SECS_MAX
         {
             let tasks = format_task_count(service.progress.unfilled());
             let message = format!("{tasks} of service {name} will not be restarted");
@@ -1246,6 +1246,20 @@ impl Checks<'_> {
                 rfc3339_secs(state.missed)
             );
             self.add(Kind::JobMissed, Warning, name, message, fix(Report::Ps));
+        }
+        let now = time::from_unix(self.facts.workload.now);
+        if time::is_future(time::from_unix(state.served), now)
+            && service.next_run.is_some_and(|next| next <= state.served)
+        {
+            let message = format!(
+                "job {name} skips its scheduled runs up to {}: the clock had reached that time, \
+                 and was then set back",
+                rfc3339_secs(state.served)
+            );
+            let fix = [Remedy::ResumeSchedule {
+                service: name.into(),
+            }];
+            self.add(Kind::JobWaiting, Warning, name, message, fix);
         }
     }
 
@@ -1295,6 +1309,7 @@ impl Checks<'_> {
             return;
         }
         let (name, state) = (service.name(), Phase::of(&service.service));
+        // A time in the future hides all progress since, so it must not count as old.
         let idle_secs = service
             .earlier
             .as_ref()

@@ -195,6 +195,8 @@ pub(super) enum Kind {
     JobFailed,
     /// Warning. A scheduled time got no run, and no later run has ended since.
     JobMissed,
+    /// Warning. The clock was set back, and a job skips the scheduled times that it has passed once.
+    JobWaiting,
 }
 
 impl Kind {
@@ -306,6 +308,7 @@ mod tests {
             Kind::TasksPending | Kind::UpdateBlocked => {
                 Run(MONITORING, "doctor_reports_blocked_update")
             }
+            Kind::JobWaiting => Run(REMEDIES, "schedule_resumes_after_the_clock_was_set_back"),
             Kind::RestartsExhausted | Kind::JobFailed | Kind::JobMissed => {
                 Run(REMEDIES, "failed_tasks_run_again")
             }

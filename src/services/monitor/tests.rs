@@ -725,9 +725,11 @@ async fn page_shows_a_wait_for_a_cluster_volume() {
     store.update(|tx| tx.update(service)).await.unwrap();
     let mut task = Task::clone(&*add_task(&store, TaskState::Pending, 1).await);
     task.spec = Some(Shared::new(spec));
+    let created_at = task.meta().created_at.unwrap();
     store.update(|tx| tx.update(task)).await.unwrap();
 
-    let row = page::status(&facts_at(&store, 100), &Default::default())["services"][0].take();
+    let facts = facts_at(&store, created_at.seconds);
+    let row = page::status(&facts, &Default::default())["services"][0].take();
     let text = "waits for volume data (it does not exist)";
     let expected = serde_json::json!([{ "count": 1, "text": text, "style": "busy" }]);
     assert_eq!(row["waits"], expected);

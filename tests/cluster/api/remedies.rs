@@ -195,6 +195,32 @@ fn failed_tasks_run_again() {
 }
 
 #[test]
+fn schedule_resumes_after_the_clock_was_set_back() {
+    let node = start(PROCESS_EXECUTOR);
+    node.set_clock(5 * HOUR_SECS);
+    let hour = (time::now().seconds / HOUR_SECS + 2) % 24;
+    let label = format!("'swarmmanager.schedule=0 {hour} * * *'");
+    run(
+        &node,
+        &format!(
+            "swarmctl service create -d --name dump --mode replicated-job --label {label} host true"
+        ),
+    );
+    ctl(&node, "service run dump");
+    // The loop that ends the run has also recorded the schedule.
+    wait_for("the run has ended", TIMEOUT, || {
+        let text = ctl(&node, "service inspect dump");
+        let is_idle = text.contains("waiting for the next scheduled run");
+        is_idle.then_some(()).ok_or(text)
+    });
+    node.set_clock(0);
+
+    let findings = wait_findings(&node, EXIT_WARNING, &["job_waiting"]);
+    follow(&node, &findings, "job_waiting");
+    wait_no_findings(&node);
+}
+
+#[test]
 fn expiring_root_is_replaced() {
     let mut node = start(&[]);
     // The root lasts 20 years of 365 days.

@@ -16,6 +16,7 @@ use crate::resolve::{self, service_name};
 use crate::service::{self, flags::container_mut, wait::WaitOptions};
 use swarm_manager::api::labels::FALLBACK_LABEL;
 use swarm_manager::api::task::{is_job, schedule};
+use swarm_manager::api::time;
 use swarm_manager::api::types::ServiceSpec;
 use swarm_manager::api::versions::former_name;
 use swarm_manager::cli::output::print_line;
@@ -81,11 +82,12 @@ fn previous_version<'a>(current: &Entry, all: &'a [Entry]) -> Option<&'a Entry> 
         let fallback = all.iter().find(|entry| entry.id == *id);
         return fallback.filter(|entry| entry.id == current.id || is_old(entry));
     }
-    let created = |entry: &Entry| entry.meta.created_at.map(|time| (time.seconds, time.nanos));
+    let created = |entry: &Entry| entry.meta.created_at.unwrap_or_default();
+    let now = time::now();
     // A version that is newer than the current one has been rolled back.
     all.iter()
         .filter(is_old)
-        .filter(|entry| created(entry) < created(current))
+        .filter(|entry| time::precedes(created(entry), created(current), now))
         .max_by_key(|entry| entry.meta.version.map(|version| version.index))
 }
 

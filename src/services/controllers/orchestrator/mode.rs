@@ -130,7 +130,8 @@ impl<M> Pass<M> {
         let started = overlapping.filter(|task| task.desired_state == task::RUNNING);
         self.waits
             .extend(started.map(|task| (task.id.clone(), AT_ONCE)));
-        self.update_results.survey(store, service, slots).await
+        let now = self.factory.now;
+        self.update_results.survey(store, service, slots, now).await
     }
 }
 

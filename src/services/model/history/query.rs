@@ -12,7 +12,7 @@ use super::{PURGES, id_prefix, references, stack_horizon_id, stack_of};
 use crate::api::admin::*;
 use crate::api::change::rescale;
 use crate::api::naming::lower;
-use crate::api::time::timestamp_nanos;
+use crate::api::time::{self, elapsed_secs, timestamp_nanos};
 use crate::api::types::{Config, Network, Secret, Service};
 use crate::services::model::registries::adopt_credential;
 use crate::storage::{
@@ -352,10 +352,11 @@ pub fn select(
     } else {
         let records = histories.into_iter().flatten().filter(is_selected);
         let removals = latest_removals(records.collect());
-        let time = removals.last().and_then(|first| first.time);
+        let removed_at = removals.last().and_then(|first| first.time);
+        let now = time::now();
         services.retain(|service| {
             let created_at = service.meta().and_then(|meta| meta.created_at);
-            created_at.as_ref().map(timestamp_nanos) < time.as_ref().map(timestamp_nanos)
+            removed_at.is_some_and(|at| time::precedes(created_at.unwrap_or_default(), at, now))
         });
         states.extend(removals.into_iter().map(Ok));
         "has no recorded removal; to go back to an earlier spec, add --at"
@@ -493,7 +494,7 @@ fn latest_removals(mut records: Vec<HistoryRecord>) -> Vec<HistoryRecord> {
         let is_removal = Verb::of(&record) == Verb::Remove && !record.by_restore;
         let gap = removals
             .last()
-            .map(|later| seconds(later).saturating_sub(seconds(&record)));
+            .map(|later| elapsed_secs(seconds(&record), seconds(later)));
         if gap.is_some_and(|gap| !is_removal || gap > REMOVAL_GAP_SECONDS) {
             break;
         }

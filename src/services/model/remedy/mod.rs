@@ -209,6 +209,10 @@ pub enum Remedy {
     RollBack {
         service: String,
     },
+    /// Run a job, which also makes its schedule continue from the present.
+    ResumeSchedule {
+        service: String,
+    },
     /// Retry a rollback that is stuck.
     Update {
         service: String,
@@ -453,6 +457,10 @@ impl Remedy {
                 };
                 format!("find the cause with `swarmctl service {with} {service}`, then {then}")
             }
+            Remedy::ResumeSchedule { service } => format!(
+                "if the clock is right now, and the job may run again for those times, run \
+                 `swarmctl service run {service}`"
+            ),
             Remedy::RollBack { service } => format!("run `swarmctl service rollback {service}`"),
             Remedy::Update { service } => format!("run `swarmctl service update {service}`"),
             Remedy::Prefer { service } => format!(

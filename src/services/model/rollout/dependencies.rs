@@ -43,9 +43,6 @@ const REPORT_TIME: Duration = Duration::from_secs(3);
 /// off.
 pub(crate) const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A stored time that is further ahead came from a wrong clock, and delays nothing.
-const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
-
 /// Number of names after which the search for a cycle ends. A longer cycle is awaited, and
 /// reported, like any dependency that does not become ready.
 const SEARCHED_NAMES_MAX: usize = 256;
@@ -397,10 +394,7 @@ fn settles_in(task: &Task, node: &Node, at: &Readiness) -> Duration {
 
 /// Returns the rest of a `period` that began at `start`.
 fn remaining(period: Duration, start: Option<Timestamp>, now: Timestamp) -> Duration {
-    let end = time::add(&start.unwrap_or_default(), &time::from_std(period));
-    let rest = time::to_std(&time::between(&now, &end));
-    rest.filter(|rest| *rest <= period + CLOCK_SKEW_MAX)
-        .unwrap_or_default()
+    period.saturating_sub(time::elapsed(start.unwrap_or_default(), now))
 }
 
 /// Returns true if the task's service had dependencies when the task was created, or if it runs a

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::next::next;
 use super::{Change, Input, Slot, Step, Waiting};
 use crate::api::task::{self, COMPLETE, REMOVE, RUNNING, SHUTDOWN};
+use crate::api::time;
 use crate::api::types::Task;
 use crate::services::model::facts::{Origin, StopReason, TaskFacts};
 use crate::services::model::rollout::status::{StatusChange, note_early_stop};
@@ -71,7 +72,8 @@ fn apply(
             outcome.uses_attempt = true;
             return Ok(());
         }
-        Change::Create(task) => {
+        Change::Create(mut task) => {
+            order_last(&mut task, slot);
             outcome.created.get_or_insert(tx.create(*task)?);
             outcome.is_changed = true;
             return Ok(());
@@ -96,6 +98,25 @@ fn apply(
     };
     outcome.is_changed |= verdict? == Verdict::Proceed;
     Ok(())
+}
+
+/// Makes a new task the newest of its slot, whatever the clock says. Otherwise a predecessor from
+/// a clock that was ahead would remain the last task, and an update would replace it again.
+fn order_last(new: &mut Task, slot: &Slot) {
+    let is_earlier = |old: &Arc<Task>| {
+        let reported_at = task::status_time(old).unwrap_or_default();
+        task::creation_key(old) < task::creation_key(new)
+            && !time::is_future(reported_at, task::creation_time(new))
+    };
+    if slot.tasks.iter().all(is_earlier) {
+        return;
+    }
+    let keys = slot
+        .tasks
+        .iter()
+        .filter_map(|old| task::status_time_key(old));
+    let order = keys.max().map(|latest| latest.saturating_add(1));
+    TaskFacts::edit(new, |facts| facts.order = order);
 }
 
 /// The reason to stop a task for good, and without regard to the other tasks of its slot.

@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
+use prost_types::Timestamp;
+
 use super::replace::{self, has_reached, is_kept, is_outdated, stop_reason};
 use super::{Change, Changes, Input, Slot};
 use crate::api::task::{self, RUNNING};
-use crate::api::time::timestamp_nanos;
+use crate::api::time;
 use crate::api::types::{Service, Task};
 use crate::services::model::facts::{Succession, Trigger};
 use crate::services::model::rollout::target::{self, Occasion, can_follow};
@@ -62,7 +64,7 @@ pub(super) fn update(
         _ if is_current && has_succeeded(last) => spared = Some(last),
         // The restart policy decides about a task that has ended.
         Some(best) if task::is_terminal(&best) => return Ok(changes),
-        None if is_current && others.is_empty() && !is_retried(service, last) => {
+        None if is_current && others.is_empty() && !is_retried(service, last, input.now) => {
             return Ok(changes);
         }
         // Once the update has tolerated a failure, only the restart policy grants further attempts.
@@ -115,12 +117,14 @@ fn is_worth_keeping(source: &impl Source, slot: &Slot, old: &Task) -> Result<boo
 
 /// Returns true if `last` failed for good before the update in progress began, or was resumed. The
 /// update replaces it even if it matches the spec, and thus cannot complete with its slot empty.
-pub(crate) fn is_retried(service: &Service, last: &Task) -> bool {
-    let update_start = started_at(service);
+pub(crate) fn is_retried(service: &Service, last: &Task, now: Timestamp) -> bool {
+    let Some(&update_start) = started_at(service) else {
+        return false;
+    };
     is_in_progress(service)
         && !task::is_runnable(last)
         && is_own_failure(last)
-        && task::creation_key(last) < update_start.map(timestamp_nanos)
+        && time::precedes(task::creation_time(last), update_start, now)
 }
 
 /// Returns the runnable tasks of a slot, without the successor of an up-to-date task that is moving

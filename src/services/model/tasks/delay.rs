@@ -36,9 +36,8 @@ pub(crate) fn left(
     {
         return Ok(Duration::ZERO);
     }
-    // With the distance in either direction, a clock that was set back at most doubles the delay.
-    let age = time::timestamp_nanos(&now).abs_diff(task::creation_key(task).unwrap_or_default());
-    Ok(start_delay(task).saturating_sub(Duration::from_nanos(age.try_into().unwrap_or(u64::MAX))))
+    let age = time::elapsed(task::creation_time(task), now);
+    Ok(start_delay(task).saturating_sub(age))
 }
 
 /// Returns the delay of the task that restarts `old`, which was on `node`.
@@ -91,7 +90,6 @@ fn after_node_failure(task: &Task, node: &Node, factory: &TaskFactory) -> Option
 
 /// Estimates how long a task ran, from the end of its restart delay to its last status.
 pub(crate) fn lifetime(task: &Task) -> Duration {
-    let created = task.meta().created_at.unwrap_or_default();
     let ended = task::status_time(task).unwrap_or_default();
-    time::to_std_or_zero(Some(&time::between(&created, &ended))).saturating_sub(start_delay(task))
+    time::elapsed(task::creation_time(task), ended).saturating_sub(start_delay(task))
 }

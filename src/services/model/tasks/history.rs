@@ -33,14 +33,16 @@ struct SlotRestarts {
     generation: Option<Version>,
     /// Unix times at which the replacements were created. Only kept for policies with a window.
     restart_times_ns: VecDeque<i128>,
-    /// The Unix time at which the last replacement was created.
-    last_restart_ns: Option<i128>,
+    /// The [`task::creation_key`] of the last replacement.
+    last_restart: Option<i128>,
 }
 
 /// The fields of a task that are needed to rebuild its slot's history.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RestartRecord {
     pub created: Timestamp,
+    /// See [`task::creation_key`].
+    pub order: Option<i128>,
     pub generation: Version,
     /// The time window within which the restart policy counts restarts, if it has one.
     pub window_ns: Option<i128>,
@@ -55,7 +57,8 @@ impl RestartRecord {
             return None;
         }
         Some(RestartRecord {
-            created: task.meta().created_at.unwrap_or_default(),
+            created: task::creation_time(task),
+            order: task::creation_key(task),
             generation: generation(task)?,
             window_ns: window_ns(task),
             is_own_failure: is_own_failure(task),
@@ -101,7 +104,7 @@ impl RestartHistory {
             .services
             .get(&key.service_id)
             .and_then(|it| it.get(key));
-        let was_replaced = entry.is_some_and(|it| it.last_restart_ns > task::creation_key(last));
+        let was_replaced = entry.is_some_and(|it| it.last_restart > task::creation_key(last));
         was_replaced || self.should_restart(last, key)
     }
 
@@ -134,7 +137,14 @@ impl RestartHistory {
     /// Records a restart, unless the policy allows unlimited ones.
     pub(crate) fn record(&mut self, replacement: &Task, key: SlotKey, now: Timestamp) {
         if replacement.spec().restart().max_attempts > 0 {
-            self.add_restart(key, generation(replacement), now, window_ns(replacement));
+            let order = task::creation_key(replacement);
+            self.add_restart(
+                key,
+                generation(replacement),
+                order,
+                now,
+                window_ns(replacement),
+            );
         }
     }
 
@@ -144,11 +154,17 @@ impl RestartHistory {
             return;
         };
         tasks.retain(|record| record.generation.index == newest);
-        tasks.sort_by_key(|record| timestamp_nanos(&record.created));
+        tasks.sort_by_key(|record| record.order);
         for (previous, record) in tasks.iter().zip(tasks.iter().skip(1)) {
             if previous.is_own_failure {
                 let version = Some(record.generation);
-                self.add_restart(key.clone(), version, record.created, record.window_ns);
+                self.add_restart(
+                    key.clone(),
+                    version,
+                    record.order,
+                    record.created,
+                    record.window_ns,
+                );
             }
         }
     }
@@ -161,6 +177,7 @@ impl RestartHistory {
         &mut self,
         key: SlotKey,
         version: Option<Version>,
+        order: Option<i128>,
         time: Timestamp,
         window_ns: Option<i128>,
     ) {
@@ -173,9 +190,11 @@ impl RestartHistory {
             };
         }
         entry.total += 1;
-        entry.last_restart_ns = Some(timestamp_nanos(&time));
+        entry.last_restart = order;
         let times = &mut entry.restart_times_ns;
-        times.extend(window_ns.and(entry.last_restart_ns));
+        if window_ns.is_some() {
+            times.push_back(timestamp_nanos(&time));
+        }
         let cutoff_ns = timestamp_nanos(&time) - window_ns.unwrap_or_default();
         while times.len() > RESTART_TIMES_MAX || times.front().is_some_and(|it| *it <= cutoff_ns) {
             times.pop_front();

@@ -185,8 +185,7 @@ pub(crate) fn with_status(mut task: Task, mut status: TaskStatus) -> Task {
         && !was_interrupted(&task)
         && let Some((start, end)) = old.timestamp.zip(status.timestamp)
     {
-        let run = time::between(&start, &end);
-        record_run(&mut task, time::to_std_or_zero(Some(&run)));
+        record_run(&mut task, time::elapsed(start, end));
     }
     if let Some(note) = TaskFacts::note(&task).filter(|_| status.state == RUNNING) {
         status.err = note.into_owned();
@@ -331,7 +330,7 @@ mod tests {
             TaskFacts::longest_run(&report(&running, FAILED, 17)).as_secs(),
             7
         );
-        // The task never ran, or the agent's clock was set back.
+        // The task never ran, or the agent's clock was set back a little.
         assert_eq!(
             TaskFacts::longest_run(&report(&new, FAILED, 17)),
             Duration::ZERO

@@ -197,7 +197,7 @@ fn confirm_home(tx: &mut Tx, task: &Task, end: &TaskStatus) -> Result<(), StoreE
     };
     let service = tx.get::<Service>(&task.service_id)?.unwrap_or_default();
     if let Some((start, end)) = task.status().timestamp.zip(end.timestamp)
-        && time::to_std_or_zero(Some(&time::between(&start, &end))) < monitor_period(&service)
+        && time::elapsed(start, end) < monitor_period(&service)
     {
         return Ok(());
     }

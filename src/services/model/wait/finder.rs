@@ -225,7 +225,7 @@ impl<'a> Waits<'a> {
     }
 
     fn elapsed(&self, since: Option<Timestamp>) -> Duration {
-        time::to_std_or_zero(since.map(|since| time::between(&since, &self.now)).as_ref())
+        since.map_or(Duration::ZERO, |since| time::elapsed(since, self.now))
     }
 
     /// Returns the cause for which the rules of its slot hold a task back, if they do.

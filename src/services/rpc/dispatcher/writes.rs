@@ -27,7 +27,7 @@ use crate::storage::metrics::observe;
 use crate::storage::{StoreError, Tx};
 
 /// Time in which an agent that has started reports the tasks that did not survive.
-const LOSS_REPORT_SECS: i64 = 30;
+const LOSS_REPORT_SECS: u64 = 30;
 
 /// An Engine's error for a task whose container it has removed, as it does when it shuts down.
 const NO_CONTAINER_ERROR: &str = "No such container";
@@ -260,11 +260,12 @@ fn is_interruption(task: &Task, status: &TaskStatus, context: &WriteContext<'_>)
     let Some(agent_start) = context.registry.lock().agent_started_at(&task.node_id) else {
         return false;
     };
+    let reported_at = task::status_time(task).unwrap_or_default();
     matches!(
         task.status().state(),
         TaskState::Starting | TaskState::Running
-    ) && task::status_time_key(task) < Some(time::timestamp_nanos(&agent_start))
-        && time::between(&agent_start, &context.now).seconds < LOSS_REPORT_SECS
+    ) && time::precedes(reported_at, agent_start, context.now)
+        && time::elapsed(agent_start, context.now).as_secs() < LOSS_REPORT_SECS
 }
 
 /// Returns the task in state `ORPHANED`, or `None` if it is not on the node, has stopped, or must

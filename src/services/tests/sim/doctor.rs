@@ -134,7 +134,7 @@ async fn run(sim: &Simulation, remedy: &Remedy) -> Result<()> {
             };
             operator.update(service, remove).await?;
         }
-        Remedy::Restart { service } => {
+        Remedy::Restart { service } | Remedy::ResumeSchedule { service } => {
             operator.force_update(service).await?;
         }
         Remedy::CopyVolumes { volumes, from, to } => {

@@ -30,6 +30,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::Trace;
+use super::clock::host_time;
 use super::mounts::Mounts;
 use crate::api::time;
 use crate::api::types::assignment::Item;
@@ -204,7 +205,7 @@ impl Container {
         }
         self.status = TaskStatus {
             state: state as i32,
-            timestamp: Some(time::now()),
+            timestamp: Some(host_time()),
             err: err.to_owned(),
             ..Default::default()
         };
@@ -733,7 +734,7 @@ impl Host {
             task_id: task.id.clone(),
             status: Some(TaskStatus {
                 state: state as i32,
-                timestamp: Some(time::now()),
+                timestamp: Some(host_time()),
                 err: FORGED.to_owned(),
                 ..Default::default()
             }),

@@ -22,6 +22,7 @@
 
 mod agent;
 mod backups;
+mod clock;
 mod compare;
 mod costs;
 mod disks;
@@ -187,6 +188,8 @@ struct Trace {
     violation: Option<Violation>,
     /// If set, violations of all other rules are ignored.
     only_rule: Option<Rule>,
+    /// The rules that are no longer checked, after a step of the [`clock`].
+    waived_rules: &'static [Rule],
 }
 
 impl Trace {
@@ -196,6 +199,7 @@ impl Trace {
             text: String::new(),
             violation: None,
             only_rule: None,
+            waived_rules: &[],
         }
     }
 
@@ -215,6 +219,7 @@ impl Trace {
     fn violate(&mut self, rule: Rule, detail: impl Display) {
         let ignored = std::env::var("SWARM_TEST_IGNORE").unwrap_or_default();
         if self.only_rule.is_some_and(|only| only != rule)
+            || self.waived_rules.contains(&rule)
             || ignored.split(',').any(|name| name == format!("{rule:?}"))
         {
             return;

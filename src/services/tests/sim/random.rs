@@ -387,6 +387,36 @@ const BACKUPS: Theme = Theme {
         {|wait 150s}; check",
 };
 
+/// The leader's clock is stepped both ways, mostly after a pause, so that all rules stay in force.
+/// The steps are longer than a run, so the clock never catches up with a stored time.
+const CLOCKS: Theme = Theme {
+    prelude: "clock {|ahead=4h|ahead=4h|behind=4h}",
+    services: &[
+        ("db", "volume=data {|affinity=require}"),
+        ("web", "replicas={1|2|3} {|release-command=migrate}"),
+        ("etcd", "max-unavailable=1 replicas=3 volume=member@"),
+        (
+            "cron",
+            "replicas={1|2} {condition=none|condition=on-failure|attempts=2}",
+        ),
+        ("agent", "mode=global"),
+        ("batch", "mode={1/1|2/3} {|every=30}"),
+    ],
+    service_count: 1..=3,
+    events: &[
+        "wait 45s; clock {||ahead=4h|behind=4h}; {force|crash|exit} $service",
+        "wait 45s; clock {|behind=4h}; update $service image={v2|v3|$bad} then {|rollback $service}",
+        "wait 45s; clock ahead={4h|8h}; force $service then wait 45s; clock; force $service",
+        "wait 45s; clock {|ahead=4h|behind=4h}; {fail-over 1s|power-cut 20s}; boot $node $others",
+        "{force|crash} $service; wait {5ms|1s|3s|7s}; clock {|ahead=4h|behind=4h}",
+        "update $service image={v4|v5}; wait {1s|7s}; {|fail-over 1s}",
+        "{crash|exit} $service {|slot=1}",
+        "{drain|docker-drain} $node then activate $node",
+        "{power-off|shut-down} $node; wait {5s|30s}; boot $node",
+    ],
+    ending: "activate $node $others; wait 45s; clock; check",
+};
+
 /// The time between two events. The values fall within a pass, and on both sides of the restart
 /// delay, the monitor period and the heartbeat deadline.
 const PAUSE: &str = "{|wait 5ms|wait 200ms|wait 1s|wait 3s|wait 7s|wait 12s|wait 25s}";
@@ -668,6 +698,12 @@ mod counted {
     fn rules_hold_for_backups() {
         let seeds = selected_seeds().unwrap_or(0..short_or_full(20, SOAK_SEEDS / 2));
         run_seeds(&BACKUPS, seeds);
+    }
+
+    #[test]
+    fn rules_hold_for_clock_steps() {
+        let seeds = selected_seeds().unwrap_or(0..short_or_full(20, SOAK_SEEDS / 2));
+        run_seeds(&CLOCKS, seeds);
     }
 
     #[test]

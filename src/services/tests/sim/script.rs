@@ -9,6 +9,7 @@
 //! | `nodes` | prints the availability of each node |
 //! | `show [SERVICE]` | prints the processes on the hosts, and the tasks that wait |
 //! | `count [SERVICE]` | prints the number of processes on each host |
+//! | `starts SERVICE` | prints how many of its containers have ever become healthy, for each image |
 //! | `status SERVICE` | prints its progress, update status and findings |
 //! | `explain SERVICE` | prints the summary of `swarmctl service explain` |
 //! | `why SERVICE` | prints its findings, and its waits as the API and the page show them |
@@ -43,12 +44,14 @@
 //! | `plugins NODE [LIMIT]`, `no-plugins NODE` | enables its CSI plugins, or disables them |
 //! | `volume ...` | acts on cluster volumes; see [`volumes`] |
 //! | `backup ...` | takes or restores a backup; see [`backups`] |
+//! | `clock [ahead=TIME] [behind=TIME]` | makes the leader's clock wrong, or else right |
 //! | `fail-over TIME` | kills the leader; the election takes this long |
 //! | `interrupt N [REQUEST]` | kills the leader during its next proposals, of which N still commit |
 //! | `power-cut TIME` | turns everything off; only the managers return, after this time |
 //!
 //! A refused request is output, not an error, so that any part of a script is a script too.
 
+use std::collections::BTreeMap;
 use std::error::Error;
 use std::fmt::Write as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -63,7 +66,8 @@ use super::host::{Host, Phase, SLOT_TEMPLATE, service_name, volume_mounts};
 use super::operator::{Operator, container_mut};
 use super::oracle::{AFFINITY, is_wanted};
 use super::{
-    Rule, Simulation, Violation, backups, doctor, live_containers, recovery, rollouts, volumes,
+    Rule, Simulation, Violation, backups, clock, doctor, live_containers, process_of, recovery,
+    rollouts, volumes,
 };
 use crate::api::admin::RestoreHistoryRequest;
 use crate::api::labels::{DRAIN_DEADLINE_LABEL, PREFIX, SCHEDULE_LABEL};
@@ -172,6 +176,7 @@ async fn run_command(sim: &mut Simulation, command: &Command) -> ScriptResult<St
             return Ok(Vec::from_iter(texts).join(" "));
         }
         "count" => return Ok(count(sim, word(args).ok())),
+        "starts" => return Ok(starts(sim, word(args)?)?),
         "status" => return Ok(rollouts::status(sim, word(args)?).await?),
         "explain" => return Ok(rollouts::explain(sim, word(args)?).await?),
         "why" => return Ok(doctor::why(sim, word(args)?).await?),
@@ -198,6 +203,7 @@ async fn run_command(sim: &mut Simulation, command: &Command) -> ScriptResult<St
                 change_host(sim, id, |host| host.architecture = architecture.to_owned());
             }
         }
+        "clock" => clock::set(sim, option(args, "ahead"), option(args, "behind"))?,
         "rebalance" => Operator(sim).rebalance().await?,
         "fail-over" => sim.managers.fail_over(parse_duration(word(args)?)?).await,
         "interrupt" => {
@@ -312,6 +318,21 @@ fn change_hosts(sim: &Simulation, args: &mut ArgumentConsumer<'_>, change: fn(&m
     for id in args.rest_pos() {
         change_host(sim, &id.value, change);
     }
+}
+
+fn starts(sim: &Simulation, service: &str) -> Result<String, Status> {
+    let service = Operator(sim).service(service)?;
+    let model = sim.model.lock();
+    let mut counts = BTreeMap::<&str, usize>::new();
+    for task in model.oracle.facts.all_tasks_of(&service.id) {
+        if process_of(&model.hosts, task).healthy_at.is_some() {
+            *counts.entry(&task.spec().container().image).or_default() += 1;
+        }
+    }
+    let texts = counts
+        .iter()
+        .map(|(image, count)| format!("{image}={count}"));
+    Ok(Vec::from_iter(texts).join(" "))
 }
 
 fn live_task_ids(sim: &Simulation, service: &str, slot: Option<u64>) -> Vec<String> {

@@ -113,6 +113,10 @@ fn follow_run(
     {
         status::set_last_run(&mut job, last_run(stored).unwrap_or(now));
     }
+    // If the clock was set back, the deadline begins again. A migration must not be killed for that.
+    if last_run(&job).is_some_and(|started| time::is_future(started, now)) {
+        status::set_last_run(&mut job, now);
+    }
     let outcome = match run_status(&*tx, &job)? {
         _ if !is_running && release::has_succeeded(&*tx, &job)? => Some(Outcome::Succeeded),
         RunStatus::Ended { failure } => Some(Outcome::Failed(failure)),
@@ -165,7 +169,7 @@ fn late_start(
 }
 
 fn overdue(job: &Service, now: Timestamp) -> Option<Outcome> {
-    let elapsed = time::to_std(&time::between(&last_run(job)?, &now))?;
+    let elapsed = time::elapsed(last_run(job)?, now);
     let deadline = spec::deadline(job.spec().annotations()).filter(|it| elapsed > *it)?;
     let deadline = humantime::format_duration(deadline);
     Some(Outcome::Failed(format!(

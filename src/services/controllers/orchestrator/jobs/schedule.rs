@@ -9,6 +9,9 @@
 //! for all such times. It is *missed* if it becomes [`LATE_SECS_MAX`] old first, or if the next time
 //! comes while the earlier run still continues. All times are in Unix seconds.
 //!
+//! After the clock was set back, a job waits for the first time that it has not served, so that a
+//! nightly job does not send its invoices twice. Doctor reports that wait, and [`resume`] ends it.
+//!
 //! A run that exceeds its deadline ends at once, and the orchestrators then stop its tasks. A job
 //! with a deadline but no schedule is treated like one whose schedule is `never`.
 //!
@@ -25,11 +28,11 @@ use super::release;
 use super::run::{RunStatus, run_status};
 use crate::api::admin::ScheduleState;
 use crate::api::release::is_owned;
-use crate::api::task;
 use crate::api::types::Service;
+use crate::api::{task, time};
 use crate::services::leader::reconcile::{Now, Reconciler, update_in_batches};
 use crate::services::model::cron::{NEVER, Schedule};
-use crate::services::model::rollout::status::{set_failed, set_idle, start_run};
+use crate::services::model::rollout::status::{set_failed, set_idle, set_last_run, start_run};
 use crate::services::model::workload::{Goal, Workload, last_run, run_deadline};
 use crate::storage::{
     By, EventBatch, Interest, Query, ReadTx, Source as _, Store, StoreError, Table, Tx,
@@ -159,6 +162,11 @@ fn examine(tx: &mut Tx, id: &str, now: Timestamp) -> Result<Option<i64>, StoreEr
             false
         }
         RunStatus::Running | RunStatus::Unplaced => {
+            // If the clock was set back, the deadline begins again.
+            if time::is_future(time::from_unix(run_start(&service, &state)), now) {
+                state.started = now.seconds;
+                set_last_run(&mut service, now);
+            }
             if let Some(deadline) = exceeded_deadline(&service, &state, now.seconds) {
                 let deadline = humantime::format_duration(deadline);
                 let failure = format!("stopped at its deadline of {deadline}");
@@ -189,10 +197,26 @@ fn examine(tx: &mut Tx, id: &str, now: Timestamp) -> Result<Option<i64>, StoreEr
     })
 }
 
+/// Lets a schedule that has served times in the future continue from the present.
+pub(crate) fn resume(tx: &mut Tx, job_id: &str, now: Timestamp) -> Result<(), StoreError> {
+    let mut state = tx.record_or_default::<ScheduleState>(job_id)?;
+    if time::is_future(time::from_unix(state.served), now) {
+        state.served = now.seconds;
+        state.missed = 0;
+        tx.put_record(&state, job_id)?;
+    }
+    Ok(())
+}
+
+/// Returns the time from which the deadline of the job's run counts.
+fn run_start(job: &Service, state: &ScheduleState) -> i64 {
+    let requested = last_run(job).unwrap_or_default().seconds;
+    requested.max(state.started)
+}
+
 /// Returns the job's deadline if a run is in progress and has exceeded it.
 fn exceeded_deadline(job: &Service, state: &ScheduleState, now: i64) -> Option<Duration> {
-    let requested = last_run(job).unwrap_or_default().seconds;
-    let elapsed = now.saturating_sub(requested.max(state.started));
+    let elapsed = now.saturating_sub(run_start(job, state));
     let elapsed = Duration::from_secs(u64::try_from(elapsed).ok()?);
     run_deadline(job).filter(|deadline| Workload::of(job).goal.has_tasks() && elapsed > *deadline)
 }

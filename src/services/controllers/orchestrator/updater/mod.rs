@@ -32,6 +32,7 @@ mod survey;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
+use prost_types::Timestamp;
 use tokio::time::Instant;
 
 use crate::api::task::{self, RUNNING};
@@ -295,10 +296,11 @@ impl UpdateResults {
         store: &Store,
         service: &Arc<Service>,
         slots: Vec<Vec<Arc<Task>>>,
+        now: Timestamp,
     ) -> Result<(), StoreError> {
         let surveyed = Arc::clone(service);
         let survey = read_tasks(store, &service.id, move |view| {
-            survey::survey(view, surveyed, slots)
+            survey::survey(view, surveyed, slots, now)
         });
         self.surveys.push(survey.await?);
         Ok(())

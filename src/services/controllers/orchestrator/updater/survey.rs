@@ -6,8 +6,10 @@
 
 use std::sync::Arc;
 
+use prost_types::Timestamp;
+
 use crate::api::task::{self, RUNNING};
-use crate::api::time::timestamp_nanos;
+use crate::api::time;
 use crate::api::types::{Node, Service, Task};
 use crate::services::model::budget;
 use crate::services::model::facts::TaskFacts;
@@ -42,6 +44,8 @@ pub(crate) struct Survey {
     /// Tasks that match the spec and have not been told to stop.
     pub up_to_date: Vec<Arc<Task>>,
     pub slot_count: usize,
+    /// The time of the survey.
+    now: Timestamp,
 }
 
 /// The order in which slots are updated.
@@ -63,10 +67,12 @@ pub(crate) fn survey(
     view: &ReadTx,
     service: Arc<Service>,
     slots: Vec<Vec<Arc<Task>>>,
+    now: Timestamp,
 ) -> Result<Survey, StoreError> {
     let mut survey = Survey {
         service: Arc::clone(&service),
         slot_count: slots.len(),
+        now,
         ..Survey::default()
     };
     if policy::blocks_replacement(&service) {
@@ -92,7 +98,7 @@ pub(crate) fn survey(
         }
         if let [only] = tasks.as_slice()
             && !slot::is_outdated(view, &service, only)?
-            && !is_retried(&service, only)
+            && !is_retried(&service, only, now)
         {
             if task::observed_state(only) != RUNNING {
                 not_running.push((Arc::clone(only), key));
@@ -151,10 +157,11 @@ impl Survey {
 
     /// Returns true if an update is in progress, and `task` was created since it began.
     fn is_from_this_update(&self, task: &Task) -> bool {
-        let update_start = started_at(&self.service).map(timestamp_nanos);
+        let Some(&update_start) = started_at(&self.service) else {
+            return false;
+        };
         policy::is_in_progress(&self.service)
-            && update_start.is_some()
-            && task::creation_key(task) >= update_start
+            && !time::precedes(task::creation_time(task), update_start, self.now)
     }
 
     /// Records a failure if `task` was created by this update and has exited, or if it is the

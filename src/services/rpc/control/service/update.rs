@@ -22,6 +22,7 @@ use crate::api::types::update_service_request::Rollback;
 use crate::api::types::*;
 use crate::api::{task, time};
 use crate::services::controllers::orchestrator::jobs::run::{RunStatus, run_status};
+use crate::services::controllers::orchestrator::jobs::schedule;
 use crate::services::model::registries::{adopt_credential, record_credential};
 use crate::services::model::restore;
 use crate::services::model::rollout::status::{set_idle, start_run};
@@ -157,6 +158,7 @@ pub(crate) fn update(
         let Workload { goal, phase, .. } = Workload::of(&service);
         if !change.rollback && service.spec().task().force_update > old.task().force_update {
             force_run(tx, &mut service)?;
+            schedule::resume(tx, &service.id, time::now())?;
         } else if phase != Phase::Running || goal == Goal::Stopped {
             // A client that waits for this update must not see the failure of an earlier run.
             set_idle(&mut service, time::now());

@@ -110,6 +110,8 @@ pub(super) struct Life {
 
 #[derive(Default)]
 pub(crate) struct Facts {
+    /// The latest time that the leader's clock showed before any of its steps, in Unix seconds.
+    pub clock_reached: i64,
     pub now: Index,
     /// By ID.
     pub nodes: BTreeMap<String, Arc<Node>>,
@@ -244,6 +246,14 @@ impl Facts {
         self.slots
             .iter()
             .filter(move |(slot, _)| slot.service_id == service_id)
+    }
+
+    /// Yields every task that a service has had, including the deleted ones.
+    pub(crate) fn all_tasks_of<'a>(
+        &'a self,
+        service_id: &'a str,
+    ) -> impl Iterator<Item = &'a Arc<Task>> {
+        self.slots_of(service_id).flat_map(|(_, tasks)| tasks)
     }
 
     /// Returns true if a node may have had to give up tasks at `since` or later.

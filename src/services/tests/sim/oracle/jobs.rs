@@ -173,7 +173,9 @@ pub(super) fn survey(facts: &Facts, backlog: &mut Backlog) {
                     self::period(&it[0].service) != Some(period) || is_stopped(&it[0].service);
                 was_off && it[1].time.elapsed().as_secs() as i64 <= now % period + 2
             });
-            if is_covered && !is_new && served(job) < now - now % period {
+            // Nor is a time that the clock had passed before it was set back.
+            let is_repeated = now - now % period <= facts.clock_reached;
+            if is_covered && !is_new && !is_repeated && served(job) < now - now % period {
                 let text = format!("{name} has not run since {}", served(job));
                 backlog.add(Rule::RunsWhenAsked, PROMPTLY, text);
             }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::super::clock::host_time;
 use super::super::host::{service_name, task_name};
 use super::super::{Rule, Trace};
 use super::backlog::{Backlog, PROMPTLY};
@@ -243,7 +244,7 @@ fn run_time(task: &Task) -> Duration {
     let since = task.status().timestamp.filter(|_| is_serving(task));
     time::to_std_or_zero(
         since
-            .map(|since| time::between(&since, &time::now()))
+            .map(|since| time::between(&since, &host_time()))
             .as_ref(),
     )
 }
