@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
@@ -29,14 +30,55 @@ pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
 }
 
 /// Starts `work` on the blocking pool or, in a simulation, on the simulation's only thread.
+/// The work reports to the caller's [`Progress`].
 pub(crate) fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> JoinHandle<T> {
+    let progress = Progress::current();
+    let work = move || match progress {
+        Some(progress) => progress.track_sync(work),
+        None => work(),
+    };
     #[cfg(test)]
     if crate::testutil::determinism::is_enabled() {
         return tokio::spawn(async move { work() });
     }
     tokio::task::spawn_blocking(work)
+}
+
+tokio::task_local! {
+    static PROGRESS: Progress;
+}
+
+/// A count of the steps that a task has taken, by which a supervisor tells slow work from a hang.
+/// The store reports a step for each object that the task reads.
+#[derive(Clone, Default)]
+pub(crate) struct Progress(Arc<AtomicU64>);
+
+impl Progress {
+    /// Returns the count of the calling task, if that is tracked.
+    pub(crate) fn current() -> Option<Progress> {
+        PROGRESS.try_with(Progress::clone).ok()
+    }
+
+    /// Counts one step of the calling task, if that is tracked.
+    pub(crate) fn report() {
+        let _ = PROGRESS.try_with(|progress| progress.0.fetch_add(1, Ordering::Relaxed));
+    }
+
+    /// Runs `work`, and counts its steps, including those within [`spawn_blocking`].
+    pub(crate) async fn track<F: Future>(self, work: F) -> F::Output {
+        PROGRESS.scope(self, work).await
+    }
+
+    /// Like [`Progress::track`], for a function.
+    pub(crate) fn track_sync<T>(self, work: impl FnOnce() -> T) -> T {
+        PROGRESS.sync_scope(self, work)
+    }
+
+    pub(crate) fn steps(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
 }
 
 /// A first-come, first-served queue of work for a limited number of threads of the blocking pool.

@@ -23,15 +23,18 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::runtime::Progress;
 use crate::storage::{Store, Table};
 use reconcile::{Reconciler, drive};
 use scan::SharedScan;
 
-/// Time allowed for a service to load its state. A timeout indicates a hang, and this limit lets
-/// another manager take over within 30 seconds.
+/// Time for which a service's load may make no [`Progress`]. A timeout indicates a hang, and this
+/// limit lets another manager take over within 30 seconds. A load that is merely slow has no limit,
+/// because the next leader would be just as slow, and the cluster would never be managed again.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(20);
-/// Additional time per stored task, because the next leader would have to read them all too.
+/// Additional time per stored task, for the work in memory that follows the reading.
 const LOAD_TIMEOUT_PER_TASK: Duration = Duration::from_micros(100);
+const PROGRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time allowed for a cancelled service to return. It must fit within the time that a
 /// manager has to shut down.
@@ -185,7 +188,6 @@ async fn start_all(
     let tasks = u32::try_from(term.store.len(Table::Task)).unwrap_or(u32::MAX);
     let timeout = LOAD_TIMEOUT + LOAD_TIMEOUT_PER_TASK * tasks;
     for group in services.chunk_by(|_, next| !next.waits_for_earlier()) {
-        let deadline = Instant::now() + timeout;
         let mut loading = Vec::new();
         let mut scan = SharedScan::default();
         for service in group {
@@ -196,29 +198,54 @@ async fn start_all(
                 ..term.clone()
             };
             let (loaded_tx, loaded) = tokio::sync::oneshot::channel();
-            let task = tokio::spawn(service.run(service_term, Ready(loaded_tx), &mut scan));
+            let serving = service.run(service_term, Ready(loaded_tx), &mut scan);
+            let progress = Progress::default();
+            let task = tokio::spawn(progress.clone().track(serving));
             running.push(RunningService { name, cancel, task });
-            loading.push((name, loaded));
+            loading.push((name, loaded, progress));
         }
-        scans.extend(scan.start(term.store.clone()));
-        for (name, loaded) in loading {
+        let scan_progress = Progress::default();
+        scans.extend(
+            scan_progress
+                .clone()
+                .track_sync(|| scan.start(term.store.clone())),
+        );
+        for (name, loaded, progress) in loading {
+            let steps = || progress.steps() + scan_progress.steps();
             tokio::select! {
                 biased;
                 _ = term.cancel.cancelled() => return Err(TermEnd::Cancelled),
                 end = first_exit(running) => return Err(end),
-                outcome = tokio::time::timeout_at(deadline, loaded) => match outcome {
-                    Ok(Ok(())) => tracing::debug!(service = name, "leader service loaded"),
+                outcome = loaded => match outcome {
+                    Ok(()) => tracing::debug!(service = name, "leader service loaded"),
                     // The service dropped `Ready` without loading. Wait for its error.
-                    Ok(Err(_)) => return Err(first_exit(running).await),
-                    Err(_) => return Err(TermEnd::Failed {
-                        service: name,
-                        reason: format!("did not load its state within {} s", timeout.as_secs()),
-                    }),
+                    Err(_) => return Err(first_exit(running).await),
                 },
+                () = wait_for_stall(steps, timeout) => {
+                    let seconds = timeout.as_secs();
+                    return Err(TermEnd::Failed {
+                        service: name,
+                        reason: format!("did not load its state: no progress for {seconds} s"),
+                    });
+                }
             }
         }
     }
     Ok(())
+}
+
+/// Waits until the count of `steps` has not changed for `timeout`.
+async fn wait_for_stall(steps: impl Fn() -> u64, timeout: Duration) {
+    let mut last_count = steps();
+    let mut changed_at = Instant::now();
+    while changed_at.elapsed() < timeout {
+        tokio::time::sleep(PROGRESS_POLL_INTERVAL).await;
+        let count = steps();
+        if count != last_count {
+            last_count = count;
+            changed_at = Instant::now();
+        }
+    }
 }
 
 /// Waits for the first service to exit and returns that as a failure.

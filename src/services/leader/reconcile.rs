@@ -28,7 +28,7 @@ use super::waits::Wait;
 use super::{Ready, Term};
 use crate::api::time;
 use crate::raft::wedge_timeout;
-use crate::runtime::{Backoff, sleep_until, spawn_blocking};
+use crate::runtime::{Backoff, Progress, sleep_until, spawn_blocking};
 use crate::storage::{
     Batch, EventBatch, Interest, ProposeError, ReadTx, RecvError, Store, StoreError, Subscription,
     Tx,
@@ -61,7 +61,7 @@ pub trait Reconciler: Send + 'static {
     /// A short name for log messages.
     const NAME: &'static str;
     /// Whether work may wait on other managers or an external CA. If not, work that is pending
-    /// while no log entry is applied counts as stalled and ends the leadership term.
+    /// while nothing is read or applied counts as stalled and ends the leadership term.
     const WAITS_ON_NETWORK: bool = false;
 
     /// The longest time for which a burst of new services delays the next pass, so that one pass
@@ -352,12 +352,14 @@ async fn event_loop<R: Reconciler>(
     })
 }
 
-/// Waits until the applied index has not advanced for [`wedge_timeout`].
+/// Waits until no entry has been applied, and the loop has read nothing, for [`wedge_timeout`].
 async fn stalled(store: &Store) {
-    let mut applied = store.applied();
+    let progress = Progress::current().unwrap_or_default();
+    let position = || (store.applied(), progress.steps());
     loop {
+        let before = position();
         tokio::time::sleep(wedge_timeout()).await;
-        if std::mem::replace(&mut applied, store.applied()) == applied {
+        if position() == before {
             return;
         }
     }

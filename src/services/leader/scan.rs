@@ -17,7 +17,7 @@ use super::reconcile::{Now, Reconciler, drive_from, subscribe};
 use super::{LeaderService, Term};
 use crate::api::task::observed_state;
 use crate::api::types::Task;
-use crate::runtime::spawn_blocking;
+use crate::runtime::{Progress, spawn_blocking};
 use crate::storage::{By, ReadTx, Store, StoreError};
 
 /// The reading thread hands tasks over in chunks of this many, and is at most [`CHUNKS_AHEAD_MAX`]
@@ -155,6 +155,8 @@ impl<R: TaskLoader> Load for Loading<R> {
 
     fn add(&mut self, tasks: &[Arc<Task>], now: Now) {
         for task in tasks {
+            // Another thread has read the task, so the store has not reported this step.
+            Progress::report();
             if R::loads_tasks_in(task.desired_state, observed_state(task)) {
                 self.reconciler.load_task(&mut self.partial, task, now);
             }
@@ -327,12 +329,14 @@ mod tests {
             ..Default::default()
         });
         let last = scan.add(Lister::<SHUTDOWN>::default());
-        scan.start(store.store());
+        let progress = Progress::default();
+        progress.clone().track_sync(|| scan.start(store.store()));
 
         let (first, view_index) = first.await.unwrap();
         assert_eq!((first.ids, view_index), (running, store.applied()));
         let error = failing.await.unwrap_err();
         assert!(matches!(error.downcast_ref(), Some(StoreError::Closed)));
         assert_eq!(last.await.unwrap().0.ids, stopped);
+        assert!(progress.steps() > 2 * TASKS_PER_CHUNK as u64);
     }
 }

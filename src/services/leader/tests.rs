@@ -4,6 +4,7 @@
 use parking_lot::Mutex;
 
 use super::*;
+use crate::api::types::Task;
 use crate::storage::testutil::TestStore;
 
 /// The start and end events of the fake services, in order.
@@ -250,4 +251,58 @@ async fn hanging_load_ends_term_within_30_seconds() {
         let last = journal.lock().last().cloned().unwrap_or_default();
         assert!(last == "end a" || hanging == "a", "{last}");
     }
+}
+
+/// Returns a service that reads an object every 15 s for ten minutes, and then hangs.
+fn slow_reader(name: &'static str, is_loaded: bool) -> Arc<dyn LeaderService> {
+    from_fn(name, move |term, ready, _| {
+        Box::pin(async move {
+            if is_loaded {
+                ready.loaded();
+            }
+            for _ in 0..40 {
+                tokio::time::sleep(Duration::from_secs(15)).await;
+                reconcile::read(&term.store, |view| view.get::<Task>("t1")).await?;
+            }
+            term.cancel.cancelled().await;
+            Ok(())
+        })
+    })
+}
+
+#[tokio::test(start_paused = true)]
+async fn load_is_given_up_only_once_its_own_progress_ends() {
+    let test_store = TestStore::new();
+    let term = term(test_store.store());
+    let start = Instant::now();
+    let end = run_term(&term, &[slow_reader("slow", false)]).await;
+    assert!(
+        matches!(
+            end,
+            TermEnd::Failed {
+                service: "slow",
+                ..
+            }
+        ),
+        "{end:?}"
+    );
+    let seconds = start.elapsed().as_secs();
+    assert!((620..630).contains(&seconds), "{seconds}");
+
+    // The reads of a service that has loaded do not hide the hang of another.
+    let mut both = services(&Journal::default(), &[("stuck", Behavior::NeverLoads)]);
+    both.push(slow_reader("busy", true));
+    let start = Instant::now();
+    let end = run_term(&term, &both).await;
+    assert!(
+        matches!(
+            end,
+            TermEnd::Failed {
+                service: "stuck",
+                ..
+            }
+        ),
+        "{end:?}"
+    );
+    assert!(start.elapsed() <= LOAD_TIMEOUT + 2 * STOP_TIMEOUT);
 }

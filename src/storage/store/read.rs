@@ -11,6 +11,7 @@ use super::cache::ObjectCache;
 use super::overlay::{IndexState, Overlay, RowState};
 use super::summary::Summary;
 use crate::api::naming::lower;
+use crate::runtime::Progress;
 use crate::storage::db::{Db, View};
 use crate::storage::log::LogPosition;
 use crate::storage::tables::keys::{self, Id, Index, Key, LookupKeyBuilder};
@@ -107,6 +108,7 @@ pub(crate) struct Reader<'a> {
 
 impl Reader<'_> {
     pub(crate) fn get(&self, table: Table, id: &str) -> Result<Option<AnyObject>, StoreError> {
+        Progress::report();
         let key = keys::row(table, id);
         match self.overlay_row(&key) {
             Some(row) => Ok(row.stored.clone()),
@@ -155,6 +157,7 @@ impl Reader<'_> {
         let table = T::TABLE;
         check_selector(table, by)?;
         let visit = &mut |any: AnyObject| {
+            Progress::report();
             let object = T::from_any(&any).cloned();
             // If the object is not cached, `f` then has the only reference and can avoid a copy.
             drop(any);
@@ -236,9 +239,14 @@ impl Reader<'_> {
         matches: &dyn Fn(i32, i32) -> bool,
         f: Visitor<'_, E>,
     ) -> Result<(), E> {
-        let visit = &mut |object: AnyObject| match &object {
-            AnyObject::Task(task) if matches(task.desired_state, task.status().state) => f(object),
-            _ => Ok(()),
+        let visit = &mut |object: AnyObject| {
+            Progress::report();
+            match &object {
+                AnyObject::Task(task) if matches(task.desired_state, task.status().state) => {
+                    f(object)
+                }
+                _ => Ok(()),
+            }
         };
         let summary = &self.state.summary;
         let services: Vec<_> = summary
