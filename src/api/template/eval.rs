@@ -78,10 +78,26 @@ impl<'a> Expander<'a> {
         }
     }
 
+    /// Lowers the work budget to `bytes`.
+    pub(crate) fn with_budget(mut self, bytes: usize) -> Expander<'a> {
+        self.work_left = self.work_left.min(bytes);
+        self
+    }
+
+    /// Returns true if the work budget is used up.
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.work_left == 0
+    }
+
     /// Expands a template. Returns `None` if it is within the limits, but its output is unknown.
     pub(crate) fn expand(&mut self, text: &str) -> Result<Option<String>, TemplateError> {
         if !text.contains(LEFT_DELIMITER) {
             return Ok(Some(text.to_owned()));
+        }
+        // Parsing is work too, even of a branch that is never taken.
+        self.work_left = self.work_left.saturating_sub(text.len());
+        if self.is_exhausted() {
+            return Err(TemplateError(excess_work_reason()));
         }
         let template = parse(text, &[])?;
         run(&template, self, None)
@@ -174,6 +190,10 @@ pub(super) fn run(
         }
     }
     Ok(evaluation.output)
+}
+
+fn excess_work_reason() -> String {
+    format!("the templates of one spec need more than {WORK_MAX} bytes of work")
 }
 
 fn excessive<T>(reason: impl Into<String>) -> EvalResult<T> {
@@ -274,9 +294,7 @@ impl Evaluation<'_, '_> {
     fn charge(&mut self, bytes: usize) -> EvalResult<()> {
         let Some(work_left) = self.expander.work_left.checked_sub(bytes) else {
             self.expander.work_left = 0;
-            return excessive(format!(
-                "the templates of one spec need more than {WORK_MAX} bytes of work"
-            ));
+            return excessive(excess_work_reason());
         };
         self.expander.work_left = work_left;
         Ok(())

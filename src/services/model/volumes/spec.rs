@@ -10,13 +10,19 @@ use crate::api::template::{Context, Expander};
 use crate::api::types::mount::Type as MountType;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::update_config::UpdateOrder;
-use crate::api::types::{Annotations, Cluster, Mount, Service, ServiceSpec, Task, TaskSpec};
+use crate::api::types::{
+    Annotations, Cluster, ContainerSpec, Mount, Service, ServiceSpec, Task, TaskSpec,
+};
 
 /// Maximum number of volumes that are tracked per task. Writable ones come first.
 const VOLUMES_PER_TASK_MAX: usize = 16;
 
 /// A volume's name is the name of a directory on its node.
 const NAME_BYTES_MAX: usize = 255;
+
+/// The work budget for the templates in a task's volume names: about a thousand steps. The leader
+/// expands those names for every task, so their budget is far below that of other templates.
+const NAMES_WORK_MAX: usize = 64 * 1024;
 
 #[cfg(test)]
 thread_local! {
@@ -151,15 +157,12 @@ impl Replica {
     }
 
     fn new(service_id: &str, service: &Annotations, spec: &TaskSpec, slot: u64) -> Option<Replica> {
-        let mounts = spec.container().mounts.iter();
-        let mut mounts: Vec<&Mount> = mounts.filter(|mount| is_local_volume(mount)).collect();
+        let mounts = tracked_mounts(spec.container());
         if mounts.is_empty() {
             return None;
         }
         #[cfg(test)]
         EXPANDED_REPLICAS.set(EXPANDED_REPLICAS.get() + 1);
-        mounts.sort_by_key(|mount| mount.readonly);
-        mounts.truncate(VOLUMES_PER_TASK_MAX);
         let names = expand(&mounts, service_id, service, slot);
         let names_of_next_slot = expand(&mounts, service_id, service, slot.wrapping_add(1));
         let mut replica = Replica {
@@ -329,8 +332,28 @@ pub(crate) fn gives_up_data(old: &TaskSpec, new: &TaskSpec) -> bool {
     })
 }
 
+/// Returns the mounts of local volumes that can tie a task to a node, writable ones first.
+fn tracked_mounts(container: &ContainerSpec) -> Vec<&Mount> {
+    let mounts = container.mounts.iter();
+    let mut mounts: Vec<&Mount> = mounts.filter(|mount| is_local_volume(mount)).collect();
+    mounts.sort_by_key(|mount| mount.readonly);
+    mounts.truncate(VOLUMES_PER_TASK_MAX);
+    mounts
+}
+
+/// Returns true if the names of the local volumes exceed [`NAMES_WORK_MAX`] in this context.
+pub(crate) fn has_costly_names(container: &ContainerSpec, context: &Context) -> bool {
+    let mut expander = Expander::new(context).with_budget(NAMES_WORK_MAX);
+    let mounts = tracked_mounts(container);
+    let has_failed = mounts
+        .iter()
+        .any(|mount| expander.expand(&mount.source).is_err());
+    has_failed && expander.is_exhausted()
+}
+
 /// Returns the name of each mount's volume. A name that depends on the node or on the task's ID is
-/// `None`, because a replacement would not use it.
+/// `None`, because a replacement would not use it. So is a name beyond [`NAMES_WORK_MAX`], which
+/// Docker or an earlier release may have stored.
 fn expand(
     mounts: &[&Mount],
     service_id: &str,
@@ -364,7 +387,7 @@ fn expand(
         node_os: varying(),
         node_architecture: varying(),
     };
-    let mut expander = Expander::new(&context);
+    let mut expander = Expander::new(&context).with_budget(NAMES_WORK_MAX);
     let names = sources.map(|source| expander.expand(source).ok().flatten());
     names
         .map(|name| name.filter(|name| is_valid_name(name)))
@@ -390,8 +413,8 @@ fn is_valid_name(name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::types::Version;
     use crate::api::types::task_spec::Runtime;
-    use crate::api::types::{ContainerSpec, Version};
 
     /// Returns replica 3 of the service `db`, which mounts one volume.
     fn task(source: &str, change: impl FnOnce(&mut Mount)) -> Task {
@@ -433,6 +456,19 @@ mod tests {
             too_long.as_str(),
         ] {
             assert!(names(source).is_empty(), "{source}");
+        }
+    }
+
+    #[test]
+    fn stored_name_is_expanded_only_within_the_budget() {
+        let names = |source: &str| local_volumes(&task(source, |_| {}));
+        assert_eq!(names("{{range 100}}{{$x := 1}}{{end}}data"), ["data"]);
+        let costly = "{{range 100000}}{{$x := 1}}{{end}}data";
+        // Validation sees only the first slot.
+        let in_third_slot = [r#"{{if eq .Task.Slot "3"}}"#, costly, "{{end}}a"].concat();
+        let long = ["{{if false}}", &"{{1}}".repeat(20_000), "{{end}}a"].concat();
+        for source in [costly, &in_third_slot, &long] {
+            assert!(names(source).is_empty(), "{source:.80}");
         }
     }
 

@@ -564,3 +564,26 @@ async fn template_error_names_the_variable_and_a_working_escape() {
     container_mut(&mut spec).env = strings(&[r#"Q={{"{{"}}index .env 0}}"#]);
     assert_eq!(env.try_create(spec).await, "OK");
 }
+
+#[tokio::test]
+async fn costly_volume_name_is_refused() {
+    let env = Fixture::new();
+    let with_volumes = |count: usize, name: &str| {
+        let mut spec = replicated_spec("web");
+        for number in 0..count {
+            container_mut(&mut spec).mounts.push(Mount {
+                r#type: mount::Type::Volume as i32,
+                source: format!("{name}{number}"),
+                target: format!("/data{number}"),
+                ..Default::default()
+            });
+        }
+        spec
+    };
+    let costly = with_volumes(1, "{{range 100000}}{{$x := 1}}{{end}}data");
+    let status = env.try_create(costly).await;
+    assert!(status.contains("take too much work"), "{status}");
+
+    let usual = r#"{{.Service.Name}}-{{if eq .Task.Slot "1"}}main{{else}}copy{{end}}-{{printf "%3s" .Task.Slot}}"#;
+    assert_eq!(env.try_create(with_volumes(100, usual)).await, "OK");
+}

@@ -7,6 +7,7 @@ use crate::api::image_ref::ImageRef;
 use crate::api::template::{self, Context, Expander, TemplateError};
 use crate::api::types::*;
 use crate::api::validate;
+use crate::services::model::volumes::spec::has_costly_names;
 use crate::services::rpc::control::error::{ControlError, ControlResult};
 
 /// Minimum non-zero duration in a health check.
@@ -109,6 +110,12 @@ fn expand(container: &ContainerSpec, service: &Annotations) -> ControlResult<Con
             "ContainerSpec: invalid template: {reason} (in {field}; {ESCAPE_HINT})"
         ))),
     })?;
+    if has_costly_names(container, &context) {
+        return Err(ControlError::invalid(
+            "ContainerSpec: invalid template: the names of the volumes take too much work to \
+             expand for every task; use a simpler name, such as data-{{.Task.Slot}}",
+        ));
+    }
     Ok(expanded)
 }
 
