@@ -41,6 +41,10 @@ fn describe(table: RecordTable, row: &AnyObject, line: &mut ObjectLine) -> Optio
     use RecordTable as T;
     Some(match table {
         T::CaHistory => format!("{} rotated tokens", read::<CaHistory>(row)?.tokens.len()),
+        T::ClusterVersions => {
+            let ClusterVersions { first, last } = read::<ClusterVersions>(row)?;
+            format!("{first} to {last}")
+        }
         T::ClusterVolume => attachments_text(&read(row)?),
         T::CredentialVersion => read::<CredentialVersion>(row)?.registry,
         T::Drain => "since ".to_owned() + &time(read::<NodeDrain>(row)?.started_unix_seconds),

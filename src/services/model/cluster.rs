@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::api::admin::ClusterVersions;
 use crate::api::time;
 use crate::api::types::Cluster;
-use crate::storage::{By, Source, StoreError};
+use crate::storage::{By, Source, StoreError, StoreObject as _, Tx};
 
 /// Name of the one cluster object.
 pub(crate) const DEFAULT_CLUSTER: &str = "default";
@@ -25,6 +26,35 @@ pub(crate) fn default_cluster(view: &impl Source) -> Result<Option<Arc<Cluster>>
     let mut clusters = view.find::<Cluster>(By::Name(DEFAULT_CLUSTER.to_owned()))?;
     let cluster = clusters.pop();
     Ok(cluster.filter(|_| clusters.is_empty()))
+}
+
+/// Stores a change that leaves the cluster's spec alone, such as a rotation of the network keys.
+/// A client that has read the cluster before this change can still update the spec.
+pub(crate) fn update_keeping_spec(
+    tx: &mut Tx,
+    cluster: Cluster,
+) -> Result<Arc<Cluster>, StoreError> {
+    let first = first_version_of_spec(tx, &cluster)?;
+    let stored = tx.update(cluster)?;
+    let last = stored.version();
+    tx.put_record(&ClusterVersions { first, last }, ())?;
+    Ok(stored)
+}
+
+/// Returns true if a client that has read `version` of the cluster has seen its current spec.
+pub(crate) fn has_same_spec(tx: &Tx, cluster: &Cluster, version: u64) -> Result<bool, StoreError> {
+    let first = first_version_of_spec(tx, cluster)?;
+    Ok((first..=cluster.version()).contains(&version))
+}
+
+/// Returns the earliest version that is known to have the cluster's spec. Any write other than
+/// [`update_keeping_spec`] may have changed the spec, also one by a leader of an earlier release.
+fn first_version_of_spec(tx: &Tx, cluster: &Cluster) -> Result<u64, StoreError> {
+    let versions = tx.record_or_default::<ClusterVersions>(())?;
+    if versions.last == cluster.version() {
+        return Ok(versions.first);
+    }
+    Ok(cluster.version())
 }
 
 /// Returns the cluster's heartbeat period, clamped to the supported range.

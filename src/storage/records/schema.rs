@@ -89,6 +89,11 @@ tables! {
         key(_: ()) => "0000000000000000cahistory";
     }
 
+    ClusterVersions(ClusterVersions) = "cluster-versions",
+        "versions of the cluster object that have its current spec" {
+        key(_: ()) => "cluster-versions";
+    }
+
     ClusterVolume(ClusterVolumeState) = "cluster-volume",
         "attachments and errors of cluster volumes" {
         key(volume_id: &'k str) => volume_id;

@@ -25,6 +25,7 @@ use crate::api::types::encryption_key::Algorithm;
 use crate::api::types::{Cluster, EncryptionKey, Node, node_status};
 use crate::services::leader::Term;
 use crate::services::leader::reconcile::read;
+use crate::services::model::cluster::update_keeping_spec;
 use crate::storage::{By, ReadTx, Source as _, Store, StoreError, Tx};
 
 /// Subsystem of the keys that encrypt gossip.
@@ -171,7 +172,7 @@ fn may_replace_exposed(view: &ReadTx, now: i64) -> Result<bool, StoreError> {
 
 /// Rotates the keys if they are due at Unix time `now`. Returns the new Lamport clock, or `None` if
 /// they are not due. `waited` is the monotonic time since this leader last rotated, or took over.
-async fn rotate_if_due(
+pub(crate) async fn rotate_if_due(
     store: &Store,
     cluster_id: &str,
     now: i64,
@@ -201,7 +202,9 @@ async fn rotate_if_due(
         tx.put_record(&rotation, ())?;
         let mut cluster = Cluster::clone(&cluster);
         rotate(&mut cluster);
-        Ok(Some(tx.update(cluster)?.encryption_key_lamport_clock))
+        Ok(Some(
+            update_keeping_spec(tx, cluster)?.encryption_key_lamport_clock,
+        ))
     });
     rotation.await
 }

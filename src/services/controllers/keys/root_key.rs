@@ -21,6 +21,7 @@ use crate::api::types::{Cluster, Node, NodeRole, RootCa};
 use crate::identity::keys::ca_key::{CaKeyError, CaPassphrases, Protection};
 use crate::identity::{Caller, SecurityConfig};
 use crate::services::members::find_engine_manager;
+use crate::services::model::cluster::update_keeping_spec;
 use crate::services::server::store_status;
 use crate::storage::{By, Query, Source as _, Store, StoreError, Tx};
 
@@ -166,7 +167,7 @@ fn reencrypt_keys(
     {
         return Err(RootKeyError::Engine(node_id));
     }
-    tx.update(cluster)?;
+    update_keeping_spec(tx, cluster)?;
     tx.put_record(&RootKeyReencryption {}, ())?;
     Ok(true)
 }

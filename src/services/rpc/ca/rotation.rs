@@ -24,6 +24,7 @@ use crate::identity::pki::cert::{Certificate, Digest, sha256};
 use crate::identity::{Clock, JoinToken, RootCa};
 use crate::services::leader::reconcile::{Now, Reconciler, update_in_batches};
 use crate::services::leader::{LeaderService, control_loop};
+use crate::services::model::cluster::update_keeping_spec;
 use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx,
 };
@@ -370,5 +371,5 @@ fn finish_in_tx(
         root_rotation: None,
         last_forced_rotation: root.last_forced_rotation,
     });
-    tx.update(cluster).map(drop)
+    update_keeping_spec(tx, cluster).map(drop)
 }

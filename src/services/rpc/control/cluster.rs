@@ -1,7 +1,10 @@
 //! Cluster RPCs, including rotation of the join tokens, the unlock key and the root CA.
 //!
 //! A root CA change is computed before the transaction, because it may need to contact an external
-//! CA. If the cluster changes in between, the transaction fails the check of the request's version.
+//! CA. If the root changes in between, the transaction fails the check of the request's version.
+//!
+//! The managers write to the cluster object too, as when they rotate the network keys. That must not
+//! make an update fail, so it is enough that the client has read the current spec.
 
 use std::sync::Arc;
 
@@ -25,10 +28,10 @@ use crate::identity::keys::ca_key;
 use crate::services::controllers::keys::autolock;
 use crate::services::controllers::keys::root_key::ca_keys_mut;
 use crate::services::members::find_engine_manager;
-use crate::services::model::cluster::DEFAULT_HEARTBEAT_PERIOD;
+use crate::services::model::cluster::{DEFAULT_HEARTBEAT_PERIOD, has_same_spec};
 use crate::services::rpc::ca::change;
 use crate::services::rpc::ca::progress::lacks_rotation_support;
-use crate::storage::{By, ReadTx, StoreObject as _, Tx};
+use crate::storage::{By, ReadTx, Tx};
 
 const NODES_IN_ERROR_MAX: usize = 10;
 
@@ -60,11 +63,15 @@ impl ControlService {
         let control = self.clone();
         let write = async move {
             // Read in a write transaction, which also sees proposed but unapplied changes.
-            let read = |tx: &mut Tx| fetch::<Cluster>(tx, &request.cluster_id);
-            let current = control.store.update(read).await?;
+            let read = |tx: &mut Tx| -> ControlResult<(Cluster, bool)> {
+                let cluster = fetch::<Cluster>(tx, &request.cluster_id)?;
+                let has_read_spec = has_same_spec(tx, &cluster, version.index)?;
+                Ok((cluster, has_read_spec))
+            };
+            let (current, has_read_spec) = control.store.update(read).await?;
             // Fail early if the stored root is invalid.
             load_root_ca(&current)?;
-            let new_root = if current.version() == version.index && !abort {
+            let new_root = if has_read_spec && !abort {
                 change::plan_root_change(&current, spec.ca_config(), &control.security).await?
             } else {
                 None
@@ -75,7 +82,13 @@ impl ControlService {
                     reject_if_engines_too_old(tx)?;
                 }
                 let mut cluster = fetch::<Cluster>(tx, &request.cluster_id)?;
-                set_version(&mut cluster, version);
+                // A change of the root depends on more than the spec. For example, the rotation that
+                // the client wants to abort may have finished.
+                let is_root_outdated = (new_root.is_some() && cluster.root_ca != current.root_ca)
+                    || (abort && cluster.root_ca().root_rotation.is_none());
+                if is_root_outdated || !has_same_spec(tx, &cluster, version.index)? {
+                    set_version(&mut cluster, version);
+                }
                 if let Some(mut root) = new_root {
                     check_key_encryption(tx, root.clone())?;
                     root.join_tokens = cluster.root_ca().join_tokens.clone();

@@ -33,6 +33,7 @@ use crate::identity::keys::ca_key;
 use crate::raft::MemberView;
 use crate::services::controllers::keys::network;
 use crate::services::members;
+use crate::services::model::cluster::update_keeping_spec;
 use crate::services::model::drain::{self, DrainMode};
 use crate::services::model::node_limits::truncate_description;
 use crate::storage::{By, ReadTx, Source as _, Tx};
@@ -416,16 +417,16 @@ pub(super) fn remove(
     if node.description.as_mut().is_some_and(truncate_description) || is_trimmed {
         tx.update(node.clone())?;
     }
-    let mut cluster = default_cluster(tx)?;
-    // Purge first, so that this node's revocation and removal record are both kept even if its
-    // certificate expired long ago.
-    removed::purge_expired_revocations(tx, &mut cluster)?;
     // A node that has never had a certificate needs no revocation.
     if node.certificate().status().state() != issuance_status::State::Pending {
+        let mut cluster = default_cluster(tx)?;
+        // Purge first, so that this node's revocation and removal record are both kept even if its
+        // certificate expired long ago.
+        removed::purge_expired_revocations(tx, &mut cluster)?;
         removed::revoke(tx, &mut cluster, &node, removal)?;
         network::request_replacement(tx)?;
+        update_keeping_spec(tx, cluster)?;
     }
-    tx.update(cluster)?;
     pairs::unpair(tx, &mut node)?;
     tx.delete::<Node>(id)?;
     orphans::orphan_in_tx(tx, id)

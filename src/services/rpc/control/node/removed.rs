@@ -389,7 +389,7 @@ fn restore(tx: &mut Tx, id: &str, clock: &Clock) -> ControlResult<RemovedNode> {
         pair::link(&mut node, &mut engine);
         tx.update(engine)?;
     }
-    tx.update(cluster)?;
+    cluster::update_keeping_spec(tx, cluster)?;
     tx.delete_record::<StoredRemovedNode>(id)?;
     tx.create(node)?;
     super::orphans::await_reports_again(tx, id)?;

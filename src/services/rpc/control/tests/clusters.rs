@@ -7,6 +7,7 @@ use prost_types::Duration;
 use super::*;
 use crate::identity::enroll::token::JoinToken;
 use crate::identity::pki::root_ca::RootCa as GeneratedRootCa;
+use crate::services::controllers::keys::network::rotate_if_due;
 
 /// Returns a cluster with every confidential field set.
 fn cluster() -> Cluster {
@@ -243,6 +244,52 @@ async fn update_needs_id_spec_and_current_version() {
     }
     let stored = env.get::<Cluster>("c1").unwrap();
     assert_eq!(stored.spec, spec(), "the whole spec is replaced");
+}
+
+#[tokio::test]
+async fn key_rotations_do_not_outdate_a_version_but_other_updates_do() {
+    const CONFLICT: &str = "Unknown: update out of sequence";
+    let env = Fixture::new();
+    env.put([cluster()]).await;
+    let stored = || Cluster::clone(&env.get::<Cluster>("c1").unwrap());
+    let rotate = async || {
+        let rotated = rotate_if_due(&env.control.store, "c1", 0, std::time::Duration::MAX).await;
+        assert!(rotated.unwrap().is_some());
+    };
+    let update = async |read: &Cluster| {
+        let request = UpdateClusterRequest {
+            cluster_id: "c1".into(),
+            cluster_version: read.meta().version,
+            spec: Some(ClusterSpec {
+                annotations: named("default"),
+                ..Default::default()
+            }),
+            rotation: None,
+        };
+        status_text(&Control::update_cluster(&env.control, Request::new(request)).await)
+    };
+
+    let read = stored();
+    rotate().await;
+    rotate().await;
+    let keys = stored().network_bootstrap_keys;
+    assert_eq!(update(&read).await, "OK");
+    assert_eq!(stored().network_bootstrap_keys, keys);
+
+    // A second client has read the same version, and would undo the first one's update.
+    assert_eq!(update(&read).await, CONFLICT);
+    rotate().await;
+    assert_eq!(update(&read).await, CONFLICT);
+
+    // A leader of an earlier release writes the cluster without any record.
+    let read = stored();
+    env.control
+        .store
+        .update(|tx| tx.update(read.clone()))
+        .await
+        .unwrap();
+    rotate().await;
+    assert_eq!(update(&read).await, CONFLICT);
 }
 
 #[tokio::test]
