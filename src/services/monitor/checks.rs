@@ -1017,7 +1017,8 @@ impl Checks<'_> {
             let size = network.used.saturating_add(free);
             if free <= size / 10 {
                 let message = format!("network {name} has {free} of {size} addresses free");
-                let fix = [Remedy::FreeAddresses, Remedy::EnlargeNetwork];
+                let down_workers = facts.workload.down_workers.get(name).copied();
+                let fix = Remedy::for_addresses(down_workers.unwrap_or(0));
                 self.add(Kind::AddressesLow, Warning, name, message, fix);
             }
         }

@@ -279,7 +279,8 @@ mod tests {
             Kind::AddressStale => Run("scripts/compat/lost-server", "whole_data_root"),
             Kind::AddressConflict => Run(REMEDIES, "tasks_that_share_an_address_are_replaced"),
             Kind::AddressesLow | Kind::SubnetExhausted => {
-                NoCommand("the operator chooses what to scale down, move or remove")
+                // Without down workers, the operator chooses what to scale down, move or remove.
+                Run(REMEDIES, "vanished_workers_give_up_their_addresses")
             }
             Kind::VolumeUnavailable => Run("scripts/compat/month", "patch_host"),
             Kind::ClusterVolumeUnavailable => {

@@ -15,7 +15,7 @@ use prost_types::Timestamp;
 use super::data::DataFacts;
 use super::drivers::{self, VolumeFacts};
 use crate::api::admin::{RestoreReport, ScheduleState};
-use crate::api::network::DEFAULT_ADDRESS_POOL;
+use crate::api::network::{self, DEFAULT_ADDRESS_POOL};
 use crate::api::release;
 use crate::api::task::{self, COMPLETE, FAILED, REJECTED, REMOVE, RUNNING};
 use crate::api::types::node_spec::Availability;
@@ -68,6 +68,8 @@ pub(super) struct WorkloadFacts {
     pub pool_size: u64,
     /// The number of addresses in the subnets taken from those pools.
     pub pool_used: u64,
+    /// The number of down workers that have an address in each network, by its name.
+    pub down_workers: BTreeMap<String, usize>,
 }
 
 #[derive(Default)]
@@ -199,7 +201,14 @@ impl WorkloadFacts {
         };
         let nodes = Nodes::read(view)?;
         for node in nodes.iter().filter(|node| pair::engine_id(node).is_none()) {
-            workload.nodes.insert(node.id.clone(), node_facts(node));
+            let facts = node_facts(node);
+            if facts.state == State::Down && !facts.is_manager {
+                for attachment in &node.attachments {
+                    let name = network::name(attachment.network()).to_owned();
+                    *workload.down_workers.entry(name).or_default() += 1;
+                }
+            }
+            workload.nodes.insert(node.id.clone(), facts);
         }
         let waits = Waits::new(
             view,

@@ -113,6 +113,43 @@ fn tasks_that_share_an_address_are_replaced() {
 }
 
 #[test]
+fn vanished_workers_give_up_their_addresses() {
+    // The network has 13 addresses. The manager, the service and each worker take one.
+    let node = start(&["--executor=sim", "--ingress-subnet=10.9.0.0/28"]);
+    ctl(&node, "cluster update --dispatcher-heartbeat 1s");
+    ctl(&node, "service create -d --name web --publish 80:80 web:1");
+    wait_running(&node, 1);
+    let wait_nodes = |status: &str, count: usize| {
+        wait_for(&format!("{count} nodes are {status}"), TIMEOUT, || {
+            let nodes = ctl(&node, "node ls");
+            (nodes.matches(status).count() == count)
+                .then_some(())
+                .ok_or(nodes)
+        })
+    };
+    let workers = [(); 6].map(|()| start_joiner(&node, "worker", &["--executor=sim"]));
+    wait_nodes("Ready", 7);
+    drop(workers);
+    wait_nodes("Down", 6);
+    ctl(&node, "service scale -d web=8");
+    wait_running(&node, 5);
+
+    let checks = ["addresses_low", "subnet_exhausted", "node_down"];
+    let findings = wait_findings(&node, EXIT_CRITICAL, &checks);
+    let prune = "swarmctl node prune --down-for 0s";
+    for check in &checks[..2] {
+        assert_eq!(commands(&findings, check)[0], prune, "{findings:?}");
+    }
+    assert_contains(
+        &format!("{findings:?}"),
+        "down workers hold 6 of the addresses",
+    );
+    run(&node, prune);
+    wait_running(&node, 8);
+    wait_no_findings(&node);
+}
+
+#[test]
 fn volumes_at_risk_are_protected() {
     let mut node = start(&[]);
     let _worker = start_joiner(&node, "worker", &["--executor=sim"]);

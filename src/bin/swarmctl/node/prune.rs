@@ -69,7 +69,8 @@ pub async fn run(context: &mut Context, args: PruneArgs) -> anyhow::Result<()> {
     let now = time::now();
     let is_old_enough = |since: prost_types::Timestamp| {
         let seconds = u64::try_from(now.seconds.saturating_sub(since.seconds));
-        seconds.is_ok_and(|seconds| seconds >= args.down_for.as_secs())
+        // A time in the future proves no age, but `--down-for 0s` asks for none.
+        seconds.unwrap_or(0) >= args.down_for.as_secs()
     };
     nodes.retain(|node| !nodes_with_tasks.contains(&node.id));
     let mut rows = Vec::new();

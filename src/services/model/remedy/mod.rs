@@ -22,6 +22,9 @@ pub use tasks::TaskRemedy;
 /// A deploy that brought a removed constraint back could be a pin to a node without the data.
 const IN_STACK_FILE: &str = ", and make the same change in its stack file";
 
+/// Number of down workers up to which they are more likely to be rebooting than to be gone for good.
+const REBOOTING_WORKERS_MAX: usize = 5;
+
 /// A node, which may have been removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeRef {
@@ -197,6 +200,10 @@ pub enum Remedy {
     /// End the pause after a restore.
     Resume,
     RemovePlaceholders,
+    /// Remove the down workers, of which `count` have an address in a network that is short of them.
+    PruneNodes {
+        count: usize,
+    },
     FreeAddresses,
     EnlargeNetwork,
     FreeSubnets,
@@ -242,6 +249,22 @@ pub enum Remedy {
 }
 
 impl Remedy {
+    /// Returns the remedies for a network that is short of addresses, and in which so many down
+    /// workers have one. A node keeps its addresses until it is removed, since it may still be
+    /// running. Workers that an autoscaler has deleted can therefore fill the ingress network.
+    pub(crate) fn for_addresses(down_workers: usize) -> Vec<Remedy> {
+        let mut remedies = vec![Remedy::FreeAddresses, Remedy::EnlargeNetwork];
+        let prune = Remedy::PruneNodes {
+            count: down_workers,
+        };
+        if down_workers > REBOOTING_WORKERS_MAX {
+            remedies.insert(0, prune);
+        } else if down_workers > 0 {
+            remedies.push(prune);
+        }
+        remedies
+    }
+
     /// Returns the instruction as one line, with commands in backticks.
     pub fn text(&self, names: &NodeNames) -> String {
         let text = match self {
@@ -431,6 +454,10 @@ impl Remedy {
             Remedy::KeepCopy => String::from(
                 "to go on with its volumes instead, shut both hosts down, and after a minute \
                  start only that one",
+            ),
+            Remedy::PruneNodes { count } => format!(
+                "down workers hold {count} of the addresses; if all down workers are gone for good, \
+                 run `swarmctl node prune --down-for 0s`"
             ),
             Remedy::FreeAddresses => String::from(
                 "free addresses with `swarmctl service scale`; each task, service and node uses \

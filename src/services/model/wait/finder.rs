@@ -8,9 +8,11 @@ use std::time::Duration;
 use prost_types::Timestamp;
 
 use super::{Cause, Found, HomeFault, Stage, Wait, cluster_volumes, placement};
+use crate::api::network::{is_ingress, needs_ingress};
+use crate::api::pair;
 use crate::api::release::owner_name;
 use crate::api::task::{self, ASSIGNED, READY, is_ready};
-use crate::api::types::{Network, Node, Service, Task};
+use crate::api::types::{Network, Node, NodeRole, Service, Task};
 use crate::api::{stack, time};
 use crate::services::model::budget::{self, Shortage};
 use crate::services::model::diagnosis::{self, Outage};
@@ -261,17 +263,25 @@ impl<'a> Waits<'a> {
     /// Returns the ways to get an address. Down nodes and their tasks keep their addresses until
     /// they are removed, because they may still be running.
     fn free_addresses(&self, task: &Task) -> Result<Vec<Remedy>, StoreError> {
+        // A task that waits for the allocator has only the spec of its endpoint.
+        let publishes_port = needs_ingress(task.endpoint().spec.as_ref());
         let is_wanted = |network: &Network| {
             let mut wanted = task.spec().networks.iter();
             wanted.any(|config| config.target == network.id)
-                || (network.spec().ingress && !task.endpoint().ports.is_empty())
+                || (is_ingress(network) && publishes_port)
         };
         let holders = self.homes()?.nodes().values().filter(|node| {
             task::is_down(node) && node.attachments.iter().any(|it| is_wanted(it.network()))
         });
-        let holders = holders.take(DOWN_NODES_MAX).map(|it| NodeRef::from(&**it));
-        let mut remedies = vec![Remedy::FreeAddresses, Remedy::EnlargeNetwork];
-        remedies.extend(holders.map(|node| Remedy::RemoveNode { node }));
+        // `swarmctl node prune` removes only workers.
+        let workers = holders
+            .clone()
+            .filter(|node| pair::effective_role(node) == NodeRole::Worker as i32);
+        let mut remedies = Remedy::for_addresses(workers.count());
+        for node in holders.take(DOWN_NODES_MAX) {
+            let node = NodeRef::from(&**node);
+            remedies.push(Remedy::RemoveNode { node });
+        }
         Ok(remedies)
     }
 
