@@ -5,16 +5,19 @@ use std::time::Duration;
 
 use tonic::{Request, Result};
 
-use super::operator::Operator;
+use super::operator::{Operator, request};
 use super::oracle::replicas;
 use super::{REACTION_TIME, Rule, Simulation, doctor};
 use crate::api::admin::orchestration_server::Orchestration as _;
 use crate::api::admin::{ExplainServiceRequest, GetProgressRequest};
 use crate::api::labels::{self, RUN_DEADLINE_LABEL, UPDATE_DEADLINE_LABEL};
+use crate::api::pair;
 use crate::api::release::job_name;
-use crate::api::types::Service;
+use crate::api::types::control_server::Control;
 use crate::api::types::update_config::FailureAction;
 use crate::api::types::update_status::UpdateState;
+use crate::api::types::{ListServiceStatusesRequest, Service};
+use crate::services::rpc::control::METADATA_PROGRESS;
 use crate::services::testutil::is_held;
 
 /// Time without a change after which an update is blocked. It exceeds every delay and monitor period.
@@ -73,6 +76,33 @@ pub(super) async fn explain(sim: &Simulation, name: &str) -> Result<String> {
     let request = Request::new(ExplainServiceRequest { service_id });
     let response = sim.managers.explainer().explain_service(request).await?;
     Ok(response.into_inner().summary)
+}
+
+/// Lets time pass, and returns a line for each change in the replicas that `service ls` shows.
+pub(super) async fn follow_counts(
+    sim: &Simulation,
+    name: &str,
+    duration: Duration,
+) -> Result<String> {
+    const INTERVAL: Duration = Duration::from_millis(100);
+    let service_id = Operator(sim).service(name)?.id.clone();
+    let count = async |flag: &'static str| -> Result<String> {
+        let services = vec![service_id.clone()];
+        let mut request = request(ListServiceStatusesRequest { services });
+        request.metadata_mut().insert(flag, 1.into());
+        let response = Control::list_service_statuses(&sim.managers.control, request).await?;
+        let status = &response.get_ref().statuses[0];
+        Ok(format!("{}/{}", status.running_tasks, status.desired_tasks))
+    };
+    let mut lines = Vec::new();
+    for _ in 0..duration.as_millis() / INTERVAL.as_millis() {
+        sim.wait(INTERVAL).await;
+        let docker = count(pair::METADATA_MERGE).await?;
+        let swarmctl = count(METADATA_PROGRESS).await?;
+        lines.push(format!("docker {docker}, swarmctl {swarmctl}"));
+    }
+    lines.dedup();
+    Ok(lines.join("\n"))
 }
 
 /// Describes a service's progress, its update or run, and doctor's findings about it.

@@ -6,6 +6,7 @@
 //! | `wait TIME` | lets time pass |
 //! | `watch SERVICE TIME` | lets time pass, and prints for how long no container was healthy |
 //! | `fewest SERVICE TIME` | lets time pass, and prints the lowest number of healthy containers |
+//! | `ls SERVICE TIME` | lets time pass, and prints each count of replicas that clients see |
 //! | `nodes` | prints the availability of each node |
 //! | `show [SERVICE]` | prints the processes on the hosts, and the tasks that wait |
 //! | `count [SERVICE]` | prints the number of processes on each host |
@@ -174,6 +175,11 @@ async fn run_command(sim: &mut Simulation, command: &Command) -> ScriptResult<St
                 .iter()
                 .map(|(id, it)| format!("{id}={:?}", it.spec().availability()));
             return Ok(Vec::from_iter(texts).join(" "));
+        }
+        "ls" => {
+            let name = word(args)?;
+            let duration = parse_duration(word(args)?)?;
+            return Ok(rollouts::follow_counts(sim, name, duration).await?);
         }
         "count" => return Ok(count(sim, word(args).ok())),
         "starts" => return Ok(starts(sim, word(args)?)?),

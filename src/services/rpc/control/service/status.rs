@@ -6,12 +6,17 @@ use std::sync::Arc;
 
 use tonic::{Request, Response};
 
-use crate::api::task::{READY, RUNNING};
+use crate::api::pair;
+use crate::api::task::{self, READY, RUNNING};
 use crate::api::types::list_service_statuses_response::ServiceStatus;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::*;
 use crate::api::warnings::{self, WARNINGS_MAX};
+use crate::services::model::facts::{Order, Succession};
 use crate::services::model::progress::{Nodes, Progress, earlier_replicas};
+use crate::services::model::rollout::fallback::is_fallback;
+use crate::services::model::rollout::{has_unfinished_update, is_outdated};
+use crate::services::model::tasks::lifecycle::SlotKey;
 use crate::services::rpc::control::error::ControlResult;
 use crate::services::rpc::control::{ControlService, METADATA_PROGRESS};
 use crate::storage::{By, ReadTx};
@@ -23,6 +28,7 @@ impl ControlService {
         request: Request<ListServiceStatusesRequest>,
     ) -> ControlResult<Response<ListServiceStatusesResponse>> {
         let wants_progress = request.metadata().contains_key(METADATA_PROGRESS);
+        let as_docker = !wants_progress && request.metadata().contains_key(pair::METADATA_MERGE);
         let request = request.into_inner();
         let response = self.list(move |tx| {
             let nodes = wants_progress.then(|| Nodes::read(tx)).transpose()?;
@@ -31,7 +37,14 @@ impl ControlService {
             for id in &request.services {
                 let status = match cache.entry(id) {
                     Entry::Occupied(entry) => entry.into_mut(),
-                    Entry::Vacant(entry) => entry.insert(status_of(tx, id, nodes.as_ref())?),
+                    Entry::Vacant(entry) => {
+                        let mut status = status_of(tx, id, nodes.as_ref())?;
+                        if as_docker {
+                            let superseded = count_superseded(tx, id)?;
+                            status.running_tasks = status.running_tasks.saturating_sub(superseded);
+                        }
+                        entry.insert(status)
+                    }
                 };
                 statuses.push(status.clone());
             }
@@ -114,4 +127,48 @@ fn count_prepared_successors(tx: &ReadTx, id: &str) -> ControlResult<u64> {
         }
     })?;
     Ok(prepared.intersection(&started).count() as u64)
+}
+
+/// Counts the running tasks that Docker would have stopped, because a stop-first update has reached
+/// their slots. Tasks on down nodes are left out, since they do not count as running anyway.
+///
+/// Scripts deploy, wait until `docker service ls` shows 1/1, and then run a migration with
+/// `docker exec`. If the old task counted while its successor pulls the image, or while the old task
+/// stops after that, the migration would run in the old release.
+fn count_superseded(tx: &ReadTx, id: &str) -> ControlResult<u64> {
+    let counts = tx.task_counts_of_service(id);
+    let has_prepared_task = counts.sum(|desired, _| desired == READY) > 0;
+    let Some(service) = tx.get::<Service>(id)? else {
+        return Ok(0);
+    };
+    if !has_prepared_task && !has_unfinished_update(&service) {
+        return Ok(0);
+    }
+    let mut reached_slots = HashSet::new();
+    let mut running = Vec::new();
+    tx.each::<Task>(By::ServiceId(id.to_owned()), |task| {
+        if task::observed_state(task) == RUNNING
+            && is_outdated(&service, task, /* node */ None)
+        {
+            running.push(Arc::clone(task));
+        }
+        // A successor that has failed for good counts too: the new release still does not run.
+        if (task.desired_state == READY || task.spec_version == service.spec_version)
+            && Succession::of(task).is_some_and(|link| link.order != Order::StartFirst)
+            && !is_fallback(task)
+        {
+            reached_slots.insert(SlotKey::of(task, &service));
+        }
+    })?;
+    let mut count = 0;
+    for old in &running {
+        if reached_slots.contains(&SlotKey::of(old, &service))
+            && let Some(node) = tx.get::<Node>(&old.node_id)?
+            && !task::is_down(&node)
+            && is_outdated(&service, old, Some(&node))
+        {
+            count += 1;
+        }
+    }
+    Ok(count)
 }
