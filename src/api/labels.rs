@@ -79,6 +79,11 @@ table! {
     /// The time without progress after which an update has failed. `0s` sets no limit.
     pub UPDATE_DEADLINE_LABEL = "swarmmanager.update-deadline", [Service], Type::Duration, None;
 
+    /// Whether a stop-first update or rollback keeps the old task until the new image has been pulled.
+    /// With `false`, the old task stops before the pull, as with Docker.
+    pub PULL_FIRST_LABEL = "swarmmanager.pull-first",
+        [Service], Type::Choice(&["true", "false"]), Some("true");
+
     /// A command that must succeed once before a new task template is rolled out, such as
     /// `./manage.py migrate`. It is split into words, which replace the container's arguments.
     pub RELEASE_COMMAND_LABEL = "swarmmanager.release-command", [Service], Type::Text, None;

@@ -14,6 +14,7 @@ use crate::api::admin::{
     Validity,
 };
 use crate::api::findings::Severity::{self, Critical, Note, Warning};
+use crate::api::labels::{MAX_UNAVAILABLE_LABEL, PULL_FIRST_LABEL};
 use crate::api::naming::{node_display_name, short_task_name};
 use crate::api::task::{has_failed, replicas};
 use crate::api::time::{self, rfc3339_secs};
@@ -21,7 +22,7 @@ use crate::api::types::TaskState;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State;
 use crate::api::{release, stack};
-use crate::raft::transport::handshake::FEATURE_LEVEL_BUDGET;
+use crate::raft::transport::handshake::{FEATURE_LEVEL_BUDGET, FEATURE_LEVEL_PULL_FIRST};
 use crate::raft::{QuorumStatus, RECENT_MINUTES, Voter, check_removal};
 use crate::services::model::budget;
 use crate::services::model::diagnosis::Diagnosis;
@@ -106,6 +107,7 @@ fn run_all(facts: &Facts) -> Checks<'_> {
     checks.ignored_labels();
     checks.cluster_volumes();
     checks.defaults();
+    checks.new_labels();
     checks.budgets();
     checks.socket_mounts();
     checks.backup_settings();
@@ -1102,20 +1104,40 @@ impl Checks<'_> {
         }
     }
 
-    /// Reports the managers that are too old for a disruption budget, and the services that lack one.
-    fn budgets(&mut self) {
+    /// Reports each manager that is too old for a label in use, with the oldest such label.
+    fn new_labels(&mut self) {
         let facts = self.facts;
-        let services = facts.workload.services.values();
-        let names = format_names(services.filter(|it| budget::limit(&it.service).is_some()));
+        let labels = [
+            (MAX_UNAVAILABLE_LABEL, FEATURE_LEVEL_BUDGET),
+            (PULL_FIRST_LABEL, FEATURE_LEVEL_PULL_FIRST),
+        ];
         for member in &facts.raft_status().members {
-            // The level is 0 until a manager has been reached.
-            if !names.is_empty() && (1..FEATURE_LEVEL_BUDGET).contains(&member.feature_level) {
-                let (name, fix) = (&member.name, [ManagerRemedy::Upgrade]);
-                let message =
-                    format!("if manager {name} leads, it ignores the budgets of: {names}");
-                self.add(Kind::LabelsIgnored, Warning, name, message, fix);
+            for (label, level) in labels {
+                // The level is 0 until a manager has been reached.
+                if !(1..level).contains(&member.feature_level) {
+                    continue;
+                }
+                let names =
+                    format_names(
+                        facts.workload.services.values().filter(|it| {
+                            it.service.spec().annotations().labels.contains_key(label)
+                        }),
+                    );
+                if !names.is_empty() {
+                    let name = &member.name;
+                    let message = format!(
+                        "if manager {name} leads, it ignores the label {label} of: {names}"
+                    );
+                    let fix = [ManagerRemedy::Upgrade];
+                    self.add(Kind::LabelsIgnored, Warning, name, message, fix);
+                    break;
+                }
             }
         }
+    }
+
+    /// Reports the services that lack a disruption budget.
+    fn budgets(&mut self) {
         let names = format_names(self.facts.workload.services.values().filter(|it| {
             it.data.is_stateful && replicas(&it.service) > 1 && budget::limit(&it.service).is_none()
         }));

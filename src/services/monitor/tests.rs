@@ -391,12 +391,17 @@ fn manager_that_would_start_a_stopped_service_is_reported() {
 }
 
 #[test]
-fn missing_or_ignored_budget_is_reported() {
+fn missing_budget_or_ignored_label_is_reported() {
+    use crate::api::labels::{MAX_UNAVAILABLE_LABEL, PULL_FIRST_LABEL};
     use crate::api::types::{ReplicatedService, service_spec};
-    for (level, limit, expected) in [
-        (3, "1", "labels_ignored"),
-        (4, "1", ""),
-        (3, "", "budget_missing"),
+    let budget = (MAX_UNAVAILABLE_LABEL, "1");
+    let order = (PULL_FIRST_LABEL, "false");
+    for (level, labels, expected) in [
+        (3, vec![budget], "labels_ignored"),
+        (4, vec![budget], ""),
+        (4, vec![budget, order], "labels_ignored"),
+        (5, vec![budget, order], ""),
+        (3, vec![], "budget_missing"),
     ] {
         findings(|facts| {
             facts.local.status.members[1].feature_level = level;
@@ -408,8 +413,11 @@ fn missing_or_ignored_budget_is_reported() {
             }));
             let annotations = spec.annotations.get_or_insert_default();
             annotations.name = "etcd".to_owned();
-            let label = crate::api::labels::MAX_UNAVAILABLE_LABEL.to_owned();
-            annotations.labels.insert(label, limit.to_owned());
+            for &(label, value) in &labels {
+                annotations
+                    .labels
+                    .insert(label.to_owned(), value.to_owned());
+            }
             facts.workload = Arc::new(WorkloadFacts {
                 services: [("etcd".to_owned(), db)].into(),
                 ..Default::default()

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::api::change::ChangeKind;
-use crate::api::labels::{self, UPDATE_DEADLINE_LABEL};
+use crate::api::labels::{self, PULL_FIRST_LABEL, UPDATE_DEADLINE_LABEL};
 use crate::api::types::update_config::{FailureAction, UpdateOrder};
 use crate::api::types::{Service, UpdateConfig};
 use crate::api::{defaults, time};
@@ -94,6 +94,12 @@ pub(crate) fn configured_monitor(service: &Service) -> Duration {
 /// Returns true if a new task may start before the old one is stopped.
 pub(crate) fn is_start_first(service: &Service) -> bool {
     config(service).order() == UpdateOrder::StartFirst
+}
+
+/// Returns true if the service has asked for Docker's order, in which a stop-first update stops the
+/// old task without waiting for the new image.
+pub(crate) fn stops_before_pull(service: &Service) -> bool {
+    !labels::is_true(service.spec().annotations(), PULL_FIRST_LABEL) && !is_start_first(service)
 }
 
 /// Returns the time without progress after which an update or rollback has failed.

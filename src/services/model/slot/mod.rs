@@ -66,7 +66,9 @@
 //!    node has created the container. A slow pull or a mistyped image then costs no availability. A
 //!    drain moves all replicas at once, so the last one that serves also waits for another to run.
 //!    Only a predecessor that loses a writable mount waits for nothing: as on Docker, a script may
-//!    take a volume from one service, sleep, and give it to another.
+//!    take a volume from one service, sleep, and give it to another. With the label
+//!    `swarmmanager.pull-first=false`, an update does not wait for the container either, but all
+//!    other rules hold.
 //! 8. **With start-first, the predecessor stops once the successor has settled:** it has stayed
 //!    running for [`SETTLING_TIME`](super::tasks::lifecycle::SETTLING_TIME) on a node where it can
 //!    stay. An Engine briefly reports even an unhealthy container as running. A predecessor with the

@@ -20,6 +20,7 @@ use crate::services::model::filters::Requirements;
 use crate::services::model::progress::is_unplaceable;
 use crate::services::model::rollout::fallback::{is_fallback, is_restarted_fallback};
 use crate::services::model::rollout::outdated::differs;
+use crate::services::model::rollout::policy::stops_before_pull;
 use crate::services::model::rollout::target::{self, Occasion};
 use crate::services::model::tasks::lifecycle::TaskFactory;
 use crate::services::model::volumes::spec::{gives_up_data, has_exclusive_volume};
@@ -232,7 +233,9 @@ impl<'a> Replacement<'a> {
     pub(super) fn stop_first(&self, source: &impl Source) -> Result<Step, StoreError> {
         let mut awaited = predecessors::awaited(source, self.slot, self.new)?;
         awaited.retain(|other| !task::is_runnable(other));
-        if !awaited.is_empty() || !has_reached(source, self.new, READY)? {
+        let skips_preparation = self.is_covered() && stops_before_pull(&self.slot.service);
+        let is_due = skips_preparation || has_reached(source, self.new, READY)?;
+        if !awaited.is_empty() || !is_due {
             awaited.extend([self.old, self.new].map(Arc::clone));
             return predecessors::wait(source, self.new, &awaited);
         }

@@ -53,7 +53,7 @@ const ROLLOUT_SETTINGS: &str = "monitor=5s {|||start=8s} {||order=start-first} \
     {|failure=rollback|failure=continue} {||parallelism=0|parallelism=2}";
 
 /// The settings with which a good release can fail, or a service stay below its scale.
-const LIMITS: &str = "{|||update-deadline=15s} {||||attempts=1}";
+const LIMITS: &str = "{|||update-deadline=15s} {||||attempts=1} {|||||pull-first=false}";
 
 /// The kinds of event. Within one, `$service` and `$node` keep their values. Commands after `then`
 /// run up to a few events later.

@@ -451,7 +451,7 @@ async fn send_request(
 /// | `order`, `failure`, `parallelism`, `monitor` | that setting of both updates and rollbacks |
 /// | `every` | a job's schedule, in seconds, or `never`; `every=none` removes it |
 /// | `arch` | the only architecture of the image, or `any` |
-/// | `run-deadline`, `update-deadline`, `max-unavailable` | that label |
+/// | `run-deadline`, `update-deadline`, `max-unavailable`, `pull-first` | that label |
 /// | `after`, `release-command`, `stopped` | that label; `none` and `stopped=false` remove it |
 /// | `config`, `secret` | its config, or the common secret, with this data; or `none` |
 /// | `network` | a further network, or `none` |
@@ -583,7 +583,8 @@ pub(super) fn edit_spec(service: &mut Service, argument: &Argument) -> ScriptRes
                 .remove(&format!("{PREFIX}{key}"));
         }
         "stopped" => crate::api::stack::set_stopped(spec, value.parse::<bool>()?),
-        "after" | "release-command" | "run-deadline" | "update-deadline" | "max-unavailable" => {
+        "after" | "release-command" | "run-deadline" | "update-deadline" | "max-unavailable"
+        | "pull-first" => {
             let labels = &mut spec.annotations.get_or_insert_default().labels;
             labels.insert(format!("{PREFIX}{key}"), value.to_owned());
         }

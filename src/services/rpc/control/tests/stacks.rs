@@ -4,8 +4,8 @@ use update_service_request::Rollback;
 
 use super::*;
 use crate::api::labels::{
-    AFTER_LABEL, IMMUTABLE_STACK_DATA_LABEL, MAX_UNAVAILABLE_LABEL, RELEASE_COMMAND_LABEL,
-    SCHEDULE_LABEL, STOPPED_LABEL,
+    AFTER_LABEL, IMMUTABLE_STACK_DATA_LABEL, MAX_UNAVAILABLE_LABEL, PULL_FIRST_LABEL,
+    RELEASE_COMMAND_LABEL, SCHEDULE_LABEL, STOPPED_LABEL,
 };
 use crate::api::naming::STACK_LABEL;
 use crate::services::leader::reconcile::Reconciler as _;
@@ -400,6 +400,31 @@ async fn budget_is_refused_where_it_cannot_work() {
         }));
         *env.group.members.lock() = Some(vec![member(1, "n1", true), peer]);
         let status = env.try_create(spec("1")).await;
+        assert!(status.contains(expected), "{status}");
+    }
+}
+
+#[tokio::test]
+async fn pull_first_is_refused_where_it_cannot_work() {
+    let env = Fixture::new();
+    let spec = |value: &str| shop_service("web", PULL_FIRST_LABEL, value);
+    assert!(env.try_create(spec("no")).await.contains("true, false"));
+    let mode = Some(service_spec::Mode::GlobalJob(Default::default()));
+    let status = env
+        .try_create(ServiceSpec {
+            mode,
+            ..spec("false")
+        })
+        .await;
+    assert!(status.contains("on a job"), "{status}");
+    for (feature_level, expected) in [(4, "runs an older release"), (5, "OK")] {
+        let mut peer = member(2, "n2", true);
+        peer.capabilities = Some(Arc::new(crate::api::admin::CapabilitiesResponse {
+            feature_level,
+            ..Default::default()
+        }));
+        *env.group.members.lock() = Some(vec![member(1, "n1", true), peer]);
+        let status = env.try_create(spec("false")).await;
         assert!(status.contains(expected), "{status}");
     }
 }

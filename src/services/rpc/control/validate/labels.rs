@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use crate::api::labels::{
-    self, AFTER_LABEL, Label, MAX_UNAVAILABLE_LABEL, Object, PREFIX, RUN_DEADLINE_LABEL,
-    SCHEDULE_LABEL, Type, UPDATE_DEADLINE_LABEL,
+    self, AFTER_LABEL, Label, MAX_UNAVAILABLE_LABEL, Object, PREFIX, PULL_FIRST_LABEL,
+    RUN_DEADLINE_LABEL, SCHEDULE_LABEL, Type, UPDATE_DEADLINE_LABEL,
 };
 use crate::api::naming::STACK_LABEL;
 use crate::api::release;
@@ -52,6 +52,11 @@ pub(super) fn check_service(spec: &ServiceSpec, is_job: bool) -> Result<(), Inva
                 "label {label} needs a job; set the mode to replicated-job or global-job"
             )));
         }
+    }
+    if is_job && labels.contains_key(PULL_FIRST_LABEL) {
+        return Err(Invalid(format!(
+            "label {PULL_FIRST_LABEL} has no effect on a job; remove it"
+        )));
     }
     if is_job && labels.contains_key(UPDATE_DEADLINE_LABEL) {
         return Err(Invalid(format!(

@@ -1,16 +1,17 @@
 //! The labels that every manager must understand.
 //!
 //! Any manager can become the leader. A Docker Engine would then start a stopped service, or roll
-//! out a release whose migration has not run. Release 0.4 would ignore a disruption budget.
+//! out a release whose migration has not run. Release 0.4 would ignore a disruption budget, and
+//! release 0.5 would refuse every update of a service with the label `swarmmanager.pull-first`.
 
 use std::sync::Arc;
 
 use crate::api::labels::{
-    AFTER_LABEL, MAX_UNAVAILABLE_LABEL, RELEASE_COMMAND_LABEL, STOPPED_LABEL,
+    AFTER_LABEL, MAX_UNAVAILABLE_LABEL, PULL_FIRST_LABEL, RELEASE_COMMAND_LABEL, STOPPED_LABEL,
 };
 use crate::api::naming::{is_docker_engine, node_display_name};
 use crate::api::types::{Node, Service};
-use crate::raft::transport::handshake::FEATURE_LEVEL_BUDGET;
+use crate::raft::transport::handshake::{FEATURE_LEVEL_BUDGET, FEATURE_LEVEL_PULL_FIRST};
 use crate::services::members::Group;
 use crate::services::model::workload::{Goal, Workload};
 use crate::services::rpc::control::error::{ControlError, ControlResult};
@@ -18,6 +19,7 @@ use crate::storage::{Action, Change, Tx};
 
 /// The newest label comes first, because it rules out the most managers.
 const LABELS: &[&str] = &[
+    PULL_FIRST_LABEL,
     MAX_UNAVAILABLE_LABEL,
     AFTER_LABEL,
     RELEASE_COMMAND_LABEL,
@@ -30,14 +32,17 @@ pub(crate) fn check(tx: &Tx, changes: &[Arc<Change>], group: &dyn Group) -> Cont
     let Some(&label) = LABELS.iter().find(|label| added.contains(label)) else {
         return Ok(());
     };
+    let level_min = match label {
+        PULL_FIRST_LABEL => FEATURE_LEVEL_PULL_FIRST,
+        MAX_UNAVAILABLE_LABEL => FEATURE_LEVEL_BUDGET,
+        _ => 0,
+    };
     for member in group.members().unwrap_or_default() {
         let node = tx.get::<Node>(&member.node_id)?.unwrap_or_default();
         let level = member.capabilities.as_ref().map(|it| it.feature_level);
         let obstacle = if member.engine || is_docker_engine(&node) {
             "is a Docker Engine; finish the migration first"
-        } else if label == MAX_UNAVAILABLE_LABEL
-            && level.is_some_and(|it| it < FEATURE_LEVEL_BUDGET)
-        {
+        } else if level.is_some_and(|it| it < level_min) {
             "runs an older release; upgrade all managers first"
         } else {
             continue;

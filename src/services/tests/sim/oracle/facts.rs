@@ -83,6 +83,15 @@ impl Revision {
             && self.affinity() != Some("require")
     }
 
+    /// Returns true if an update or rollback may stop a task before its successor is prepared.
+    pub(super) fn skips_preparation(&self) -> bool {
+        let labels = &self.service.spec().annotations().labels;
+        labels
+            .get(labels::PULL_FIRST_LABEL)
+            .is_some_and(|value| value == "false")
+            && !self.always_starts_first()
+    }
+
     pub(super) fn has_start_first(&self) -> bool {
         let spec = self.service.spec();
         [spec.update().order(), spec.rollback().order()].contains(&UpdateOrder::StartFirst)

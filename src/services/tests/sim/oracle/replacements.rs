@@ -69,7 +69,13 @@ impl Replacements {
             is_wanted(it) || (is_later && it.status().state() == TaskState::Complete)
         });
         others.any(|new| {
-            if loses_mount(old, new.spec()) {
+            let is_update = matches!(reason_of(old), Some(("update" | "rollback", _)));
+            let is_asked = is_update
+                && facts
+                    .revisions_of(new)
+                    .iter()
+                    .any(Revision::skips_preparation);
+            if is_asked || loses_mount(old, new.spec()) {
                 return true;
             }
             if is_drain && self.is_drain_move(old, new, facts) && must_outlast(old, new, facts) {
