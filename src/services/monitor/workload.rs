@@ -32,6 +32,7 @@ use crate::services::model::rollout::dependencies::{self, Ignored};
 use crate::services::model::rollout::earlier::EarlierReplicas;
 use crate::services::model::rollout::has_unfinished_update;
 use crate::services::model::rollout::revoked::revoked_secret;
+use crate::services::model::tasks::failures::STABLE_AFTER;
 use crate::services::model::volumes::homes::Homes;
 use crate::services::model::volumes::spec::Affinity;
 use crate::services::model::wait::{PendingReason, Wait, Waits};
@@ -39,9 +40,6 @@ use crate::services::model::workload::{Goal, Phase, Workload};
 use crate::services::rpc::dispatcher::Duplicate;
 use crate::storage::tables::counts::TaskCounts;
 use crate::storage::{By, ReadTx, Source as _, StoreError};
-
-/// A task that has run this long no longer counts as crash-looping.
-const STABLE_AFTER: Duration = Duration::from_secs(5 * 60);
 
 /// Number of tasks up to which all are decoded in a cluster that keeps no ended tasks.
 const FULL_SCAN_TASKS_MAX: u64 = 10_000;

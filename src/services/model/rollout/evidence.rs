@@ -8,19 +8,23 @@
 //! within its monitor period. If release 2 has upgraded a database and release 3 is mistyped, the
 //! rollback must not start release 1. One replica is enough to have upgraded the data. A database
 //! does that before its health check passes, so a task with a writable mount need only have started.
+//!
+//! A failure does not count against such a spec once its slot has *recovered*: a later task has
+//! outlasted the monitor period and still serves, and the slot is in no crash loop. For example, the
+//! first task of release 2 exits because its database is restarting, and the next one serves.
 
 use std::time::Duration;
 
 use prost_types::Timestamp;
 
 use super::outdated::differs;
-use super::policy::Policy;
+use super::policy::{Policy, configured_monitor};
 use crate::api::admin::stored_rollout::Proof;
 use crate::api::task::{self, COMPLETE, FAILED, READY, RUNNING};
 use crate::api::types::{Node, Service, Task, TaskState};
 use crate::services::model::facts::TaskFacts;
 use crate::services::model::tasks::eligibility::is_eligible;
-use crate::services::model::tasks::failures::has_succeeded;
+use crate::services::model::tasks::failures::{CRASH_LOOP_FAILURES, STABLE_AFTER, has_succeeded};
 use crate::services::model::tasks::history::is_own_failure;
 use crate::services::model::tasks::lifecycle::{SETTLING_TIME, SlotKey, group_by};
 use crate::services::model::volumes::spec::data_mounts;
@@ -32,9 +36,9 @@ pub(crate) struct Evidence {
     pub proof: Proof,
     /// Whether every slot runs a task of the spec that has passed and no other, or has succeeded.
     pub is_complete: bool,
-    /// Whether a task of the spec has settled, and none has failed.
+    /// Whether a task of the spec has settled, and every slot that has failed has recovered.
     pub is_healthy: bool,
-    /// Whether a task of the spec has started with data to write to, none has failed, and no
+    /// Whether a task of the spec has started with data to write to, no failure counts, and no
     /// outdated task is left that a rollback would replace with it.
     pub has_written: bool,
     /// Whether the last task of every slot has succeeded with the spec.
@@ -48,6 +52,7 @@ pub(crate) struct Evidence {
 struct Slot {
     has_passed: bool,
     has_failed: bool,
+    has_recovered: bool,
     has_succeeded: bool,
     /// Whether a task that has passed is still running.
     is_serving: bool,
@@ -90,7 +95,9 @@ impl Evidence {
                 if task::is_serving(task) {
                     let run = known_run(task, node, now);
                     let wait = policy.monitor.saturating_sub(run);
-                    has_settled |= run >= SETTLING_TIME;
+                    // The last report counts here, even if the node has yet to reconnect.
+                    has_settled |= task::time_in_state(task, now) >= SETTLING_TIME;
+                    slot.has_recovered |= run >= recovery_time(service, task);
                     slot.is_serving |= wait.is_zero();
                     waits.push(wait);
                 }
@@ -118,7 +125,9 @@ impl Evidence {
             |slot: &Slot| (slot.is_serving || slot.has_succeeded) && !slot.has_outdated_task;
         let is_full = slots.len() as u64 >= task::replicas(service).max(1);
         let is_complete = is_full && slots.iter().all(is_done);
-        let has_failed = slots.iter().any(|slot| slot.has_failed);
+        let has_failed = slots
+            .iter()
+            .any(|slot| slot.has_failed && !slot.has_recovered);
         Ok(Evidence {
             proof: if is_good {
                 Proof::Good
@@ -151,6 +160,15 @@ pub(super) fn has_tried_later_spec(service: &Service, task: &Task) -> bool {
     let previous_version = service.previous_spec_version.unwrap_or_default();
     task.spec_version.unwrap_or_default().index > previous_version.index
         && matches!(task::observed_state(task), READY..=COMPLETE | FAILED)
+}
+
+/// Returns the time for which a task must serve to make up for the failures before it.
+fn recovery_time(service: &Service, task: &Task) -> Duration {
+    let monitor = configured_monitor(service);
+    if TaskFacts::failures(task).unwrap_or(0) >= CRASH_LOOP_FAILURES {
+        return monitor.max(STABLE_AFTER);
+    }
+    monitor
 }
 
 /// Returns how long a running task has run. A node that is not ready may be withholding its exit.

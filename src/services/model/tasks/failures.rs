@@ -14,6 +14,8 @@ use crate::services::model::facts::{TaskFacts, was_interrupted};
 
 /// Number of consecutive failures that counts as a crash loop.
 pub const CRASH_LOOP_FAILURES: u64 = 3;
+/// Time for which a task must run to end a crash loop.
+pub(crate) const STABLE_AFTER: Duration = Duration::from_secs(5 * 60);
 
 /// Maximum length of an error that is copied into another object.
 const ERROR_CHARS_MAX: usize = 1_000;

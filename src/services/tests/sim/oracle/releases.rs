@@ -20,7 +20,7 @@ use crate::api::task::{is_job, writes_to_mount};
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, ServiceSpec, Task, TaskState};
 use crate::services::model::facts::{TaskFacts, reason_of};
-use crate::services::testutil::is_stopped;
+use crate::services::testutil::{is_held, is_stopped};
 use crate::storage::{Action, AnyObject, EventBatch};
 
 /// The time after which a container has outlasted the monitor periods that scripts use.
@@ -206,7 +206,20 @@ fn judge_target(old: &Service, new: &Service, facts: &Facts, hosts: &Hosts, trac
             && tasks.iter().all(|task| {
                 has_worked(task) && task.spec().placement == old.spec().task().placement
             });
-        !is_proven || target(new) == Some(settings(old.spec()))
+        // One replica that works is enough for the next release, unless another is failing.
+        let is_sound = |slot: &[Arc<Task>]| {
+            let own = slot.iter().map(|it| &**it).filter(|it| is_current(it, old));
+            let own = Vec::from_iter(own);
+            own.len() <= 2 && own.last().is_none_or(has_worked)
+        };
+        let has_served = release(old) != release(new)
+            && !is_held(old)
+            && replicas(old).is_some()
+            && facts.slots_of(&old.id).all(|(_, slot)| is_sound(slot))
+            && tasks
+                .iter()
+                .any(|task| has_worked(task) && task.spec_version == old.spec_version);
+        !(is_proven || has_served) || target(new) == Some(settings(old.spec()))
     };
     if !is_right {
         trace.violate(
