@@ -123,6 +123,10 @@ facts! {
     /// the nodes that have an address in a subnet which has none left.
     preferred_nodes: Option<Cow<'a, str>> = "swarmmanager.preferred-nodes", borrow, display;
 
+    /// On a start-first successor without a node, the ID of the service whose old task will free the
+    /// room that it waits for.
+    room_holder_id: Option<Cow<'a, str>> = "swarmmanager.room-holder", borrow, display;
+
     /// The time from the creation of a prepared task until it may start: zero, the policy's restart
     /// delay, a backoff, or what is left of the delay when a node is marked down.
     own_delay: Option<Duration> = "swarmmanager.restart-delay", parse_duration, format_duration;
@@ -484,6 +488,7 @@ mod tests {
             ("note", "left its data"),
             ("lacks", "free-address"),
             ("preferred-nodes", "n1 n2"),
+            ("room-holder", "s1"),
             ("restart-delay", "0s"),
             ("volumes-released", "true"),
             ("replaces", "t1 drain stop-first n2 n1"),
@@ -506,6 +511,7 @@ mod tests {
             note: Some("left its data".into()),
             lack: Some(Lack::FreeAddress),
             preferred_nodes: Some("n1 n2".into()),
+            room_holder_id: Some("s1".into()),
             own_delay: Some(Duration::ZERO),
             is_released: true,
             succession: Some(Succession {

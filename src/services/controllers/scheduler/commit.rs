@@ -14,6 +14,7 @@ use crate::services::leader::reconcile::update_in_batches;
 use crate::services::model::csi::{claims, owners};
 use crate::services::model::facts::TaskFacts;
 use crate::services::model::filters::Requirements;
+use crate::services::model::rollout::status::note_turns;
 use crate::services::model::slot::{self, Input, Request};
 use crate::services::model::tasks::lifecycle;
 use crate::storage::{Store, StoreError, Tx};
@@ -44,6 +45,8 @@ pub enum DecisionKind {
     Confirm(Placement),
     /// Record why the task is pending. `node_id` is its preassigned node, or empty.
     KeepPending { node_id: String, reason: String },
+    /// Record the service whose replacement will free room for the task, or that there is none.
+    AwaitRoom { service_id: Option<String> },
     /// Shut down a task that was told to stop before it was placed.
     ShutDown,
     /// Stop the running task that this one replaces. If the reason is a drain, this has the ID of the
@@ -118,6 +121,10 @@ fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<CommitResul
             slot::advance_task(tx, id, &Input::new(now, Request::Room(id)))?;
             return Ok(CommitResult::Done);
         }
+        DecisionKind::AwaitRoom { service_id } => {
+            await_room(tx, id, service_id.as_deref())?;
+            return Ok(CommitResult::Done);
+        }
         DecisionKind::ShutDown => {
             edit_pending(tx, id, "", |task| {
                 let status = task.status.get_or_insert_default();
@@ -166,6 +173,21 @@ fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<CommitResul
     Ok(CommitResult::Rejected(tx.get::<Task>(id)?))
 }
 
+/// Stores the service for whose room a pending task waits, and names it in the update's status.
+fn await_room(tx: &mut Tx, id: &str, holder_id: Option<&str>) -> Result<(), StoreError> {
+    let edited = lifecycle::edit(tx, id, |task| {
+        task::observed_state(task) == PENDING
+            && task::is_runnable(task)
+            && TaskFacts::edit(task, |facts| {
+                facts.room_holder_id = holder_id.map(|id| id.to_owned().into());
+            })
+    })?;
+    match edited {
+        Some(task) => note_turns(tx, &task.service_id, holder_id),
+        None => Ok(()),
+    }
+}
+
 /// Edits a task if it is still pending and still has `node_id`, where empty means no node. The edit
 /// is written only if `change` returns true.
 fn edit_pending(
@@ -187,6 +209,7 @@ fn assign(task: &mut Task, placement: &Placement, status: TaskStatus) -> bool {
     task.volumes.clone_from(&placement.volumes);
     TaskFacts::edit(task, |facts| {
         facts.preferred_nodes = None;
+        facts.room_holder_id = None;
         if let Some(note) = &placement.volume_note {
             facts.note = Some(note.clone().into());
         }

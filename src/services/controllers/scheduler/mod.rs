@@ -138,7 +138,7 @@ impl TaskLoader for SchedulerLoop {
         view.each::<Node>(By::All, |node| {
             state.observe_node(node);
         })?;
-        state.loaded = true;
+        state.finish_load();
         *self.state.lock() = state;
         self.next_pass_at = Some(now.instant);
         Ok(())

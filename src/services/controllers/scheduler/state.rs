@@ -24,7 +24,7 @@ use crate::api::release::is_attempt;
 use crate::api::task::{self, PENDING, READY, REJECTED, RUNNING};
 use crate::api::types::{GenericResource, Node, Service, Task};
 use crate::services::model::csi::claims::{self, Claim};
-use crate::services::model::facts::{Order, Succession, Trigger};
+use crate::services::model::facts::{Order, Succession, TaskFacts, Trigger};
 use crate::services::model::filters::Requirements;
 use crate::services::model::filters::nodes::{HashMap, NodeIndex, Nodes, TaskUsage};
 use crate::services::model::volumes::homes::Homes;
@@ -56,6 +56,9 @@ pub struct State {
     successors: BTreeMap<Arc<str>, Successor>,
     /// The IDs of those tasks, by the ID of their predecessor.
     successor_ids: HashMap<String, Arc<str>>,
+    /// The IDs of the start-first successors that have been told to start, by the ID of their
+    /// predecessor. An entry lasts until that predecessor ends.
+    started_ids: HashMap<String, Arc<str>>,
     /// The node that a replica is leaving, by the IDs of its service and of its placed successor.
     vacated: BTreeMap<(Arc<str>, Arc<str>), NodeIndex>,
     /// The IDs of the placed tasks that have been told to stop, by node.
@@ -68,6 +71,8 @@ struct Successor {
     /// The task's whole usage and generic resources, including what its predecessor holds.
     usage: TaskUsage,
     generic: Vec<GenericResource>,
+    /// The stored [`TaskFacts::room_holder_id`].
+    room_holder_id: Option<String>,
 }
 
 #[derive(Debug)]
@@ -90,6 +95,7 @@ enum Stage {
         usage: TaskUsage,
         /// Placed by a decision whose event has not arrived yet.
         tentative: bool,
+        is_running: bool,
     },
 }
 
@@ -169,6 +175,14 @@ impl State {
         }
     }
 
+    /// Ends the initial load.
+    pub(super) fn finish_load(&mut self) {
+        self.started_ids
+            .retain(|old_id, _| self.tasks.contains_key(old_id.as_str()));
+        self.started_ids.shrink_to_fit();
+        self.loaded = true;
+    }
+
     /// Applies one store change. Each of the methods that it delegates to returns true if the
     /// change calls for a scheduling pass.
     pub fn observe(&mut self, change: &Change, now: Instant) {
@@ -245,6 +259,16 @@ impl State {
         if task.desired_state == READY || !self.successors.is_empty() {
             self.observe_succession(task);
         }
+        // During the load, the predecessor may still be to come.
+        if task.desired_state == RUNNING
+            && let Some(link) = Succession::of(task)
+            && link.order == Order::StartFirst
+            && (!self.loaded || self.placed(&link.predecessor_id).is_some())
+        {
+            let id = intern(&self.tasks, &task.id);
+            self.started_ids
+                .insert(link.predecessor_id.into_owned(), id);
+        }
         if !task::is_runnable(task)
             && let Some((index, _)) = self.placed(&task.id)
         {
@@ -275,6 +299,7 @@ impl State {
                     succession,
                     usage,
                     generic,
+                    room_holder_id: TaskFacts::room_holder_id(task).map(String::from),
                 },
             );
             self.charge_successor(&id);
@@ -400,6 +425,51 @@ impl State {
             .map(|id| &**id)
     }
 
+    /// Returns the sorted IDs of the tasks that will free room once their successors, which have a
+    /// node, take over. Tasks that have been told to stop are left out.
+    pub(super) fn leaving_by_node(&self) -> BTreeMap<NodeIndex, Vec<&str>> {
+        let mut leaving = BTreeMap::<NodeIndex, Vec<&str>>::new();
+        for (old_id, new_id) in self.successor_ids.iter().chain(&self.started_ids) {
+            let Some(((from, old), (to, new))) = self.placed(old_id).zip(self.placed(new_id))
+            else {
+                continue;
+            };
+            let frees_room = match self.successors.get(new_id) {
+                // A successor in its predecessor's place frees only what it no longer reserves.
+                Some(Successor {
+                    succession, usage, ..
+                }) if to == from && succession.order != Order::StartFirst => {
+                    usage.nano_cpus < old.nano_cpus || usage.memory_bytes < old.memory_bytes
+                }
+                _ => new.active,
+            };
+            if old.active && frees_room {
+                leaving.entry(from).or_default().push(old_id);
+            }
+        }
+        for ids in leaving.values_mut() {
+            ids.sort_unstable();
+            ids.dedup();
+        }
+        leaving
+    }
+
+    /// Returns the ID of the service for whose room a successor waits, as it is stored on the task.
+    pub(super) fn awaited_service(&self, task_id: &str) -> Option<&str> {
+        self.successors.get(task_id)?.room_holder_id.as_deref()
+    }
+
+    pub(super) fn is_running(&self, task_id: &str) -> bool {
+        let stage = self.tasks.get(task_id).map(|tracked| &tracked.stage);
+        matches!(stage, Some(Stage::Placed { is_running, .. }) if *is_running)
+    }
+
+    /// Returns true if the successor of a global task may be waiting for its turn. The failure of a
+    /// task on any other node can end that wait.
+    fn may_have_global_successor(&self) -> bool {
+        !self.unconfirmed.tasks.is_empty() && !self.successors.is_empty()
+    }
+
     pub(super) fn group_of(&self, task_id: &str) -> Option<&Group> {
         match self.tasks.get(task_id)?.stage {
             Stage::Queued(group, _) => self.queue.get(group),
@@ -473,9 +543,12 @@ impl State {
                 if let Some(stopping) = self.stopping.get_mut(&index) {
                     stopping.remove(task_id);
                 }
+                self.started_ids.remove(task_id);
                 self.charge_successor_of(task_id);
                 let has_unconfirmed = node.is_some_and(|node| self.unconfirmed.recheck_node(&node));
-                return has_unconfirmed || !self.queue.is_empty();
+                return has_unconfirmed
+                    || !self.queue.is_empty()
+                    || self.may_have_global_successor();
             }
         }
         false
@@ -516,6 +589,7 @@ impl State {
             index,
             usage,
             tentative: true,
+            is_running: false,
         };
         let preassigned = self.tasks.get(task_id).is_some_and(|task| task.preassigned);
         self.unconfirmed.remove(task_id);
@@ -631,15 +705,17 @@ impl State {
                 index,
                 usage,
                 tentative,
+                is_running,
             } = &mut tracked.stage
             && *index == node_index
         {
             *tentative = false;
+            *is_running = task::observed_state(task) == RUNNING;
             let deactivated = self
                 .nodes
                 .set_desired_state(node_index, usage, task.desired_state);
             // A task that is told to stop no longer counts towards the limit of replicas per node.
-            return deactivated && !self.queue.is_empty();
+            return deactivated && (!self.queue.is_empty() || self.may_have_global_successor());
         }
         let preassigned = self.tasks.get(id).is_some_and(|task| task.preassigned);
         // Forgetting the task may release the node's index, so look it up again.
@@ -652,6 +728,7 @@ impl State {
             index,
             usage,
             tentative: false,
+            is_running: task::observed_state(task) == RUNNING,
         };
         self.insert(id, stage, preassigned);
         false

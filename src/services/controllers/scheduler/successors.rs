@@ -12,7 +12,20 @@
 //! old tasks of waiting successors, called *holders*, are stopped if that makes room for one of
 //! them. A task whose successor suits no node, as with a mistyped constraint, is no holder: it would
 //! stay down.
+//!
+//! # Taking turns
+//!
+//! Suppose that a stack has three start-first services, and its node has room for a fourth task. A
+//! deploy creates three successors, and only the first gets a node. The other two could stop their
+//! predecessors, but need not: once the first has taken over, its predecessor frees the room again.
+//! So a start-first successor waits as long as some *leaving* tasks will free enough room. A task is
+//! leaving if its successor has a node.
+//!
+//! Two updates never wait for each other in this way. The successor that has a node needs no more
+//! room. It may depend on the waiting service, but any running task satisfies a dependency, and a
+//! successor waits only while its own predecessor runs.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
@@ -382,6 +395,7 @@ impl State {
                     .entry(kind(task))
                     .or_insert_with(|| self.has_room_soon(task))
         });
+        self.await_turns(&mut waiting, pass);
         waiting.retain(|task| !self.give_up_start_first(task, pass));
 
         let mut holders = Holders::new();
@@ -424,6 +438,63 @@ impl State {
             succession: succession.clone(),
             from,
             scope: Scope::Only(Some(from)),
+        })
+    }
+
+    /// Takes the start-first successors for which another replacement will free room out of
+    /// `waiting`. Records the service for which each one waits, or that it no longer does.
+    fn await_turns(&self, waiting: &mut Vec<Waiting>, pass: &mut PassState) {
+        let leaving = LazyCell::new(|| self.leaving_by_node());
+        let mut by_kind = HashMap::new();
+        waiting.retain(|task| {
+            let mut service_id = None;
+            if self.may_await_turn(task) {
+                let kind = (Arc::as_ptr(&task.requirements), task.scope.clone());
+                let entry = by_kind.entry(kind);
+                service_id = *entry.or_insert_with(|| self.service_freeing_room(task, &leaving));
+            }
+            if service_id != self.awaited_service(&task.id) {
+                let service_id = service_id.map(str::to_owned);
+                pass.decide(Arc::clone(&task.id), DecisionKind::AwaitRoom { service_id });
+            }
+            service_id.is_none()
+        });
+    }
+
+    /// Returns true for the successor in a start-first update whose old task runs and may stay.
+    fn may_await_turn(&self, task: &Waiting) -> bool {
+        let node = self.nodes.node_and_info(task.from);
+        task.succession.order == Order::StartFirst
+            && task.succession.trigger == Trigger::Update
+            && self.is_running(&task.succession.predecessor_id)
+            && node.is_some_and(|(node, _)| !task::is_drained(node))
+    }
+
+    /// Returns the ID of a service whose leaving task keeps `task` from a node, if only leaving and
+    /// stopping tasks do.
+    fn service_freeing_room(
+        &self,
+        task: &Waiting,
+        leaving: &BTreeMap<NodeIndex, Vec<&str>>,
+    ) -> Option<&str> {
+        self.nodes_in(&task.scope).into_iter().find_map(|index| {
+            let ids = leaving.get(&index)?;
+            let (node, _) = self.nodes.node_and_info(index)?;
+            self.nodes
+                .reservations
+                .choose(&task.requirements.claims, node)
+                .ok()?;
+            let fits_without = |ids: &[&str]| {
+                let gone = ids.iter().copied().chain(self.stopping_on(index));
+                self.room_without(index, &task.service, &task.requirements, gone)
+                    .is_some()
+            };
+            if !fits_without(ids) {
+                return None;
+            }
+            let last_needed = (0..ids.len()).find(|last| fits_without(&ids[..=*last]))?;
+            self.placed(ids[last_needed])
+                .map(|(_, usage)| &*usage.service)
         })
     }
 

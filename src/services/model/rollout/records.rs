@@ -69,6 +69,9 @@ pub(crate) fn failure_cause(task: &Task) -> String {
         None if TaskFacts::is_deferred(task) => {
             "its dependencies or other replicas were not ready at the update deadline".to_owned()
         }
+        None if TaskFacts::room_holder_id(task).is_some() => {
+            "another replacement had not freed room on a node at the update deadline".to_owned()
+        }
         None if !task::is_terminal(task) => {
             let state = task.status().state().as_str_name().to_lowercase();
             let overdue = format!("still {state} at the update deadline");

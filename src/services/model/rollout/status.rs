@@ -23,6 +23,9 @@ use crate::storage::{By, StoreError, Tx};
 /// The end of the message of an update in which an old task had to stop earlier than usual.
 const STOP_FIRST_NOTE: &str = "; old tasks stopped first where new ones needed their ports, addresses, volumes or room on a node";
 
+/// The note of a start-first update that has had to wait for room. A service's name follows.
+const TURNS_NOTE: &str = "; taking turns for room on a node with service ";
+
 /// A transition of the update status.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum StatusChange {
@@ -286,6 +289,35 @@ pub(crate) fn note_early_stop(tx: &mut Tx, service_id: &str) -> Result<(), Store
     if policy::is_in_progress(&stored) && !has_stop_first_note(&stored) {
         let mut service = Service::clone(&stored);
         service.update_status.get_or_insert_default().message += STOP_FIRST_NOTE;
+        tx.update(service)?;
+    }
+    Ok(())
+}
+
+/// Makes the status of an update in progress name the service for whose room it waits, or none.
+pub(crate) fn note_turns(
+    tx: &mut Tx,
+    service_id: &str,
+    holder_id: Option<&str>,
+) -> Result<(), StoreError> {
+    let stored = tx.get::<Service>(service_id)?.unwrap_or_default();
+    let old_message = &stored.update_status().message;
+    let mut message = old_message.trim_end_matches(STOP_FIRST_NOTE).to_owned();
+    if let Some(start) = message.find(TURNS_NOTE) {
+        message.truncate(start);
+    }
+    if let Some(holder_id) = holder_id
+        && let Some(holder) = tx.get::<Service>(holder_id)?
+    {
+        message += TURNS_NOTE;
+        message += &holder.spec().annotations().name;
+    }
+    if has_stop_first_note(&stored) {
+        message += STOP_FIRST_NOTE;
+    }
+    if policy::is_in_progress(&stored) && message != *old_message {
+        let mut service = Service::clone(&stored);
+        service.update_status.get_or_insert_default().message = message;
         tx.update(service)?;
     }
     Ok(())

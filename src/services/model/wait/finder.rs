@@ -298,6 +298,16 @@ impl<'a> Waits<'a> {
         if let Some(found) = self.for_data(service, &decision)? {
             return Ok(found);
         }
+        if old.is_some()
+            && let Some(holder_id) = TaskFacts::room_holder_id(task)
+            && let Some(holder) = self.view.get::<Service>(&holder_id)?
+        {
+            let service = holder.spec().annotations().name.clone();
+            let explain = Remedy::Explain {
+                service: service.clone(),
+            };
+            return Ok((Cause::Room { service }, vec![explain]));
+        }
         let (mut holders, mut remedies) = (Vec::new(), Vec::new());
         if self.examined_nodes.get() < EXAMINED_NODES_MAX {
             let nodes = self.view.count::<Node>(By::All)?;

@@ -98,6 +98,8 @@ pub(crate) enum Cause {
     Scheduler,
     /// A suitable node. If only one would do, `holders` are the tasks that take up its room.
     Node { holders: Vec<Arc<Task>> },
+    /// The room that an old task of the service with this name will free once it has been replaced.
+    Room { service: String },
     /// The node with its data.
     Home(Home, HomeFault),
     /// A node that has all of its data.
@@ -217,6 +219,7 @@ impl Wait {
                 ..
             } => Duration::ZERO,
             Cause::Budget(shortage) => STEP_MAX.saturating_add(shortage.monitor),
+            Cause::Room { .. } => STEP_MAX + EXTRA_MAX,
             Cause::Dependency(_) if !self.lacks_dependency() => STEP_MAX + EXTRA_MAX,
             Cause::Dependency(_)
             | Cause::Allocator
@@ -300,6 +303,7 @@ impl Wait {
                 Some((_, details)) => format!("{stored}: {details}"),
                 None => stored.clone(),
             },
+            Cause::Room { .. } => format!("{stored}: {self}"),
             _ if self.pending_reason().is_some() => stored.clone(),
             _ => self.to_string(),
         }
@@ -382,6 +386,10 @@ impl fmt::Display for Wait {
             Cause::Allocator => write!(f, "waiting for the allocator"),
             Cause::Allocation(_) => write!(f, "allocation failed: {}", status.err),
             Cause::Scheduler => write!(f, "waiting for the scheduler"),
+            Cause::Room { service } => write!(
+                f,
+                "waiting for room until an old task of service {service} has been replaced"
+            ),
             Cause::Node { holders } => f.write_str(&self.refusal(holders)),
             Cause::Home(home, HomeFault::Outage(outage)) => {
                 write!(f, "waits for {home}, which is {}", outage.state)

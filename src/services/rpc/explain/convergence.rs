@@ -11,7 +11,7 @@ use crate::services::model::progress::{Nodes, TaskScan, is_refused};
 use crate::services::model::rollout::{is_in_progress, is_paused};
 use crate::services::model::tasks::eligibility::{Eligibility, NodeRequirements};
 use crate::services::model::tasks::failures::Failures;
-use crate::services::model::wait::Wait;
+use crate::services::model::wait::{Cause, Wait};
 use crate::services::model::workload::{Goal, Workload};
 use crate::services::model::{release, restore};
 use crate::services::rpc::control::ControlResult;
@@ -57,9 +57,12 @@ pub(super) fn assess(
         (None, None) => None,
     };
     let wait = context.waits.of_held(service)?.or(wait);
+    let awaits_turn = wait
+        .as_ref()
+        .is_some_and(|wait| matches!(wait.cause, Cause::Room { .. }) && !wait.is_overdue());
     let phase = if wait.as_ref().is_some_and(Wait::lacks_dependency) {
         Phase::Blocked
-    } else if scan.is_advancing || scan.stopping.is_some() {
+    } else if scan.is_advancing || scan.stopping.is_some() || awaits_turn {
         Phase::Progressing
     } else if scan.blocked.is_some() || wait.as_ref().is_some_and(|wait| is_refused(&wait.task)) {
         Phase::Blocked

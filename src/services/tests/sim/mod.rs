@@ -81,6 +81,8 @@ enum Rule {
     CompletesWhenDone,
     /// Start-first stops a serving task only for one that has settled.
     SettlesFirst,
+    /// A start-first update waits for room if, and only if, another replacement will free it.
+    TakesTurns,
     /// An update or a drain stops a serving task only once the container of its successor exists.
     PreparesFirst,
     /// No task is stopped on purpose while the other replicas have used up the disruption budget.

@@ -363,6 +363,39 @@ const BUDGETS: Theme = Theme {
     ending: "activate $node $others; check",
 };
 
+/// A stack that is mostly start-first, on hosts with little room to spare.
+const TURNS: Theme = Theme {
+    prelude: "resize n1 {2|3|4}; resize n2 {1|2}; resize n3 1; resize n4 1; wait 2s",
+    services: &[
+        ("api", "stack=app cpus=1 order=start-first"),
+        (
+            "web",
+            "stack=app cpus=1 order=start-first replicas={1|2} {|after=api}",
+        ),
+        (
+            "worker",
+            "stack=app cpus=1 order={start-first|stop-first} {|||volume=data}",
+        ),
+        (
+            "agent",
+            "stack=app cpus=1 order=start-first mode=global on=n1",
+        ),
+    ],
+    service_count: 2..=4,
+    events: &[
+        "wait 12s; $stack",
+        "wait 12s; force api; force web; force worker; force agent",
+        "$stack; wait {200ms|3s|7s}; {fail-over 1s|interrupt 1|crash $service|rollback $service}",
+        "update $service image={large1|$bad}; force api; force agent then {rollback $service|$stack}",
+        "update web image=v3; wait {4s|12s}; crash web slot=1; wait 30s; update web image=$bad then rollback web",
+        "update $service cpus=2 then update $service cpus=1",
+        "$stack; {drain|docker-drain|pause} $node then activate $node",
+        "$stack; {unplug|power-off} $node; wait {3s|25s} then plug-in $node; boot $node",
+        "$stack; remove $service then $deploy",
+    ],
+    ending: "check",
+};
+
 /// The last backup is taken at any moment, also in the middle of a deploy.
 const BACKUPS: Theme = Theme {
     prelude: "backup create",
@@ -692,6 +725,12 @@ mod counted {
     fn rules_hold_for_budgets() {
         let seeds = selected_seeds().unwrap_or(0..short_or_full(20, SOAK_SEEDS / 2));
         run_seeds(&BUDGETS, seeds);
+    }
+
+    #[test]
+    fn rules_hold_for_turns() {
+        let seeds = selected_seeds().unwrap_or(0..short_or_full(20, SOAK_SEEDS / 4));
+        run_seeds(&TURNS, seeds);
     }
 
     #[test]

@@ -112,7 +112,9 @@ fn summarize(decisions: &[Decision]) -> (Vec<(String, String)>, BTreeMap<String,
             DecisionKind::KeepPending { reason, .. } => {
                 reasons.insert(task_id, reason.clone());
             }
-            DecisionKind::ShutDown | DecisionKind::StopPredecessor { .. } => {}
+            DecisionKind::AwaitRoom { .. }
+            | DecisionKind::ShutDown
+            | DecisionKind::StopPredecessor { .. } => {}
         }
     }
     (placed, reasons)

@@ -11,11 +11,15 @@ use super::super::host::{Host, Phase, host_ports, service_name, task_name, volum
 use super::super::{Hosts, Rule, Trace};
 use super::backlog::{Backlog, PROMPTLY};
 use super::facts::{
-    COMMIT_TIME_MAX, Facts, is_active, is_open, is_wanted, meets_constraints, runs_on, satisfies,
+    COMMIT_TIME_MAX, Facts, Revision, is_active, is_open, is_serving, is_to_run, is_wanted,
+    meets_constraints, runs_on, satisfies, share_slot,
 };
+use crate::api::task::time_in_state;
+use crate::api::time;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::volume_spec::VolumeAvailability;
 use crate::api::types::{Node, Resources, Task, TaskSpec, TaskState, VolumeAttachment};
+use crate::services::model::facts::{Order, Succession};
 
 /// Returns processors, memory and GPUs. Scripts reserve at most one GPU for a task.
 fn amounts(resources: &Resources) -> [i64; 3] {
@@ -91,9 +95,78 @@ pub(super) fn judge_assignment(task: &Task, facts: &Facts, trace: &mut Trace) {
     if exceeds_volume_limit(task, node, facts) {
         violate(Rule::PlacedAsAsked, "exceeds the volumes per node");
     }
+    if skips_its_turn(task, node, facts) {
+        violate(Rule::TakesTurns, "could have waited for room");
+    }
     if is_unevenly_spread(task, node, facts) {
         violate(Rule::Spreads, "had an emptier place");
     }
+}
+
+/// Returns the serving task that `new` is to replace in a start-first update, if only their
+/// reservations can keep the two from running side by side.
+fn start_first_predecessor<'a>(new: &Task, facts: &'a Facts) -> Option<&'a Task> {
+    let mut tasks = facts.tasks_of(facts.service_of(new)?);
+    let old = tasks.find(|it| {
+        share_slot(it, new) && is_serving(it) && facts.created(it) < facts.created(new)
+    })?;
+    let is_plain = old.spec != new.spec
+        && host_ports(new).next().is_none()
+        && new.spec().placement().max_replicas == 0
+        && facts
+            .revisions_of(old)
+            .iter()
+            .all(Revision::always_starts_first)
+        && !facts.was_disturbed(&old.node_id, facts.created(old));
+    is_plain.then_some(old)
+}
+
+/// Returns the task that has a node and is to take over from `old`.
+fn placed_successor<'a>(old: &Task, facts: &'a Facts) -> Option<&'a Task> {
+    let mut tasks = facts.tasks_of(facts.service_of(old)?);
+    tasks.find(|it| {
+        it.id != old.id
+            && share_slot(it, old)
+            && is_wanted(it)
+            && is_active(it)
+            && it.spec_version.unwrap_or_default().index
+                >= old.spec_version.unwrap_or_default().index
+    })
+}
+
+/// Returns true if a start-first task has taken its predecessor's place, although it would have fitted
+/// beside that task once the successors that are starting had taken over.
+fn skips_its_turn(task: &Task, node: &Node, facts: &Facts) -> bool {
+    // The scheduler may not have seen a task that has only just come to serve.
+    let has_long_served = |old: &Task| time_in_state(old, time::now()) > COMMIT_TIME_MAX;
+    let is_leaving = |old: &Task| {
+        placed_successor(old, facts).is_some_and(|new| {
+            is_to_run(new) && start_first_predecessor(new, facts).is_some_and(|it| it.id == old.id)
+        })
+    };
+    let mut others = Vec::from_iter(facts.active_on(&node.id).filter(|it| it.id != task.id));
+    others.retain(|other| !is_leaving(other));
+    Succession::of(task).is_some_and(|link| link.order == Order::StopFirst)
+        && start_first_predecessor(task, facts).is_some_and(has_long_served)
+        && facts
+            .last_end_at
+            .is_none_or(|at| at.elapsed() > COMMIT_TIME_MAX)
+        && has_capacity(node, task.spec(), &others)
+}
+
+/// Returns true if a pending start-first task could take its predecessor's place, and nothing else
+/// is about to free any room.
+fn awaits_turn_in_vain(task: &Task, facts: &Facts) -> bool {
+    let Some(old) = start_first_predecessor(task, facts) else {
+        return false;
+    };
+    let node = &facts.nodes[&old.node_id];
+    let others = Vec::from_iter(facts.active_on(&node.id).filter(|it| it.id != old.id));
+    let mut active = facts.tasks.values().filter(|it| is_active(it));
+    accepts(node, task)
+        && has_capacity(node, task.spec(), &others)
+        && facts.nodes.keys().all(|id| facts.is_reporting(id))
+        && active.all(|it| is_wanted(it) && placed_successor(it, facts).is_none())
 }
 
 /// Returns true if a task brings a further volume to a node that has all that its plugin allows.
@@ -217,6 +290,10 @@ pub(super) fn survey(facts: &Facts, backlog: &mut Backlog) {
         } else if task.status().state() == TaskState::Pending
             && task.spec().container().mounts.is_empty()
         {
+            if awaits_turn_in_vain(task, facts) {
+                let text = format!("{} waits for room that nothing frees", task_name(task));
+                backlog.add(Rule::TakesTurns, PROMPTLY, text);
+            }
             let nodes = facts.nodes.values();
             let mut nodes = nodes.filter(|node| task.node_id.is_empty() || task.node_id == node.id);
             let service = facts.services.get(service_name(task));
