@@ -104,8 +104,9 @@ fn rollback_of_a_stack_spares_its_unchanged_services(host: &Host) {
          docker service rollback -d shop_db",
     );
     assert_eq!(host.sh(release), "[RELEASE=2]");
-    host.sh("swarmctl service rollback -d shop_db");
-    assert_eq!(host.sh(release), "[RELEASE=1]");
+    let output = host.sh("swarmctl service rollback -d shop_db 2>&1");
+    assert_contains(&output, "stays as it is");
+    assert_eq!(host.sh(release), "[RELEASE=2]");
     host.sh("docker service rm shop_db");
 }
 

@@ -8,10 +8,8 @@ use serde_json::json;
 use super::response::{array, created, empty, json, retain};
 use crate::api::change::sort_mounts;
 use crate::api::network::attachments;
-use crate::api::stack;
 use crate::api::types::container_spec::PullOptions;
 use crate::api::types::update_service_request::Rollback;
-use crate::api::types::update_status::UpdateState;
 use crate::api::types::*;
 use crate::api::{defaults, ids, warnings};
 use crate::docker_api::client::Client;
@@ -83,7 +81,7 @@ pub(crate) async fn create(client: Client, call: &Call) -> Result<Response> {
 
 pub(crate) async fn update(client: Client, call: &Call, reference: &str) -> Result<Response> {
     let version = call.object_version("service")?;
-    let mut rollback = match call.param("rollback") {
+    let rollback = match call.param("rollback") {
         "" | "none" => Rollback::None,
         "previous" => Rollback::Previous,
         other => {
@@ -95,9 +93,6 @@ pub(crate) async fn update(client: Client, call: &Call, reference: &str) -> Resu
     let mut spec = read_spec(&client, call).await?;
     let service = client.owned(client.service(reference).await?)?;
     let auth = registry_auth(call, &service)?;
-    if rollback == Rollback::Previous && is_unchanged_in_stack(&service) {
-        (rollback, spec) = (Rollback::None, service.spec().clone());
-    }
     let current = service.spec.unwrap_or_default();
     keep_inexpressible_fields(&mut spec, &current, call.version);
     let dropped = drop_shared_alias(&client, &mut spec, &current).await?;
@@ -122,18 +117,6 @@ pub(crate) async fn update(client: Client, call: &Call, reference: &str) -> Resu
     Ok(json(
         &json!({ "Warnings": all_warnings(warning, &response) }),
     ))
-}
-
-/// Returns true if the last deploy of a stack has left this service as it was, and its update has
-/// not failed. Docker has no `stack rollback`, so scripts roll back every service of the stack. That
-/// must not take the database back to the release that it had months ago.
-fn is_unchanged_in_stack(service: &Service) -> bool {
-    stack::name(service.spec()).is_some()
-        && service.previous_spec == service.spec
-        && matches!(
-            service.update_status().state(),
-            UpdateState::Unknown | UpdateState::Completed
-        )
 }
 
 /// Joins a warning of this API with those of the manager. Docker sends `null` if there are none.

@@ -21,6 +21,7 @@ use crate::api::admin::{CredentialVersion, StoredUpdates};
 use crate::api::naming::runtime_name;
 use crate::api::network::{attachments, is_ingress, needs_ingress};
 use crate::api::release::{is_owned, selects_owned};
+use crate::api::types::update_service_request::Rollback;
 use crate::api::types::*;
 use crate::api::{defaults, ids, pair, task, time};
 use crate::runtime::blocking;
@@ -59,7 +60,7 @@ impl ControlService {
         };
         let service = self.write(write).await?;
         let message = |service| CreateServiceResponse { service };
-        Ok(warnings::respond(&self.store, service, None, message).await)
+        Ok(warnings::respond(&self.store, service, None, Rollback::None, message).await)
     }
 
     pub(super) async fn get_service(

@@ -20,11 +20,12 @@ use crate::api::change::ChangeKind;
 use crate::api::release::command;
 use crate::api::types::update_service_request::Rollback;
 use crate::api::types::*;
-use crate::api::{task, time};
+use crate::api::{stack, task, time};
 use crate::services::controllers::orchestrator::jobs::run::{RunStatus, run_status};
 use crate::services::controllers::orchestrator::jobs::schedule;
 use crate::services::model::registries::{adopt_credential, record_credential};
 use crate::services::model::restore;
+use crate::services::model::rollout::earlier::EarlierReplicas;
 use crate::services::model::rollout::status::{set_idle, start_run};
 use crate::services::model::rollout::{self, status};
 use crate::services::model::volumes::pin;
@@ -90,7 +91,7 @@ impl ControlService {
         };
         let (service, old) = self.write(write).await?;
         let message = |service| UpdateServiceResponse { service };
-        Ok(warnings::respond(&self.store, service, old, message).await)
+        Ok(warnings::respond(&self.store, service, old, rollback, message).await)
     }
 }
 
@@ -102,13 +103,10 @@ pub(crate) fn update(
     check_networks(tx, &change.spec)?;
     let mut service = fetch::<Service>(tx, &change.id)?;
     let old = service.spec.clone().unwrap_or_default();
-    // After an update that changed nothing, Docker's previous spec equals the spec.
-    if change.rollback
-        && service.previous_spec.is_none()
-        && Workload::of(&service).hold.is_none()
-        && rollout::stored::is_repeated(&*tx, &service)?
-    {
-        (change.spec, change.rollback) = (old.clone(), false);
+    if change.rollback && has_nothing_to_undo(tx, &service)? {
+        let sent = mem::replace(&mut change.spec, old.clone());
+        adopt_credential(&mut change.spec, &sent);
+        change.rollback = false;
     }
     let new = if change.rollback {
         service.previous_spec()
@@ -181,6 +179,30 @@ pub(crate) fn update(
     record_credential(tx, &service, Some(&before))?;
     set_version(&mut service, version);
     Ok(tx.update(service)?)
+}
+
+/// Returns true if a rollback only repeats the service's last update, which changed nothing.
+///
+/// Docker has no `stack rollback`, so scripts roll back every service of a stack. If the last deploy
+/// has left the database as it was, that must not take it back to the release that it had months ago.
+/// A deploy that has retried a failed update can still be rolled back.
+fn has_nothing_to_undo(tx: &Tx, service: &Service) -> ControlResult<bool> {
+    if !rollout::stored::is_repeated(tx, service)? || Workload::of(service).hold.is_some() {
+        return Ok(false);
+    }
+    if service.previous_spec.is_none() {
+        return Ok(true);
+    }
+    if stack::name(service.spec()).is_none()
+        || rollout::has_unfinished_update(service)
+        || Phase::of(service) == Phase::Failed
+    {
+        return Ok(false);
+    }
+    // With the failure action `continue`, an update completes even if it has replaced no task.
+    let has_failed = rollout::stored::proof(tx, service)?.is_lacking()
+        && EarlierReplicas::read(tx, service)?.is_some();
+    Ok(!has_failed)
 }
 
 /// Rejects changes to the deprecated `ServiceSpec.networks` unless the task spec's networks change

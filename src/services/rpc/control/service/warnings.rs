@@ -8,6 +8,7 @@ use tonic::Response;
 
 use crate::api::change::{ChangeKind, has_same_mounts};
 use crate::api::labels::{AFFINITY_LABEL, STOPPED_LABEL};
+use crate::api::types::update_service_request::Rollback;
 use crate::api::types::volume_access_mode::Sharing;
 use crate::api::types::{Node, Secret, Service, ServiceSpec, Volume, mount};
 use crate::api::versions::former_name;
@@ -37,10 +38,16 @@ pub(super) async fn respond<T>(
     store: &Store,
     service: Arc<Service>,
     old: Option<Arc<Service>>,
+    rollback: Rollback,
     message: impl FnOnce(Option<Service>) -> T,
 ) -> Response<T> {
     let container = service.spec().task().container();
     let mut texts = Vec::from_iter(old.as_deref().and_then(|old| describe_stop(old, &service)));
+    if let Some(old) = &old
+        && rollback == Rollback::Previous
+    {
+        texts.extend(describe_empty_rollback(old, &service));
+    }
     texts.extend(describe_failed_command(&service));
     texts.extend(
         old.as_deref()
@@ -81,6 +88,18 @@ fn describe_stop(old: &Service, new: &Service) -> Option<String> {
         )),
         _ => None,
     }
+}
+
+/// Warns if a rollback has kept the spec although the service has had another.
+fn describe_empty_rollback(old: &Service, new: &Service) -> Option<String> {
+    if new.previous_spec.is_none() || !ChangeKind::of(old.spec(), new.spec()).keeps_settings() {
+        return None;
+    }
+    let name = &new.spec().annotations().name;
+    Some(format!(
+        "service {name} stays as it is, because its last update changed nothing; to go back \
+         further, find the change with `swarmctl history {name}`, and restore it"
+    ))
 }
 
 /// Warns if an update has not retried a failed release command. A deploy that brings only a new

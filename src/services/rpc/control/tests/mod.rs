@@ -22,6 +22,7 @@ mod services;
 mod stacks;
 mod statuses;
 mod volumes;
+mod warnings;
 
 use std::sync::Arc;
 
