@@ -81,7 +81,7 @@ pub(crate) fn matches_all(constraints: &[Constraint], node: &Node) -> bool {
 }
 
 /// Returns a warning that names the nearest valid key if the key of `expression` is unknown.
-pub fn unknown_key_warning(expression: &str) -> Option<String> {
+pub(crate) fn unknown_key_warning(expression: &str) -> Option<String> {
     if Constraint::parse(expression).ok()?.key != Key::Unknown {
         return None;
     }

@@ -35,6 +35,21 @@ pub fn limit(service: &Service) -> Option<u64> {
     (limit > 0 && !task::is_job(service)).then_some(limit)
 }
 
+/// Returns true if the service has replicas, and a budget that lets all of them stop at once. That
+/// is so if each etcd member is a service of its own, because a budget counts no other service.
+pub(crate) fn is_ineffective(source: &impl Source, service: &Service) -> Result<bool, StoreError> {
+    let Some(limit) = limit(service) else {
+        return Ok(false);
+    };
+    let count = if task::is_global(service) {
+        let tasks = source.find::<Task>(By::ServiceId(service.id.clone()))?;
+        replicas(source, service, &tasks)?.len() as u64
+    } else {
+        task::replicas(service)
+    };
+    Ok((1..=limit).contains(&count))
+}
+
 /// Gives a `restored` spec without a budget that of the `newer` spec which it replaces. If the deploy
 /// that adds the label turns out bad, its rollback would otherwise stop all members at once.
 pub(crate) fn carry_over(restored: &mut ServiceSpec, newer: &ServiceSpec) {

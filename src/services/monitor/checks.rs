@@ -1136,8 +1136,18 @@ impl Checks<'_> {
         }
     }
 
-    /// Reports the services that lack a disruption budget.
+    /// Reports the services that lack a disruption budget, or whose budget has no effect.
     fn budgets(&mut self) {
+        let services = self.facts.workload.services.values();
+        let names = format_names(services.filter(|it| it.has_ineffective_budget));
+        if !names.is_empty() {
+            let message = format!(
+                "the label {MAX_UNAVAILABLE_LABEL} counts no other service, and allows all \
+                 replicas to stop at once of: {names}"
+            );
+            let fix = [Remedy::Task(TaskRemedy::MergeMembers)];
+            self.add(Kind::BudgetIneffective, Note, CLUSTER, message, fix);
+        }
         let names = format_names(self.facts.workload.services.values().filter(|it| {
             it.data.is_stateful && replicas(&it.service) > 1 && budget::limit(&it.service).is_none()
         }));

@@ -174,6 +174,9 @@ pub(super) enum Kind {
     /// Note. A service has several replicas with data of their own, and lacks the label
     /// [`swarmmanager.max-unavailable`](../clustered.md).
     BudgetMissing,
+    /// Note. A service has no more replicas than its label `swarmmanager.max-unavailable` allows to
+    /// stop, as when each member of a cluster is a service of its own.
+    BudgetIneffective,
     /// Warning. There are stateful services, and a manager is an Engine.
     #[strum(serialize = "volume_unprotected")]
     EngineManager,
@@ -296,7 +299,9 @@ mod tests {
                 Run(REMEDIES, "volumes_at_risk_are_protected")
             }
             Kind::VolumeMissed => Run(REMEDIES, "job_is_moved_to_its_data"),
-            Kind::BudgetMissing => NoCommand("the operator knows which replicas form a cluster"),
+            Kind::BudgetMissing | Kind::BudgetIneffective => {
+                NoCommand("the operator knows which replicas form a cluster")
+            }
             Kind::VolumeUnlabelled => NoCommand("the operator knows which services may move"),
             Kind::EngineManager | Kind::LabelsIgnored => {
                 NoCommand("it is a migration, by its guide")

@@ -7,7 +7,6 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use ipnet::Ipv4Net;
 use prost_types::Timestamp;
@@ -23,6 +22,7 @@ use crate::api::types::node_status::State;
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::{Network, Node, NodeRole, Service};
 use crate::api::{naming, pair};
+use crate::services::model::budget;
 use crate::services::model::cluster::default_cluster;
 use crate::services::model::cron;
 use crate::services::model::diagnosis::Diagnosis;
@@ -102,6 +102,7 @@ pub(super) struct ServiceFacts {
     pub next_run: Option<i64>,
     pub data: DataFacts,
     pub ignored_dependencies: Vec<Ignored>,
+    pub has_ineffective_budget: bool,
 }
 
 impl ServiceFacts {
@@ -315,6 +316,7 @@ fn service_facts(
         return Ok(facts);
     }
     facts.ignored_dependencies = dependencies::ignored(view, service)?;
+    facts.has_ineffective_budget = budget::is_ineffective(view, service)?;
     if is_timed {
         facts.schedule = view.record_or_default::<ScheduleState>(&service.id)?;
         facts.next_run = cron::next_run(service, now);

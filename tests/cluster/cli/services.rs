@@ -65,6 +65,18 @@ fn misleading_input_is_rejected_or_warned_about() {
 }
 
 #[test]
+fn start_first_update_of_full_nodes_completes_without_a_warning() {
+    let node = Swarmd::start(PROCESS_EXECUTOR);
+    run_ok(
+        &node,
+        "service create --name web --replicas-max-per-node 1 --update-order start-first \
+         --update-monitor 1ms host sleep 1000",
+    );
+    let (_, stderr) = run(&node, "service update --force web", 0);
+    assert!(!stderr.contains("Warning"), "{stderr}");
+}
+
+#[test]
 fn repeated_updates_succeed_and_keep_the_previous_spec() {
     let node = Swarmd::start(&[]);
     run_ok(

@@ -6,7 +6,6 @@ mod logs;
 pub(super) mod rebalance;
 mod updates;
 pub(super) mod wait;
-mod warnings;
 
 use std::time::Duration;
 
@@ -294,7 +293,7 @@ fn print_warnings<T>(response: tonic::Response<T>) -> T {
     response.into_inner()
 }
 
-/// Prints the IDs and warnings of services that were just written, then waits for convergence.
+/// Prints the IDs of services that were just written, then waits for convergence.
 async fn report_and_wait(
     context: &mut Context,
     services: &[Service],
@@ -302,15 +301,6 @@ async fn report_and_wait(
 ) -> anyhow::Result<()> {
     for service in services {
         print_line(&service.id)?;
-        let spec = service.spec();
-        // The node count is only needed with a per-node limit.
-        let mut node_count = 0;
-        if spec.task().placement().max_replicas > 0 {
-            node_count = resolve::nodes(context).await?.len();
-        }
-        for warning in warnings::warnings(spec, node_count) {
-            eprintln!("Warning: {warning}");
-        }
     }
     for service in services {
         match wait.until_converged(context, service).await {

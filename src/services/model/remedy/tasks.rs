@@ -97,6 +97,11 @@ pub enum TaskRemedy {
     )]
     SetBudget,
     #[strum(
+        to_string = "run the members as replicas of one service, with a limit below their number; \
+                     or else update and drain them one at a time, and remove the label"
+    )]
+    MergeMembers,
+    #[strum(
         to_string = "if the task has moved, it has found volume {volume} empty: activate its \
                      former node, or copy the data from there; once all replicas run, keep them \
                      with their data by the label swarmmanager.volume-affinity=require"

@@ -32,7 +32,7 @@ impl Policy {
         Policy::from_config(&config(service), slots)
     }
 
-    fn from_config(config: &UpdateConfig, slots: usize) -> Policy {
+    pub(crate) fn from_config(config: &UpdateConfig, slots: usize) -> Policy {
         let duration =
             |duration: &Option<prost_types::Duration>| duration.as_ref().and_then(time::to_std);
         let delay = duration(&config.delay).unwrap_or_default();

@@ -3,23 +3,27 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use tonic::Response;
 
 use crate::api::change::{ChangeKind, has_same_mounts};
-use crate::api::labels::{AFFINITY_LABEL, STOPPED_LABEL};
+use crate::api::constraint::unknown_key_warning;
+use crate::api::labels::{AFFINITY_LABEL, MAX_UNAVAILABLE_LABEL, STOPPED_LABEL};
+use crate::api::types::update_config::FailureAction;
 use crate::api::types::update_service_request::Rollback;
 use crate::api::types::volume_access_mode::Sharing;
 use crate::api::types::{Node, Secret, Service, ServiceSpec, Volume, mount};
 use crate::api::versions::former_name;
-use crate::api::{pair, stack, task, warnings};
+use crate::api::{defaults, pair, stack, task, time, warnings};
 use crate::runtime::blocking;
+use crate::services::model::budget;
 use crate::services::model::csi;
 use crate::services::model::csi::{claims, owners};
 use crate::services::model::diagnosis;
-use crate::services::model::remedy::Remedy;
+use crate::services::model::remedy::{Remedy, TaskRemedy};
 use crate::services::model::restore;
-use crate::services::model::rollout::dependencies;
+use crate::services::model::rollout::{self, dependencies};
 use crate::services::model::volumes::decision::{Decision, Home, by_node, list};
 use crate::services::model::volumes::homes::Homes;
 use crate::services::model::volumes::spec::{Affinity, Overlap, Policy, Replica, Scale};
@@ -32,6 +36,12 @@ use crate::storage::{By, ReadTx, Store, StoreError, StoreObject as _};
 const SLOTS_MAX: usize = 16;
 /// The same for its mounts of cluster volumes.
 const CLAIMS_MAX: usize = 16;
+/// The same for its constraints.
+const CONSTRAINTS_MAX: usize = 64;
+
+/// Docker Engine's defaults for a health check.
+const HEALTH_RETRIES: u32 = 3;
+const HEALTH_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Builds the response to a committed write. `old` is the service before an update.
 pub(super) async fn respond<T>(
@@ -56,7 +66,18 @@ pub(super) async fn respond<T>(
     if store.view(restore::is_paused) {
         texts.push(restore::PAUSED.to_owned());
     }
+    // These come last, because the number of warnings is limited and the others concern data.
+    let constraints = service
+        .spec()
+        .task()
+        .placement()
+        .constraints
+        .iter()
+        .take(CONSTRAINTS_MAX);
+    let mut advice = Vec::from_iter(constraints.filter_map(|text| unknown_key_warning(text)));
+    advice.extend(describe_short_monitor(old.as_deref(), &service));
     if !container.mounts.is_empty()
+        || budget::limit(&service).is_some()
         || (old.is_some() && !container.secrets.is_empty())
         || stack::has_dependencies(service.spec())
     {
@@ -70,6 +91,7 @@ pub(super) async fn respond<T>(
             )),
         }
     }
+    texts.extend(advice);
     let mut response = Response::new(message(Some(Arc::unwrap_or_clone(service))));
     warnings::attach(response.metadata_mut(), &texts);
     response
@@ -131,6 +153,58 @@ fn describe_reused_tag(old: &Service, new: &Service) -> Option<String> {
     })
 }
 
+/// Warns if an update stops monitoring a new task before its health check could fail.
+///
+/// Docker's defaults have this gap, so a warning at every deploy would be noise. It is repeated only
+/// for each new task template of a service that relies on an automatic rollback.
+fn describe_short_monitor(old: Option<&Service>, new: &Service) -> Option<String> {
+    let gap = monitor_gap(new)?;
+    if let Some(old) = old
+        && monitor_gap(old) == Some(gap)
+    {
+        let rolls_back = new.spec().update().failure_action() == FailureAction::Rollback;
+        if !rolls_back || old.spec().task == new.spec().task {
+            return None;
+        }
+    }
+    let (monitor, detection) = gap;
+    Some(format!(
+        "an update of service {} monitors a new task for {}, but its health check needs {} to \
+         notice that it has become unhealthy; set --update-monitor or update_config.monitor to {}s",
+        new.spec().annotations().name,
+        humantime::format_duration(monitor),
+        humantime::format_duration(detection),
+        detection.as_secs().saturating_add(1)
+    ))
+}
+
+/// Returns the monitor period of updates and the time in which a healthy task can become unhealthy,
+/// if the latter is longer. The start period is no part of it: monitoring begins once a check passes.
+fn monitor_gap(service: &Service) -> Option<(Duration, Duration)> {
+    let check = service.spec().task().container().healthcheck.as_ref()?;
+    let config = service
+        .spec()
+        .update
+        .unwrap_or_else(defaults::update_config);
+    if task::is_job(service)
+        || config.failure_action() == FailureAction::Continue
+        || check.test.first().is_none_or(|kind| kind == "NONE")
+    {
+        return None;
+    }
+    let interval = match time::to_std_or_zero(check.interval.as_ref()) {
+        Duration::ZERO => HEALTH_INTERVAL,
+        interval => interval,
+    };
+    let retries = match check.retries {
+        0 => HEALTH_RETRIES,
+        retries => retries.unsigned_abs(),
+    };
+    let detection = interval.saturating_mul(retries);
+    let monitor = rollout::policy::Policy::from_config(&config, /* slots */ 1).monitor;
+    (detection > monitor).then_some((monitor, detection))
+}
+
 pub(super) fn start_remedy(service: &Service) -> String {
     let name = &service.spec().annotations().name;
     format!("to start it: docker service update --label-rm {STOPPED_LABEL} {name}")
@@ -146,6 +220,14 @@ fn collect(
         texts.push(format!(
             "service {} {ignored}",
             service.spec().annotations().name
+        ));
+    }
+    if budget::is_ineffective(view, service)? {
+        texts.push(format!(
+            "the label {MAX_UNAVAILABLE_LABEL} of service {} has no effect: it allows all of the \
+             service's replicas to stop, and counts no other service; {}",
+            service.spec().annotations().name,
+            Remedy::Task(TaskRemedy::MergeMembers)
         ));
     }
     if let Some(old) = old {
