@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use crate::harness::engine::{Engine, IMAGE};
 use crate::harness::lan::Lan;
 use crate::harness::machine::{Machine, Setup};
+use crate::harness::registry::Registry;
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, assert_contains, engine_available, stdout, wait_for};
 
@@ -165,6 +166,100 @@ fn pending_task_is_explained_and_starts_after_the_fix() {
     assert_contains(&explanation, "lower the reservations");
     machine.sh("docker service update -d --no-resolve-image --reserve-memory 8M db");
     machine.wait_output(REPLICAS, "1/1");
+}
+
+#[test]
+fn stack_deploys_work_as_scripts_expect() {
+    if !engine_available() {
+        return;
+    }
+    let lan = Lan::new();
+    let registry = Registry::start(&lan, /* pull_seconds */ 10);
+    let machine = registry.start_client(&lan, Setup::Pair);
+    machine.sh("docker swarm init");
+    migration_runs_in_the_new_release(&machine, &registry);
+    start_first_services_take_turns(&machine);
+    ineffective_settings_are_reported(&machine);
+}
+
+/// Deploys the stack `shop` with these services, in YAML's flow style. Returns all output.
+fn deploy(machine: &Machine, services: &str) -> String {
+    machine.sh(&format!(
+        "echo '{{version: \"3.8\", services: {{{services}}}}}' |
+         docker stack deploy --prune --resolve-image never -c - shop 2>&1"
+    ))
+}
+
+fn migration_runs_in_the_new_release(machine: &Machine, registry: &Registry) {
+    // As process 1, `sleep` ignores SIGTERM, so the old task also runs for a while after the pull.
+    let app = |image: &str| {
+        format!(r#"app: {{image: "{image}", command: sleep 100000, stop_grace_period: 2s}}"#)
+    };
+    deploy(machine, &app(IMAGE));
+    machine.wait_output(REPLICAS, "1/1");
+    deploy(machine, &app(&registry.publish(machine, IMAGE, "2")));
+    // This is the operator's script. Only the new image has the file.
+    machine.sh(&format!(
+        "sleep 5
+         until test $({REPLICAS}) = 1/1; do sleep 0.2; done
+         docker exec $(docker ps -q -f name=shop_app) test -e /layer"
+    ));
+
+    // A successor that cannot be prepared shows the two counts, and the effect of the label.
+    machine.sh("docker service update -d --constraint-add node.id==none shop_app");
+    machine.wait_output(REPLICAS, "0/1");
+    assert_contains(&machine.sh("swarmctl service ls"), "1/1");
+    machine.sh("docker service update -d --label-add swarmmanager.pull-first=false shop_app");
+    machine.wait_output("docker ps -q", "");
+    machine.assert_fails("swarmctl cluster check-downgrade", "pull-first");
+}
+
+fn start_first_services_take_turns(machine: &Machine) {
+    const STATUSES: &str =
+        "docker service inspect -f {{.UpdateStatus.Message}} $(docker service ls -q)";
+    let memory: u64 = machine.sh("docker info -f {{.MemTotal}}").parse().unwrap();
+    let reservation = memory / 4;
+    // A task of release 2 becomes healthy once the file `go` appears in it.
+    let stack = |release: u32| {
+        let settings = format!(
+            r#"image: "{IMAGE}", command: sleep 100000, stop_signal: KILL,
+               healthcheck: {{test: test {release} = 1 -o -e /go, interval: 1s, start_period: 1h}},
+               deploy: {{update_config: {{order: start-first, monitor: 4s}},
+                         resources: {{reservations: {{memory: "{reservation}"}}}}}}"#
+        );
+        format!("a: {{{settings}}}, b: {{{settings}}}, c: {{{settings}}}")
+    };
+    deploy(machine, &stack(1));
+    machine.wait_output(REPLICAS, "1/1\n1/1\n1/1");
+    deploy(machine, &stack(2));
+    machine.wait_output(&format!("{STATUSES} | grep -c 'taking turns.* shop_'"), "2");
+    assert_eq!(machine.sh(REPLICAS), "1/1\n1/1\n1/1");
+
+    // The status of an update that had stopped a task first would say so.
+    let release = "docker ps -q -f health=starting | xargs -I ID docker exec ID touch /go";
+    for count in 1..=3 {
+        let completed = format!("$({STATUSES} | grep -cx 'update completed')");
+        machine.wait_output(&format!("{release}; test {completed} -ge {count}"), "");
+    }
+}
+
+fn ineffective_settings_are_reported(machine: &Machine) {
+    let member = format!(
+        r#"etcd1: {{image: "{IMAGE}", deploy: {{labels: [swarmmanager.max-unavailable=1],
+                                               placement: {{constraints: [node.label.a==b]}}}}}}"#
+    );
+    // The CLI prints the warnings of a stack's service only when it updates that service.
+    deploy(machine, &member);
+    machine.wait_output(
+        "swarmctl doctor | grep -c 'budget_ineffective.*shop_etcd1'",
+        "1",
+    );
+    let output = deploy(machine, &member);
+    assert_contains(
+        &output,
+        "max-unavailable of service shop_etcd1 has no effect",
+    );
+    assert_contains(&output, "did you mean node.labels.a?");
 }
 
 mod slow {
