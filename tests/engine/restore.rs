@@ -192,7 +192,10 @@ mod slow {
         restore(&mut manager, &backup);
         let output = manager.sh("swarmctl cluster recover");
         assert!(output.ends_with("The cluster is running."), "{output}");
-        manager.wait_output("swarmctl cluster check-downgrade | grep -c 'can run'", "1");
+        // A node that has run this job has acted on its assignments.
+        manager.sh(
+            "docker service create --no-resolve-image --mode global-job --name probe $IMAGE true",
+        );
         assert_eq!([&manager, &worker].map(|it| it.sh("docker ps -q")), before);
 
         manager.power_off();

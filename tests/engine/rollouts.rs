@@ -170,7 +170,7 @@ fn pending_task_is_explained_and_starts_after_the_fix() {
 
 #[test]
 fn stack_deploys_work_as_scripts_expect() {
-    if !engine_available() {
+    if !engine_available() || !Registry::available() {
         return;
     }
     let lan = Lan::new();
