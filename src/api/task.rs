@@ -17,7 +17,9 @@ use crate::api::labels::SCHEDULE_LABEL;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::service_spec::Mode;
-use crate::api::types::{Node, Resources, Service, Task, TaskSpec, TaskState, mount, node_status};
+use crate::api::types::{
+    Mount, Node, Resources, Service, Task, TaskSpec, TaskState, mount, node_status,
+};
 use crate::api::{defaults, time};
 
 pub(crate) const NEW: i32 = TaskState::New as i32;
@@ -93,16 +95,23 @@ pub fn has_stopped(task: &Task) -> bool {
     is_terminal(task) || observed_state(task) < ASSIGNED
 }
 
-/// Returns true if the task can write to a named volume or a bind mount, which a successor on its
-/// node would share. While that node exists, such a task is neither orphaned nor deleted until it
+/// Returns true if a container can store data in this mount that outlives its task. Stack files
+/// often mount the Docker socket or the time zone without `:ro`, but neither holds data.
+pub(crate) fn holds_data(mount: &Mount) -> bool {
+    let source = mount.source.as_str();
+    let is_host_facility = mount.r#type() == mount::Type::Bind
+        && (source.ends_with(".sock") || matches!(source, "/etc/localtime" | "/etc/timezone"));
+    !mount.readonly && !source.is_empty() && !is_host_facility
+}
+
+/// Returns true if the task has a mount that [`holds_data`], which a successor on its node would
+/// share. While that node exists, such a task is neither orphaned nor deleted until it
 /// [`has_stopped`]: an agent does not report on a task that is no longer assigned to it.
 ///
 /// Every cluster mount counts, since an Engine ignores its `readonly`.
 pub(crate) fn writes_to_mount(task: &Task) -> bool {
     let mut mounts = task.spec().container().mounts.iter();
-    mounts.any(|mount| {
-        mount.r#type == mount::Type::Cluster as i32 || (!mount.readonly && !mount.source.is_empty())
-    })
+    mounts.any(|mount| mount.r#type() == mount::Type::Cluster || holds_data(mount))
 }
 
 /// Returns true if the scheduler has assigned the task. A global task has a node ID before that.

@@ -309,14 +309,10 @@ pub(crate) fn has_exclusive_volume(service: &Service, old: &Task, new: &Task) ->
     })
 }
 
-/// Iterates over the writable mounts that may hold data. Stack files often mount the Docker socket
-/// or the time zone without `:ro`.
+/// Iterates over the mounts that [hold data](task::holds_data).
 pub(crate) fn data_mounts(spec: &TaskSpec) -> impl Iterator<Item = &Mount> {
-    spec.container().mounts.iter().filter(|it| {
-        !it.readonly
-            && !it.source.ends_with(".sock")
-            && !matches!(it.source.as_str(), "" | "/etc/localtime" | "/etc/timezone")
-    })
+    let mounts = spec.container().mounts.iter();
+    mounts.filter(|mount| task::holds_data(mount))
 }
 
 /// Returns true if the template `old` writes to a volume or a host directory that `new` does not
