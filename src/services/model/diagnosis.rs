@@ -65,7 +65,9 @@ impl Diagnosis {
             }
             None => vec![pin(homes, service, home)],
         };
-        remedies.push(release(home));
+        if !is_under_maintenance(homes, home) {
+            remedies.push(release(home));
+        }
         Diagnosis { text, remedies }
     }
 }
@@ -133,6 +135,13 @@ impl Outage {
             may_pass: false,
         }
     }
+}
+
+/// Returns true if a home is drained but not down. Activating the node brings the data back, so no
+/// remedy may suggest giving that data up.
+pub(super) fn is_under_maintenance(homes: &Homes, home: &Home) -> bool {
+    let node = homes.nodes().get(&home.node_id);
+    node.is_some_and(|node| task::is_drained(node) && !task::is_down(node))
 }
 
 /// Returns the ways to start a task away from its home. The label is offered only to a sole replica

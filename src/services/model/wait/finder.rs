@@ -157,6 +157,7 @@ impl<'a> Waits<'a> {
         }
         if let Cause::Home(home, _) = &cause
             && old.is_none()
+            && !diagnosis::is_under_maintenance(self.homes()?, home)
         {
             remedies.extend(diagnosis::leave(editable, home));
         }
