@@ -29,6 +29,7 @@ mod modes;
 mod overlay;
 mod pair;
 mod pair_lifecycle;
+mod patch_day;
 mod postgres;
 mod redeploy;
 mod releases;

@@ -48,6 +48,10 @@ fn describe(table: RecordTable, row: &AnyObject, line: &mut ObjectLine) -> Optio
         T::ClusterVolume => attachments_text(&read(row)?),
         T::CredentialVersion => read::<CredentialVersion>(row)?.registry,
         T::Drain => "since ".to_owned() + &time(read::<NodeDrain>(row)?.started_unix_seconds),
+        T::DrainStatus => read::<DrainStatus>(row)?
+            .state()
+            .as_str_name()
+            .to_lowercase(),
         T::History => describe_history(Row::new(row.id(), read(row)?)?, line)?,
         T::JoinToken => read::<StoredJoinToken>(row)?.token?.role,
         T::LocalVolume => {

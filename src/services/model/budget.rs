@@ -85,13 +85,26 @@ impl Shortage {
         vacated_id: Option<&str>,
         now: Timestamp,
     ) -> Result<Option<Shortage>, StoreError> {
+        if limit(service).is_none() || (vacated_id.is_none() && must_leave(source, task)?) {
+            return Ok(None);
+        }
+        let is_vacated = |other: &Task| vacated_id == Some(other.node_id.as_str());
+        Shortage::without_all(source, service, task, is_vacated, now)
+    }
+
+    /// Returns a shortage if the service cannot do without `task` and those for which `stops_too`
+    /// returns true.
+    pub(crate) fn without_all(
+        source: &impl Source,
+        service: &Service,
+        task: &Task,
+        stops_too: impl Fn(&Task) -> bool,
+        now: Timestamp,
+    ) -> Result<Option<Shortage>, StoreError> {
         // With a new endpoint mode, no new task can start until all old ones have stopped.
         let Some(limit) = limit(service).filter(|_| !changes_resolution_mode(service)) else {
             return Ok(None);
         };
-        if vacated_id.is_none() && must_leave(source, task)? {
-            return Ok(None);
-        }
         let monitor = configured_monitor(service);
         let tasks = source.find::<Task>(By::ServiceId(service.id.clone()))?;
         let mut unavailable = replicas(source, service, &tasks)?;
@@ -102,7 +115,8 @@ impl Shortage {
         {
             let node = source.get::<Node>(&other.node_id)?;
             if task::time_in_state(other, now) >= monitor
-                && node.is_some_and(|it| task::is_ready(&it) && vacated_id != Some(it.id.as_str()))
+                && node.is_some_and(|it| task::is_ready(&it))
+                && !stops_too(other)
                 && !must_leave(source, other)?
             {
                 if slot_of(other) == slot_of(task) {

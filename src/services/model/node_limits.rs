@@ -106,7 +106,7 @@ pub(crate) fn truncate_error(error: &mut String) {
 }
 
 /// Shortens `text` and replaces its control characters with spaces.
-fn truncate_text(text: &mut String, bytes_max: usize) {
+pub(super) fn truncate_text(text: &mut String, bytes_max: usize) {
     *text = text[..text.floor_char_boundary(bytes_max)].replace(is_unprintable, " ");
 }
 

@@ -221,7 +221,7 @@ fn drain_survives_a_leader_change_at_every_step() {
                     .set_availability(Availability::Drain);
                 world.update(|tx| {
                     tx.update(node)?;
-                    drain::begin(tx, id, mode, Availability::Active)
+                    drain::begin(tx, id, mode.into(), Availability::Active)
                 });
             }
             let steps = world.run_with_leader_changes(leader_changes, |world, _| {

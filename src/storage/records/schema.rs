@@ -112,6 +112,12 @@ tables! {
         key(node_id: &'k str) => format!("drain-{node_id}");
     }
 
+    DrainStatus(DrainStatus) = "drain-status", "progress and results of drains" {
+        key(node_id: &'k str) => format!("drain-status-{node_id}");
+        // The service and the slot of a replica.
+        const ITEM_KEY_FIELDS: u32 = 2;
+    }
+
     History(HistoryRecord) = "history", "changes that clients have made" {
         // `services::model::history` describes the paths.
         key(path: &'k str) => path;

@@ -75,6 +75,7 @@ fn records_of_earlier_releases_are_encoded_as_they_were() {
             ClusterVolumeState: |_, id| id;
             CredentialVersion: |_, id| id;
             NodeDrain: |it, _| &it.node_id;
+            DrainStatus: |it, _| &it.node_id;
             HistoryRecord: |_, id| id;
             StoredJoinToken: |_, id| id;
             LocalVolume: |it, _| (&it.name, it.slot);
@@ -117,6 +118,12 @@ fn tables_without_frozen_records_keep_their_names_and_type_urls() {
         "s",
         "credential-version.credential-s",
         "swarmmanager.v1.CredentialVersion",
+    );
+    check(
+        DrainStatus::default(),
+        "n",
+        "drain-status.drain-status-n",
+        "swarmmanager.v1.DrainStatus",
     );
     check(
         NetworkKeyRotation::default(),

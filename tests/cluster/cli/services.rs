@@ -303,8 +303,8 @@ fn start_first_drain_needs_a_node_that_can_take_the_tasks() {
         &node,
         "service create --name web --update-monitor 1ms host sleep 1000",
     );
-    let (_, report) = run(&node, "node drain --start-first self", 1);
-    assert!(report.contains("web.1: no other active node"), "{report}");
+    let (_, report) = run(&node, "node drain --start-first --yes self", 1);
+    assert!(report.contains("web.1 cannot start elsewhere"), "{report}");
     assert!(run_ok(&node, "service ls").contains("1/1"));
 
     let worker = start_joiner(&node, "worker", PROCESS_EXECUTOR);

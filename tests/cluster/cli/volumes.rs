@@ -39,13 +39,17 @@ fn drain_does_not_wait_for_tasks_that_need_the_drained_node() {
     let output = drain("self", "60s");
     let text = output_text(&output);
     assert!(output.status.success(), "{text}");
-    assert_contains(&text, "shop_proxy.1: no other active node");
-    assert_contains(&text, "shop_api.1 is not running: waiting for shop_db");
+    assert_contains(&text, "shop_proxy.1: no suitable node");
+    assert_contains(&text, "shop_db.1 is not running: waits for volume data");
 
-    // The cache is tied to no node, so the drain of the last active one must not report success.
-    let error = failure_stderr(&drain("other", "1s"));
-    assert_contains(&error, "shop_cache.1: no other active node");
-    assert_contains(&error, "replacements are not running");
+    // The cache is tied to no node, so the drain of the last active one must not begin.
+    let error = failure_stderr(&drain("other", "60s"));
+    assert_contains(&error, "which is still drained");
+    assert_contains(&ctl(&manager, "node ls --filter name=other"), "Active");
+    let remedy = error.split('`').nth(1).unwrap();
+    ctl(&manager, remedy.strip_prefix("swarmctl ").unwrap());
+    let output = drain("other", "60s");
+    assert!(output.status.success(), "{}", output_text(&output));
 }
 
 #[test]
@@ -90,9 +94,9 @@ fn records_follow_a_replaced_node_and_outlive_a_removed_one() {
     let socket = [("SWARM_SOCKET", manager.socket().display().to_string())];
     let question = crate::harness::recipe::run(at_terminal, manager.dir.path(), &socket);
     for part in [
-        "db.1: its data",
-        "backup.1: it reads",
-        "tied.1: no other",
+        "db.1: waiting for volume data",
+        "backup.1: waiting for volume data",
+        "tied.1: no suitable node",
         "cancelled",
     ] {
         assert_contains(&question.output, part);

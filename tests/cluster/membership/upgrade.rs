@@ -164,6 +164,32 @@ mod slow {
     /// One manager runs the program in `SWARM_TEST_PREVIOUS_SWARMD`, or else this build too.
     #[test]
     #[ignore = "slow: make test-slow"]
+    fn drains_pass_between_leaders_of_two_releases() {
+        let mut old = Swarmd::prepare(&[]);
+        if let Some(program) = std::env::var_os("SWARM_TEST_PREVIOUS_SWARMD") {
+            old.program = program.into();
+        }
+        old.start_and_wait_ready();
+        let mut new = start_joiner(&old, "manager", &[]);
+        new.remove_join_flags();
+        let _worker = start_joiner(&old, "worker", &["--executor=sim", "--hostname=worker"]);
+        let mut nodes = [old, new];
+        wait_converged(&nodes);
+        wait_ctl(&nodes[0], "service create -d --name web web:1", "");
+        for (leader, client) in [(1, 1), (0, 1), (1, 0), (0, 0)] {
+            make_leader(&mut nodes, leader);
+            // The previous drain ran under the other leader.
+            wait_ctl(&nodes[client], "node activate worker", "");
+            wait_ctl(&nodes[client], "service ls", "1/1");
+            nodes[client].ctl(&["node", "drain", "--wait", "worker"]);
+            let services = nodes[client].ctl(&["service", "ls"]);
+            assert!(services.contains("0/1"), "{services}");
+        }
+    }
+
+    /// One manager runs the program in `SWARM_TEST_PREVIOUS_SWARMD`, or else this build too.
+    #[test]
+    #[ignore = "slow: make test-slow"]
     fn rollouts_pass_between_leaders_of_two_releases() {
         let mut old = Swarmd::prepare(&[]);
         let previous = std::env::var_os("SWARM_TEST_PREVIOUS_SWARMD");

@@ -89,11 +89,10 @@ pub struct CommonArgs {
     #[command(flatten)]
     read: ReadArgs,
     /// Table: cluster, config, network, node, secret, service, task, volume, ca-history,
-    /// cluster-versions,
-    /// cluster-volume, credential-version, drain, history, join-token, local-volume, network-keys,
-    /// open-findings, removed-node, restore, restored-node, root-key, schedule, updates,
-    /// volume-pin, volumes-with-options or pair. The tables resource and extension show how records
-    /// are encoded
+    /// cluster-versions, cluster-volume, credential-version, drain, drain-status, history,
+    /// join-token, local-volume, network-keys, open-findings, removed-node, restore, restored-node,
+    /// root-key, schedule, updates, volume-pin, volumes-with-options or pair. The tables resource
+    /// and extension show how records are encoded
     #[arg(value_parser = parse_kind, value_name = "TABLE")]
     kind: Kind,
 }

@@ -1,4 +1,5 @@
-//! The loop that ends [drains](drain). The orchestrators then stop what is left on the node.
+//! The loop that keeps the status of each drain up to date, and ends the drain when that is due. The
+//! orchestrators then stop what is left on the node.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -6,11 +7,12 @@ use std::time::Duration;
 use prost_types::Timestamp;
 use tokio::time::Instant;
 
-use crate::api::admin::NodeDrain;
+use crate::api::admin::drain_status::State;
+use crate::api::admin::{DrainStatus, NodeDrain};
 use crate::services::leader::reconcile::{Now, Reconciler, read, update_in_batches};
-use crate::services::model::drain;
+use crate::services::model::drain::status::{self, Review};
 use crate::storage::{
-    EventBatch, Interest, Query, ReadTx, RecordTable, Source as _, Store, StoreError,
+    EventBatch, Interest, Query, ReadTx, RecordTable, Source as _, Store, StoreError, Tx,
 };
 
 /// Time between two checks of the drains in progress. Drains are rare and short, so polling costs
@@ -21,6 +23,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) struct DrainTimer {
     /// The IDs of the nodes that have a drain record.
     node_ids: BTreeSet<String>,
+    /// The IDs of the nodes whose status is running or obsolete.
+    unfinished_ids: BTreeSet<String>,
     next_check: Option<Instant>,
 }
 
@@ -30,12 +34,22 @@ impl Reconciler for DrainTimer {
     const NAME: &'static str = "drain-timer";
 
     fn interests(&self) -> Vec<Interest> {
-        vec![Interest::Records(RecordTable::Drain)]
+        vec![
+            Interest::Records(RecordTable::Drain),
+            Interest::Records(RecordTable::DrainStatus),
+        ]
     }
 
     fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
         let drains = view.find_records(Query::<NodeDrain>::all())?;
         self.node_ids = drains.into_iter().map(|it| it.record.node_id).collect();
+        self.unfinished_ids.clear();
+        for stored in view.find_records(Query::<DrainStatus>::all())? {
+            let node_id = stored.record.node_id;
+            if status::get(view, &node_id)?.is_none_or(|it| it.state() == State::Running) {
+                self.unfinished_ids.insert(node_id);
+            }
+        }
         self.next_check = Some(now.instant);
         Ok(())
     }
@@ -49,32 +63,39 @@ impl Reconciler for DrainTimer {
             } else if let Some(ended) = old {
                 self.node_ids.remove(&ended.record.node_id);
             }
+            let (old, new) = change.records::<DrainStatus>();
+            if let Some(running) = new.filter(|it| it.record.state() == State::Running) {
+                self.unfinished_ids.insert(running.record.node_id);
+                self.next_check = self.next_check.max(Some(now.instant));
+            } else if let Some(ended) = old {
+                self.unfinished_ids.remove(&ended.record.node_id);
+            }
         }
     }
 
     fn next_due(&self) -> Option<Instant> {
-        self.next_check.filter(|_| !self.node_ids.is_empty())
+        if self.node_ids.is_empty() && self.unfinished_ids.is_empty() {
+            return None;
+        }
+        self.next_check
     }
 
     fn plan(&mut self, now: Now) -> Option<Self::Work> {
         self.next_due().filter(|due| *due <= now.instant)?;
-        Some((self.node_ids.clone(), now.wall))
+        Some((&self.node_ids | &self.unfinished_ids, now.wall))
     }
 
     async fn perform(store: Store, (node_ids, now): Self::Work) -> Result<(), StoreError> {
         let due = read(&store, move |view| {
             let mut due = Vec::new();
             for node_id in node_ids {
-                if drain::is_due(view, &node_id, now)? {
-                    due.push(node_id);
-                }
+                due.extend(Review::of(view, &node_id, now)?);
             }
             Ok(due)
         });
-        let end = update_in_batches(&store, due.await?, "end a drain", move |tx, id: &String| {
-            drain::end(tx, id, now)
-        });
-        end.await.map(drop)
+        let apply = move |tx: &mut Tx, review: &Review| review.apply(tx, now);
+        update_in_batches(&store, due.await?, "advance a drain", apply).await?;
+        Ok(())
     }
 
     fn settle(&mut self, (): (), now: Now) {

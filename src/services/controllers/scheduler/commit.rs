@@ -4,6 +4,7 @@
 //! a stale placement is rejected, and the scheduler gets the task as it is now stored so that it
 //! can correct its model.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use prost_types::Timestamp;
@@ -12,12 +13,13 @@ use crate::api::task::{self, ASSIGNED, PENDING, READY, SHUTDOWN};
 use crate::api::types::{GenericResource, Node, Task, TaskStatus, VolumeAttachment};
 use crate::services::leader::reconcile::update_in_batches;
 use crate::services::model::csi::{claims, owners};
-use crate::services::model::facts::TaskFacts;
+use crate::services::model::drain;
+use crate::services::model::facts::{Succession, TaskFacts};
 use crate::services::model::filters::Requirements;
 use crate::services::model::rollout::status::note_turns;
 use crate::services::model::slot::{self, Input, Request};
 use crate::services::model::tasks::lifecycle;
-use crate::storage::{Store, StoreError, Tx};
+use crate::storage::{ReadTx, Store, StoreError, Tx};
 
 const ASSIGNED_MESSAGE: &str = "scheduler assigned task to node";
 const CONFIRMED_MESSAGE: &str = "scheduler confirmed task can run on preassigned node";
@@ -27,6 +29,16 @@ const CONFIRMED_MESSAGE: &str = "scheduler confirmed task can run on preassigned
 pub struct Decision {
     pub task_id: Arc<str>,
     pub kind: DecisionKind,
+}
+
+impl Decision {
+    /// Returns the ID of the drained node on which this decision stops a task.
+    fn drained_id(&self) -> Option<&String> {
+        match &self.kind {
+            DecisionKind::StopPredecessor { drained_id } => drained_id.as_ref(),
+            _ => None,
+        }
+    }
 }
 
 impl AsRef<str> for Decision {
@@ -81,9 +93,10 @@ pub enum CommitResult {
 /// Commits the decisions and returns the result for each task.
 pub async fn write(
     store: Store,
-    decisions: Vec<Decision>,
+    mut decisions: Vec<Decision>,
     now: Timestamp,
 ) -> Result<Vec<(Arc<str>, CommitResult)>, StoreError> {
+    store.view(|view| postpone_stranded(view, &mut decisions))?;
     let action = "write a scheduling decision";
     let outcomes = update_in_batches(&store, decisions, action, move |tx, decision| {
         apply(tx, decision, now)
@@ -99,6 +112,27 @@ pub async fn write(
         results.push((id, outcome));
     }
     Ok(results)
+}
+
+/// Drops the stops of the replicas that a drain [keeps for now](drain::keeps_stranded). The stop of
+/// the last replica that moves causes another pass, which makes these decisions again.
+fn postpone_stranded(view: &ReadTx, decisions: &mut Vec<Decision>) -> Result<(), StoreError> {
+    let mut stranded_by_node: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    for decision in decisions.iter() {
+        if let Some(node_id) = decision.drained_id()
+            && let Some(successor) = view.get::<Task>(&decision.task_id)?
+            && let Some(succession) = Succession::of(&successor)
+        {
+            let stranded_ids = stranded_by_node.entry(node_id.clone()).or_default();
+            stranded_ids.insert(succession.predecessor_id.to_string());
+        }
+    }
+    for (node_id, stranded_ids) in &stranded_by_node {
+        if drain::keeps_stranded(view, node_id, stranded_ids)? {
+            decisions.retain(|decision| decision.drained_id() != Some(node_id));
+        }
+    }
+    Ok(())
 }
 
 fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<CommitResult, StoreError> {

@@ -14,7 +14,7 @@
 //! - `volumes`: the node that a task's local volumes leave it.
 //! - `successors`: tasks that replace a running one.
 //! - [`debounce`], [`pass`], [`commit`]: timing, making and committing decisions.
-//! - [`survey`], [`rebalance`]: read-only queries for explanations and rebalancing.
+//! - [`survey`], [`rebalance`], [`forecast`]: queries for explanations, rebalancing and drains.
 //!
 //! A task's cluster volumes are chosen with its node, from [`Reservations`]. The transaction that
 //! assigns the task also requests their attachment.
@@ -22,6 +22,7 @@
 pub mod commit;
 mod debounce;
 mod failures;
+pub(crate) mod forecast;
 mod load;
 mod pass;
 mod placement;

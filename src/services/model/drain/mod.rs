@@ -5,14 +5,25 @@
 //! the cluster's deadline has passed. A drained node without a record loses all tasks at once. That
 //! is how global tasks stop last, and how the deadline takes effect.
 //!
+//! The node's tasks stop in this order:
+//!
+//! 1. Each replica that can move stops when its successor is ready.
+//! 2. The replicas that no other node can take stop together with the last one that moves. A database
+//!    thus serves while another node pulls the image of its web server.
+//! 3. Global tasks stop when no replica is left.
+//!
 //! A drain is refused while the [disruption budget](super::budget) of one of the node's tasks is used
-//! up, and `swarmctl` asks again. If a budget runs out later, the drain goes
-//! on, and at its deadline it fails: the node gets its earlier availability back.
+//! up, and `swarmctl` asks again. If a budget runs out later, the drain goes on, and at its deadline
+//! it is *undone*: the node gets its earlier availability back. So is a start-first drain in which a
+//! replica turns out to be unable to move. A second record has the drain's `status` for clients.
 //!
 //! A drain through the Docker API has no record, because scripts rely on its timing. For example, a
 //! script drains a node, sleeps for 30 s and copies a directory away. If a task were still running
 //! then, its later writes would be lost.
 
+pub(crate) mod status;
+
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use prost_types::Timestamp;
@@ -22,15 +33,33 @@ use super::cluster::default_cluster;
 use super::facts::{TaskFacts, was_evicted};
 use crate::api::admin::NodeDrain;
 use crate::api::labels::{self, DRAIN_DEADLINE_LABEL};
-use crate::api::naming::node_display_name;
+use crate::api::naming::{is_desired_manager, node_display_name, short_task_name};
 use crate::api::release::is_attempt;
-use crate::api::task;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::{Node, Service, Task};
+use crate::api::{pair, task, time};
 use crate::storage::{By, Source, StoreError, Tx};
 
-/// A kind of `swarmctl node drain`.
+/// The settings of a drain, which [`NodeDrain`] describes.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Options {
+    pub start_first: bool,
+    pub force: bool,
+    pub must_move: bool,
+}
+
+impl From<DrainMode> for Options {
+    fn from(mode: DrainMode) -> Options {
+        Options {
+            start_first: mode == DrainMode::StartFirst,
+            force: mode == DrainMode::IgnoreBudgets,
+            must_move: false,
+        }
+    }
+}
+
+/// A kind of drain in `UpdateNode`, for clients and leaders of release 0.5, which lack `DrainNode`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DrainMode {
     /// Each replica runs until its successor is ready.
@@ -58,7 +87,8 @@ impl DrainMode {
 /// The way in which a drain ends.
 enum Outcome {
     Done,
-    Failed(Shortage),
+    /// The drain must be undone. Holds the reason and the remedy.
+    Failed(String),
 }
 
 /// Returns the reason, if any, why a drain of this node must not begin yet. It would stop the node's
@@ -88,22 +118,32 @@ pub(crate) fn obstacle(
 pub(crate) fn begin(
     tx: &mut Tx,
     node_id: &str,
-    mode: DrainMode,
+    options: Options,
     earlier: Availability,
 ) -> Result<(), StoreError> {
     let now = tx.stamp().now;
-    // The mode is stored as flags, because a leader of release 0.4 reads `start_first`.
     let drain = NodeDrain {
         node_id: node_id.to_owned(),
         started_unix_seconds: now.seconds,
-        start_first: mode == DrainMode::StartFirst,
-        force: mode == DrainMode::IgnoreBudgets,
+        start_first: options.start_first,
+        force: options.force,
+        must_move: options.must_move,
         was_paused: earlier == Availability::Pause,
     };
     match outcome(&*tx, &drain, now)? {
         Some(Outcome::Done) => cut_short(tx, node_id),
         _ => tx.put_record(&drain, node_id),
     }
+}
+
+/// Lets the node's drain, if one is in progress, stop tasks whatever the cost.
+pub(crate) fn force(tx: &mut Tx, node_id: &str) -> Result<(), StoreError> {
+    let Some(mut drain) = in_progress(&*tx, node_id)? else {
+        return Ok(());
+    };
+    drain.force = true;
+    drain.must_move = false;
+    tx.put_record(&drain, node_id)
 }
 
 /// Ends the node's drain now, so that its remaining tasks stop.
@@ -134,29 +174,56 @@ pub(crate) fn spares(source: &impl Source, task: &Task) -> Result<bool, StoreErr
         && in_progress(source, &task.node_id)?.is_some())
 }
 
-/// Returns true if the node has a record that is due for [`end`].
-pub(crate) fn is_due(
+/// Returns true if the node's drain must fail rather than stop a replica that cannot move.
+pub(crate) fn must_move(source: &impl Source, node_id: &str) -> Result<bool, StoreError> {
+    Ok(in_progress(source, node_id)?.is_some_and(|drain| drain.must_move))
+}
+
+/// Returns true if the tasks with the `stranded_ids`, which no other node can take, should serve on.
+/// They do while another replica of their node awaits its successor, or a release command runs there.
+pub(crate) fn keeps_stranded(
     source: &impl Source,
     node_id: &str,
-    now: Timestamp,
+    stranded_ids: &BTreeSet<String>,
 ) -> Result<bool, StoreError> {
-    let drain = source.get_record(node_id)?;
-    drain.map_or(Ok(false), |drain| {
-        Ok(outcome(source, &drain, now)?.is_some())
+    source.any::<Task>(By::NodeId(node_id.to_owned()), |task| {
+        Ok(is_awaited(&task) && !stranded_ids.contains(&task.id) && spares(source, &task)?)
     })
 }
 
-/// Ends the node's drain, if that is due.
-pub(crate) fn end(tx: &mut Tx, node_id: &str, now: Timestamp) -> Result<(), StoreError> {
-    if !is_due(&*tx, node_id, now)? {
-        return Ok(());
+/// Returns true if the node's global tasks run on until this task has stopped.
+fn is_awaited(task: &Task) -> bool {
+    (task.slot != 0 || is_attempt(task)) && !task::has_stopped(task)
+}
+
+/// Returns the time for which a drain keeps tasks running.
+pub(crate) fn deadline(source: &impl Source) -> Result<Duration, StoreError> {
+    let cluster = default_cluster(source)?.unwrap_or_default();
+    let deadline = labels::deadline(cluster.spec().annotations(), DRAIN_DEADLINE_LABEL);
+    Ok(deadline.unwrap_or_default())
+}
+
+/// Returns the shell command that removes a down node. A manager must be demoted first.
+pub(crate) fn removal_command(source: &impl Source, node: &Node) -> Result<String, StoreError> {
+    let id = node.id.as_str();
+    let role_holder = source.get::<Node>(pair::swarmd_id(node).unwrap_or(id))?;
+    if role_holder.is_some_and(|it| is_desired_manager(&it)) {
+        return Ok(format!(
+            "swarmctl node demote {id} && swarmctl node rm {id}"
+        ));
     }
-    if let Some(drain) = in_progress(&*tx, node_id)?
-        && let Some(Outcome::Failed(Shortage { replica, .. })) = outcome(&*tx, &drain, now)?
-        && let Some(node) = tx.get::<Node>(node_id)?
-    {
+    Ok(format!("swarmctl node rm {id}"))
+}
+
+/// Ends a drain that has failed, and gives its node the earlier availability back.
+fn undo(tx: &mut Tx, drain: &NodeDrain) -> Result<(), StoreError> {
+    if let Some(node) = tx.get::<Node>(&drain.node_id)? {
         let name = node_display_name(&node);
-        tracing::warn!(node = node_id, name, %replica, "drain failed: too few replicas are available");
+        tracing::warn!(
+            node = drain.node_id,
+            name,
+            "drain failed: a replica cannot be spared"
+        );
         let mut node = Node::clone(&node);
         let earlier = if drain.was_paused {
             Availability::Pause
@@ -166,7 +233,7 @@ pub(crate) fn end(tx: &mut Tx, node_id: &str, now: Timestamp) -> Result<(), Stor
         node.spec.get_or_insert_default().set_availability(earlier);
         tx.update(node)?;
     }
-    tx.delete_record::<NodeDrain>(node_id)
+    tx.delete_record::<NodeDrain>(drain.node_id.as_str())
 }
 
 /// Returns the reason, if any, why the node's remaining tasks must not all stop now.
@@ -199,18 +266,39 @@ fn outcome(
     if !is_drained_and_up(source, &drain.node_id)? {
         return Ok(Some(Outcome::Done));
     }
-    let cluster = default_cluster(source)?.unwrap_or_default();
-    let deadline = labels::deadline(cluster.spec().annotations(), DRAIN_DEADLINE_LABEL);
-    // A clock that was set far back must not prolong the drain.
-    let elapsed = Duration::from_secs(now.seconds.abs_diff(drain.started_unix_seconds));
-    if deadline.is_none_or(|deadline| elapsed >= deadline) {
-        let shortage = shortage(source, drain, now)?;
-        return Ok(Some(shortage.map_or(Outcome::Done, Outcome::Failed)));
+    let elapsed = time::elapsed(time::from_unix(drain.started_unix_seconds), now);
+    if elapsed >= deadline(source)? {
+        return outcome_at_deadline(source, drain, now).map(Some);
     }
-    let is_awaited = |it: &Task| (it.slot != 0 || is_attempt(it)) && !task::has_stopped(it);
     let is_moving =
         source.any::<Task>(By::NodeId(drain.node_id.clone()), |it| Ok(is_awaited(&it)))?;
     Ok((!is_moving && shortage(source, drain, now)?.is_none()).then_some(Outcome::Done))
+}
+
+fn outcome_at_deadline(
+    source: &impl Source,
+    drain: &NodeDrain,
+    now: Timestamp,
+) -> Result<Outcome, StoreError> {
+    const REMEDY: &str =
+        "allow more time with `swarmctl cluster update --drain-deadline 10m`, or add --force";
+    if let Some(shortage) = shortage(source, drain, now)? {
+        return Ok(Outcome::Failed(format!(
+            "at its deadline the drain was still {shortage}; repeat the command once all replicas \
+             run, {REMEDY}"
+        )));
+    }
+    if drain.must_move {
+        for task in source.find::<Task>(By::NodeId(drain.node_id.clone()))? {
+            if task.slot != 0 && spares(source, &task)? {
+                return Ok(Outcome::Failed(format!(
+                    "{} had no running replacement at the drain's deadline; {REMEDY}",
+                    short_task_name(&task)
+                )));
+            }
+        }
+    }
+    Ok(Outcome::Done)
 }
 
 fn is_drained_and_up(source: &impl Source, node_id: &str) -> Result<bool, StoreError> {

@@ -7,6 +7,7 @@ use crate::api::admin::RestorePhase;
 use crate::api::labels::PREFIX;
 use crate::api::naming::node_display_name;
 use crate::api::types::{Annotations, Cluster, Node, Service};
+use crate::services::model::drain;
 use crate::storage::{By, ReadTx, StoreError};
 
 pub(crate) const PREVIOUS_RELEASE: &str = "0.5";
@@ -54,6 +55,13 @@ pub(crate) fn obstacles(view: &ReadTx) -> Result<Vec<String>, StoreError> {
     }
     for node in view.find::<Node>(By::All)? {
         let subject = format!("node {}", node_display_name(&node));
+        if drain::in_progress(view, &node.id)?.is_some() {
+            found.push(format!(
+                "the drain of {subject} would at once stop the replicas that cannot move; wait for \
+                 it with `swarmctl node drain --wait {}`",
+                node.id
+            ));
+        }
         found.extend(new_labels(&subject, node.spec().annotations()));
     }
     found.extend(super::host::downgrade_obstacles(view)?);

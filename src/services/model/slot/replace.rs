@@ -229,6 +229,15 @@ impl<'a> Replacement<'a> {
         Vec::from_iter(self.reason.clone().map(stop))
     }
 
+    /// Stops the old task on a drained node although its successor cannot start. A start-first drain
+    /// keeps the task and fails instead, because the operator has asked for no outage.
+    pub(super) fn give_up(&self, source: &impl Source) -> Changes {
+        if drain::must_move(source, &self.old.node_id)? {
+            return Ok(Vec::new());
+        }
+        Ok(self.stop_old())
+    }
+
     /// Stops the old task once nothing else would keep the prepared successor from starting.
     pub(super) fn stop_first(&self, source: &impl Source) -> Result<Step, StoreError> {
         let mut awaited = predecessors::awaited(source, self.slot, self.new)?;
@@ -296,6 +305,10 @@ impl<'a> Replacement<'a> {
         // which restarts it with its own spec.
         if self.is_off_drained_node() && !task::is_placed(self.new) && self.may_fall_back(source)? {
             return Ok(Vec::new());
+        }
+        // A replica with a cluster volume finds a node only after its stop. Any other is stuck.
+        if self.is_off_drained_node() && !task::is_placed(self.new) && self.old.volumes.is_empty() {
+            return self.give_up(source);
         }
         let mut changes = self.stop_old();
         if matches!(self.reason, Some(StopReason::Update | StopReason::Rollback)) {

@@ -145,7 +145,7 @@ pub(super) fn restart(
         && !it.may_fall_back(source)?
         && Shortage::without(source, service, it.old, None, factory.now)?.is_none()
     {
-        changes.extend(it.stop_old());
+        changes.extend(it.give_up(source)?);
     }
     Ok(changes)
 }

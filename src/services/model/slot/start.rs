@@ -44,7 +44,10 @@ pub(super) fn precondition(
         ids.extend([it.old.id.clone(), it.old.node_id.clone()]);
         if it.is_off_drained_node() {
             if readiness.is_stuck(source, &awaited)? {
-                return Ok(Some(Step::Change(it.stop_old())));
+                let changes = it.give_up(source)?;
+                if !changes.is_empty() {
+                    return Ok(Some(Step::Change(changes)));
+                }
             }
             timeout = timeout.into_iter().chain([RECHECK_INTERVAL]).min();
         }

@@ -143,7 +143,7 @@ fn is_read(path: &str) -> bool {
 
 /// Returns whether the method is safe to execute twice.
 fn is_idempotent(path: &str) -> bool {
-    const IDEMPOTENT: [&str; 11] = [
+    const IDEMPOTENT: &[&str] = &[
         "NodeCertificateStatus",
         "Heartbeat",
         // Task states only advance.
@@ -161,6 +161,8 @@ fn is_idempotent(path: &str) -> bool {
         // A second call counts the task moves of the first towards its parallelism limit, so it
         // starts no extra moves.
         "Rebalance",
+        // A second call finds the drain of the first.
+        "DrainNode",
     ];
     is_read(path) || IDEMPOTENT.contains(&rpc_name(path))
 }

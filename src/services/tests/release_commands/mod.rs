@@ -291,7 +291,7 @@ impl Runner for Script {
                     drain::begin(
                         tx,
                         name,
-                        DrainMode::PrepareFirst,
+                        DrainMode::PrepareFirst.into(),
                         node_spec::Availability::Active,
                     )
                 });

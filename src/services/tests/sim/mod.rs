@@ -27,6 +27,7 @@ mod compare;
 mod costs;
 mod disks;
 mod doctor;
+mod drains;
 mod host;
 mod managers;
 mod mounts;
@@ -85,6 +86,11 @@ enum Rule {
     TakesTurns,
     /// An update or a drain stops a serving task only once the container of its successor exists.
     PreparesFirst,
+    /// A drain stops a replica that cannot move only after those that can, and never if the operator
+    /// has asked for start-first.
+    KeepsWhatCannotMove,
+    /// A drain is done only once its node is empty, and then awaits only successors that can start.
+    ReportsDrain,
     /// No task is stopped on purpose while the other replicas have used up the disruption budget.
     KeepsQuorum,
     /// An automatic rollback never targets a release that has failed.

@@ -30,7 +30,6 @@ use crate::api::types::{
     RemoveServiceRequest, RemoveTaskRequest, Service, ServiceSpec, UpdateNodeRequest,
     UpdateServiceRequest,
 };
-use crate::services::model::drain::DrainMode;
 use crate::storage::Tx;
 
 /// Number of attempts at an update, which fails if the leader changes the object at the same time.
@@ -304,34 +303,6 @@ impl Operator<'_> {
 
     /// Updates a node as `docker node update` does.
     pub(super) async fn update_node(self, id: &str, change: impl Fn(&mut NodeSpec)) -> Result<()> {
-        self.send_node_update(id, /* mode */ None, change).await
-    }
-
-    /// Drains a node as `swarmctl node drain` does, but gives up at once if a budget forbids that.
-    pub(super) async fn drain(self, id: &str) -> Result<()> {
-        let drain = |spec: &mut NodeSpec| spec.set_availability(Availability::Drain);
-        match self
-            .send_node_update(id, Some(DrainMode::PrepareFirst), drain)
-            .await
-        {
-            Err(status) if status.message().starts_with("cannot drain") => Ok(()),
-            result => result,
-        }
-    }
-
-    /// Drains a node as `swarmctl node drain --force` does.
-    pub(super) async fn force_drain(self, id: &str) -> Result<()> {
-        let drain = |spec: &mut NodeSpec| spec.set_availability(Availability::Drain);
-        self.send_node_update(id, Some(DrainMode::IgnoreBudgets), drain)
-            .await
-    }
-
-    async fn send_node_update(
-        self,
-        id: &str,
-        mode: Option<DrainMode>,
-        change: impl Fn(&mut NodeSpec),
-    ) -> Result<()> {
         let attempt = async || -> Result<()> {
             let node = self.node(id)?;
             let mut spec = node.spec().clone();
@@ -339,22 +310,15 @@ impl Operator<'_> {
             if spec.availability() == Availability::Drain {
                 let begins = node.spec().availability() != Availability::Drain;
                 let preparing = &mut self.0.model.lock().oracle.facts.preparing_drains;
-                if mode == Some(DrainMode::IgnoreBudgets) {
-                    preparing.remove(id);
-                } else if mode.is_some() && begins {
-                    preparing.insert(id.to_owned());
-                } else if mode.is_none() && (begins || spec == *node.spec()) {
+                if begins || spec == *node.spec() {
                     preparing.remove(id);
                 }
             }
-            let mut request = request(UpdateNodeRequest {
+            let request = request(UpdateNodeRequest {
                 node_id: id.to_owned(),
                 node_version: node.meta.unwrap_or_default().version,
                 spec: Some(spec),
             });
-            if let Some(key) = mode.map(DrainMode::metadata_key) {
-                request.metadata_mut().insert(key, "true".parse().unwrap());
-            }
             Control::update_node(&self.0.managers.control, request)
                 .await
                 .map(drop)

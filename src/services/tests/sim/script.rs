@@ -33,7 +33,8 @@
 //! | `crash`, `exit`, `remove-task SERVICE [slot=N]` | ends processes, or deletes their tasks |
 //! | `drain`, `pause`, `activate NODE...`, `remove-node`, `restore-node NODE` | as in `swarmctl node` |
 //! | `docker-drain NODE...` | as `docker node update --availability drain` |
-//! | `force-drain NODE` | as `swarmctl node drain --force` |
+//! | `force-drain`, `start-first-drain NODE...` | as `swarmctl node drain` with that flag |
+//! | `await-drain NODE` | waits as `swarmctl node drain --wait` does, and prints the status |
 //! | `rebalance` | begins the first moves of `swarmctl service rebalance` |
 //! | `zone NODE ZONE` | sets the node's label `zone` |
 //! | `replace-node OLD NEW`, `release VOLUME [node=NODE]` | gives up data |
@@ -67,10 +68,10 @@ use super::host::{Host, Phase, SLOT_TEMPLATE, service_name, volume_mounts};
 use super::operator::{Operator, container_mut};
 use super::oracle::{AFFINITY, is_wanted};
 use super::{
-    Rule, Simulation, Violation, backups, clock, doctor, live_containers, process_of, recovery,
-    rollouts, volumes,
+    Rule, Simulation, Violation, backups, clock, doctor, drains, live_containers, process_of,
+    recovery, rollouts, volumes,
 };
-use crate::api::admin::RestoreHistoryRequest;
+use crate::api::admin::{DrainNodeRequest, RestoreHistoryRequest};
 use crate::api::labels::{DRAIN_DEADLINE_LABEL, PREFIX, SCHEDULE_LABEL};
 use crate::api::naming::STACK_LABEL;
 use crate::api::time;
@@ -186,6 +187,7 @@ async fn run_command(sim: &mut Simulation, command: &Command) -> ScriptResult<St
         "status" => return Ok(rollouts::status(sim, word(args)?).await?),
         "explain" => return Ok(rollouts::explain(sim, word(args)?).await?),
         "why" => return Ok(doctor::why(sim, word(args)?).await?),
+        "await-drain" => return Ok(drains::wait(sim, word(args)?).await?),
         "neglect" => recovery::neglect(sim).await,
         "doctor" => {
             let mut output = String::new();
@@ -410,12 +412,25 @@ async fn send_request(
                 operator.remove_task(task_id).await?;
             }
         }
-        "drain" | "docker-drain" | "pause" | "activate" => {
+        "drain" | "force-drain" | "start-first-drain" => {
+            let others = args.rest_pos().into_iter().map(|it| it.value.as_str());
+            let mut result = Ok(());
+            for id in [name].into_iter().chain(others) {
+                let request = DrainNodeRequest {
+                    node_id: id.to_owned(),
+                    start_first: verb == "start-first-drain",
+                    force: verb == "force-drain",
+                    dry_run: false,
+                };
+                result = result.and(drains::begin(operator.0, request).await);
+            }
+            result?;
+        }
+        "docker-drain" | "pause" | "activate" => {
             let others = args.rest_pos().into_iter().map(|it| it.value.as_str());
             for id in [name].into_iter().chain(others) {
                 let set = |to| operator.update_node(id, move |spec| spec.set_availability(to));
                 match verb {
-                    "drain" => operator.drain(id).await?,
                     "docker-drain" => set(Availability::Drain).await?,
                     "pause" => set(Availability::Pause).await?,
                     _ => set(Availability::Active).await?,
@@ -430,7 +445,6 @@ async fn send_request(
             };
             operator.update_node(name, set_zone).await?;
         }
-        "force-drain" => operator.force_drain(name).await?,
         "remove-node" => operator.remove_node(name).await?,
         "restore-node" => operator.restore_node(name).await?,
         "replace-node" => operator.replace_node(name, word(args)?).await?,

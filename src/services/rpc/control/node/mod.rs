@@ -6,12 +6,14 @@
 //! node and the Docker Engine on its host as one node with the Engine's ID ([`pairs`]).
 
 mod cluster_volumes;
+mod drains;
 pub(super) mod gc;
 pub(crate) mod orphans;
 mod pairs;
 pub(super) mod removed;
 mod volumes;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,6 +26,7 @@ use super::list::{Emit, Scan};
 use super::lookup::default_cluster;
 use super::validate::labels::check_values;
 use super::{ControlService, METADATA_FORCE, fetch, known_enum, present, required, set_version};
+use crate::api::admin::DrainStatus;
 use crate::api::naming::{is_desired_manager, is_docker_engine, node_name};
 use crate::api::network::trim_attachments;
 use crate::api::types::*;
@@ -143,7 +146,14 @@ impl ControlService {
             if let Some(mode) = drain_mode
                 && (changes_availability || mode == DrainMode::IgnoreBudgets)
             {
-                drain::begin(tx, &node.id, mode, current.availability())?;
+                drain::begin(tx, &node.id, mode.into(), current.availability())?;
+            }
+            if changes_availability && drain_mode.is_some() {
+                let now = tx.stamp().now;
+                let status = drain::status::initial(&*tx, &node.id, &BTreeMap::new(), now)?;
+                tx.put_record(&status, node.id.as_str())?;
+            } else if changes_availability {
+                tx.delete_record::<DrainStatus>(node.id.as_str())?;
             }
             // Docker's drain of a node that is already drained sends the same spec again.
             if drain_mode.is_none()
@@ -429,6 +439,7 @@ pub(super) fn remove(
     }
     pairs::unpair(tx, &mut node)?;
     tx.delete::<Node>(id)?;
+    tx.delete_record::<DrainStatus>(id)?;
     orphans::orphan_in_tx(tx, id)
 }
 

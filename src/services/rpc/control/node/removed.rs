@@ -27,8 +27,8 @@ use crate::api::{pair, time};
 use crate::identity::pki::root_ca::DEFAULT_NODE_LIFETIME;
 use crate::identity::{Caller, Clock};
 use crate::runtime::blocking;
-use crate::services::model::cluster;
 use crate::services::model::volumes::stored;
+use crate::services::model::{cluster, drain};
 use crate::services::rpc::ca::history::certificate_not_after;
 use crate::services::rpc::ca::rotation::request_renewal;
 use crate::services::rpc::control::error::{ControlError, ControlResult};
@@ -299,6 +299,27 @@ impl Nodes for ControlService {
         let node = control.finish("restore_node", control.update(restore).await)?;
         tracing::info!(node_id = node.node_id, "restored removed node");
         Ok(Response::new(RestoreNodeResponse { node: Some(node) }))
+    }
+
+    async fn drain_node(
+        &self,
+        request: Request<DrainNodeRequest>,
+    ) -> Result<Response<DrainNodeResponse>, Status> {
+        let control = self.acting_for(&request)?;
+        let result = super::drains::drain_node(&control, request.into_inner()).await;
+        control.finish("drain_node", result.map(Response::new))
+    }
+
+    async fn get_drain(
+        &self,
+        request: Request<GetDrainRequest>,
+    ) -> Result<Response<DrainStatus>, Status> {
+        let id = required(&request.get_ref().node_id)?;
+        let read = |view: &ReadTx| {
+            let status = drain::status::get(view, id)?;
+            status.ok_or_else(|| ControlError::not_found("drain of node", id))
+        };
+        Ok(self.read(read).await?)
     }
 
     async fn list_local_volumes(

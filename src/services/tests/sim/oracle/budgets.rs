@@ -13,7 +13,10 @@ use crate::services::model::facts::reason_of;
 pub(super) fn judge_stop(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut Trace) {
     let is_on_purpose = match reason_of(task) {
         Some(("update" | "rollback" | "rebalance", _)) => true,
-        Some(("node-drained", _)) => facts.preparing_drains.contains(&task.node_id),
+        Some(("node-drained", _)) => facts
+            .preparing_drains
+            .get(&task.node_id)
+            .is_some_and(|it| !it.force),
         _ => false,
     };
     let is_available = |it: &Task| has_run(it, facts, hosts) && !facts.is_lost(&it.node_id);

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use super::super::Trace;
 use super::super::host::{VolumeMount, service_name, task_name};
+use crate::api::admin::DrainNodeRequest;
 use crate::api::labels::{self, DRAIN_DEADLINE_LABEL};
 use crate::api::release::owner_id;
 use crate::api::types::node_spec::Availability;
@@ -162,8 +163,10 @@ pub(crate) struct Facts {
     /// The last commit before an operator last asked for a rebalance.
     pub last_rebalance: Index,
     drain_deadline: Duration,
-    /// The nodes whose latest drain was requested as by `swarmctl node drain`.
-    pub preparing_drains: BTreeSet<String>,
+    /// The request for the latest drain of each node, if it came from `swarmctl node drain`.
+    pub preparing_drains: BTreeMap<String, DrainNodeRequest>,
+    /// The IDs of the tasks that a start-first drain has found on its node.
+    pub drained_start_first: BTreeSet<String>,
     /// The number of tasks that a slot keeps.
     pub(super) history_limit: u64,
     pub(super) elected_at: Option<Instant>,
@@ -393,7 +396,7 @@ impl Facts {
 
     /// Returns the time after which a node's drain stops whatever still runs.
     pub(super) fn drain_deadline(&self, node_id: &str) -> Duration {
-        if self.preparing_drains.contains(node_id) {
+        if self.preparing_drains.contains_key(node_id) {
             self.drain_deadline
         } else {
             Duration::ZERO

@@ -11,6 +11,7 @@ mod backups;
 mod budgets;
 mod commands;
 mod data;
+mod drains;
 mod facts;
 mod fallbacks;
 mod jobs;
@@ -40,6 +41,7 @@ pub(super) use backups::Restored;
 use commands::Commands;
 pub(super) use data::Consent;
 use data::Data;
+use drains::Drains;
 pub(super) use facts::{
     AFFINITY, has_platform, is_current, is_paused, is_wanted, meets_constraints, replicas,
 };
@@ -64,6 +66,7 @@ pub(super) struct Oracle {
     pub restored: Option<Restored>,
     commands: Commands,
     data: Data,
+    drains: Drains,
     order: Order,
     replacements: Replacements,
     restarts: Restarts,
@@ -81,6 +84,7 @@ impl Oracle {
             restored: None,
             commands: Commands::default(),
             data: Data::default(),
+            drains: Drains::default(),
             order: Order::default(),
             replacements: Replacements::default(),
             restarts: Restarts::default(),
@@ -101,6 +105,7 @@ impl Oracle {
             self.order.judge(&batch, &self.facts, hosts, trace);
             for change in &batch.changes {
                 self.commands.judge(change, &self.facts, trace);
+                self.drains.judge(change, &self.facts, trace);
                 self.judge_change(change, hosts, trace);
                 self.replacements.judge(change, &self.facts, hosts, trace);
             }
@@ -189,6 +194,7 @@ impl Oracle {
         let (facts, backlog) = (&self.facts, &mut self.backlog);
         commands::survey(facts, backlog);
         self.order.survey(facts, hosts, backlog);
+        self.drains.survey(facts, backlog);
         jobs::survey(facts, backlog);
         networks::survey(facts, hosts, allocator, backlog);
         nodes::survey(facts, hosts, backlog);

@@ -16,10 +16,11 @@ pub(super) fn judge_start(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut
     let Some(rival) = rivals.first() else {
         return;
     };
-    let (_, newer) = by_age(task, rival, facts);
+    let (older, newer) = by_age(task, rival, facts);
     let has_common_state = share_state(task, rival, facts);
     let allows_two = |revision: &Revision| {
-        revision.has_start_first() && !(has_common_state && revision.affinity() == Some("require"))
+        (revision.has_start_first() || facts.drained_start_first.contains(&older.id))
+            && !(has_common_state && revision.affinity() == Some("require"))
     };
     // As on Docker, a start-first task does not wait for a stateless one that is being stopped.
     let is_leaving = |other: &Task| {

@@ -45,11 +45,14 @@ impl Replacements {
             AnyObject::Task(task)
                 if change.old::<Task>().is_some_and(|old| is_serving(old))
                     && !is_wanted(task)
-                    && task.job_iteration.is_none()
-                    && !self.may_stop(task, facts, hosts) =>
+                    && task.job_iteration.is_none() =>
             {
                 let detail = format!("{}: {:?}", task_name(task), reason_of(task));
-                trace.violate(Rule::PreparesFirst, detail);
+                if !self.may_stop(task, facts, hosts) {
+                    trace.violate(Rule::PreparesFirst, detail);
+                } else if self.is_given_up_early(task, facts) {
+                    trace.violate(Rule::KeepsWhatCannotMove, detail);
+                }
             }
             _ => {}
         }
@@ -99,13 +102,63 @@ impl Replacements {
         })
     }
 
-    /// Checks that a drain never lets a replica write to its mounts on two nodes at once.
+    /// Returns true if a drain has stopped a replica whose successor has no node, although the drain
+    /// is start-first or another replica has yet to hand over.
+    fn is_given_up_early(&self, old: &Task, facts: &Facts) -> bool {
+        let has_successor_in = |task: &Task, state: TaskState| {
+            facts.slot_of(task).iter().any(|new| {
+                is_wanted(new)
+                    && new.status().state() == state
+                    && self.is_drain_move(task, new, facts)
+            })
+        };
+        let gives_up_mount = facts
+            .slot_of(old)
+            .iter()
+            .any(|new| is_wanted(new) && loses_mount(old, new.spec()));
+        if !matches!(reason_of(old), Some(("node-drained", _)))
+            || !has_successor_in(old, TaskState::Pending)
+            || gives_up_mount
+        {
+            return false;
+        }
+        let drain = facts.preparing_drains.get(&old.node_id);
+        if drain.is_some_and(|it| it.start_first && !it.force) && old.volumes.is_empty() {
+            return true;
+        }
+        let is_moving = |task: &Task| {
+            let states = [
+                TaskState::Assigned,
+                TaskState::Preparing,
+                TaskState::Starting,
+            ];
+            is_serving(task)
+                && states
+                    .into_iter()
+                    .any(|state| has_successor_in(task, state))
+        };
+        !waits_in_vain(old, facts)
+            && !may_have_lost_port(old, facts)
+            && facts.active_on(&old.node_id).any(is_moving)
+    }
+
+    /// Checks that a drain never lets a replica write to its mounts on two nodes at once, unless the
+    /// operator has asked for start-first.
     pub(super) fn judge_start(&self, new: &Task, facts: &Facts, trace: &mut Trace) {
         for old in facts.slot_of(new) {
             if is_serving(old)
                 && facts.is_still_active(old)
                 && self.is_drain_move(old, new, facts)
-                && old.spec().container().mounts.iter().any(|it| !it.readonly)
+                && old
+                    .spec()
+                    .container()
+                    .mounts
+                    .iter()
+                    .any(|it| !it.readonly && !it.source.ends_with(".sock"))
+                && !facts
+                    .preparing_drains
+                    .get(&old.node_id)
+                    .is_some_and(|it| it.start_first)
             {
                 let detail = format!("{} moves beside {}", task_name(new), task_name(old));
                 trace.violate(Rule::NoOverlap, detail);

@@ -1,0 +1,406 @@
+//! `DrainNode`, which decides whether a [`drain`] may begin.
+//!
+//! The scheduler first tries the drain on a [`Forecast`]. A replica that finds no other node *stays*:
+//! it will be down until its node is active again. That is normal for a database with a local volume.
+//! But unless the request is forced, three cases refuse the drain before it has stopped anything:
+//!
+//! 1. **The stops would exceed a disruption budget.** For example, another etcd member is down, or
+//!    two members have their data on this node.
+//! 2. **A replica stays only because another node is away.** That node is down, or an earlier drain
+//!    was not followed by an activation. A script that patches hosts in turn must stop there, or it
+//!    would take down one replica after the other. A node that was drained or paused through the
+//!    Docker API does not count, since managers are often drained for good.
+//! 3. **A replica stays although the client asked for start-first,** and thus for no outage.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use prost_types::Timestamp;
+
+use crate::api::admin::drain_status::State;
+use crate::api::admin::{DrainNodeRequest, DrainNodeResponse, DrainRefusal, DrainStatus};
+use crate::api::labels::MAX_UNAVAILABLE_LABEL;
+use crate::api::naming::{node_display_name, short_task_name};
+use crate::api::network::trim_attachments;
+use crate::api::task::{self, PENDING};
+use crate::api::types::node_spec::Availability;
+use crate::api::types::restart_policy::RestartCondition;
+use crate::api::types::{Node, Service, Task};
+use crate::services::controllers::scheduler::forecast::Forecast;
+use crate::services::leader::reconcile::Now;
+use crate::services::model::budget::{self, Shortage};
+use crate::services::model::cluster::default_cluster;
+use crate::services::model::drain::{self, Options, status};
+use crate::services::model::rollout::target::{self, Occasion};
+use crate::services::model::slot::Slot;
+use crate::services::model::tasks::lifecycle::{IdSource, TaskFactory};
+use crate::services::model::volumes::spec::local_volumes;
+use crate::services::rpc::control::error::ControlResult;
+use crate::services::rpc::control::{ControlService, fetch, required};
+use crate::storage::{By, ReadTx, Source, StoreError, Tx};
+
+/// Begins a drain, unless it is refused or the request is a dry run.
+pub(super) async fn drain_node(
+    control: &ControlService,
+    request: DrainNodeRequest,
+) -> ControlResult<DrainNodeResponse> {
+    let node_id = required(&request.node_id)?.to_owned();
+    let options = Options {
+        start_first: request.start_first,
+        force: request.force,
+        must_move: request.start_first && !request.force,
+    };
+    let planning = control.list(move |view| {
+        let node = fetch::<Node>(view, &node_id)?;
+        Ok(Plan::new(view, &node, options, Now::system().wall)?)
+    });
+    let plan = planning.await?.into_inner();
+    if request.dry_run || plan.response.refusal.is_some() {
+        return Ok(plan.response);
+    }
+    let begin = move |tx: &mut Tx| begin(tx, &request.node_id, options, plan);
+    control.update(begin).await
+}
+
+/// Drains the node, unless the plan is out of date.
+fn begin(
+    tx: &mut Tx,
+    node_id: &str,
+    options: Options,
+    plan: Plan,
+) -> ControlResult<DrainNodeResponse> {
+    let now = tx.stamp().now;
+    let mut response = plan.response;
+    let mut node = fetch::<Node>(tx, node_id)?;
+    let earlier = node.spec().availability();
+    if earlier != Availability::Drain && !options.force {
+        // Two drains at once would each count on the node of the other.
+        let refusal = if status::drained_node_ids(&*tx)? == plan.drained_ids {
+            drain::obstacle(&*tx, &node, now)?.map(Refusal::Budget)
+        } else {
+            Some(Refusal::OtherDrain)
+        };
+        if let Some(refusal) = refusal {
+            response.refusal = Some(refusal.describe(&*tx, &node)?);
+            return Ok(response);
+        }
+    }
+    let next = match status::get(&*tx, node_id)? {
+        // A repeated request has the same replicas examined again.
+        Some(stored) if !stored.is_undone => DrainStatus {
+            state: State::Running as i32,
+            message: String::new(),
+            ..stored
+        },
+        _ => status::initial(&*tx, node_id, &plan.staying, now)?,
+    };
+
+    // Even a drained node is written, so that the controllers look at its tasks again.
+    let spec = node.spec.get_or_insert_default();
+    spec.set_availability(Availability::Drain);
+    trim_attachments(&mut node);
+    tx.update(node)?;
+    if earlier != Availability::Drain {
+        drain::begin(tx, node_id, options, earlier)?;
+    } else if options.force {
+        drain::force(tx, node_id)?;
+    }
+    tx.put_record(&next, node_id)?;
+    response.status = Some(next);
+    Ok(response)
+}
+
+/// The expected course of a drain.
+struct Plan {
+    response: DrainNodeResponse,
+    /// The cause of each replica that stays, by task ID.
+    staying: BTreeMap<String, String>,
+    /// The nodes that earlier drains kept empty when the plan was made.
+    drained_ids: BTreeSet<String>,
+}
+
+impl Plan {
+    fn new(
+        view: &ReadTx,
+        node: &Node,
+        options: Options,
+        now: Timestamp,
+    ) -> Result<Plan, StoreError> {
+        let mut plan = Plan {
+            response: DrainNodeResponse::default(),
+            staying: BTreeMap::new(),
+            drained_ids: status::drained_node_ids(view)?,
+        };
+        plan.response.may_be_undone =
+            options.must_move || (!options.force && has_budgeted_task(view, node)?);
+        // Such a node loses its tasks whatever we decide.
+        if !task::is_down_drained_or_removed(Some(node))
+            && let Some(refusal) = plan.examine(view, node, options, now)?
+        {
+            plan.response.refusal = Some(refusal.describe(view, node)?);
+        }
+        plan.response.status = Some(status::initial(view, &node.id, &plan.staying, now)?);
+        Ok(plan)
+    }
+
+    /// Finds the replicas that stay, and returns the reason to refuse the drain, if there is one.
+    fn examine(
+        &mut self,
+        view: &ReadTx,
+        node: &Node,
+        options: Options,
+        now: Timestamp,
+    ) -> Result<Option<Refusal>, StoreError> {
+        // This check is cheap, and a client may repeat it for minutes.
+        if !options.force
+            && let Some(shortage) = drain::obstacle(view, node, now)?
+        {
+            return Ok(Some(Refusal::Budget(shortage)));
+        }
+        let mut replicas = status::replicas_on(view, &node.id)?;
+        let missed_node = self.try_moves(view, node, &replicas, now)?;
+        self.warn_about_volumes(node, &replicas);
+        if options.force {
+            return Ok(None);
+        }
+        if missed_node.is_some() {
+            return Ok(missed_node);
+        }
+        replicas.retain(|task| self.staying.contains_key(&task.id));
+        if options.must_move
+            && let Some(task) = replicas.first()
+        {
+            return Ok(Some(Refusal::CannotMove {
+                replica: short_task_name(task),
+                cause: self.staying.get(&task.id).cloned().unwrap_or_default(),
+            }));
+        }
+        exceeded_budget(view, &replicas, now)
+    }
+
+    /// Notes the `replicas` that find no other node. Returns a refusal if one of them would fit on
+    /// a node that is away.
+    fn try_moves(
+        &mut self,
+        view: &ReadTx,
+        node: &Node,
+        replicas: &[Arc<Task>],
+        now: Timestamp,
+    ) -> Result<Option<Refusal>, StoreError> {
+        let factory = TaskFactory {
+            cluster: default_cluster(view)?,
+            ids: IdSource::default(),
+            now,
+        };
+        let mut successors = Vec::new();
+        let mut predecessors = BTreeMap::new();
+        for old in replicas {
+            let Some(slot) = Slot::of(view, old)? else {
+                continue;
+            };
+            // An update or a rebalance may have found the replica another node already.
+            if slot
+                .runnable()
+                .any(|task| task.node_id != node.id && !task::has_stopped(task))
+            {
+                continue;
+            }
+            if let Some(new) = pending_successor(view, &slot, old, &factory)? {
+                predecessors.insert(new.id.clone(), old);
+                successors.push(new);
+            } else {
+                self.staying
+                    .insert(old.id.clone(), status::NO_SUCCESSOR.to_owned());
+            }
+        }
+        let mut forecast = Forecast::new(view, node, &successors)?;
+        for (id, cause) in forecast.unplaced() {
+            if let Some(old) = predecessors.get(id) {
+                self.staying.insert(old.id.clone(), cause.clone());
+            }
+        }
+
+        let mut reconnecting = Vec::new();
+        let mut away = Vec::new();
+        for other in view.find::<Node>(By::All)? {
+            let is_active = !task::is_drained(&other) && !task::is_paused(&other);
+            if self.drained_ids.contains(&other.id) || (is_active && task::is_down(&other)) {
+                away.push(other);
+            } else if is_active && !task::is_ready(&other) && other.id != node.id {
+                reconnecting.push(other);
+            }
+        }
+        // After an election, the nodes that are about to register may be enough.
+        for nodes in [reconnecting, away] {
+            if let Some((task_id, node_id)) = forecast.bring_back(&nodes).first()
+                && let Some(old) = predecessors.get(task_id)
+                && let Some(other) = view.get::<Node>(node_id)?
+            {
+                let replica = short_task_name(old);
+                return Ok(Some(Refusal::NeedsNode { replica, other }));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Says what the drain means for each replica that has data on the node.
+    fn warn_about_volumes(&mut self, node: &Node, replicas: &[Arc<Task>]) {
+        for task in replicas {
+            let effect = if self.staying.contains_key(&task.id) {
+                "It stops, and waits until the node is active again"
+            } else {
+                "It moves without that data"
+            };
+            for volume in local_volumes(task) {
+                self.response.warnings.push(format!(
+                    "{} uses volume {volume} on node {}. {effect}.",
+                    short_task_name(task),
+                    node_display_name(node)
+                ));
+            }
+        }
+        self.response.warnings.truncate(status::REPLICAS_MAX);
+    }
+}
+
+/// Builds the task that would follow `old`, as the scheduler would get it from the allocator. It has
+/// the spec of a restart, on which a drain falls back if the spec of an update fits nowhere.
+fn pending_successor(
+    view: &ReadTx,
+    slot: &Slot,
+    old: &Task,
+    factory: &TaskFactory,
+) -> Result<Option<Task>, StoreError> {
+    if task::restart_condition(old) == RestartCondition::None {
+        return Ok(None);
+    }
+    let target = target::of(view, &slot.service, Occasion::Restart(old, &slot.tasks))?;
+    let Some(mut new) = target.successor(&slot.service, old, factory) else {
+        return Ok(None);
+    };
+    new.status.get_or_insert_default().state = PENDING;
+    new.networks.clone_from(&old.networks);
+    let endpoint = new.endpoint.get_or_insert_default();
+    endpoint.ports = endpoint.spec().ports.clone();
+    Ok(Some(new))
+}
+
+fn has_budgeted_task(view: &ReadTx, node: &Node) -> Result<bool, StoreError> {
+    Source::any::<Task>(view, By::NodeId(node.id.clone()), |task| {
+        let service = view.get::<Service>(&task.service_id)?;
+        Ok(task::is_runnable(&task) && service.is_some_and(|it| budget::limit(&it).is_some()))
+    })
+}
+
+/// Checks that each service can do without all of its `staying` replicas, which are ordered by
+/// service. Replicas that move take turns, so they need no such check.
+fn exceeded_budget(
+    view: &ReadTx,
+    staying: &[Arc<Task>],
+    now: Timestamp,
+) -> Result<Option<Refusal>, StoreError> {
+    for members in staying.chunk_by(|a, b| a.service_id == b.service_id) {
+        if let Some(first) = members.first()
+            && let Some(service) = view.get::<Service>(&first.service_id)?
+            && let Some(limit) = budget::limit(&service)
+        {
+            if members.len() as u64 > limit {
+                let replicas = members.iter().map(|task| short_task_name(task)).collect();
+                return Ok(Some(Refusal::TooManyStay { replicas, limit }));
+            }
+            let stays = |task: &Task| members.iter().any(|member| member.id == task.id);
+            if let Some(shortage) = Shortage::without_all(view, &service, first, stays, now)? {
+                return Ok(Some(Refusal::Budget(shortage)));
+            }
+        }
+    }
+    Ok(None)
+}
+
+/// The reason why a drain does not begin.
+enum Refusal {
+    Budget(Shortage),
+    /// More replicas of one service stay than its budget ever allows.
+    TooManyStay {
+        replicas: Vec<String>,
+        limit: u64,
+    },
+    /// The replica fits only on a node that is drained, down or not connected.
+    NeedsNode {
+        replica: String,
+        other: Arc<Node>,
+    },
+    CannotMove {
+        replica: String,
+        cause: String,
+    },
+    /// Another node was drained or activated while this drain was being planned.
+    OtherDrain,
+}
+
+impl Refusal {
+    /// Returns true if the refusal often ends without an operator.
+    fn may_pass(&self) -> bool {
+        match self {
+            Refusal::Budget(_) | Refusal::OtherDrain => true,
+            Refusal::NeedsNode { other, .. } => !task::is_down(other) && !task::is_drained(other),
+            Refusal::TooManyStay { .. } | Refusal::CannotMove { .. } => false,
+        }
+    }
+
+    fn describe(&self, source: &impl Source, node: &Node) -> Result<DrainRefusal, StoreError> {
+        let (cause, remedy) = match self {
+            Refusal::Budget(shortage) => {
+                (shortage.to_string(), "bring that replica back".to_owned())
+            }
+            Refusal::TooManyStay { replicas, limit } => (
+                format!(
+                    "{} cannot move, but {MAX_UNAVAILABLE_LABEL} is {limit}",
+                    replicas.join(", ")
+                ),
+                "spread these replicas over more nodes".to_owned(),
+            ),
+            Refusal::NeedsNode { replica, other } => {
+                let id = &other.id;
+                let activate = format!("activate it with `swarmctl node activate {id}`");
+                let remove = format!(
+                    "remove it with `{}`",
+                    drain::removal_command(source, other)?
+                );
+                let (state, remedy) = match (task::is_down(other), task::is_drained(other)) {
+                    (true, true) => (
+                        "down and drained",
+                        format!("start it and {activate}, or {remove}"),
+                    ),
+                    (true, false) => ("down", format!("start it, or {remove}")),
+                    (false, true) => ("still drained", activate),
+                    (false, false) => ("not connected", "wait until it is ready".to_owned()),
+                };
+                let name = node_display_name(other);
+                (
+                    format!("{replica} needs node {name}, which is {state}"),
+                    remedy,
+                )
+            }
+            Refusal::CannotMove { replica, cause } => (
+                format!("{replica} cannot start elsewhere first: {cause}"),
+                "give it a place on another node".to_owned(),
+            ),
+            Refusal::OtherDrain => (
+                "another node has just been drained or activated".to_owned(),
+                "repeat the command".to_owned(),
+            ),
+        };
+        let name = node_display_name(node);
+        let mut refusal = DrainRefusal {
+            reason: format!("cannot drain node {name}: {cause}"),
+            remedy: format!("{remedy}, or add --force to accept the outage"),
+            retry_seconds: 0,
+        };
+        if self.may_pass() {
+            refusal.reason = format!("cannot drain node {name} yet: {cause}");
+            refusal.retry_seconds = drain::deadline(source)?.as_secs();
+        }
+        Ok(refusal)
+    }
+}
