@@ -73,6 +73,14 @@ impl EventLog {
         let _ = self.subscribers.lock().send(event);
     }
 
+    /// Disconnects all subscribers and forgets the past events, because the next ones are lost.
+    /// Otherwise `?since=` would return the events on both sides of the gap as one sequence.
+    fn reset(&self) {
+        let mut recent = self.recent.lock();
+        recent.clear();
+        *self.subscribers.lock() = broadcast::Sender::new(CAPACITY);
+    }
+
     /// Records events whenever the node is a manager. An interrupted watch resumes from the last
     /// version that it delivered. If the raft log no longer reaches back that far, subscribers are
     /// disconnected, since they would miss events.
@@ -131,7 +139,7 @@ impl Recorder {
             && error.code() == Code::OutOfRange
         {
             tracing::warn!(%error, "cannot resume event watch");
-            *log.subscribers.lock() = broadcast::Sender::new(CAPACITY);
+            log.reset();
             *self = Recorder::default();
         }
         result

@@ -62,4 +62,4 @@ pub(crate) use store::proposal::{Position, Proposal, Proposer};
 pub(crate) use store::{Batch, Guarded, ReadTx, Source, Tx};
 pub use tables::{Action, AnyObject, By, StoreObject, Table};
 pub use watch::{Change, Subscription};
-pub(crate) use watch::{EventBatch, Interest, RecvError};
+pub(crate) use watch::{EventBatch, Gap, Interest, RecvError};

@@ -2,7 +2,8 @@
 //!
 //! Each log entry with changes yields one [`EventBatch`] per interested subscriber, filtered to the
 //! matching changes and delivered in log order. Queues are bounded: a slow subscriber gets
-//! [`RecvError::Lagged`] and must resynchronize with `Store::view_and_watch`.
+//! [`RecvError::Lagged`] and must resynchronize with `Store::view_and_watch`. So must every
+//! subscriber when the store installs a snapshot.
 //!
 //! Subscribers are indexed by [`Interest`], so publishing a change takes a few lookups even with
 //! thousands of per-node watchers.
@@ -97,7 +98,7 @@ impl Change {
 /// The matching changes of one committed entry, in transaction order.
 #[derive(Debug, Clone)]
 pub struct EventBatch {
-    /// The index of the log entry, or of the installed snapshot.
+    /// The index of the log entry.
     pub index: u64,
     pub changes: Vec<Arc<Change>>,
 }
@@ -153,10 +154,20 @@ impl Interest {
 /// The reason a subscription ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RecvError {
-    #[error("the subscriber fell behind at index {0}")]
-    Lagged(u64),
+    /// The subscriber has missed changes.
+    #[error(transparent)]
+    Lagged(Gap),
     #[error("the store is closed")]
     Closed,
+}
+
+/// The reason why a subscriber has missed changes, with the log index at which that happened.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Gap {
+    #[error("the subscriber fell behind at index {0}")]
+    Overflow(u64),
+    #[error("the store installed a snapshot at index {0}")]
+    Snapshot(u64),
 }
 
 /// The queue between the publisher and one subscriber.
@@ -296,7 +307,7 @@ impl Registry {
             }
             // An empty queue accepts any batch; the maximum size of a log entry bounds it.
             if queue.changes > 0 && queue.changes + changes.len() > QUEUE_CHANGES_MAX {
-                queue.close(RecvError::Lagged(index));
+                queue.close(RecvError::Lagged(Gap::Overflow(index)));
                 subscribers.queues.remove(&subscriber_id);
                 continue;
             }
@@ -321,10 +332,10 @@ impl Registry {
             .any(|queue| queue.lock().changes > BACKPRESSURE_CHANGES)
     }
 
-    /// Ends all subscriptions as lagged, forcing them to resynchronize.
-    pub(crate) fn force_resync(&self, index: u64) {
+    /// Ends all subscriptions as lagged, because the store has installed a snapshot at `index`.
+    pub(crate) fn end_at_snapshot(&self, index: u64) {
         for (_, queue) in self.subscribers.lock().queues.drain() {
-            queue.lock().close(RecvError::Lagged(index));
+            queue.lock().close(RecvError::Lagged(Gap::Snapshot(index)));
         }
     }
 

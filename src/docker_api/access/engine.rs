@@ -3,10 +3,9 @@
 use std::future::ready;
 
 use axum::body::Body;
-use futures::StreamExt as _;
+use futures::TryStreamExt as _;
 use serde_json::Value;
 
-use crate::docker_api::Error;
 use crate::docker_api::proxy::event_lines;
 use crate::docker_api::redact::blank_env;
 use crate::services::model::facts::is_internal;
@@ -177,8 +176,8 @@ fn remove_internal_labels(labels: &mut Value) {
 
 /// Returns a stream of events without those of `exec`, which quote its command.
 pub(super) fn shown_events(body: Body) -> Body {
-    let shown = event_lines(body).filter_map(|line| ready(shown_event(&line)));
-    Body::from_stream(shown.map(|event| Ok::<_, Error>(format!("{event}\n"))))
+    let shown = event_lines(body).try_filter_map(|line| ready(Ok(shown_event(&line))));
+    Body::from_stream(shown.map_ok(|event| format!("{event}\n")))
 }
 
 fn shown_event(line: &str) -> Option<Value> {

@@ -29,8 +29,8 @@ const REPLAY_WINDOW: Duration = Duration::from_millis(250);
 const MAX_REPLAY_BYTES: usize = 16 << 20;
 const MAX_LIMITED_REPLAY_BYTES: usize = 512 << 10;
 
-/// A stream of events, each a line of JSON.
-type Events = BoxStream<'static, String>;
+/// A stream of events, each a line of JSON. An error means that its source broke off.
+type Events = BoxStream<'static, io::Result<String>>;
 
 pub(crate) async fn stream(backends: &Backends, request: Request) -> Result<Response> {
     let uri = request.uri().to_string();
@@ -55,15 +55,15 @@ pub(crate) async fn stream(backends: &Backends, request: Request) -> Result<Resp
         (_, "") => sort_replay(until_either_ends(cluster, engine), max_bytes),
         _ => sort_replay(stream::select(cluster, engine).boxed(), max_bytes),
     };
-    let lines = events.map(|line| (line + "\n").into_bytes());
+    let lines = events.map_ok(|line| (line + "\n").into_bytes());
     Ok(json_stream(&call, lines.boxed()))
 }
 
-/// Splits a body into lines, up to the first error.
+/// Splits a body into lines.
 pub(crate) fn lines(body: Body) -> Events {
     let reader = StreamReader::new(body.into_data_stream().map_err(io::Error::other));
     let lines = FramedRead::new(reader, LinesCodec::new_with_max_length(MAX_EVENT_BYTES));
-    lines.scan((), |(), line| ready(line.ok())).boxed()
+    lines.map_err(io::Error::other).boxed()
 }
 
 /// Merges two streams until either ends, so that the client reconnects instead of missing events.
@@ -80,16 +80,21 @@ fn sort_replay(events: Events, max_bytes: usize) -> Events {
         let (mut events, mut replay) = (events.fuse(), Vec::new());
         let deadline = Instant::now() + REPLAY_WINDOW;
         let mut bytes = 0;
+        let mut failure = None;
         while bytes < max_bytes
             && let Ok(Some(event)) = timeout_at(deadline, events.next()).await
         {
+            let Ok(event) = event else {
+                failure = Some(event);
+                break;
+            };
             bytes += event.len();
             replay.push(event);
         }
         replay.sort_by_cached_key(|event| {
             serde_json::from_str::<Value>(event).ok()?["timeNano"].as_i64()
         });
-        stream::iter(replay).chain(events)
+        stream::iter(replay.into_iter().map(Ok).chain(failure)).chain(events)
     };
     stream::once(sorted).flatten().boxed()
 }
@@ -106,25 +111,44 @@ mod tests {
     }
 
     fn unending_stream(times: &[i64]) -> Events {
-        stream::iter(events(times)).chain(stream::pending()).boxed()
+        stream::iter(events(times))
+            .map(Ok)
+            .chain(stream::pending())
+            .boxed()
     }
 
     #[tokio::test(start_paused = true)]
     async fn replay_is_sorted_while_both_sources_stay_open() {
         let merged = until_either_ends(unending_stream(&[3, 4, 10]), unending_stream(&[1, 2, 5]));
-        let replay: Vec<String> = sort_replay(merged, 1000).take(6).collect().await;
+        let replay: Vec<String> = sort_replay(merged, 1000)
+            .take(6)
+            .try_collect()
+            .await
+            .unwrap();
         assert_eq!(replay, events(&[1, 2, 3, 4, 5, 10]));
     }
 
     #[tokio::test(start_paused = true)]
     async fn replay_holds_back_only_so_many_bytes() {
         let replay = sort_replay(unending_stream(&[3, 2, 1]), 20).take(3);
-        assert_eq!(replay.collect::<Vec<_>>().await, events(&[2, 3, 1]));
+        assert_eq!(
+            replay.try_collect::<Vec<_>>().await.unwrap(),
+            events(&[2, 3, 1])
+        );
+    }
+
+    #[tokio::test]
+    async fn merged_stream_fails_when_one_source_breaks_off() {
+        let chunks = stream::iter([Ok("a\n"), Err(io::Error::other("gap"))]);
+        let merged = until_either_ends(unending_stream(&[]), lines(Body::from_stream(chunks)));
+        let mut sorted = sort_replay(merged, 1000);
+        assert_eq!(sorted.next().await.unwrap().unwrap(), "a");
+        assert!(sorted.next().await.unwrap().is_err());
     }
 
     #[tokio::test]
     async fn merged_stream_ends_when_one_source_ends() {
         let merged = until_either_ends(unending_stream(&[]), lines(Body::from("a\nb\n")));
-        assert_eq!(merged.collect::<Vec<_>>().await, ["a", "b"]);
+        assert_eq!(merged.try_collect::<Vec<_>>().await.unwrap(), ["a", "b"]);
     }
 }

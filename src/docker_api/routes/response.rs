@@ -1,6 +1,7 @@
 //! Builders of successful HTTP responses.
 
 use std::convert::Infallible;
+use std::io;
 
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
@@ -99,8 +100,9 @@ pub(crate) fn streamed(
     ([(CONTENT_TYPE, content_type)], body).into_response()
 }
 
-/// Streams lines of JSON in the format that the request's `Accept` header prefers.
-pub(crate) fn json_stream(call: &Call, lines: BoxStream<'static, Vec<u8>>) -> Response {
+/// Streams lines of JSON in the format that the request's `Accept` header prefers. An error closes
+/// the connection without ending the body, which clients report as a failure.
+pub(crate) fn json_stream(call: &Call, lines: BoxStream<'static, io::Result<Vec<u8>>>) -> Response {
     let default = if call.version.at_least(52) {
         JSON_LINES
     } else {
@@ -121,8 +123,8 @@ pub(crate) fn json_stream(call: &Call, lines: BoxStream<'static, Vec<u8>>) -> Re
     } else {
         b""
     };
-    let records = lines.map(move |line| [separator, line.as_slice()].concat());
-    streamed(best.0, records.boxed())
+    let records = lines.map_ok(move |line| [separator, line.as_slice()].concat());
+    ([(CONTENT_TYPE, best.0)], Body::from_stream(records)).into_response()
 }
 
 /// Encodes a value as JSON with a trailing newline.

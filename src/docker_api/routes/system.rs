@@ -1,10 +1,11 @@
 //! Handlers for `/_ping`, `/version`, `/info` and `/events`.
 
 use std::future::ready;
+use std::io;
 use std::time::Duration;
 
 use axum::response::{IntoResponse, Response};
-use futures::{StreamExt, stream};
+use futures::{StreamExt, TryStreamExt as _, stream};
 use http::Method;
 use serde_json::{Value, json};
 
@@ -170,7 +171,8 @@ impl Fields for Info {
     }
 }
 
-/// Streams events. A client that falls too far behind is disconnected.
+/// Streams events. If the client would miss some, because it or this manager has fallen too far
+/// behind, the response is aborted. After a regular end, `docker events` would report success.
 pub(crate) fn events(cx: &Context, call: &Call) -> Result<Response> {
     let filters = Filters::parse(call.param("filters"))?;
     let (since, until) = (call.time("since")?, call.time("until")?);
@@ -186,14 +188,18 @@ pub(crate) fn events(cx: &Context, call: &Call) -> Result<Response> {
     let remaining = until.map_or(Duration::MAX, |until| {
         time::to_std_or_zero(Some(&time::between(&time::now(), &until)))
     });
-    let live = stream::unfold(receiver, |mut receiver| async {
-        Some((receiver.recv().await.ok()?, receiver))
+    let live = stream::try_unfold(receiver, |mut receiver| async {
+        let event = receiver.recv().await.map_err(io::Error::other)?;
+        io::Result::Ok(Some((event, receiver)))
     });
     // Shortly after startup, the event log is refilled with past events from the raft log. Those
     // arrive on the live stream too, and are sent only if they fall within the requested times.
-    let live = live.filter(move |event| ready(!event.replayed || window.contains(&event.nanos())));
+    let live =
+        live.try_filter(move |event| ready(!event.replayed || window.contains(&event.nanos())));
     let lines = stream::iter(past)
+        .map(io::Result::Ok)
         .chain(live.take_until(tokio::time::sleep(remaining)))
-        .filter_map(move |event| ready(event.matches(&filters).then(|| line(&*event))));
+        .try_filter(move |event| ready(event.matches(&filters)))
+        .map_ok(|event| line(&*event));
     Ok(json_stream(call, lines.boxed()))
 }

@@ -482,7 +482,7 @@ impl Pairing {
             return;
         };
         let mut events = event_lines(response.into_body());
-        while let Some(line) = events.next().await {
+        while let Some(Ok(line)) = events.next().await {
             let event: Value = serde_json::from_str(&line).unwrap_or_default();
             let name = text(&event["Actor"]["ID"]);
             if let Some(manager) = &manager

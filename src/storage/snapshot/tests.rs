@@ -12,8 +12,7 @@ use crate::storage::inspect::check::check_store;
 use crate::storage::log::Identity;
 use crate::storage::recovery::{RaftStoreOptions, RaftStores};
 use crate::storage::testutil::{TestStore, ring};
-use crate::storage::watch::QUEUE_CHANGES_MAX;
-use crate::storage::{By, Interest, RecvError, Tx};
+use crate::storage::{By, Gap, Interest, RecvError, Tx};
 use crate::testutil::syncs::assert_syncs;
 
 fn config(id: &str, bytes: usize) -> Config {
@@ -255,7 +254,7 @@ async fn large_snapshot_at_a_low_raft_index_is_installed() {
 }
 
 #[tokio::test]
-async fn online_install_publishes_the_difference() {
+async fn online_install_replaces_the_state_and_ends_subscriptions() {
     let named_config = |id: &str, name: &str| Config {
         id: id.into(),
         spec: Some(ConfigSpec {
@@ -316,45 +315,14 @@ async fn online_install_publishes_the_difference() {
         assert_eq!(gone.unwrap().id, "gone");
         assert!(old_db_path.exists());
     });
-    let batch = events.try_recv().unwrap().unwrap();
-    assert_eq!(batch.index, 1000);
-    let changes: Vec<_> = batch
-        .changes
-        .iter()
-        .map(|change| (change.action, change.object.id(), change.old.is_some()))
-        .collect();
-    assert_eq!(
-        changes,
-        [
-            (Action::Update, "other", true),
-            (Action::Create, "new", false),
-            (Action::Remove, "also-gone", false),
-            (Action::Remove, "gone", false),
-        ]
-    );
-    assert!(events.try_recv().unwrap().is_none());
+    let error = events.try_recv().unwrap_err();
+    assert_eq!(error, RecvError::Lagged(Gap::Snapshot(1000)));
     let named = store.view(|tx| tx.find::<Config>(By::Name("name-of-gone".into())));
     assert_eq!(named.unwrap()[0].id, "new");
     assert_eq!((store.applied(), store.len(Table::Config)), (1000, 3));
     assert!(check_store(&store).unwrap().is_clean());
     assert!(!old_db_path.exists(), "the old database should be removed");
     store.finish_install().unwrap();
-
-    // Too many changes to queue, so subscribers must resynchronize.
-    let many =
-        (0..QUEUE_CHANGES_MAX as u64 + 1).map(|n| named_config(&format!("n{n}"), &format!("n{n}")));
-    create(&source, 1001, many.collect());
-    let entry = CommittedEntry {
-        index: 2000,
-        term: 3,
-        payload: Payload::Empty,
-    };
-    source.apply(vec![entry]).unwrap();
-    spool(&OutgoingSnapshot::from_store(&source).unwrap());
-    assert!(incoming.accept(2000, 3).unwrap());
-    assert!(incoming.install(&|| true).unwrap().is_some());
-    assert_eq!(events.try_recv().unwrap_err(), RecvError::Lagged(2000));
-    assert_eq!(store.len(Table::Config), 3 + QUEUE_CHANGES_MAX as u64 + 1);
 }
 
 #[tokio::test]

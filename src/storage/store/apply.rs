@@ -7,7 +7,6 @@
 //! A locally proposed entry reuses the changes prepared by its transaction. Any other entry is
 //! decoded and replayed. If one of its actions is invalid, every manager discards the entire entry.
 
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use prost::bytes::Bytes;
@@ -21,9 +20,8 @@ use crate::storage::StoreError;
 use crate::storage::db::{Changes, meta};
 use crate::storage::log::LogPosition;
 use crate::storage::membership::Membership;
-use crate::storage::tables::diff::{Difference, diff_table};
-use crate::storage::tables::{Action, Table, records, rows};
-use crate::storage::watch::{Change, QUEUE_CHANGES_MAX, Registry};
+use crate::storage::tables::{records, rows};
+use crate::storage::watch::Registry;
 
 /// The contents of a committed entry.
 #[derive(Debug, Clone)]
@@ -208,47 +206,4 @@ impl ApplyBatch {
             events.publish(commit.index, changes);
         }
     }
-}
-
-/// Computes the changes between two states. Each table lists updates, then creates, then removals.
-/// Returns `None` if they exceed a subscriber's queue limit.
-pub(super) fn changes_between(
-    old: &State,
-    new: &State,
-) -> Result<Option<Vec<Arc<Change>>>, StoreError> {
-    let mut all_changes = Vec::new();
-    for table in Table::ALL {
-        let (mut updated, mut created, mut removed) = (Vec::new(), Vec::new(), Vec::new());
-        let mut unreadable = None;
-        let summary = diff_table(table, &old.view, &new.view, &mut |_, difference| {
-            let (changes, action, object, old) = match difference {
-                Difference::Changed { old, new } => (&mut updated, Action::Update, new, Some(old)),
-                Difference::Added(object) => (&mut created, Action::Create, object, None),
-                Difference::Removed(object) => (&mut removed, Action::Remove, object, None),
-                Difference::Unreadable { reason, .. } => {
-                    unreadable = Some(reason);
-                    return ControlFlow::Break(());
-                }
-            };
-            changes.push(Arc::new(Change {
-                action,
-                object,
-                old,
-            }));
-            let count = all_changes.len() + updated.len() + created.len() + removed.len();
-            if count > QUEUE_CHANGES_MAX {
-                ControlFlow::Break(())
-            } else {
-                ControlFlow::Continue(())
-            }
-        })?;
-        if let Some(reason) = unreadable {
-            return Err(StoreError::corrupt(reason));
-        }
-        if summary.is_none() {
-            return Ok(None);
-        }
-        all_changes.extend(updated.into_iter().chain(created).chain(removed));
-    }
-    Ok(Some(all_changes))
 }

@@ -445,8 +445,7 @@ impl Store {
     /// holds [`Store::lock_applier`].
     ///
     /// Existing views keep the old database, which is removed when the last one is dropped.
-    /// Subscribers receive the difference as one event batch, or are told to resynchronize if it
-    /// exceeds their queue limit.
+    /// All subscriptions end, because a snapshot does not contain the changes that led to it.
     pub(super) fn replace_database(&self, db: &Arc<Db>) -> Result<Membership, StoreError> {
         let old = self.inner.state.load_full();
         let new = Arc::new(State::load(db, self.inner.cache_bytes)?);
@@ -455,15 +454,7 @@ impl Store {
         self.end_term(ProposeError::LostLeadership);
         *self.inner.membership.write() = membership.clone();
         self.inner.state.store(new.clone());
-        let (events, index) = (&self.inner.events, new.applied.index);
-        match apply::changes_between(&old, &new) {
-            Ok(Some(changes)) => events.publish(index, changes.iter()),
-            Ok(None) => events.force_resync(index),
-            Err(error) => {
-                tracing::warn!(%error, "cannot diff snapshot against previous state");
-                events.force_resync(index);
-            }
-        }
+        self.inner.events.end_at_snapshot(new.applied.index);
         old.view.db().remove_when_closed();
         Ok(membership)
     }

@@ -7,7 +7,7 @@ use super::support::*;
 use crate::api::types::*;
 use crate::storage::store::proposal::HistoryError;
 use crate::storage::testutil::TestStore;
-use crate::storage::watch::QUEUE_CHANGES_MAX;
+use crate::storage::watch::{Gap, QUEUE_CHANGES_MAX};
 use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, RecvError, ResumeError, Store, StoreError, Table,
 };
@@ -169,11 +169,11 @@ async fn only_the_slow_subscriber_lags() {
     let overflow_index = transactions as u64 * 3;
     assert_eq!(
         never_read.recv().await.unwrap_err(),
-        RecvError::Lagged(overflow_index)
+        RecvError::Lagged(Gap::Overflow(overflow_index))
     );
     assert_eq!(
         never_read.recv().await.unwrap_err(),
-        RecvError::Lagged(overflow_index)
+        RecvError::Lagged(Gap::Overflow(overflow_index))
     );
     assert!(node_events.try_recv().unwrap().is_none());
     let new_node = create(&store, node("n", "host")).await;

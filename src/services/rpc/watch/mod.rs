@@ -10,7 +10,7 @@
 //! |---|---|
 //! | `RESOURCE_EXHAUSTED` | the client fell too far behind; resume from the last version |
 //! | `UNAVAILABLE` | the manager is stopping or cannot read its raft log; resume on another one |
-//! | `OUT_OF_RANGE` | the version was compacted; list the objects again |
+//! | `OUT_OF_RANGE` | this manager's log lacks the next changes; try another, or list again |
 //! | `INVALID_ARGUMENT` | the version is ahead of this manager; resume on the leader |
 
 mod filter;
@@ -35,7 +35,7 @@ use crate::runtime::STALL_TIMEOUT;
 use crate::services::rpc::control::{METADATA_APPLIED_INDEX, without_data};
 use crate::storage::metrics::registered;
 use crate::storage::store::proposal::HistoryError;
-use crate::storage::{Action, AnyObject, Change, RecvError, ResumeError, ResumedWatch, Store};
+use crate::storage::{Action, AnyObject, Change, Gap, RecvError, ResumeError, ResumedWatch, Store};
 
 /// Maximum filters (`WatchEntry`) per request. Every change is compared with each of them.
 const ENTRIES_MAX: usize = 1024;
@@ -187,7 +187,13 @@ impl Drop for Watcher {
 fn to_status(error: ResumeError, version: u64) -> Status {
     let message = format!("cannot watch from version {version}: {error}");
     match error {
-        ResumeError::Live(RecvError::Lagged(_)) => {
+        ResumeError::Live(RecvError::Lagged(Gap::Snapshot(index))) => {
+            Status::out_of_range(format!(
+                "watch closed: this manager caught up from a snapshot, and lacks the changes between \
+             versions {version} and {index}; list the objects again"
+            ))
+        }
+        ResumeError::Live(RecvError::Lagged(Gap::Overflow(_))) => {
             LAGGED_STREAMS.iter().for_each(IntCounter::inc);
             Status::resource_exhausted(format!(
                 "watch closed: the client fell too far behind; resume from version {version}"
