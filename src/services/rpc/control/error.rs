@@ -8,7 +8,7 @@ use tonic::{Code, Status};
 
 use crate::api::validate::Invalid;
 use crate::services::controllers::allocator::AllocError;
-use crate::services::members::METADATA_RETRY_SAFE;
+use crate::services::members::{METADATA_READ, METADATA_RETRY_SAFE, ReadFrom};
 use crate::services::model::history::query::QueryError;
 use crate::services::rpc::ca::change::ChangeError;
 use crate::storage::{ProposeError, StoreError};
@@ -46,6 +46,9 @@ pub(crate) enum ControlError {
     Internal(String),
     #[error(transparent)]
     Store(#[from] StoreError),
+    /// The error of a read from a follower's state, which may be stale.
+    #[error(transparent)]
+    LocalRead(Box<ControlError>),
 }
 
 /// The result of a Control handler.
@@ -96,6 +99,7 @@ impl ControlError {
                 Code::ResourceExhausted
             }
             ControlError::Internal(_) => Code::Internal,
+            ControlError::LocalRead(error) => error.code(),
             // Store errors that SwarmKit does not have get specific codes.
             ControlError::Store(error) => match error {
                 StoreError::Propose(ProposeError::Busy) | StoreError::Closed => Code::Unavailable,
@@ -156,6 +160,10 @@ impl From<ControlError> for Status {
         if let ControlError::Store(StoreError::Propose(ProposeError::NotLeader)) = error {
             let metadata = status.metadata_mut();
             metadata.insert(METADATA_RETRY_SAFE, MetadataValue::from_static("true"));
+        }
+        if let ControlError::LocalRead(_) = error {
+            let local = MetadataValue::from_static(ReadFrom::Local.as_str());
+            status.metadata_mut().insert(METADATA_READ, local);
         }
         if let ControlError::Throttled(_) = error {
             let metadata = status.metadata_mut();

@@ -215,12 +215,12 @@ impl ControlService {
             return Ok(spec);
         };
         let store = self.store.clone();
-        blocking(move || {
+        let checked = blocking(move || -> ControlResult<S> {
             scope.check_bounds(&spec)?;
             store.view(|view| spec.check_references(&scope, view))?;
             Ok(spec)
-        })
-        .await
+        });
+        self.confirm_error(checked.await).await
     }
 
     /// Selects the services whose previous spec may use a secret, config or network.
@@ -259,7 +259,7 @@ impl ControlService {
     ) -> ControlResult<Response<R>> {
         let from = self.members.prepare_read().await?;
         let (applied, result) = self.store.view(|tx| (tx.applied(), f(tx)));
-        Ok(with_read_metadata(result?, applied, from))
+        read_response(result, applied, from)
     }
 
     /// Serves a Get RPC that returns an object unchanged. `respond` wraps it in the response.
@@ -277,17 +277,35 @@ impl ControlService {
         &self,
         f: impl FnOnce(&ReadTx) -> ControlResult<R> + Send + 'static,
     ) -> ControlResult<Response<R>> {
-        let interrupted = |_| ControlError::Internal("the list was interrupted".into());
         // Confirm leadership first, so that no permit is held while waiting for the network.
         let from = self.members.prepare_read().await?;
+        let (applied, result) = self.scan(f).await?;
+        read_response(result, applied, from)
+    }
+
+    /// Reads what a write is going to change. Fails with `NotLeader` if that could be stale.
+    async fn list_for_write<R: Send + 'static>(
+        &self,
+        f: impl FnOnce(&ReadTx) -> ControlResult<R> + Send + 'static,
+    ) -> ControlResult<R> {
+        self.confirm_leader().await?;
+        let (_, result) = self.scan(f).await?;
+        result
+    }
+
+    /// Runs `f` on the blocking pool. Returns the applied index of its view, and its result.
+    async fn scan<R: Send + 'static>(
+        &self,
+        f: impl FnOnce(&ReadTx) -> R + Send + 'static,
+    ) -> ControlResult<(u64, R)> {
+        let interrupted = |_| ControlError::Internal("the list was interrupted".into());
         let permit = list::acquire(&self.scan_permits).await?;
         let store = self.store.clone();
         let task = crate::runtime::spawn_blocking(move || {
             let _permit = permit;
             store.view(|tx| (tx.applied(), f(tx)))
         });
-        let (applied, result) = task.await.map_err(interrupted)?;
-        Ok(with_read_metadata(result?, applied, from))
+        task.await.map_err(interrupted)
     }
 
     /// Runs a write to completion, even if the caller is cancelled, and
@@ -310,12 +328,17 @@ impl ControlService {
     /// it is returned only after leadership is confirmed. On a follower the error becomes
     /// `NotLeader`, and the request can be retried on the leader.
     async fn confirm_error<R>(&self, result: ControlResult<R>) -> ControlResult<R> {
-        match result {
-            Err(error) if error.depends_on_state() => match self.members.prepare_read().await? {
-                ReadFrom::Leader => Err(error),
-                ReadFrom::Local => Err(ProposeError::NotLeader.into()),
-            },
-            result => result,
+        if result.as_ref().is_err_and(ControlError::depends_on_state) {
+            self.confirm_leader().await?;
+        }
+        result
+    }
+
+    /// Fails with `NotLeader` unless a quorum confirms that this manager leads.
+    async fn confirm_leader(&self) -> ControlResult<()> {
+        match self.members.prepare_read().await? {
+            ReadFrom::Leader => Ok(()),
+            ReadFrom::Local => Err(ProposeError::NotLeader.into()),
         }
     }
 
@@ -347,7 +370,7 @@ impl ControlService {
             let managers = self.members.members().unwrap_or_default();
             limits = Some((scope, share, self.stacks.turn(&self.store).await?, managers));
         }
-        let run = |tx: &mut Tx| -> ControlResult<R> {
+        let run = |tx: &mut Tx| -> ControlResult<(R, bool)> {
             let result = f(tx)?;
             if let Some((scope, _, index, managers)) = &mut limits {
                 access::authorize(scope, tx, index, managers)?;
@@ -362,9 +385,14 @@ impl ControlService {
             if let Some((_, share, ..)) = &limits {
                 share.charge(tx);
             }
-            Ok(result)
+            Ok((result, changes.is_empty()))
         };
-        self.store.update(run).await
+        let (result, is_unchanged) = self.store.update(run).await?;
+        // Without a commit, nothing has shown that the transaction saw the current state.
+        if is_unchanged {
+            self.confirm_leader().await?;
+        }
+        Ok(result)
     }
 
     /// Returns whether changes go into the history: only those of a client, and not while a Docker
@@ -400,6 +428,21 @@ impl ControlService {
             Ok(tx.delete::<T>(&id)?)
         };
         self.update(remove).await
+    }
+}
+
+/// Marks the result of a read with its source. An error needs that as much as an answer does: a
+/// deposed leader says `NotFound` of an object that its successor has created, and the proxy must
+/// know to ask the successor.
+fn read_response<R>(
+    result: ControlResult<R>,
+    applied_index: u64,
+    from: ReadFrom,
+) -> ControlResult<Response<R>> {
+    match (result, from) {
+        (Ok(message), _) => Ok(with_read_metadata(message, applied_index, from)),
+        (Err(error), ReadFrom::Leader) => Err(error),
+        (Err(error), ReadFrom::Local) => Err(ControlError::LocalRead(Box::new(error))),
     }
 }
 

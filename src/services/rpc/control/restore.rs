@@ -48,9 +48,11 @@ impl Restore for ControlService {
         request: Request<RemovePlaceholdersRequest>,
     ) -> Result<Response<RemovePlaceholdersResponse>, Status> {
         let control = self.acting_for(&request)?;
-        let nodes = control.list(|view| Ok(restore::nodes(view)?)).await?;
+        let nodes = control
+            .list_for_write(|view| Ok(restore::nodes(view)?))
+            .await?;
         let mut removed = 0;
-        for node in nodes.into_inner() {
+        for node in nodes {
             let result = control.update(move |tx| remove_ended(tx, &node.node_id));
             removed += control.finish("remove_placeholders", result.await)?;
         }

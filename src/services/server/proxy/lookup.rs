@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::raft::{Leadership, MemberView, RaftError};
-use crate::services::members::Group;
+use crate::services::members::{Group, ReadFrom};
 
 /// Interval for rechecking member addresses and quorum loss while waiting.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -93,7 +93,23 @@ impl LeaderLookup {
 
     /// Returns whether this manager is the leader and ready to serve.
     pub fn is_leader(&self) -> bool {
-        self.shared.leadership.borrow().term().is_some()
+        self.term().is_some()
+    }
+
+    /// Returns the raft term in which this manager leads, if it does.
+    pub(super) fn term(&self) -> Option<u64> {
+        self.shared.leadership.borrow().term()
+    }
+
+    /// Returns `Leader` if a quorum confirms that this manager still leads in `term`. No other
+    /// manager can then have committed a write since that term began.
+    pub(super) async fn confirm(&self, term: Option<u64>) -> Result<ReadFrom, Status> {
+        let from = self.shared.group.prepare_read().await;
+        let from = from.map_err(|error| Status::unavailable(error.to_string()))?;
+        if self.term() != term {
+            return Ok(ReadFrom::Local);
+        }
+        Ok(from)
     }
 
     /// Subscribes to future leadership changes.

@@ -8,6 +8,7 @@
 //! - A call is forwarded at most one hop, so it cannot loop.
 //! - A call is retried only if it was not executed or is idempotent. Otherwise the caller is told
 //!   that the outcome is unknown.
+//! - The answer to a read, or its error, comes from a leader that a quorum has confirmed.
 //! - A forwarded stream fails as soon as another leader is known.
 //! - Waiting for a leader is bounded, and ends early if the quorum is lost.
 //! - Requests have passed the limits, and anonymous ones have a connection of their own.
@@ -137,8 +138,12 @@ fn rpc_name(path: &str) -> &str {
 }
 
 fn is_read(path: &str) -> bool {
-    let name = rpc_name(path);
-    name.starts_with("Get") || name.starts_with("List")
+    const VERBS: [&str; 5] = ["Get", "List", "Explain", "Simulate", "Check"];
+    // The next word must follow the verb: `ListenSubscriptions` is no list.
+    let mut objects = VERBS
+        .iter()
+        .filter_map(|verb| rpc_name(path).strip_prefix(verb));
+    objects.any(|object| object.starts_with(char::is_uppercase))
 }
 
 /// Returns whether the method is safe to execute twice.
@@ -154,10 +159,6 @@ fn is_idempotent(path: &str) -> bool {
         "ListenSubscriptions",
         "Session",
         "Assignments",
-        // Read-only.
-        "ExplainTask",
-        "ExplainService",
-        "SimulateService",
         // A second call counts the task moves of the first towards its parallelism limit, so it
         // starts no extra moves.
         "Rebalance",
@@ -190,9 +191,9 @@ enum Outcome {
 }
 
 impl Proxy {
-    /// Serves a read that arrived while this manager was the leader. If it loses leadership
-    /// meanwhile, `inner` answers from possibly stale local data. That answer is discarded and the
-    /// read is retried on the next leader, since the client did not ask for a local read.
+    /// Serves a read on the leader, which may be this manager. If this manager has been deposed,
+    /// `inner` answers from possibly stale local data. That answer is discarded and the read is
+    /// retried on the next leader, since the client did not ask for a local read.
     async fn read_on_leader(
         &self,
         method: &'static MethodAuth,
@@ -203,11 +204,20 @@ impl Proxy {
         let message = incoming.collect().await?.to_bytes();
         for _ in 0..READ_ATTEMPTS_MAX {
             let request = body::request(parts.clone(), message.clone());
-            let Ok(response) = match self.forward(method, request).await? {
-                Outcome::Local(request) => inner.call(request).await,
+            let request = match self.forward(method, request).await? {
+                Outcome::Local(request) => request,
                 forwarded => return Ok(forwarded),
             };
-            if !is_local_read_response(&response) {
+            let term = self.leader.term();
+            let Ok(response) = inner.call(request).await;
+            if is_local_read_response(&response) {
+                continue;
+            }
+            // A service that names its source has confirmed it. Callers without a certificate
+            // must not cause raft messages, and can read only the root certificate.
+            let needs_confirmation =
+                !response.headers().contains_key(METADATA_READ) && !method.insecure;
+            if !needs_confirmation || self.leader.confirm(term).await? == ReadFrom::Leader {
                 return Ok(Outcome::Response(response));
             }
         }
@@ -349,8 +359,7 @@ where
         let (Some(proxy), Some(method)) = (&self.proxy, leader_only_method(&request)) else {
             return Either::Left(self.inner.call(request));
         };
-        let is_leader = proxy.leader.is_leader();
-        if is_leader && !is_read(method.path) {
+        if proxy.leader.is_leader() && !is_read(method.path) {
             return Either::Left(self.inner.call(request));
         }
         let proxy = proxy.clone();
@@ -358,7 +367,7 @@ where
         let fresh = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, fresh);
         Either::Right(Box::pin(async move {
-            let outcome = if is_leader {
+            let outcome = if is_read(method.path) {
                 proxy.read_on_leader(method, request, &mut inner).await
             } else {
                 proxy.forward(method, request).await

@@ -59,8 +59,8 @@ impl History for ControlService {
 
 impl ControlService {
     async fn purge(&self, object: String) -> ControlResult<PurgeHistoryResponse> {
-        let records = self.list(move |view| Ok(query::resolve(view, &object)?));
-        let mut records = records.await?.into_inner().into_iter();
+        let records = self.list_for_write(move |view| Ok(query::resolve(view, &object)?));
+        let mut records = records.await?.into_iter();
         let newest = records.next().unwrap_or_default();
         let purge = HistoryRecord {
             verb: Verb::Purge.to_string(),

@@ -85,8 +85,8 @@ impl ControlService {
             return Err(ControlError::invalid("name either an object or a stack"));
         }
         let RestoreHistoryRequest { dry_run, prune, .. } = request;
-        let read = self.list(move |view| select(view, request));
-        let (mut selection, mut added) = read.await?.into_inner();
+        let read = self.list_for_write(move |view| select(view, request));
+        let (mut selection, mut added) = read.await?;
         let mut obstacles = selection.obstacles;
         let versions = Vec::from_iter(selection.versions.iter().filter_map(query::object_of));
         let records = &mut selection.records;

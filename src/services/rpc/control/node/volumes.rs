@@ -162,8 +162,8 @@ async fn find(
             .iter()
             .any(|copy| matches(volume, &copy.clone().into()))
     };
-    let found = control.list(move |view| Ok(stored::list(view, has_match)?));
-    let mut found = found.await?.into_inner();
+    let found = control.list_for_write(move |view| Ok(stored::list(view, has_match)?));
+    let mut found = found.await?;
     found.sort_by_key(|volume| volume.slot);
     Ok(found
         .into_iter()

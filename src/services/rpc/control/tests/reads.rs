@@ -193,3 +193,32 @@ async fn deposed_leader_returns_no_state_dependent_errors() {
             .contains_key(crate::services::members::METADATA_RETRY_SAFE)
     );
 }
+
+#[tokio::test]
+async fn error_of_a_local_read_is_marked_as_local() {
+    let env = Fixture::new();
+    *env.group.read_from.lock() = Ok(ReadFrom::Local);
+    let get = Request::new(GetConfigRequest {
+        config_id: "new".into(),
+    });
+    let result = Control::get_config(&env.control, get).await;
+    assert_eq!(status_text(&result), "NotFound: config new not found");
+    let status = result.unwrap_err();
+    assert_eq!(status.metadata().get(METADATA_READ).unwrap(), "local");
+}
+
+/// "There is nothing to do" is a statement about the store, too.
+#[tokio::test]
+async fn deposed_leader_acknowledges_no_write_that_changes_nothing() {
+    use crate::api::admin::restore_server::Restore;
+
+    let env = Fixture::new();
+    let lost = "Unknown: raft: failed to process the request: node lost leader status";
+    for (read_from, expected) in [(ReadFrom::Leader, "OK"), (ReadFrom::Local, lost)] {
+        *env.group.read_from.lock() = Ok(read_from);
+        let resumed = Restore::resume_cluster(&env.control, Request::new(Default::default()));
+        assert_eq!(status_text(&resumed.await), expected);
+        let removed = Restore::remove_placeholders(&env.control, Request::new(Default::default()));
+        assert_eq!(status_text(&removed.await), expected);
+    }
+}

@@ -244,6 +244,25 @@ fn heartbeat() -> HeartbeatRequest {
     }
 }
 
+/// The recorder stands for a service that does not confirm its leadership itself.
+#[tokio::test]
+async fn unconfirmed_leader_returns_neither_the_answer_nor_the_error_of_a_read() {
+    let (_cluster, leader, _follower) = leader_and_follower().await;
+    let mut control = ControlClient::new(connect::control_channel(&leader.socket));
+    for error in [None, Some(Status::not_found("no such node"))] {
+        let own_code = error.as_ref().map(Status::code);
+        leader.behavior.lock().error = error;
+        for (read_from, expected) in [
+            (ReadFrom::Leader, own_code),
+            (ReadFrom::Local, Some(Code::Unavailable)),
+        ] {
+            *leader.group.read_from.lock() = Ok(read_from);
+            let result = control.list_nodes(ListNodesRequest::default()).await;
+            assert_eq!(result.err().map(|status| status.code()), expected);
+        }
+    }
+}
+
 // Covers unary, server-streaming and client-streaming calls.
 #[tokio::test]
 async fn forwarded_calls_keep_caller_identity() {
