@@ -39,6 +39,7 @@ use super::watchdog::{ApplyWatchdog, TRANSFER_BACKOFF};
 use crate::api::types::RaftMember;
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::metrics::observe;
+use crate::storage::store::proposal::HistoryError;
 use crate::storage::{Membership, Proposal, ProposeError};
 use compaction::{Compactor, PeerLimits};
 use crossbeam_channel::{Receiver, TryRecvError};
@@ -484,8 +485,14 @@ impl<L: LogStore> Node<L> {
         for request in requests {
             match request {
                 Request::History { from, to, reply } => {
+                    // While a snapshot is installed, the commit index is already the snapshot's,
+                    // but the stored log may still end with entries that never committed.
                     let committed = self.raw.raft.raft_log.committed;
-                    let _ = reply.send(self.raw.store().history(from, to, committed));
+                    let history = match self.raw.snap() {
+                        Some(_) => Err(HistoryError::Compacted),
+                        None => self.raw.store().history(from, to, committed),
+                    };
+                    let _ = reply.send(history);
                 }
                 Request::Reseal {
                     ring,
