@@ -29,6 +29,13 @@ pub enum Effect {
 
 /// Returns the effect of linearizing `call` in the state `object`, where `None` means absent.
 pub fn effect(call: &Call, object: Option<Observed>) -> Effect {
+    if let (Op::Get { incarnation }, OpResult::Found(observed)) = (call.op, call.outcome) {
+        // An ID finds only its own incarnation.
+        if observed == object.filter(|current| current.incarnation == incarnation) {
+            return Effect::Nothing;
+        }
+        return Effect::Impossible;
+    }
     // `Some(new state)` for a write whose precondition holds. `None` for any other call.
     let change = match (call.op, object) {
         (Op::Create { value }, None) => Some(Some(Observed {
@@ -95,7 +102,7 @@ fn precondition(call: &Call) -> Option<Precondition> {
         Op::Create { .. } => Some(Precondition::Absent),
         Op::Update { expected, .. } => Some(Precondition::Equals(expected)),
         Op::Remove { incarnation } => Some(Precondition::Incarnation(incarnation)),
-        Op::Read => None,
+        Op::Read | Op::Get { .. } => None,
     }
 }
 
@@ -131,6 +138,9 @@ impl Calls {
                         removed_incarnations.insert(incarnation);
                     }
                 }
+                Op::Get { incarnation } => {
+                    values_in_preconditions.insert(incarnation);
+                }
                 Op::Create { .. } | Op::Read => {}
             }
         }
@@ -153,7 +163,7 @@ impl Calls {
                     !removed_incarnations.contains(&incarnation)
                         && preconditions_with_unobserved_write.insert(required)
                 }
-                Op::Read => false,
+                Op::Read | Op::Get { .. } => false,
             };
             if is_relevant {
                 indeterminate_writes.entry(required).or_default().push(call);

@@ -18,6 +18,7 @@ pub struct Group {
     network: Option<Network>,
     /// Extra flags for every manager.
     flags: Vec<String>,
+    serves_docker_api: bool,
 }
 
 impl Group {
@@ -31,6 +32,13 @@ impl Group {
         Group::new(Some(Network::new()))
             .add_managers(count, 0)
             .await
+    }
+
+    /// Like [`Group::start_with_proxies`], and each manager serves [`Swarmd::docker_api_socket`].
+    pub async fn start_with_docker_api(count: usize) -> Group {
+        let mut group = Group::new(Some(Network::new()));
+        group.serves_docker_api = true;
+        group.add_managers(count, 0).await
     }
 
     /// Starts managers on a fault-injecting network with a ten-second election timeout.
@@ -50,6 +58,7 @@ impl Group {
             nodes: Vec::new(),
             network,
             flags: Vec::new(),
+            serves_docker_api: false,
         }
     }
 
@@ -80,6 +89,10 @@ impl Group {
         let mut node = Swarmd::prepare(&[]);
         node.flags.extend(self.flags.iter().cloned());
         node.enable_test_clock();
+        if self.serves_docker_api {
+            let flag = format!("--listen-docker-api={}", node.docker_api_socket().display());
+            node.flags.push(flag);
+        }
         if let Some(network) = &self.network {
             let target = node.remote().parse().expect("valid address");
             let address = network.add(&node.state_dir(), target).to_string();

@@ -1,24 +1,18 @@
 //! A concurrent workload that records each operation, its result and its timing for the
 //! linearizability checker.
 //!
-//! Concurrent *callers* create, update, remove and read configs. Each config acts as a register:
-//! its *key* is the number at the end of its name, and its *value* is a number in one of its
-//! labels.
+//! Concurrent *callers* create, update, remove and read [registers](super::registers). Each has a
+//! *key*, which is the number at the end of its name. Even keys are configs, and odd keys services.
+//! Meanwhile, [watches](super::watches) record the changes that the managers report.
 
+use super::registers::{Client, Endpoint, Failure, Kind, Register, Stored};
 use super::swarmd::Swarmd;
+use super::watches::{Watch, Watchers};
 use rand::Rng as _;
 use std::collections::HashMap;
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
-use swarm_manager::api::types::control_client::ControlClient;
-use swarm_manager::api::types::{
-    Annotations, Config, ConfigSpec, CreateConfigRequest, ListConfigsRequest, RemoveConfigRequest,
-    UpdateConfigRequest, Version, list_configs_request,
-};
-use tonic::transport::Channel;
-use tonic::{Code, Status};
 
 /// Number of keys in use at a time. Small, to force conflicts.
 const ACTIVE_KEYS: u64 = 8;
@@ -29,8 +23,6 @@ const CALLS_PER_KEY: u64 = 40;
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before reconnecting.
 const RECONNECT_DELAY: Duration = Duration::from_millis(20);
-const INCARNATION_LABEL: &str = "incarnation";
-const VALUE_LABEL: &str = "value";
 
 /// An object as a reader sees it. Values are unique over the whole run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -54,7 +46,12 @@ pub enum Op {
     Remove {
         incarnation: u64,
     },
+    /// Reads by name.
     Read,
+    /// Reads by the ID of this incarnation.
+    Get {
+        incarnation: u64,
+    },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,20 +76,27 @@ pub struct Call {
     pub end_ns: u64,
 }
 
-/// All calls, by key.
-pub type History = HashMap<u64, Vec<Call>>;
+/// Everything that the clients of a workload have seen.
+pub struct History {
+    /// All calls, by key.
+    pub calls: HashMap<u64, Vec<Call>>,
+    pub watches: Vec<Watch>,
+}
 
 /// The settings, counters and history that the callers share.
 struct Shared {
     started: Instant,
-    /// The start of every config name, unique to this run.
+    /// The start of every register's name, unique to this run.
     name_prefix: String,
     call_limit: u64,
     /// Pause between the calls of one caller.
     interval: Duration,
     calls_started: AtomicU64,
     next_value: AtomicU64,
-    history: Mutex<History>,
+    calls: Mutex<HashMap<u64, Vec<Call>>>,
+    /// The keys and objects of the acknowledged creates, oldest first. A caller can thus ask its
+    /// manager for an ID that another manager has issued.
+    created: Mutex<Vec<(u64, Stored)>>,
     stop: AtomicBool,
     /// Acknowledged writes per manager.
     acknowledged: Vec<AtomicUsize>,
@@ -102,18 +106,21 @@ struct Shared {
 pub struct Load {
     shared: Arc<Shared>,
     callers: Vec<tokio::task::JoinHandle<()>>,
-    sockets: Vec<PathBuf>,
+    watchers: Watchers,
+    /// The endpoints of each manager, beginning with its control socket.
+    endpoints: Vec<Vec<Endpoint>>,
 }
 
 impl Load {
     /// Starts `per_manager` callers at each manager, which make `call_limit` calls in total.
+    /// If a manager serves the Docker API, every second caller uses that.
     pub fn start(
         nodes: &[Swarmd],
         per_manager: usize,
         call_limit: usize,
         interval: Duration,
     ) -> Load {
-        let sockets: Vec<PathBuf> = nodes.iter().map(Swarmd::socket).collect();
+        let endpoints: Vec<Vec<Endpoint>> = nodes.iter().map(Endpoint::all_of).collect();
         let shared = Arc::new(Shared {
             started: Instant::now(),
             name_prefix: swarm_manager::api::ids::new_id(),
@@ -121,21 +128,23 @@ impl Load {
             interval,
             calls_started: AtomicU64::new(0),
             next_value: AtomicU64::new(0),
-            history: Mutex::default(),
+            calls: Mutex::default(),
+            created: Mutex::default(),
             stop: AtomicBool::new(false),
-            acknowledged: sockets.iter().map(|_| AtomicUsize::new(0)).collect(),
+            acknowledged: nodes.iter().map(|_| AtomicUsize::new(0)).collect(),
         });
         let mut callers = Vec::new();
-        for (manager, socket) in sockets.iter().enumerate() {
-            for _ in 0..per_manager {
-                let caller = Caller::new(shared.clone(), manager, socket.clone());
+        for (manager, endpoints) in endpoints.iter().enumerate() {
+            for endpoint in endpoints.iter().cycle().take(per_manager) {
+                let caller = Caller::new(shared.clone(), manager, endpoint.clone());
                 callers.push(tokio::spawn(caller.run()));
             }
         }
         Load {
+            watchers: Watchers::start(nodes, shared.started),
             shared,
             callers,
-            sockets,
+            endpoints,
         }
     }
 
@@ -149,17 +158,34 @@ impl Load {
         self.shared.acknowledged[manager].load(Ordering::Relaxed)
     }
 
+    /// Returns the number of acknowledged creates.
+    pub fn created(&self) -> usize {
+        self.shared.created.lock().unwrap().len()
+    }
+
+    /// Connects a further caller to each endpoint of a manager. These make no calls of their own.
+    pub async fn idle_callers(&self, manager: usize) -> Vec<Caller> {
+        let mut callers = Vec::new();
+        for endpoint in &self.endpoints[manager] {
+            let mut caller = Caller::new(self.shared.clone(), manager, endpoint.clone());
+            caller.timeout = super::TIMEOUT;
+            caller.read(0).await;
+            callers.push(caller);
+        }
+        callers
+    }
+
     /// Waits for the callers, then reads every key through every manager. Needs a quorum.
-    pub async fn finish(mut self) -> History {
-        for caller in std::mem::take(&mut self.callers) {
+    pub async fn finish(self) -> History {
+        for caller in self.callers {
             caller.await.expect("join caller task");
         }
-        let keys: Vec<u64> = self.history().keys().copied().collect();
-        for (manager, socket) in self.sockets.iter().enumerate() {
-            let mut reader = Caller::new(self.shared.clone(), manager, socket.clone());
+        let keys: Vec<u64> = self.shared.calls.lock().unwrap().keys().copied().collect();
+        for (manager, endpoints) in self.endpoints.iter().enumerate() {
+            let mut reader = Caller::new(self.shared.clone(), manager, endpoints[0].clone());
             for key in &keys {
                 let start = Instant::now();
-                while reader.read(*key).await.is_none() {
+                while !reader.read(*key).await {
                     assert!(
                         start.elapsed() < super::TIMEOUT,
                         "manager {manager} serves no reads"
@@ -168,50 +194,45 @@ impl Load {
                 }
             }
         }
-        std::mem::take(&mut *self.history())
+        let watches = self.watchers.finish().await;
+        let calls = std::mem::take(&mut *self.shared.calls.lock().unwrap());
+        History { calls, watches }
     }
 
     /// Stops the callers early.
     pub fn stop(&self) {
         self.shared.stop.store(true, Ordering::Relaxed);
     }
-
-    fn history(&self) -> std::sync::MutexGuard<'_, History> {
-        self.shared.history.lock().expect("lock history")
-    }
 }
 
 /// One caller: one call at a time through one manager.
-struct Caller {
+pub struct Caller {
     shared: Arc<Shared>,
     manager: usize,
-    socket: PathBuf,
-    control: Option<ControlClient<Channel>>,
-    /// The last observed state of each key, `None` if the config was absent. Other callers make
+    endpoint: Endpoint,
+    /// `None` after a failure.
+    client: Option<Client>,
+    timeout: Duration,
+    /// The last observed state of each key, `None` if the object was absent. Other callers make
     /// it stale, which produces the conflicts that the test needs.
-    last_seen: HashMap<u64, Option<(Observed, IdAndVersion)>>,
-}
-
-#[derive(Clone)]
-struct IdAndVersion {
-    id: String,
-    version: Option<Version>,
+    last_seen: HashMap<u64, Option<Stored>>,
 }
 
 impl Caller {
-    fn new(shared: Arc<Shared>, manager: usize, socket: PathBuf) -> Caller {
+    fn new(shared: Arc<Shared>, manager: usize, endpoint: Endpoint) -> Caller {
         Caller {
             shared,
             manager,
-            socket,
-            control: None,
+            endpoint,
+            client: None,
+            timeout: CALL_TIMEOUT,
             last_seen: HashMap::new(),
         }
     }
 
     async fn run(mut self) {
         while !self.shared.stop.load(Ordering::Relaxed) {
-            if self.control.is_none() && !self.connect().await {
+            if self.connect().await.is_none() {
                 tokio::time::sleep(RECONNECT_DELAY).await;
                 continue;
             }
@@ -226,23 +247,24 @@ impl Caller {
         }
     }
 
-    /// Tries once to connect, and returns whether it succeeded.
-    async fn connect(&mut self) -> bool {
-        let channel = swarm_manager::cli::connect::control_socket(&self.socket).await;
-        self.control = channel.ok().map(ControlClient::new);
-        self.control.is_some()
+    /// Returns the client. Tries once to connect if there is none.
+    async fn connect(&mut self) -> Option<Client> {
+        if self.client.is_none() {
+            self.client = self.endpoint.connect().await;
+        }
+        self.client.clone()
     }
 
-    /// Updates (60%) or removes (10%) a config that was last seen present, or creates (80%) one
-    /// that was last seen absent. Otherwise reads it.
+    /// Updates (60%) or removes (10%) an object that was last seen present, or creates (80%) one
+    /// that was last seen absent. Otherwise reads by ID or by name.
     async fn random_call(&mut self, key: u64) {
-        let roll = rand::rng().random_range(0..10);
-        match self.last_seen.get(&key).cloned() {
-            Some(Some((state, target))) if roll < 6 => self.update(key, state, target).await,
-            Some(Some((state, target))) if roll < 7 => {
-                self.remove(key, state.incarnation, target).await
-            }
-            Some(None) if roll < 8 => self.create(key).await,
+        let roll: u32 = rand::random_range(0..10);
+        match (self.last_seen.get(&key).cloned(), roll) {
+            (Some(Some(stored)), 0..6) => self.update(key, stored).await,
+            (Some(Some(stored)), 6) => self.remove(key, stored).await,
+            (Some(Some(stored)), 7) => self.get(key, stored).await,
+            (Some(None), 0..8) => self.create(key).await,
+            (_, 8) => self.get_recent(0).await,
             _ => {
                 self.read(key).await;
             }
@@ -251,145 +273,118 @@ impl Caller {
 
     async fn create(&mut self, key: u64) {
         let value = self.shared.next_value.fetch_add(1, Ordering::Relaxed);
-        let state = Observed {
-            incarnation: value,
+        let create = |client: Client, register| client.create(register, value);
+        self.last_seen.remove(&key);
+        if let Some(id) = self
+            .call(key, Op::Create { value }, create, |_| OpResult::Done)
+            .await
+        {
+            let state = Observed {
+                incarnation: value,
+                value,
+            };
+            // The Docker API returns no version, and a read by ID needs none.
+            let stored = Stored {
+                state,
+                id,
+                version: 0,
+            };
+            self.shared.created.lock().unwrap().push((key, stored));
+        }
+    }
+
+    async fn update(&mut self, key: u64, stored: Stored) {
+        let value = self.shared.next_value.fetch_add(1, Ordering::Relaxed);
+        let op = Op::Update {
+            expected: stored.state,
             value,
         };
-        let request = CreateConfigRequest {
-            spec: Some(self.spec(key, state)),
-        };
-        let op = Op::Create { value };
-        let response = self.write(key, op, async |control| {
-            control.create_config(with_timeout(request)).await
-        });
-        if let Some(response) = response.await {
-            self.remember(key, response.config);
-        }
-    }
-
-    async fn update(&mut self, key: u64, expected: Observed, target: IdAndVersion) {
-        let value = self.shared.next_value.fetch_add(1, Ordering::Relaxed);
-        let incarnation = expected.incarnation;
-        let request = UpdateConfigRequest {
-            config_id: target.id,
-            config_version: target.version,
-            spec: Some(self.spec(key, Observed { incarnation, value })),
-        };
-        let op = Op::Update { expected, value };
+        let update = |client: Client, register| client.update(register, stored, value);
         self.last_seen.remove(&key);
-        let response = self.write(key, op, async |control| {
-            control.update_config(with_timeout(request)).await
-        });
-        if let Some(response) = response.await {
-            self.remember(key, response.config);
+        if let Some(Some(updated)) = self.call(key, op, update, |_| OpResult::Done).await {
+            self.last_seen.insert(key, Some(updated));
         }
     }
 
-    async fn remove(&mut self, key: u64, incarnation: u64, target: IdAndVersion) {
-        let request = RemoveConfigRequest {
-            config_id: target.id,
+    async fn remove(&mut self, key: u64, stored: Stored) {
+        let op = Op::Remove {
+            incarnation: stored.state.incarnation,
         };
+        let remove = |client: Client, register| client.remove(register, stored.id);
         self.last_seen.remove(&key);
-        let op = Op::Remove { incarnation };
-        let response = self.write(key, op, async |control| {
-            control.remove_config(with_timeout(request)).await
-        });
-        response.await;
+        self.call(key, op, remove, |_| OpResult::Done).await;
     }
 
-    /// Reads a config. Returns `None` if the read failed, `Some(None)` if it is absent.
-    async fn read(&mut self, key: u64) -> Option<Option<Observed>> {
-        if self.control.is_none() && !self.connect().await {
-            return None;
-        }
-        let request = ListConfigsRequest {
-            filters: Some(list_configs_request::Filters {
-                names: vec![self.config_name(key)],
-                ..Default::default()
-            }),
+    /// Reads an object by name, and returns whether the manager answered.
+    async fn read(&mut self, key: u64) -> bool {
+        let Some(found) = self.call(key, Op::Read, Client::find, read_outcome).await else {
+            return false;
         };
-        let start_ns = self.now_ns();
-        let control = self.control.as_mut()?;
-        match control.list_configs(with_timeout(request)).await {
-            Ok(response) => {
-                let mut configs = response.into_inner().configs;
-                assert!(configs.len() < 2, "one name, two objects: {configs:?}");
-                self.remember(key, configs.pop());
-                let observed = self.last_seen.get(&key).cloned().flatten();
-                let observed = observed.map(|(state, _)| state);
-                self.record(key, Op::Read, OpResult::Found(observed), start_ns);
-                Some(observed)
-            }
-            // A failed read carries no information.
-            Err(_) => {
-                self.control = None;
-                None
-            }
+        self.last_seen.insert(key, found);
+        true
+    }
+
+    async fn get(&mut self, key: u64, stored: Stored) {
+        let op = Op::Get {
+            incarnation: stored.state.incarnation,
+        };
+        let get = |client: Client, register| client.get(register, stored.id);
+        if let Some(found) = self.call(key, op, get, read_outcome).await {
+            self.last_seen.insert(key, found);
         }
     }
 
-    /// Sends a write and records its outcome. Returns the response if it succeeded.
-    async fn write<T>(
+    /// Reads by ID an object that any caller has created. An `age` of 0 selects the newest.
+    pub async fn get_recent(&mut self, age: usize) {
+        let recent = self
+            .shared
+            .created
+            .lock()
+            .unwrap()
+            .iter()
+            .nth_back(age)
+            .cloned();
+        if let Some((key, stored)) = recent {
+            self.get(key, stored).await;
+        }
+    }
+
+    /// Makes a call and records it. If it succeeds, `outcome_of` describes the response.
+    async fn call<T, F: Future<Output = Result<T, Failure>>>(
         &mut self,
         key: u64,
         op: Op,
-        send: impl AsyncFnOnce(&mut ControlClient<Channel>) -> Result<tonic::Response<T>, Status>,
+        send: impl FnOnce(Client, Register) -> F,
+        outcome_of: fn(&T) -> OpResult,
     ) -> Option<T> {
+        let client = self.connect().await?;
+        let register = Register {
+            kind: [Kind::Config, Kind::Service][key as usize % 2],
+            name: format!("{}-{key}", self.shared.name_prefix),
+        };
         let start_ns = self.now_ns();
-        let control = self.control.as_mut()?;
-        let (outcome, response) = match send(control).await {
-            Ok(response) => {
-                self.shared.acknowledged[self.manager].fetch_add(1, Ordering::Relaxed);
-                (OpResult::Done, Some(response.into_inner()))
-            }
-            Err(status) if is_rejection(&status) => (OpResult::Rejected, None),
-            Err(_) => {
-                self.control = None;
-                (OpResult::Unknown, None)
+        let result = tokio::time::timeout(self.timeout, send(client, register)).await;
+        let result = result.unwrap_or(Err(Failure::Unknown));
+        let (outcome, end_ns) = match &result {
+            Ok(response) => (outcome_of(response), self.now_ns()),
+            Err(Failure::NotFound | Failure::Conflict) => (OpResult::Rejected, self.now_ns()),
+            Err(Failure::Unknown) => {
+                self.client = None;
+                (OpResult::Unknown, u64::MAX)
             }
         };
-        self.record(key, op, outcome, start_ns);
-        response
-    }
-
-    fn record(&self, key: u64, op: Op, outcome: OpResult, start_ns: u64) {
+        if outcome == OpResult::Done {
+            self.shared.acknowledged[self.manager].fetch_add(1, Ordering::Relaxed);
+        }
         let call = Call {
             op,
             outcome,
             start_ns,
-            end_ns: match outcome {
-                OpResult::Unknown => u64::MAX,
-                _ => self.now_ns(),
-            },
+            end_ns,
         };
-        let mut history = self.shared.history.lock().expect("lock history");
-        history.entry(key).or_default().push(call);
-    }
-
-    fn remember(&mut self, key: u64, config: Option<Config>) {
-        self.last_seen.insert(key, config.and_then(decode));
-    }
-
-    fn spec(&self, key: u64, state: Observed) -> ConfigSpec {
-        let labels = [
-            (INCARNATION_LABEL, state.incarnation),
-            (VALUE_LABEL, state.value),
-        ];
-        ConfigSpec {
-            annotations: Some(Annotations {
-                name: self.config_name(key),
-                labels: labels
-                    .map(|(label, value)| (label.to_owned(), value.to_string()))
-                    .into(),
-                ..Default::default()
-            }),
-            data: b"x".to_vec(),
-            ..Default::default()
-        }
-    }
-
-    fn config_name(&self, key: u64) -> String {
-        format!("{}-{key}", self.shared.name_prefix)
+        let mut calls = self.shared.calls.lock().unwrap();
+        calls.entry(key).or_default().push(call);
+        result.ok()
     }
 
     fn now_ns(&self) -> u64 {
@@ -397,28 +392,6 @@ impl Caller {
     }
 }
 
-fn with_timeout<T>(request: T) -> tonic::Request<T> {
-    let mut request = tonic::Request::new(request);
-    request.set_timeout(CALL_TIMEOUT);
-    request
-}
-
-/// Returns true if the write was rejected because the object exists, is missing or has changed.
-fn is_rejection(status: &Status) -> bool {
-    match status.code() {
-        Code::NotFound | Code::AlreadyExists => true,
-        _ => status.message().ends_with("update out of sequence"),
-    }
-}
-
-fn decode(config: Config) -> Option<(Observed, IdAndVersion)> {
-    let version = config.meta.and_then(|meta| meta.version);
-    let labels = config.spec?.annotations?.labels;
-    let number = |label: &str| labels.get(label)?.parse().ok();
-    let state = Observed {
-        incarnation: number(INCARNATION_LABEL)?,
-        value: number(VALUE_LABEL)?,
-    };
-    let id = config.id;
-    Some((state, IdAndVersion { id, version }))
+fn read_outcome(found: &Option<Stored>) -> OpResult {
+    OpResult::Found(found.as_ref().map(|stored| stored.state))
 }

@@ -22,10 +22,12 @@ pub mod plugin;
 pub mod postgres;
 pub mod process;
 pub mod recipe;
+pub mod registers;
 pub mod registry;
 #[path = "../../src/testutil/scale.rs"]
 mod scale;
 pub mod swarmd;
+pub mod watches;
 
 use std::ffi::OsStr;
 use std::net::TcpListener;

@@ -113,6 +113,11 @@ impl Swarmd {
         self.dir.path().join("control.sock")
     }
 
+    /// Returns the path at which the managers of a `Group` serve the Docker API.
+    pub fn docker_api_socket(&self) -> PathBuf {
+        self.dir.path().join("docker-api.sock")
+    }
+
     /// Returns the address on which the node listens for other nodes.
     pub fn remote(&self) -> String {
         let ip = self

@@ -108,6 +108,11 @@ fn rejects_non_linearizable_histories() {
     let non_linearizable: &[&[(Op, OpResult, u64, u64)]] = &[
         // A lost acknowledged write.
         &[(CREATE, OpResult::Done, 0, 1), (Op::Read, absent, 2, 3)],
+        // A stale error.
+        &[
+            (CREATE, OpResult::Done, 0, 1),
+            (Op::Get { incarnation: 1 }, absent, 2, 3),
+        ],
         // A stale read.
         &[
             (CREATE, OpResult::Done, 0, 1),
@@ -182,7 +187,8 @@ fn is_linearizable_by_brute_force(calls: &[Call], object: Option<Observed>) -> b
 
 /// Generates overlapping calls on a linearizable object, then loses or falsifies some results.
 fn random_history(rng: &mut StdRng) -> Vec<Call> {
-    let (mut object, mut calls) = (None, Vec::new());
+    let mut object: Option<Observed> = None;
+    let mut calls = Vec::new();
     let mut states: Vec<Observed> = vec![Observed {
         incarnation: 0,
         value: 0,
@@ -193,13 +199,16 @@ fn random_history(rng: &mut StdRng) -> Vec<Call> {
             Some(state) if rng.random_bool(0.6) => state,
             _ => states[rng.random_range(0..states.len())],
         };
-        let op = match rng.random_range(0..5) {
+        let op = match rng.random_range(0..6) {
             0 => Op::Create { value: index },
             1 | 2 => Op::Update {
                 expected: state,
                 value: index,
             },
             3 => Op::Remove {
+                incarnation: state.incarnation,
+            },
+            4 => Op::Get {
                 incarnation: state.incarnation,
             },
             _ => Op::Read,
@@ -212,6 +221,9 @@ fn random_history(rng: &mut StdRng) -> Vec<Call> {
         };
         if op == Op::Read {
             call.outcome = OpResult::Found(object);
+        } else if let Op::Get { incarnation } = op {
+            let found = object.filter(|current| current.incarnation == incarnation);
+            call.outcome = OpResult::Found(found);
         } else if let Effect::Change(next) = effect(&call, object) {
             // An unanswered call may or may not have taken effect.
             if rng.random_bool(0.4) {

@@ -4,7 +4,9 @@ use crate::harness::checker::is_linearizable;
 use crate::harness::group::Group;
 use crate::harness::history::{History, Load, OpResult};
 use crate::harness::network::Link;
-use crate::harness::short_or_full;
+use crate::harness::registers::docker_request;
+use crate::harness::{TIMEOUT, eventually, short_or_full};
+use http_body_util::BodyExt as _;
 use rand::Rng as _;
 use rand::seq::IndexedRandom as _;
 use std::time::{Duration, Instant};
@@ -15,28 +17,40 @@ const CALL_INTERVAL: Duration = Duration::from_millis(1);
 /// The delay between faults.
 const FAULT_INTERVAL: Duration = Duration::from_millis(1_500);
 
-/// Checks each object separately, since linearizability is compositional.
+/// Checks each object separately, since linearizability is compositional, and then the watches.
 pub fn assert_linearizable(history: History) {
-    let call_count: usize = history.values().map(Vec::len).sum();
+    let call_count: usize = history.calls.values().map(Vec::len).sum();
     let count = |outcome: fn(&OpResult) -> bool| {
-        let all = history.values().flatten();
+        let all = history.calls.values().flatten();
         all.filter(|call| outcome(&call.outcome)).count()
     };
     println!(
         "{call_count} calls on {} keys: {} done, {} refused, {} of unknown outcome",
-        history.len(),
+        history.calls.len(),
         count(|outcome| *outcome == OpResult::Done),
         count(|outcome| *outcome == OpResult::Rejected),
         count(|outcome| *outcome == OpResult::Unknown),
     );
     let started = Instant::now();
-    for (key, mut calls) in history {
-        if !is_linearizable(&calls) {
+    for (key, calls) in &history.calls {
+        if !is_linearizable(calls) {
+            let mut calls = calls.clone();
             calls.sort_by_key(|call| call.start_ns);
             let lines: Vec<String> = calls.iter().map(|call| format!("{call:?}")).collect();
             panic!("key {key} is not linearizable:\n{}", lines.join("\n"));
         }
     }
+    let mut events = 0;
+    let mut resumptions = 0;
+    for watch in &history.watches {
+        events += watch.check(history.calls.values().flatten()).unwrap();
+        resumptions += watch.resumptions;
+    }
+    println!(
+        "{events} events in {} watches, resumed {resumptions} times",
+        history.watches.len()
+    );
+    assert!(events > 0, "the watches delivered nothing");
     println!("checked in {:?}", started.elapsed());
 }
 
@@ -87,7 +101,7 @@ async fn inject_fault(group: &mut Group) {
 }
 
 async fn assert_linearizable_under_faults(manager_count: usize, call_limit: usize) {
-    let mut group = Group::start_with_proxies(manager_count).await;
+    let mut group = Group::start_with_docker_api(manager_count).await;
     let load = Load::start(&group.nodes, CALLERS_PER_MANAGER, call_limit, CALL_INTERVAL);
     let mut faults = 0;
     while load.is_running() {
@@ -97,6 +111,98 @@ async fn assert_linearizable_under_faults(manager_count: usize, call_limit: usiz
     group.wait_converged().await;
     println!("{manager_count} managers, {faults} faults");
     assert_linearizable(load.finish().await);
+}
+
+/// Starts a light workload that runs until it is stopped.
+async fn start_light_load(group: &Group) -> Load {
+    let load = Load::start(&group.nodes, 2, usize::MAX, Duration::from_millis(5));
+    wait_for_creates(&load, 1).await;
+    load
+}
+
+/// Waits until `count` further objects have been created.
+async fn wait_for_creates(load: &Load, count: usize) {
+    let target = load.created() + count;
+    eventually("objects are created", || async {
+        match target.saturating_sub(load.created()) {
+            0 => Ok(()),
+            missing => Err(format!("{missing} are missing")),
+        }
+    })
+    .await;
+}
+
+/// A leader that wakes up still believes that it leads, and lacks what its successor has created.
+#[tokio::test(flavor = "multi_thread")]
+async fn thawed_leader_finds_the_objects_of_its_successor() {
+    const OBJECTS: usize = 4;
+    let group = Group::start_with_docker_api(3).await;
+    let load = start_light_load(&group).await;
+    // The reads race with the leader's noticing that it was frozen.
+    for _ in 0..3 {
+        let leader = group.wait_converged().await;
+        let mut readers = Vec::new();
+        for age in 0..OBJECTS {
+            let callers = load.idle_callers(leader).await;
+            readers.extend(callers.into_iter().map(|caller| (caller, age)));
+        }
+        group.network().set_links_of(leader, Link::Lost);
+        group.nodes[leader].freeze();
+        wait_for_creates(&load, OBJECTS).await;
+        let mut reads = tokio::task::JoinSet::new();
+        for (mut caller, age) in readers {
+            reads.spawn(async move { caller.get_recent(age).await });
+        }
+        wait_for_creates(&load, 1).await;
+        group.nodes[leader].thaw();
+        wait_for_creates(&load, 1).await;
+        group.network().heal();
+        reads.join_all().await;
+    }
+    load.stop();
+    group.wait_converged().await;
+    assert_linearizable(load.finish().await);
+}
+
+/// A follower that catches up from a snapshot never learns the changes that led to it.
+#[tokio::test(flavor = "multi_thread")]
+async fn watches_end_with_an_error_when_their_manager_needs_a_snapshot() {
+    let mut group = Group::start_with_docker_api(3).await;
+    group.nodes[0].compact_often().await;
+    let follower = (group.wait_converged().await + 1) % 3;
+    let socket = group.nodes[follower].docker_api_socket();
+    let load = start_light_load(&group).await;
+    let response = docker_request(&socket, "GET", "/events", None).await;
+    let mut events = response.unwrap().into_body();
+    let first = tokio::time::timeout(TIMEOUT, events.frame()).await;
+    assert!(matches!(first, Ok(Some(Ok(_)))), "no event: {first:?}");
+    let events = tokio::spawn(events.collect());
+
+    // A link that only holds data back would deliver the missed entries when it heals.
+    group.network().set_links_of(follower, Link::Cut);
+    let others = [(follower + 1) % 3, (follower + 2) % 3];
+    wait_for_creates(&load, 10).await;
+    let missed_index = group.wait_status(others[0]).await.commit_index;
+    for other in others {
+        eventually("the log is compacted", || async {
+            let first_index = group.wait_status(other).await.first_index;
+            if first_index <= missed_index {
+                return Err(format!("it begins at {first_index}"));
+            }
+            Ok(())
+        })
+        .await;
+    }
+    group.network().heal();
+    group.wait_converged().await;
+    tokio::task::block_in_place(|| group.nodes[follower].wait_line("installed snapshot"));
+    wait_for_creates(&load, 5).await;
+    load.stop();
+    assert_linearizable(load.finish().await);
+
+    let end = tokio::time::timeout(TIMEOUT, events).await;
+    let end = end.expect("`docker events` goes on after a gap").unwrap();
+    assert!(end.is_err(), "`docker events` ends as if it were complete");
 }
 
 mod counted {
