@@ -14,6 +14,7 @@ mod join;
 mod orchestrate;
 mod requests;
 mod services;
+mod stacks;
 mod testbed;
 mod timing;
 mod writes;
@@ -61,6 +62,8 @@ enum Command {
     Orchestrate(orchestrate::OrchestrateArgs),
     /// Check that memory and disk use level off under constant change
     Churn(churn::ChurnArgs),
+    /// Check that short-lived stacks with unique names leave nothing in memory
+    Stacks(stacks::StacksArgs),
 }
 
 // One thread uses the least CPU per request, which leaves the most for the managers.
@@ -103,5 +106,6 @@ async fn run(Cli { format, command }: Cli) -> anyhow::Result<()> {
         Command::Agents(args) => agents::run(format, args, shutdown_signal()).await,
         Command::Orchestrate(args) => orchestrate::run(format, args).await,
         Command::Churn(args) => churn::run(format, args).await,
+        Command::Stacks(args) => stacks::run(format, args).await,
     }
 }

@@ -7,6 +7,7 @@ use anyhow::Context as _;
 use crate::requests::{Control, named};
 use crate::timing::retry;
 use swarm_manager::api::ids::new_id;
+use swarm_manager::api::naming::STACK_LABEL;
 use swarm_manager::api::time;
 use swarm_manager::api::types::service_spec::Mode;
 use swarm_manager::api::types::task_spec::Runtime;
@@ -165,7 +166,7 @@ impl Stack {
         let network_id = create_network(control, overlay_spec(None)).await?;
         let mut secrets = Vec::new();
         for _ in 0..SECRETS_PER_STACK {
-            secrets.push(create_secret(control).await?);
+            secrets.push(create_secret(control, named(new_id())).await?);
         }
         let container = ContainerSpec {
             image: format!(
@@ -197,6 +198,59 @@ impl Stack {
         })
     }
 
+    /// Creates a smaller stack, like the preview of a branch: a web server with a published port,
+    /// and a database. Its objects carry the label of a new, unique stack.
+    pub async fn deploy_preview(control: &Control, has_volume: bool) -> anyhow::Result<Stack> {
+        let stack = new_id();
+        let in_stack = |name: &str| {
+            Some(Annotations {
+                name: format!("{stack}_{name}"),
+                labels: [(STACK_LABEL.to_owned(), stack.clone())].into(),
+                ..Default::default()
+            })
+        };
+        let network = NetworkSpec {
+            annotations: in_stack("default"),
+            ..overlay_spec(None)
+        };
+        let network_id = create_network(control, network).await?;
+        let secrets = vec![create_secret(control, in_stack("password")).await?];
+        let mut container = ContainerSpec {
+            image: format!("registry.example.com/team/app:{stack}"),
+            secrets: secrets.clone(),
+            ..Default::default()
+        };
+
+        let mut web = service_spec(1, container.clone(), Some(&network_id));
+        web.annotations = in_stack("web");
+        let port = PortConfig {
+            target_port: 80,
+            ..Default::default()
+        };
+        web.endpoint.get_or_insert_default().ports.push(port);
+
+        if has_volume {
+            container.mounts.push(Mount {
+                r#type: mount::Type::Volume as i32,
+                source: format!("{stack}_data"),
+                target: "/data".to_owned(),
+                ..Default::default()
+            });
+        }
+        let mut db = service_spec(1, container, Some(&network_id));
+        db.annotations = in_stack("db");
+
+        let service_ids = vec![
+            create_service(control, web).await?,
+            create_service(control, db).await?,
+        ];
+        Ok(Stack {
+            service_ids,
+            network_id,
+            secrets,
+        })
+    }
+
     pub async fn remove(self, control: &Control) -> anyhow::Result<()> {
         for service_id in self.service_ids {
             remove_service(control, service_id).await?;
@@ -210,10 +264,13 @@ impl Stack {
 }
 
 /// Creates a 1 KiB secret and returns a reference that mounts it.
-async fn create_secret(control: &Control) -> anyhow::Result<SecretReference> {
-    let name = new_id();
+async fn create_secret(
+    control: &Control,
+    annotations: Option<Annotations>,
+) -> anyhow::Result<SecretReference> {
+    let name = annotations.clone().unwrap_or_default().name;
     let spec = Some(SecretSpec {
-        annotations: named(&name),
+        annotations,
         data: rand::random_iter().take(1024).collect(),
         ..Default::default()
     });

@@ -35,10 +35,12 @@ impl Gauges {
     }
 
     pub(crate) fn add_caches(&self, store: &Store) -> Result<()> {
-        let help = "Memory in RocksDB's `block` cache and the decoded `object` cache";
+        let help =
+            "Memory in RocksDB's `block` cache, its `memtable`s and the decoded `object` cache";
         let set_size = self.register("swarm_store_cache_bytes", help, ["cache"])?;
         let (_, object_bytes) = store.cached_objects();
         set_size(["block"], store.block_cache_bytes() as f64);
+        set_size(["memtable"], store.memtable_bytes() as f64);
         set_size(["object"], object_bytes as f64);
         Ok(())
     }

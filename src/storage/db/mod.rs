@@ -623,6 +623,12 @@ impl Db {
         self.cache.get_usage()
     }
 
+    /// Returns the memory of all memtables in bytes, including those that await their flush.
+    pub(crate) fn memtable_bytes(&self) -> u64 {
+        let size = |family| self.property(family, "rocksdb.size-all-mem-tables").ok()?;
+        ColumnFamily::ALL.into_iter().filter_map(size).sum()
+    }
+
     /// Compacts the database if deleted or replaced rows take a large share of its files, and
     /// returns whether it did. May read every row to find out. Gives up if `cancelled` returns true
     /// or disk space is short.

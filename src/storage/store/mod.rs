@@ -537,6 +537,11 @@ impl Store {
         self.db().block_cache_bytes()
     }
 
+    /// Returns the memory that RocksDB's memtables use.
+    pub(crate) fn memtable_bytes(&self) -> u64 {
+        self.db().memtable_bytes()
+    }
+
     /// Returns the index of the last applied entry.
     pub fn applied(&self) -> u64 {
         self.inner.state.load().applied.index

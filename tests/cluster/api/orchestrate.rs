@@ -128,6 +128,14 @@ mod slow {
 
     #[test]
     #[ignore = "slow: make test-slow"]
+    fn short_lived_stacks_come_and_go() {
+        let samples = run_benchmark("stacks --count 10 --volumes --max-growth-mb 1000");
+        assert_eq!(samples[9]["stacks"], 10);
+        assert!(samples[9]["heap_mb"].as_u64().unwrap() > 0);
+    }
+
+    #[test]
+    #[ignore = "slow: make test-slow"]
     fn interrupted_benchmark_cleans_up() {
         let dir = tempfile::tempdir().unwrap();
         let child = bench()

@@ -16,6 +16,8 @@ pub struct Usage {
     /// User and system time since the process started.
     pub cpu: Duration,
     pub rss_mb: u64,
+    /// The resident memory that no file backs: the heap and the stacks of threads.
+    pub heap_mb: u64,
     /// The peak since the process started or since [`reset_peak_rss`].
     pub peak_rss_mb: u64,
 }
@@ -32,6 +34,7 @@ impl Usage {
         Ok(Usage {
             cpu: cpu_time(&stat).context("cannot parse /proc/PID/stat")?,
             rss_mb: memory("VmRSS:")?,
+            heap_mb: memory("RssAnon:")?,
             peak_rss_mb: memory("VmHWM:")?,
         })
     }
