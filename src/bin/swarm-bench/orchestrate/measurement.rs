@@ -25,6 +25,9 @@ pub struct Measurement {
     pub log_entries: Option<u64>,
     /// Nodes that the leader has marked down since it started. Engines do not report them.
     pub nodes_marked_down: Option<u64>,
+    /// Sessions that the leader has opened since it started. Any beyond one for each node and
+    /// manager have begun again. Engines do not report them.
+    pub sessions_opened: Option<u64>,
     /// CPU time of the load generator: the benchmark itself and its simulated nodes.
     pub generator_cpu_seconds: f64,
 }
@@ -37,6 +40,7 @@ impl Row for Measurement {
         "PEAK MEMORY",
         "LOG ENTRIES",
         "NODES DOWN",
+        "SESSIONS",
         "GENERATOR CPU",
     ];
 
@@ -49,6 +53,7 @@ impl Row for Measurement {
             format!("{} MB (+{})", self.peak_rss_mb, self.added_rss_mb),
             optional(self.log_entries),
             optional(self.nodes_marked_down),
+            optional(self.sessions_opened),
             format!("{:.2} s", self.generator_cpu_seconds),
         ]
     }
@@ -106,6 +111,9 @@ impl Stopwatch {
             log_entries: indexes.map(|(before, after)| after.saturating_sub(before)),
             nodes_marked_down: leader
                 .metric("swarm_dispatcher_heartbeat_timeouts_total")
+                .await?,
+            sessions_opened: leader
+                .metric("swarm_dispatcher_registrations_total")
                 .await?,
             generator_cpu_seconds: generator_cpu.as_secs_f64(),
         })
