@@ -366,6 +366,8 @@ impl Homes {
                 self.growth += usize::from(entry.copies.is_empty());
                 self.has_new_copies = true;
                 entry.copies = copies;
+                // Most entries have one copy, and stay long after their service is gone.
+                entry.copies.shrink_to_fit();
                 entry.version = version;
             }
             if entry.copies.is_empty() && entry.task_ids.is_empty() {
