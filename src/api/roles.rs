@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn security_guide_names_existing_tests() {
+    fn guides_name_existing_tests() {
         fn sources(dir: &std::path::Path) -> String {
             let paths = dir.read_dir().unwrap().map(|entry| entry.unwrap().path());
             let text = |path: std::path::PathBuf| match path.extension() {
@@ -218,7 +218,11 @@ mod tests {
         let functions: std::collections::HashSet<_> = functions.collect();
         let guide = std::fs::read_to_string("docs/design/security.md").unwrap();
         let (_, table) = guide.split_once("\n## Tests\n").unwrap();
-        for name in table.split('`').skip(1).step_by(2) {
+        // The guarantees name their tests in the last column of each table.
+        let guarantees = std::fs::read_to_string("docs/reference/guarantees.md").unwrap();
+        let cells = guarantees.lines().filter_map(|row| row.rsplit('|').nth(1));
+        let lists: String = cells.chain([table]).collect();
+        for name in lists.split('`').skip(1).step_by(2) {
             assert!(functions.contains(name), "{name}");
         }
     }
