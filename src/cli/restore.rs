@@ -7,9 +7,12 @@ use super::units::age;
 use crate::api::admin::RestoreReport;
 use crate::api::time;
 use crate::cells;
+use crate::services::model::remedy::TaskRemedy;
 
 /// Maximum number of containers that are listed for a node. `--format json` has them all.
 const CONTAINERS_PER_NODE_MAX: usize = 50;
+/// Maximum number of awaited volumes that are listed.
+const VOLUMES_MAX: usize = 50;
 /// The length of a container ID in `docker ps`.
 const SHORT_ID_CHARS: usize = 12;
 
@@ -37,13 +40,18 @@ pub fn describe(report: &RestoreReport, names: &ContainerNames) -> String {
         };
         let (service, image) = (&start.service, &start.image);
         let when = if start.is_stopped { " later" } else { "" };
-        let text = format!("Service {service} would{when} run {image} on {place}.");
+        let text = if start.awaits_volume {
+            format!("Service {service} would{when} wait for {place}, and then run {image}.")
+        } else {
+            format!("Service {service} would{when} run {image} on {place}.")
+        };
         let mut text = sanitize(&text);
         for remedy in &start.remedies {
             text += &format!("\n  {}", sanitize(remedy));
         }
         sections.push(text);
     }
+    sections.push(awaited_volumes(report));
     sections.push(silent_nodes(report));
     if !report.unknown_hosts.is_empty() {
         sections.push(format!(
@@ -93,6 +101,27 @@ fn archive_age(report: &RestoreReport) -> String {
         age(Some(&created), &time::now()),
         time::rfc3339_secs(seconds)
     )
+}
+
+/// Lists the volumes that the restored host has yet to show, each with its two remedies.
+pub fn awaited_volumes(report: &RestoreReport) -> String {
+    let mut lines = Vec::new();
+    for volume in report.awaited_volumes.iter().take(VOLUMES_MAX) {
+        lines.push(format!(
+            "Volume {} of service {} {} on node {}. No task that mounts it starts:",
+            volume.name,
+            volume.service,
+            volume.condition(),
+            volume.node_name
+        ));
+        lines.extend(TaskRemedy::for_awaited_volume(volume).map(|remedy| format!("  {remedy}")));
+    }
+    if let more @ 1.. = report.awaited_volumes.len().saturating_sub(VOLUMES_MAX) {
+        lines.push(format!(
+            "{more} more volumes are awaited; `--format json` lists them."
+        ));
+    }
+    lines.iter().map(|line| sanitize(line) + "\n").collect()
 }
 
 /// Lists the placeholders, those that run first.

@@ -27,6 +27,8 @@ use super::recovery::Preview;
 use super::recovery::stored_fence::StoredFence;
 use super::verify::verifier;
 use crate::api::admin::LogEnd;
+use crate::api::pair;
+use crate::api::types::Node;
 use crate::api::types::RaftMember;
 use crate::identity::enroll::join::JoinStage;
 use crate::raft::membership::epoch::{Epoch, new_epoch_id};
@@ -234,7 +236,8 @@ async fn choose_and_start(
         await_leadership(&started.member).await?;
     }
     if let Some(text) = Marker::PausePending.read(dir)? {
-        pause(&started.member, &started.store).await?;
+        let node_id = config.security.current().node_id().to_owned();
+        pause(&started.member, &started.store, &node_id).await?;
         if let Ok(backup_unix_s) = text.parse() {
             hold_pause(&started.store, backup_unix_s).await?;
         }
@@ -258,11 +261,14 @@ fn may_be_outdated(log: &LocalLog, request: Option<RecoveryRequest>) -> bool {
 }
 
 /// Pauses a cluster that starts from older state, before this manager accepts any call.
-async fn pause(member: &Handle, store: &Store) -> Result<(), ManagerError> {
+async fn pause(member: &Handle, store: &Store, node_id: &str) -> Result<(), ManagerError> {
     await_leadership(member).await?;
     fail::fail_point!("manager::pause");
     let failure = |cause| ManagerError::Ended("pausing the restored cluster", cause);
-    tokio::time::timeout(LEADER_TIMEOUT, begin_restore(store))
+    let node = store.view(|view| view.get::<Node>(node_id));
+    let node = node.map_err(|error| failure(error.to_string()))?;
+    let engine_id = node.as_deref().and_then(pair::engine_id);
+    tokio::time::timeout(LEADER_TIMEOUT, begin_restore(store, engine_id))
         .await
         .map_err(|error| failure(error.to_string()))?
         .map_err(|error| failure(error.to_string()))?;

@@ -7,7 +7,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::api::admin::{RestorePhase, RestoredNode, ScheduleState, StoredRemovedNode};
+use crate::api::admin::{
+    AwaitedVolume, RestorePhase, RestoredNode, ScheduleState, StoredRemovedNode,
+};
 use crate::api::ids::new_id;
 use crate::api::labels::AFFINITY_LABEL;
 use crate::api::network::{INGRESS_NAME, NetworkConfig, PREDEFINED_LABEL};
@@ -22,6 +24,7 @@ use crate::identity::{CaPassphrases, Credentials, JoinToken, UnlockKey};
 use crate::services::controllers::keys::network;
 use crate::services::model::cluster::DEFAULT_CLUSTER;
 use crate::services::model::restore;
+use crate::services::model::volumes::awaited;
 use crate::storage::{By, Query, Source as _, Store, StoreError, Tx};
 
 /// Finished tasks kept per slot.
@@ -73,8 +76,18 @@ pub(crate) async fn ensure_initial_objects(
 
 /// Pauses a cluster that starts from older state, and gives it new network keys; see [`restore`].
 /// Call it before the leader's services start. It can be repeated until they have.
-pub(crate) async fn begin_restore(store: &Store) -> Result<(), StoreError> {
+///
+/// `engine_id` is the Engine that the state pairs with this manager. This host may be a new one, so
+/// the volumes of that Engine are [awaited].
+pub(crate) async fn begin_restore(
+    store: &Store,
+    engine_id: Option<&str>,
+) -> Result<(), StoreError> {
     let mut nodes = store.view(|view| view.find::<Node>(By::All))?;
+    let volumes = match engine_id {
+        Some(engine_id) => store.view(|view| awaited::expected_on(view, engine_id))?,
+        None => Vec::new(),
+    };
     // The `swarmd` of a pair runs no tasks.
     nodes.retain(|node| pair::engine_id(node).is_none());
     let record = |node_id: &str, was_removed| RestoredNode {
@@ -91,6 +104,8 @@ pub(crate) async fn begin_restore(store: &Store) -> Result<(), StoreError> {
     let mut results = batch.update_each(&earlier, forget).await?;
     let put = |tx: &mut Tx, it: &RestoredNode| tx.put_record(it, &it.node_id);
     results.extend(batch.update_each(&records, put).await?);
+    let expect = |tx: &mut Tx, volume: &AwaitedVolume| tx.put_record(volume, volume.key());
+    results.extend(batch.update_each(&volumes, expect).await?);
     // The lost cluster may have served every time until now, and a job must not run twice for one.
     let schedules = store.view(|view| view.record_ids(Query::<ScheduleState>::all()))?;
     let skip = |tx: &mut Tx, id: &String| {

@@ -40,6 +40,11 @@ fn read<R: Record>(object: &AnyObject) -> Option<R> {
 fn describe(table: RecordTable, row: &AnyObject, line: &mut ObjectLine) -> Option<String> {
     use RecordTable as T;
     Some(match table {
+        T::AwaitedVolume => {
+            let volume: AwaitedVolume = read(row)?;
+            line.name.clone_from(&volume.name);
+            format!("{:?} on {}", volume.state(), volume.node_id).to_lowercase()
+        }
         T::CaHistory => format!("{} rotated tokens", read::<CaHistory>(row)?.tokens.len()),
         T::ClusterVersions => {
             let ClusterVersions { first, last } = read::<ClusterVersions>(row)?;

@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::bail;
 
+use crate::cluster::restore::accept_volumes;
 use crate::context::Context;
 use crate::resolve::Names;
 use swarm_manager::api::admin::{
-    ClusterVolumeSummary, ListLocalVolumesRequest, ListLocalVolumesResponse, LocalVolume,
-    ReleaseVolumeRequest, VolumeCopy,
+    AcceptVolumesRequest, ClusterVolumeSummary, ListLocalVolumesRequest, ListLocalVolumesResponse,
+    LocalVolume, ReleaseVolumeRequest, VolumeCopy,
 };
 use swarm_manager::cells;
 use swarm_manager::cli::output::{print_line, print_text_or_message, table};
@@ -26,6 +27,19 @@ const CLUSTER_COLUMNS: [&str; 6] = [
 pub enum Command {
     /// List the nodes on which replicas have used local volumes, and the cluster volumes
     Ls,
+    /// Let tasks use a volume that was absent or empty when a backup was restored
+    ///
+    /// Run this once the volume's files have been copied completely. The restored host checks that
+    /// the volume is no longer empty, and the tasks that wait for it then start.
+    #[command(after_help = "Example:\n  swarmctl volume accept shop_data")]
+    Accept {
+        /// Names of the volumes
+        #[arg(required = true)]
+        volumes: Vec<String>,
+        /// Start the tasks even without the data
+        #[arg(long)]
+        allow_empty: bool,
+    },
     /// Stop waiting for the node that has a volume, so that tasks start elsewhere
     ///
     /// Tasks start without the data of a local volume. This also clears the warning about data that
@@ -48,6 +62,10 @@ pub enum Command {
 pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> {
     match command {
         Command::Ls => list(context).await,
+        Command::Accept {
+            volumes: names,
+            allow_empty,
+        } => accept_volumes(context, AcceptVolumesRequest { names, allow_empty }).await,
         Command::Release { volumes, node } => release(context, volumes, node).await,
     }
 }

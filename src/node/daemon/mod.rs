@@ -18,6 +18,7 @@ mod pairing;
 mod restored_address;
 mod settings;
 mod status;
+mod volumes;
 
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::UnixListener;

@@ -8,6 +8,7 @@
 //! After a restore, the Engine instead joins as the node that the backup has for this host.
 
 use std::net::{IpAddr, SocketAddr};
+use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,6 +25,7 @@ use tonic::{Code, Status};
 use super::launch::{Launch, find_manager};
 use super::mounts::{self, text};
 use super::settings::Settings;
+use super::volumes::VolumeChecker;
 use crate::api::admin::nodes_client::NodesClient;
 use crate::api::admin::{
     ForgetVolumeRequest, PairEngineRequest, ReplaceEngineRequest, StaleAddress,
@@ -342,7 +344,7 @@ impl Pairing {
         let paired = match NodesClient::new(manager.clone()).pair_engine(request).await {
             Err(status) if status.code() == Code::Unimplemented && config.allow_engine_managers => {
                 self.migrating.store(true, Ordering::Relaxed);
-                let redirect = redirect_tasks(manager, node_id, &swarm.node_id, &settings);
+                let redirect = redirect_tasks(manager.clone(), node_id, &swarm.node_id, &settings);
                 tokio::time::timeout(RPC_TIMEOUT, redirect).await?
             }
             result => result.map(drop),
@@ -354,6 +356,20 @@ impl Pairing {
                     tracing::warn!(%error, "cannot record Docker's swarm directory");
                 }
                 self.check_knows_a_manager(&swarm, local_addr).await?;
+                // Once the Engine's ID is saved, nothing shows that this host is a new one.
+                if !is_same_daemon {
+                    let checker = VolumeChecker {
+                        engine: self.engine.clone(),
+                        manager,
+                        node_id: swarm.node_id.clone(),
+                        data_root: swarm.data_root.clone(),
+                        is_new_host: true,
+                    };
+                    checker
+                        .check_due()
+                        .await
+                        .context("cannot check its volumes")?;
+                }
                 self.save_engine_id(swarm)
             }
             Err(status) if status.code() == Code::NotFound => bail!(self.other_swarm_message()),
@@ -492,6 +508,25 @@ impl Pairing {
                 tracing::warn!(name, %error, "cannot report removed volume");
             }
         }
+    }
+
+    /// Checks the volumes that the leader awaits on this host after a restore. Never returns.
+    pub(crate) async fn check_volumes(&self, manager: Option<Channel>) -> Infallible {
+        if let Some(manager) = manager
+            && let Ok(settings) = Settings::load(&self.state_dir)
+            && let Some(node_id) = settings.engine_id
+            && let Some(data_root) = settings.engine_data_root
+        {
+            let checker = VolumeChecker {
+                engine: self.engine.clone(),
+                manager,
+                node_id,
+                data_root,
+                is_new_host: false,
+            };
+            checker.run().await;
+        }
+        std::future::pending().await
     }
 
     async fn forget_volume(&self, manager: Channel, name: &str) -> anyhow::Result<()> {

@@ -142,6 +142,7 @@ impl StatusTask<'_> {
             let channel = self.node.manager().map(|running| running.channel.clone());
             tokio::select! {
                 Ok(()) = manager.changed() => {}
+                never = pairing.check_volumes(channel.clone()) => match never {},
                 () = pairing.watch_engine(channel) => tokio::time::sleep(RETRY_DELAY).await,
                 () = tokio::time::sleep(RECHECK_INTERVAL) => {}
                 () = tokio::time::sleep(MIGRATION_RECHECK_INTERVAL), if pairing.is_migrating() => {}

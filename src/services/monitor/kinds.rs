@@ -147,7 +147,8 @@ pub(super) enum Kind {
     /// Warning. The label `swarmmanager.after` names a job, or the dependencies form a cycle.
     DependencyIgnored,
     /// Critical, or a warning while its predecessor serves or its disruption budget holds. A task
-    /// waits for the node that has its [local volume](../volumes.md#local-volumes).
+    /// waits for the node that has its [local volume](../volumes.md#local-volumes), or for the
+    /// volume's [copy after a restore](volumes.md#volumes-on-a-replaced-host).
     VolumeUnavailable,
     /// Critical, or a warning for 5 minutes while the volume may be moving. A task waits for a
     /// [cluster volume](../volumes.md#cluster-volumes).

@@ -20,6 +20,9 @@ const KIND_PREFIX: &str = "swarmmanager.";
 const OWNER_INDEX: &str = "swarmmanager.volume-owner";
 const SERVICE_INDEX: &str = "swarmmanager.volume-user";
 const NAME_INDEX: &str = "swarmmanager.volume-name";
+const AWAITED_NAME_INDEX: &str = "swarmmanager.awaited-name";
+const AWAITED_NODE_INDEX: &str = "swarmmanager.awaited-node";
+const AWAITED_CHECK_INDEX: &str = "swarmmanager.awaited-check";
 
 /// A protobuf message that is the row of a table.
 pub trait Record: prost::Name + Default + PartialEq {
@@ -85,6 +88,19 @@ macro_rules! tables {
 }
 
 tables! {
+    AwaitedVolume(AwaitedVolume) = "awaited-volume", "volumes that a restored host has yet to show" {
+        key((node_id, name): (&'k str, &'k str)) => hashed_id(&format!("awaited:{node_id}/{name}"));
+
+        fn index_entries(&self) -> Vec<(&str, &str)> {
+            let is_due = self.state() != awaited_volume::State::Missing;
+            vec![
+                (AWAITED_NAME_INDEX, self.name.as_str()),
+                (AWAITED_NODE_INDEX, self.node_id.as_str()),
+                (AWAITED_CHECK_INDEX, if is_due { "due" } else { "done" }),
+            ]
+        }
+    }
+
     CaHistory(CaHistory) = "ca-history", "replaced certificates and join tokens" {
         key(_: ()) => "0000000000000000cahistory";
     }
@@ -229,6 +245,23 @@ impl<R: Record> Query<R> {
     fn in_index(index: &str, value: &str) -> Query<R> {
         let (index, value) = (index.to_owned(), value.to_owned());
         Query(By::Custom { index, value }, PhantomData)
+    }
+}
+
+impl Query<AwaitedVolume> {
+    /// Selects the awaited volumes of this name on all nodes.
+    pub(crate) fn awaited_named(name: &str) -> Self {
+        Query::in_index(AWAITED_NAME_INDEX, name)
+    }
+
+    /// Selects the awaited volumes of a node.
+    pub(crate) fn awaited_on(node_id: &str) -> Self {
+        Query::in_index(AWAITED_NODE_INDEX, node_id)
+    }
+
+    /// Selects the volumes that their host is to look at.
+    pub(crate) fn due_for_check() -> Self {
+        Query::in_index(AWAITED_CHECK_INDEX, "due")
     }
 }
 

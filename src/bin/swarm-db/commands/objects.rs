@@ -88,7 +88,7 @@ impl Kind {
 pub struct CommonArgs {
     #[command(flatten)]
     read: ReadArgs,
-    /// Table: cluster, config, network, node, secret, service, task, volume, ca-history,
+    /// Table: cluster, config, network, node, secret, service, task, volume, awaited-volume, ca-history,
     /// cluster-versions, cluster-volume, credential-version, drain, drain-status, history,
     /// join-token, local-volume, network-keys, open-findings, removed-node, restore, restored-node,
     /// root-key, schedule, updates, volume-pin, volumes-with-options or pair. The tables resource

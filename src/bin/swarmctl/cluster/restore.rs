@@ -1,4 +1,4 @@
-//! `swarmctl cluster resume`, `remove-placeholders` and `check-downgrade`.
+//! `swarmctl cluster resume`, `remove-placeholders` and `check-downgrade`, and `volume accept`.
 
 use std::time::Duration;
 
@@ -11,7 +11,9 @@ use crate::prompt::ask;
 use swarm_manager::api::admin::restore_client::RestoreClient;
 use swarm_manager::api::admin::*;
 use swarm_manager::cli::output::{print_line, print_text, print_text_or_message, sanitize};
-use swarm_manager::cli::restore::{ContainerNames, containers, describe, silent_nodes};
+use swarm_manager::cli::restore::{
+    ContainerNames, awaited_volumes, containers, describe, silent_nodes,
+};
 use swarm_manager::docker_api::Upstream;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -19,6 +21,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const REPORTS_WAIT_MAX: Duration = Duration::from_secs(45);
 /// The leader waits for placeholders for less than two minutes.
 const STOPPING_WAIT_MAX: Duration = Duration::from_secs(150);
+/// A host looks at an accepted volume within a second, unless its Engine is restarting.
+const CHECK_WAIT_MAX: Duration = Duration::from_secs(45);
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(5);
 
 const ADVICE: &str = "\
@@ -74,6 +78,7 @@ pub async fn resume(context: &Context, args: &Args) -> anyhow::Result<()> {
         "the cluster has not resumed in time; run `swarmctl doctor`"
     );
     let mut text = format!("The cluster is running.\n{}", silent_nodes(&report));
+    text += &awaited_volumes(&report);
     for node in &report.nodes {
         if node.state.as_ref().is_some_and(|it| it.running_count() > 0) {
             let name = &node.name;
@@ -97,6 +102,40 @@ pub async fn remove_placeholders(context: &Context, args: &Args) -> anyhow::Resu
         let request = RemovePlaceholdersRequest {};
         let response = client(context).remove_placeholders(request).await?;
         print_line(format!("Removed: {}", response.get_ref().removed))?;
+    }
+    Ok(())
+}
+
+/// Ends the wait for volumes. Fails if their host then finds no data in one of them.
+pub async fn accept_volumes(
+    context: &Context,
+    request: AcceptVolumesRequest,
+) -> anyhow::Result<()> {
+    let names = request.names.clone();
+    client(context).accept_volumes(request).await?;
+    let is_due = |volume: &AwaitedVolume| {
+        names.contains(&volume.name) && volume.state() != awaited_volume::State::Missing
+    };
+    let is_pending = |report: &RestoreReport| report.awaited_volumes.iter().any(is_due);
+    let mut report = poll(context, CHECK_WAIT_MAX, is_pending).await?;
+    report.awaited_volumes.retain(|it| names.contains(&it.name));
+    for name in &names {
+        if report.awaited_volumes.iter().all(|it| it.name != *name) {
+            print_line(name)?;
+        }
+    }
+    ensure!(
+        !is_pending(&report),
+        "the restored host has not checked the volumes yet; it does once swarmd and Docker run \
+         there as a manager"
+    );
+    eprint!("{}", awaited_volumes(&report));
+    ensure!(
+        report.awaited_volumes.is_empty(),
+        "cannot accept a volume without data"
+    );
+    if report.phase().is_paused() {
+        eprintln!("{STAYS_PAUSED}");
     }
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! The remedies for a task that lacks a node, a network, an image or a dependency.
 
 use super::Quoted;
+use crate::api::admin::AwaitedVolume;
 
 /// A change to a service or to the cluster, whose details the operator chooses.
 #[derive(Debug, Clone, PartialEq, Eq, strum_macros::Display)]
@@ -107,9 +108,31 @@ pub enum TaskRemedy {
                      with their data by the label swarmmanager.volume-affinity=require"
     )]
     ReturnToVolume { volume: String },
+    #[strum(
+        to_string = "copy its files to {place}, and then run `swarmctl volume accept {volume}`"
+    )]
+    AcceptCopy { volume: String, place: String },
+    #[strum(
+        to_string = "to start without its data, run `swarmctl volume accept --allow-empty {volume}`"
+    )]
+    AcceptEmpty { volume: String },
 }
 
 impl TaskRemedy {
+    /// Returns the two ways to end the wait for a volume of a restored host.
+    pub fn for_awaited_volume(awaited: &AwaitedVolume) -> [TaskRemedy; 2] {
+        let volume = awaited.name.clone();
+        let place = match awaited.path.as_str() {
+            "" => "that node".to_owned(),
+            path => path.to_owned(),
+        };
+        let copy = TaskRemedy::AcceptCopy {
+            volume: volume.clone(),
+            place,
+        };
+        [copy, TaskRemedy::AcceptEmpty { volume }]
+    }
+
     /// Returns the remedy for an error that an Engine has reported, which comes only as text.
     pub(crate) fn for_engine_error(error: &str) -> Option<TaskRemedy> {
         if error.contains("Pool overlaps") {

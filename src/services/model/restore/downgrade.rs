@@ -8,7 +8,9 @@ use crate::api::labels::PREFIX;
 use crate::api::naming::node_display_name;
 use crate::api::types::{Annotations, Cluster, Node, Service};
 use crate::services::model::drain;
-use crate::storage::{By, ReadTx, StoreError};
+use crate::services::model::remedy::TaskRemedy;
+use crate::services::model::volumes::awaited;
+use crate::storage::{By, Query, ReadTx, StoreError};
 
 pub(crate) const PREVIOUS_RELEASE: &str = "0.5";
 
@@ -48,6 +50,13 @@ pub(crate) fn restore_obstacles(view: &ReadTx) -> Result<Vec<String>, StoreError
 /// Returns a sentence for each obstacle to a downgrade, with its remedy.
 pub(crate) fn obstacles(view: &ReadTx) -> Result<Vec<String>, StoreError> {
     let mut found = Vec::new();
+    for volume in awaited::list(view, Query::all())? {
+        let [copy, start_empty] = TaskRemedy::for_awaited_volume(&volume);
+        found.push(format!(
+            "tasks would no longer wait for volume {} on node {}; {copy}, or, {start_empty}",
+            volume.name, volume.node_name
+        ));
+    }
     for service in view.find::<Service>(By::All)? {
         let annotations = service.spec().annotations();
         let subject = format!("service {}", annotations.name);

@@ -12,9 +12,9 @@ use crate::api::{stack, task};
 use crate::services::model::remedy::removal_flags;
 use crate::services::model::volumes::decision::Decision;
 use crate::services::model::volumes::homes::Homes;
-use crate::services::model::volumes::pin;
 use crate::services::model::volumes::spec::Replica;
-use crate::storage::{By, ReadTx, StoreError};
+use crate::services::model::volumes::{awaited, pin};
+use crate::storage::{By, Query, ReadTx, StoreError};
 
 /// Maximum number of nodes that are offered as the place of one service's data.
 const CANDIDATES_MAX: usize = 5;
@@ -67,6 +67,7 @@ impl RestoreReport {
     pub(crate) fn read(view: &ReadTx) -> Result<RestoreReport, StoreError> {
         let homes = Homes::read(view)?;
         let mut report = RestoreReport::read_nodes(view, &homes)?;
+        report.awaited_volumes = awaited::list(view, Query::all())?;
         if !report.phase().is_paused() {
             return Ok(report);
         }
@@ -102,7 +103,11 @@ impl RestoreReport {
                  {flags}--constraint-add node.id=={id} {name}`"
             ))
         });
+        let awaits_volume = self.awaited_volumes.iter().any(|volume| {
+            nodes.contains_key(&volume.node_id) && all.iter().any(|it| it.writes(&volume.name))
+        });
         StatefulStart {
+            awaits_volume,
             service: name.clone(),
             image: service.spec().task().container().image.clone(),
             is_stopped: stack::is_stopped(service.spec()) || task::replicas(service) == 0,

@@ -67,7 +67,8 @@ pub(crate) fn failure_cause(task: &Task) -> String {
             "started too late for the update deadline".to_owned()
         }
         None if TaskFacts::is_deferred(task) => {
-            "its dependencies or other replicas were not ready at the update deadline".to_owned()
+            "its dependencies, volumes or other replicas were not ready at the update deadline"
+                .to_owned()
         }
         None if TaskFacts::room_holder_id(task).is_some() => {
             "another replacement had not freed room on a node at the update deadline".to_owned()

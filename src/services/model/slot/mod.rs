@@ -87,6 +87,10 @@
 //!   anew once it is admitted.
 //! - Its update has paused. A retry must begin with the replica that has failed.
 //!
+//! **A task that mounts an [awaited volume](super::volumes::awaited) is deferred,** and the rules from
+//! 6 on wait for that volume. After a restore on a new host, a database thus gets no container until
+//! its files have been copied, and does not move to another node either.
+//!
 //! The orchestrators decide which slots a service has, and when the run of a job is over. They
 //! [`dismiss`] the tasks that are left without a purpose.
 
@@ -164,7 +168,8 @@ impl Slot {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
     /// A successor that gets no address and no node while it waits for dependencies or the budget,
-    /// because it may get those only at the expense of its predecessor.
+    /// because it may get those only at the expense of its predecessor. Also any task that waits
+    /// for a volume of a restored host.
     Deferred,
     /// The desired state is READY: its node creates the container, but does not start it.
     Prepared,

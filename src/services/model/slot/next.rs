@@ -24,7 +24,10 @@ const BUDGET_INTERVAL: Duration = Duration::from_secs(1);
 /// Returns the next step of a slot, and changes nothing.
 pub(crate) fn next(source: &impl Source, slot: &Slot, input: &Input) -> Result<Step, StoreError> {
     match propose(source, slot, input)? {
-        Step::Change(changes) => keep_budget(source, slot, input, changes),
+        Step::Change(changes) => {
+            let changes = start::defer_for_volumes(source, changes)?;
+            keep_budget(source, slot, input, changes)
+        }
         wait => Ok(wait),
     }
 }
@@ -186,6 +189,11 @@ fn next_for_task(
     // The exception to rules 6 and 7: data that another writer may be about to get.
     if let Some(replacement) = replacement.as_ref().filter(|it| it.gives_up_data()) {
         return Ok(Step::Change(replacement.stop_old()));
+    }
+
+    // A volume that a restored host has yet to show.
+    if let Some(wait) = start::awaited_volume(source, task)? {
+        return Ok(wait);
     }
 
     // Rule 6: the dependencies. A deferral ends as soon as it no longer protects a predecessor.

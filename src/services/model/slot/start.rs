@@ -13,9 +13,39 @@ use crate::services::model::rollout::dependencies::RECHECK_INTERVAL;
 use crate::services::model::rollout::target::{self, Occasion, Target};
 use crate::services::model::tasks::failures::inherit_one_shot;
 use crate::services::model::tasks::lifecycle::TaskFactory;
+use crate::services::model::volumes::awaited;
 use crate::services::model::wait::Cause;
 use crate::services::model::{release, rollout};
 use crate::storage::{Source, StoreError};
+
+/// Time between two checks of an awaited volume, whose record wakes no task.
+const VOLUME_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Returns the wait of a task that mounts a volume which a restored host has yet to show.
+pub(super) fn awaited_volume(
+    source: &impl Source,
+    task: &Task,
+) -> Result<Option<Step>, StoreError> {
+    let Some(volume) = awaited::of_task(source, task)? else {
+        return Ok(None);
+    };
+    let cause = Cause::AwaitedVolume(volume);
+    let wake = Wake::OnChange(vec![task.id.clone()], Some(VOLUME_INTERVAL));
+    Ok(Some(Step::wait(task, Some(cause), wake)))
+}
+
+/// Defers each new task that mounts an awaited volume, so that it gets no node.
+pub(super) fn defer_for_volumes(source: &impl Source, mut changes: Vec<Change>) -> Changes {
+    for change in &mut changes {
+        if let Change::Create(task) = change
+            && awaited::of_task(source, task)?.is_some()
+        {
+            task.desired_state = READY;
+            TaskFacts::edit(task, |facts| facts.is_deferred = true);
+        }
+    }
+    Ok(changes)
+}
 
 /// Returns the wait of a task that could not start even if it had the slot to itself. No predecessor
 /// is stopped for such a task, unless a drain would wait in vain.
@@ -106,6 +136,7 @@ pub(super) fn fill(
         return Ok(Vec::new());
     };
     if task.desired_state == READY
+        || awaited_volume(source, &task)?.is_some()
         || precondition(source, slot, &task, None, input)?.is_some()
         || obstacle(source, slot, &task)?.is_some()
     {

@@ -13,8 +13,10 @@
 //! - `decision`: the pure function that says where a task may run.
 //! - `tasks`: the checks and edits that accompany a task's changes, in their transactions.
 //! - `homes`: an in-memory index of the records and tasks, for the scheduler and for reports.
+//! - `awaited`: the volumes that a restored host has yet to show.
 //! - `upkeep`: the scheduler's background edits.
 
+pub(crate) mod awaited;
 pub(crate) mod copy;
 pub(crate) mod decision;
 pub(crate) mod homes;

@@ -134,6 +134,11 @@ impl Replica {
         if task.slot == 0 && task.job_iteration.is_none() {
             return None;
         }
+        Replica::of_any_task(task)
+    }
+
+    /// Like [`Replica::of_task`], but also for a global task.
+    pub(crate) fn of_any_task(task: &Task) -> Option<Replica> {
         Replica::new(
             &task.service_id,
             task.service_annotations(),
@@ -280,11 +285,7 @@ pub fn local_volumes(task: &Task) -> Vec<String> {
 
 /// Returns true if two tasks, of services in any mode, write to a local volume of the same name.
 pub(crate) fn write_to_same_volume(a: &Task, b: &Task) -> bool {
-    let replica = |task: &Task| {
-        let service = task.service_annotations();
-        Replica::new(&task.service_id, service, task.spec(), task.slot)
-    };
-    let replicas = replica(a).zip(replica(b));
+    let replicas = Replica::of_any_task(a).zip(Replica::of_any_task(b));
     replicas.is_some_and(|(a, b)| a.writable.iter().any(|name| b.writes(name)))
 }
 

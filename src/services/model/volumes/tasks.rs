@@ -80,6 +80,11 @@ pub(crate) fn binding(source: &impl Source, task: &Task) -> Result<Binding, Stor
     })
 }
 
+/// Decides where a task may run by its own data alone, without the services that it may follow.
+pub(super) fn own_decision(source: &impl Source, task: &Task) -> Result<Decision, StoreError> {
+    Ok(Slot::read(source, task)?.map_or(Decision::ANYWHERE, |slot| slot.decide()))
+}
+
 /// The answer to a change of a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {

@@ -486,6 +486,9 @@ fn remedies(cause: &Cause, service: &Service, task: &Task) -> Vec<Remedy> {
             with: Report::Ps,
             then: Retry::Restart,
         }],
+        Cause::AwaitedVolume(volume) => {
+            Vec::from(TaskRemedy::for_awaited_volume(volume).map(Remedy::Task))
+        }
         Cause::Dependency(awaited) => {
             let dependency = awaited.name.clone();
             vec![match awaited.state {

@@ -27,6 +27,7 @@ use super::progress::RESPONSE_MAX;
 use super::remedy::Remedy;
 use super::rollout::dependencies::{Awaited, State};
 use super::volumes::decision::{Decision, Home};
+use crate::api::admin::AwaitedVolume;
 use crate::api::naming::{node_display_name, short_task_name};
 use crate::api::task::{self, ASSIGNED, NEW, PENDING, READY, RUNNING, is_ready};
 use crate::api::time;
@@ -104,6 +105,8 @@ pub(crate) enum Cause {
     Home(Home, HomeFault),
     /// A node that has all of its data.
     NoHome(Decision),
+    /// The data of a volume on a restored host.
+    AwaitedVolume(AwaitedVolume),
     ClusterVolume {
         volume: String,
         /// A clause whose subject is the volume, which may be its driver's error.
@@ -214,6 +217,7 @@ impl Wait {
             Cause::Home(_, HomeFault::Outage(outage)) if !outage.may_pass => Duration::ZERO,
             Cause::Allocation(Some(Lack::FreeAddress))
             | Cause::Home(_, HomeFault::Constraints)
+            | Cause::AwaitedVolume(_)
             | Cause::ClusterVolume {
                 is_on_down_node: true,
                 ..
@@ -273,8 +277,15 @@ impl Wait {
     pub(crate) fn is_for_data(&self) -> bool {
         matches!(
             self.cause,
-            Cause::Home(..) | Cause::NoHome(_) | Cause::ClusterVolume { .. }
+            Cause::Home(..)
+                | Cause::NoHome(_)
+                | Cause::AwaitedVolume(_)
+                | Cause::ClusterVolume { .. }
         )
+    }
+
+    pub(crate) fn is_for_awaited_volume(&self) -> bool {
+        matches!(self.cause, Cause::AwaitedVolume(_))
     }
 
     pub(crate) fn is_for_command(&self) -> bool {
@@ -304,6 +315,7 @@ impl Wait {
                 None => stored.clone(),
             },
             Cause::Room { .. } => format!("{stored}: {self}"),
+            Cause::AwaitedVolume(_) => format!("{self}; see `swarmctl doctor`"),
             _ if self.pending_reason().is_some() => stored.clone(),
             _ => self.to_string(),
         }
@@ -400,6 +412,13 @@ impl fmt::Display for Wait {
             Cause::Home(home, HomeFault::Unfit { holders }) => {
                 write!(f, "waits for {home}; {}", self.refusal(holders))
             }
+            Cause::AwaitedVolume(volume) => write!(
+                f,
+                "waits for volume {}, which {} on the restored node {}",
+                volume.name,
+                volume.condition(),
+                volume.node_name
+            ),
             Cause::NoHome(decision) => write!(f, "{decision}"),
             Cause::ClusterVolume { volume, why, .. } => {
                 write!(f, "waits for volume {volume} ({why})")

@@ -2,6 +2,7 @@
 
 use tonic::{Request, Response, Status};
 
+use super::node::awaited_volumes;
 use super::{ControlError, ControlResult, ControlService};
 use crate::api::admin::restore_server::Restore;
 use crate::api::admin::*;
@@ -58,6 +59,28 @@ impl Restore for ControlService {
         }
         tracing::info!(target: "audit", user = control.actor.user, removed, "removed placeholders");
         Ok(Response::new(RemovePlaceholdersResponse { removed }))
+    }
+
+    async fn check_volumes(
+        &self,
+        request: Request<CheckVolumesRequest>,
+    ) -> Result<Response<CheckVolumesResponse>, Status> {
+        let response = awaited_volumes::check(self, request.into_inner()).await?;
+        Ok(Response::new(response))
+    }
+
+    async fn accept_volumes(
+        &self,
+        request: Request<AcceptVolumesRequest>,
+    ) -> Result<Response<AcceptVolumesResponse>, Status> {
+        let control = self.acting_for(&request)?;
+        let request = request.into_inner();
+        let AcceptVolumesRequest { names, allow_empty } = request.clone();
+        let accept = control.update(move |tx| awaited_volumes::accept(tx, &request));
+        control.finish("accept_volumes", accept.await)?;
+        let user = &control.actor.user;
+        tracing::info!(target: "audit", user, ?names, allow_empty, "accepted volumes");
+        Ok(Response::new(AcceptVolumesResponse {}))
     }
 
     async fn check_downgrade(

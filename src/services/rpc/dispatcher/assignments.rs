@@ -51,6 +51,7 @@ use crate::services::model::csi::state::{can_unmount_released, current_secret, s
 use crate::services::model::facts::without_internal_labels;
 use crate::services::model::registries;
 use crate::services::model::restore::{self, Gate};
+use crate::services::model::volumes::awaited;
 use crate::storage::{
     Action, By, Change, EventBatch, Interest, ReadTx, RecordTable, RecvError, Source as _, Store,
     StoreError, Subscription,
@@ -147,6 +148,9 @@ pub(crate) struct AssignmentSet {
     /// Sequence number of the last message.
     sequence: u64,
     gate: Gate,
+    /// The names of the node's [awaited] volumes. The rules of a slot give no node to a task that
+    /// mounts one, but the backup may have had such a task on this node already.
+    awaited_volumes: BTreeSet<String>,
 }
 
 impl AssignmentSet {
@@ -158,7 +162,7 @@ impl AssignmentSet {
         source: &impl DependencySource,
     ) -> Result<bool, StoreError> {
         let state = task.status().state;
-        if state < TaskState::Assigned as i32 {
+        if state < TaskState::Assigned as i32 || awaited::would_mount(task, &self.awaited_volumes) {
             return Ok(false);
         }
         if self.must_hold(task) {
@@ -777,7 +781,15 @@ async fn load(
             interests.push(Interest::Records(RecordTable::Restore));
             interests.push(Interest::record::<RestoredNode>(&node_id));
         }
+        // Volumes become awaited only before a manager serves.
+        if !store
+            .view(|view| awaited::names_on(view, &node_id))?
+            .is_empty()
+        {
+            interests.push(Interest::Records(RecordTable::AwaitedVolume));
+        }
         let (tx, events) = store.view_and_watch(&interests, ReadTx::clone);
+        set.awaited_volumes = awaited::names_on(&tx, &node_id)?;
         let restored = tx.get_record::<RestoredNode>(&node_id)?;
         let phase = restore::phase(&tx)?;
         set.gate = Gate::of(phase, restored.as_ref());

@@ -53,14 +53,18 @@ pub(super) fn assess(
     let has_no_node = total == 0 && task::is_global(service);
     let wait = match (scan.blocked.as_ref().or(scan.slow.as_ref()), &scan.prepared) {
         (Some(task), _) => context.waits.of(task)?,
-        (None, Some(task)) => context.waits.of(task)?.filter(Wait::is_for_label),
+        (None, Some(task)) => {
+            let wait = context.waits.of(task)?;
+            wait.filter(|wait| wait.is_for_label() || wait.is_for_awaited_volume())
+        }
         (None, None) => None,
     };
     let wait = context.waits.of_held(service)?.or(wait);
     let awaits_turn = wait
         .as_ref()
         .is_some_and(|wait| matches!(wait.cause, Cause::Room { .. }) && !wait.is_overdue());
-    let phase = if wait.as_ref().is_some_and(Wait::lacks_dependency) {
+    let needs_operator = |wait: &Wait| wait.lacks_dependency() || wait.is_for_awaited_volume();
+    let phase = if wait.as_ref().is_some_and(needs_operator) {
         Phase::Blocked
     } else if scan.is_advancing || scan.stopping.is_some() || awaits_turn {
         Phase::Progressing

@@ -4,20 +4,29 @@
 //! |---|---|
 //! | `backup create` | remembers the committed state |
 //! | `backup restore` | replaces the managers with one that has this state |
+//! | `backup replace-host NODE` | loses the manager's host; the new one is off, and has no volumes |
+//! | `backup copy [VOLUME]` | copies one or all volumes of the lost host to the new one |
+//! | `backup pair` | lets the new host check its volumes, as `swarmd` does |
+//! | `backup accept`, `start-empty` | `swarmctl volume accept` for all volumes, without and with `--allow-empty` |
 //! | `backup report` | prints the phase, the differences and doctor's findings about them |
 //! | `backup redeploy` | deploys the specs that the lost cluster had |
 //! | `backup resume`, `remove-placeholders`, `check-downgrade` | as in `swarmctl cluster` |
 //! | `backup check-join` | prints why a Docker Engine cannot become a manager yet |
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use goldenscript::ArgumentConsumer;
+
 use super::Simulation;
+use super::host::Row;
 use super::operator::{Operator, request};
 use super::oracle::Restored;
-use super::script::ScriptResult;
+use super::script::{ScriptResult, word};
 use crate::api::admin::restore_server::Restore as _;
 use crate::api::admin::{
-    CheckDowngradeRequest, GetRestoreReportRequest, RemovePlaceholdersRequest, ResumeClusterRequest,
+    AcceptVolumesRequest, CheckDowngradeRequest, CheckVolumesRequest, GetRestoreReportRequest,
+    RemovePlaceholdersRequest, ResumeClusterRequest, VolumeCheck,
 };
 use crate::api::time;
 use crate::api::types::ServiceSpec;
@@ -31,9 +40,89 @@ pub(super) struct Archive {
     /// The index and the request of each log entry.
     backup: Vec<(u64, Vec<u8>)>,
     specs: Vec<ServiceSpec>,
+    /// The node whose host was replaced.
+    host_id: Option<String>,
+    /// The volumes of its old host.
+    volumes: BTreeMap<String, BTreeSet<Row>>,
 }
 
-pub(super) async fn run_command(sim: &mut Simulation, verb: &str) -> ScriptResult<String> {
+pub(super) async fn run_command(
+    sim: &mut Simulation,
+    args: &mut ArgumentConsumer<'_>,
+) -> ScriptResult<String> {
+    match word(args)? {
+        "replace-host" => replace_host(sim, word(args)?),
+        "copy" => copy_volumes(sim, word(args).ok()),
+        verb => return run_verb(sim, verb).await,
+    }
+    Ok(String::new())
+}
+
+fn replace_host(sim: &mut Simulation, id: &str) {
+    if let Some(host) = sim.model.lock().hosts.get_mut(id) {
+        host.shut_down();
+        host.images.clear();
+        sim.archive.host_id = Some(id.to_owned());
+        sim.archive.volumes = std::mem::take(&mut host.volumes);
+    }
+}
+
+fn copy_volumes(sim: &mut Simulation, only: Option<&str>) {
+    let Some(id) = &sim.archive.host_id else {
+        return;
+    };
+    let mut model = sim.model.lock();
+    let host = model.hosts.get_mut(id).expect("the host exists");
+    for (name, rows) in &sim.archive.volumes {
+        if only.is_none_or(|only| only == name) {
+            host.volumes.insert(name.clone(), rows.clone());
+        }
+    }
+}
+
+/// Answers the leader's questions about the volumes of the new host.
+async fn check_volumes(sim: &Simulation) -> ScriptResult<()> {
+    let Some(node_id) = sim.archive.host_id.clone() else {
+        return Ok(());
+    };
+    let present = sim.model.lock().hosts[&node_id].volumes.clone();
+    let control = &sim.managers.control;
+    let mut message = CheckVolumesRequest {
+        node_id,
+        results: Vec::new(),
+    };
+    let response = control.check_volumes(request(message.clone())).await?;
+    for volume in response.into_inner().due {
+        message.results.push(VolumeCheck {
+            has_data: present.contains_key(&volume.name),
+            path: format!("/volumes/{}", volume.name),
+            volume: Some(volume),
+        });
+    }
+    control.check_volumes(request(message)).await?;
+    Ok(())
+}
+
+async fn accept_volumes(sim: &Simulation, allow_empty: bool) -> ScriptResult<()> {
+    let Some(node_id) = &sim.archive.host_id else {
+        return Ok(());
+    };
+    let present = sim.model.lock().hosts[node_id].volumes.clone();
+    tell_oracle(sim, |it| {
+        it.lost
+            .retain(|(name, _)| !allow_empty && !present.contains_key(name))
+    });
+    let control = &sim.managers.control;
+    let report = control.get_restore_report(request(GetRestoreReportRequest {}));
+    let volumes = report.await?.into_inner().awaited_volumes;
+    let names = volumes.into_iter().map(|volume| volume.name).collect();
+    control
+        .accept_volumes(request(AcceptVolumesRequest { names, allow_empty }))
+        .await?;
+    check_volumes(sim).await
+}
+
+async fn run_verb(sim: &mut Simulation, verb: &str) -> ScriptResult<String> {
     let control = sim.managers.control.clone();
     match verb {
         "create" => sim.archive.backup = sim.managers.store.proposer().history(),
@@ -41,8 +130,12 @@ pub(super) async fn run_command(sim: &mut Simulation, verb: &str) -> ScriptResul
         "restore" => {
             let services = Operator(sim).services();
             sim.archive.specs = services.iter().map(|it| it.spec().clone()).collect();
-            sim.managers.restore(&sim.archive.backup).await;
+            let host_id = sim.archive.host_id.as_deref();
+            sim.managers.restore(&sim.archive.backup, host_id).await;
         }
+        "pair" => check_volumes(sim).await?,
+        "accept" => accept_volumes(sim, false).await?,
+        "start-empty" => accept_volumes(sim, true).await?,
         "report" => return report(sim).await,
         "redeploy" => {
             for spec in &sim.archive.specs {
@@ -82,15 +175,19 @@ pub(super) async fn finish(sim: &mut Simulation) -> ScriptResult<()> {
     if sim.model.lock().oracle.restored.is_none() {
         return Ok(());
     }
-    run_command(sim, "resume").await?;
+    run_verb(sim, "resume").await?;
     for host in sim.model.lock().hosts.values_mut() {
         host.plug_in();
         host.boot();
     }
     sim.wait(Duration::from_secs(150)).await;
+    if sim.archive.host_id.is_some() {
+        accept_volumes(sim, true).await?;
+        sim.wait(Duration::from_secs(30)).await;
+    }
     // The check repairs bad images.
     tell_oracle(sim, |it| it.deployed.clear());
-    run_command(sim, "remove-placeholders").await.map(drop)
+    run_verb(sim, "remove-placeholders").await.map(drop)
 }
 
 fn tell_oracle(sim: &Simulation, change: impl FnOnce(&mut Restored)) {

@@ -147,8 +147,9 @@ impl Managers {
         self.elect();
     }
 
-    /// Replaces the managers with one that starts from the log entries of a backup.
-    pub(super) async fn restore(&mut self, backup: &[(u64, Vec<u8>)]) {
+    /// Replaces the managers with one that starts from the log entries of a backup. `host_id` is the
+    /// node whose host runs that manager.
+    pub(super) async fn restore(&mut self, backup: &[(u64, Vec<u8>)], host_id: Option<&str>) {
         self.kill_leader().await;
         // The hosts receive what the lost leader has sent.
         sleep(Duration::from_secs(1)).await;
@@ -166,10 +167,16 @@ impl Managers {
             store.apply(vec![entry()]).expect("apply the backup");
             oracle.judge_commits(&Default::default(), &mut Trace::new());
         }
-        oracle.restored = Some(Restored::new(&oracle.facts, &self.model.lock().hosts));
+        oracle.restored = Some(Restored::new(
+            &oracle.facts,
+            &self.model.lock().hosts,
+            host_id,
+        ));
         self.model.lock().oracle = oracle;
         store.lead(self.raft_term);
-        begin_restore(&store).await.expect("pause the cluster");
+        begin_restore(&store, host_id)
+            .await
+            .expect("pause the cluster");
         store.lose_leadership();
         self.model.lock().judge_commits();
 

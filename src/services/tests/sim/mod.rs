@@ -170,7 +170,8 @@ enum Rule {
     /// A restored cluster starts, stops and deletes no container until the operator agrees.
     RestoreAsksFirst,
     /// After a restore, no task starts beside an unknown container or a second writer, or with an
-    /// older spec than was deployed during the pause.
+    /// older spec than was deployed during the pause. None is prepared without the volume that a
+    /// replaced host had.
     RestoreKeepsData,
     /// Once faults end, every service reaches full scale, if need be through doctor's remedies.
     Recovers,

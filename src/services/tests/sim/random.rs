@@ -413,11 +413,13 @@ const BACKUPS: Theme = Theme {
         "{power-off|shut-down} $node then boot $node",
         "unplug $node then plug-in $node",
     ],
-    ending: "{||unplug $node|power-off $node|shut-down $node}; backup restore; {|boot $node}; \
+    ending: "{||unplug $node|power-off $node|shut-down $node|backup replace-host $node|\
+        backup replace-host $node}; {||backup copy data|backup copy}; backup restore; {|boot $node}; \
         wait {0s|5s|15s|40s}; {||fail-over 1s|crash $service|unplug $others|backup restore}; \
+        {|backup pair|backup pair; backup copy; backup pair}; \
         {|backup redeploy|backup redeploy}; {||update $service image=$bad}; wait {0s|20s|200s}; \
         backup resume; wait {5ms|1s|8s|60s}; {||fail-over 1s|interrupt 1|power-cut 5s}; \
-        {|wait 150s}; check",
+        {|wait 150s}; {|backup accept|backup copy; backup accept}; check",
 };
 
 /// The leader's clock is stepped both ways, mostly after a pause, so that all rules stay in force.

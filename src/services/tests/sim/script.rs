@@ -200,7 +200,7 @@ async fn run_command(sim: &mut Simulation, command: &Command) -> ScriptResult<St
             backups::finish(sim).await?;
             return Ok(recovery::check(sim).await);
         }
-        "backup" => return backups::run_command(sim, word(args)?).await,
+        "backup" => return backups::run_command(sim, args).await,
         "volume" => return volumes::run_command(sim, args).await,
         "wait" => sim.wait(parse_duration(word(args)?)?).await,
         "cluster" => set_up(sim, args).await?,

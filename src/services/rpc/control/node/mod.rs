@@ -5,6 +5,7 @@
 //! forced. Requests with [`pair::METADATA_MERGE`] get the *merged view*, which shows a `swarmd`
 //! node and the Docker Engine on its host as one node with the Engine's ID ([`pairs`]).
 
+pub(super) mod awaited_volumes;
 mod cluster_volumes;
 mod drains;
 pub(super) mod gc;

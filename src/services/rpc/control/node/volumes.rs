@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::cluster_volumes;
+use crate::api::admin::awaited_volume::State;
 use crate::api::admin::{
-    ForgetVolumeRequest, LocalVolume, PairEngineRequest, ReleaseVolumeRequest,
+    AwaitedVolume, ForgetVolumeRequest, LocalVolume, PairEngineRequest, ReleaseVolumeRequest,
     ReleaseVolumeResponse, TransferVolumesRequest, TransferVolumesResponse,
 };
 use crate::api::naming::node_display_name;
@@ -13,10 +14,10 @@ use crate::api::task::{self, RUNNING};
 use crate::api::types::{Node, Service, Task};
 use crate::services::model::volumes::copy::{DataCopy, Role, Since};
 use crate::services::model::volumes::spec::local_volumes;
-use crate::services::model::volumes::{stored, tasks};
+use crate::services::model::volumes::{awaited, stored, tasks};
 use crate::services::rpc::control::error::{ControlError, ControlResult};
 use crate::services::rpc::control::{ControlService, fetch, required};
-use crate::storage::{By, StoreError, Tx};
+use crate::storage::{By, Source as _, StoreError, Tx};
 
 /// Number of records per transaction. Each may bring the rewrite of a task.
 const RECORDS_PER_TRANSACTION: usize = 32;
@@ -25,6 +26,8 @@ const RECORDS_PER_TRANSACTION: usize = 32;
 enum Edit {
     Keep,
     Drop,
+    /// An operator gives up the data, so no task waits for its copy after a restore either.
+    Release,
     MoveTo(Box<Node>),
     /// The data stays on its host, which now has this node ID.
     SetNodeId(String),
@@ -70,7 +73,11 @@ async fn release_local(
     }
     let released = edit_all(control, keys, move |tx, volume, copy| {
         let is_released = matches(volume, copy) && !is_in_use(tx, volume, copy)?;
-        Ok(if is_released { Edit::Drop } else { Edit::Keep })
+        Ok(if is_released {
+            Edit::Release
+        } else {
+            Edit::Keep
+        })
     });
     let released = released.await?;
     if released.is_empty() {
@@ -118,8 +125,10 @@ pub(super) async fn inherit(
         copy.node_id == request.former_engine_id && names.contains(&volume.name)
     };
     let keys = find(control, matches.clone()).await?;
-    let edited = edit_all(control, keys, move |_, volume, copy| {
-        if !matches(volume, copy) {
+    let edited = edit_all(control, keys, move |tx, volume, copy| {
+        let awaited = tx.get_record::<AwaitedVolume>((&copy.node_id, &volume.name))?;
+        let is_missing = awaited.is_some_and(|awaited| awaited.state() != State::Unchecked);
+        if !matches(volume, copy) || is_missing {
             return Ok(Edit::Keep);
         }
         Ok(Edit::SetNodeId(request.engine_id.clone()))
@@ -211,6 +220,10 @@ fn edit(
             match choose(tx, &old, &copy)? {
                 Edit::Keep => copies.push(copy),
                 Edit::Drop => changed.push(copy),
+                Edit::Release => {
+                    awaited::end(tx, &copy.node_id, name)?;
+                    changed.push(copy);
+                }
                 Edit::SetNodeId(node_id) => {
                     copies.push(DataCopy {
                         node_id,
@@ -220,6 +233,7 @@ fn edit(
                     changed.push(copy);
                 }
                 Edit::MoveTo(node) => {
+                    awaited::end(tx, &copy.node_id, name)?;
                     copies.push(DataCopy {
                         node_id: node.id.clone(),
                         hostname: node_display_name(&node),

@@ -3,10 +3,11 @@
 //! The hosts then have a past that the store lacks, so the rules that compare the two do not apply.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use super::super::host::{Host, service_name, task_name, volume_mounts};
+use super::super::host::{Host, Phase, service_name, task_name, volume_mounts};
 use super::super::{Hosts, Rule, Trace, live_containers};
-use super::facts::{Facts, share_slot};
+use super::facts::{Facts, is_wanted, share_slot};
 use crate::api::admin::{RestorePhase, StoredRestore};
 use crate::api::task::RUNNING;
 use crate::api::types::{Service, Task};
@@ -21,13 +22,22 @@ pub(crate) struct Restored {
     assigned: BTreeMap<String, i32>,
     /// The IDs of those tasks that the backup lacks, until the operator removes them.
     pub unknown: BTreeSet<String>,
+    /// The IDs of the tasks in the backup.
+    backed_up: BTreeSet<String>,
     /// The images that were deployed during the pause, by service name.
     pub deployed: BTreeMap<String, String>,
+    /// The volumes that a replaced host lacks, until the operator accepts them. Each comes with a
+    /// task that was writing to it at the time of the backup.
+    pub lost: Vec<(String, Arc<Task>)>,
 }
 
 impl Restored {
     /// Notes the containers on the hosts. `facts` are those of the backup.
-    pub(in crate::services::tests::sim) fn new(facts: &Facts, hosts: &Hosts) -> Restored {
+    pub(in crate::services::tests::sim) fn new(
+        facts: &Facts,
+        hosts: &Hosts,
+        new_host: Option<&str>,
+    ) -> Restored {
         let mut restored = Restored::default();
         let containers = hosts.values().flat_map(|host| &host.containers);
         for task in containers.filter(|it| it.is_assigned).map(|it| &it.task) {
@@ -42,7 +52,42 @@ impl Restored {
                 restored.unknown.insert(task.id.clone());
             }
         }
+        for task in facts.tasks.values() {
+            restored.backed_up.insert(task.id.clone());
+            if new_host == Some(task.node_id.as_str())
+                && is_wanted(task)
+                && task.status().state == RUNNING
+                && facts.services.values().any(|it| it.id == task.service_id)
+            {
+                for mount in volume_mounts(task.spec(), task.slot) {
+                    if mount.is_writable && !hosts[&task.node_id].volumes.contains_key(&mount.name)
+                    {
+                        restored.lost.push((mount.name, Arc::clone(task)));
+                    }
+                }
+            }
+        }
         restored
+    }
+
+    /// Checks a task whose container a host creates. It must not mount a lost volume on the replaced
+    /// host, or take the place of that volume's writer on another host without being told to.
+    fn judge_preparation(&self, task: &Task, trace: &mut Trace) {
+        let mounts = volume_mounts(task.spec(), task.slot);
+        let is_unconstrained = |task: &Task| task.spec().placement().constraints.is_empty();
+        for (volume, writer) in &self.lost {
+            let has_left = share_slot(task, writer)
+                && is_unconstrained(task)
+                && is_unconstrained(writer)
+                && !self.backed_up.contains(&task.id)
+                && !self.assigned.contains_key(&task.id);
+            if mounts.iter().any(|mount| mount.name == *volume)
+                && (task.node_id == writer.node_id || has_left)
+            {
+                let detail = format!("{} was prepared without {volume}", task_name(task));
+                trace.violate(Rule::RestoreKeepsData, detail);
+            }
+        }
     }
 
     pub(super) fn judge_commit(&mut self, batch: &EventBatch, hosts: &Hosts, trace: &mut Trace) {
@@ -73,6 +118,9 @@ impl Restored {
 
     pub(super) fn judge_assignments(&self, host: &Host, trace: &mut Trace) {
         for container in &host.containers {
+            if container.phase == Phase::Preparing {
+                self.judge_preparation(&container.task, trace);
+            }
             let (id, name) = (&container.task.id, task_name(&container.task));
             let assigned = container
                 .is_assigned

@@ -1,0 +1,149 @@
+//! The check of this host's volumes after a restore. The leader says which volumes to look at; see
+//! [`awaited`](crate::services::model::volumes::awaited).
+
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use http::StatusCode;
+use serde_json::{Value, json};
+use tonic::Code;
+use tonic::transport::Channel;
+
+use crate::api::admin::awaited_volume::State;
+use crate::api::admin::restore_client::RestoreClient;
+use crate::api::admin::{AwaitedVolume, CheckVolumesRequest, CheckVolumesResponse, VolumeCheck};
+use crate::docker_api::proxy::Upstream;
+use crate::node::control::RPC_TIMEOUT;
+
+/// The interval at which a host with missing volumes asks whether an operator has accepted one.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A client that answers the leader's questions about the volumes of one Engine.
+#[derive(Clone)]
+pub(super) struct VolumeChecker {
+    pub engine: Upstream,
+    pub manager: Channel,
+    /// The Engine's node ID.
+    pub node_id: String,
+    pub data_root: PathBuf,
+    /// Whether the Engine is another installation than the one that this `swarmd` last paired with.
+    pub is_new_host: bool,
+}
+
+impl VolumeChecker {
+    /// Checks the volumes as they become due, until none is awaited on this host.
+    pub(super) async fn run(&self) {
+        loop {
+            match self.check_due().await {
+                Ok(response) if !response.is_any_awaited => return,
+                Ok(_) => {}
+                // The next pairing reports a lasting failure of the Engine or the leader.
+                Err(error) => tracing::debug!(%error, "cannot check the awaited volumes"),
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Checks the volumes that are due now. Returns the leader's last answer.
+    pub(super) async fn check_due(&self) -> anyhow::Result<CheckVolumesResponse> {
+        let mut client = RestoreClient::new(self.manager.clone());
+        let mut results = Vec::new();
+        loop {
+            let mut request = tonic::Request::new(CheckVolumesRequest {
+                node_id: self.node_id.clone(),
+                results: std::mem::take(&mut results),
+            });
+            request.set_timeout(RPC_TIMEOUT);
+            let response = match client.check_volumes(request).await {
+                // The leader is an Engine, or has an earlier release.
+                Err(status) if status.code() == Code::Unimplemented => Default::default(),
+                response => response?.into_inner(),
+            };
+            if response.due.is_empty() {
+                return Ok(response);
+            }
+            for volume in response.due {
+                // Spawned, so that a caller that gives up cannot interrupt `register`.
+                results.push(tokio::spawn(self.clone().check(volume)).await?);
+            }
+        }
+    }
+
+    /// Looks at one volume. A volume that cannot be examined counts as missing.
+    async fn check(self, volume: AwaitedVolume) -> VolumeCheck {
+        let path = self
+            .data_root
+            .join(format!("volumes/{}/_data", volume.name));
+        let has_data = self.has_data(&volume, &path).await.unwrap_or_else(|error| {
+            let error = format!("{error:#}");
+            tracing::warn!(name = volume.name, error, "cannot examine volume");
+            false
+        });
+        VolumeCheck {
+            volume: Some(volume),
+            has_data,
+            path: path.display().to_string(),
+        }
+    }
+
+    async fn has_data(&self, volume: &AwaitedVolume, path: &Path) -> anyhow::Result<bool> {
+        let listed = match self.engine.get(&format!("/volumes/{}", volume.name)).await {
+            Err(error) if error.status == StatusCode::NOT_FOUND => None,
+            result => Some(result?),
+        };
+        // On the host that made the backup, an empty volume is as its service has left it.
+        let is_original = !self.is_new_host
+            && volume.state() == State::Unchecked
+            && tokio::fs::try_exists(path).await?;
+        if let Some(listed) = &listed
+            && (is_original || is_stored_elsewhere(listed))
+        {
+            return Ok(true);
+        }
+        let context = || format!("cannot read {}", path.display());
+        if !has_entries(path).await.with_context(context)? {
+            return Ok(false);
+        }
+        if listed.is_none() {
+            self.register(&volume.name, path).await?;
+        }
+        Ok(true)
+    }
+
+    /// Makes the Engine list a volume that was copied into its data root after it had started.
+    ///
+    /// The first container would do that too. But the Engine then gives the directory to root with
+    /// the mode 0755, on which a database that runs as another user does not start.
+    async fn register(&self, name: &str, path: &Path) -> anyhow::Result<()> {
+        let copied = tokio::fs::metadata(path).await?;
+        let request = json!({ "Name": name, "Driver": "local" });
+        let created = self.engine.post("/volumes/create", Some(request)).await;
+        std::os::unix::fs::chown(path, Some(copied.uid()), Some(copied.gid()))?;
+        tokio::fs::set_permissions(path, copied.permissions()).await?;
+        created?;
+        Ok(())
+    }
+}
+
+/// Returns true for a volume that was created by hand with a plugin, or on a device such as an NFS
+/// export. Its directory is empty until a container mounts it.
+fn is_stored_elsewhere(volume: &Value) -> bool {
+    volume["Driver"] != "local" || volume["Options"]["device"].is_string()
+}
+
+/// Returns true if a directory exists, and has more in it than a new file system has.
+async fn has_entries(path: &Path) -> io::Result<bool> {
+    let mut entries = match tokio::fs::read_dir(path).await {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+        entries => entries?,
+    };
+    while let Some(entry) = entries.next_entry().await? {
+        if entry.file_name() != "lost+found" {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}

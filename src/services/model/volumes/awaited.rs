@@ -1,0 +1,165 @@
+//! The volumes that a restored host has yet to show.
+//!
+//! A host that restores a backup becomes the node that made it, and so the home of that node's
+//! databases. But their volumes may not have been copied, and the Engine would create empty ones.
+//!
+//! A restore therefore begins by recording each volume of that node as *awaited*, and no task that
+//! mounts an awaited volume is prepared. The host's `swarmd` then looks at the volumes, and the
+//! record of each one that has data is deleted. If `swarmd` never gets to look, the tasks wait.
+//!
+//! ```text
+//!               no data              `volume accept`
+//!   Unchecked ──────────▶ Missing ◀──────────────────▶ Copied
+//!       │                    │           no data          │
+//!       │ data               │ `--allow-empty`            │ data
+//!       └────────────────────┴──────▶ deleted ◀───────────┘
+//! ```
+//!
+//! Only an operator makes `swarmd` look a second time, because the files that appear in a missing
+//! volume may be the first half of a copy.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::decision::Decision;
+use super::spec::Replica;
+use super::{pin, stored, tasks};
+use crate::api::admin::awaited_volume::State;
+use crate::api::admin::{AwaitedVolume, LocalVolume};
+use crate::api::naming::node_display_name;
+use crate::api::task;
+use crate::api::types::{Node, Service, Task, TaskState};
+use crate::storage::{By, Query, ReadTx, Source, StoreError, Tx};
+
+impl AwaitedVolume {
+    pub(crate) fn key(&self) -> (&str, &str) {
+        (&self.node_id, &self.name)
+    }
+
+    /// Completes a sentence that begins with the volume, as in "volume data is absent or empty".
+    pub fn condition(&self) -> &'static str {
+        match self.state() {
+            State::Missing => "is absent or empty",
+            State::Unchecked | State::Copied => "has yet to be checked",
+        }
+    }
+}
+
+/// Returns a new record for each volume that the restored state has on a node. A volume that was
+/// already awaited when the backup was made keeps its record.
+pub(crate) fn expected_on(view: &ReadTx, node_id: &str) -> Result<Vec<AwaitedVolume>, StoreError> {
+    let mut services_by_volume = BTreeMap::new();
+    view.each_record(Query::<LocalVolume>::all(), |stored| {
+        for copy in stored.record.copies {
+            if copy.node_id == node_id && !copy.left_behind {
+                services_by_volume.insert(stored.record.name.clone(), copy.service);
+            }
+        }
+    })?;
+    // Global services and those with the affinity `none` have no records, but may have data too.
+    for task in view.find::<Task>(By::NodeId(node_id.to_owned()))? {
+        let state = task.status().state();
+        if state >= TaskState::Starting
+            && state != TaskState::Rejected
+            && let Some(replica) = Replica::of_any_task(&task)
+            && let Some(service) = view.get::<Service>(&task.service_id)?
+            && (task::is_runnable(&task) || !stored::policy(view, &service)?.is_recorded())
+        {
+            for name in replica.writable {
+                services_by_volume.insert(name, replica.service.clone());
+            }
+        }
+    }
+    for name in names_on(view, node_id)? {
+        services_by_volume.remove(&name);
+    }
+    let record = |(name, service)| AwaitedVolume {
+        name,
+        service,
+        node_id: node_id.to_owned(),
+        ..AwaitedVolume::default()
+    };
+    Ok(services_by_volume.into_iter().map(record).collect())
+}
+
+/// Returns the names of the volumes that are awaited on a node.
+pub(crate) fn names_on(
+    source: &impl Source,
+    node_id: &str,
+) -> Result<BTreeSet<String>, StoreError> {
+    let found = source.find_records(Query::awaited_on(node_id))?;
+    Ok(found.into_iter().map(|stored| stored.record.name).collect())
+}
+
+/// Returns the matching volumes with the current names of their nodes, sorted by name. Those of a
+/// removed node are left out. Their records stay, because a removal can be undone.
+pub(crate) fn list(
+    source: &impl Source,
+    query: Query<AwaitedVolume>,
+) -> Result<Vec<AwaitedVolume>, StoreError> {
+    let mut volumes = Vec::new();
+    for stored in source.find_records(query)? {
+        if let Some(node) = source.get::<Node>(&stored.record.node_id)? {
+            volumes.push(AwaitedVolume {
+                node_name: node_display_name(&node),
+                ..stored.record
+            });
+        }
+    }
+    volumes.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(volumes)
+}
+
+/// Returns true if the task has yet to start, and mounts a local volume with one of these names.
+pub(crate) fn would_mount(task: &Task, names: &BTreeSet<String>) -> bool {
+    !names.is_empty()
+        && unstarted_replica(task).is_some_and(|it| it.volumes().any(|name| names.contains(name)))
+}
+
+/// Returns a volume that keeps the task from being prepared. Even a container that only reads and
+/// never starts would create the volume, and fill it with the files of its image.
+pub(crate) fn of_task(
+    source: &impl Source,
+    task: &Task,
+) -> Result<Option<AwaitedVolume>, StoreError> {
+    let Some(replica) = unstarted_replica(task) else {
+        return Ok(None);
+    };
+    for name in replica.volumes() {
+        for volume in list(source, Query::awaited_named(name))? {
+            if may_belong_on(source, task, &volume.node_id)? {
+                return Ok(Some(volume));
+            }
+        }
+    }
+    Ok(None)
+}
+
+fn unstarted_replica(task: &Task) -> Option<Replica> {
+    if !task::is_runnable(task) || task.status().state() >= TaskState::Starting {
+        return None;
+    }
+    Replica::of_any_task(task)
+}
+
+/// Returns true if the task has its data on the node, or could be placed there. A database on a
+/// surviving worker does not wait just because its volume has the same name.
+fn may_belong_on(source: &impl Source, task: &Task, node_id: &str) -> Result<bool, StoreError> {
+    if !task.node_id.is_empty() {
+        return Ok(task.node_id == node_id);
+    }
+    let is_home = match tasks::own_decision(source, task)? {
+        bound @ (Decision::Require(_) | Decision::Pinned { .. }) => {
+            return Ok(bound.allows(node_id));
+        }
+        Decision::Prefer(homes) => homes.first().is_some_and(|home| home.node_id == node_id),
+        Decision::Anywhere { .. } | Decision::Conflict(_) | Decision::AwaitHome { .. } => false,
+    };
+    let constraints = &task.spec().placement().constraints;
+    let node = source.get::<Node>(node_id)?;
+    Ok(is_home || node.is_some_and(|node| pin::admits(constraints, &node)))
+}
+
+/// Ends the wait for a volume on a node, if there is one.
+pub(crate) fn end(tx: &mut Tx, node_id: &str, name: &str) -> Result<(), StoreError> {
+    tx.delete_record::<AwaitedVolume>((node_id, name))
+}
