@@ -20,6 +20,7 @@ use crate::docker_api::models::{Fields, Writer};
 use crate::docker_api::request::{ApiVersion, Call};
 use crate::docker_api::state::{LocalNode, NodeState};
 use crate::runtime::STALL_TIMEOUT;
+use crate::services::model::restore::PAUSED;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const TWO_MANAGERS_WARNING: &str =
@@ -75,6 +76,7 @@ pub(crate) async fn info(cx: &Context) -> Result<Response> {
     let cluster = with_deadline(STALL_TIMEOUT, read).await;
     Ok(json(&Info {
         host: host_info(),
+        is_paused: local.reader.upgrade().is_some_and(|it| it.is_paused()),
         local,
         cluster,
     }))
@@ -113,6 +115,7 @@ fn host_info() -> Value {
 /// The response of `/info`.
 struct Info {
     host: Value,
+    is_paused: bool,
     local: LocalNode,
     /// The cluster object, the managers and the number of nodes.
     cluster: Result<(Cluster, (Vec<Node>, usize))>,
@@ -137,6 +140,7 @@ impl Fields for Info {
         let pairing_error = self.local.pairing_error.iter();
         let warnings: Vec<String> = pairing_error
             .map(|error| format!("WARNING: cannot pair with the Docker Engine: {error}"))
+            .chain(self.is_paused.then(|| format!("WARNING: {PAUSED}")))
             .chain(self.local.stale_mounts.iter().map(|name| {
                 let command = pair::stale_mount_command(name);
                 format!("WARNING: container {name} mounts a former Docker socket; run `{command}`")

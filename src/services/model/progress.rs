@@ -11,6 +11,7 @@ use std::time::Duration;
 use prost_types::Timestamp;
 
 use super::facts::{StopKind, TaskFacts};
+use super::restore::unreported_task_ids;
 use super::rollout::earlier::EarlierReplicas;
 use super::rollout::status::state_name;
 use super::rollout::{has_unfinished_update, is_outdated};
@@ -35,11 +36,31 @@ pub(crate) struct Nodes {
     by_id: HashMap<String, Arc<Node>>,
     /// The IDs of the paused nodes on which a service has a runnable task, by service ID.
     paused_by_service: HashMap<String, HashSet<String>>,
+    /// The number of tasks that run only according to a restored backup, by service ID. Those on
+    /// down nodes are left out, because they never count as running.
+    unreported_by_service: HashMap<String, u64>,
 }
 
 impl Nodes {
-    pub(crate) fn read(view: &ReadTx) -> Result<Nodes, StoreError> {
+    /// Reads only what [`Progress::running`] needs, which is nothing except during a restore.
+    pub(crate) fn read_unreported(view: &ReadTx) -> Result<Nodes, StoreError> {
         let mut nodes = Nodes::default();
+        for id in unreported_task_ids(view)? {
+            if let Some(task) = view.get::<Task>(&id)?
+                && task::observed_state(&task) == RUNNING
+                && view.down_node_ids()?.binary_search(&task.node_id).is_err()
+            {
+                *nodes
+                    .unreported_by_service
+                    .entry(task.service_id.clone())
+                    .or_default() += 1;
+            }
+        }
+        Ok(nodes)
+    }
+
+    pub(crate) fn read(view: &ReadTx) -> Result<Nodes, StoreError> {
+        let mut nodes = Nodes::read_unreported(view)?;
         for node in view.find::<Node>(By::All)? {
             if task::is_paused(&node) {
                 view.each::<Task>(By::NodeId(node.id.clone()), |task| {
@@ -79,7 +100,8 @@ pub(crate) struct Progress {
     /// less than `slots`.
     pub desired: u64,
     /// Running tasks of any spec, including those that are stopping. A task on a down node keeps
-    /// its last reported state, but does not count.
+    /// its last reported state, but does not count. Nor does one that its node has not listed after
+    /// a restore.
     pub running: u64,
     /// Completed tasks of a job.
     pub completed: u64,
@@ -89,7 +111,7 @@ pub(crate) struct Progress {
 
 impl Progress {
     /// Uses the store's counters. Only a job's tasks are read, because the counters do not tell its
-    /// iterations apart. `nodes` affects only `slots` and `desired` of a global service or job.
+    /// iterations apart. Only `slots` and `desired` of a global service or job need all `nodes`.
     pub(crate) fn of(
         view: &ReadTx,
         service: &Service,
@@ -125,12 +147,13 @@ impl Progress {
             iteration(service).map(|version| version.index),
         );
         let on_down_nodes = view.running_on_down_nodes()?.get(&key).unwrap_or(&0);
+        let unreported = nodes.unreported_by_service.get(&service.id).unwrap_or(&0);
         Ok(Progress {
             slots,
             desired: slots.saturating_sub(completed).min(concurrency),
             running: counts
                 .observed(TaskState::Running)
-                .saturating_sub(*on_down_nodes),
+                .saturating_sub(on_down_nodes + unreported),
             completed,
             active: counts.sum(|desired, state| desired <= COMPLETE && !is_completed(state)),
         })

@@ -260,6 +260,10 @@ fn status_text(status: &StatusResponse) -> String {
         ("Uptime", uptime.to_string()),
         ("Objects", objects.collect::<Vec<_>>().join(", ")),
     ];
+    if status.paused {
+        let text = "paused, so no container starts or stops until `swarmctl cluster resume`";
+        fields.push(("Restore", text.to_owned()));
+    }
     if status.members.iter().any(|member| member.engine) {
         let text = "Docker Engines are managers, so failover takes 10 to 20 s and some features \
                     are off; see `swarmctl migrate plan`";

@@ -208,6 +208,18 @@ pub(crate) fn is_gone(task: &Task, missing_ids: &BTreeSet<&String>) -> bool {
     is_wanted && (task::is_terminal(task) || missing_ids.contains(&task.id))
 }
 
+/// Returns the IDs of the tasks that their nodes have not listed, until the restore has ended.
+///
+/// Clients must not see these as running. The tasks of a node that has yet to report are not among
+/// them, because a proxy would drop its routes to containers that probably still serve.
+pub(crate) fn unreported_task_ids(source: &impl Source) -> Result<BTreeSet<String>, StoreError> {
+    if phase(source)? == RestorePhase::Running {
+        return Ok(BTreeSet::new());
+    }
+    let nodes = nodes(source)?.into_iter();
+    Ok(nodes.flat_map(|node| node.missing_task_ids).collect())
+}
+
 /// Returns true if a node that is not down may run a task that the cluster does not know.
 pub(crate) fn awaits_a_node(source: &impl Source) -> Result<bool, StoreError> {
     for restored in nodes(source)? {

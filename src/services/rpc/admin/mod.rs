@@ -29,6 +29,7 @@ use crate::raft::transport::handshake;
 use crate::runtime::blocking;
 use crate::services::controllers::keys::dek_rotation::DekRotator;
 use crate::services::controllers::keys::root_key::RootKeyService;
+use crate::services::model::restore;
 use crate::services::server::health::Liveness;
 use crate::services::server::proxy::LeaderLookup;
 use crate::storage::backup::{
@@ -78,6 +79,7 @@ impl AdminService {
             version: handshake::release().version,
             // From the store, because raft's applied index can lag behind acknowledged writes.
             applied_index: self.store.applied(),
+            paused: self.store.view(restore::is_paused),
             object_counts: Table::ALL
                 .into_iter()
                 .map(|table| (table.name().to_owned(), self.store.len(table)))

@@ -18,6 +18,7 @@ use crate::api::time;
 use crate::api::types::*;
 use crate::services::model::facts::TaskFacts;
 use crate::services::model::progress::{is_slow, is_unplaceable};
+use crate::services::model::restore::{PAUSED, unreported_task_ids};
 use crate::services::model::rollout::dependencies::may_have_dependencies;
 use crate::services::model::rollout::is_outdated;
 use crate::services::model::slot::{Dismissal, dismiss};
@@ -37,6 +38,9 @@ impl ControlService {
         let (id, now) = (required(&request.task_id)?, time::now());
         let read = |tx: &ReadTx| {
             let task = fetch::<Task>(tx, id)?;
+            if unreported_task_ids(tx)?.contains(id) {
+                return Ok((false, as_unreported(task)));
+            }
             Ok((may_hide_wait(tx, &task, now)?, task))
         };
         let response = self.read(read).await?;
@@ -111,6 +115,7 @@ impl Scan for ListTasksRequest {
         };
         let now = time::now();
         let waits = Waits::new(tx, now);
+        let unreported = unreported_task_ids(tx)?;
         let mut service_cache = HashMap::new();
         tx.try_each(by, |task: Arc<Task>| {
             let name = names.has_name_filter().then(|| task_name(&task));
@@ -123,7 +128,11 @@ impl Scan for ListTasksRequest {
                 && labels_match(&filters.labels, &task.service_annotations().labels)
                 && (!filters.up_to_date || is_up_to_date(tx, &mut service_cache, &task)?)
             {
-                emit(with_wait(tx, &waits, task, now)?)?;
+                if unreported.contains(&task.id) {
+                    emit(as_unreported(Arc::unwrap_or_clone(task)))?;
+                } else {
+                    emit(with_wait(tx, &waits, task, now)?)?;
+                }
             }
             Ok(())
         })
@@ -156,14 +165,31 @@ fn with_wait(
         && let Some(wait) = waits.of(&task)?
         && (wait.is_overdue() || wait.is_for_label())
     {
-        let mut task = Task::clone(&task);
-        let error = wait.error();
-        // The note marks the error as a manager's, which a client of any role may read.
-        TaskFacts::edit(&mut task, |facts| facts.note = Some(error.clone().into()));
-        task.status.get_or_insert_default().err = error;
-        return Ok(task);
+        return Ok(with_error(Task::clone(&task), wait.error()));
     }
     Ok(Arc::unwrap_or_clone(task))
+}
+
+/// Returns a task of a restored backup, which its node has not listed, as pending. The stored state
+/// stays as it is, because only a node may say that a task has stopped.
+fn as_unreported(mut task: Task) -> Task {
+    if is_terminal(&task) {
+        return task;
+    }
+    task.status = Some(TaskStatus {
+        state: TaskState::Pending.into(),
+        timestamp: task.status().timestamp,
+        message: "not reported by its node".to_owned(),
+        ..TaskStatus::default()
+    });
+    with_error(task, PAUSED.to_owned())
+}
+
+fn with_error(mut task: Task, error: String) -> Task {
+    // The note marks the error as a manager's, which a client of any role may read.
+    TaskFacts::edit(&mut task, |facts| facts.note = Some(error.clone().into()));
+    task.status.get_or_insert_default().err = error;
+    task
 }
 
 /// Selects the tasks of a stack's services. Also selects the tasks of all removed services, since

@@ -8,6 +8,7 @@ use tonic::{Request, Response};
 
 use super::{Scan, paged};
 use crate::api::list::Pages;
+use crate::services::model::restore;
 use crate::services::rpc::control::{ControlService, METADATA_READ, ReadFrom};
 use crate::services::server::proxy::LeaderLookup;
 
@@ -22,6 +23,11 @@ impl DirectReader {
     /// they would keep a stopped manager's database open.
     pub(crate) fn new(service: ControlService, leader: LeaderLookup) -> Arc<DirectReader> {
         Arc::new(DirectReader { service, leader })
+    }
+
+    /// Returns true if this manager's copy of the store has the cluster as paused after a restore.
+    pub(crate) fn is_paused(&self) -> bool {
+        self.service.store.view(restore::is_paused)
     }
 
     /// Starts a paged list. Returns `None` in the same cases as [`DirectReader::read`].

@@ -31,14 +31,18 @@ impl ControlService {
         let as_docker = !wants_progress && request.metadata().contains_key(pair::METADATA_MERGE);
         let request = request.into_inner();
         let response = self.list(move |tx| {
-            let nodes = wants_progress.then(|| Nodes::read(tx)).transpose()?;
+            let nodes = if wants_progress {
+                Nodes::read(tx)?
+            } else {
+                Nodes::read_unreported(tx)?
+            };
             let mut cache: HashMap<&str, ServiceStatus> = HashMap::new();
             let mut statuses = Vec::with_capacity(request.services.len());
             for id in &request.services {
                 let status = match cache.entry(id) {
                     Entry::Occupied(entry) => entry.into_mut(),
                     Entry::Vacant(entry) => {
-                        let mut status = status_of(tx, id, nodes.as_ref())?;
+                        let mut status = status_of(tx, id, &nodes, wants_progress)?;
                         if as_docker {
                             let superseded = count_superseded(tx, id)?;
                             status.running_tasks = status.running_tasks.saturating_sub(superseded);
@@ -48,9 +52,10 @@ impl ControlService {
                 };
                 statuses.push(status.clone());
             }
-            let texts = match &nodes {
-                Some(nodes) => describe_earlier_replicas(tx, cache.into_keys(), nodes)?,
-                None => Vec::new(),
+            let texts = if wants_progress {
+                describe_earlier_replicas(tx, cache.into_keys(), &nodes)?
+            } else {
+                Vec::new()
             };
             Ok((statuses, texts))
         });
@@ -83,26 +88,31 @@ fn describe_earlier_replicas<'a>(
     Ok(texts)
 }
 
-/// Counts a service's tasks. Without `nodes`, the desired count is SwarmKit's: a global service
-/// desires only the tasks that it has, and a replicated job always its concurrency limit.
-fn status_of(tx: &ReadTx, id: &str, nodes: Option<&Nodes>) -> ControlResult<ServiceStatus> {
+/// Counts a service's tasks. Without `wants_progress`, the desired count is SwarmKit's: a global
+/// service desires only the tasks that it has, and a replicated job always its concurrency limit.
+fn status_of(
+    tx: &ReadTx,
+    id: &str,
+    nodes: &Nodes,
+    wants_progress: bool,
+) -> ControlResult<ServiceStatus> {
     let service = tx.get::<Service>(id)?.unwrap_or_else(|| {
         Arc::new(Service {
             id: id.to_owned(),
             ..Service::default()
         })
     });
-    let progress = Progress::of(tx, &service, nodes.unwrap_or(&Nodes::default()))?;
+    let progress = Progress::of(tx, &service, nodes)?;
     Ok(ServiceStatus {
         service_id: id.to_owned(),
         running_tasks: progress.running,
         completed_tasks: progress.completed,
-        desired_tasks: match (&service.spec().mode, nodes) {
-            (Some(Mode::Global(_)), None) => progress
+        desired_tasks: match (&service.spec().mode, wants_progress) {
+            (Some(Mode::Global(_)), false) => progress
                 .active
                 .saturating_sub(count_prepared_successors(tx, id)?),
-            (Some(Mode::GlobalJob(_)), None) => progress.active,
-            (Some(Mode::ReplicatedJob(job)), None) => job.max_concurrent,
+            (Some(Mode::GlobalJob(_)), false) => progress.active,
+            (Some(Mode::ReplicatedJob(job)), false) => job.max_concurrent,
             _ => progress.desired,
         },
     })
