@@ -7,7 +7,7 @@ use super::units::age;
 use crate::api::admin::RestoreReport;
 use crate::api::time;
 use crate::cells;
-use crate::services::model::remedy::TaskRemedy;
+use crate::services::model::remedy::{Rejoin, TaskRemedy};
 
 /// Maximum number of containers that are listed for a node. `--format json` has them all.
 const CONTAINERS_PER_NODE_MAX: usize = 50;
@@ -52,6 +52,7 @@ pub fn describe(report: &RestoreReport, names: &ContainerNames) -> String {
         sections.push(text);
     }
     sections.push(awaited_volumes(report));
+    sections.push(absent_managers(report));
     sections.push(silent_nodes(report));
     if !report.unknown_hosts.is_empty() {
         sections.push(format!(
@@ -162,11 +163,40 @@ pub fn containers(report: &RestoreReport, names: &ContainerNames) -> String {
     )
 }
 
+/// Lists the hosts whose managers must rejoin before the cluster can resume.
+fn absent_managers(report: &RestoreReport) -> String {
+    let rejoin = Rejoin {
+        state_dir: "/var/lib/swarmd".into(),
+        is_systemd_unit: true,
+        addr: Some(report.leader_addr.clone()),
+    };
+    let mut text = String::new();
+    for node in &report.nodes {
+        if node
+            .state
+            .as_ref()
+            .is_some_and(|it| it.awaits_its_manager())
+        {
+            text += &format!(
+                "Node {} runs, but with autolock it can report only through its own manager. \
+                 Before you resume:\n  on that host, {rejoin}, and then `docker swarm unlock`\n  \
+                 or turn that host off for good, and run `swarmctl node rm --force {}`\n",
+                node.name, node.reference
+            );
+        }
+    }
+    text
+}
+
 /// Lists the nodes that have not reported, and says what to do about them.
 pub fn silent_nodes(report: &RestoreReport) -> String {
     let mut lines = String::new();
     for node in &report.nodes {
-        if node.state.as_ref().is_some_and(|it| !it.has_reported) {
+        if node
+            .state
+            .as_ref()
+            .is_some_and(|it| !it.has_reported && !it.was_turned_away)
+        {
             let (name, reference) = (&node.name, &node.reference);
             lines += &format!(
                 "  {name}: if it is lost for good, run `swarmctl node rm --force {reference}`\n"

@@ -60,6 +60,11 @@ impl RestoredNode {
         !self.has_reported && !self.was_removed
     }
 
+    /// Returns true if the node is known to run, but cannot report until its host's manager rejoins.
+    pub fn awaits_its_manager(&self) -> bool {
+        self.was_turned_away && !self.has_reported
+    }
+
     /// Returns the tasks that make the node stop its placeholders, but keep their containers.
     pub(crate) fn placeholder_tasks(&self) -> impl Iterator<Item = Task> {
         self.placeholders.iter().map(|(id, it)| {

@@ -6,6 +6,8 @@ use super::node::awaited_volumes;
 use super::{ControlError, ControlResult, ControlService};
 use crate::api::admin::restore_server::Restore;
 use crate::api::admin::*;
+use crate::api::naming::node_display_name;
+use crate::api::types::Node;
 use crate::services::model::restore::{self, downgrade};
 use crate::storage::Tx;
 
@@ -17,6 +19,10 @@ impl Restore for ControlService {
     ) -> Result<Response<RestoreReport>, Status> {
         let mut report = self.list(|view| Ok(RestoreReport::read(view)?)).await?;
         report.get_mut().old_host_addr = self.old_hosts.running_at();
+        let members = self.members.members().unwrap_or_default();
+        if let Some(leader) = members.into_iter().find(|member| member.leader) {
+            report.get_mut().leader_addr = leader.addr;
+        }
         Ok(report)
     }
 
@@ -35,6 +41,7 @@ impl Restore for ControlService {
                          run twice; turn it off, wait a minute, and run `swarmctl cluster resume`"
                     )));
                 }
+                check_managers_rejoined(tx)?;
                 restore::set_phase(tx, RestorePhase::Stopping)?;
             }
             Ok(())
@@ -95,6 +102,23 @@ impl Restore for ControlService {
         });
         Ok(response.await?)
     }
+}
+
+/// Fails while autolock keeps a running Engine from this cluster. That Engine would miss the new
+/// network keys, and be marked down, so its replicas would start a second time on other nodes.
+fn check_managers_rejoined(tx: &Tx) -> ControlResult<()> {
+    for restored in restore::nodes(tx)? {
+        if restored.awaits_its_manager()
+            && let Some(node) = tx.get::<Node>(&restored.node_id)?
+        {
+            return Err(ControlError::precondition(format!(
+                "cannot resume: node {} runs, but its manager has not rejoined, so its tasks would \
+                 run twice; `swarmctl cluster resume --dry-run` shows how to rejoin or remove it",
+                node_display_name(&node)
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Removes a node's placeholders that have ended, and returns their number.

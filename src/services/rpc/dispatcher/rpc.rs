@@ -153,6 +153,12 @@ impl DispatcherApi for Dispatcher {
                 // The address of a local connection says nothing about the host.
                 caller.remote_addr = None;
             } else if active.cluster_info.borrow().autolock {
+                if *path.manager_id != *active.node_id && store.view(restore::is_paused) {
+                    let record = store.update(|tx| {
+                        restore::edit_node(tx, id, |node| node.was_turned_away = true)
+                    });
+                    let _ = tokio::time::timeout(AGENT_TIMEOUT, Box::pin(record)).await;
+                }
                 return Ok(Response::new(
                     session::redirect(&active, &caller, &path, request.session_id).await,
                 ));
