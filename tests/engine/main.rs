@@ -34,6 +34,7 @@ mod postgres;
 mod redeploy;
 mod releases;
 mod restore;
+mod restored_volumes;
 mod roles;
 mod rollouts;
 mod rotation;

@@ -41,7 +41,7 @@ exec postgres -D /data/pg -k /data -h 0.0.0.0";
 
 pub const BACK_UP: &str =
     "swarmctl backup create --dir $STATE-saved >/dev/null; ls -d $STATE-saved/*";
-const DOCTOR: &str = "swarmctl doctor || true";
+pub const DOCTOR: &str = "swarmctl doctor || true";
 
 /// Replaces the state of the machine's manager with a backup, which then awaits its recovery.
 pub fn restore(machine: &mut Machine, backup: &str) {
@@ -150,6 +150,50 @@ fn older_backup_destroys_nothing() {
     server.wait_output(VOLUMES, "1");
 }
 
+#[test]
+fn pause_after_a_reboot_shows_through_docker() {
+    const REPLICAS: &str = "docker service ls --format {{.Replicas}}";
+    const PAUSED: &str = "the cluster is paused after a restore";
+    if !engine_available() {
+        return;
+    }
+    let lan = Lan::new();
+    let mut server = Machine::start(&lan, Setup::Pair);
+    server.sh("docker swarm init");
+    server.create_service("web", "--mount src=empty,dst=/data --update-monitor 1ms");
+    server.wait_output(REPLICAS, "1/1");
+    // The client would also take a completed update in the backup for its own.
+    server.sh("docker service update -d --force web");
+    server.wait_output(
+        "docker service inspect -f {{.UpdateStatus.State}} web",
+        "completed",
+    );
+    let backup = server.sh(BACK_UP);
+    server.swarmd().kill();
+    server.engine.restart();
+    restore(&mut server, &backup);
+
+    server.sh("docker swarm init --force-new-cluster");
+    assert_contains(&server.sh("docker info 2>&1"), PAUSED);
+    assert_contains(&server.sh("swarmctl cluster status"), "paused");
+    server.wait_output(REPLICAS, "0/1");
+    let task = "$(docker service ps -q -f desired-state=running web)";
+    let state = format!("docker inspect --type task -f {{{{.Status.State}}}} {task}");
+    assert_eq!(server.sh(&state), "pending");
+    assert_contains(&server.sh("docker service ps --no-trunc web"), PAUSED);
+    // `docker stack deploy --detach=false` waits in the same way, but older clients lack it.
+    server.assert_fails(
+        "timeout 8 docker service update web",
+        &format!("1/1: {PAUSED}"),
+    );
+
+    // This host has made the backup, so its empty volume holds nothing up.
+    server.sh("swarmctl cluster resume --yes");
+    server.wait_output("docker ps -q | wc -l", "1");
+    server.wait_output(REPLICAS, "1/1");
+    assert!(!server.sh("docker info 2>&1").contains(PAUSED));
+}
+
 mod slow {
     use super::*;
 
@@ -208,6 +252,60 @@ mod slow {
         assert_eq!(names, "host2 host3");
         rebuilt.wait_output("docker ps -q -f name=proxy | wc -l", "1");
         assert_eq!(worker.sh("docker ps -q"), before[1]);
+    }
+
+    #[test]
+    #[ignore = "slow: make test-slow"]
+    fn autolocked_managers_rejoin_before_the_cluster_resumes() {
+        if !engine_available() {
+            return;
+        }
+        let lan = Lan::new();
+        let [mut first, mut second, mut third] =
+            [(); 3].map(|()| Machine::start(&lan, Setup::Pair));
+        first.sh("docker swarm init --autolock; docker network create -d overlay app");
+        second.join(&first, "manager");
+        third.join(&first, "manager");
+        first.wait_output("docker node ls | grep -c 'Ready *Active'", "3");
+        first.create_service("web", "--replicas 3 --network app --endpoint-mode dnsrr");
+        first.wait_output("docker service ls --format {{.Replicas}}", "3/3");
+        let key = first.sh("docker swarm unlock-key -q | tee $STATE-key");
+        let backup = first.sh(BACK_UP);
+        first.create_service("later", "--constraint node.hostname==host1");
+        first.wait_output("docker ps -q | wc -l", "2");
+        let web = |machine: &Machine| machine.sh("docker ps -q -f name=web");
+        let before = [&first, &second, &third].map(web);
+
+        for machine in [&mut first, &mut second, &mut third] {
+            machine.swarmd().kill();
+        }
+        first.sh(&format!(
+            "rm -r $STATE; swarm-db restore --unlock-key-file $STATE-key {backup} $STATE"
+        ));
+        let env = &mut first.swarmd().env;
+        env.push(("NOTIFY_SOCKET".into(), "@unused".into()));
+        pair::spawn(first.swarmd());
+        let unlock = format!("echo {key} | docker swarm unlock");
+        first.sh(&format!("{unlock}; docker swarm init --force-new-cluster"));
+        let flag = format!("--join-addr {}:2377", first.host.ip);
+        let advice = format!("swarmctl cluster resume --dry-run | grep -c -e '{flag}'");
+        first.wait_output(&advice, "2");
+        first.assert_fails("swarmctl cluster resume --yes", "has not rejoined");
+
+        for machine in [&mut second, &mut third] {
+            machine.sh(&format!("swarm-db rejoin $STATE {flag}"));
+            pair::spawn(machine.swarmd());
+            machine.sh(&unlock);
+        }
+        first.wait_output("docker node ls | grep -c Ready", "3");
+        first.sh("swarmctl cluster resume --yes");
+        // A name that is new since the resume resolves only if the Engines share their keys.
+        let flags = "--network app --endpoint-mode dnsrr --constraint node.hostname==host1";
+        first.create_service("probe", flags);
+        let lookup = "docker exec $(docker ps -q) nslookup -type=a probe. | grep -c ^Name";
+        second.wait_output(lookup, "1");
+        third.wait_output(lookup, "1");
+        assert_eq!([&first, &second, &third].map(web), before);
     }
 
     /// The earlier release is the program in `SWARM_TEST_PREVIOUS_SWARMD`, or else this build too.

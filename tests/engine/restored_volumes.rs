@@ -1,0 +1,80 @@
+//! The volumes of a server that is restored on a new host.
+
+use crate::harness::lan::Lan;
+use crate::harness::machine::{Machine, Setup};
+use crate::harness::{assert_contains, engine_available};
+use crate::restore::{BACK_UP, DOCTOR, restore};
+
+const VOLUMES_DIR: &str = "echo $(docker info -f {{.DockerRootDir}})/volumes";
+/// Prints the services that have a container, whether or not it has started.
+const PREPARED: &str = "docker ps -a --format {{.Names}} | cut -d. -f1 | sort | xargs";
+
+#[test]
+fn service_waits_for_a_volume_that_was_not_copied() {
+    if !engine_available() {
+        return;
+    }
+    let lan = Lan::new();
+    let mut old = Machine::start(&lan, Setup::Pair);
+    old.sh("docker swarm init");
+    for (name, flags) in [
+        ("copied", ""),
+        ("late", "--label swarmmanager.volume-affinity=prefer"),
+        ("empty", "--constraint node.id==$(docker node ls -q)"),
+    ] {
+        let flags = format!("--user 70 --mount src={name},dst=/data {flags}");
+        old.create_service(name, &flags);
+    }
+    old.create_service("reader", "--mode global --mount src=late,dst=/data,ro");
+    old.create_service("plain", "");
+    old.wait_output("docker service ls | grep -c 1/1", "5");
+    let from = old.sh(VOLUMES_DIR);
+    old.sh(&format!(
+        "for dir in {from}/*/_data; do echo rows >$dir/table; chown 70:70 $dir; chmod 700 $dir; done"
+    ));
+    let backup = old.sh(BACK_UP);
+    old.power_off();
+
+    // Docker runs during each copy, and so does not list the volume.
+    let mut new = Machine::start(&lan, Setup::Pair);
+    let to = new.sh(VOLUMES_DIR);
+    new.sh(&format!(
+        "cp -a {from}/copied {to}; docker volume create empty"
+    ));
+    restore(&mut new, &backup);
+    let report = new.sh("swarmctl cluster recover --yes");
+    let remedy = format!("{to}/late/_data, and then run `swarmctl volume accept late`");
+    assert_contains(&report, &remedy);
+    assert_contains(&report, "`swarmctl volume accept --allow-empty empty`");
+    let assert_has_data = |service: &str| {
+        let read = "sh -c 'stat -c %u:%a /data; cat /data/table'";
+        let script = format!("docker exec $(docker ps -q -f name={service}) {read}");
+        new.wait_output(&script, "70:700\nrows");
+    };
+    assert_has_data("copied");
+    new.wait_output(PREPARED, "copied plain");
+    new.sh(&format!("test ! -e {to}/late"));
+    let wait = "waits for volume late, which is absent or empty";
+    for command in ["docker service ps --no-trunc", "swarmctl service explain"] {
+        assert_contains(&new.sh(&format!("{command} late || true")), wait);
+    }
+    new.wait_output(
+        &format!("({DOCTOR}) | grep -c 'CRITICAL volume_unavailable'"),
+        "3",
+    );
+    new.assert_fails("swarmctl cluster check-downgrade", &remedy);
+    new.assert_fails("swarmctl volume accept late", "without data");
+    new.assert_fails(
+        "swarmctl volume accept --allow-empty late typo",
+        "volume typo",
+    );
+
+    // The files of `late` are there while another service starts, but may be incomplete.
+    new.sh(&format!("cp -a {from}/late {to}"));
+    new.sh("swarmctl volume accept --allow-empty empty");
+    new.wait_output("docker service ls | grep -c 1/1", "3");
+    assert_eq!(new.sh(PREPARED), "copied empty plain");
+    new.sh("swarmctl volume accept late");
+    assert_has_data("late");
+    new.wait_output("docker service ls | grep -c 1/1", "5");
+}
