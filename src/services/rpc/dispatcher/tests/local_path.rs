@@ -3,6 +3,8 @@
 use super::*;
 use crate::api::pair;
 use crate::api::types::{NodeRole, issuance_status};
+use crate::services::bootstrap::begin_restore;
+use crate::services::model::restore;
 
 const LOCAL: &str = "127.0.0.1:2378";
 
@@ -96,6 +98,21 @@ async fn autolock_admits_only_the_local_path() {
         connect(&harness, "127.0.0.1", Some("m2")).await.session_id,
         ""
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn restore_awaits_the_manager_of_an_engine_that_autolock_turns_away() {
+    for autolock in [false, true] {
+        let harness = paired(Host::Answers, autolock).await;
+        begin_restore(&harness.store, None).await.unwrap();
+        let is_awaited = || {
+            let nodes = harness.store.view(restore::nodes).unwrap();
+            nodes.iter().any(|node| node.awaits_its_manager())
+        };
+        assert!(!is_awaited());
+        connect(&harness, "10.0.0.2", None).await;
+        assert_eq!(is_awaited(), autolock);
+    }
 }
 
 #[tokio::test(start_paused = true)]
