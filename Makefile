@@ -50,7 +50,7 @@ deps-test:
 build: deps
 	$(CARGO) build --locked $(PROGRAMS:%=--bin %)
 
-# The demo builds a part of what the tests need. There are no Rust examples, but asking for them makes
+# The demo builds a part of what the tests need. There is no example target, but asking for them makes
 # Cargo enable the features that the dev-dependencies add to other crates, such as tokio's test-util.
 DEMO_BUILD = $(CARGO) build $(DEV) $(PROGRAMS:%=--bin %) --bin demo --examples
 
@@ -63,7 +63,10 @@ demo: deps
 check: deps
 	$(CARGO) check $(DEV) --all-targets
 
+# nextest cannot run the examples in the documentation. The first line builds everything at once.
 test: deps-test
+	$(CARGO) nextest run $(DEV) --no-run
+	$(CARGO) test $(DEV) --doc
 	@scripts/test default
 
 # Without T, these run their share of `make test`. T selects from all tiers.

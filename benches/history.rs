@@ -13,7 +13,6 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use prost::Message as _;
-use swarm_manager::agent::exec::Executor;
 use swarm_manager::api::admin::history_client::HistoryClient;
 use swarm_manager::api::admin::{HistoryRecord, ListHistoryRequest};
 use swarm_manager::api::labels::HISTORY_BYTES_LABEL;
@@ -163,31 +162,8 @@ fn force(spec: &mut ServiceSpec) {
 /// Adds [`RECORDS`] copies of the records of `force` to a stopped manager's history. It writes
 /// hundreds per transaction, because a million requests would take many minutes.
 async fn add_records(dir: &Path) {
-    let config = NodeConfig {
-        state_dir: dir.join("state"),
-        join_addr: None,
-        join_token: None,
-        hostname: None,
-        listen_remote: "127.0.0.1:0".parse().unwrap(),
-        advertise_remote: None,
-        control_socket: dir.join("control.sock"),
-        control_group: None,
-        metrics: None,
-        ui: None,
-        availability: node_spec::Availability::Active,
-        network: Default::default(),
-        raft_tick: Duration::from_secs(1),
-        raft_runtime: None,
-        heartbeat_ticks: 1,
-        election_ticks: 10,
-        allow_engine_managers: false,
-        gossip: false,
-        backups: Default::default(),
-        notifier: None,
-        plugins: Default::default(),
-        keys: Default::default(),
-        executor: Executor::None,
-    };
+    let listen = "127.0.0.1:0".parse().unwrap();
+    let config = NodeConfig::new(dir.join("state"), dir.join("control.sock"), listen);
     let node = node::Node::start(config).await.unwrap();
     node.ready().await.unwrap();
     let store = node.manager().unwrap().store().clone();

@@ -19,10 +19,8 @@ use std::hint::black_box;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use swarm_manager::agent::exec::Executor;
 use swarm_manager::api::ids::new_id;
 use swarm_manager::api::types::control_client::ControlClient;
-use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::{Annotations, Cluster, Config, ConfigSpec, CreateConfigRequest};
 use swarm_manager::cli::calibrate::sync_rate;
 use swarm_manager::cli::connect::control_socket;
@@ -277,30 +275,11 @@ fn start_manager(
     join: Option<(String, String)>,
 ) -> Node {
     let (join_addr, join_token) = join.unzip();
+    let listen = "127.0.0.1:0".parse().expect("valid address");
     let config = NodeConfig {
-        state_dir: dir.join(name),
         join_addr,
         join_token,
-        hostname: None,
-        listen_remote: "127.0.0.1:0".parse().expect("valid address"),
-        advertise_remote: None,
-        control_socket: dir.join(format!("{name}.sock")),
-        control_group: None,
-        metrics: None,
-        ui: None,
-        availability: Availability::Active,
-        network: Default::default(),
-        raft_tick: Duration::from_secs(1),
-        raft_runtime: None,
-        heartbeat_ticks: 1,
-        election_ticks: 10,
-        allow_engine_managers: false,
-        gossip: false,
-        backups: Default::default(),
-        notifier: None,
-        plugins: Default::default(),
-        keys: Default::default(),
-        executor: Executor::None,
+        ..NodeConfig::new(dir.join(name), dir.join(format!("{name}.sock")), listen)
     };
     let node = runtime.block_on(Node::start(config)).expect("start node");
     runtime.block_on(node.ready()).expect("node becomes ready");

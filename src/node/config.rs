@@ -63,6 +63,42 @@ pub struct NodeConfig {
     pub executor: Executor,
 }
 
+impl NodeConfig {
+    /// Returns the configuration of a node that creates a cluster, unless `state_dir` already holds
+    /// one. It has the default timing, runs no tasks, makes no backups and opens no other port.
+    pub fn new(
+        state_dir: PathBuf,
+        control_socket: PathBuf,
+        listen_remote: SocketAddr,
+    ) -> NodeConfig {
+        NodeConfig {
+            state_dir,
+            join_addr: None,
+            join_token: None,
+            hostname: None,
+            listen_remote,
+            advertise_remote: None,
+            control_socket,
+            control_group: None,
+            metrics: None,
+            ui: None,
+            availability: Availability::Active,
+            network: NetworkConfig::default(),
+            raft_tick: Duration::from_secs(1),
+            raft_runtime: None,
+            heartbeat_ticks: 1,
+            election_ticks: 10,
+            allow_engine_managers: false,
+            gossip: false,
+            backups: BackupOptions::default(),
+            notifier: None,
+            plugins: Plugins::default(),
+            keys: NodeKeys::default(),
+            executor: Executor::None,
+        }
+    }
+}
+
 /// The keys and passphrases that encrypt other keys.
 #[derive(Debug, Default, Clone)]
 pub struct NodeKeys {

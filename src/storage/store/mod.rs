@@ -49,7 +49,8 @@ use tx::{Mode, ReplayError, Stamp};
 
 pub(crate) use batch::Batch;
 pub(crate) use source::Source;
-pub(crate) use tx::{Guarded, Tx};
+pub(crate) use tx::Guarded;
+pub use tx::Tx;
 pub use view::ReadTx;
 
 /// Maximum time that an async task blocks its thread on the writer lock.

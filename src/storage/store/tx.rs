@@ -229,7 +229,7 @@ impl Tx {
         Ok(object)
     }
 
-    pub(crate) fn delete<T: StoreObject>(&mut self, id: &str) -> Result<(), StoreError> {
+    pub fn delete<T: StoreObject>(&mut self, id: &str) -> Result<(), StoreError> {
         self.remove(T::TABLE, id)
     }
 

@@ -8,8 +8,6 @@ use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, assert_within, cleanup, scaled, short_or_full, wait_for};
 use serde_json::Value;
 use std::time::{Duration, Instant};
-use swarm_manager::agent::exec::Executor;
-use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::node::{Node, NodeConfig};
 
 /// The deadline for a worker to register with a new leader.
@@ -75,30 +73,14 @@ fn tasks(manager: &Swarmd) -> Vec<Value> {
 async fn start_workers(manager: &Swarmd, count: usize, dir: &std::path::Path) -> Vec<Node> {
     let (address, token) = (manager.remote(), manager.token("worker"));
     let startups = (0..count).map(|number| {
+        let socket = dir.join(format!("{number}.sock"));
+        let listen = "127.0.0.1:0".parse().expect("the address is valid");
         Node::start(NodeConfig {
-            state_dir: dir.join(number.to_string()),
             join_addr: Some(address.clone()),
             join_token: Some(token.clone()),
             hostname: Some(format!("worker-{number}")),
-            listen_remote: "127.0.0.1:0".parse().expect("the address is valid"),
-            advertise_remote: None,
-            control_socket: dir.join(format!("{number}.sock")),
-            control_group: None,
-            metrics: None,
-            ui: None,
-            availability: Availability::Active,
-            network: Default::default(),
             raft_tick: Duration::from_millis(100),
-            raft_runtime: None,
-            heartbeat_ticks: 1,
-            election_ticks: 10,
-            allow_engine_managers: false,
-            gossip: false,
-            backups: Default::default(),
-            notifier: None,
-            plugins: Default::default(),
-            keys: Default::default(),
-            executor: Executor::None,
+            ..NodeConfig::new(dir.join(number.to_string()), socket, listen)
         })
     });
     let mut workers = Vec::new();
