@@ -60,7 +60,6 @@ fn inspect_reports_state_without_modifying_it() {
         "Removed members dead",
         "abc node1 127.0.0.1:2377 voter",
         "service 5",
-        "task 0",
     ] {
         assert!(
             lines.iter().any(|line| line == expected),
@@ -71,6 +70,14 @@ fn inspect_reports_state_without_modifying_it() {
         lines
             .iter()
             .any(|line| line.starts_with("Log entries 1 to 7, 2 files")),
+        "{text}"
+    );
+    let after_counts = lines
+        .iter()
+        .skip_while(|line| *line != "TABLE OBJECTS")
+        .nth(2);
+    assert!(
+        after_counts.is_some_and(|line| line.starts_with("Empty: ") && line.ends_with(" more")),
         "{text}"
     );
     for index in 2..=6 {

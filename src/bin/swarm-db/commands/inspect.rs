@@ -124,17 +124,32 @@ fn print_text(
     let mut counts = Vec::from_iter(Kind::all().map(|kind| (kind, count_rows(kind))));
     let is_raw = |kind| matches!(kind, Kind::Objects(table) if table.encodes_records());
     counts.retain(|(kind, count)| *count != Ok(0) || !is_raw(*kind));
+    let (empty, counts): (Vec<_>, Vec<_>) =
+        counts.into_iter().partition(|(_, count)| *count == Ok(0));
     let rows = counts.iter().map(|(kind, count)| {
         let count = count.as_ref().map_or_else(String::clone, u64::to_string);
         vec![kind.name().to_owned(), count]
     });
     write!(out, "\n{}", table(&["TABLE", "OBJECTS"], rows))?;
+    if !empty.is_empty() {
+        let names = Vec::from_iter(empty.iter().map(|(kind, _)| kind.name()));
+        writeln!(out, "{}", describe_empty_tables(&names))?;
+    }
     for (kind, count) in counts {
-        if count != Ok(0) {
-            print_objects(out, inspection, kind, count.unwrap_or(0), limit)?;
-        }
+        print_objects(out, inspection, kind, count.unwrap_or(0), limit)?;
     }
     Ok(())
+}
+
+/// Returns one line about the tables without objects. It names only the first few, to stay short.
+fn describe_empty_tables(names: &[&str]) -> String {
+    const NAMES_MAX: usize = 5;
+    let (shown, others) = names.split_at(names.len().min(NAMES_MAX));
+    let mut line = format!("Empty: {}", shown.join(", "));
+    if !others.is_empty() {
+        line += &format!(" and {} more", others.len());
+    }
+    line
 }
 
 fn print_objects(
