@@ -15,7 +15,7 @@ export SWARMD_CONFIG = /dev/null
 .PHONY: check unit bins cluster engine store wire test-slow test-compat lint-workflows reference book
 
 help:
-	@echo "make demo         five nodes survive the loss of their leader and of their quorum (no root, no Docker)"
+	@echo "make demo         a cluster survives the loss of its leader, its quorum and its disks (no root, no Docker)"
 	@echo "make check        type-check all code"
 	@echo "make unit T=NAME  build only the unit tests, and run those whose path contains NAME"
 	@echo "                  (likewise: bins, cluster, engine, store, wire)"

@@ -1,5 +1,5 @@
-//! `make demo`: a cluster survives the loss of its leader and then of its quorum, and no task is
-//! restarted.
+//! `make demo`: a cluster rotates the KEK of its root CA key. It then survives the loss of its
+//! leader, of its quorum and of the last manager's disk, and no task is restarted.
 //!
 //! Every node is a real `swarmd` process on loopback. The workers run their tasks as child
 //! processes, so this needs neither root nor Docker. Each command is printed before it runs.
@@ -24,29 +24,57 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The exit code of `swarmctl` while the cluster has no leader.
 const EXIT_NO_LEADER: i32 = 3;
+/// The files with the KEK of the root CA key and, during a rotation, with the previous KEK.
+const KEK_FILE: &str = "kek";
+const PREVIOUS_KEK_FILE: &str = "kek.previous";
+const KEK_VARIABLES: [(&str, &str); 2] = [
+    ("SWARM_ROOT_CA_PASSPHRASE_FILE", KEK_FILE),
+    ("SWARM_ROOT_CA_PASSPHRASE_PREV_FILE", PREVIOUS_KEK_FILE),
+];
+
+const SUMMARY: &str = "\
+- The first leader created the cluster, and every later leader kept it.
+- The root CA key was re-encrypted with a new KEK, and signs without the old one.
+- Another manager took over the services of a killed leader.
+- --force-new-cluster recovered from a lost quorum, and from a backup.
+- No task was lost or restarted.
+- swarm-db read the raft log and the RocksDB tables of a stopped manager.";
 
 /// Tells the story. The managers listen on `ports`. Returns the output of `swarm-db inspect`.
 pub async fn story(demo: &mut Demo, ports: [u16; 3]) -> Result<String> {
+    let started = Instant::now();
     let addresses = BTreeMap::from_iter(MANAGERS.into_iter().zip(ports));
     let listen = |name: &str| {
         let port = addresses[name];
         format!("--listen-addr 127.0.0.1:{port} --listen-control-api {name}.sock")
     };
 
+    say("Choose the key encryption key (KEK) of the root CA key");
+    demo.write(KEK_FILE, "first-passphrase")?;
+    demo.write(PREVIOUS_KEK_FILE, "")?;
+    for (name, file) in KEK_VARIABLES {
+        println!("$ export {name}={file}");
+    }
+
     say("Start three managers and two workers");
     demo.start("m1", &listen("m1"))?;
     demo.connect("m1");
     demo.wait_for_ready(&["m1"]).await?;
+    let cluster_id = demo.cluster_id().await?;
     let tokens = demo.query("cluster tokens").await?;
-    let join = |role: &str| {
-        let (port, token) = (addresses["m1"], tokens[role].as_str().unwrap_or_default());
+    let join = |manager: &str, role: &str| {
+        let port = addresses[manager];
+        let token = tokens[role].as_str().unwrap_or_default();
         format!("--join-addr 127.0.0.1:{port} --join-token {token}")
     };
     for name in ["m2", "m3"] {
-        demo.start(name, &format!("{} {}", listen(name), join("manager")))?;
+        demo.start(name, &format!("{} {}", listen(name), join("m1", "manager")))?;
     }
     for name in WORKERS {
-        demo.start(name, &format!("--executor process {}", join("worker")))?;
+        demo.start(
+            name,
+            &format!("--executor process {}", join("m1", "worker")),
+        )?;
     }
     demo.wait_for_ready(&[&MANAGERS[..], &WORKERS].concat())
         .await?;
@@ -63,6 +91,17 @@ pub async fn story(demo: &mut Demo, ports: [u16; 3]) -> Result<String> {
     demo.run("swarmctl service ps web").await?;
     let mut tasks = BTreeMap::new();
     demo.check_tasks(&mut tasks, 2).await?;
+
+    say("Rotate the KEK, and discard the old one");
+    // A follower reads the new KEK only when it needs the key.
+    let leader = demo.wait_for_leader(&MANAGERS).await?;
+    demo.connect(leader);
+    demo.check_ca_key().await?;
+    demo.write(PREVIOUS_KEK_FILE, "first-passphrase")?;
+    demo.write(KEK_FILE, "second-passphrase")?;
+    demo.run("swarmctl cluster rotate-kek").await?;
+    demo.write(PREVIOUS_KEK_FILE, "")?;
+    demo.check_ca_key().await?;
 
     say("Kill the leader; another manager takes over");
     let leader = demo.wait_for_leader(&MANAGERS).await?;
@@ -85,28 +124,64 @@ pub async fn story(demo: &mut Demo, ports: [u16; 3]) -> Result<String> {
 
     say("Recover from the last manager");
     demo.kill(survivor, "TERM", Signal::TERM).await?;
-    demo.start(
-        survivor,
-        &format!("{} --force-new-cluster", listen(survivor)),
-    )?;
+    let forced = format!("{} --force-new-cluster", listen(survivor));
+    demo.start(survivor, &forced)?;
     demo.wait_for_leader(&[survivor]).await?;
     demo.wait_for_ready(&WORKERS).await?;
+    for lost in [leader, second] {
+        demo.run(&format!("swarmctl node rm --force {lost}"))
+            .await?;
+    }
     demo.run("swarmctl service scale web=6").await?;
-    demo.run("swarmctl service ps web").await?;
     demo.check_tasks(&mut tasks, 6).await?;
 
     say("Back up the running manager, and verify the backup");
     let backup = demo.run("swarmctl backup create --dir backups").await?;
-    demo.run(&format!("swarmctl backup verify {}", backup.trim()))
+    let backup = backup.trim();
+    demo.run(&format!("swarmctl backup verify {backup}"))
         .await?;
 
-    demo.check_tasks(&mut tasks, 6).await?;
+    say("Lose the last manager and its disk");
+    demo.kill(survivor, "KILL", Signal::KILL).await?;
+    demo.remove_dir(survivor)?;
+
+    say("Come back from the backup");
+    demo.run(&format!("swarm-db restore {backup} {survivor}"))
+        .await?;
+    demo.start(survivor, &forced)?;
+    demo.wait_for_leader(&[survivor]).await?;
+    demo.run("swarmctl cluster resume --yes").await?;
+    demo.wait_for_ready(&WORKERS).await?;
+    ensure!(
+        demo.cluster_id().await? == cluster_id,
+        "the cluster was replaced"
+    );
+    println!("# The cluster still has the ID {cluster_id}.");
+    demo.check_ca_key().await?;
+
+    say("Add a worker, whose certificate needs the root CA key, and scale again");
+    demo.start(
+        "w3",
+        &format!("--executor process {}", join(survivor, "worker")),
+    )?;
+    demo.wait_for_ready(&["w3"]).await?;
+    demo.run("swarmctl service scale web=7").await?;
+    demo.run("swarmctl service ps web").await?;
+    demo.check_tasks(&mut tasks, 7).await?;
 
     say("Stop the manager and inspect its state offline");
     demo.kill(survivor, "TERM", Signal::TERM).await?;
     let report = demo.run(&format!("swarm-db inspect {survivor}")).await?;
+    for id in tasks.keys() {
+        ensure!(report.contains(id), "task {id} is not on the disk");
+    }
 
-    say("Done: no write was lost and no task was restarted");
+    say(&format!("Done in {} s", started.elapsed().as_secs()));
+    println!("{SUMMARY}");
+    say("Next, start a manager of your own; docs/tour.md goes on from there");
+    println!("$ export PATH={}:$PATH", demo.programs.display());
+    println!("$ cd $(mktemp -d)");
+    println!("$ swarmd -d a --listen-addr 127.0.0.1:4001 --listen-control-api a.sock 2>a.log &");
     Ok(report)
 }
 
@@ -173,7 +248,18 @@ impl Demo {
             .stdin(Stdio::null());
         command.env("SWARMD_CONFIG", "/dev/null");
         command.env("SWARM_SOCKET", &self.socket);
+        command.envs(KEK_VARIABLES);
         command
+    }
+
+    fn write(&self, file: &str, text: &str) -> Result<()> {
+        println!("$ printf '{text}' >{file}");
+        Ok(std::fs::write(self.dir.path().join(file), text)?)
+    }
+
+    fn remove_dir(&self, name: &str) -> Result<()> {
+        println!("$ rm -r {name}");
+        Ok(std::fs::remove_dir_all(self.dir.path().join(name))?)
     }
 
     /// Starts a node in the background.
@@ -272,6 +358,23 @@ impl Demo {
 
     async fn query(&mut self, args: &str) -> Result<Value> {
         self.poll(args, Some).await
+    }
+
+    async fn cluster_id(&mut self) -> Result<String> {
+        self.poll("cluster status", |status| {
+            Some(status["clusterId"].as_str()?.to_owned())
+        })
+        .await
+    }
+
+    /// Checks that the stored root CA key is encrypted with the manager's current KEK.
+    async fn check_ca_key(&mut self) -> Result<()> {
+        let is_current =
+            |status: Value| (status["rootKey"]["protection"] == "current").then_some(());
+        self.poll("cluster status", is_current).await?;
+        let kek = std::fs::read_to_string(self.dir.path().join(KEK_FILE))?;
+        println!("# The root CA key is encrypted with '{kek}'.");
+        Ok(())
     }
 
     async fn wait_for_ready(&mut self, names: &[&str]) -> Result<()> {
