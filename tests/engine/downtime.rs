@@ -320,7 +320,7 @@ mod bench {
         }
     }
 
-    /// Prints a line for each case, from which `scripts/chart` draws the chart in the README.
+    /// Prints a line for each case, from which `scripts/chart` draws the chart in the tour.
     fn measure(manager: &str, setup: Setup, drain: &str) {
         if !engine_available() || !Registry::available() {
             return;

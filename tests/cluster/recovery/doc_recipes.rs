@@ -19,7 +19,7 @@ const GUIDES: &str = concat!(
     include_str!("../../../docs/maintenance.md"),
     include_str!("../../../docs/recovery.md"),
 );
-const README: &str = include_str!("../../../README.md");
+const TOUR: &str = include_str!("../../../docs/tour.md");
 
 /// A stand-in for systemd. The tests stop a node themselves, and a start waits for `$READY`.
 const SYSTEMCTL: &str = r#"systemctl() {
@@ -343,12 +343,12 @@ fn only_backup(dir: &Path) -> PathBuf {
     backup
 }
 
-/// Runs the README's failover example, with free ports in place of the printed ones.
+/// Runs the tour's failover example, with free ports in place of the printed ones.
 #[test]
-fn readme_failover_example_works() {
-    let (_, section) = README
+fn tour_failover_example_works() {
+    let (_, section) = TOUR
         .split_once("## Three managers on one machine")
-        .expect("the README has the section");
+        .expect("the tour has the section");
     let mut recipe_commands = recipe::first_block(section);
     for port in ["4001", "4002", "4003"] {
         assert!(recipe_commands.contains(port));
