@@ -1,10 +1,15 @@
-//! The tie between a replica and its member of a group.
+//! The rule that gives a replica the same volume of a group every time.
 //!
-//! The first replica that writes to a member through `group:NAME` is its *owner*, for as long as the
-//! volume exists. Its later tasks get no other member, which would not have their data, and no other
-//! replica gets a member that it cannot share. The owner is in the volume's record and is named by
-//! its service's name, so it outlasts its tasks and its service. Jobs own nothing, and a mount that
-//! names a volume disregards its owner.
+//! A mount of `group:disks` accepts any volume of that group; these volumes are its *members*. A
+//! database, however, needs the member that has its data. The first replica that mounts a member
+//! for writing therefore becomes the member's *owner*, for as long as the volume exists. If `db.1`
+//! has written to `disk-a`, then every later task of `db.1` waits for `disk-a`, even if `disk-b` is
+//! free. `db.2` cannot get `disk-a` even while `db.1` is down, unless the volume's access mode
+//! allows both to use it at once.
+//!
+//! The volume's record has the owner as a name, such as `db.1`. A service that is removed and
+//! deployed again thus finds its data. A job never becomes an owner. A mount that names `disk-a`
+//! directly ignores the owner, because the operator has asked for that very volume.
 
 use std::sync::Arc;
 
@@ -17,12 +22,16 @@ use crate::storage::{Query, Source, StoreError, Stored, Tx};
 /// A member that a replica owns.
 pub(crate) struct Member {
     pub volume: Arc<Volume>,
-    /// The target at which the replica has last mounted it.
+    /// The path in the container at which the replica last mounted the volume.
     pub target: String,
 }
 
-/// Returns the member that belongs to one of a task's `claims`. `owned` has all members of its
-/// replica. A mount whose target has changed gets the member whose target is no longer in use.
+/// Returns the volume that a replica already owns for the mount `claim`, if any. `claims` are all
+/// cluster mounts of the task, and `owned` are all volumes that its replica owns.
+///
+/// A replica can mount one group twice, so the path tells the volumes apart. Suppose that `db.1`
+/// has `disk-a` at `/data` and `disk-b` at `/wal`, and an update renames `/wal` to `/log`. Then
+/// `/data` keeps `disk-a`, and `/log` gets `disk-b`, whose old path no mount uses any more.
 pub(crate) fn select(
     claim: &Claim,
     claims: &[Claim],
@@ -35,7 +44,7 @@ pub(crate) fn select(
     if let Some(member) = at(&claim.target) {
         return Some(Arc::clone(&member.volume));
     }
-    // The claims that have no member at their target get the unused members, in order.
+    // The first mount with a new path gets the first volume whose path is gone, and so on.
     let position = claims
         .iter()
         .filter(|other| other.source == claim.source && at(&other.target).is_none())
@@ -52,7 +61,7 @@ fn is_mounted_at(target: &str, claim: &Claim, claims: &[Claim]) -> bool {
     others.any(|it| it.source == claim.source && it.target == target)
 }
 
-/// Returns the stored member that belongs to one of a task's `claims`.
+/// Like [`select`], but reads the replica's volumes from the store.
 pub(crate) fn own_member(
     source: &impl Source,
     claim: &Claim,
@@ -71,12 +80,19 @@ pub(crate) fn own_member(
     Ok(select(claim, claims, owned))
 }
 
-/// Returns true if `owner` keeps a volume from a claim that has no member of its own.
+/// Returns true if a volume is reserved for `owner`, so that the mount `claim` cannot have it.
+/// `owner` is empty if the volume has none. Call this only if [`select`] found no volume for the
+/// mount.
+///
+/// For example, `db.1` owns `disk-a`, which allows one writer. The volume is taken for `db.2`,
+/// which would write too, but not for a service that mounts the group read-only.
 pub(crate) fn is_taken(volume: &Volume, owner: &str, claim: &Claim) -> bool {
     !owner.is_empty() && claim.group().is_some() && claims::is_exclusive(volume, claim.is_writer)
 }
 
-/// Returns true if the stored owners let a task have the volumes that were chosen for it.
+/// Returns true if a task may have the volumes in `chosen`, which has one entry for each cluster
+/// mount. A mount for which the replica owns a volume must get that volume. Any other mount must
+/// get a volume that is not [taken](is_taken).
 pub(crate) fn allow(
     source: &impl Source,
     task_id: &str,
@@ -85,7 +101,8 @@ pub(crate) fn allow(
     let claims = stored_claims(source, task_id, chosen)?;
     for (claim, attachment) in claims.iter().zip(chosen) {
         if let Some(replica) = &claim.replica {
-            // The replica would otherwise seem to own nothing, and get an empty member.
+            // With an unreadable record, the replica would seem to own nothing, and would start on
+            // an empty volume.
             source.require_decodable(Query::owned_by(replica))?;
         }
         let is_allowed = if let Some(own) = own_member(source, claim, &claims)? {
@@ -102,7 +119,8 @@ pub(crate) fn allow(
     Ok(true)
 }
 
-/// Records the replica of a task that is being assigned as the owner of its members.
+/// Makes a task's replica the owner of the group members in `chosen` that the task will write to,
+/// unless they have an owner. Call this in the transaction that assigns the task to a node.
 pub(crate) fn assign(
     tx: &mut Tx,
     task_id: &str,
@@ -118,7 +136,8 @@ pub(crate) fn assign(
     Ok(())
 }
 
-/// Records the target of a claim by which the owner has moved its mount. Returns whether it did.
+/// Updates the path in the record if the owner now mounts the volume elsewhere, as after a change
+/// from `/wal` to `/log`. Returns true if the record has changed.
 fn follow_target(record: &mut ClusterVolumeState, claim: &Claim, claims: &[Claim]) -> bool {
     let has_moved = claim.replica.as_ref() == Some(&record.owner)
         && !is_mounted_at(&record.owner_target, claim, claims);
@@ -128,7 +147,8 @@ fn follow_target(record: &mut ClusterVolumeState, claim: &Claim, claims: &[Claim
     has_moved
 }
 
-/// Returns the claims of a task. Does not read one without volumes.
+/// Returns the cluster mounts of a stored task. Most tasks have none, so the task is read only if a
+/// volume was chosen for it.
 fn stored_claims(
     source: &impl Source,
     task_id: &str,
@@ -141,7 +161,8 @@ fn stored_claims(
     Ok(task.map(|task| claims::of_task(&task)).unwrap_or_default())
 }
 
-/// Makes the replica of a claim that writes the owner, unless there is one. Returns whether it did.
+/// Makes the replica of `claim` the volume's owner, if the mount is writable and the volume has no
+/// owner yet. Returns true if the record has changed.
 pub(crate) fn take_ownership(record: &mut ClusterVolumeState, claim: &Claim) -> bool {
     match &claim.replica {
         Some(replica) if claim.is_writer && record.owner.is_empty() => {
@@ -158,8 +179,8 @@ pub(crate) fn service_of(owner: &str) -> Option<&str> {
     owner.rsplit_once('.').map(|(service, _)| service)
 }
 
-/// Returns the mounts of a service that are tied to a volume: those that name it, and those of its
-/// group if `owner` is one of the service's replicas.
+/// Returns the mounts of a service that need this very volume. A mount of `disk-a` always needs
+/// `disk-a`. A mount of its group needs it only if `owner` is one of the service's replicas.
 pub(crate) fn tied_claims(service: &Service, volume: &Volume, owner: &str) -> Vec<Claim> {
     let name = &service.spec().annotations().name;
     let is_owner = service_of(owner) == Some(name.as_str());
@@ -172,7 +193,8 @@ pub(crate) fn tied_claims(service: &Service, volume: &Volume, owner: &str) -> Ve
     claims
 }
 
-/// Returns the slots in which a service that mounts a group owns a member.
+/// Returns the slots whose replicas own a volume, such as 1 and 3 for the owners `db.1` and `db.3`.
+/// Returns none if the service no longer mounts a group.
 pub(crate) fn slots(source: &impl Source, service: &Service) -> Result<Vec<u64>, StoreError> {
     let claims = claims::claims(service.spec().task());
     if claims.iter().all(|claim| claim.group().is_none()) {

@@ -1,16 +1,23 @@
 //! The assignments of cluster volumes, and the reports that a node has unpublished one.
 //!
-//! A volume is sent while it is PUBLISHED on the node, and removed once it is
-//! PENDING_NODE_UNPUBLISH. A removal carries the whole assignment: an Engine crashes on one that has
-//! only the ID. Every stream repeats it, since a volume that is merely absent stays mounted.
+//! In CSI, a node first *stages* a volume, which mounts the disk on the host. It then *publishes*
+//! the volume at the path that containers use. Both must be undone before the disk can move.
 //!
-//! An Engine never unstages a volume that it has staged, so its file system would stay mounted
-//! while the next node writes to the disk. It does unstage one that it does not know, and it
-//! normalizes paths. The first report is therefore answered with a second removal, whose ID ends in
-//! [`UNSTAGE_SUFFIX`]. Only the report on that one lets the volume leave the node.
+//! The dispatcher assigns a volume to a node while the volume is PUBLISHED there. In
+//! PENDING_NODE_UNPUBLISH, it sends a removal instead. The removal carries the whole assignment,
+//! because an Engine crashes if it gets only the ID. Every new stream of assignments repeats the
+//! removal, because an Engine does not unmount a volume that is merely missing from the list.
 //!
-//! A released node gets both removals in PENDING_UNPUBLISH, once its tasks have stopped, since a
-//! driver may refuse to detach a mounted disk. Its reports change no state.
+//! One removal is not enough. When told to remove `v1`, an Engine unpublishes the volume but leaves
+//! it staged, so the file system would stay mounted while the next node writes to the disk. An
+//! Engine does unstage a volume whose ID it does not know. After the report for `v1`, we therefore
+//! send a second removal, for `v1/` (see [`UNSTAGE_SUFFIX`]). That ID is unknown to the Engine, but
+//! leads to the same directory. Only the report for `v1/` lets the volume leave the node.
+//!
+//! A volume can also be [released](state::release) from a node, and then enters PENDING_UNPUBLISH
+//! without the node's reports. If that node is still connected, it gets both removals once its
+//! tasks have stopped, because a driver may refuse to detach a mounted disk. Its reports do not
+//! change the volume's state.
 
 use std::sync::Arc;
 
@@ -46,7 +53,8 @@ pub(super) fn assignment(
         State::PendingPublish | State::PendingUnpublish => return None,
     };
     let (spec, info) = (volume.spec(), volume.volume_info());
-    // An Engine has one client for each spelling of the name, and a new one skips staging.
+    // Spell the driver's name as the node does. For `csi` instead of `csi:latest`, an Engine would
+    // create a second client of the plugin, and a new client skips staging.
     let name = match state::node_info(node, &spec.driver().name) {
         Some(reported) => reported.plugin_name.clone(),
         None => full_name(&spec.driver().name).into_owned(),
@@ -66,8 +74,8 @@ pub(super) fn assignment(
     Some((step, assignment))
 }
 
-/// Handles a node's report that it has unpublished the volume with `reported_id`. Ignores it
-/// unless the node was to do so.
+/// Handles a node's report that it has unpublished the volume with `reported_id`. Ignores the
+/// report if the node is not supposed to give up that volume.
 pub(super) fn report(
     active: &ActiveTerm,
     session: &LiveSession,
@@ -88,7 +96,8 @@ pub(super) fn report(
         unpublished.send_if_modified(|ids| ids.insert(id.to_owned()));
         return Ok(());
     }
-    // A report without the first answers an earlier stream, and the node has begun again.
+    // A report for `v1/` counts only after one for `v1`. Otherwise it is a late answer to an earlier
+    // stream, and the current stream has started again with the first removal.
     let is_finished = unpublished.send_if_modified(|ids| ids.remove(id));
     if is_finished && is_awaited {
         let node_id = Arc::clone(&session.node_id);

@@ -1,4 +1,8 @@
-//! The share of a manager that the clients of one limited listener get.
+//! Limits on the load that the clients of a `view` or `deploy` listener can put on a manager.
+//!
+//! All clients of one listener have one [`Share`]: a number of concurrent lists, and a rate of
+//! writes. A CI job that deploys in a loop thus uses up the share of its own listener, and leaves
+//! room for the operator and for other listeners.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,11 +18,15 @@ use crate::services::rpc::control::error::{ControlError, ControlResult};
 use crate::services::server::quota::Pace;
 use crate::storage::{Action, Tx};
 
+/// The number of list requests of one listener that may read the store at once.
 const SCANS_MAX: usize = 2;
-/// The rate of what writes store, which can be far more than their requests hold.
+/// The rate at which one listener may add to the store. A limit on the size of requests would not
+/// do: a request of 1 KiB for 1,000 replicas makes the leader store 1,000 tasks.
 const STORED_BYTES_PER_SECOND: usize = 2 * KIB * KIB;
-/// The size at which a small task is counted, which makes 512 of them a second.
+/// The least that one task is charged, because even a tiny task must be scheduled and started. A
+/// listener can thus create at most 512 tasks a second on average.
 const TASK_BYTES_MIN: usize = 4 * KIB;
+/// The longest that a write is delayed before it is refused.
 const PACE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The shares by the name of their listener.
@@ -38,13 +46,15 @@ impl Shares {
 }
 
 pub(crate) struct Share {
-    /// Used instead of the common permits, so that no other client waits for these scans.
+    /// The permits for this listener's lists. They replace the manager's common permits, so that
+    /// these lists cannot keep those of other clients waiting.
     pub scan_permits: Arc<Semaphore>,
     stored: Pace,
 }
 
 impl Share {
-    /// Waits until the earlier writes are within the rate.
+    /// Delays a write while the listener's earlier writes exceed its rate. Fails with `Throttled`
+    /// after [`PACE_TIMEOUT`].
     pub(crate) async fn wait_for_pace(&self) -> ControlResult<()> {
         let waited = tokio::time::timeout(PACE_TIMEOUT, self.stored.wait()).await;
         waited.map_err(|_| {
@@ -55,7 +65,8 @@ impl Share {
         })
     }
 
-    /// Charges for what a transaction stores, and for all tasks of the services that it writes.
+    /// Counts a transaction against the listener's rate. A created or updated service also counts
+    /// with all of its tasks, which the orchestrator may have to write as a result.
     pub(crate) fn charge(&self, tx: &Tx) {
         self.stored.charge(tx.request_bytes());
         for change in tx.changed() {
