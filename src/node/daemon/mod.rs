@@ -791,9 +791,16 @@ impl Daemon {
             launch.config.keys.unlock_key.clone(),
         );
         let preview = blocking(move || {
-            // A running manager may replace a file while it is read.
-            let read = || offline::preview(&dir, key.as_slice());
-            read().or_else(|_| read()).or_else(|_| read())
+            // A running manager may replace a file while it is read, so a failure is retried.
+            const ATTEMPTS_MAX: usize = 3;
+            let mut attempts = 0;
+            loop {
+                let result = offline::preview(&dir, key.as_slice());
+                attempts += 1;
+                if result.is_ok() || attempts == ATTEMPTS_MAX {
+                    return result;
+                }
+            }
         });
         let outcome = preview.await.map(|preview| Outcome {
             preview: preview.to_string(),
