@@ -93,15 +93,15 @@ pub async fn story(demo: &mut Demo, ports: [u16; 3]) -> Result<String> {
     demo.check_tasks(&mut tasks, 2).await?;
 
     say("Rotate the KEK, and discard the old one");
-    // A follower reads the new KEK only when it needs the key.
-    let leader = demo.wait_for_leader(&MANAGERS).await?;
-    demo.connect(leader);
     demo.check_ca_key().await?;
     demo.write(PREVIOUS_KEK_FILE, "first-passphrase")?;
     demo.write(KEK_FILE, "second-passphrase")?;
     demo.run("swarmctl cluster rotate-kek").await?;
+    for name in MANAGERS {
+        demo.connect(name);
+        demo.check_ca_key().await?;
+    }
     demo.write(PREVIOUS_KEK_FILE, "")?;
-    demo.check_ca_key().await?;
 
     say("Kill the leader; another manager takes over");
     let leader = demo.wait_for_leader(&MANAGERS).await?;

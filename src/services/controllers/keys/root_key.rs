@@ -94,7 +94,13 @@ impl RootKeyService {
             .store
             .view(|view| view.get::<Cluster>(credentials.cluster_id()));
         let cluster = cluster.ok().flatten().unwrap_or_default();
-        let protection = match cluster.root_ca().ca_key.as_slice() {
+        let key = cluster.root_ca().ca_key.as_slice();
+        if matches!(passphrases.protection(key), Ok(Protection::Unknown)) {
+            // After a rotation, a follower still has the old passphrase in memory. If its files
+            // cannot be read, "unknown" is the right answer.
+            let _ = passphrases.reload();
+        }
+        let protection = match key {
             [] => "none",
             key => passphrases
                 .protection(key)
