@@ -192,11 +192,18 @@ fn needs_cpus_of(new: &Task, old: &Task, facts: &Facts) -> bool {
     };
     let cpus = |task: &Task| task.spec().resources().reservations().nano_cpus;
     let mut free = node.description().resources().nano_cpus;
+    // Another prepared task may share the place of its own predecessor.
+    let mut shared = 0;
     for other in facts.tasks.values() {
         let is_active =
             (TaskState::Assigned..=TaskState::Running).contains(&other.status().state());
         if other.node_id == node.id && other.id != new.id && is_wanted(other) && is_active {
             free -= cpus(other);
+            if other.desired_state == TaskState::Ready as i32 {
+                let mut partners = facts.active_on(&node.id).filter(|it| is_wanted(it));
+                let partner = partners.find(|it| it.id != other.id && share_slot(it, other));
+                shared += partner.map_or(0, |it| cpus(it).min(cpus(other)));
+            }
         }
     }
     // The scheduler has decided by the room that the node had at the assignment.
@@ -213,7 +220,7 @@ fn needs_cpus_of(new: &Task, old: &Task, facts: &Facts) -> bool {
     is_wanted(new)
         && new.status().state() == TaskState::Ready
         && new.node_id == old.node_id
-        && cpus(new) <= free
+        && cpus(new) <= free + shared
         && (cpus(new) + cpus(old) > free || may_have_grown)
 }
 
