@@ -33,7 +33,9 @@ fn new_server_at_another_address_runs_every_service() {
     old.create_service("pinned", &format!("--constraint node.id=={id}"));
     old.create_service("web", "--network net --endpoint-mode dnsrr");
     old.wait_output("docker service ls | grep -c 1/1", "5");
-    old.sh("for db in $(docker ps -qf name=db); do docker exec $db touch /data/row; done");
+    old.sh(
+        "for db in db1 db2 db3; do docker exec $(docker ps -qf volume=$db) touch /data/$db; done",
+    );
     let backup = old.sh(BACK_UP);
 
     let mut new = Machine::start(&lan, Setup::Pair);
@@ -51,12 +53,13 @@ fn new_server_at_another_address_runs_every_service() {
     old.power_off();
     let report = "swarmctl cluster resume --dry-run";
     new.wait_output(&format!("{report} | grep 'still runs' | wc -l"), "0");
-    assert_contains(
-        &new.sh("swarmctl cluster resume --yes"),
-        "The old host must be off",
-    );
+    let output = new.sh("swarmctl cluster resume --yes");
+    assert_contains(&output, "The old host must be off");
+    assert_eq!(output.matches("data on node host2").count(), 3, "{output}");
     new.wait_output(CONTAINERS, "5");
-    new.sh("for db in $(docker ps -qf name=db); do docker exec $db ls /data/row; done");
+    new.sh("for db in db1 db2 db3; do docker exec $(docker ps -qf volume=$db) ls /data/$db; done");
+    let volumes = new.sh("swarmctl volume ls --format json");
+    assert!(!volumes.contains("host1"), "{volumes}");
     let nodes = new.sh("docker node ls --format '{{.ID}} {{.Hostname}} {{.Availability}}'");
     assert_eq!(nodes, format!("{id} host2 Active"));
 

@@ -19,6 +19,7 @@ use crate::services::model::restore;
 use crate::services::model::rollout::outdated::differs;
 use crate::services::model::rollout::{records, stored};
 use crate::services::model::slot::{Dismissal, dismiss};
+use crate::services::model::volumes::upkeep;
 use crate::storage::{By, Interest, RecordTable, RecvError, Source as _, Store, StoreError, Tx};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -102,6 +103,8 @@ async fn finish(store: &Store) -> Result<(), StoreError> {
     update_in_batches(store, gone, "replace a restored task", replace).await?;
     let withdraw = |tx: &mut Tx, id: &String| withdraw_if_stale(tx, id);
     update_in_batches(store, unstarted, "withdraw a restored task", withdraw).await?;
+    let renames = read(store, upkeep::renames).await?;
+    update_in_batches(store, renames, "rename a volume's node", upkeep::apply).await?;
     let tidy =
         |tx: &mut Tx, id: &String| restore::edit_node(tx, id, |it| it.missing_task_ids.clear());
     update_in_batches(store, nodes, "end the restore of a node", tidy).await?;

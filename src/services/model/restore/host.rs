@@ -37,6 +37,9 @@ const FINGERPRINTS_MAX: usize = 8;
 /// The time without a call after which an old host counts as off. An Engine retries within 8 s, but
 /// may try several lost managers first.
 const FORGET_AFTER: Duration = Duration::from_secs(60);
+/// The time for which an answer of the old manager counts. A busy host may miss a probe, and is then
+/// probed again only after several seconds.
+const ANSWER_LASTS: Duration = Duration::from_secs(15);
 
 const REPLACED: &str = "another host has taken over this node by restoring a backup; save this \
     host's data, and run `docker swarm leave --force` here";
@@ -148,6 +151,8 @@ pub(crate) struct OldHosts {
     peers: Arc<PeerDirectory>,
     /// The source and the time of the latest refused call, by node ID.
     calls: Mutex<BTreeMap<String, (IpAddr, Instant)>>,
+    /// The address of the old manager, and when it was last found answering.
+    answer: Mutex<Option<(String, Instant)>>,
 }
 
 impl OldHosts {
@@ -156,6 +161,7 @@ impl OldHosts {
             manager_id,
             peers,
             calls: Mutex::default(),
+            answer: Mutex::default(),
         }
     }
 
@@ -220,12 +226,18 @@ impl OldHosts {
     /// a single server never calls, because it knows only the manager on its own host.
     pub(crate) fn running_at(&self) -> Option<String> {
         let answering = self.peers.split_brain();
+        let mut answer = self.answer.lock();
         for former in &self.peers.epoch().former_members {
             if former.node_id == self.manager_id
                 && answering.iter().any(|peer| peer.addr == former.addr)
             {
-                return Some(former.addr.clone());
+                *answer = Some((former.addr.clone(), Instant::now()));
             }
+        }
+        if let Some((addr, answered_at)) = &*answer
+            && answered_at.elapsed() < ANSWER_LASTS
+        {
+            return Some(addr.clone());
         }
         self.callers().into_values().next()
     }

@@ -154,7 +154,10 @@ fn gone_tasks(view: &ReadTx) -> Result<Vec<GoneTasks>, StoreError> {
 /// Returns the ID and name of the node on which a replica would start, if that is certain.
 fn place(homes: &Homes, replica: &Replica) -> Option<(String, String)> {
     let node = match homes.decide_for(replica) {
-        Decision::Require(home) => return Some((home.node_id, home.hostname)),
+        Decision::Require(home) => match homes.nodes().get(&home.node_id) {
+            Some(node) => node,
+            None => return Some((home.node_id, home.hostname)),
+        },
         Decision::Pinned { node_id, .. } => homes.nodes().get(&node_id)?,
         Decision::Prefer(list) => homes.nodes().get(&list.first()?.node_id).filter(|node| {
             !task::is_down_drained_or_removed(Some(node)) && !homes.excludes(replica, &node.id)

@@ -9,7 +9,7 @@ use crate::api::admin::VolumePin;
 use crate::api::naming::node_display_name;
 use crate::api::task::RUNNING;
 use crate::api::types::{Node, Service, Task};
-use crate::storage::{By, StoreError, Tx};
+use crate::storage::{By, ReadTx, StoreError, Tx};
 
 /// The volume, service and slot to which a list of copies belongs.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,7 +44,7 @@ pub(crate) enum Chore {
     /// Mark the prepared task with this ID for replacement, because the data that it follows has
     /// moved.
     Replace(Arc<str>),
-    /// Add the indexes and hostnames that a record of release 0.2 lacks.
+    /// Rewrite a record with its indexes and the current hostnames. One of release 0.2 lacks both.
     Upgrade { volume: String, slot: u64 },
     /// Drop copies that no service uses.
     Evict(Key),
@@ -102,6 +102,26 @@ pub(crate) fn apply(tx: &mut Tx, chore: &Chore) -> Result<(), StoreError> {
         }
     }
     Ok(())
+}
+
+/// Returns the edits for the records that know a node by a former name, as after a restore on a new
+/// host. Messages would otherwise place the data on the lost host.
+pub(crate) fn renames(view: &ReadTx) -> Result<Vec<Chore>, StoreError> {
+    let mut names = BTreeMap::new();
+    for node in view.find::<Node>(By::All)? {
+        names.insert(node.id.clone(), node_display_name(&node));
+    }
+    let outdated = stored::list(view, |volume| {
+        volume.copies.iter().any(|copy| {
+            let name = names.get(&copy.node_id);
+            name.is_some_and(|name| *name != copy.hostname)
+        })
+    })?;
+    let chores = outdated.into_iter().map(|volume| Chore::Upgrade {
+        volume: volume.name,
+        slot: volume.slot,
+    });
+    Ok(chores.collect())
 }
 
 /// Chooses the entries to evict so that `keep` remain: each time the oldest of the stack that has
