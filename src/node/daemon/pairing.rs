@@ -7,8 +7,8 @@
 //!
 //! After a restore, the Engine instead joins as the node that the backup has for this host.
 
-use std::net::{IpAddr, SocketAddr};
 use std::convert::Infallible;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -356,8 +356,9 @@ impl Pairing {
                     tracing::warn!(%error, "cannot record Docker's swarm directory");
                 }
                 self.check_knows_a_manager(&swarm, local_addr).await?;
-                // Once the Engine's ID is saved, nothing shows that this host is a new one.
-                if !is_same_daemon {
+                // Once the Engine's ID is saved, nothing shows that this host is a new one. Hosts
+                // from one disk image share a daemon ID, so a join counts as a sign of that too.
+                if !is_same_daemon || settings.engine_joining {
                     let checker = VolumeChecker {
                         engine: self.engine.clone(),
                         manager,

@@ -29,7 +29,7 @@ pub(super) struct VolumeChecker {
     /// The Engine's node ID.
     pub node_id: String,
     pub data_root: PathBuf,
-    /// Whether the Engine is another installation than the one that this `swarmd` last paired with.
+    /// Whether the Engine may be another one than this `swarmd` last paired with.
     pub is_new_host: bool,
 }
 
