@@ -50,11 +50,11 @@ pub(super) async fn drain_node(
         force: request.force,
         must_move: request.start_first && !request.force,
     };
-    let planning = control.list(move |view| {
+    let planning = control.list_for_write(move |view| {
         let node = fetch::<Node>(view, &node_id)?;
         Ok(Plan::new(view, &node, options, Now::system().wall)?)
     });
-    let plan = planning.await?.into_inner();
+    let plan = planning.await?;
     if request.dry_run || plan.response.refusal.is_some() {
         return Ok(plan.response);
     }
