@@ -216,7 +216,7 @@ fn needs_cpus_of(new: &Task, old: &Task, facts: &Facts) -> bool {
     };
     let may_have_grown = cpus(new) > 0
         && (facts.was_disturbed(&node.id, facts.created(new))
-            || facts.tasks.values().any(has_left_since));
+            || facts.slots.values().flatten().any(has_left_since));
     is_wanted(new)
         && new.status().state() == TaskState::Ready
         && new.node_id == old.node_id
