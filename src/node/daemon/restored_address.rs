@@ -30,7 +30,8 @@ impl Adopted {
     pub fn advice(self) -> String {
         const COMMAND: &str = "`docker swarm init --force-new-cluster --advertise-addr ADDRESS`";
         const WORKERS: &str = "workers do not find a new address; if there are any, give this host \
-            the old one and restore again, or have each leave the swarm and join again";
+            the old one and restore again, or else have each leave the swarm, which deletes its \
+            containers, join it again, and run `swarmctl node replace OLD NEW` before you resume";
         match self {
             Adopted::Known(_) => String::new(),
             Adopted::Forwarded(ip) => format!(
