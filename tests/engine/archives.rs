@@ -160,6 +160,40 @@ mod slow {
 
     #[test]
     #[ignore = "slow: make test-slow"]
+    fn wrong_backup_on_a_new_host_is_not_saved_and_can_be_replaced() {
+        const BACK_UP: &str = "swarmctl backup create";
+        if !engine_available() {
+            return;
+        }
+        let lan = Lan::new();
+        let mut old = start_pair(&lan);
+        old.sh("docker swarm init");
+        let empty = old.sh(BACK_UP);
+        old.create_service("web", "");
+        old.create_service("db", "--mount src=orders,dst=/data");
+        old.wait_output("docker service ls | grep -c 1/1", "2");
+        let current = old.sh(BACK_UP);
+        old.power_off();
+
+        let mut new = start_pair(&lan);
+        for backup in [empty, current] {
+            new.swarmd().kill();
+            new.sh(&format!("rm -r $STATE; swarm-db restore {backup} $STATE"));
+            pair::spawn(new.swarmd());
+            new.swarmd().wait_line("swarmctl cluster recover");
+            assert_contains(&new.sh("swarmctl cluster recover"), "The cluster is paused");
+            new.sh("test ! -e $STATE-backups");
+        }
+        assert_contains(
+            &new.sh("swarmctl cluster resume --yes"),
+            "volume accept orders",
+        );
+        new.wait_output("docker ps -q -f name=web | wc -l", "1");
+        assert_eq!(new.sh("docker ps -aq -f name=db"), "");
+    }
+
+    #[test]
+    #[ignore = "slow: make test-slow"]
     fn mirror_replaces_a_lost_state_directory() {
         if !engine_available() {
             return;

@@ -58,6 +58,8 @@ fn offline_backup_includes_unapplied_entries() {
     let output = swarm_db(&["get", path_text(&backup), "service", &name]);
     assert!(output.status.success(), "{}", output_text(&output));
     let target = temp.path().join("restored");
+    let of_parent = swarm_db(&["restore", path_text(&backups), path_text(&target)]);
+    assert_contains(&output_text(&of_parent), path_text(&backup));
     let restored = swarm_db(&["restore", path_text(&backup), path_text(&target)]);
     assert!(restored.status.success(), "{}", output_text(&restored));
     let inspection = swarm_db(&["inspect", path_text(&target), "--format", "json"]);

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use tempfile::TempDir;
 
 use crate::directory::{Directory, reject_docker};
@@ -12,7 +12,7 @@ use swarm_manager::identity::{NodeKey, UnlockKey};
 use swarm_manager::manager::recovery::last_write;
 use swarm_manager::raft::is_incomplete;
 use swarm_manager::services::rpc::admin::backups::{OfflineBackupOptions, back_up_stopped};
-use swarm_manager::storage::backup::{Backup, Passphrase, mirror};
+use swarm_manager::storage::backup::{Backup, Passphrase, list, mirror};
 
 /// The backup to restore.
 pub struct Source {
@@ -36,6 +36,16 @@ impl Source {
         let mirror = mirror::find(path)?;
         let path = mirror.as_ref().map_or(path, |mirror| mirror.path.as_path());
         reject_docker(path)?;
+        let inside = list(path).unwrap_or_default();
+        if !path.join("BACKUP").exists()
+            && let Some(newest) = inside.iter().rfind(|backup| !backup.name.partial)
+        {
+            bail!(
+                "{} is a directory of backups; name one of them, such as the newest: {}",
+                path.display(),
+                newest.path.display()
+            );
+        }
         Ok(Source {
             backup: Backup::open(path, passphrase)?,
             scratch: None,

@@ -32,9 +32,11 @@ pub struct Staging {
 impl Staging {
     /// Checks that `target` holds no state, except that of an interrupted attempt in `target/name`.
     pub fn check(target: &Path, name: &str) -> Result<(), StateDirError> {
-        let unsuitable = |reason| Err(StateDirError::unsuitable(target, reason));
         if target.is_file() {
-            return unsuitable("is not a directory".to_owned());
+            return Err(StateDirError::unsuitable(
+                target,
+                "is not a directory".to_owned(),
+            ));
         }
         let was_interrupted = target.join(name).exists();
         for entry in files::children(target).map_err(|error| StateDirError::read(target, error))? {
@@ -43,7 +45,10 @@ impl Staging {
                 continue;
             }
             if !(was_interrupted && (found == name || ENTRY_NAMES.contains(&&*found))) {
-                return unsuitable(format!("is not empty (it contains {found})"));
+                return Err(StateDirError::NotEmpty {
+                    path: target.display().to_string(),
+                    entry: found.into_owned(),
+                });
             }
         }
         Ok(())

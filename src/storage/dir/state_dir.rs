@@ -81,6 +81,11 @@ pub enum StateDirError {
          {PACKAGED_DIR}`"
     )]
     Backup(String),
+    #[error(
+        "{path} is not empty (it contains {entry}); to replace its state, stop swarmd and move the \
+         directory aside"
+    )]
+    NotEmpty { path: String, entry: String },
     #[error("{0} is left from an interrupted restore or import; run that command again")]
     Interrupted(String),
     #[error("{path} belongs to user {uid}; run the command as that user (sudo -u '#{uid}')")]

@@ -124,6 +124,11 @@ impl RestoreReport {
 /// the backup has without a node is, because it would run again.
 pub(crate) fn differs(view: &ReadTx) -> Result<bool, StoreError> {
     let report = RestoreReport::read(view)?;
+    // A new host runs nothing, so it would agree with a wrong backup that has no tasks, such as the
+    // cluster's very first. That state would then be saved as the newest backup.
+    if report.new_host.is_some() {
+        return Ok(true);
+    }
     let mut has_schedule = false;
     view.each::<Service>(By::All, |it| has_schedule |= task::schedule(it).is_some())?;
     for (id, placeholder) in report.placeholders() {
