@@ -20,6 +20,8 @@ use crate::node::control::RPC_TIMEOUT;
 
 /// The interval at which a host with missing volumes asks whether an operator has accepted one.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Number of directories beyond which a volume counts as having data, although no file was seen yet.
+const DIRECTORIES_MAX: usize = 10_000;
 
 /// A client that answers the leader's questions about the volumes of one Engine.
 #[derive(Clone)]
@@ -104,7 +106,7 @@ impl VolumeChecker {
             return Ok(true);
         }
         let context = || format!("cannot read {}", path.display());
-        if !has_entries(path).await.with_context(context)? {
+        if !has_files(path, &volume.name).await.with_context(context)? {
             return Ok(false);
         }
         if listed.is_none() {
@@ -134,16 +136,55 @@ fn is_stored_elsewhere(volume: &Value) -> bool {
     volume["Driver"] != "local" || volume["Options"]["device"].is_string()
 }
 
-/// Returns true if a directory exists, and has more in it than a new file system has.
-async fn has_entries(path: &Path) -> io::Result<bool> {
-    let mut entries = match tokio::fs::read_dir(path).await {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-        entries => entries?,
-    };
-    while let Some(entry) = entries.next_entry().await? {
-        if entry.file_name() != "lost+found" {
-            return Ok(true);
+/// Returns true if the directory `path` of the volume `name` has a file at any depth.
+///
+/// An aborted `rsync` leaves only directories. A copy that has gone one level too deep, as into
+/// `_data/_data`, does not count either, because a database would not find it and start afresh.
+async fn has_files(path: &Path, name: &str) -> io::Result<bool> {
+    let misplaced = [path.join("_data"), path.join(name).join("_data")];
+    let mut unread = vec![path.to_owned()];
+    let mut directory_count = 0;
+    while let Some(directory) = unread.pop() {
+        let mut entries = match tokio::fs::read_dir(directory).await {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            entries => entries?,
+        };
+        while let Some(entry) = entries.next_entry().await? {
+            if !entry.file_type().await?.is_dir() {
+                return Ok(true);
+            }
+            directory_count += 1;
+            if directory_count > DIRECTORIES_MAX {
+                return Ok(true);
+            }
+            if !misplaced.contains(&entry.path()) {
+                unread.push(entry.path());
+            }
         }
     }
     Ok(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_file_in_its_right_place_is_data() {
+        let temp = tempfile::tempdir().unwrap();
+        let volume = temp.path().join("_data");
+        assert!(!has_files(&volume, "db").await.unwrap());
+        std::fs::create_dir_all(volume.join("lost+found")).unwrap();
+        for (directory, is_data) in [("_data/pg", false), ("db/_data", false), ("db/pg", true)] {
+            let path = volume.join(directory);
+            std::fs::create_dir_all(&path).unwrap();
+            assert!(!has_files(&volume, "db").await.unwrap(), "{directory}");
+            std::fs::write(path.join("table"), "rows").unwrap();
+            assert_eq!(
+                has_files(&volume, "db").await.unwrap(),
+                is_data,
+                "{directory}"
+            );
+        }
+    }
 }

@@ -6,9 +6,10 @@
 use crate::api::admin::{RestorePhase, RestoredNode, VolumePin};
 use crate::api::task;
 use crate::api::types::{Service, Task, TaskState};
+use crate::services::model::rollout::records;
 use crate::services::model::volumes::spec::{Replica, Scale};
-use crate::services::model::volumes::{stored, tasks};
-use crate::storage::{By, Source, StoreError, Tx};
+use crate::services::model::volumes::{awaited, stored, tasks};
+use crate::storage::{By, Query, Source, StoreError, Tx};
 
 /// Maximum number of a service's replicas that are examined.
 const REPLICAS_MAX: u64 = 64;
@@ -54,6 +55,21 @@ pub(crate) fn apply_pin(tx: &mut Tx, service: &Service) -> Result<(), StoreError
     {
         for replica in unproven(&*tx, service)? {
             tasks::set_home(tx, service, &replica, &pin.node_id)?;
+        }
+    }
+    Ok(())
+}
+
+/// Keeps a service that was just updated from returning to an earlier spec by itself, if it still
+/// waits for a volume. As after a deploy during the pause, the files that are about to be copied may
+/// have been converted by a newer version than the backup's.
+pub(crate) fn bar_specs_if_awaiting(tx: &mut Tx, service: &Service) -> Result<(), StoreError> {
+    let Some(replica) = Replica::of_service(service, 1) else {
+        return Ok(());
+    };
+    for name in &replica.writable {
+        if !awaited::list(&*tx, Query::awaited_named(name))?.is_empty() {
+            return records::bar_earlier_specs(tx, service);
         }
     }
     Ok(())

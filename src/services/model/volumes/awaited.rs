@@ -28,6 +28,7 @@ use crate::api::admin::{AwaitedVolume, LocalVolume};
 use crate::api::naming::node_display_name;
 use crate::api::task;
 use crate::api::types::{Node, Service, Task, TaskState};
+use crate::services::model::facts::TaskFacts;
 use crate::storage::{By, Query, ReadTx, Source, StoreError, Tx};
 
 impl AwaitedVolume {
@@ -55,17 +56,23 @@ pub(crate) fn expected_on(view: &ReadTx, node_id: &str) -> Result<Vec<AwaitedVol
             }
         }
     })?;
-    // Global services and those with the affinity `none` have no records, but may have data too.
+    // Readers, global services and those with the affinity `none` have no records, but need their
+    // data too.
     for task in view.find::<Task>(By::NodeId(node_id.to_owned()))? {
         let state = task.status().state();
         if state >= TaskState::Starting
             && state != TaskState::Rejected
             && let Some(replica) = Replica::of_any_task(&task)
             && let Some(service) = view.get::<Service>(&task.service_id)?
-            && (task::is_runnable(&task) || !stored::policy(view, &service)?.is_recorded())
         {
-            for name in replica.writable {
-                services_by_volume.insert(name, replica.service.clone());
+            // The records know better whether an earlier task's data is still the current copy.
+            let is_recorded =
+                !replica.writable.is_empty() && stored::policy(view, &service)?.is_recorded();
+            if task::is_runnable(&task) || TaskFacts::is_suspended(&task) || !is_recorded {
+                for name in replica.volumes() {
+                    let entry = services_by_volume.entry(name.clone());
+                    entry.or_insert_with(|| replica.service.clone());
+                }
             }
         }
     }

@@ -176,6 +176,7 @@ pub(crate) fn update(
         pin::check_return(tx, &service)?;
     }
     restore::data::apply_pin(tx, &service)?;
+    restore::data::bar_specs_if_awaiting(tx, &service)?;
     record_credential(tx, &service, Some(&before))?;
     set_version(&mut service, version);
     Ok(tx.update(service)?)
