@@ -76,6 +76,12 @@ fn old_host(report: &RestoreReport) -> String {
             "This host takes the place of node {former}, with its ID and labels. The old host must \
              be off, and stay off.\n"
         );
+        if host.is_inactive {
+            text += &format!(
+                "The node is drained or paused, so it gets no task until you run `swarmctl node \
+                 activate {name}`.\n"
+            );
+        }
         if name != former {
             text += &format!(
                 "The node is now named {name}, so change any constraint node.hostname=={former}.\n"

@@ -397,8 +397,13 @@ impl Pairing {
         }
         let token = replacement_token(manager.clone(), local_addr, advertised_ip).await;
         if !swarm.is_inactive() {
-            // The Engine works as it is, and the next pairing asks again.
-            let Ok(Some(token)) = token else {
+            // Without a leader, an Engine that was paired here before works on as it is. A new one
+            // must wait for the answer, because after this pairing it no longer counts as new.
+            let is_known = Settings::load(&self.state_dir)?.engine_daemon_id == swarm.daemon_id;
+            if is_known && token.is_err() {
+                return Ok(None);
+            }
+            let Some(token) = token? else {
                 return Ok(None);
             };
             self.engine.post("/swarm/leave", None).await?;

@@ -7,6 +7,7 @@ use super::data;
 use crate::api::admin::restore_report::{self, GoneTasks, StatefulStart};
 use crate::api::admin::{Placeholder, RestorePhase, RestoreReport};
 use crate::api::naming::node_display_name;
+use crate::api::types::node_spec::Availability;
 use crate::api::types::{Node, Service, Task};
 use crate::api::{stack, task};
 use crate::services::model::remedy::removal_flags;
@@ -42,6 +43,7 @@ impl RestoreReport {
                 report.new_host = Some(restore_report::NewHost {
                     name: node_display_name(&node),
                     former_name: former_name.clone(),
+                    is_inactive: node.spec().availability() != Availability::Active,
                 });
             }
             if report.phase().is_paused() {
