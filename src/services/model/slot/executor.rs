@@ -86,7 +86,11 @@ fn apply(
         }),
         Change::Link(task, succession) => edit(tx, &task, |it| succession.record(it)),
         Change::Start(task) => edit(tx, &task, |it| {
-            it.desired_state = it.job_iteration.map_or(RUNNING, |_| COMPLETE);
+            it.desired_state = if it.job_iteration.is_some() {
+                COMPLETE
+            } else {
+                RUNNING
+            };
             TaskFacts::edit(it, |facts| facts.is_first = false)
         }),
         Change::Stop(task, reason) => edit(tx, &task, |it| stop(it, SHUTDOWN, &reason)),

@@ -145,11 +145,11 @@ impl Slot {
 
     /// Reads the slot of a task. Returns `None` if the task has no service.
     pub(crate) fn of(source: &impl Source, task: &Task) -> Result<Option<Slot>, StoreError> {
-        let read = |service| Slot::read(source, &service, SlotKey::of(task, &service));
-        source
-            .get::<Service>(&task.service_id)?
-            .map(read)
-            .transpose()
+        let Some(service) = source.get::<Service>(&task.service_id)? else {
+            return Ok(None);
+        };
+        let key = SlotKey::of(task, &service);
+        Ok(Some(Slot::read(source, &service, key)?))
     }
 
     /// Iterates over the tasks that have not been told to stop.
@@ -187,15 +187,25 @@ enum State {
 
 impl State {
     fn of(task: &Task) -> State {
-        match task.desired_state {
-            _ if TaskFacts::is_suspended(task) => State::Suspended,
-            _ if !task::is_runnable(task) => State::Stopped,
-            ..=READY if TaskFacts::is_deferred(task) => State::Deferred,
-            ..=READY => State::Prepared,
-            _ if task::is_terminal(task) => State::Ended,
-            _ if task::is_serving(task) => State::Serving,
-            _ => State::Starting,
+        if TaskFacts::is_suspended(task) {
+            return State::Suspended;
         }
+        if !task::is_runnable(task) {
+            return State::Stopped;
+        }
+        if task.desired_state <= READY {
+            if TaskFacts::is_deferred(task) {
+                return State::Deferred;
+            }
+            return State::Prepared;
+        }
+        if task::is_terminal(task) {
+            return State::Ended;
+        }
+        if task::is_serving(task) {
+            return State::Serving;
+        }
+        State::Starting
     }
 }
 

@@ -109,15 +109,27 @@ fn propose(source: &impl Source, slot: &Slot, input: &Input) -> Result<Step, Sto
 fn suspend(slot: &Slot) -> Vec<Change> {
     let is_scaled_away =
         !slot.is_occupied() && slot.tasks.iter().any(|task| task.desired_state == REMOVE);
-    let last = task::last_in_slot(&slot.tasks).filter(|_| !is_scaled_away);
-    let holds_slot = |task: &&Arc<Task>| match State::of(task) {
-        State::Suspended => false,
-        _ if task::is_job(&slot.service) => task::is_runnable(task) && !task::is_terminal(task),
-        State::Stopped => last.is_some_and(|last| last.id == task.id),
-        _ => true,
+    let last = if is_scaled_away {
+        None
+    } else {
+        task::last_in_slot(&slot.tasks)
     };
-    let holders = slot.tasks.iter().filter(holds_slot);
-    holders.cloned().map(Change::Suspend).collect()
+    let mut changes = Vec::new();
+    for task in &slot.tasks {
+        let state = State::of(task);
+        if state == State::Suspended {
+            continue;
+        }
+        let holds_slot = if task::is_job(&slot.service) {
+            task::is_runnable(task) && !task::is_terminal(task)
+        } else {
+            state != State::Stopped || last.is_some_and(|last| last.id == task.id)
+        };
+        if holds_slot {
+            changes.push(Change::Suspend(Arc::clone(task)));
+        }
+    }
+    changes
 }
 
 /// Applies rule 2.
@@ -175,10 +187,12 @@ fn next_for_task(
         let Request::Restart(factory, history) = input.request else {
             return Ok(Step::wait(task, Some(Cause::Restart), Wake::on([&**task])));
         };
-        return Ok(Step::Change(match misfit {
-            Some(it) if need == restart::Need::None => it.begin_again(source, factory)?,
-            _ => restart::restart(source, slot, task, factory, history)?,
-        }));
+        if need == restart::Need::None
+            && let Some(misfit) = misfit
+        {
+            return misfit.begin_again(source, factory).map(Step::Change);
+        }
+        return restart::restart(source, slot, task, factory, history).map(Step::Change);
     }
 
     // Rule 5: a replacement that was called off.
@@ -208,8 +222,12 @@ fn next_for_task(
     // Rules 7 to 9: the exchange of the two tasks, and the start.
     match (state, replacement) {
         (State::Deferred, _) => Ok(Step::Change(vec![Change::Admit(Arc::clone(task))])),
-        (State::Prepared, Some(it)) if !it.may_overlap() => it.stop_first(source),
-        (State::Starting | State::Serving, Some(it)) => it.start_first(source, input),
+        (State::Prepared, Some(replacement)) if !replacement.may_overlap() => {
+            replacement.stop_first(source)
+        }
+        (State::Starting | State::Serving, Some(replacement)) => {
+            replacement.start_first(source, input)
+        }
         (State::Prepared, _) => {
             let start = Step::Change(vec![Change::Start(Arc::clone(task))]);
             Ok(start::obstacle(source, slot, task)?.unwrap_or(start))

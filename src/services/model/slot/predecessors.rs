@@ -53,10 +53,12 @@ pub(super) fn wait(
         let node = source.get::<Node>(&task.node_id)?;
         cause = node.map(|node| Cause::Predecessor { task, node });
     }
+    let mut watched: Vec<&Task> = awaited.iter().map(|it| &**it).collect();
     // The wait may also end when the task gets a node.
-    let unplaced = Some(task).filter(|task| !task::is_placed(task));
-    let wake = Wake::on(awaited.iter().map(|it| &**it).chain(unplaced));
-    Ok(Step::wait(task, cause, wake))
+    if !task::is_placed(task) {
+        watched.push(task);
+    }
+    Ok(Step::wait(task, cause, Wake::on(watched)))
 }
 
 /// Returns the predecessors that keep `task` from starting.
@@ -147,7 +149,11 @@ fn retired_writers(
     if !task::writes_to_mount(task) {
         return Ok(writers);
     }
-    let own_id = (task::replicas(service) == 1).then_some(service.id.as_str());
+    let own_id = if task::replicas(service) == 1 {
+        Some(service.id.as_str())
+    } else {
+        None
+    };
     let may_run = |observed: i32| (ASSIGNED..=RUNNING).contains(&observed) || observed == ORPHANED;
     for service_id in source.removed_service_ids().chain(own_id) {
         let counts = source.task_counts(service_id);

@@ -59,8 +59,12 @@ pub(super) fn begin(
 
 /// Returns the changes that store `new`, which follows `old`.
 pub(super) fn create(service: &Service, old: &Task, new: Task) -> Vec<Change> {
-    let begin = rollout::begins_by_replacing(service, old).then_some(Change::BeginUpdate);
-    Vec::from_iter(begin.into_iter().chain([Change::Create(new.into())]))
+    let mut changes = Vec::new();
+    if rollout::begins_by_replacing(service, old) {
+        changes.push(Change::BeginUpdate);
+    }
+    changes.push(Change::Create(new.into()));
+    changes
 }
 
 /// Builds the task that is to take over from `old`, if its slot should get one.
@@ -100,7 +104,11 @@ pub(super) fn plan(
     trigger: Trigger,
 ) -> Result<Succession<'static>, StoreError> {
     let drain = drain::in_progress(source, &old.node_id)?;
-    let trigger = drain.as_ref().map_or(trigger, |_| Trigger::Drain);
+    let trigger = if drain.is_some() {
+        Trigger::Drain
+    } else {
+        trigger
+    };
     let is_exclusive = has_exclusive_volume(service, old, new);
     // On two nodes, two tasks that write to files would each miss what the other writes.
     let writes = task::writes_to_mount(old) || task::writes_to_mount(new);
@@ -152,7 +160,10 @@ impl<'a> Replacement<'a> {
         new: &'a Arc<Task>,
     ) -> Result<Option<Self>, StoreError> {
         let service = &*slot.service;
-        let Some(old) = predecessor(source, slot, new)?.filter(|_| !task::is_job(service)) else {
+        if task::is_job(service) {
+            return Ok(None);
+        }
+        let Some(old) = predecessor(source, slot, new)? else {
             return Ok(None);
         };
         let succession = Succession::of(new).filter(|it| it.predecessor_id == old.id);
@@ -164,8 +175,10 @@ impl<'a> Replacement<'a> {
             Some(StopReason::NodeDrained(old.node_id.clone()))
         } else if !is_fallback(new) && is_outdated(source, service, old)? {
             Some(stop_reason(source, service, old)?)
+        } else if trigger == Trigger::Rebalance && !is_unplaceable(new) {
+            Some(StopReason::Rebalance)
         } else {
-            (trigger == Trigger::Rebalance && !is_unplaceable(new)).then_some(StopReason::Rebalance)
+            None
         };
         Ok(Some(Replacement {
             slot,
@@ -209,7 +222,8 @@ impl<'a> Replacement<'a> {
     }
 
     pub(super) fn begin_again(&self, source: &impl Source, factory: &TaskFactory) -> Changes {
-        let (service, mut changes) = (&self.slot.service, self.withdraw(source)?);
+        let service = &*self.slot.service;
+        let mut changes = self.withdraw(source)?;
         changes.extend(begin(source, service, self.old, self.trigger, factory)?);
         Ok(changes)
     }
@@ -279,18 +293,20 @@ impl<'a> Replacement<'a> {
         source: &impl Source,
         input: &Input,
     ) -> Result<Step, StoreError> {
-        Ok(if !has_reached(source, self.new, RUNNING)? {
-            Step::wait(self.new, None, Wake::on([&**self.old, &**self.new]))
-        } else if input.settled_id != Some(&self.new.id) {
-            Step::wait(self.new, None, Wake::Settled)
-        } else {
-            Step::Change(self.stop_old())
-        })
+        if !has_reached(source, self.new, RUNNING)? {
+            let wake = Wake::on([&**self.old, &**self.new]);
+            return Ok(Step::wait(self.new, None, wake));
+        }
+        if input.settled_id != Some(&self.new.id) {
+            return Ok(Step::wait(self.new, None, Wake::Settled));
+        }
+        Ok(Step::Change(self.stop_old()))
     }
 
     /// Returns true if the successor has a new spec, and the old task's spec could still move instead.
     pub(super) fn may_fall_back(&self, source: &impl Source) -> Result<bool, StoreError> {
-        let (service, old) = (&*self.slot.service, self.old);
+        let service = &*self.slot.service;
+        let old = self.old;
         Ok(!is_fallback(self.new)
             && is_outdated(source, service, old)?
             && target::of(source, service, Occasion::Restart(old, &[]))?.keeps_spec_of(old))
@@ -337,11 +353,11 @@ impl<'a> Replacement<'a> {
     /// Makes room for a successor that finds no address in some networks, if the old task is in all.
     /// A start-first update waits instead, since the previous slot may be about to free an address.
     pub(super) fn free_address(&self, source: &impl Source, network_ids: &[String]) -> Changes {
-        let (old, new) = (self.old, self.new);
+        let old = self.old;
         let has_address = |id: &String| old.networks.iter().any(|it| it.network().id == *id);
         if network_ids.iter().all(has_address)
             && (self.trigger == Trigger::Drain
-                || (self.stops_first() && suits_a_node(source, new, old)?))
+                || (self.stops_first() && suits_a_node(source, self.new, old)?))
         {
             return self.make_room(source);
         }
@@ -356,22 +372,25 @@ pub(super) fn after_assignment(
     new: &Arc<Task>,
     is_in_place: bool,
 ) -> Changes {
-    let is_elsewhere = |old: &Task| task::is_placed(old) && old.node_id != new.node_id;
-    match (Succession::of(new), Replacement::of(source, slot, new)?) {
-        (Some(link), Some(it))
-            if link.order == Order::Exclusive
-                && it.succession.is_some()
-                && is_elsewhere(it.old) =>
-        {
-            it.make_room(source)
-        }
-        (Some(mut link), _) if link.order == Order::StartFirst && is_in_place => {
-            link.order = Order::StopFirst;
-            let link = Change::Link(Arc::clone(new), link.into_owned().into());
-            Ok(vec![link, Change::NoteEarlyStop])
-        }
-        _ => Ok(Vec::new()),
+    let Some(mut link) = Succession::of(new) else {
+        return Ok(Vec::new());
+    };
+    // The two tasks share a volume that only one node may have, and are on different nodes.
+    if link.order == Order::Exclusive
+        && let Some(replacement) = Replacement::of(source, slot, new)?
+        && replacement.succession.is_some()
+        && task::is_placed(replacement.old)
+        && replacement.old.node_id != new.node_id
+    {
+        return replacement.make_room(source);
     }
+    // The successor was given what its predecessor still holds, such as a host port.
+    if link.order == Order::StartFirst && is_in_place {
+        link.order = Order::StopFirst;
+        let change = Change::Link(Arc::clone(new), link.into_owned().into());
+        return Ok(vec![change, Change::NoteEarlyStop]);
+    }
+    Ok(Vec::new())
 }
 
 /// Returns the kept task that `new` names, or else an earlier one that lacks the service's spec.

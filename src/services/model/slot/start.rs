@@ -70,11 +70,11 @@ pub(super) fn precondition(
     let mut ids = Vec::from_iter(awaited.watched.iter().cloned());
     let mut timeout = awaited.changes_in;
     ids.push(task.id.clone());
-    if let Some(it) = replacement {
-        ids.extend([it.old.id.clone(), it.old.node_id.clone()]);
-        if it.is_off_drained_node() {
+    if let Some(replacement) = replacement {
+        ids.extend([replacement.old.id.clone(), replacement.old.node_id.clone()]);
+        if replacement.is_off_drained_node() {
             if readiness.is_stuck(source, &awaited)? {
-                let changes = it.give_up(source)?;
+                let changes = replacement.give_up(source)?;
                 if !changes.is_empty() {
                     return Ok(Some(Step::Change(changes)));
                 }
@@ -126,9 +126,12 @@ pub(super) fn fill(
     input: &Input,
     factory: &TaskFactory,
 ) -> Changes {
-    let (service, last) = (&*slot.service, task::last_in_slot(&slot.tasks));
+    if slot.is_occupied() {
+        return Ok(Vec::new());
+    }
+    let service = &*slot.service;
+    let last = task::last_in_slot(&slot.tasks);
     let task = match target::of(source, service, Occasion::Vacancy(&slot.tasks))? {
-        _ if slot.is_occupied() => None,
         Target::Current => Some(factory.new_task(service, slot.key.slot, &slot.key.node_id)),
         other => last.and_then(|last| other.successor(service, last, factory)),
     };
@@ -144,14 +147,17 @@ pub(super) fn fill(
         // An update may add a dependency while the task waits for something else.
         let is_first = last.is_none_or(|it| TaskFacts::is_suspended(it) || TaskFacts::is_first(it));
         TaskFacts::edit(&mut task, |facts| {
-            (facts.own_delay, facts.is_first) = (Some(Duration::ZERO), is_first);
+            facts.own_delay = Some(Duration::ZERO);
+            facts.is_first = is_first;
         });
     }
     if let Some(last) = last {
         inherit_one_shot(&mut task, last);
     }
-    let mut changes =
-        Vec::from_iter(rollout::begins_with_new_task(service).then_some(Change::BeginUpdate));
+    let mut changes = Vec::new();
+    if rollout::begins_with_new_task(service) {
+        changes.push(Change::BeginUpdate);
+    }
     changes.push(Change::Create(task.into()));
     Ok(changes)
 }

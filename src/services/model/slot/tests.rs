@@ -81,8 +81,8 @@ fn step(configure: fn(&mut ServiceSpec), request: Request, tasks: &str) -> Strin
                 });
                 task.desired_state = parse_state(desired).unwrap();
             } else if let Some((trigger, order)) = word.split_once(':') {
-                let (trigger, order): (Trigger, Order) =
-                    (trigger.parse().unwrap(), order.parse().unwrap());
+                let trigger: Trigger = trigger.parse().unwrap();
+                let order: Order = order.parse().unwrap();
                 Succession::new("a", trigger, order).record(&mut task);
             } else {
                 match word {
@@ -300,9 +300,12 @@ fn budget_holds_back_only_deliberate_stops() {
     check(one_of_two, Request::Continue, table);
     let table = "running/running old, pending/ready update:stop-first @ => remove b surplus";
     check(one_of_two, Request::Room("b"), table);
-    let (id, is_in_place) = ("b", false);
+    let request = Request::Assigned {
+        id: "b",
+        is_in_place: false,
+    };
     let table = "running/running @draining, assigned/ready drain:exclusive => stop b surplus";
-    check(one_of_two, Request::Assigned { id, is_in_place }, table);
+    check(one_of_two, request, table);
 }
 
 #[test]
@@ -327,7 +330,10 @@ fn scheduler_gets_room_only_for_a_wanted_successor() {
         running/running, pending/ready old update:stop-first @ => remove b update";
     check(plain, Request::Room("b"), table);
 
-    let (id, is_in_place) = ("b", true);
+    let request = Request::Assigned {
+        id: "b",
+        is_in_place: true,
+    };
     let table = "running/running old, assigned/ready update:start-first => link b stop-first, NoteEarlyStop";
-    check(start_first, Request::Assigned { id, is_in_place }, table);
+    check(start_first, request, table);
 }

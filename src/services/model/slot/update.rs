@@ -1,4 +1,9 @@
 //! The update of one slot. The updater decides when, and monitors the result.
+//!
+//! Suppose that `web.1` runs version 1, and the service now asks for version 2. The first step
+//! creates a task of version 2. It spares the task that serves, and stops any other in the slot.
+//! The spared task stops later: with stop-first once the new task is ready, and with start-first
+//! once the new task has settled.
 
 use std::sync::Arc;
 
@@ -49,53 +54,80 @@ pub(super) fn update(
     input: &Input,
     factory: &TaskFactory,
 ) -> Changes {
-    let (service, mut changes) = (&*slot.service, Vec::new());
+    let service = &*slot.service;
     let Some(last) = task::last_in_slot(&slot.tasks) else {
-        return Ok(changes);
+        return Ok(Vec::new());
     };
     let is_current = !is_outdated(source, service, last)?;
     let Candidates { best, others } = Candidates::of(source, slot)?;
-    let kept = others
-        .iter()
-        .filter(|task| is_kept(task) && !changes_resolution_mode(service));
-    let mut spared = kept.min_by_key(|task| task::creation_key(task));
-    match best {
-        // A command that has run to its end replaces the old tasks without ever serving.
-        _ if is_current && has_succeeded(last) => spared = Some(last),
-        // The restart policy decides about a task that has ended.
-        Some(best) if task::is_terminal(&best) => return Ok(changes),
-        None if is_current && others.is_empty() && !is_retried(service, last, input.now) => {
-            return Ok(changes);
-        }
-        // Once the update has tolerated a failure, only the restart policy grants further attempts.
-        None if is_current
-            && is_own_failure(last)
-            && matches!(Phase::of(service), Phase::Completed | Phase::RolledBack) =>
-        {
-            return Ok(changes);
-        }
-        Some(best) => {
-            if input.settled_id == Some(&best.id) && has_reached(source, &best, RUNNING)? {
-                spared = None;
-            }
-        }
-        None if !can_follow(source, service, last)? => return Ok(changes),
-        None => {
-            if let Some(old) = spared {
-                changes = replace::begin(source, service, old, Trigger::Update, factory)?;
-            } else if is_worth_keeping(source, slot, last)? {
-                spared = Some(last);
-                changes = replace::begin(source, service, last, Trigger::Update, factory)?;
-                changes.push(Change::Keep(Arc::clone(last)));
-            } else if let Some(new) = replace::successor(source, service, last, factory)? {
-                changes.push(Change::Create(new.into()));
-            }
-            if changes.is_empty() {
-                return Ok(changes);
-            }
-        }
+
+    // A command that has run to its end replaces the old tasks without ever serving.
+    if is_current && has_succeeded(last) {
+        return stop_all_except(source, service, &others, Some(last));
     }
-    for task in &others {
+    let mut spared = task_to_spare(service, &others);
+
+    // The slot already has a task of the service's spec.
+    if let Some(best) = best {
+        // The restart policy decides about a task that has ended.
+        if task::is_terminal(&best) {
+            return Ok(Vec::new());
+        }
+        if input.settled_id == Some(&best.id) && has_reached(source, &best, RUNNING)? {
+            spared = None;
+        }
+        return stop_all_except(source, service, &others, spared);
+    }
+
+    // The slot has had a task of the service's spec, and has no old task left to replace.
+    if is_current && others.is_empty() && !is_retried(service, last, input.now) {
+        return Ok(Vec::new());
+    }
+    // Once the update has tolerated a failure, only the restart policy grants further attempts.
+    let is_over = matches!(Phase::of(service), Phase::Completed | Phase::RolledBack);
+    if is_current && is_own_failure(last) && is_over {
+        return Ok(Vec::new());
+    }
+    if !can_follow(source, service, last)? {
+        return Ok(Vec::new());
+    }
+
+    // The slot needs a new task. If it can get none, the old tasks stay.
+    let mut changes = Vec::new();
+    if let Some(old) = spared {
+        changes = replace::begin(source, service, old, Trigger::Update, factory)?;
+    } else if is_worth_keeping(source, slot, last)? {
+        spared = Some(last);
+        changes = replace::begin(source, service, last, Trigger::Update, factory)?;
+        changes.push(Change::Keep(Arc::clone(last)));
+    } else if let Some(new) = replace::successor(source, service, last, factory)? {
+        changes.push(Change::Create(new.into()));
+    }
+    if !changes.is_empty() {
+        changes.extend(stop_all_except(source, service, &others, spared)?);
+    }
+    Ok(changes)
+}
+
+/// Returns the old task that stays until the new one can take over. None stays if the endpoint mode
+/// changes, because no new task can start until all old ones have stopped.
+fn task_to_spare<'a>(service: &Service, tasks: &'a [Arc<Task>]) -> Option<&'a Arc<Task>> {
+    if changes_resolution_mode(service) {
+        return None;
+    }
+    let kept = tasks.iter().filter(|task| is_kept(task));
+    kept.min_by_key(|task| task::creation_key(task))
+}
+
+/// Stops each of the `tasks` other than `spared`.
+fn stop_all_except(
+    source: &impl Source,
+    service: &Service,
+    tasks: &[Arc<Task>],
+    spared: Option<&Arc<Task>>,
+) -> Changes {
+    let mut changes = Vec::new();
+    for task in tasks {
         if spared.is_none_or(|spared| spared.id != task.id) {
             let reason = stop_reason(source, service, task)?;
             changes.push(Change::Stop(Arc::clone(task), reason));
@@ -132,21 +164,21 @@ pub(crate) fn is_retried(service: &Service, last: &Task, now: Timestamp) -> bool
 pub(crate) fn without_move(
     source: &impl Source,
     service: &Service,
-    mut tasks: Vec<Arc<Task>>,
+    tasks: Vec<Arc<Task>>,
 ) -> Result<Vec<Arc<Task>>, StoreError> {
     let moves = |new: &Task, old: &Task| {
         Succession::of(new)
             .is_some_and(|it| it.trigger != Trigger::Update && it.predecessor_id == old.id)
     };
-    match tasks.as_slice() {
-        [new, old] | [old, new]
+    if let [first, second] = tasks.as_slice() {
+        for (new, old) in [(first, second), (second, first)] {
             if moves(new, old)
                 && !is_outdated(source, service, old)?
-                && !is_outdated(source, service, new)? =>
-        {
-            tasks = vec![Arc::clone(old)];
+                && !is_outdated(source, service, new)?
+            {
+                return Ok(vec![Arc::clone(old)]);
+            }
         }
-        _ => {}
     }
     Ok(tasks)
 }
