@@ -52,11 +52,9 @@
 //!    image would be pulled in a tight loop. Only the loss of its node ends the delay early, or the
 //!    [removal of its secret](super::rollout::revoked), after which it must not start at all.
 //! 4. **A task that has ended or must leave its node is restarted,** if the restart policy allows.
-//!    During `swarmctl node drain`, a serving task gets a successor first and stops by rule 7 or 8.
-//!    If that successor fails, as with an image that only the old node has, the task stops at once.
-//!    [`target`](super::rollout::target) chooses the spec of every new task. If that is an old spec
-//!    in a crash loop, the newest is prepared beside it. After a node has rejected a task, its restart
-//!    prefers the replica's last node, which may be the only one with the image.
+//!    [`restart`] explains the five parts of this rule, each with an example: *restart by policy*,
+//!    *move before stopping*, *give up a failed move*, *keep the last good spec* and *return after
+//!    a rejection*.
 //! 5. **A successor that is no longer needed is withdrawn.** If an operator rolls back while the new
 //!    image is being pulled, the old container never stops.
 //! 6. **A task waits for its service's dependencies.** This comes before the predecessor is stopped,

@@ -1,4 +1,59 @@
-//! The restart of a task that has ended or must leave its node.
+//! Rule 4 of a slot: the restart of a task that has ended or must leave its node.
+//!
+//! A *slot* is the place of one replica, such as `web.1`. A task never runs twice, so to restart a
+//! task is to stop it and to create another in its slot. A *successor* is a task that is prepared
+//! while the task that it will replace, its *predecessor*, still serves.
+//!
+//! [`need`] says whether the rule applies to a task, and [`restart`] applies it. The rule has five
+//! parts. Each has a table of cases under its name in `tests.rs`.
+//!
+//! # 4a. Restart by policy
+//!
+//! The task is stopped. The slot gets a new task if the restart policy allows that, and if no other
+//! task fills the slot already. Only a task's own failure uses one of the policy's attempts; the
+//! loss of its node does not.
+//!
+//! For example, `web.1` exits with code 1. Its next task is created at once, and starts after the
+//! restart delay of 5 seconds. With `--restart-condition none`, the slot stays empty.
+//! [`may_restart`] lists the cases in which the policy is not asked.
+//!
+//! # 4b. Move before stopping
+//!
+//! During `swarmctl node drain`, a task that serves is not stopped yet. It gets a successor first,
+//! so that the time for pulling the image is no outage.
+//!
+//! For example, `web.1` serves on node a while node b pulls the image. It stops once b has created
+//! the container or, with start-first, once that container has stayed running. A global task cannot
+//! move, so it just runs on for as long as the drain spares it. A replica with the restart
+//! condition `none` gets no successor, and neither does a task of a job.
+//!
+//! # 4c. Give up a failed move
+//!
+//! If that successor fails, its predecessor is stopped at once. The operator has asked for an empty
+//! node, and the next successor would probably fail in the same way.
+//!
+//! For example, the image of `web.1` was built on node a and never pushed. Once the other nodes
+//! have rejected the successor and its immediate retries, `web.1` stops on a, and the drain can
+//! end. [`give_up_failed_move`] lists the three cases in which the predecessor serves on.
+//!
+//! # 4d. Keep the last good spec
+//!
+//! Until a task of a new spec has been ready, an old task is restarted with its own spec, as
+//! [`target`] decides. Such a restart is a *fallback*. If the fallback keeps failing while the
+//! update is paused, a task of the new spec is prepared beside it, because that may be the fix.
+//!
+//! For example, an update from `web:1` to `web:2` pauses, because the registry lacks `web:2`. When
+//! `web.1` crashes, it returns with `web:1`. When it crashes a second time in a row, it returns
+//! with `web:1` again, and also gets a successor with `web:2`, which takes over if the pull now
+//! succeeds.
+//!
+//! # 4e. Return after a rejection
+//!
+//! After a node has rejected a task, the restart prefers the node on which the replica last was.
+//! That node may be the only one with the image, or with a directory that the task mounts.
+//!
+//! For example, `web.1` crashes on node a, where its image was built. The scheduler puts the
+//! restart on node b, which cannot pull the image. The next restart prefers a.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,24 +99,33 @@ pub(super) fn need(source: &impl Source, slot: &Slot, task: &Task) -> Result<Nee
     if is_revoked(source, slot, task)? {
         return Ok(Need::AtOnce);
     }
-    let (node, binding) = (source.get::<Node>(&task.node_id)?, binding(source, task)?);
-    let has_lost_node = match node.as_deref() {
-        None => !task.node_id.is_empty(),
-        // A global task stays on a disconnected node even if it has not been accepted.
-        node if task::is_global(&slot.service) => task::is_down_drained_or_removed(node),
-        Some(node) if binding == Binding::Required => task::is_drained(node),
-        node => lifecycle::has_lost_node(task, node),
-    };
+    let node = source.get::<Node>(&task.node_id)?;
+    let binding = binding(source, task)?;
+    let is_lost = has_lost_node(&slot.service, task, node.as_deref(), &binding);
     let is_unfit = node.is_some() && (was_evicted(task) || binding == Binding::Misplaced);
-    Ok(
-        if !lifecycle::needs_restart(task, has_lost_node || is_unfit) {
-            Need::None
-        } else if has_lost_node {
-            Need::AtOnce
-        } else {
-            Need::AfterDelay
-        },
-    )
+    if !lifecycle::needs_restart(task, is_lost || is_unfit) {
+        return Ok(Need::None);
+    }
+    if is_lost {
+        return Ok(Need::AtOnce);
+    }
+    Ok(Need::AfterDelay)
+}
+
+/// Returns true if a task cannot stay on its `node`, which is `None` if the task has no node yet or
+/// the node was removed.
+fn has_lost_node(service: &Service, task: &Task, node: Option<&Node>, binding: &Binding) -> bool {
+    let Some(node) = node else {
+        return !task.node_id.is_empty();
+    };
+    // A global task stays on a disconnected node even if it has not been accepted.
+    if task::is_global(service) {
+        return task::is_down_drained_or_removed(Some(node));
+    }
+    if *binding == Binding::Required {
+        return task::is_drained(node);
+    }
+    lifecycle::has_lost_node(task, Some(node))
 }
 
 /// Returns true if a task has yet to start, and needs a secret that has been removed.
@@ -72,10 +136,11 @@ fn is_revoked(source: &impl Source, slot: &Slot, task: &Task) -> Result<bool, St
 
 /// Stops a global task whose node is not eligible, unless a drain gives it more time.
 pub(super) fn vacate(source: &impl Source, task: &Arc<Task>) -> Changes {
-    let stop = Change::Stop(Arc::clone(task), stop_reason(source, task)?);
-    Ok(Vec::from_iter(
-        (!drain::spares(source, task)?).then_some(stop),
-    ))
+    if drain::spares(source, task)? {
+        return Ok(Vec::new());
+    }
+    let reason = stop_reason(source, task)?;
+    Ok(vec![Change::Stop(Arc::clone(task), reason)])
 }
 
 /// Stops a task that [needs](need) a restart. Creates its replacement, unless the restart policy
@@ -88,8 +153,11 @@ pub(super) fn restart(
     history: &RestartHistory,
 ) -> Changes {
     let service = &*slot.service;
-    // A successor is not worth moving while the task that it replaces still runs.
+
+    // Rule 4b: move before stopping. If `old` is itself the successor of a task that still runs, it
+    // is not worth moving.
     if drain::spares(source, old)? && Replacement::of(source, slot, old)?.is_none() {
+        // A global task cannot move, and a slot with a second task is already being replaced.
         if task::is_global(service) || slot.runnable().count() > 1 {
             return Ok(Vec::new());
         }
@@ -99,63 +167,124 @@ pub(super) fn restart(
             return Ok(changes);
         }
     }
+
+    // A task of a job's earlier run is never restarted.
     if is_stale_iteration(old, service) {
         return Ok(vec![Change::Remove(old.clone(), StopReason::NextIteration)]);
     }
+
+    // Rule 4a: restart by policy. Rules 4d and 4e choose the new task's spec and preferred node.
     let reason = if is_revoked(source, slot, old)? {
         StopReason::Update
     } else {
         stop_reason(source, old)?
     };
-    let node = source.get::<Node>(&old.node_id)?;
-    // The restart policy is about the program, which these tasks have not got to run.
-    let had_to_wait = Succession::of(old).is_some() || stack::has_dependencies(service.spec());
-    let is_unused =
-        delay::is_retried_at_once(old) || (old.desired_state == READY && !is_own_failure(old));
-    let is_allowed = (had_to_wait && is_unused)
-        || lifecycle::is_unaccepted_on_disconnected_node(old, node.as_deref())
-        || matches!(reason, StopReason::Volume | StopReason::Update)
-        || history.should_restart(old, &slot.key);
-
+    let is_allowed = may_restart(source, slot, old, &reason, history)?;
     let mut changes = vec![Change::Stop(Arc::clone(old), reason)];
-    if is_allowed
-        && target::can_follow(source, service, old)?
-        && let Some(mut new) = replacement(source, slot, old, factory)?
-    {
-        // The failure of a bad release is no reason to delay the one that a rollback restores.
-        let delay = if is_rolling_back(service) && is_outdated(source, service, old)? {
-            Duration::ZERO
-        } else {
-            delay::after(old, node.as_deref(), service, factory)
-        };
-        TaskFacts::edit(&mut new, |facts| facts.own_delay = Some(delay));
-        // The first task of a spec version is no restart, as a new leader would count it too.
-        if is_own_failure(old) && generation(old) == generation(&new) {
-            changes.push(Change::UseAttempt);
-        }
-        let links = Vec::from_iter(slot.runnable().filter_map(|it| relink(it, old, &new)));
-        let fix = prepare_fix(source, slot, &new, factory)?;
-        changes.extend(replace::create(service, old, new));
-        changes.extend(fix);
-        changes.extend(links);
+    if is_allowed && target::can_follow(source, service, old)? {
+        changes.extend(create_restart(source, slot, old, factory)?);
     }
-    if is_own_failure(old)
-        && let Some(it) = Replacement::of(source, slot, old)?
-        && it.is_off_drained_node()
-        && !it.may_fall_back(source)?
-        && Shortage::without(source, service, it.old, None, factory.now)?.is_none()
-    {
-        changes.extend(it.give_up(source)?);
+
+    // Rule 4c: give up a failed move.
+    if is_own_failure(old) {
+        changes.extend(give_up_failed_move(source, slot, old, factory)?);
     }
     Ok(changes)
 }
 
-/// Prepares the service's spec beside the `restart` of an old release that keeps failing. A paused
-/// update begins no slot, in order to protect the replicas that serve. This one does not serve, and
-/// the new spec may be its fix, deployed a moment before the registry had the image.
+/// Returns true if rule 4a allows a new task after `old`, which is being stopped for `reason`.
 ///
-/// The same goes for an old release that returns after it has ended by itself during the update. Only
-/// one that was stopped for its successor would be stopped again by a further attempt.
+/// The restart policy is about the program, so it is not asked if the program had no chance to run,
+/// or if the manager itself has ruled the task out.
+fn may_restart(
+    source: &impl Source,
+    slot: &Slot,
+    old: &Task,
+    reason: &StopReason,
+    history: &RestartHistory,
+) -> Result<bool, StoreError> {
+    // The task waited for a predecessor or a dependency, and never started.
+    let had_to_wait = Succession::of(old).is_some() || stack::has_dependencies(slot.service.spec());
+    let is_unused =
+        delay::is_retried_at_once(old) || (old.desired_state == READY && !is_own_failure(old));
+    if had_to_wait && is_unused {
+        return Ok(true);
+    }
+    // The node disconnected before it accepted the task.
+    let node = source.get::<Node>(&old.node_id)?;
+    if lifecycle::is_unaccepted_on_disconnected_node(old, node.as_deref()) {
+        return Ok(true);
+    }
+    // The task is not with its data, or needs a secret that has been removed.
+    if matches!(reason, StopReason::Volume | StopReason::Update) {
+        return Ok(true);
+    }
+    Ok(history.should_restart(old, &slot.key))
+}
+
+/// Creates the task that follows `old`, with its restart delay, if the slot needs one.
+fn create_restart(source: &impl Source, slot: &Slot, old: &Task, factory: &TaskFactory) -> Changes {
+    let service = &*slot.service;
+    let Some(mut new) = build_restart(source, slot, old, factory)? else {
+        return Ok(Vec::new());
+    };
+    // The failure of a bad release is no reason to delay the one that a rollback restores.
+    let delay = if is_rolling_back(service) && is_outdated(source, service, old)? {
+        Duration::ZERO
+    } else {
+        let node = source.get::<Node>(&old.node_id)?;
+        delay::after(old, node.as_deref(), service, factory)
+    };
+    TaskFacts::edit(&mut new, |facts| facts.own_delay = Some(delay));
+
+    let mut changes = Vec::new();
+    // The first task of a spec version is no restart, as a new leader would count it too.
+    if is_own_failure(old) && generation(old) == generation(&new) {
+        changes.push(Change::UseAttempt);
+    }
+    let links = Vec::from_iter(slot.runnable().filter_map(|task| relink(task, old, &new)));
+    let fix = prepare_fix(source, slot, &new, factory)?;
+    changes.extend(replace::create(service, old, new));
+    changes.extend(fix);
+    changes.extend(links);
+    Ok(changes)
+}
+
+/// Applies rule 4c: stops the task on a drained node that `failed` was to replace, if there is one.
+///
+/// That predecessor serves on in three cases:
+///
+/// - The successor had a new spec, and the replica may still move with its last good spec.
+/// - The service's disruption budget cannot spare the replica.
+/// - The operator has asked for a drain that fails rather than cause an outage.
+fn give_up_failed_move(
+    source: &impl Source,
+    slot: &Slot,
+    failed: &Arc<Task>,
+    factory: &TaskFactory,
+) -> Changes {
+    let Some(replacement) = Replacement::of(source, slot, failed)? else {
+        return Ok(Vec::new());
+    };
+    if !replacement.is_off_drained_node() || replacement.may_fall_back(source)? {
+        return Ok(Vec::new());
+    }
+    let shortage = Shortage::without(source, &slot.service, replacement.old, None, factory.now)?;
+    if shortage.is_some() {
+        return Ok(Vec::new());
+    }
+    replacement.give_up(source)
+}
+
+/// Applies the second half of rule 4d: prepares the service's spec beside a `restart` that is a
+/// fallback and keeps failing.
+///
+/// A paused update begins no slot, in order to protect the replicas that serve. This replica does
+/// not serve, so there is nothing to protect.
+///
+/// The same goes for an old release that returns after it has ended by itself during the update. It
+/// does not go for a release that was stopped for its successor, because each further attempt would
+/// stop that release again.
 fn prepare_fix(
     source: &impl Source,
     slot: &Slot,
@@ -180,16 +309,20 @@ fn prepare_fix(
 }
 
 /// Builds the task that follows `old`, if the slot needs one once `old` has been told to stop.
-fn replacement(
+fn build_restart(
     source: &impl Source,
     slot: &Slot,
     old: &Task,
     factory: &TaskFactory,
 ) -> Result<Option<Task>, StoreError> {
-    let (service, mut tasks) = (&*slot.service, slot.tasks.clone());
+    let service = &*slot.service;
+    // Decide on the slot as it will be after the stop.
+    let mut tasks = slot.tasks.clone();
     for task in tasks.iter_mut().filter(|task| task.id == old.id) {
         Arc::make_mut(task).desired_state = SHUTDOWN;
     }
+
+    // Rule 4d: keep the last good spec.
     let target = target::of(source, service, Occasion::Restart(old, &tasks))?;
     let keeps_spec = target.keeps_spec_of(old);
     // The successor of an update in progress may never start, so it does not fill the slot.
@@ -198,11 +331,18 @@ fn replacement(
     } else {
         has_successor(source, service, &tasks)?
     };
-    let kept = tasks
-        .iter()
-        .find(|task| replace::is_kept(task) && !task::is_job(service));
+    if is_filled {
+        return Ok(None);
+    }
+
+    // If the slot keeps a task, as after the failure of a successor, the new task succeeds that
+    // one.
+    let kept = if task::is_job(service) {
+        None
+    } else {
+        tasks.iter().find(|task| replace::is_kept(task))
+    };
     let new = match kept {
-        _ if is_filled => None,
         Some(kept) => replace::successor(source, service, kept, factory)?,
         None => target.successor(service, old, factory),
     };
@@ -217,10 +357,11 @@ fn replacement(
             succession.rejected_on[0] = Some(old.node_id.as_str().into());
         }
         succession.record(&mut new);
-    }
-    if let Some(id) = node_to_return_to(slot, old).filter(|_| kept.is_none()) {
+    } else if let Some(id) = node_to_return_to(slot, old) {
+        // Rule 4e: return after a rejection.
         TaskFacts::edit(&mut new, |facts| facts.preferred_nodes = Some(id.into()));
     }
+
     // Carry the count of consecutive failures over to the replacement, unless it has a new spec.
     let has_same_spec = if is_fallback(&new) {
         keeps_spec
@@ -241,22 +382,31 @@ fn replacement(
 }
 
 /// Returns the ID of the node on which a replica last was, if another node has now rejected it.
-/// That node may be the only one with its image, or with the directory that it mounts.
 fn node_to_return_to(slot: &Slot, ended: &Task) -> Option<String> {
     let is_rejected = |task: &Task| task::observed_state(task) == REJECTED;
+    if !is_rejected(ended) {
+        return None;
+    }
     let tasks = slot.tasks.iter();
     let accepted = tasks.filter(|it| task::is_placed(it) && !is_rejected(it));
     let last = accepted.max_by_key(|it| task::creation_key(it))?;
-    (is_rejected(ended) && last.node_id != ended.node_id).then(|| last.node_id.clone())
+    if last.node_id == ended.node_id {
+        return None;
+    }
+    Some(last.node_id.clone())
 }
 
 /// Makes a `task` that is being prepared to succeed `old` name its restart instead. The task may
 /// hold the host port or the room that the restart needs, and the two can then share it.
 fn relink(task: &Arc<Task>, old: &Task, restart: &Task) -> Option<Change> {
     let mut link = Succession::of(task).filter(|it| it.predecessor_id == old.id)?;
-    (link.predecessor_id, link.trigger) = (restart.id.as_str().into(), Trigger::Update);
-    (is_restarted_fallback(restart) && task.desired_state == READY && task::is_placed(task))
-        .then(|| Change::Link(Arc::clone(task), link.into_owned().into()))
+    let is_being_prepared = task.desired_state == READY && task::is_placed(task);
+    if !is_restarted_fallback(restart) || !is_being_prepared {
+        return None;
+    }
+    link.predecessor_id = restart.id.as_str().into();
+    link.trigger = Trigger::Update;
+    Some(Change::Link(Arc::clone(task), link.into_owned().into()))
 }
 
 /// Returns true if the slot needs no replacement, because it has a task that has not been told to

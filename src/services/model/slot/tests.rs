@@ -1,7 +1,8 @@
 //! Table tests of [`next()`], on objects in memory.
 
 use super::*;
-use crate::api::admin::NodeDrain;
+use crate::api::admin::stored_rollout::Proof;
+use crate::api::admin::{NodeDrain, StoredUpdates};
 use crate::api::labels::{AFTER_LABEL, MAX_UNAVAILABLE_LABEL};
 use crate::api::naming::STACK_LABEL;
 use crate::api::stack;
@@ -9,8 +10,11 @@ use crate::api::types::node_spec::Availability;
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::update_config::UpdateOrder;
+use crate::api::types::update_status::UpdateState;
 use crate::api::types::{ReplicatedService, ServiceSpec, TaskStatus, node_status};
 use crate::services::model::facts::{Order, StopKind, Trigger};
+use crate::services::model::rollout::fallback::is_fallback;
+use crate::services::model::tasks::failures::Failures;
 use crate::services::model::tasks::lifecycle::IdSource;
 use crate::services::testutil::objects::{node, parse_state, service};
 use crate::storage::testutil::MemorySource;
@@ -30,7 +34,8 @@ static FACTORY: TaskFactory = TaskFactory {
 /// `tasks` lists the tasks `a`, `b` and so on. Each has its observed and desired state, and any of:
 /// `old` for an outdated spec, `@NODE`, `delayed`, `deferred`, `settled`, and the trigger and order
 /// with which it succeeds `a`. The nodes are named after their condition. A `peer` is in another
-/// slot, and a `fresh` task has only just reached its state.
+/// slot, and a `fresh` task has only just reached its state. A `restarted` task follows a failure.
+/// A `last-good` task has the previous spec, and gives the service a [paused update](pause_update).
 fn step(configure: fn(&mut ServiceSpec), request: Request, tasks: &str) -> String {
     let mut source = MemorySource::default();
     for id in ["ready", "down", "unknown", "drained", "draining"] {
@@ -54,6 +59,9 @@ fn step(configure: fn(&mut ServiceSpec), request: Request, tasks: &str) -> Strin
     );
     let mut service = service("web");
     configure(service.spec.get_or_insert_default());
+    if tasks.contains("last-good") {
+        pause_update(&mut source, &mut service);
+    }
     let service = source.add(service);
 
     let readiness = Readiness::at(NOW);
@@ -87,6 +95,14 @@ fn step(configure: fn(&mut ServiceSpec), request: Request, tasks: &str) -> Strin
             } else {
                 match word {
                     "old" => task.spec.get_or_insert_default().force_update = 1,
+                    "last-good" => {
+                        task.spec.clone_from(&service.previous_spec().task);
+                        task.spec_version = service.previous_spec_version;
+                    }
+                    "restarted" => {
+                        let failures = Failures::up_to_and_including(&task);
+                        failures.record(&mut task);
+                    }
                     "peer" => task.slot = 2,
                     "fresh" => task.status.get_or_insert_default().timestamp = Some(NOW),
                     "delayed" => delay = Duration::from_secs(5),
@@ -106,14 +122,44 @@ fn step(configure: fn(&mut ServiceSpec), request: Request, tasks: &str) -> Strin
     }
 }
 
+/// Gives the service an update that has paused before any task of the new spec was ready.
+fn pause_update(source: &mut MemorySource, service: &mut Service) {
+    service.previous_spec.clone_from(&service.spec);
+    let previous = service.previous_spec.get_or_insert_default();
+    previous.task.get_or_insert_default().force_update = 1;
+    service.previous_spec_version.get_or_insert_default().index = 1;
+    service.spec_version.get_or_insert_default().index = 2;
+    let status = service.update_status.get_or_insert_default();
+    status.set_state(UpdateState::Paused);
+
+    let mut stored = StoredUpdates::default();
+    let rollout = stored.rollout.get_or_insert_default();
+    rollout.spec_version = 2;
+    rollout.set_proof(Proof::Untried);
+    source.add_record(&stored, service.id.as_str());
+}
+
+fn describe_new_task(task: &Task) -> String {
+    if TaskFacts::is_deferred(task) {
+        return "defer".to_owned();
+    }
+    let mut text = match (Succession::of(task), TaskFacts::own_delay(task)) {
+        (Some(link), _) => format!("prepare {}:{}", link.trigger, link.order),
+        (None, Some(delay)) => format!("prepare for {}s", delay.as_secs()),
+        (None, None) => "create started".to_owned(),
+    };
+    if is_fallback(task) {
+        text.push_str(" last-good");
+    }
+    if let Some(node_ids) = TaskFacts::preferred_nodes(task) {
+        text.push_str(&format!(" preferring @{node_ids}"));
+    }
+    text
+}
+
 fn describe_change(change: &Change) -> String {
     match change {
-        Change::Create(task) if TaskFacts::is_deferred(task) => "defer".to_owned(),
-        Change::Create(task) => match (Succession::of(task), TaskFacts::own_delay(task)) {
-            (Some(it), _) => format!("prepare {}:{}", it.trigger, it.order),
-            (None, Some(delay)) => format!("prepare for {}s", delay.as_secs()),
-            (None, None) => "create started".to_owned(),
-        },
+        Change::Create(task) => describe_new_task(task),
         Change::Admit(task) => format!("admit {}", task.id),
         Change::Link(task, link) => format!("link {} {}", task.id, link.order),
         Change::Start(task) => format!("start {}", task.id),
@@ -194,10 +240,15 @@ fn task_starts_after_its_delay_and_its_predecessors() {
     check(plain, Request::Continue, table);
 }
 
-#[test]
-fn task_is_restarted_if_it_ends_or_loses_its_node() {
+/// Checks a table with the permission to restart tasks.
+#[track_caller]
+fn check_restart(configure: fn(&mut ServiceSpec), table: &str) {
     let history = RestartHistory::default();
-    let request = Request::Restart(&FACTORY, &history);
+    check(configure, Request::Restart(&FACTORY, &history), table);
+}
+
+#[test]
+fn rule_4a_restart_by_policy() {
     let table = "
         running/running              =>
         running/running @unknown     =>
@@ -205,12 +256,10 @@ fn task_is_restarted_if_it_ends_or_loses_its_node() {
         rejected/ready delayed       => a awaits 2s
         ready/ready delayed @drained => stop a node-drained, prepare for 0s
         running/running @gone        => stop a node-removed, prepare for 5s
-        running/running @draining    => prepare drain:stop-first
-        running/running @draining, failed/running drain:start-first => stop b ended, UseAttempt, prepare drain:stop-first, stop a node-drained
         failed/running old, preparing/ready update:stop-first => stop a ended
         running/running old, rejected/ready update:stop-first => stop b ended, prepare update:stop-first
         running/running old, pending/running @ => remove b surplus, prepare update:stop-first";
-    check(plain, request, table);
+    check_restart(plain, table);
 
     let never = |spec: &mut ServiceSpec| {
         let policy = spec
@@ -220,7 +269,45 @@ fn task_is_restarted_if_it_ends_or_loses_its_node() {
             .get_or_insert_default();
         policy.set_condition(RestartCondition::None);
     };
-    check(never, request, "failed/running => stop a ended");
+    check_restart(never, "failed/running => stop a ended");
+}
+
+#[test]
+fn rule_4b_move_before_stopping() {
+    let table = "
+        running/running @draining  => prepare drain:stop-first
+        starting/running @draining => stop a node-drained, prepare for 0s
+        running/running @drained   => stop a node-drained, prepare for 0s
+        running/running @draining, preparing/ready drain:stop-first => b awaits its node";
+    check_restart(plain, table);
+}
+
+#[test]
+fn rule_4c_give_up_a_failed_move() {
+    // The first rejection may be the node's fault, so it is not yet a failure of the move.
+    let table = "
+        running/running @draining, failed/running drain:start-first => stop b ended, UseAttempt, prepare drain:stop-first, stop a node-drained
+        running/running @draining, rejected/ready drain:stop-first  => stop b ended, prepare drain:stop-first";
+    check_restart(plain, table);
+}
+
+#[test]
+fn rule_4d_keep_the_last_good_spec() {
+    // A `fresh` task has failed seconds after its creation, so its earlier failures still count.
+    let table = "
+        failed/running last-good fresh           => stop a ended, UseAttempt, prepare for 5s last-good
+        failed/running last-good fresh restarted => stop a ended, UseAttempt, prepare for 5s last-good, prepare update:stop-first
+        failed/running last-good, failed/shutdown => stop a ended, prepare for 5s";
+    check_restart(plain, table);
+}
+
+#[test]
+fn rule_4e_return_after_a_rejection() {
+    let table = "
+        failed/shutdown @unknown, rejected/running => stop b ended, UseAttempt, prepare for 5s preferring @unknown
+        failed/shutdown @unknown, failed/running   => stop b ended, UseAttempt, prepare for 5s
+        failed/shutdown, rejected/running          => stop b ended, UseAttempt, prepare for 5s";
+    check_restart(plain, table);
 }
 
 #[test]
