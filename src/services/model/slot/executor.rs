@@ -93,7 +93,7 @@ fn apply(
             };
             TaskFacts::edit(it, |facts| facts.is_first = false)
         }),
-        Change::Stop(task, reason) => edit(tx, &task, |it| stop(it, SHUTDOWN, &reason)),
+        Change::Stop(task, reason, _) => edit(tx, &task, |it| stop(it, SHUTDOWN, &reason)),
         Change::Remove(task, reason) => edit(tx, &task, |it| stop(it, REMOVE, &reason)),
         Change::Suspend(task) => edit(tx, &task, |it| {
             stop(it, SHUTDOWN, &StopReason::Stopped);

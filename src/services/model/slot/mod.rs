@@ -264,6 +264,17 @@ pub(crate) enum Request<'a> {
     Assigned { id: &'a str, is_in_place: bool },
 }
 
+impl Request<'_> {
+    /// Returns true if the scheduler or the allocator asks on behalf of a successor that it is
+    /// placing. Such a successor cannot wait for the budget, and is withdrawn instead.
+    fn is_for_placement(self) -> bool {
+        matches!(
+            self,
+            Request::Room(_) | Request::Address { .. } | Request::Assigned { .. }
+        )
+    }
+}
+
 /// The next step of a slot.
 #[derive(Debug)]
 pub(crate) enum Step {
@@ -297,7 +308,7 @@ pub(crate) enum Change {
     /// Replace the link from a successor to its predecessor.
     Link(Arc<Task>, Box<Succession<'static>>),
     Start(Arc<Task>),
-    Stop(Arc<Task>, StopReason),
+    Stop(Arc<Task>, StopReason, Disruption),
     /// Stop the task, and keep it out of the slot's history.
     Remove(Arc<Task>, StopReason),
     Suspend(Arc<Task>),
@@ -307,6 +318,19 @@ pub(crate) enum Change {
     BeginUpdate,
     /// Say in the update's message that a task had to stop before its successor could take over.
     NoteEarlyStop,
+}
+
+/// The kind of a stop, which decides whether the disruption budget may hold it back. Kubernetes
+/// makes the same distinction between voluntary and involuntary disruptions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Disruption {
+    /// The task could run on, but an update, a rollback, a rebalance or `swarmctl node drain` wants
+    /// it gone. Only such a stop waits for the budget.
+    Voluntary,
+    /// The task has ended or cannot stay, as on a node that is down.
+    Involuntary,
+    /// The task is up to date, but its slot keeps another task instead.
+    Surplus,
 }
 
 /// A task whose next change must wait.

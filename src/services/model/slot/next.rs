@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use super::replace::{self, Replacement};
 use super::{
-    Change, Changes, Input, Request, Slot, State, Step, Waiting, Wake, restart, start, update,
+    Change, Changes, Disruption, Input, Request, Slot, State, Step, Waiting, Wake, restart, start,
+    update,
 };
 use crate::api::task::{self, READY, REMOVE};
 use crate::api::types::Task;
 use crate::services::model::budget::Shortage;
 use crate::services::model::drain;
-use crate::services::model::facts::{StopReason, Succession, TaskFacts};
+use crate::services::model::facts::{Succession, TaskFacts};
 use crate::services::model::rollout::policy::blocks_replacement;
 use crate::services::model::tasks::delay;
 use crate::services::model::wait::Cause;
@@ -33,13 +34,16 @@ pub(crate) fn next(source: &impl Source, slot: &Slot, input: &Input) -> Result<S
 }
 
 /// Applies the disruption budget to the changes that the rules call for.
+///
+/// Suppose that one member of `etcd` may be unavailable, and `etcd.2` is down. An update of
+/// `etcd.1` may then create a successor, but only a deferred one. A step that would admit that
+/// successor, or stop `etcd.1` [voluntarily](Disruption::Voluntary), waits until `etcd.2` is back.
 fn keep_budget(
     source: &impl Source,
     slot: &Slot,
     input: &Input,
     mut changes: Vec<Change>,
 ) -> Result<Step, StoreError> {
-    use StopReason::{NodeDrained, Rebalance, Rollback, Update};
     let serving = slot.runnable().filter(|it| task::is_serving(it));
     let Some(old) = serving.min_by_key(|it| task::creation_key(it)) else {
         return Ok(Step::Change(changes));
@@ -47,34 +51,20 @@ fn keep_budget(
     let Some(shortage) = Shortage::without(source, &slot.service, old, None, input.now)? else {
         return Ok(Step::Change(changes));
     };
-    let mut must_wait = false;
-    for change in &mut changes {
-        match change {
-            Change::Create(new) if Succession::of(new).is_some() => {
-                TaskFacts::edit(new, |facts| facts.is_deferred = true);
-            }
-            Change::Admit(_) => must_wait = true,
-            Change::Stop(task, Update | Rollback | Rebalance | NodeDrained(_)) => {
-                must_wait |= task.id == old.id;
-            }
-            _ => {}
-        }
-    }
-    // A task that is lost anyway, as on a down node, must not have its restart held up.
-    let is_lost = restart::need(source, slot, old)? != restart::Need::None
-        && drain::in_progress(source, &old.node_id)?.is_none();
-    if !must_wait || is_lost {
+    defer_successors(&mut changes);
+    let needs_budget = changes.iter().any(|change| uses_budget(change, old));
+    if !needs_budget || is_lost(source, slot, old)? {
         return Ok(Step::Change(changes));
     }
-    let is_early = matches!(
-        input.request,
-        Request::Room(_) | Request::Address { .. } | Request::Assigned { .. }
-    );
-    if let Some(new) = slot.runnable().find(|it| it.desired_state == READY)
-        && let Some(it) = Replacement::of(source, slot, new)?
-        && (is_early || (it.is_covered() && blocks_replacement(&slot.service)))
+
+    // The step must wait. The parent module explains why two kinds of successor cannot.
+    if let Some(new) = slot.runnable().find(|task| task.desired_state == READY)
+        && let Some(replacement) = Replacement::of(source, slot, new)?
     {
-        return it.withdraw(source).map(Step::Change);
+        let is_paused = replacement.is_covered() && blocks_replacement(&slot.service);
+        if input.request.is_for_placement() || is_paused {
+            return replacement.withdraw(source).map(Step::Change);
+        }
     }
     let watched = vec![slot.service.id.clone(), old.id.clone(), old.node_id.clone()];
     let waits = slot.runnable().map(|task| Waiting {
@@ -83,6 +73,36 @@ fn keep_budget(
         wake: Wake::OnChange(watched.clone(), Some(BUDGET_INTERVAL)),
     });
     Ok(Step::Wait(waits.collect()))
+}
+
+/// Defers each new successor, so that it takes no address and no room from its predecessor.
+fn defer_successors(changes: &mut [Change]) {
+    for change in changes {
+        if let Change::Create(new) = change
+            && Succession::of(new).is_some()
+        {
+            TaskFacts::edit(new, |facts| facts.is_deferred = true);
+        }
+    }
+}
+
+/// Returns true if a change stops the `serving` task voluntarily, or admits a task that may need
+/// its place.
+fn uses_budget(change: &Change, serving: &Task) -> bool {
+    match change {
+        Change::Stop(task, _, Disruption::Voluntary) => task.id == serving.id,
+        Change::Admit(_) => true,
+        _ => false,
+    }
+}
+
+/// Returns true if a task is lost whatever the budget says, as on a down node. Waiting would then
+/// only hold up its replacement.
+fn is_lost(source: &impl Source, slot: &Slot, task: &Task) -> Result<bool, StoreError> {
+    if restart::need(source, slot, task)? == restart::Need::None {
+        return Ok(false);
+    }
+    Ok(drain::in_progress(source, &task.node_id)?.is_none())
 }
 
 /// Returns the step of the first rule that calls for a change, or else all waits.

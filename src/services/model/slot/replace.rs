@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use prost_types::Timestamp;
 
-use super::{Change, Changes, Input, Slot, Step, Wake, predecessors};
+use super::{Change, Changes, Disruption, Input, Slot, Step, Wake, predecessors};
 use crate::api::network::is_ingress_port;
 use crate::api::stack;
 use crate::api::task::{self, READY, RUNNING};
@@ -230,17 +230,21 @@ impl<'a> Replacement<'a> {
 
     /// Stops the successor. Without a node it has no history worth keeping.
     pub(super) fn withdraw(&self, source: &impl Source) -> Changes {
-        let reason = stop_reason(source, &self.slot.service, self.new)?;
-        Ok(vec![if task::is_placed(self.new) {
-            Change::Stop(Arc::clone(self.new), reason)
-        } else {
-            Change::Remove(Arc::clone(self.new), reason)
-        }])
+        let service = &*self.slot.service;
+        if task::is_placed(self.new) {
+            return Ok(vec![stop(source, service, self.new)?]);
+        }
+        let reason = stop_reason(source, service, self.new)?;
+        Ok(vec![Change::Remove(Arc::clone(self.new), reason)])
     }
 
+    /// Stops the old task, unless the replacement is called off.
     pub(super) fn stop_old(&self) -> Vec<Change> {
-        let stop = |reason| Change::Stop(Arc::clone(self.old), reason);
-        Vec::from_iter(self.reason.clone().map(stop))
+        let Some(reason) = self.reason.clone() else {
+            return Vec::new();
+        };
+        let old = Arc::clone(self.old);
+        vec![Change::Stop(old, reason, Disruption::Voluntary)]
     }
 
     /// Stops the old task on a drained node although its successor cannot start. A start-first drain
@@ -459,8 +463,23 @@ fn suits_a_node(source: &impl Source, new: &Task, old: &Task) -> Result<bool, St
         || (new.node_id.is_empty() && source.find::<Node>(By::All)?.iter().any(suits)))
 }
 
+/// Stops a task because another one is to have its slot.
+pub(super) fn stop(
+    source: &impl Source,
+    service: &Service,
+    task: &Arc<Task>,
+) -> Result<Change, StoreError> {
+    let reason = stop_reason(source, service, task)?;
+    let disruption = if reason == StopReason::Surplus {
+        Disruption::Surplus
+    } else {
+        Disruption::Voluntary
+    };
+    Ok(Change::Stop(Arc::clone(task), reason, disruption))
+}
+
 /// Returns the reason for stopping a task because another one is to have its slot.
-pub(super) fn stop_reason(
+fn stop_reason(
     source: &impl Source,
     service: &Service,
     task: &Task,

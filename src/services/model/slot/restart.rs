@@ -59,7 +59,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::replace::{self, Replacement, is_outdated};
-use super::{Change, Changes, Slot};
+use super::{Change, Changes, Disruption, Slot};
 use crate::api::task::{self, COMPLETE, FAILED, ORPHANED, READY, REJECTED, RUNNING, SHUTDOWN};
 use crate::api::types::{Node, Service, Task};
 use crate::api::{stack, time};
@@ -140,7 +140,7 @@ pub(super) fn vacate(source: &impl Source, task: &Arc<Task>) -> Changes {
         return Ok(Vec::new());
     }
     let reason = stop_reason(source, task)?;
-    Ok(vec![Change::Stop(Arc::clone(task), reason)])
+    Ok(vec![stop(source, task, reason)?])
 }
 
 /// Stops a task that [needs](need) a restart. Creates its replacement, unless the restart policy
@@ -180,7 +180,7 @@ pub(super) fn restart(
         stop_reason(source, old)?
     };
     let is_allowed = may_restart(source, slot, old, &reason, history)?;
-    let mut changes = vec![Change::Stop(Arc::clone(old), reason)];
+    let mut changes = vec![stop(source, old, reason)?];
     if is_allowed && target::can_follow(source, service, old)? {
         changes.extend(create_restart(source, slot, old, factory)?);
     }
@@ -441,6 +441,19 @@ fn is_moving(old: &Task, slot: &[Arc<Task>]) -> bool {
     moves
         .filter_map(|it| Succession::of(it))
         .any(|it| it.predecessor_id == old.id)
+}
+
+/// Stops a task that has ended or must leave its node. Only `swarmctl node drain` leaves a choice
+/// of when: `docker node update --availability drain` stops the tasks at once.
+fn stop(source: &impl Source, task: &Arc<Task>, reason: StopReason) -> Result<Change, StoreError> {
+    let can_wait = matches!(reason, StopReason::NodeDrained(_))
+        && drain::in_progress(source, &task.node_id)?.is_some();
+    let disruption = if can_wait {
+        Disruption::Voluntary
+    } else {
+        Disruption::Involuntary
+    };
+    Ok(Change::Stop(Arc::clone(task), reason, disruption))
 }
 
 /// Returns the stop reason for a runnable task that has terminated or must leave its node.

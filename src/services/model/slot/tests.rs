@@ -163,7 +163,7 @@ fn describe_change(change: &Change) -> String {
         Change::Admit(task) => format!("admit {}", task.id),
         Change::Link(task, link) => format!("link {} {}", task.id, link.order),
         Change::Start(task) => format!("start {}", task.id),
-        Change::Stop(task, reason) => format!("stop {} {}", task.id, StopKind::from(reason)),
+        Change::Stop(task, reason, _) => format!("stop {} {}", task.id, StopKind::from(reason)),
         Change::Remove(task, reason) => format!("remove {} {}", task.id, StopKind::from(reason)),
         Change::Suspend(task) => format!("suspend {}", task.id),
         other => format!("{other:?}"),
@@ -368,7 +368,7 @@ fn budget_defers_a_successor_unless_the_other_replica_is_available() {
 }
 
 #[test]
-fn budget_holds_back_only_deliberate_stops() {
+fn budget_holds_back_only_voluntary_stops() {
     let table = "
         running/running old, ready/ready update:stop-first          => a awaits web.2, b awaits web.2
         running/running, ready/ready rebalance:stop-first           => a awaits web.2, b awaits web.2

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use prost_types::Timestamp;
 
-use super::replace::{self, has_reached, is_kept, is_outdated, stop_reason};
+use super::replace::{self, has_reached, is_kept, is_outdated};
 use super::{Change, Changes, Input, Slot};
 use crate::api::task::{self, RUNNING};
 use crate::api::time;
@@ -129,8 +129,7 @@ fn stop_all_except(
     let mut changes = Vec::new();
     for task in tasks {
         if spared.is_none_or(|spared| spared.id != task.id) {
-            let reason = stop_reason(source, service, task)?;
-            changes.push(Change::Stop(Arc::clone(task), reason));
+            changes.push(replace::stop(source, service, task)?);
         }
     }
     Ok(changes)
