@@ -1,4 +1,8 @@
 //! The only code that creates the tasks of a slot, or changes the desired state of any task.
+//!
+//! The executor makes the changes of a step in their order, and has one rule of its own: it drops a
+//! start that the [volume rules](before_edit) refuse, so that no database starts on an empty
+//! volume. A dropped start is not an error, and does not count as a change in the [`Outcome`].
 
 use std::sync::Arc;
 

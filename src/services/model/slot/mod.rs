@@ -89,6 +89,12 @@
 //! 6 on wait for that volume. After a restore on a new host, a database thus gets no container until
 //! its files have been copied, and does not move to another node either.
 //!
+//! **No task starts on a node without its data.** [`advance`] applies this rule, and not
+//! [`next()`], because the same check records the node as the home of the task's volumes. Suppose
+//! that `db.1` was prepared on node b, and its data has since been recorded on node a. The executor
+//! drops any start of that task and leaves it unchanged; rule 4 replaces it. The executor also
+//! drops the start of a task whose volumes have been released.
+//!
 //! The orchestrators decide which slots a service has, and when the run of a job is over. They
 //! [`dismiss`] the tasks that are left without a purpose.
 
