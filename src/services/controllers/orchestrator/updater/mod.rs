@@ -208,7 +208,7 @@ impl Updates {
                 run.requeue_begin_status();
             }
             run.monitor_existing(&survey.up_to_date, now);
-            run.add_slots(survey.outdated, survey.unplaced);
+            run.add_slots(survey.outdated, survey.uncounted);
             return;
         }
         let is_resumed = was_in_progress && policy::is_in_progress(&survey.service);
@@ -318,7 +318,7 @@ fn perform(
         return Ok(Outcome::Superseded);
     };
     match &planned.step {
-        Step::Slot(slot) | Step::Unplaced(slot) => {
+        Step::Slot(slot) | Step::Uncounted(slot) => {
             slot::advance(tx, &service, slot, None, factory).map(Outcome::Slot)
         }
         Step::Settled { slot, task_id } => {

@@ -3,9 +3,11 @@
 //! A [`Run`] replaces a service's outdated tasks slot by slot, where a *slot* is one replica. It
 //! issues [`Step`]s, tracks the new tasks and decides the outcome, without I/O or reading a clock.
 //!
-//! The policy's parallelism limits how many slots are in progress. An *unplaced* slot, whose task
-//! the scheduler has not assigned to a node, does not count towards it: nothing runs there, so
-//! updating it costs no availability.
+//! The policy's parallelism limits how many slots are in progress. An *uncounted* slot is exempt:
+//! nothing serves there, so updating it costs no availability. Its task has no node, or is on a
+//! down node, or is an unavailable member of a service with a disruption budget. For example, the
+//! update of `etcd.1` may be waiting until the crashed `etcd.3` is back, so `etcd.3` must not queue
+//! behind it.
 //!
 //! A *cleanup run* begins if outdated or duplicate tasks are found after the update has ended. It
 //! replaces or stops them without changing the update status.
@@ -50,8 +52,8 @@ pub(crate) enum Step {
     Status(StatusChange),
     /// Starts or continues the update of a slot, counted towards parallelism.
     Slot(SlotKey),
-    /// Updates an unplaced slot, without counting it towards parallelism.
-    Unplaced(SlotKey),
+    /// Updates a slot without counting it towards parallelism.
+    Uncounted(SlotKey),
     /// Finishes a slot whose new task has been running for the settling time.
     Settled {
         slot: SlotKey,
@@ -75,8 +77,8 @@ pub(crate) struct Run {
 
     /// Outdated slots that are waiting for free parallelism.
     slots_not_started: VecDeque<SlotKey>,
-    /// Unplaced slots that need a step.
-    unplaced_slots: VecDeque<SlotKey>,
+    /// Uncounted slots that need a step.
+    uncounted_slots: VecDeque<SlotKey>,
     /// Slots in progress that need another step.
     slots_to_recheck: VecDeque<SlotKey>,
     /// Slot steps that are being executed.
@@ -86,7 +88,7 @@ pub(crate) struct Run {
     /// maps a task's ID to its slot.
     counted_tasks: BTreeMap<String, SlotKey>,
     /// New tasks that are not running yet and do not count towards parallelism: restarted tasks and
-    /// those of unplaced slots.
+    /// those of uncounted slots.
     uncounted_tasks: HashMap<String, SlotKey>,
     /// New tasks that have terminated and whose restart has not been decided yet.
     exited_tasks: HashMap<String, SlotKey>,
@@ -138,7 +140,8 @@ impl Run {
             return None;
         }
         let service = survey.service;
-        let slots_to_update = survey.outdated.len() + survey.unplaced.len() + survey.starting.len();
+        let slots_to_update =
+            survey.outdated.len() + survey.uncounted.len() + survey.starting.len();
         let policy = Policy::of(&service, slots_to_update);
         info!(
             service = service.id,
@@ -155,7 +158,7 @@ impl Run {
             begin_status_pending: Phase::of(&service) == Phase::Pending,
             writes_status: Phase::of(&service) == Phase::Pending || in_progress,
             slots_not_started: survey.outdated.into(),
-            unplaced_slots: survey.unplaced.into(),
+            uncounted_slots: survey.uncounted.into(),
             slots_to_recheck: VecDeque::new(),
             in_flight: Vec::new(),
             counted_tasks: BTreeMap::new(),
@@ -295,18 +298,18 @@ impl Run {
     }
 
     /// Adds slots that became outdated later, for example on nodes that were paused.
-    pub(crate) fn add_slots(&mut self, mut outdated: Vec<SlotKey>, mut unplaced: Vec<SlotKey>) {
+    pub(crate) fn add_slots(&mut self, mut outdated: Vec<SlotKey>, mut uncounted: Vec<SlotKey>) {
         self.awaits_survey = false;
         let tracked: HashSet<&SlotKey> = (self.awaited_tasks().map(|(_, slot)| slot))
             .chain(&self.slots_to_recheck)
-            .chain(&self.unplaced_slots)
+            .chain(&self.uncounted_slots)
             .chain(&self.slots_not_started)
             .collect();
         let is_new = |slot: &SlotKey| !tracked.contains(slot) && !self.monitor.has_failed(slot);
         outdated.retain(is_new);
-        unplaced.retain(is_new);
+        uncounted.retain(is_new);
         self.slots_not_started.extend(outdated);
-        self.unplaced_slots.extend(unplaced);
+        self.uncounted_slots.extend(uncounted);
     }
 
     pub(crate) fn is_finished(&self) -> bool {
@@ -327,7 +330,7 @@ impl Run {
         let due_now = self.outcome.is_some()
             || self.begin_status_pending
             || !self.slots_to_recheck.is_empty()
-            || !self.unplaced_slots.is_empty()
+            || !self.uncounted_slots.is_empty()
             || (!self.slots_not_started.is_empty() && self.free_parallelism() > 0);
         if due_now {
             return Some(now);
@@ -364,8 +367,8 @@ impl Run {
                 step
             } else if let Some(slot) = self.slots_to_recheck.pop_front() {
                 Step::Slot(slot)
-            } else if let Some(slot) = self.unplaced_slots.pop_front() {
-                Step::Unplaced(slot)
+            } else if let Some(slot) = self.uncounted_slots.pop_front() {
+                Step::Uncounted(slot)
             } else if self.free_parallelism() > 0
                 && let Some(slot) = self.slots_not_started.pop_front()
             {
@@ -397,7 +400,7 @@ impl Run {
                 self.monitor.record_running(&task_id, remaining, now);
                 (slot, true)
             }
-            Step::Unplaced(slot) => (slot, false),
+            Step::Uncounted(slot) => (slot, false),
             Step::Status(_) => return,
         };
         match progress {
@@ -433,7 +436,7 @@ impl Run {
             match step {
                 Step::Slot(slot) => self.slots_to_recheck.push_back(slot),
                 Step::Settled { slot, task_id } => self.await_settling(&task_id, slot, now),
-                Step::Unplaced(slot) => self.unplaced_slots.push_back(slot),
+                Step::Uncounted(slot) => self.uncounted_slots.push_back(slot),
                 Step::Status(_) => {}
             }
         }
@@ -465,7 +468,7 @@ impl Run {
             && budget::limit(&self.service).is_some()
             && let Some(position) = self.slots_not_started.iter().position(|it| *it == slot)
         {
-            self.unplaced_slots
+            self.uncounted_slots
                 .extend(self.slots_not_started.remove(position));
         }
         // An exit may be reported so late that the task seemed to have outlasted its period.
@@ -509,7 +512,7 @@ impl Run {
             }
         } else if let Some(slot) = self.uncounted_tasks.remove(task_id) {
             self.record_progress(now);
-            self.unplaced_slots.extend((!exited).then_some(slot));
+            self.uncounted_slots.extend((!exited).then_some(slot));
         }
     }
 
@@ -629,7 +632,7 @@ impl Run {
     /// Returns true if no slot is queued, in progress or waiting out the update delay.
     fn all_slots_done(&self) -> bool {
         self.slots_not_started.is_empty()
-            && self.unplaced_slots.is_empty()
+            && self.uncounted_slots.is_empty()
             && self.slots_to_recheck.is_empty()
             && self.in_flight.is_empty()
             && self.awaited_tasks().next().is_none()

@@ -30,9 +30,10 @@ pub(crate) struct Survey {
     pub service: Arc<Service>,
     /// Outdated slots, in the order in which to update them.
     pub outdated: Vec<SlotKey>,
-    /// Outdated slots whose task is unplaced or on a down node, and the unavailable members of a
-    /// service with a disruption budget. They are not listed in `outdated`.
-    pub unplaced: Vec<SlotKey>,
+    /// Outdated slots that are updated without counting towards parallelism: those whose task is
+    /// unplaced or on a down node, and the unavailable members of a service with a disruption
+    /// budget. They are not listed in `outdated`.
+    pub uncounted: Vec<SlotKey>,
     /// New tasks that are not running although their predecessor was stopped. These slots count
     /// towards parallelism.
     pub starting: Vec<(String, SlotKey)>,
@@ -57,8 +58,8 @@ enum Priority {
     /// No task is running, so no capacity is lost.
     Idle,
     Running,
-    /// Not ordered with the others; see [`Survey::unplaced`].
-    Unplaced,
+    /// Not ordered with the others; see [`Survey::uncounted`].
+    Uncounted,
 }
 
 /// Surveys a service. `slots` has one entry per slot, with the tasks that currently occupy it. If
@@ -109,8 +110,8 @@ pub(crate) fn survey(
     }
     outdated.sort();
     for (priority, key) in outdated {
-        if priority == Priority::Unplaced {
-            survey.unplaced.push(key);
+        if priority == Priority::Uncounted {
+            survey.uncounted.push(key);
         } else {
             survey.outdated.push(key);
         }
@@ -126,7 +127,7 @@ pub(crate) fn survey(
 impl Survey {
     /// Returns true if no slot is outdated.
     pub(crate) fn is_up_to_date(&self) -> bool {
-        self.outdated.is_empty() && self.unplaced.is_empty()
+        self.outdated.is_empty() && self.uncounted.is_empty()
     }
 
     /// Records a slot whose task is up to date but not running.
@@ -203,7 +204,7 @@ fn priority(
         task::is_serving(task) || (is_restarted_fallback(task) && task::is_placed(task))
     };
     if budget::limit(service).is_some() && !tasks.iter().any(is_up) {
-        return Ok(Priority::Unplaced);
+        return Ok(Priority::Uncounted);
     }
     // A replica that waits for the down node with its data must not hold up the others.
     let mut placed = tasks.iter().filter(|task| task::is_placed(task));
@@ -212,13 +213,13 @@ fn priority(
             .get::<Node>(&only.node_id)?
             .is_some_and(|it| task::is_down(&it))
     {
-        return Ok(Priority::Unplaced);
+        return Ok(Priority::Uncounted);
     }
     Ok(match tasks {
         [_, _, ..] => Priority::Started,
         [only] if task::observed_state(only) == RUNNING => Priority::Running,
         [only] if task::is_placed(only) => Priority::Idle,
         _ if vacancy_reason(view, key)? == Vacancy::Stopped => Priority::Idle,
-        _ => Priority::Unplaced,
+        _ => Priority::Uncounted,
     })
 }
