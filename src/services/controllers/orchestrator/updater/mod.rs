@@ -23,6 +23,7 @@
 //! - Each step rereads its slot, so an update can be interrupted anywhere.
 //! - A task event never causes a scan of the service's tasks.
 
+mod awaited;
 pub(crate) mod metrics;
 mod monitor;
 mod run;

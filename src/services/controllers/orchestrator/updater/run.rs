@@ -12,14 +12,14 @@
 //! A *cleanup run* begins if outdated or duplicate tasks are found after the update has ended. It
 //! replaces or stops them without changing the update status.
 
-use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::{info, warn};
 
+use super::awaited::AwaitedTasks;
 use super::metrics::{self, GaugeGuard};
 use super::monitor::Monitor;
 use super::slot::Progress;
@@ -75,28 +75,10 @@ pub(crate) struct Run {
     /// Whether the run writes a final status. False for a cleanup run.
     pub writes_status: bool,
 
-    /// Outdated slots that are waiting for free parallelism.
-    slots_not_started: VecDeque<SlotKey>,
-    /// Uncounted slots that need a step.
-    uncounted_slots: VecDeque<SlotKey>,
-    /// Slots in progress that need another step.
-    slots_to_recheck: VecDeque<SlotKey>,
+    queues: SlotQueues,
     /// Slot steps that are being executed.
     in_flight: Vec<Step>,
-
-    /// New tasks that are not running yet and count towards parallelism. Like the next two maps, it
-    /// maps a task's ID to its slot.
-    counted_tasks: BTreeMap<String, SlotKey>,
-    /// New tasks that are not running yet and do not count towards parallelism: restarted tasks and
-    /// those of uncounted slots.
-    uncounted_tasks: HashMap<String, SlotKey>,
-    /// New tasks that have terminated and whose restart has not been decided yet.
-    exited_tasks: HashMap<String, SlotKey>,
-    /// New tasks that are running but have not settled. They count towards parallelism.
-    settling_tasks: HashMap<String, SettlingTask>,
-    /// The end of the settling time and the ID of each such task, ascending. An entry outlives a
-    /// task that exits.
-    settling_ends: VecDeque<(Instant, String)>,
+    awaited: AwaitedTasks,
 
     /// The end of the update delay of each recently finished slot, ascending. A slot counts towards
     /// parallelism until its delay ends.
@@ -110,22 +92,81 @@ pub(crate) struct Run {
     /// The final status. Once it is set, no further slots are updated.
     outcome: Option<StatusChange>,
     finished: bool,
+    stall: StallTimer,
+    _running_gauge: GaugeGuard,
+}
+
+/// The slots that need a step. The queues are served in the order of these fields.
+#[derive(Debug)]
+struct SlotQueues {
+    /// Slots in progress that need another step.
+    to_recheck: VecDeque<SlotKey>,
+    /// Slots that need no free parallelism.
+    uncounted: VecDeque<SlotKey>,
+    /// Outdated slots that are waiting for free parallelism.
+    not_started: VecDeque<SlotKey>,
+}
+
+impl SlotQueues {
+    fn iter(&self) -> impl Iterator<Item = &SlotKey> {
+        self.to_recheck
+            .iter()
+            .chain(&self.uncounted)
+            .chain(&self.not_started)
+    }
+
+    fn is_empty(&self) -> bool {
+        self.iter().next().is_none()
+    }
+
+    /// Makes a slot uncounted, if it is waiting for free parallelism.
+    fn expedite(&mut self, slot: &SlotKey) {
+        if let Some(position) = self.not_started.iter().position(|queued| queued == slot)
+            && let Some(slot) = self.not_started.remove(position)
+        {
+            self.uncounted.push_back(slot);
+        }
+    }
+}
+
+/// The time for which a run has waited without progress, for its warnings and its deadline.
+#[derive(Debug)]
+struct StallTimer {
     /// Whether the run was waiting for a task after the last change.
     was_waiting: bool,
     /// The time of the last progress or the start of the wait, whichever is later.
     progressed_at: Instant,
     /// The time of the last stall warning or the last progress, whichever is later.
     warned_at: Instant,
-    /// Counts this run in the metric of stalled updates, from a warning until the next progress.
-    stalled_gauge: Option<GaugeGuard>,
-    _running_gauge: GaugeGuard,
+    /// Counts the run in the metric of stalled updates, from a warning until the next progress.
+    gauge: Option<GaugeGuard>,
 }
 
-#[derive(Debug)]
-struct SettlingTask {
-    slot: SlotKey,
-    /// Whether the task started without counting towards parallelism.
-    was_uncounted: bool,
+impl StallTimer {
+    fn new(now: Instant) -> StallTimer {
+        StallTimer {
+            was_waiting: false,
+            progressed_at: now,
+            warned_at: now,
+            gauge: None,
+        }
+    }
+
+    fn record_progress(&mut self, now: Instant) {
+        self.progressed_at = now;
+        self.warned_at = now;
+        self.gauge = None;
+    }
+
+    fn record_warning(&mut self, now: Instant) {
+        self.warned_at = now;
+        self.gauge
+            .get_or_insert_with(|| GaugeGuard::new(&metrics::STALLED));
+    }
+
+    fn next_warning(&self) -> Instant {
+        self.warned_at + STALL_WARNING_INTERVAL
+    }
 }
 
 impl Run {
@@ -157,15 +198,13 @@ impl Run {
             },
             begin_status_pending: Phase::of(&service) == Phase::Pending,
             writes_status: Phase::of(&service) == Phase::Pending || in_progress,
-            slots_not_started: survey.outdated.into(),
-            uncounted_slots: survey.uncounted.into(),
-            slots_to_recheck: VecDeque::new(),
+            queues: SlotQueues {
+                to_recheck: VecDeque::new(),
+                uncounted: survey.uncounted.into(),
+                not_started: survey.outdated.into(),
+            },
             in_flight: Vec::new(),
-            counted_tasks: BTreeMap::new(),
-            uncounted_tasks: HashMap::new(),
-            exited_tasks: HashMap::new(),
-            settling_tasks: HashMap::new(),
-            settling_ends: VecDeque::new(),
+            awaited: AwaitedTasks::default(),
             delay_ends: VecDeque::new(),
             monitor: Monitor::default(),
             earliest_end: if policy::is_rolling_back(&service) {
@@ -176,17 +215,18 @@ impl Run {
             awaits_survey: false,
             outcome: None,
             finished: false,
-            was_waiting: false,
-            progressed_at: now.instant,
-            warned_at: now.instant,
-            stalled_gauge: None,
+            stall: StallTimer::new(now.instant),
             _running_gauge: GaugeGuard::new(&metrics::RUNNING),
             service,
             policy,
         };
-        run.counted_tasks.extend(survey.starting);
+        for (task_id, slot) in survey.starting {
+            run.awaited.add_counted(task_id, slot);
+        }
         if is_resumed {
-            run.uncounted_tasks.extend(survey.up_to_date_unplaced);
+            for (task_id, slot) in survey.up_to_date_unplaced {
+                run.awaited.add_uncounted(task_id, slot);
+            }
             for (task_id, slot) in survey.failed {
                 run.monitor.add(&task_id, slot);
                 run.task_exited(&task_id);
@@ -212,7 +252,7 @@ impl Run {
             let slot = SlotKey::of(task, &self.service);
             if task::is_terminal(task) {
                 // Wait for its restart, which is then monitored.
-                self.exited_tasks.insert(task.id.clone(), slot);
+                self.awaited.add_exited(task.id.clone(), slot);
                 continue;
             }
             let is_running = task::observed_state(task) == RUNNING;
@@ -222,7 +262,7 @@ impl Run {
                 continue;
             }
             self.monitor.add(&task.id, slot);
-            if is_running && !self.settling_tasks.contains_key(&task.id) {
+            if is_running && !self.awaited.is_settling(&task.id) {
                 self.monitor
                     .record_running(&task.id, remaining, now.instant);
             }
@@ -238,31 +278,17 @@ impl Run {
     /// end before it has settled.
     fn await_settling(&mut self, task_id: &str, slot: SlotKey, now: Instant) {
         self.monitor.suspend(task_id);
-        self.counted_tasks.remove(task_id);
-        let was_uncounted = self.uncounted_tasks.remove(task_id).is_some();
-        if let Entry::Vacant(entry) = self.settling_tasks.entry(task_id.to_owned()) {
-            entry.insert(SettlingTask {
-                slot,
-                was_uncounted,
-            });
-            let end = now + SETTLING_TIME;
-            self.settling_ends.push_back((end, task_id.to_owned()));
-        }
+        self.awaited.begin_settling(task_id, slot, now);
     }
 
     /// Returns the step for the next task whose settling time has ended.
     fn take_settled(&mut self, now: Instant) -> Option<Step> {
-        while self.settling_ends.front()?.0 <= now {
-            let (_, task_id) = self.settling_ends.pop_front()?;
-            if let Some(task) = self.settling_tasks.remove(&task_id) {
-                if task.was_uncounted {
-                    self.uncounted_task_started(now);
-                }
-                let slot = task.slot;
-                return Some(Step::Settled { slot, task_id });
-            }
+        let (task_id, task) = self.awaited.pop_settled(now)?;
+        if task.was_uncounted {
+            self.uncounted_task_started(now);
         }
-        None
+        let slot = task.slot;
+        Some(Step::Settled { slot, task_id })
     }
 
     /// Records an exit, and fails the run if the failure ratio is exceeded, unless the failure
@@ -300,16 +326,13 @@ impl Run {
     /// Adds slots that became outdated later, for example on nodes that were paused.
     pub(crate) fn add_slots(&mut self, mut outdated: Vec<SlotKey>, mut uncounted: Vec<SlotKey>) {
         self.awaits_survey = false;
-        let tracked: HashSet<&SlotKey> = (self.awaited_tasks().map(|(_, slot)| slot))
-            .chain(&self.slots_to_recheck)
-            .chain(&self.uncounted_slots)
-            .chain(&self.slots_not_started)
-            .collect();
+        let mut tracked: HashSet<&SlotKey> = self.queues.iter().collect();
+        tracked.extend(self.awaited.iter().map(|(_, slot)| slot));
         let is_new = |slot: &SlotKey| !tracked.contains(slot) && !self.monitor.has_failed(slot);
         outdated.retain(is_new);
         uncounted.retain(is_new);
-        self.slots_not_started.extend(outdated);
-        self.uncounted_slots.extend(uncounted);
+        self.queues.not_started.extend(outdated);
+        self.queues.uncounted.extend(uncounted);
     }
 
     pub(crate) fn is_finished(&self) -> bool {
@@ -329,18 +352,24 @@ impl Run {
         }
         let due_now = self.outcome.is_some()
             || self.begin_status_pending
-            || !self.slots_to_recheck.is_empty()
-            || !self.uncounted_slots.is_empty()
-            || (!self.slots_not_started.is_empty() && self.free_parallelism() > 0);
+            || !self.queues.to_recheck.is_empty()
+            || !self.queues.uncounted.is_empty()
+            || (!self.queues.not_started.is_empty() && self.free_parallelism() > 0);
         if due_now {
             return Some(now);
         }
         let delay_expiry = self.delay_ends.front().copied();
-        let stall_warning =
-            Some(self.warned_at + STALL_WARNING_INTERVAL).filter(|_| self.may_stall());
-        let monitor_end = self.monitor_end(now);
-        let completion = monitor_end.filter(|_| self.all_slots_done());
-        let settling_end = self.settling_ends.front().map(|(end, _)| *end);
+        let stall_warning = if self.may_stall() {
+            Some(self.stall.next_warning())
+        } else {
+            None
+        };
+        let completion = if self.all_slots_done() {
+            self.monitor_end(now)
+        } else {
+            None
+        };
+        let settling_end = self.awaited.next_settling_end();
 
         let times = [
             delay_expiry,
@@ -365,12 +394,12 @@ impl Run {
         while steps.len() < steps_max {
             let step = if let Some(step) = self.take_settled(now) {
                 step
-            } else if let Some(slot) = self.slots_to_recheck.pop_front() {
+            } else if let Some(slot) = self.queues.to_recheck.pop_front() {
                 Step::Slot(slot)
-            } else if let Some(slot) = self.uncounted_slots.pop_front() {
+            } else if let Some(slot) = self.queues.uncounted.pop_front() {
                 Step::Uncounted(slot)
             } else if self.free_parallelism() > 0
-                && let Some(slot) = self.slots_not_started.pop_front()
+                && let Some(slot) = self.queues.not_started.pop_front()
             {
                 Step::Slot(slot)
             } else {
@@ -409,9 +438,9 @@ impl Run {
                     self.monitor.add(task_id, slot.clone());
                 }
                 if counts_towards_parallelism {
-                    self.counted_tasks.insert(task_id.clone(), slot);
+                    self.awaited.add_counted(task_id.clone(), slot);
                 } else {
-                    self.uncounted_tasks.insert(task_id.clone(), slot);
+                    self.awaited.add_uncounted(task_id.clone(), slot);
                 }
                 return;
             }
@@ -434,9 +463,9 @@ impl Run {
     pub(crate) fn requeue_in_flight(&mut self, now: Instant) {
         for step in std::mem::take(&mut self.in_flight) {
             match step {
-                Step::Slot(slot) => self.slots_to_recheck.push_back(slot),
+                Step::Slot(slot) => self.queues.to_recheck.push_back(slot),
                 Step::Settled { slot, task_id } => self.await_settling(&task_id, slot, now),
-                Step::Uncounted(slot) => self.uncounted_slots.push_back(slot),
+                Step::Uncounted(slot) => self.queues.uncounted.push_back(slot),
                 Step::Status(_) => {}
             }
         }
@@ -444,14 +473,16 @@ impl Run {
 
     /// Returns the IDs of all tracked tasks.
     pub(crate) fn task_ids(&self) -> BTreeSet<String> {
-        let awaited = self.awaited_tasks().map(|(task_id, _)| task_id);
+        let awaited = self.awaited.iter().map(|(task_id, _)| task_id);
         self.monitor.task_ids().chain(awaited).cloned().collect()
     }
 
     /// Handles an event for a task of the service.
     pub(crate) fn observe(&mut self, task: &Task, action: Action, now: Instant) {
         let task_id = task.id.as_str();
-        self.awaits_survey |= action == Action::Create && is_restarted_fallback(task);
+        if action == Action::Create && is_restarted_fallback(task) {
+            self.awaits_survey = true;
+        }
         let deleted = action == Action::Remove;
         let exited = !deleted && is_own_failure(task);
         let is_running = !deleted && task::observed_state(task) == RUNNING;
@@ -459,17 +490,11 @@ impl Run {
         // orchestrator has decided whether to restart it.
         let is_stopped = deleted || task.desired_state > RUNNING;
         self.monitor.record_successes(now);
-        let is_awaited = self.counted_tasks.contains_key(task_id)
-            || self.uncounted_tasks.contains_key(task_id)
-            || self.settling_tasks.contains_key(task_id);
+        let is_awaited = self.awaited.is_starting(task_id) || self.awaited.is_settling(task_id);
         let slot = SlotKey::of(task, &self.service);
         // A replica that ends goes first, because the slot in progress may be waiting for it.
-        if (exited || (is_running && is_stopped))
-            && budget::limit(&self.service).is_some()
-            && let Some(position) = self.slots_not_started.iter().position(|it| *it == slot)
-        {
-            self.uncounted_slots
-                .extend(self.slots_not_started.remove(position));
+        if (exited || (is_running && is_stopped)) && budget::limit(&self.service).is_some() {
+            self.queues.expedite(&slot);
         }
         // An exit may be reported so late that the task seemed to have outlasted its period.
         let is_candidate = action == Action::Create || (exited && !is_stopped);
@@ -497,32 +522,30 @@ impl Run {
             }
             return;
         }
-        let settling = self.settling_tasks.remove(task_id).map(|task| task.slot);
         if is_stopped {
-            self.exited_tasks.remove(task_id);
+            self.awaited.remove_exited(task_id);
         }
         // A task that had failed before the run reached its slot does not decide that slot.
-        let exited = exited && (!is_stopped || self.monitor.has_failed(&slot));
-        if let Some(slot) = self.counted_tasks.remove(task_id).or(settling) {
-            if exited {
+        let decides_slot = exited && (!is_stopped || self.monitor.has_failed(&slot));
+        if let Some(slot) = self.awaited.remove_counted_or_settling(task_id) {
+            if decides_slot {
                 self.finish_slot(now);
             } else {
                 // The next step finds the task that replaced this one.
-                self.slots_to_recheck.push_back(slot);
+                self.queues.to_recheck.push_back(slot);
             }
-        } else if let Some(slot) = self.uncounted_tasks.remove(task_id) {
-            self.record_progress(now);
-            self.uncounted_slots.extend((!exited).then_some(slot));
+        } else if let Some(slot) = self.awaited.remove_uncounted(task_id) {
+            self.stall.record_progress(now);
+            if !decides_slot {
+                self.queues.uncounted.push_back(slot);
+            }
         }
     }
 
     fn uncounted_task_started(&mut self, now: Instant) {
-        // The task that started may have taken the resources that a task in `counted_tasks` needs,
+        // The task that started may have taken the resources that a counted task needs,
         // which would then wait forever. Stop counting one such task, so that the update goes on.
-        if !self.slots_not_started.is_empty()
-            && let Some((task_id, slot)) = self.counted_tasks.pop_first()
-        {
-            self.uncounted_tasks.insert(task_id, slot);
+        if !self.queues.not_started.is_empty() && self.awaited.stop_counting_one() {
             self.finish_slot(now);
         }
     }
@@ -547,7 +570,7 @@ impl Run {
 
     /// Starts the update delay after a slot that counted towards parallelism.
     fn finish_slot(&mut self, now: Instant) {
-        self.record_progress(now);
+        self.stall.record_progress(now);
         if !self.policy.delay.is_zero() {
             // A delay that overflows the clock is ignored.
             self.delay_ends.extend(now.checked_add(self.policy.delay));
@@ -557,12 +580,12 @@ impl Run {
     /// Notes the start of a wait for a task. Must be called after every change, so that neither the
     /// update delay nor the monitor period counts as time without progress.
     pub(crate) fn track_wait(&mut self, now: Instant) {
-        if !self.was_waiting {
-            self.record_progress(now);
+        if !self.stall.was_waiting {
+            self.stall.record_progress(now);
         }
         // A task on a node that is not ready starts to settle again and again, in a single wait.
         let is_settled_step = |step: &Step| matches!(step, Step::Settled { .. });
-        self.was_waiting = self.may_stall() || self.in_flight.iter().any(is_settled_step);
+        self.stall.was_waiting = self.may_stall() || self.in_flight.iter().any(is_settled_step);
     }
 
     /// Returns the time at which the update fails unless it makes progress.
@@ -570,14 +593,15 @@ impl Run {
         if !self.writes_status || self.outcome.is_some() || !self.may_stall() {
             return None;
         }
-        self.progressed_at
+        self.stall
+            .progressed_at
             .checked_add(policy::deadline(&self.service)?)
     }
 
     /// Applies the failure action to the tasks that have not started by the deadline. With
     /// `continue`, their slots have failed and the next ones begin.
     fn give_up_waiting(&mut self, now: Instant) {
-        let overdue = self.awaited_tasks().chain(self.monitor.starting());
+        let overdue = self.awaited.iter().chain(self.monitor.starting());
         let overdue: BTreeMap<String, SlotKey> = overdue
             .map(|(task_id, slot)| (task_id.clone(), slot.clone()))
             .collect();
@@ -589,37 +613,19 @@ impl Run {
         for (task_id, slot) in overdue {
             self.monitor.give_up(&task_id, slot);
         }
-        self.counted_tasks.clear();
-        self.uncounted_tasks.clear();
-        self.exited_tasks.clear();
-        self.settling_tasks.clear();
-        self.record_progress(now);
-    }
-
-    fn record_progress(&mut self, now: Instant) {
-        self.progressed_at = now;
-        self.warned_at = now;
-        self.stalled_gauge = None;
-    }
-
-    /// Iterates over the IDs and slots of the new tasks whose start or restart the run awaits.
-    fn awaited_tasks(&self) -> impl Iterator<Item = (&String, &SlotKey)> {
-        let starting = self.counted_tasks.iter().chain(&self.uncounted_tasks);
-        let settling = self.settling_tasks.iter();
-        let settling = settling.map(|(task_id, task)| (task_id, &task.slot));
-        starting.chain(&self.exited_tasks).chain(settling)
+        self.awaited.clear();
+        self.stall.record_progress(now);
     }
 
     /// Returns true if completion depends on a task that has yet to start.
     fn may_stall(&self) -> bool {
-        self.awaited_tasks().next().is_some() || self.monitor.starting_count() > 0
+        !self.awaited.is_empty() || self.monitor.starting_count() > 0
     }
 
     fn free_parallelism(&self) -> usize {
         let busy = self.in_flight.len()
-            + self.slots_to_recheck.len()
-            + self.counted_tasks.len()
-            + self.settling_tasks.len()
+            + self.queues.to_recheck.len()
+            + self.awaited.used_parallelism()
             + self.delay_ends.len();
         self.policy.parallelism.saturating_sub(busy)
     }
@@ -631,11 +637,9 @@ impl Run {
 
     /// Returns true if no slot is queued, in progress or waiting out the update delay.
     fn all_slots_done(&self) -> bool {
-        self.slots_not_started.is_empty()
-            && self.uncounted_slots.is_empty()
-            && self.slots_to_recheck.is_empty()
+        self.queues.is_empty()
             && self.in_flight.is_empty()
-            && self.awaited_tasks().next().is_none()
+            && self.awaited.is_empty()
             && self.delay_ends.is_empty()
             && !self.awaits_survey
     }
@@ -646,7 +650,7 @@ impl Run {
             self.delay_ends.pop_front();
         }
         self.monitor.record_successes(now);
-        if self.may_stall() && now >= self.warned_at + STALL_WARNING_INTERVAL {
+        if self.may_stall() && now >= self.stall.next_warning() {
             self.warn_stalled(now);
         }
         if self.deadline().is_some_and(|deadline| deadline <= now) {
@@ -672,14 +676,15 @@ impl Run {
     }
 
     fn warn_stalled(&mut self, now: Instant) {
-        self.warned_at = now;
-        self.stalled_gauge
-            .get_or_insert_with(|| GaugeGuard::new(&metrics::STALLED));
+        self.stall.record_warning(now);
         warn!(
             service = self.service.id,
             name = self.service.spec().annotations().name,
-            waiting_s = now.duration_since(self.progressed_at).as_secs(),
-            tasks = self.monitor.starting_count().max(self.counted_tasks.len()),
+            waiting_s = now.duration_since(self.stall.progressed_at).as_secs(),
+            tasks = self
+                .monitor
+                .starting_count()
+                .max(self.awaited.counted_len()),
             "update is waiting for new tasks to start; see `swarmctl service explain`"
         );
     }
