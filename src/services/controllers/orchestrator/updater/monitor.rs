@@ -50,10 +50,12 @@ impl Monitor {
 
     /// Records that a task has exited. Returns true if the exit counts as a failure of its slot.
     pub(crate) fn record_exit(&mut self, task_id: &str) -> bool {
-        let slot = self.remove(task_id);
-        let Some(slot) = slot.filter(|it| !self.decided_slots.contains(it)) else {
+        let Some(slot) = self.remove(task_id) else {
             return false;
         };
+        if self.decided_slots.contains(&slot) {
+            return false;
+        }
         self.give_up(task_id, slot);
         true
     }
@@ -71,8 +73,10 @@ impl Monitor {
 
     /// Iterates over the IDs and slots of the tasks that are not running yet.
     pub(crate) fn starting(&self) -> impl Iterator<Item = (&String, &SlotKey)> {
-        let tasks = self.tasks.iter();
-        tasks.filter_map(|(task_id, (slot, end))| end.is_none().then_some((task_id, slot)))
+        self.tasks
+            .iter()
+            .filter(|(_, (_, deadline))| deadline.is_none())
+            .map(|(task_id, (slot, _))| (task_id, slot))
     }
 
     /// Returns the number of tasks that are not running yet.
@@ -101,8 +105,10 @@ impl Monitor {
 
     /// Returns when the last monitor period ends, or `None` if a task is not running yet.
     pub(crate) fn finishes_at(&self, now: Instant) -> Option<Instant> {
-        let last = self.by_deadline.last().map_or(now, |(end, _)| *end);
-        (self.starting_count() == 0).then_some(last)
+        if self.starting_count() > 0 {
+            return None;
+        }
+        Some(self.by_deadline.last().map_or(now, |(end, _)| *end))
     }
 
     pub(crate) fn task_ids(&self) -> impl Iterator<Item = &String> {

@@ -40,9 +40,11 @@ pub(super) fn advance(
         ..Input::new(factory.now, Request::Update(factory))
     };
     let outcome = slot::advance(tx, &slot, &input)?;
-    let created = outcome.created.is_some();
-    if let Some(task_id) = outcome.created.map(|new| new.id.clone()) {
-        return Ok(Progress::Waiting { task_id, created });
+    if let Some(new) = &outcome.created {
+        return Ok(Progress::Waiting {
+            task_id: new.id.clone(),
+            created: true,
+        });
     }
     if outcome.is_changed {
         slot.tasks = key.tasks(&*tx)?;
@@ -54,14 +56,15 @@ pub(super) fn advance(
     // A node without a session, as after a leader change, may be withholding the task's exit.
     let node = tx.get::<Node>(&new.node_id)?;
     let has_settled = settled_id == Some(&new.id) && node.is_some_and(|it| task::is_ready(&it));
+    if others.is_empty() && (has_settled || task::is_terminal(&new)) {
+        return Ok(Progress::Done);
+    }
     let task_id = new.id.clone();
-    Ok(
-        if others.is_empty() && (has_settled || task::is_terminal(&new)) {
-            Progress::Done
-        } else if task::is_serving(&new) {
-            Progress::Settling { task_id }
-        } else {
-            Progress::Waiting { task_id, created }
-        },
-    )
+    if task::is_serving(&new) {
+        return Ok(Progress::Settling { task_id });
+    }
+    Ok(Progress::Waiting {
+        task_id,
+        created: false,
+    })
 }

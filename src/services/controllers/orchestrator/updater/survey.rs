@@ -208,18 +208,28 @@ fn priority(
     }
     // A replica that waits for the down node with its data must not hold up the others.
     let mut placed = tasks.iter().filter(|task| task::is_placed(task));
-    if let (Some(only), None) = (placed.next(), placed.next())
+    if let Some(only) = placed.next()
+        && placed.next().is_none()
         && view
             .get::<Node>(&only.node_id)?
             .is_some_and(|it| task::is_down(&it))
     {
         return Ok(Priority::Uncounted);
     }
-    Ok(match tasks {
-        [_, _, ..] => Priority::Started,
-        [only] if task::observed_state(only) == RUNNING => Priority::Running,
-        [only] if task::is_placed(only) => Priority::Idle,
-        _ if vacancy_reason(view, key)? == Vacancy::Stopped => Priority::Idle,
-        _ => Priority::Uncounted,
-    })
+    if tasks.len() > 1 {
+        return Ok(Priority::Started);
+    }
+    if let [only] = tasks {
+        if task::observed_state(only) == RUNNING {
+            return Ok(Priority::Running);
+        }
+        if task::is_placed(only) {
+            return Ok(Priority::Idle);
+        }
+    }
+    // The task has no node. If its predecessor was stopped for it, the slot still counts.
+    if vacancy_reason(view, key)? == Vacancy::Stopped {
+        return Ok(Priority::Idle);
+    }
+    Ok(Priority::Uncounted)
 }
