@@ -113,7 +113,9 @@ fn archive_age(report: &RestoreReport) -> String {
 /// Lists the volumes that the restored host has yet to show, each with its two remedies.
 pub fn awaited_volumes(report: &RestoreReport) -> String {
     let mut lines = Vec::new();
-    for volume in report.awaited_volumes.iter().take(VOLUMES_MAX) {
+    let volumes = report.awaited_volumes.iter();
+    let (unused, used): (Vec<_>, Vec<_>) = volumes.partition(|it| it.service.is_empty());
+    for volume in used.iter().take(VOLUMES_MAX) {
         lines.push(format!(
             "Volume {} of service {} {} on node {}. No task that mounts it starts:",
             volume.name,
@@ -123,9 +125,16 @@ pub fn awaited_volumes(report: &RestoreReport) -> String {
         ));
         lines.extend(TaskRemedy::for_awaited_volume(volume).map(|remedy| format!("  {remedy}")));
     }
-    if let more @ 1.. = report.awaited_volumes.len().saturating_sub(VOLUMES_MAX) {
+    if let more @ 1.. = used.len().saturating_sub(VOLUMES_MAX) {
         lines.push(format!(
             "{more} more volumes are awaited; `--format json` lists them."
+        ));
+    }
+    if !unused.is_empty() {
+        let names = Vec::from_iter(unused.iter().take(VOLUMES_MAX).map(|it| it.name.as_str()));
+        lines.push(format!(
+            "A later deploy would also wait for these volumes of removed services: {}.",
+            names.join(", ")
         ));
     }
     lines.iter().map(|line| sanitize(line) + "\n").collect()

@@ -39,7 +39,7 @@ fn service_waits_for_a_volume_that_was_not_copied() {
     let mut new = Machine::start(&lan, Setup::Pair);
     let to = new.sh(VOLUMES_DIR);
     new.sh(&format!(
-        "cp -a {from}/copied {to}; docker volume create empty"
+        "cp -a {from}/copied {to}; cp -a {from}/copied {to}/newer; docker volume create empty"
     ));
     restore(&mut new, &backup);
     let report = new.sh("swarmctl cluster recover --yes");
@@ -76,5 +76,7 @@ fn service_waits_for_a_volume_that_was_not_copied() {
     assert_eq!(new.sh(PREPARED), "copied empty plain");
     new.sh("swarmctl volume accept late");
     assert_has_data("late");
-    new.wait_output("docker service ls | grep -c 1/1", "5");
+    new.create_service("newer", "--user 70 --mount src=newer,dst=/data");
+    assert_has_data("newer");
+    new.wait_output("docker service ls | grep -c 1/1", "6");
 }

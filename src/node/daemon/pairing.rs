@@ -25,7 +25,7 @@ use tonic::{Code, Status};
 use super::launch::{Launch, find_manager};
 use super::mounts::{self, text};
 use super::settings::Settings;
-use super::volumes::VolumeChecker;
+use super::volumes::{VolumeChecker, is_anonymous};
 use crate::api::admin::nodes_client::NodesClient;
 use crate::api::admin::{
     ForgetVolumeRequest, PairEngineRequest, ReplaceEngineRequest, StaleAddress,
@@ -370,6 +370,10 @@ impl Pairing {
                         .check_due()
                         .await
                         .context("cannot check its volumes")?;
+                    let is_restored = settings.engine_id.as_ref() == Some(&swarm.node_id);
+                    if is_restored && let Err(error) = checker.register_others().await {
+                        tracing::warn!(%error, "cannot list the copied volumes");
+                    }
                 }
                 self.save_engine_id(swarm)
             }
@@ -685,11 +689,6 @@ impl Pairing {
             self.engine.socket().display()
         )
     }
-}
-
-/// Returns whether a volume has a name as the Engine generates them.
-fn is_anonymous(name: &str) -> bool {
-    name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 /// Returns whether a call failed because it reached no leader in time.

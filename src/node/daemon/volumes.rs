@@ -115,6 +115,29 @@ impl VolumeChecker {
         Ok(true)
     }
 
+    /// Registers the copied volumes that the backup does not know, such as that of a newer database.
+    /// A volume with options is left to the Engine's next start, which reads them.
+    pub(super) async fn register_others(&self) -> anyhow::Result<()> {
+        let mut entries = tokio::fs::read_dir(self.data_root.join("volumes")).await?;
+        while let Some(entry) = entries.next_entry().await? {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let path = entry.path().join("_data");
+            let options = tokio::fs::read(entry.path().join("opts.json")).await;
+            let options: Value =
+                serde_json::from_slice(&options.unwrap_or_default()).unwrap_or_default();
+            if !path.is_dir() || is_anonymous(&name) || !options.is_null() {
+                continue;
+            }
+            let listed = self.engine.get(&format!("/volumes/{name}")).await;
+            if listed.is_err_and(|error| error.status == StatusCode::NOT_FOUND)
+                && let Err(error) = self.register(&name, &path).await
+            {
+                tracing::warn!(name, %error, "cannot register copied volume");
+            }
+        }
+        Ok(())
+    }
+
     /// Makes the Engine list a volume that was copied into its data root after it had started.
     ///
     /// The first container would do that too. But the Engine then gives the directory to root with
@@ -128,6 +151,11 @@ impl VolumeChecker {
         created?;
         Ok(())
     }
+}
+
+/// Returns whether a volume has a name as the Engine generates them.
+pub(super) fn is_anonymous(name: &str) -> bool {
+    name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 /// Returns true for a volume that was created by hand with a plugin, or on a device such as an NFS

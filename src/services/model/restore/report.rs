@@ -70,6 +70,11 @@ impl RestoreReport {
         let homes = Homes::read(view)?;
         let mut report = RestoreReport::read_nodes(view, &homes)?;
         report.awaited_volumes = awaited::list(view, Query::all())?;
+        for volume in &mut report.awaited_volumes {
+            if view.count::<Service>(By::Name(volume.service.clone()))? == 0 {
+                volume.service.clear();
+            }
+        }
         if !report.phase().is_paused() {
             return Ok(report);
         }
