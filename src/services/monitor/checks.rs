@@ -1309,9 +1309,10 @@ impl Checks<'_> {
         for (count, wait) in service.overdue_waits() {
             let mut subject = service.name().to_owned();
             let kind = match &wait.cause {
-                Cause::Home(..) | Cause::NoHome(_) | Cause::AwaitedVolume(_) => {
-                    Kind::VolumeUnavailable
-                }
+                Cause::Home(..)
+                | Cause::NoHome(_)
+                | Cause::AwaitedVolume(_)
+                | Cause::SilentHome(_) => Kind::VolumeUnavailable,
                 Cause::ClusterVolume { .. } => Kind::ClusterVolumeUnavailable,
                 Cause::Allocation(Some(Lack::FreeAddress)) => Kind::SubnetExhausted,
                 _ if wait.pending_reason().is_some() => Kind::TasksPending,

@@ -94,7 +94,8 @@ impl RestoreReport {
     /// other node with an unknown task may be the one to which it has moved.
     fn describe_start(&self, homes: &Homes, service: &Service, all: &[Replica]) -> StatefulStart {
         let name = &service.spec().annotations().name;
-        let nodes = BTreeMap::from_iter(all.iter().filter_map(|replica| place(homes, replica)));
+        let nodes =
+            BTreeMap::from_iter(all.iter().filter_map(|replica| place(self, homes, replica)));
         let mut candidates = Vec::from_iter(self.nodes.iter().flat_map(|node| &node.state));
         // A constraint would bring all replicas to one node.
         let is_single = task::replicas(service) <= 1;
@@ -164,7 +165,7 @@ fn gone_tasks(view: &ReadTx) -> Result<Vec<GoneTasks>, StoreError> {
 }
 
 /// Returns the ID and name of the node on which a replica would start, if that is certain.
-fn place(homes: &Homes, replica: &Replica) -> Option<(String, String)> {
+fn place(report: &RestoreReport, homes: &Homes, replica: &Replica) -> Option<(String, String)> {
     let node = match homes.decide_for(replica) {
         Decision::Require(home) => match homes.nodes().get(&home.node_id) {
             Some(node) => node,
@@ -172,7 +173,11 @@ fn place(homes: &Homes, replica: &Replica) -> Option<(String, String)> {
         },
         Decision::Pinned { node_id, .. } => homes.nodes().get(&node_id)?,
         Decision::Prefer(list) => homes.nodes().get(&list.first()?.node_id).filter(|node| {
-            !task::is_down_drained_or_removed(Some(node)) && !homes.excludes(replica, &node.id)
+            let mut states = report.nodes.iter().flat_map(|it| &it.state);
+            let is_silent = states.any(|it| it.node_id == node.id && !it.has_reported);
+            (is_silent || !task::is_down(node))
+                && !task::is_drained(node)
+                && !homes.excludes(replica, &node.id)
         })?,
         _ => return None,
     };

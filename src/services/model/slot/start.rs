@@ -14,6 +14,7 @@ use crate::services::model::rollout::target::{self, Occasion, Target};
 use crate::services::model::tasks::failures::inherit_one_shot;
 use crate::services::model::tasks::lifecycle::TaskFactory;
 use crate::services::model::volumes::awaited;
+use crate::services::model::volumes::tasks::silent_home;
 use crate::services::model::wait::Cause;
 use crate::services::model::{release, rollout};
 use crate::storage::{Source, StoreError};
@@ -21,15 +22,19 @@ use crate::storage::{Source, StoreError};
 /// Time between two checks of an awaited volume, whose record wakes no task.
 const VOLUME_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns the wait of a task that mounts a volume which a restored host has yet to show.
+/// Returns the wait of a task that mounts a volume which a restored host has yet to show, or whose
+/// home has been silent since the restore.
 pub(super) fn awaited_volume(
     source: &impl Source,
     task: &Task,
 ) -> Result<Option<Step>, StoreError> {
-    let Some(volume) = awaited::of_task(source, task)? else {
+    let cause = if let Some(volume) = awaited::of_task(source, task)? {
+        Cause::AwaitedVolume(volume)
+    } else if let Some(node) = silent_home(source, task)? {
+        Cause::SilentHome(node)
+    } else {
         return Ok(None);
     };
-    let cause = Cause::AwaitedVolume(volume);
     let wake = Wake::OnChange(vec![task.id.clone()], Some(VOLUME_INTERVAL));
     Ok(Some(Step::wait(task, Some(cause), wake)))
 }
@@ -38,7 +43,7 @@ pub(super) fn awaited_volume(
 pub(super) fn defer_for_volumes(source: &impl Source, mut changes: Vec<Change>) -> Changes {
     for change in &mut changes {
         if let Change::Create(task) = change
-            && awaited::of_task(source, task)?.is_some()
+            && awaited_volume(source, task)?.is_some()
         {
             task.desired_state = READY;
             TaskFacts::edit(task, |facts| facts.is_deferred = true);

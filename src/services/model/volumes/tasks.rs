@@ -5,6 +5,7 @@
 //! transaction the records are written first, so an observer that sees the task has seen them.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use prost_types::Timestamp;
 
@@ -13,7 +14,7 @@ use super::decision::{Decision, Facts, decide};
 use super::pin;
 use super::spec::{Affinity, Policy, Replica, Scale};
 use super::stored;
-use crate::api::admin::{LocalVolume, VolumePin};
+use crate::api::admin::{LocalVolume, RestoredNode, VolumePin};
 use crate::api::naming::node_display_name;
 use crate::api::task::{self, FAILED, ORPHANED, REJECTED, RUNNING, SHUTDOWN};
 use crate::api::time;
@@ -67,6 +68,9 @@ pub(crate) fn binding(source: &impl Source, task: &Task) -> Result<Binding, Stor
             Binding::Preferred
         });
     }
+    if silent_home_of(source, &decision)?.is_some_and(|home| home.id == task.node_id) {
+        return Ok(Binding::Required);
+    }
     Ok(match decision {
         Decision::Require(_) | Decision::Conflict(_) => Binding::Required,
         Decision::Anywhere { .. } if !slot.replica.is_stateful(&slot.policy) => Binding::Free,
@@ -78,6 +82,36 @@ pub(crate) fn binding(source: &impl Source, task: &Task) -> Result<Binding, Stor
         }
         _ => Binding::Preferred,
     })
+}
+
+/// Returns the preferred home of a task without a node, if that home has not reported since a restore.
+///
+/// Such a node is often not lost. A worker cannot find a manager that was restored at another
+/// address, and its database runs on. So even under `prefer`, the task waits until the node has
+/// reported, or an operator has drained or removed it.
+pub(crate) fn silent_home(
+    source: &impl Source,
+    task: &Task,
+) -> Result<Option<Arc<Node>>, StoreError> {
+    if !task.node_id.is_empty() {
+        return Ok(None);
+    }
+    silent_home_of(source, &own_decision(source, task)?)
+}
+
+fn silent_home_of(
+    source: &impl Source,
+    decision: &Decision,
+) -> Result<Option<Arc<Node>>, StoreError> {
+    if let Decision::Prefer(homes) = decision
+        && let Some(home) = homes.first()
+        && let Some(restored) = source.get_record::<RestoredNode>(&home.node_id)?
+        && !restored.has_reported
+    {
+        let node = source.get::<Node>(&home.node_id)?;
+        return Ok(node.filter(|node| !task::is_drained(node)));
+    }
+    Ok(None)
 }
 
 /// Decides where a task may run by its own data alone, without the services that it may follow.

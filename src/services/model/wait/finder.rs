@@ -486,6 +486,11 @@ fn remedies(cause: &Cause, service: &Service, task: &Task) -> Vec<Remedy> {
             with: Report::Ps,
             then: Retry::Restart,
         }],
+        Cause::SilentHome(node) => {
+            let node = NodeRef::from(&**node);
+            let start = Remedy::StartNode { node: node.clone() };
+            vec![start, Remedy::RemoveNode { node }]
+        }
         Cause::AwaitedVolume(volume) => {
             Vec::from(TaskRemedy::for_awaited_volume(volume).map(Remedy::Task))
         }

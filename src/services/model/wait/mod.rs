@@ -107,6 +107,8 @@ pub(crate) enum Cause {
     NoHome(Decision),
     /// The data of a volume on a restored host.
     AwaitedVolume(AwaitedVolume),
+    /// The first report after a restore from the home that it prefers.
+    SilentHome(Arc<Node>),
     ClusterVolume {
         volume: String,
         /// A clause whose subject is the volume, which may be its driver's error.
@@ -218,6 +220,7 @@ impl Wait {
             Cause::Allocation(Some(Lack::FreeAddress))
             | Cause::Home(_, HomeFault::Constraints)
             | Cause::AwaitedVolume(_)
+            | Cause::SilentHome(_)
             | Cause::ClusterVolume {
                 is_on_down_node: true,
                 ..
@@ -280,12 +283,13 @@ impl Wait {
             Cause::Home(..)
                 | Cause::NoHome(_)
                 | Cause::AwaitedVolume(_)
+                | Cause::SilentHome(_)
                 | Cause::ClusterVolume { .. }
         )
     }
 
     pub(crate) fn is_for_awaited_volume(&self) -> bool {
-        matches!(self.cause, Cause::AwaitedVolume(_))
+        matches!(self.cause, Cause::AwaitedVolume(_) | Cause::SilentHome(_))
     }
 
     pub(crate) fn is_for_command(&self) -> bool {
@@ -315,7 +319,9 @@ impl Wait {
                 None => stored.clone(),
             },
             Cause::Room { .. } => format!("{stored}: {self}"),
-            Cause::AwaitedVolume(_) => format!("{self}; see `swarmctl doctor`"),
+            Cause::AwaitedVolume(_) | Cause::SilentHome(_) => {
+                format!("{self}; see `swarmctl doctor`")
+            }
             _ if self.pending_reason().is_some() => stored.clone(),
             _ => self.to_string(),
         }
@@ -418,6 +424,11 @@ impl fmt::Display for Wait {
                 volume.name,
                 volume.condition(),
                 volume.node_name
+            ),
+            Cause::SilentHome(node) => write!(
+                f,
+                "waits for its data on node {}, which has not answered since the restore",
+                name(node)
             ),
             Cause::NoHome(decision) => write!(f, "{decision}"),
             Cause::ClusterVolume { volume, why, .. } => {
