@@ -36,10 +36,12 @@ use crate::services::leader::scan::SharedScan;
 use crate::services::leader::{LeaderService, Ready, Serving, Term};
 use crate::services::members::find_engine_manager;
 use crate::services::model::engine_key::{self, Replacement};
+use crate::services::model::remedy::TaskRemedy;
+use crate::services::model::volumes::awaited;
 use crate::services::model::workload::{Goal, Workload};
 use crate::services::server::store_status;
 use crate::storage::snapshot::OutgoingSnapshot;
-use crate::storage::{By, Store, StoreError, Tx};
+use crate::storage::{By, Query, Store, StoreError, Tx};
 
 /// Maximum wait for a removed Engine to stop its manager. It must be short: after 16 s as a manager
 /// outside the group, an Engine starts to renew its certificate, and after 32 s it rejoins.
@@ -203,6 +205,21 @@ impl MigrationService {
         Ok(())
     }
 
+    /// Fails while a restored host has yet to show a volume, for which Engines would not wait.
+    async fn check_no_volume_is_awaited(&self) -> Result<(), Status> {
+        let volumes = read(&self.store, |view| awaited::list(view, Query::all())).await;
+        let volumes = volumes.map_err(store_status)?;
+        let Some(volume) = volumes.first() else {
+            return Ok(());
+        };
+        let [copy, start_empty] = TaskRemedy::for_awaited_volume(volume);
+        Err(Status::failed_precondition(format!(
+            "cannot promote the Engines: they would not wait for volume {} on node {}; {copy}, \
+             or, {start_empty}",
+            volume.name, volume.node_name
+        )))
+    }
+
     /// Removes the jobs of release commands, which Engines would list and prune like any other.
     /// Fails while a command is running or awaited, or a service is stopped.
     async fn remove_owned_jobs(&self) -> Result<(), Status> {
@@ -313,6 +330,7 @@ impl Migration for MigrationService {
         let _guard = self.begin_role_change()?;
         // An Engine would hold the history in memory. Nothing is dropped if `promote` must refuse.
         if self.allow_engine_managers {
+            self.check_no_volume_is_awaited().await?;
             self.remove_owned_jobs().await?;
             self.replace_engine_keys().await?;
             retention::erase_all(&self.store)
