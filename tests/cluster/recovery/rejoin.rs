@@ -161,6 +161,7 @@ async fn rolled_back_disk_is_reported() {
     create_config(&nodes[0], "later").await;
     wait_acknowledged(&nodes);
     let term = status(&nodes[0])["term"].as_u64();
+    let acknowledged = status(&nodes[2])["lastIndex"].as_u64();
     nodes[2].kill();
     roll_back(&nodes[2], &earlier);
     nodes[2].spawn();
@@ -179,9 +180,15 @@ async fn rolled_back_disk_is_reported() {
         wait_for(expected, TIMEOUT, || {
             let text = crate::harness::output_text(&node.ctl_output(command));
             let has_new_leader = status(&nodes[0])["term"].as_u64() > term;
-            (text.contains(expected) || has_new_leader)
-                .then_some(())
-                .ok_or(text)
+            if text.contains(expected) || has_new_leader {
+                return Ok(());
+            }
+            // If the leader writes meanwhile, as when it marks the node down, it probes the
+            // member's log and sends the lost entries again. Nothing is then left to report.
+            if status(&nodes[2])["lastIndex"].as_u64() > acknowledged {
+                return Ok(());
+            }
+            Err(text)
         });
     };
     let (addr, dir) = (nodes[2].remote(), nodes[2].state_dir());
