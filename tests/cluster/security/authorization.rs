@@ -350,6 +350,8 @@ async fn removed_node_is_denied() {
         assert_ne!(heartbeat(channel).await, Code::PermissionDenied);
     }
     manager.node.ctl(&["node", "rm", "--force", &node_id]);
+    // The removal causes this write within seconds, and the next one only after a minute.
+    manager.node.wait_line("rotated network keys");
     manager.wait_idle().await;
     let reason = format!("Permission denied: node {node_id} was removed from swarm");
     let text = denial_message(&reason);
