@@ -34,7 +34,7 @@ pub fn raise_open_files_limit() {
 pub fn disable_core_dumps() {
     // Tests read a node's sockets and system calls in `/proc`. If the node is not dumpable, that
     // takes CAP_SYS_PTRACE, which root lacks in a container.
-    let is_observed = cfg!(feature = "failpoints")
+    let is_observed = cfg!(debug_assertions)
         && std::env::var_os("SWARM_TEST_DUMPABLE").is_some_and(|value| value == "1");
     let mut limit = rustix::process::getrlimit(Resource::Core);
     limit.current = Some(0);

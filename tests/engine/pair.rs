@@ -170,7 +170,7 @@ fn role_constraints_use_the_role_of_the_paired_swarmd() {
     assert_eq!(second.sh("docker ps -qf name=everywhere"), container);
 }
 
-#[cfg(feature = "failpoints")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 #[test]
 fn pairing_completes_after_a_crash() {
     use crate::harness::swarmd::Swarmd;

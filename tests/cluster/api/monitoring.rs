@@ -113,6 +113,7 @@ pub fn wait_no_findings(node: &Swarmd) {
 }
 
 #[test]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 fn doctor_reports_lost_quorum_locked_manager_and_expiring_certificate() {
     let mut nodes = vec![start(&[])];
     nodes.push(prepare_joiner(&nodes[0]));
@@ -231,6 +232,7 @@ fn doctor_names_a_backup_from_before_autolock() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 fn doctor_reports_stale_backup() {
     let dir = tempfile::tempdir().unwrap();
     let (backups, moved) = (dir.path().join("backups"), dir.path().join("moved"));
@@ -325,6 +327,7 @@ fn doctor_reports_crash_loop_and_page_hides_credentials() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 async fn global_service_that_failed_for_good_has_the_same_counts_everywhere() {
     let node = start(PROCESS_EXECUTOR);
     let policies = [
@@ -376,6 +379,7 @@ async fn global_service_that_failed_for_good_has_the_same_counts_everywhere() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 fn doctor_reports_blocked_update() {
     let node = start(&["--executor=sim"]);
     ctl(&node, "service create -d --name web web:1");

@@ -195,6 +195,7 @@ fn job_is_moved_to_its_data() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 fn failed_tasks_run_again() {
     let node = start(PROCESS_EXECUTOR);
     let repaired = node.dir.path().join("repaired");
@@ -232,6 +233,7 @@ fn failed_tasks_run_again() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 fn schedule_resumes_after_the_clock_was_set_back() {
     let node = start(PROCESS_EXECUTOR);
     node.set_clock(5 * HOUR_SECS);
@@ -258,6 +260,7 @@ fn schedule_resumes_after_the_clock_was_set_back() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 fn expiring_root_is_replaced() {
     let mut node = start(&[]);
     // The root lasts 20 years of 365 days.

@@ -26,6 +26,7 @@ fn prepare_manager(flags: &[&str]) -> Swarmd {
 }
 
 #[test]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 fn panic_in_a_background_task_ends_the_manager() {
     let mut node = Swarmd::start(&[]);
     node.stop();
@@ -151,6 +152,7 @@ async fn check_stalled_leader(point: &str, component: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 async fn leader_stalled_in_apply_is_replaced() {
     check_stalled_leader("db::before_write", "apply").await;
 }

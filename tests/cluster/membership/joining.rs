@@ -30,6 +30,7 @@ fn spawn_joiner(group: &Group, point: &str) -> Swarmd {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 async fn failed_join_names_its_stage_and_can_be_repeated() {
     // Each stage's failpoint, and its name in log messages.
     const STAGES: [(&str, &str); 3] = [
@@ -58,6 +59,7 @@ async fn failed_join_names_its_stage_and_can_be_repeated() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 async fn killed_learner_does_not_block_writes() {
     let mut group = Group::start_with_proxies(1).await;
     let mut node = spawn_joiner(&group, "join::Snapshot");
@@ -72,6 +74,7 @@ async fn killed_learner_does_not_block_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 async fn learner_joins_again_after_a_forced_recovery() {
     let mut group = Group::start_with_proxies(1).await;
     let mut node = spawn_joiner(&group, "join::Snapshot");
@@ -89,6 +92,7 @@ async fn learner_joins_again_after_a_forced_recovery() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 async fn rejoin_killed_after_admission_completes_on_restart() {
     let mut nodes = start_managers(2);
     kill_together(&mut nodes);
@@ -108,6 +112,7 @@ async fn rejoin_killed_after_admission_completes_on_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 async fn corrupt_snapshot_is_sent_again() {
     let mut nodes = start_managers(2);
     nodes[0].compact_often().await;
@@ -145,6 +150,7 @@ async fn corrupt_snapshot_is_sent_again() {
 
 /// The survivor of a forced recovery is lost while another manager rejoins it.
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 async fn manager_that_has_not_caught_up_recovers_from_its_previous_data() {
     for (failpoint, refusal) in [
         ("join::admitted", "has no raft data"),
@@ -180,6 +186,7 @@ async fn manager_that_has_not_caught_up_recovers_from_its_previous_data() {
 
 /// After a forced recovery, a manager crashes while it moves from the old group to the new one.
 #[test]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 fn interrupted_rejoin_never_returns_to_the_old_group() {
     let mut nodes = start_managers(3);
     wait_applied(&nodes);

@@ -67,6 +67,7 @@ async fn learner_without_disk_space_is_promoted_once_it_has_space() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 async fn stalled_learner_is_removed_and_joins_again() {
     let mut leader = Swarmd::prepare(&[]);
     leader
@@ -113,6 +114,7 @@ async fn corrupt_applied_entry_is_replaced_by_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 async fn snapshot_transfer_resumes_after_a_broken_connection() {
     let mut group = Group::start_with_proxies(1).await;
     let leader = &group.nodes[0];

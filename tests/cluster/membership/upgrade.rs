@@ -76,6 +76,7 @@ mod counted {
 
     /// Two managers run the new release and one the old, under load and with changing leaders.
     #[tokio::test(flavor = "multi_thread")]
+    #[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
     async fn oldest_release_limits_feature_level() {
         let mut group = Group::start(3).await;
         for (index, release) in [OLD_RELEASE, NEW_RELEASE, NEW_RELEASE]

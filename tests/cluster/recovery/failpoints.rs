@@ -202,21 +202,25 @@ mod counted {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
     async fn crash_during_write_keeps_acknowledged_writes() {
         kill_at_each(&WRITE_POINTS).await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
     async fn crash_during_rotation_keeps_acknowledged_writes() {
         kill_at_each(&ROTATION_POINTS).await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
     async fn crash_during_backup_keeps_acknowledged_writes() {
         kill_at_each(&BACKUP_POINTS).await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
     async fn crash_during_snapshot_install_recovers() {
         for round in 0..scaled(20).min(2 * INSTALL_POINTS.len()) {
             let point = INSTALL_POINTS[round % INSTALL_POINTS.len()];

@@ -46,6 +46,7 @@ async fn assert_serves_fixture(node: &mut Swarmd) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 async fn state_directory_opens_and_its_used_flag_stays_ignored() {
     let mut node = unpack(RECOVERED, &[FORCE]);
     let copy = quarantined_copies(&node).remove(0);
@@ -56,6 +57,7 @@ async fn state_directory_opens_and_its_used_flag_stays_ignored() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 async fn backup_is_restored() {
     let mut node = unpack(RECOVERED, &[FORCE]);
     std::fs::remove_dir_all(node.state_dir()).unwrap();
@@ -85,6 +87,7 @@ async fn assert_serves_release(node: &mut Swarmd, configs: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 async fn state_directory_of_the_first_release_starts() {
     let mut node = unpack(RELEASE_0_2_0, &[]);
     assert_contains(&offline(&node, "ls state config"), "unflushed");
@@ -93,6 +96,7 @@ async fn state_directory_of_the_first_release_starts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 async fn backups_of_the_first_release_are_restored() {
     let mut node = unpack(RELEASE_0_2_0, &[FORCE]);
     std::fs::remove_dir_all(node.state_dir()).unwrap();
@@ -119,6 +123,7 @@ fn assert_serves_records(node: &mut Swarmd) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 async fn state_directory_of_0_3_0_starts() {
     let mut node = unpack(RELEASE_0_3_0, &[]);
     assert_contains(&offline(&node, "ls state config"), "unflushed");
@@ -126,6 +131,7 @@ async fn state_directory_of_0_3_0_starts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 async fn backups_of_0_3_0_are_restored() {
     let mut node = unpack(RELEASE_0_3_0, &[FORCE]);
     std::fs::remove_dir_all(node.state_dir()).unwrap();
@@ -163,6 +169,7 @@ fn assert_serves_rollouts(node: &mut Swarmd) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 async fn state_directory_of_0_4_0_starts() {
     let mut node = unpack(RELEASE_0_4_0, &[]);
     assert_contains(&offline(&node, "ls state config"), "unflushed");
@@ -170,6 +177,7 @@ async fn state_directory_of_0_4_0_starts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 async fn backups_of_0_4_0_are_restored() {
     let mut node = unpack(RELEASE_0_4_0, &[FORCE]);
     std::fs::remove_dir_all(node.state_dir()).unwrap();
@@ -179,6 +187,7 @@ async fn backups_of_0_4_0_are_restored() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 async fn state_directory_of_0_5_0_stays_paused() {
     let mut node = unpack(RELEASE_0_5_0, &[]);
     assert_contains(&offline(&node, "verify state --index"), "no corruption");
@@ -191,6 +200,7 @@ async fn state_directory_of_0_5_0_stays_paused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 async fn backups_of_0_5_0_are_restored() {
     let mut node = unpack(RELEASE_0_5_0, &[FORCE]);
     std::fs::remove_dir_all(node.state_dir()).unwrap();

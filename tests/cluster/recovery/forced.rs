@@ -138,6 +138,7 @@ fn demotion_that_breaks_quorum_needs_force() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 async fn recovery_accepts_and_renews_an_expired_certificate() {
     let mut node = Swarmd::prepare(&[]);
     node.enable_test_clock();

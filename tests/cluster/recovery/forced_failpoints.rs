@@ -24,6 +24,7 @@ mod counted {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
     async fn recovery_is_atomic() {
         let mut nodes = start_managers(3);
         for index in 0..10 {

@@ -47,6 +47,7 @@ fn copies_with_the_write(node: &Swarmd) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 async fn killed_rejoin_keeps_one_whole_copy() {
     let mut nodes = start_managers(3);
     create_config(&nodes[0], "acknowledged").await;
@@ -81,6 +82,7 @@ mod counted {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
+    #[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
     async fn killed_salvage_keeps_the_original_and_can_be_repeated() {
         let mut nodes = start_managers(1);
         create_config(&nodes[0], "acknowledged").await;

@@ -213,6 +213,7 @@ fn manager_that_restarts_on_a_full_disk_accepts_deletions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 async fn raft_data_beside_a_worker_certificate_is_salvaged() {
     let mut nodes = start_managers(2);
     create_config(&nodes[0], "acknowledged").await;
@@ -415,7 +416,7 @@ async fn restored_manager_under_systemd_waits_for_the_recover_command() {
 }
 
 /// The forced recovery is complete by then, so the next start is an ordinary one.
-#[cfg(feature = "failpoints")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 #[test]
 fn restored_manager_that_crashes_before_the_pause_still_pauses() {
     let mut node = Swarmd::start(&[]);

@@ -44,6 +44,7 @@ fn recovered_manager() -> Swarmd {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 async fn other_epoch_cannot_demote_through_a_certificate_renewal() {
     let (mut majority, forced_manager) = split_cluster().await;
     let node = &mut majority[0];
@@ -182,6 +183,7 @@ fn manager_that_missed_a_root_rotation_cannot_force_while_its_cluster_runs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 async fn forced_start_is_refused_if_tls_with_a_peer_fails() {
     let mut nodes = start_managers(3);
     nodes[1].kill();

@@ -24,6 +24,7 @@ fn renew_certs(node: &Swarmd, flags: &[String]) -> Output {
 /// A locked manager with an encrypted CA key is down for 120 days. Then its clock is set back, so
 /// that the renewed certificate is not yet valid. Finally the certificate is lost.
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 async fn manager_reissues_its_own_certificate() {
     let mut node = Swarmd::prepare(&[]);
     node.enable_test_clock();
@@ -121,6 +122,7 @@ fn start_worker(manager: &Swarmd, token: &str, offset_secs: i64) -> Swarmd {
 /// Follows the guide. The managers' node IDs, the root CA and tokens are kept; workers
 /// must join as new nodes.
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 async fn cluster_restarts_after_a_year() {
     const DOWNTIME_SECS: i64 = 400 * DAY_SECS;
     let mut group = Group::start(3).await;
