@@ -12,13 +12,14 @@ use prost_types::Timestamp;
 use crate::api::task::{self, ASSIGNED, PENDING, READY, SHUTDOWN};
 use crate::api::types::{GenericResource, Node, Task, TaskStatus, VolumeAttachment};
 use crate::services::leader::reconcile::update_in_batches;
+use crate::services::model::cluster::default_cluster;
 use crate::services::model::csi::{claims, owners};
 use crate::services::model::drain;
 use crate::services::model::facts::{Succession, TaskFacts};
 use crate::services::model::filters::Requirements;
 use crate::services::model::rollout::status::note_turns;
 use crate::services::model::slot::{self, Input, Request};
-use crate::services::model::tasks::lifecycle;
+use crate::services::model::tasks::lifecycle::{self, IdSource, TaskFactory};
 use crate::storage::{ReadTx, Store, StoreError, Tx};
 
 const ASSIGNED_MESSAGE: &str = "scheduler assigned task to node";
@@ -144,14 +145,13 @@ fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<CommitResul
             edit_pending(tx, id, node_id, |task| set_reason(task, reason, now))?;
             return Ok(CommitResult::Done);
         }
-        DecisionKind::StopPredecessor { drained_id } => {
-            if let Some(node_id) = drained_id
-                && tx
-                    .get::<Node>(node_id)?
-                    .is_some_and(|it| !task::is_drained(&it))
-            {
-                return Ok(CommitResult::Done);
-            }
+        DecisionKind::StopPredecessor {
+            drained_id: Some(node_id),
+        } => {
+            stop_stranded(tx, id, node_id, now)?;
+            return Ok(CommitResult::Done);
+        }
+        DecisionKind::StopPredecessor { drained_id: None } => {
             slot::advance_task(tx, id, &Input::new(now, Request::Room(id)))?;
             return Ok(CommitResult::Done);
         }
@@ -205,6 +205,26 @@ fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<CommitResul
         return Ok(CommitResult::Done);
     }
     Ok(CommitResult::Rejected(tx.get::<Task>(id)?))
+}
+
+/// Stops the predecessor of a task that has found no node, unless the drain was called off.
+fn stop_stranded(
+    tx: &mut Tx,
+    id: &str,
+    drained_id: &str,
+    now: Timestamp,
+) -> Result<(), StoreError> {
+    let node = tx.get::<Node>(drained_id)?;
+    if node.is_some_and(|node| !task::is_drained(&node)) {
+        return Ok(());
+    }
+    let factory = TaskFactory {
+        cluster: default_cluster(&*tx)?,
+        ids: IdSource::default(),
+        now,
+    };
+    slot::advance_task(tx, id, &Input::new(now, Request::Stranded(&factory, id)))?;
+    Ok(())
 }
 
 /// Stores the service for whose room a pending task waits, and names it in the update's status.

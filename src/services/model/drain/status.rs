@@ -10,6 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use prost_types::Timestamp;
 
@@ -18,9 +19,9 @@ use crate::api::admin::drain_status::State;
 use crate::api::admin::drained_replica::Fate;
 use crate::api::admin::{DrainStatus, DrainedReplica, NodeDrain};
 use crate::api::naming::{node_display_name, short_task_name};
-use crate::api::task::{self, READY, REJECTED, REMOVE};
+use crate::api::task::{self, READY, REJECTED, REMOVE, RUNNING};
 use crate::api::time;
-use crate::api::types::{Node, Task};
+use crate::api::types::{Node, Task, TaskState};
 use crate::services::model::csi::{claims, state};
 use crate::services::model::facts::{has_retry_left, was_evicted};
 use crate::services::model::filters::rejection::Reason;
@@ -33,6 +34,9 @@ use crate::storage::{By, Query, ReadTx, Source, StoreError, Tx};
 /// replicas, the drain only awaits the stop.
 pub(crate) const REPLICAS_MAX: usize = 1_000;
 const CAUSE_BYTES_MAX: usize = 400;
+/// The age of a successor from which the drain of an empty node no longer waits for its image. The
+/// wait only serves to report a failed pull, and the node's database is down meanwhile.
+const PULL_WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// The cause of a replica whose service can give it no other task.
 pub(crate) const NO_SUCCESSOR: &str =
@@ -300,7 +304,13 @@ impl Fates<'_> {
         let successor = elsewhere
             .iter()
             .filter(|task| task::is_runnable(task))
-            .max_by_key(|task| (!task::is_terminal(task), task::observed_state(task)));
+            .max_by_key(|task| {
+                (
+                    !task::is_terminal(task),
+                    !is_unplaceable(task),
+                    task::observed_state(task),
+                )
+            });
 
         let is_prepared = successor.is_some_and(|task| {
             task::observed_state(task) >= READY && task::observed_state(task) != REJECTED
@@ -358,6 +368,12 @@ impl Fates<'_> {
         let Some(wait) = self.waits.of(successor)? else {
             return Ok((Fate::Moving, "its replacement has ended".to_owned()));
         };
+        let age = time::elapsed(task::creation_time(successor), self.now);
+        let starts_after_pull = successor.desired_state == RUNNING
+            && successor.status().state() == TaskState::Preparing;
+        if starts_after_pull && age >= PULL_WAIT_MAX {
+            return Ok((Fate::Moved, wait.to_string()));
+        }
         let fate = match wait.cause {
             // A dependency, a crash loop and a health check may all need the drained node.
             Cause::Dependency(_) => Fate::Moved,

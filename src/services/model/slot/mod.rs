@@ -254,6 +254,9 @@ pub(crate) enum Request<'a> {
     Vacate(&'a str),
     /// The scheduler cannot place some successor while the predecessor of this task runs.
     Room(&'a str),
+    /// The scheduler has no node for this successor, and every replica that could leave its
+    /// predecessor's drained node has been told to stop.
+    Stranded(&'a TaskFactory, &'a str),
     /// The allocator has no address left for the task in these networks.
     Address {
         id: &'a str,
@@ -276,7 +279,10 @@ impl Request<'_> {
     fn is_for_placement(self) -> bool {
         matches!(
             self,
-            Request::Room(_) | Request::Address { .. } | Request::Assigned { .. }
+            Request::Room(_)
+                | Request::Stranded(..)
+                | Request::Address { .. }
+                | Request::Assigned { .. }
         )
     }
 }

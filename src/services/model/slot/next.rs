@@ -172,6 +172,9 @@ fn grant(source: &impl Source, slot: &Slot, input: &Input) -> Changes {
         }
         Request::Vacate(id) => for_task(id, &|task| restart::vacate(source, task)),
         Request::Room(id) => for_successor(id, &|it| it.make_room(source)),
+        Request::Stranded(factory, id) => {
+            for_successor(id, &|it| restart::stop_stranded(source, slot, &it, factory))
+        }
         Request::Address { id, network_ids } => {
             for_successor(id, &|it| it.free_address(source, network_ids))
         }

@@ -321,8 +321,8 @@ impl<'a> Replacement<'a> {
         if self.reason.is_none() {
             return self.withdraw(source);
         }
-        // Perhaps only the new spec fits nowhere. The old task then stays until the drain's deadline,
-        // which restarts it with its own spec.
+        // Perhaps only the new spec fits nowhere. The old task then stays until the drain restarts it
+        // with its own spec.
         if self.is_off_drained_node() && !task::is_placed(self.new) && self.may_fall_back(source)? {
             return Ok(Vec::new());
         }

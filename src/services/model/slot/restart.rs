@@ -276,6 +276,31 @@ fn give_up_failed_move(
     replacement.give_up(source)
 }
 
+/// Stops a task on a drained node, although its successor has found no other node.
+///
+/// Perhaps only an update's spec fits nowhere, as with a mistyped constraint. The task is then
+/// restarted with its own spec, by rule 4d. If it stayed instead, it would hold up the drain while
+/// the node's database is already down.
+pub(super) fn stop_stranded(
+    source: &impl Source,
+    slot: &Slot,
+    replacement: &Replacement,
+    factory: &TaskFactory,
+) -> Changes {
+    let may_move_with_own_spec = replacement.is_off_drained_node()
+        && !task::is_global(&slot.service)
+        && drain::spares(source, replacement.old)?
+        && replacement.may_fall_back(source)?;
+    if !may_move_with_own_spec {
+        return replacement.make_room(source);
+    }
+    let mut changes = replacement.give_up(source)?;
+    if !changes.is_empty() {
+        changes.extend(create_restart(source, slot, replacement.old, factory)?);
+    }
+    Ok(changes)
+}
+
 /// Applies the second half of rule 4d: prepares the service's spec beside a `restart` that is a
 /// fallback and keeps failing.
 ///

@@ -52,6 +52,8 @@ pub(super) const SLOT_TEMPLATE: &str = "{{.Task.Slot}}";
 const HEARTBEAT_PERIOD: Duration = Duration::from_secs(5);
 const PULL_TIME: Duration = Duration::from_secs(2);
 const LARGE_PULL_TIME: Duration = Duration::from_secs(15);
+/// Longer than the deadline of a drain.
+const HUGE_PULL_TIME: Duration = Duration::from_secs(240);
 /// The least time that it takes to create, start or stop a container.
 const STEP_TIME: Duration = Duration::from_millis(150);
 /// The run time of a job, and of the image `crashes`.
@@ -70,6 +72,8 @@ const GOSSIP_DELAY: Duration = Duration::from_secs(2);
 pub(super) fn pull_time(image: &str) -> Duration {
     if image.starts_with("large") {
         LARGE_PULL_TIME
+    } else if image == "huge" {
+        HUGE_PULL_TIME
     } else {
         PULL_TIME
     }
