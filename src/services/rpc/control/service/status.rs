@@ -6,16 +6,17 @@ use std::sync::Arc;
 
 use tonic::{Request, Response};
 
-use crate::api::pair;
 use crate::api::task::{self, READY, RUNNING};
 use crate::api::types::list_service_statuses_response::ServiceStatus;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::*;
 use crate::api::warnings::{self, WARNINGS_MAX};
+use crate::api::{pair, release};
 use crate::services::model::facts::{Order, Succession};
 use crate::services::model::progress::{Nodes, Progress, earlier_replicas};
 use crate::services::model::rollout::fallback::is_fallback;
-use crate::services::model::rollout::{has_unfinished_update, is_outdated};
+use crate::services::model::rollout::outdated::differs;
+use crate::services::model::rollout::policy::{Policy, has_unfinished_update, is_start_first};
 use crate::services::model::tasks::lifecycle::SlotKey;
 use crate::services::rpc::control::error::ControlResult;
 use crate::services::rpc::control::{ControlService, METADATA_PROGRESS};
@@ -145,21 +146,26 @@ fn count_prepared_successors(tx: &ReadTx, id: &str) -> ControlResult<u64> {
 /// Scripts deploy, wait until `docker service ls` shows 1/1, and then run a migration with
 /// `docker exec`. If the old task counted while its successor pulls the image, or while the old task
 /// stops after that, the migration would run in the old release.
+///
+/// An update that waits for its release command has reached no slot. Docker knows no such command,
+/// and would have stopped as many tasks as the update's parallelism allows.
 fn count_superseded(tx: &ReadTx, id: &str) -> ControlResult<u64> {
     let counts = tx.task_counts_of_service(id);
     let has_prepared_task = counts.sum(|desired, _| desired == READY) > 0;
     let Some(service) = tx.get::<Service>(id)? else {
         return Ok(0);
     };
-    if !has_prepared_task && !has_unfinished_update(&service) {
+    let is_unfinished = has_unfinished_update(&service);
+    if !has_prepared_task && !is_unfinished {
         return Ok(0);
     }
     let mut reached_slots = HashSet::new();
     let mut running = Vec::new();
+    let mut has_new_task = false;
     tx.each::<Task>(By::ServiceId(id.to_owned()), |task| {
-        if task::observed_state(task) == RUNNING
-            && is_outdated(&service, task, /* node */ None)
-        {
+        if !differs(&service, task, /* node */ None) {
+            has_new_task |= task::is_runnable(task);
+        } else if task::observed_state(task) == RUNNING {
             running.push(Arc::clone(task));
         }
         // A successor that has failed for good counts too: the new release still does not run.
@@ -170,15 +176,24 @@ fn count_superseded(tx: &ReadTx, id: &str) -> ControlResult<u64> {
             reached_slots.insert(SlotKey::of(task, &service));
         }
     })?;
-    let mut count = 0;
+    // This also covers the moment between the command's success and the first new task.
+    let awaits_first_slot = is_unfinished
+        && release::command(service.spec()).is_some()
+        && !is_start_first(&service)
+        && !has_new_task
+        && reached_slots.is_empty();
+    let mut count: usize = 0;
     for old in &running {
-        if reached_slots.contains(&SlotKey::of(old, &service))
+        if (awaits_first_slot || reached_slots.contains(&SlotKey::of(old, &service)))
             && let Some(node) = tx.get::<Node>(&old.node_id)?
             && !task::is_down(&node)
-            && is_outdated(&service, old, Some(&node))
+            && differs(&service, old, Some(&node))
         {
             count += 1;
         }
     }
-    Ok(count)
+    if awaits_first_slot {
+        count = count.min(Policy::of(&service, count).parallelism);
+    }
+    Ok(count as u64)
 }
