@@ -33,6 +33,8 @@ pub(crate) const FEATURE_LEVEL: u32 = FEATURE_LEVEL_PULL_FIRST;
 pub(crate) const FEATURE_LEVEL_PULL_FIRST: u32 = 5;
 /// The feature level of release 0.5, which honours `swarmmanager.max-unavailable`.
 pub(crate) const FEATURE_LEVEL_BUDGET: u32 = 4;
+/// The feature level from which the leader decides what the rollback of a stack's service does.
+pub(crate) const FEATURE_LEVEL_STACK_ROLLBACK: u32 = 5;
 /// The feature level of the pause after a restore, and of placeholders.
 pub(crate) const FEATURE_LEVEL_RESTORE: u32 = 4;
 /// The feature level that every release supports.
