@@ -43,6 +43,7 @@ fn service_waits_for_a_volume_that_was_not_copied() {
     ));
     restore(&mut new, &backup);
     let report = new.sh("swarmctl cluster recover --yes");
+    assert!(!report.contains("former manager"), "{report}");
     let remedy = format!("{to}/late/_data, and then run `swarmctl volume accept late`");
     assert_contains(&report, &remedy);
     assert_contains(&report, "`swarmctl volume accept --allow-empty empty`");

@@ -104,11 +104,7 @@ impl fmt::Display for Preview {
             let age = humantime::format_duration(Duration::from_secs(age.as_secs()));
             write!(f, ", written about {age} ago")?;
         }
-        writeln!(
-            f,
-            "\nOf the managers in one epoch, recover the one with the highest term, and among \
-             those the highest index."
-        )?;
+        writeln!(f)?;
         if let Some(addr) = &self.fenced_by {
             writeln!(
                 f,
@@ -122,13 +118,23 @@ impl fmt::Display for Preview {
         let objects = self.objects.iter().filter(|(_, count)| *count > 0);
         let objects = objects.map(|(table, count)| format!("{} {count}", table.name()));
         writeln!(f, "Objects: {}", Vec::from_iter(objects).join(", "))?;
+        if self.members_to_remove.is_empty() {
+            return Ok(());
+        }
         writeln!(f, "Managers to remove: {}", self.members_to_remove.len())?;
         for (member, hostname) in &self.members_to_remove {
             let host = hostname.as_deref().unwrap_or("unknown");
             let RaftMember { node_id, addr, .. } = member;
             writeln!(f, "  node {node_id}  address {addr}  host {host}")?;
         }
-        Ok(())
+        writeln!(
+            f,
+            "Of the managers in one epoch, recover the one with the highest term, and among those \
+             the highest index.\nAfterwards, `swarmctl cluster status` shows how to rejoin on each \
+             former manager that returns. An Engine chooses at random among the managers that it \
+             knew, including lost ones, so any node, also this one, may need a minute to become \
+             Ready. Its containers keep running."
+        )
     }
 }
 

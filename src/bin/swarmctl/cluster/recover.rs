@@ -53,12 +53,7 @@ pub async fn run(socket: &Path, args: &Args) -> anyhow::Result<()> {
         );
     }
     node.recover(RecoverRequest { dry_run: false }).await?;
-    print_line(
-        "\nThis is now the only manager. On each former manager that returns, `swarmctl cluster \
-         status` shows how to rejoin. An Engine chooses at random among the managers that it knew, \
-         including lost ones, so any node, also this one, may need a minute to become Ready. Its \
-         containers keep running.\n",
-    )?;
+    print_line("\nThe manager has been recovered.\n")?;
     let context = Context::connect(socket.to_owned(), Format::Table, None, false).await?;
     if restore::fetch(&context).await?.phase() == RestorePhase::Running {
         return Ok(());
