@@ -3,6 +3,7 @@
 use crate::harness::lan::Lan;
 use crate::harness::machine::{Machine, Setup};
 use crate::harness::{assert_contains, engine_available};
+use crate::migration::{BACKUPS, swarmctl_migrate};
 use crate::restore::{BACK_UP, DOCTOR, restore};
 
 const VOLUMES_DIR: &str = "echo $(docker info -f {{.DockerRootDir}})/volumes";
@@ -41,6 +42,8 @@ fn service_waits_for_a_volume_that_was_not_copied() {
     new.sh(&format!(
         "cp -a {from}/copied {to}; cp -a {from}/copied {to}/newer; docker volume create empty"
     ));
+    // A revert needs this flag.
+    new.swarmd().flags.push("--allow-engine-managers".into());
     restore(&mut new, &backup);
     let report = new.sh("swarmctl cluster recover --yes");
     assert!(!report.contains("former manager"), "{report}");
@@ -64,6 +67,8 @@ fn service_waits_for_a_volume_that_was_not_copied() {
         "3",
     );
     new.assert_fails("swarmctl cluster check-downgrade", &remedy);
+    let refusal = swarmctl_migrate(&new, &format!("revert --force {BACKUPS}")).unwrap_err();
+    assert_contains(&refusal, "would not wait for volume empty");
     new.assert_fails("swarmctl volume accept late", "without data");
     new.assert_fails(
         "swarmctl volume accept --allow-empty late typo",
