@@ -23,10 +23,11 @@ use crate::api::task::{self, READY, REJECTED, REMOVE, RUNNING};
 use crate::api::time;
 use crate::api::types::{Node, Task, TaskState};
 use crate::services::model::csi::{claims, state};
-use crate::services::model::facts::{has_retry_left, was_evicted};
+use crate::services::model::facts::{TaskFacts, has_retry_left, was_evicted};
 use crate::services::model::filters::rejection::Reason;
 use crate::services::model::node_limits::truncate_text;
 use crate::services::model::progress::is_unplaceable;
+use crate::services::model::tasks::failures::CRASH_LOOP_FAILURES;
 use crate::services::model::wait::{Cause, Waits};
 use crate::storage::{By, Query, ReadTx, Source, StoreError, Tx};
 
@@ -72,6 +73,7 @@ pub(crate) fn initial(
     now: Timestamp,
 ) -> Result<DrainStatus, StoreError> {
     let mut tasks = replicas_on(source, node_id)?;
+    tasks.retain(|task| staying.contains_key(&task.id) || !is_broken(task));
     // The replicas that stay come first, so that they survive the truncation.
     tasks.sort_by_key(|task| !staying.contains_key(&task.id));
     let mut replicas = Vec::new();
@@ -93,6 +95,13 @@ pub(crate) fn initial(
         replicas,
         ..DrainStatus::default()
     })
+}
+
+/// Returns true if a replica keeps failing and has no container, as with an image that was deleted
+/// from its registry. A drain costs such a replica nothing, and must not fail because of it.
+fn is_broken(task: &Task) -> bool {
+    task::observed_state(task) < READY
+        && TaskFacts::failures(task).unwrap_or(0) >= CRASH_LOOP_FAILURES
 }
 
 fn set_fate(replica: &mut DrainedReplica, fate: Fate, cause: String) {
