@@ -4,6 +4,7 @@
 //! its disk space in use, after the manager has exited. Every descriptor above 2 is therefore
 //! marked close-on-exec after the fork.
 
+use std::ffi::OsString;
 use std::io;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
@@ -72,11 +73,14 @@ pub(crate) fn command(program: &str) -> Command {
 /// Returns a command that runs an operator's script, with the environment of this process.
 pub(crate) fn shell(script: &str) -> tokio::process::Command {
     let mut shell = command("/bin/sh");
-    // Our own variables hold join tokens, unlock keys and passphrases.
-    let env =
-        std::env::vars_os().filter(|(name, _)| !name.as_encoded_bytes().starts_with(b"SWARM_"));
-    shell.args(["-c", script]).envs(env);
+    shell.args(["-c", script]).envs(environment());
     shell.into()
+}
+
+/// Returns the environment of this process without our own variables, which hold join tokens, unlock
+/// keys and passphrases.
+pub(crate) fn environment() -> impl Iterator<Item = (OsString, OsString)> {
+    std::env::vars_os().filter(|(name, _)| !name.as_encoded_bytes().starts_with(b"SWARM_"))
 }
 
 /// A child that is killed on drop, with the processes that it has started.

@@ -136,6 +136,7 @@ const LIMITS: &[(&str, Limits)] = &[
     ("Nodes", MANAGERS),
     ("Orchestration", MANAGERS),
     ("Peer", MANAGERS),
+    ("Plans", MANAGERS),
     ("Raft", MANAGERS),
     ("RaftMembership", MANAGERS),
     ("Registries", MANAGERS),

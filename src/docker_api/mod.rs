@@ -16,6 +16,7 @@ pub mod lifecycle;
 mod listener;
 pub(crate) mod metrics;
 mod models;
+pub(crate) mod plan;
 pub(crate) mod proxy;
 mod redact;
 mod registry;

@@ -56,6 +56,8 @@ pub struct ManagerConfig {
     pub notifier: Option<Arc<Notifier>>,
     /// The volume and secret plugins of this host.
     pub plugins: Plugins,
+    /// `None` if this manager makes no plans.
+    pub plans: Option<PlanOptions>,
     /// Whether a new cluster locks its managers.
     pub autolock: bool,
     /// Whether the raft group may have Docker Engine managers.
@@ -66,6 +68,15 @@ pub struct ManagerConfig {
     pub renew: RenewalTrigger,
     /// Cancels a pending join when the node stops.
     pub stop: CancellationToken,
+}
+
+/// The settings for `swarmctl plan`.
+#[derive(Clone)]
+pub struct PlanOptions {
+    /// The socket of the paired Engine, which looks up images and knows the local networks.
+    pub engine_socket: Option<PathBuf>,
+    /// The systemd unit of that Engine, which a plan must not start.
+    pub engine_unit: Option<String>,
 }
 
 impl ManagerConfig {

@@ -9,6 +9,7 @@ mod engine_port;
 mod error;
 mod join;
 pub mod offline_renewal;
+pub(crate) mod plan;
 mod probe;
 pub mod recovery;
 mod startup;
@@ -48,6 +49,7 @@ use startup::start_member;
 use wiring::Services;
 
 pub(crate) use config::ManagerConfig;
+pub use config::PlanOptions;
 pub(crate) use error::ManagerError;
 pub(crate) use join::JoinGroupError;
 

@@ -9,6 +9,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 use super::config::ManagerConfig;
+use super::plan::PlanService;
 use super::recovery::monitor::has_leader;
 use super::startup::StartedMember;
 use crate::api::types::resource_allocator_server::ResourceAllocatorServer;
@@ -77,6 +78,7 @@ pub(super) struct Services {
     raft: RaftRpc,
     migration: MigrationService,
     member: Handle,
+    plans: PlanService,
     plugins: Plugins,
     root_rotation: Arc<dyn LeaderService>,
     scheduler: SchedulerView,
@@ -165,6 +167,7 @@ impl Services {
                 config.allow_engine_managers,
             ),
             member: member.clone(),
+            plans: PlanService::start(config, member, store, tasks),
             plugins: config.plugins.clone(),
             root_rotation: root_rotation(security.clock().clone()),
             explainer: Explainer::new(store.clone(), scheduler.clone()),
@@ -229,6 +232,7 @@ impl Services {
         self.shared_routes(health, stop)
             .add_service(self.admin.server())
             .add_service(self.migration.server())
+            .add_service(self.plans.server())
     }
 
     fn shared_routes(&self, health: &HealthService, stop: &CancellationToken) -> Routes {

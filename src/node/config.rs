@@ -9,6 +9,7 @@ use crate::agent::exec::Executor;
 use crate::api::network::NetworkConfig;
 use crate::api::types::node_spec::Availability;
 use crate::identity::{CaPassphrases, KeyHandover, UnlockKey};
+use crate::manager::PlanOptions;
 use crate::services::monitor::notify::Notifier;
 use crate::services::plugins::Plugins;
 use crate::services::rpc::admin::backups::BackupOptions;
@@ -58,6 +59,9 @@ pub struct NodeConfig {
     pub notifier: Option<Arc<Notifier>>,
     /// The volume and secret plugins of this host.
     pub plugins: Plugins,
+    /// Enables plans. Each starts the running program again with the argument `run-plan`, for which
+    /// it must call [`plan::run`](super::plan::run).
+    pub plans: Option<PlanOptions>,
     /// Key-encryption settings.
     pub keys: NodeKeys,
     pub executor: Executor,
@@ -93,6 +97,7 @@ impl NodeConfig {
             backups: BackupOptions::default(),
             notifier: None,
             plugins: Plugins::default(),
+            plans: None,
             keys: NodeKeys::default(),
             executor: Executor::None,
         }

@@ -19,6 +19,7 @@ mod interim;
 pub mod leave;
 pub mod locked;
 pub mod offline;
+pub mod plan;
 mod preflight;
 mod remotes;
 mod running;

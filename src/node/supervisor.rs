@@ -209,6 +209,7 @@ impl Supervisor {
             backups: config.backups.clone(),
             notifier: config.notifier.clone(),
             plugins: config.plugins.clone(),
+            plans: config.plans.clone(),
             autolock: config.keys.autolock,
             renew: self.renew.clone(),
             stop: self.cancel.clone(),

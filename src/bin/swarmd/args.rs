@@ -112,6 +112,9 @@ pub enum Command {
     /// Write the man pages into a directory
     #[command(hide = true)]
     ManPages { dir: PathBuf },
+    /// Make a plan for the manager that has started this process
+    #[command(hide = true)]
+    RunPlan,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, ValueEnum, strum_macros::Display)]

@@ -29,7 +29,7 @@ use args::{Cli, Command, KeyFlags, LogLevel};
 use swarm_manager::cli::output::{error_chain, print_completion};
 use swarm_manager::identity::enroll::start::StartError;
 use swarm_manager::node::daemon::{Daemon, DaemonConfig, run_proxy};
-use swarm_manager::node::{NodeConfig, NodeError, offline};
+use swarm_manager::node::{NodeConfig, NodeError, offline, plan};
 use swarm_manager::raft::RecoveryRequest;
 use swarm_manager::spawn::raise_open_files_limit;
 use swarm_manager::storage::dir::state_dir::StateDir;
@@ -70,6 +70,7 @@ fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
     match cli.command {
         Some(Command::Completion { shell }) => print_completion::<Cli>(shell, "swarmd")?,
         Some(Command::ManPages { dir }) => clap_mangen::generate_to(Cli::command(), dir)?,
+        Some(Command::RunPlan) => plan::run()?,
         Some(Command::Leave {
             state_dir, force, ..
         }) => runtime::build()?.block_on(leave::run(&state_dir, force))?,

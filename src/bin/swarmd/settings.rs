@@ -9,6 +9,7 @@ use anyhow::{Context as _, bail};
 use crate::args::{BackupFlags, GossipMode, NodeFlags};
 use swarm_manager::docker_api::{ListenAddress, ListenerSetting};
 use swarm_manager::identity::CaPassphrases;
+use swarm_manager::manager::PlanOptions;
 use swarm_manager::node::addresses::{advertise, all_addresses, parse_socket_addr};
 use swarm_manager::node::daemon::{ApiSocket, DaemonConfig};
 use swarm_manager::node::{NodeConfig, NodeKeys};
@@ -141,6 +142,10 @@ pub fn node_config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
         backups: BackupOptions::default(),
         notifier,
         plugins: Plugins::default(),
+        plans: Some(PlanOptions {
+            engine_socket: flags.pair_engine,
+            engine_unit: flags.pair_engine_unit,
+        }),
         keys: NodeKeys::default(),
     })
 }

@@ -95,13 +95,18 @@ enum Socket {
     Tls(TcpListener, Arc<tls::Acceptor>),
 }
 
+impl From<ControlSocket> for Listener {
+    fn from(socket: ControlSocket) -> Listener {
+        Listener(Socket::Bound(ManuallyDrop::new(socket)))
+    }
+}
+
 impl Listener {
     /// Binds `path` with mode 0660 and holds it until exit. Fails if another process serves it.
     /// A missing directory is open to all, so that the group can reach the socket.
     pub(crate) fn bind(path: &Path, group: u32) -> Result<Listener, ControlSocketError> {
         ensure_dir(parent_of(path), PUBLIC_DIR_MODE)?;
-        let socket = ControlSocket::bind(path, Some(group))?;
-        Ok(Listener(Socket::Bound(ManuallyDrop::new(socket))))
+        ControlSocket::bind(path, Some(group)).map(Listener::from)
     }
 
     /// Adopts a socket passed by systemd (socket activation).

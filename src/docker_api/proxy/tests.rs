@@ -25,7 +25,7 @@ use crate::cli::connect::control_socket;
 use crate::docker_api::lifecycle::Lifecycle;
 use crate::docker_api::request::Call;
 use crate::docker_api::routes::response::{created, json, no_content};
-use crate::docker_api::{Api, Error, LocalNode, NodeState};
+use crate::docker_api::{Api, Error, LocalNode, NodeState, plan};
 use crate::identity::testutil::TestCluster;
 use crate::services::rpc::control::{ControlOptions, ControlService, METADATA_READ};
 use crate::services::testutil::group::FakeGroup;
@@ -362,4 +362,44 @@ async fn locked_host_answers_promptly_for_an_engine_that_waits_for_its_manager()
     let info = decode(get("/info").await).await.unwrap();
     assert!(start.elapsed() < Duration::from_millis(500));
     assert!(info["DockerRootDir"].as_str().unwrap().starts_with('/'));
+}
+
+#[tokio::test]
+async fn plan_sends_only_the_reads_of_a_deploy_to_the_engine() {
+    let mut pair = Pair::start().await;
+    let received = Arc::new(Mutex::new(Vec::new()));
+    let log = Arc::clone(&received);
+    let engine = Router::new().fallback(move |request: Request| {
+        let line = format!("{} {}", request.method(), request.uri());
+        log.lock().push(line);
+        std::future::ready(Error::not_found("unknown to the Engine"))
+    });
+    let socket = pair.dir.path().join("recorder");
+    tokio::spawn(axum::serve(UnixListener::bind(&socket).unwrap(), engine).into_future());
+    let engine = Upstream::engine(socket).read_only_for_plan();
+    let (router, failures) = plan::restrict(pair.api.clone().router(Some(engine), None));
+    pair.router = router;
+
+    let writes = [
+        "POST /networks/create",
+        "POST /networks/prune",
+        "POST /networks/a/connect",
+        "POST /containers/create",
+        "POST /swarm/update",
+        "DELETE /nodes/a",
+    ];
+    for line in writes.into_iter().chain(["GET /containers/a/attach/ws"]) {
+        let body = json!({ "Name": "local", "Driver": "bridge" });
+        let (status, message) = pair.send(line, body).await;
+        assert_eq!(status, 403, "{line}: {message}");
+    }
+    let lookup = "GET /v1.41/distribution/example.com/shop:42/json";
+    assert_eq!(pair.call(lookup).await.0, 404);
+
+    assert_eq!(*received.lock(), [lookup]);
+    let failures = failures.lock();
+    let refused = failures.writes.iter().map(|write| write.subject.as_str());
+    assert_eq!(Vec::from_iter(refused), writes);
+    assert_eq!(failures.lookups[0].subject, "example.com/shop:42");
+    assert_eq!(failures.lookups[0].error, "unknown to the Engine");
 }

@@ -31,8 +31,8 @@ pub struct Upstream {
     socket: PathBuf,
     /// See [`Upstream::without_starting`].
     unit: Option<String>,
-    /// See [`Upstream::read_only`].
-    role: Option<&'static str>,
+    /// The client whose writes are refused, as the error names it. It cannot be unset.
+    reader: Option<String>,
 }
 
 impl Upstream {
@@ -42,7 +42,7 @@ impl Upstream {
             name: "the Docker Engine",
             socket,
             unit: None,
-            role: None,
+            reader: None,
         }
     }
 
@@ -62,7 +62,17 @@ impl Upstream {
 
     /// Makes writes fail with status 403 if a `role` is given, which the error then names.
     pub(crate) fn read_only(self, role: Option<&'static str>) -> Upstream {
-        Upstream { role, ..self }
+        let Some(role) = role else {
+            return self;
+        };
+        let reader = Some(format!("role {role}"));
+        Upstream { reader, ..self }
+    }
+
+    /// Makes writes fail with status 403, because they come from a plan.
+    pub(crate) fn read_only_for_plan(self) -> Upstream {
+        let reader = Some("a plan".to_owned());
+        Upstream { reader, ..self }
     }
 
     async fn check_started(&self, unit: &str) -> Result<()> {
@@ -103,8 +113,10 @@ impl Upstream {
 
     /// Forwards a request, streaming both bodies. A protocol upgrade becomes a byte tunnel.
     pub(super) async fn forward(&self, mut request: Request) -> Result<Response> {
-        if let Some(role) = self.role.filter(|_| !request.method().is_safe()) {
-            let message = format!("role {role} may not change the objects of {}", self.name);
+        if let Some(reader) = &self.reader
+            && !request.method().is_safe()
+        {
+            let message = format!("{reader} may not change the objects of {}", self.name);
             return Err(Error::forbidden(message));
         }
         if let Some(unit) = &self.unit {

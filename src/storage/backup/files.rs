@@ -16,8 +16,8 @@ use super::progress::ProgressMeter;
 use crate::storage::dir::state_dir::{self, FILE_MODE, StateDirError};
 
 /// Free space to preserve on a running manager's disk: the manager's threshold for resuming writes
-/// after a full disk, plus headroom for writes during the backup.
-const RESERVE_BYTES: u64 = 256 << 20;
+/// after a full disk, plus headroom for writes during a backup or a plan.
+pub(crate) const RESERVE_BYTES: u64 = 256 << 20;
 
 /// The source of a backup file.
 pub(crate) enum Content<'a> {

@@ -38,7 +38,7 @@ pub mod write;
 
 pub use cipher::Passphrase;
 pub use error::BackupError;
-pub(crate) use files::require_reserve;
+pub(crate) use files::{RESERVE_BYTES, require_reserve};
 pub use manifest::{BackupHeader, FileEntry, Manifest, Origin};
 pub(crate) use name::BackupName;
 pub use progress::{Observer, Progress, Step};

@@ -7,8 +7,8 @@ use tokio::sync::oneshot;
 
 use crate::storage::store::Store;
 
-/// The nice value of background threads.
-const NICE: i32 = 10;
+/// The nice value of background work.
+pub(crate) const NICE: i32 = 10;
 /// Ratio of sleep time to work time while the store is taking writes.
 const SLEEP_RATIO: u32 = 3;
 const SLEEP_MAX: Duration = Duration::from_millis(100);

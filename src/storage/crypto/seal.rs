@@ -184,6 +184,20 @@ impl DekRing {
         &self.older
     }
 
+    /// Concatenates the keys, with the current one first, to pass them to a child process.
+    pub(crate) fn to_bytes(&self) -> Zeroizing<Vec<u8>> {
+        let keys = Vec::from_iter(self.all().map(|dek| &dek.0[..]));
+        Zeroizing::new(keys.concat())
+    }
+
+    /// Parses the result of [`DekRing::to_bytes`].
+    pub(crate) fn from_bytes(bytes: &[u8]) -> Result<DekRing, SealError> {
+        let mut keys = bytes.chunks(DEK_BYTES);
+        let current = Dek::from_bytes(keys.next().unwrap_or_default())?;
+        let older = keys.map(Dek::from_bytes).collect::<Result<_, _>>()?;
+        Ok(DekRing::new(current, older))
+    }
+
     fn all(&self) -> impl Iterator<Item = &Dek> {
         std::iter::once(&self.current).chain(&self.older)
     }

@@ -171,6 +171,9 @@ enum OpenMode {
     /// Writable, but never compacted. A repair only guesses the order of the table files, so a
     /// compaction could drop a deletion that is still needed.
     Repaired,
+    /// Writable, but never compacted. The files of a checkpoint are hard links, which take no space
+    /// until a compaction rewrites them.
+    Scratch,
 }
 
 /// The settings that are chosen when a database is created and stored in its `meta` records.
@@ -274,6 +277,12 @@ impl Db {
         Ok(db)
     }
 
+    /// Opens a checkpoint for writes that will be discarded with it. It must not be opened again.
+    pub(crate) fn open_scratch(path: &Path, ring: &DekRing) -> Result<Db, DbError> {
+        let settings = |db: &DB| Settings::read(db, path, ring);
+        Db::open_in(OpenMode::Scratch, path, &DbOptions::default(), settings)
+    }
+
     /// Returns the last applied entry of a database, or the reason why it does not open, without
     /// changing it. [`Db::open`] deletes the files that a damaged manifest or WAL does not lead to.
     pub(super) fn probe(
@@ -336,7 +345,8 @@ impl Db {
         let is_writable = mode != OpenMode::ReadOnly;
         let lease = is_writable.then(|| PathLease::acquire(path)).flatten();
         let cache = Cache::new_lru_cache(options.block_cache_bytes);
-        let families = family_descriptors(options, &cache, mode != OpenMode::Repaired);
+        let auto_compact = !matches!(mode, OpenMode::Repaired | OpenMode::Scratch);
+        let families = family_descriptors(options, &cache, auto_compact);
         let mut db_options = database_options(options);
         let is_new = mode == OpenMode::Create;
         if is_new {
@@ -667,7 +677,7 @@ impl Db {
 
 impl Drop for Db {
     fn drop(&mut self) {
-        if !self.is_read_only()
+        if !matches!(self.mode, OpenMode::ReadOnly | OpenMode::Scratch)
             && let Err(error) = self.sync_wal()
         {
             tracing::warn!(%error, "cannot sync database on close");

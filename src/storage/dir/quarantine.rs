@@ -29,7 +29,7 @@ const PARTIAL_SUFFIX: &str = ".partial";
 /// The name of a copy that is being erased, so that its remains are not taken for a copy.
 const ERASING: &str = ".erasing";
 /// The entries of `raft/` that this program creates.
-const RAFT_ENTRIES: [&str; 6] = ["log", "db", "incoming", "backup", "MARK", "FORMAT"];
+const RAFT_ENTRIES: [&str; 7] = ["log", "db", "incoming", "backup", "plan", "MARK", "FORMAT"];
 
 /// The part of its state that a node gives up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

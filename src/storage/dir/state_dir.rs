@@ -13,6 +13,7 @@
 //! raft/db/<n>/               RocksDB database
 //! raft/incoming/             snapshots being received
 //! raft/backup/               checkpoint of a backup in progress
+//! raft/plan/                 checkpoint of a plan in progress
 //! worker/                    unused; left by earlier builds and erased with the node
 //! safety/                    markers that outlive the raft data; see `safety`
 //! quarantine/raft-<time>/    state that the node gave up; see `quarantine`

@@ -6,5 +6,6 @@ pub mod docker_api;
 pub mod monitoring;
 pub mod networks;
 pub mod orchestrate;
+pub mod plans;
 pub mod remedies;
 pub mod streams;

@@ -87,6 +87,9 @@ async fn writes_stop_at_the_reserve_and_resume() {
     try_create_config(&mut client, "obsolete")
         .await
         .expect("create a config");
+    // A plan needs more space than this disk has, so that it cannot take the reserve.
+    let refusal = crate::api::plans::refusal(&node).await;
+    assert!(refusal.message().contains("256 MiB"), "{refusal}");
     // Below the reserve, objects can be removed but not created.
     disk.fill_leaving(90 << 20);
     create_until_refused(&mut client, "refused").await;

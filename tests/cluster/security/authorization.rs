@@ -193,6 +193,12 @@ async fn every_method_rejects_unauthorized_callers() {
         "another cluster",
     );
 
+    // Not even a manager gets a plan on the remote port.
+    let peer = manager.authority.issue(Role::Manager);
+    let peer = manager.dial(Some(&peer)).await;
+    let plan = call(&peer, "/swarmmanager.v1.Plans/Plan").await;
+    assert_eq!(plan.unwrap_err().code(), Code::Unimplemented);
+
     // Public methods remain accessible.
     let root = CaClient::new(anonymous)
         .get_root_ca_certificate(GetRootCaCertificateRequest {})
