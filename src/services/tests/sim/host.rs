@@ -404,6 +404,8 @@ pub(super) struct Host {
     pub broken_releases: BTreeSet<(String, String)>,
     /// The ports of processes that are not tasks.
     pub foreign_ports: BTreeSet<u32>,
+    /// Whether each new container takes at least as long as one of a large image.
+    pub is_overloaded: bool,
     pub images: BTreeSet<String>,
     forged_reports: Vec<TaskStatusUpdate>,
     /// In the order of their assignment.
@@ -440,6 +442,7 @@ impl Host {
             pushed_images: BTreeSet::new(),
             broken_releases: BTreeSet::new(),
             foreign_ports: BTreeSet::new(),
+            is_overloaded: false,
             images: BTreeSet::new(),
             forged_reports: Vec::new(),
             containers: Vec::new(),
@@ -664,7 +667,10 @@ impl Host {
                 container.end(TaskState::Failed, "No such container")
             }
             _ => {
-                let duration = preparation_time(&container.task, &self.images);
+                let mut duration = preparation_time(&container.task, &self.images);
+                if self.is_overloaded {
+                    duration = duration.max(LARGE_PULL_TIME);
+                }
                 container.enter(Phase::Preparing, Some(duration));
                 container.report(TaskState::Preparing, "");
             }

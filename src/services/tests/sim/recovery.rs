@@ -34,6 +34,10 @@ const PATIENCE: usize = 4;
 /// Time for which a service may be below its scale without a finding.
 const NEGLECT: Duration = Duration::from_secs(10 * 60);
 
+/// Number of new containers after which the hosts of a neglected cluster become slow. A crash loop
+/// without a restart delay would otherwise create thousands, and cost as much as 30 other seeds.
+const OVERLOAD_CONTAINERS: usize = 30;
+
 /// Ends all faults and checks that the services recover, that a new leader finds nothing to do, and
 /// that a further update reaches every slot. Returns the remedies that were needed.
 pub(super) async fn check(sim: &mut Simulation) -> String {
@@ -65,7 +69,9 @@ pub(super) async fn check(sim: &mut Simulation) -> String {
 /// that was below its scale throughout. Returns early once there is no such service.
 pub(super) async fn neglect(sim: &Simulation) {
     let mut services = Operator(sim).services();
+    let overload_at = created_containers(sim) + OVERLOAD_CONTAINERS;
     for _ in 0..NEGLECT.as_secs() / REACTION_TIME.as_secs() {
+        set_overloaded(sim, created_containers(sim) > overload_at);
         sim.wait(REACTION_TIME).await;
         // A rollback may have changed the scale.
         let current = Operator(sim).services().into_iter();
@@ -74,14 +80,26 @@ pub(super) async fn neglect(sim: &Simulation) {
             .filter(|it| services.iter().any(|old| old.id == it.id))
             .collect();
         if services.is_empty() {
-            return;
+            break;
         }
     }
+    set_overloaded(sim, false);
     for service in services {
         let name = &service.spec().annotations().name;
         if doctor::consult_on_tasks(sim, name).is_empty() {
             sim.violate(Rule::ReportsShortfall, name);
         }
+    }
+}
+
+fn created_containers(sim: &Simulation) -> usize {
+    let model = sim.model.lock();
+    model.hosts.values().map(|host| host.processes.len()).sum()
+}
+
+fn set_overloaded(sim: &Simulation, is_overloaded: bool) {
+    for host in sim.model.lock().hosts.values_mut() {
+        host.is_overloaded = is_overloaded;
     }
 }
 
