@@ -26,6 +26,10 @@ use crate::api::types::Task;
 /// The index increment per proposal.
 pub(crate) const INDEX_STEP: u64 = 3;
 
+const TMPFS_DIR: &str = "/dev/shm";
+/// A container's default tmpfs has only 64 MiB.
+const TMPFS_FREE_BYTES_MIN: u64 = 1 << 30;
+
 /// A temporary store that dereferences to [`Store`].
 pub(crate) struct TestStore {
     store: Store,
@@ -37,15 +41,33 @@ pub(crate) struct TestStore {
 impl TestStore {
     /// Creates an empty store that is the leader in term 1.
     pub(crate) fn new() -> TestStore {
-        let store = TestStore::without_proposer();
-        store.proposer.lead(1);
-        store.store.set_proposer(store.proposer.clone());
-        store
+        TestStore::without_proposer().into_leader()
+    }
+
+    /// Like [`TestStore::new`], but on a tmpfs if that has room. A simulation creates hundreds of
+    /// databases, and would wait for the syncs of each.
+    pub(crate) fn on_tmpfs() -> TestStore {
+        if let Ok(stat) = rustix::fs::statvfs(TMPFS_DIR)
+            && stat.f_bavail * stat.f_frsize >= TMPFS_FREE_BYTES_MIN
+            && let Ok(dir) = tempfile::tempdir_in(TMPFS_DIR)
+        {
+            return TestStore::create_in(dir).into_leader();
+        }
+        TestStore::new()
+    }
+
+    fn into_leader(self) -> TestStore {
+        self.proposer.lead(1);
+        self.store.set_proposer(self.proposer.clone());
+        self
     }
 
     /// Creates an empty store that applies transactions directly, without setting object versions.
     pub(crate) fn without_proposer() -> TestStore {
-        let dir = tempfile::tempdir().expect("temporary directory");
+        TestStore::create_in(tempfile::tempdir().expect("temporary directory"))
+    }
+
+    fn create_in(dir: tempfile::TempDir) -> TestStore {
         let path = dir.path().join("db");
         let db = Db::create(&path, &ring(), &DbOptions::default()).expect("empty database");
         TestStore::with_db(db, path, dir, State::default())

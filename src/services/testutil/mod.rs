@@ -201,7 +201,7 @@ pub(crate) struct World {
 impl World {
     pub(crate) fn new() -> World {
         NEXT_TASK_ID.set(0);
-        let store = TestStore::new();
+        let store = TestStore::on_tmpfs();
         let trace_events = store.watch(&[Interest::All]);
         World {
             runtime: tokio::runtime::Builder::new_current_thread()

@@ -153,7 +153,7 @@ impl Managers {
         self.kill_leader().await;
         // The hosts receive what the lost leader has sent.
         sleep(Duration::from_secs(1)).await;
-        let store = TestStore::new();
+        let store = TestStore::on_tmpfs();
         store.lose_leadership();
         let mut oracle = Oracle::new(&store);
         oracle.restored = Some(Restored::default());

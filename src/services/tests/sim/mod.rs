@@ -338,7 +338,7 @@ struct Simulation {
 impl Simulation {
     /// Creates a cluster with default settings, a leader and no hosts.
     async fn new() -> Simulation {
-        let store = TestStore::new();
+        let store = TestStore::on_tmpfs();
         let model = Arc::new(Mutex::new(Model {
             hosts: Hosts::new(),
             disks: Disks::default(),
