@@ -22,7 +22,11 @@ use crate::storage::crypto::seal::KeyLength;
 use crate::storage::dir::state_dir::BACKUP_FILE;
 
 /// PBKDF2 iterations, and the minimum accepted from a backup.
+#[cfg(not(test))]
 const ROUNDS: u32 = 600_000;
+/// The unit tests derive dozens of keys. The tests of the programs use the real number.
+#[cfg(test)]
+const ROUNDS: u32 = 1_000;
 /// Maximum accepted iterations, which bounds the time that a hostile backup can waste.
 const ROUNDS_MAX: u32 = 20_000_000;
 const SALT_BYTES: usize = 16;
