@@ -321,13 +321,6 @@ fn roll_back_one_disk(seed: u64, disabled: Option<Mechanism>) -> Result {
 }
 
 #[test]
-fn rolled_back_disk_loses_no_write_while_the_other_hosts_run() {
-    for seed in 0..SEEDS {
-        assert_eq!(roll_back_one_disk(seed, None), Ok(()), "seed {seed}");
-    }
-}
-
-#[test]
 fn rolled_back_disk_loses_writes_without_the_first_election_rule() {
     let disabled = Some(Mechanism::FirstElectionRule);
     let mut results = (0..SEEDS).map(|seed| roll_back_one_disk(seed, disabled));
@@ -336,6 +329,13 @@ fn rolled_back_disk_loses_writes_without_the_first_election_rule() {
 
 mod counted {
     use super::*;
+
+    #[test]
+    fn rolled_back_disk_loses_no_write_while_the_other_hosts_run() {
+        for seed in 0..short_or_full(SEEDS / 4, SEEDS) {
+            assert_eq!(roll_back_one_disk(seed, None), Ok(()), "seed {seed}");
+        }
+    }
 
     #[test]
     fn invariants_hold_under_random_faults() {
