@@ -1,15 +1,10 @@
-//! `swarmctl task explain`, `service explain` and `service simulate`.
-
-use prost::Message as _;
+//! `swarmctl task explain` and `service explain`.
 
 use crate::cluster::restore::warn_if_paused;
 use crate::context::Context;
 use crate::resolve;
-use swarm_manager::api::admin::{
-    ExplainServiceRequest, ExplainTaskRequest, SimulateServiceRequest,
-};
+use swarm_manager::api::admin::{ExplainServiceRequest, ExplainTaskRequest};
 use swarm_manager::api::time;
-use swarm_manager::api::types::ServiceSpec;
 use swarm_manager::cli::explain;
 use swarm_manager::cli::output::print_text_or_message;
 
@@ -29,13 +24,5 @@ pub async fn service(context: &mut Context, reference: &str) -> anyhow::Result<(
     let response = context.orchestration.explain_service(request).await?;
     warn_if_paused(context).await;
     let text = explain::service(response.get_ref(), &time::now());
-    print_text_or_message(context.format, &text, response.get_ref())
-}
-
-pub async fn simulate(context: &mut Context, spec: &ServiceSpec) -> anyhow::Result<()> {
-    let spec = spec.encode_to_vec();
-    let request = SimulateServiceRequest { spec };
-    let response = context.orchestration.simulate_service(request).await?;
-    let text = explain::simulation(response.get_ref());
     print_text_or_message(context.format, &text, response.get_ref())
 }

@@ -1,13 +1,8 @@
 //! Text rendering of task and service explanations.
 
-use std::fmt::Write as _;
-
 use super::output;
 use super::units::age;
-use crate::api::admin::{
-    ExplainServiceResponse, NodeShare, RejectedNode, RejectionReport, SimulateServiceResponse,
-    TaskExplanation,
-};
+use crate::api::admin::{ExplainServiceResponse, RejectedNode, RejectionReport, TaskExplanation};
 use crate::api::types::update_status::UpdateState;
 use crate::cells;
 use prost_types::Timestamp;
@@ -76,29 +71,6 @@ pub fn service(response: &ExplainServiceResponse, now: &Timestamp) -> String {
     if let omitted @ 1.. = response.omitted {
         text += &format!("\n{omitted} more tasks are waiting for other reasons.\n");
     }
-    text
-}
-
-/// Renders where the tasks of a simulated service would be placed, and why nodes were rejected.
-pub fn simulation(response: &SimulateServiceResponse) -> String {
-    let (placed, tried) = (response.placed, response.tried);
-    let mut text = format!("{placed} of {tried} tasks would find a node. Nothing was changed.\n");
-    if tried < response.desired {
-        let _ = writeln!(text, "Simulated {tried} of {} tasks.", response.desired);
-    }
-    for note in &response.notes {
-        let _ = writeln!(text, "Note: {}.", output::sanitize(note));
-    }
-    if !response.nodes.is_empty() {
-        let cells = |node: &NodeShare| cells![node.name, node.tasks, node.present];
-        text.push('\n');
-        let columns = ["NODE", "TASKS", "EXISTING"];
-        text.push_str(&output::table(&columns, response.nodes.iter().map(cells)));
-    }
-    if response.nodes_left_out > 0 {
-        let _ = writeln!(text, "and {} more nodes", response.nodes_left_out);
-    }
-    text.push_str(&rejection_table(&response.rejections));
     text
 }
 

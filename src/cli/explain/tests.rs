@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::api::admin::orchestration_server::Orchestration as _;
-use crate::api::admin::{ExplainServiceRequest, ExplainTaskRequest, SimulateServiceRequest};
+use crate::api::admin::{ExplainServiceRequest, ExplainTaskRequest};
 use crate::api::types::node_spec::Availability;
 use crate::api::types::{
     JobStatus, Meta, Network, NetworkAttachment, NetworkAttachmentConfig, Node, Placement,
@@ -16,7 +16,6 @@ use crate::services::model::tasks::lifecycle::{IdSource, TaskFactory};
 use crate::services::rpc::explain::Explainer;
 use crate::services::testutil::objects;
 use crate::storage::testutil::TestStore;
-use prost::Message as _;
 use tonic::Request;
 
 const NOW: Timestamp = Timestamp {
@@ -125,20 +124,6 @@ impl Fixture {
             .into_inner();
         super::service(&output, &NOW)
     }
-
-    async fn simulate(&self, service: &Service) -> String {
-        let spec = service.spec.as_ref().unwrap().encode_to_vec();
-        let request = SimulateServiceRequest { spec };
-        let before = self.store.applied();
-        let output = self
-            .explainer
-            .simulate_service(Request::new(request))
-            .await
-            .unwrap()
-            .into_inner();
-        assert_eq!(self.store.applied(), before, "something was written");
-        simulation(&output)
-    }
 }
 
 fn nodes_with_one_drained() -> Vec<Node> {
@@ -210,54 +195,6 @@ async fn node_that_never_stops_a_task_is_named_with_a_remedy() {
     let fixture = Fixture::new(nodes_with_one_drained(), vec![db], vec![old, new]).await;
     let text = fixture.explain_task("db1").await;
     assert!(text.contains("swarmctl node rm --force worker-4"), "{text}");
-}
-
-#[tokio::test]
-async fn simulation_reports_placement_without_writing() {
-    let fixture = Fixture::new(nodes_with_one_drained(), vec![], vec![]).await;
-    let mut spec = service("db", 5, 1000);
-    assert_eq!(
-        fixture.simulate(&spec).await,
-        "\
-3 of 5 tasks would find a node. Nothing was changed.
-
-NODE      TASKS  EXISTING
-worker-2  2      0
-worker-1  1      0
-
-NODES  REASON                                  EXAMPLES
-3      with less than 1000 MiB of memory free  worker-3 (memory: need 1000 MiB, free 512 MiB), worker-2 (memory: need 1000 MiB, free 48 MiB), worker-1 (memory: need 1000 MiB, free 24 MiB)
-1      drained                                 worker-4
-"
-    );
-    // A global service asks for one task per node. worker-3 is too small, and worker-4 is drained.
-    let service_spec = spec.spec.get_or_insert_default();
-    service_spec.mode = Some(service_spec::Mode::Global(Default::default()));
-    let output = fixture.simulate(&spec).await;
-    assert!(
-        output.starts_with("2 of 4 tasks would find a node."),
-        "{output}"
-    );
-    assert!(output.contains("\n1      drained"), "{output}");
-    assert!(
-        output.contains("worker-3 (memory: need 1000 MiB, free 512 MiB)\n"),
-        "{output}"
-    );
-    // Simulation validates the spec as the Control API does.
-    let service_spec = spec.spec.get_or_insert_default();
-    service_spec.task.get_or_insert_default().placement = Some(Placement {
-        constraints: vec!["nonsense".to_owned()],
-        ..Placement::default()
-    });
-    let request = SimulateServiceRequest {
-        spec: service_spec.encode_to_vec(),
-    };
-    let error = fixture
-        .explainer
-        .simulate_service(Request::new(request))
-        .await
-        .unwrap_err();
-    assert!(error.message().contains("expected one operator"), "{error}");
 }
 
 #[tokio::test]

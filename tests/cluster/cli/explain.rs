@@ -39,13 +39,6 @@ fn any_manager_explains_pending_tasks() {
         "{text}"
     );
 
-    let simulate = ["service", "simulate", "--replicas", "3"];
-    let report = follower.ctl_json(&[&simulate[..], &image_and_command].concat());
-    assert_eq!(report["tried"], 3, "{report}");
-    // The simulation created no service.
-    let services = follower.ctl_json(&["service", "ls"]);
-    assert_eq!(services.as_array().map(Vec::len), Some(1), "{services}");
-
     let output = follower.ctl_output(&["service", "explain", "webb"]);
     let error = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(error.contains("did you mean web?"), "{error}");

@@ -112,14 +112,6 @@ For --credential-spec and --isolation, use the docker CLI.")]
         after_help = "Examples:\n  swarmctl service rebalance --dry-run\n  swarmctl service rebalance --max-parallel 2\n  swarmctl service rebalance web api"
     )]
     Rebalance(rebalance::RebalanceArgs),
-    /// Show where the tasks of a service would be placed, without creating it
-    #[command(
-        after_help = "Example:\n  swarmctl service simulate --replicas 5 --reserve-memory 2g registry/db:3"
-    )]
-    Simulate {
-        #[command(flatten)]
-        spec: Box<CreateFlags>,
-    },
     /// Remove services and their tasks
     #[command(visible_alias = "remove")]
     Rm {
@@ -210,10 +202,6 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
         Command::Explain { service } => crate::explain::service(context, &service).await,
         Command::Updates { service } => updates::list(context, &service).await,
         Command::Rebalance(args) => rebalance::run(context, &args).await,
-        Command::Simulate { spec } => {
-            let spec = spec.to_spec(context).await?;
-            crate::explain::simulate(context, &spec).await
-        }
         Command::Rm {
             services,
             wait,

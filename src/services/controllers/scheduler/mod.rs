@@ -70,11 +70,10 @@ impl SchedulerView {
     }
 
     /// Copies the model without its individual tasks, or returns `None` if it is not loaded.
-    /// `includes` selects services by ID; see [`Nodes::copy`].
-    fn copy(&self, includes: impl Fn(&str) -> bool) -> Option<State> {
+    fn copy(&self) -> Option<State> {
         let state = self.state();
         let state = state.lock();
-        let copy = || State::new(state.nodes.copy(includes), state.failures.clone());
+        let copy = || State::new(state.nodes.copy(|_| true), state.failures.clone());
         state.loaded.then(copy)
     }
 

@@ -41,7 +41,7 @@ impl SchedulerView {
         services: Vec<MovableTasks>,
         moves_max: usize,
     ) -> Option<Vec<Move>> {
-        let mut state = self.copy(|_| true)?;
+        let mut state = self.copy()?;
         let now = Instant::now();
         let mut moves = Vec::new();
         for mut service in services {

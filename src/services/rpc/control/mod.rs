@@ -73,7 +73,6 @@ pub(crate) use node::gc::remove_stale_nodes;
 pub(crate) use node::orphans::sweep_orphans;
 pub(crate) use node::removed::removed_node_predicate;
 pub(super) use secret::without_data;
-pub(crate) use validate::service::check as check_service_spec;
 pub(crate) use versions::gc::VersionGc;
 
 /// Response metadata of reads: the raft log index that the response reflects.

@@ -1,5 +1,5 @@
-//! The `swarmmanager.v1.Orchestration` service: explains why tasks are not running, simulates
-//! placement, lists a service's updates and rebalances services.
+//! The `swarmmanager.v1.Orchestration` service: explains why tasks are not running, lists a
+//! service's updates and rebalances services.
 //!
 //! Each response is computed from one store view and the leader's scheduler state, using the
 //! scheduler's own filters. Only rebalancing writes to the store. The number of concurrent
@@ -8,24 +8,22 @@
 mod convergence;
 mod rebalance;
 mod service;
-mod simulate;
 mod task;
 
 use std::sync::Arc;
 
-use prost::Message as _;
 use prost_types::Timestamp;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
-use super::control::{self, ControlError, ControlResult, fetch, required};
+use super::control::{ControlError, ControlResult, fetch, required};
 use crate::api::admin::orchestration_server::{Orchestration, OrchestrationServer};
 use crate::api::admin::{
     ExplainServiceRequest, ExplainServiceResponse, ExplainTaskRequest, ExplainTaskResponse,
     GetProgressRequest, ListUpdatesRequest, ListUpdatesResponse, RebalanceRequest,
-    RebalanceResponse, ServiceProgress, SimulateServiceRequest, SimulateServiceResponse,
+    RebalanceResponse, ServiceProgress,
 };
-use crate::api::types::{Service, ServiceSpec, Task};
+use crate::api::types::{Service, Task};
 use crate::services::controllers::scheduler::SchedulerView;
 use crate::services::leader::reconcile::Now;
 use crate::services::model::cluster::default_cluster;
@@ -149,17 +147,6 @@ impl Orchestration for Explainer {
             let id = required(&request.get_ref().service_id)?;
             convergence::assess(context, &fetch::<Service>(context.view, id)?)
         });
-        Ok(Response::new(response.await?))
-    }
-
-    async fn simulate_service(
-        &self,
-        request: Request<SimulateServiceRequest>,
-    ) -> Result<Response<SimulateServiceResponse>, Status> {
-        let spec = ServiceSpec::decode(request.get_ref().spec.as_slice())
-            .map_err(|error| ControlError::invalid(format!("invalid service spec: {error}")))?;
-        control::check_service_spec(&spec)?;
-        let response = self.run_with_context(move |context| simulate::run(context, spec));
         Ok(Response::new(response.await?))
     }
 

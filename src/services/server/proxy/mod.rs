@@ -138,7 +138,7 @@ fn rpc_name(path: &str) -> &str {
 }
 
 fn is_read(path: &str) -> bool {
-    const VERBS: [&str; 5] = ["Get", "List", "Explain", "Simulate", "Check"];
+    const VERBS: [&str; 4] = ["Get", "List", "Explain", "Check"];
     // The next word must follow the verb: `ListenSubscriptions` is no list.
     let mut objects = VERBS
         .iter()

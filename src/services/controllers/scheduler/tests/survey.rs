@@ -1,16 +1,12 @@
-//! Tests that surveys (which nodes suit a task, and why others do not) and dry runs of placement
-//! agree with the scheduler.
+//! Tests of surveys, which say which nodes suit a task and why others do not.
 
-use tokio::time::Instant;
-
-use super::{node, running, state, summarize, task};
+use super::{node, running, state, task};
 use crate::api::types::Node;
 use crate::api::types::node_spec::Availability;
 use crate::services::controllers::scheduler::state::State;
 use crate::services::controllers::scheduler::{SchedulerLoop, SchedulerView};
 use crate::services::model::filters::rejection::{Reason, Resource};
 use crate::services::model::filters::{Filter, Requirements};
-use crate::services::testutil::objects;
 
 /// Returns a scheduler with the given state, and its view.
 fn scheduler_with(mut state: State) -> (SchedulerLoop, SchedulerView) {
@@ -70,37 +66,4 @@ fn survey_evaluates_each_node_once_and_reports_shortages() {
             .survey("web", &requirements, None)
             .is_none()
     );
-}
-
-#[test]
-fn dry_run_matches_scheduler_without_side_effects() {
-    let (_scheduler, shared_view) = scheduler_with(cluster());
-    let before = shared_view.counts();
-    let service = objects::service("web");
-    // At 2 CPUs each, these are more tasks than the cluster can hold.
-    let tasks: Vec<_> = (0..30)
-        .map(|number| task(&format!("new{number:02}"), "web", 2, &["node.labels.zone"]))
-        .collect();
-    let mut dry_run = shared_view
-        .copy_for_dry_run(&service)
-        .expect("the scheduler has loaded");
-    let now = Instant::now();
-    let dry_run_placements: Vec<(String, String)> = dry_run
-        .place(&tasks, now)
-        .into_iter()
-        .map(|(task, node)| (task.to_string(), node.to_string()))
-        .collect();
-    assert_eq!(shared_view.counts(), before);
-    let after_dry_run = dry_run.survey("web", &Requirements::of(&tasks[0]), |_| false);
-    assert_eq!((after_dry_run.nodes, after_dry_run.suitable), (8, 0));
-
-    let mut real = cluster();
-    real.observe_service(&service);
-    for task in &tasks {
-        real.observe_task(task, now);
-    }
-    let (decisions, _) = real.pass(now);
-    let (placed, _) = summarize(&decisions);
-    assert!(!placed.is_empty() && placed.len() < tasks.len());
-    assert_eq!(dry_run_placements, placed);
 }
