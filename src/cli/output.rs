@@ -130,11 +130,24 @@ pub fn print_completion<C: CommandFactory>(shell: Shell, program: &str) -> anyho
 /// Converts a protobuf message to canonical JSON: camel-case fields, enum names, base64 bytes and
 /// RFC 3339 times. As an exception, 64-bit integers are numbers rather than strings.
 pub fn message_json<M: Name>(message: &M) -> anyhow::Result<serde_json::Value> {
+    dynamic_json(&to_dynamic(message)?)
+}
+
+/// Like [`message_json`], but includes the fields that are 0, false or empty. It is for reports in
+/// which such a value is the news, as when no replica serves.
+pub fn message_json_with_defaults<M: Name>(message: &M) -> anyhow::Result<serde_json::Value> {
+    let options = SerializeOptions::new()
+        .stringify_64_bit_integers(false)
+        .skip_default_fields(false);
+    Ok(to_dynamic(message)?.serialize_with_options(serde_json::value::Serializer, &options)?)
+}
+
+fn to_dynamic<M: Name>(message: &M) -> anyhow::Result<DynamicMessage> {
     let descriptor = api::unknown::DESCRIPTORS
         .get_message_by_name(&M::full_name())
         .ok_or_else(|| anyhow::anyhow!("unknown protobuf message {}", M::NAME))?;
     let dynamic = DynamicMessage::decode(descriptor, message.encode_to_vec().as_slice())?;
-    dynamic_json(&dynamic)
+    Ok(dynamic)
 }
 
 /// Converts a message of any type as [`message_json`] does.

@@ -30,6 +30,7 @@ mod overlay;
 mod pair;
 mod pair_lifecycle;
 mod patch_day;
+mod plans;
 mod postgres;
 mod redeploy;
 mod releases;

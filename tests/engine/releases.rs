@@ -241,6 +241,13 @@ fn pulls_use_the_newest_password(host: &Host) {
              --update-failure-action rollback $APP:1 sleep 100000");
     host.wait(release, "1");
 
+    // A plan looks images up with the user's login, as the deploy would.
+    let plan = r#"echo "{version: '3.8', services: {web: {image: '$APP:1'}}}" |
+        swarmctl plan stack deploy -c - new"#;
+    assert_contains(&host.sh(plan), "could not be looked up");
+    let with_login = host.sh(&format!("{plan} --with-registry-auth"));
+    assert!(!with_login.contains("looked up"), "{with_login}");
+
     drop(registry);
     let registry = host.start_registry(PASSWORDS[1]);
     host.sh("docker login -u ada -p second 127.0.0.1:5000

@@ -16,6 +16,7 @@ mod key_value;
 mod migrate;
 mod network;
 mod node;
+mod plan;
 mod progress;
 mod prompt;
 #[cfg(test)]
@@ -48,6 +49,7 @@ Examples:
   swarmctl service update --env-add LOG=debug web
   swarmctl service ps web
   swarmctl task explain web.3
+  swarmctl plan stack deploy -c shop.yml shop
   swarmctl node drain worker-1 --wait
   swarmctl cluster tokens
   swarmctl backup create --dir /var/backups/swarmd
@@ -102,6 +104,9 @@ enum Command {
     /// Stacks: stop, start
     #[command(subcommand)]
     Stack(stack::Command),
+    /// Show what a deploy, a drain or a lost node would do, and change nothing
+    #[command(subcommand, after_help = plan::HELP)]
+    Plan(plan::Command),
     /// Tasks: list, inspect, explain, remove
     #[command(subcommand)]
     Task(task::Command),
@@ -258,6 +263,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Node(command) => node::run(context, command).await,
         Command::Service(command) => service::run(context, command).await,
         Command::Stack(command) => stack::run(context, command).await,
+        Command::Plan(command) => plan::run(context, command).await,
         Command::Task(command) => task::run(context, command).await,
         Command::Network(command) => network::run(context, command).await,
         Command::Volume(command) => volume::run(context, command).await,

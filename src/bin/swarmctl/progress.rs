@@ -1,6 +1,7 @@
 //! Progress of a wait, counted in objects such as tasks or nodes.
 
 use std::io::IsTerminal as _;
+use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
 
@@ -51,4 +52,12 @@ impl Progress {
             bar.finish();
         }
     }
+}
+
+/// Shows `message` on a terminal during `work`, whose size is unknown.
+pub async fn with_spinner<T>(message: &'static str, work: impl Future<Output = T>) -> T {
+    // Dropping the spinner erases it.
+    let spinner = ProgressBar::new_spinner().with_message(message);
+    spinner.enable_steady_tick(Duration::from_millis(100));
+    work.await
 }

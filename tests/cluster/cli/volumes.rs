@@ -94,9 +94,9 @@ fn records_follow_a_replaced_node_and_outlive_a_removed_one() {
     let socket = [("SWARM_SOCKET", manager.socket().display().to_string())];
     let question = crate::harness::recipe::run(at_terminal, manager.dir.path(), &socket);
     for part in [
-        "db.1: waiting for volume data",
-        "backup.1: waiting for volume data",
-        "tied.1: no suitable node",
+        "waits for volume data on node old",
+        "node.hostname==old",
+        "0 to move, 3 without a place",
         "cancelled",
     ] {
         assert_contains(&question.output, part);

@@ -3,23 +3,24 @@
 //! The leader decides whether the drain may begin, and when it is done. Interrupting the command
 //! does not interrupt a drain that has begun.
 
+use std::io::IsTerminal as _;
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
-use super::outage;
 use super::spec::update_spec;
 use crate::cluster::restore::ensure_running;
 use crate::context::Context;
-use crate::errors::{RETRY_TIMEOUT, retry_transient};
+use crate::errors::{RETRY_TIMEOUT, error_line, retry_transient};
 use crate::progress::Progress;
-use crate::resolve;
+use crate::prompt::ask;
+use crate::{plan, resolve};
 use swarm_manager::api::admin::drain_status::State;
 use swarm_manager::api::admin::drained_replica::Fate;
 use swarm_manager::api::admin::{
-    DrainNodeRequest, DrainNodeResponse, DrainStatus, GetDrainRequest,
+    DrainNodeRequest, DrainNodeResponse, DrainStatus, DrainedReplica, GetDrainRequest,
 };
 use swarm_manager::api::naming::node_display_name;
 use swarm_manager::api::task::{has_stopped, is_down, is_drained};
@@ -35,7 +36,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(clap::Args)]
 pub struct DrainArgs {
     node: String,
-    /// Stop tasks that cannot move without asking at a terminal
+    /// At a terminal, show no plan and stop tasks that cannot move without asking
     #[arg(short, long)]
     yes: bool,
     /// Wait until the node is empty and other nodes have started the replacements. Implied if a
@@ -94,10 +95,13 @@ struct Drain<'a> {
 
 impl Drain<'_> {
     fn must_ask(&self) -> bool {
-        !self.args.yes && outage::can_ask()
+        !self.args.yes && std::io::stdin().is_terminal() && std::io::stderr().is_terminal()
     }
 
-    /// Begins the drain and prints its expected effects. At a terminal, it prints them beforehand.
+    /// Begins the drain and prints its expected effects. At a terminal, it first shows the plan,
+    /// and asks unless both the plan and the leader expect every replica to move.
+    ///
+    /// The plan only informs the operator. The leader refuses a harmful drain without it.
     async fn begin(&mut self) -> anyhow::Result<DrainNodeResponse> {
         let must_ask = self.must_ask();
         let response = self.request(/* dry_run */ must_ask).await?;
@@ -106,37 +110,59 @@ impl Drain<'_> {
         }
         let replicas = response.status.iter().flat_map(|status| &status.replicas);
         let staying = Vec::from_iter(replicas.filter(|it| it.fate() == Fate::Staying));
-        if !staying.is_empty() {
-            eprintln!(
-                "These tasks cannot leave node {}, and will be down:",
-                self.name
-            );
-            for replica in &staying {
-                eprintln!(
-                    "  {}: {}",
-                    sanitize(&replica.name),
-                    sanitize(&replica.cause)
-                );
-            }
-        }
         if !must_ask {
+            self.print_staying(&staying);
             return Ok(response);
         }
-        if !staying.is_empty() {
-            outage::confirm()?;
-            self.started = Instant::now();
+        match plan::preview_drain(self.context, self.to_request(/* dry_run */ false)).await {
+            Ok(report) => {
+                if report.fails {
+                    confirm()?;
+                } else if !staying.is_empty() {
+                    self.print_staying(&staying);
+                    confirm()?;
+                }
+            }
+            Err(error) => {
+                let cause = sanitize(&error_line(&error));
+                eprintln!("Warning: there is no plan for this drain: {cause}");
+                self.print_staying(&staying);
+                confirm()?;
+            }
         }
+        self.started = Instant::now();
         self.request(/* dry_run */ false).await
     }
 
-    /// Sends the request, and repeats it for as long as the leader's refusal recommends.
-    async fn request(&mut self, dry_run: bool) -> anyhow::Result<DrainNodeResponse> {
-        let request = DrainNodeRequest {
+    fn print_staying(&self, staying: &[&DrainedReplica]) {
+        if staying.is_empty() {
+            return;
+        }
+        eprintln!(
+            "These tasks cannot leave node {}, and will be down:",
+            self.name
+        );
+        for replica in staying {
+            eprintln!(
+                "  {}: {}",
+                sanitize(&replica.name),
+                sanitize(&replica.cause)
+            );
+        }
+    }
+
+    fn to_request(&self, dry_run: bool) -> DrainNodeRequest {
+        DrainNodeRequest {
             node_id: self.node_id.clone(),
             start_first: self.args.start_first,
             force: self.args.force,
             dry_run,
-        };
+        }
+    }
+
+    /// Sends the request, and repeats it for as long as the leader's refusal recommends.
+    async fn request(&mut self, dry_run: bool) -> anyhow::Result<DrainNodeResponse> {
+        let request = self.to_request(dry_run);
         let mut shown = String::new();
         loop {
             let response = self.context.nodes.drain_node(request.clone()).await?;
@@ -171,7 +197,7 @@ impl Drain<'_> {
         };
         eprintln!("Warning: {LIMIT}. Check `docker service ls` afterwards.");
         if self.must_ask() {
-            outage::confirm()?;
+            confirm()?;
             self.started = Instant::now();
         }
         let flag = Some(mode.metadata_key());
@@ -184,7 +210,7 @@ impl Drain<'_> {
             {
                 return Err(error);
             }
-            let reason = sanitize(&crate::errors::error_line(&error));
+            let reason = sanitize(&error_line(&error));
             if reason != shown {
                 eprintln!("{reason}");
                 shown = reason;
@@ -279,6 +305,12 @@ impl Drain<'_> {
         }
         Ok(status)
     }
+}
+
+/// Fails unless the operator agrees to the drain.
+fn confirm() -> anyhow::Result<()> {
+    ensure!(ask("Drain the node?")?, "cancelled; nothing was changed");
+    Ok(())
 }
 
 fn has_code(error: &anyhow::Error, code: Code) -> bool {

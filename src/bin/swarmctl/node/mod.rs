@@ -2,7 +2,6 @@
 
 mod capacity;
 mod drain;
-mod outage;
 mod prune;
 mod removed;
 mod role;

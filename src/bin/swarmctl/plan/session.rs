@@ -1,0 +1,149 @@
+//! The call in which a manager makes one plan.
+
+use std::path::Path;
+
+use anyhow::{Context as _, bail, ensure};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Streaming};
+
+use super::docker::{DeployArgs, DockerCli};
+use crate::context::{Context, RESPONSE_BYTES_MAX};
+use crate::progress::with_spinner;
+use swarm_manager::api::admin::plan_action::Kind;
+use swarm_manager::api::admin::plans_client::PlansClient;
+use swarm_manager::api::admin::{
+    PlanAction, PlanCommandExited, PlanDeploy, PlanFailure, PlanReport, PlanRequest, PlanResponse,
+    PlanResult, plan_request, plan_response,
+};
+use swarm_manager::cli::output::sanitize;
+
+const UNEXPECTED: &str = "cannot make a plan: the manager's answer is incomplete or out of order";
+
+/// Plans a drain or the loss of nodes.
+pub async fn plan_for_nodes(context: &Context, kind: Kind) -> anyhow::Result<PlanReport> {
+    let action = PlanAction {
+        kind: Some(kind),
+        show_values: false,
+    };
+    let mut session = Session::start(context, action).await?;
+    session.result().await?.report.context(UNEXPECTED)
+}
+
+/// Plans a deploy, and passes the Docker CLI's warnings and errors on to standard error.
+///
+/// A deploy is many requests, so one that fails may have changed something before: it prunes a
+/// service, say, and is then refused a port. The report shows those changes beside the refusal.
+/// There is no report if the CLI fails before its first write, as it does for an invalid file.
+pub async fn plan_deploy(
+    context: &Context,
+    args: &DeployArgs,
+    show_values: bool,
+) -> anyhow::Result<PlanReport> {
+    let docker = DockerCli::find().await?;
+    let action = PlanAction {
+        kind: Some(Kind::Deploy(PlanDeploy {})),
+        show_values,
+    };
+    let mut session = Session::start(context, action).await?;
+    let first_step = with_spinner("Copying the cluster", session.receive()).await?;
+    let plan_response::Step::DockerSocket(socket) = first_step else {
+        bail!(UNEXPECTED);
+    };
+    // The control socket may have been forwarded by ssh, or mounted into a container.
+    ensure!(
+        Path::new(&socket).exists(),
+        "cannot make a plan: the socket {} of the cluster's copy is not visible here; run the \
+         command on the manager's host, outside any container",
+        sanitize(&socket)
+    );
+    let output = tokio::select! {
+        output = docker.deploy(&socket, args) => output?,
+        // The manager says nothing meanwhile, unless it gives the plan up.
+        step = session.receive() => {
+            step?;
+            bail!(UNEXPECTED);
+        }
+    };
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    for line in stderr.lines() {
+        eprintln!("{}", sanitize(line));
+    }
+    session.report_command_exit().await;
+    let result = with_spinner("Planning", session.result()).await?;
+    let mut report = result.report.context(UNEXPECTED)?;
+
+    for PlanFailure { subject, error } in &result.failed_lookups {
+        let warning = format!("image {subject} could not be looked up, and may not exist: {error}");
+        report.warnings.push(warning);
+    }
+    if output.status.success() {
+        // The CLI goes on after some refusals, such as that of a prune.
+        for PlanFailure { subject, error } in &result.refused_requests {
+            report
+                .warnings
+                .push(format!("{subject} is refused: {error}"));
+        }
+        return Ok(report);
+    }
+    let was_killed = output.status.code().is_none();
+    let has_sent_writes = !report.services.is_empty()
+        || !report.objects.is_empty()
+        || !result.refused_requests.is_empty();
+    ensure!(
+        has_sent_writes && !was_killed,
+        "`docker stack deploy` failed ({}); nothing was changed",
+        output.status
+    );
+    let last_line = stderr.trim_end().lines().next_back();
+    report.refusal = last_line.unwrap_or("docker gave no reason").to_owned();
+    report.fails = true;
+    // The CLI takes the services of a file in random order, and stops at the first refusal.
+    let order = "docker sends the services in the same order";
+    report.assumptions.push(order.to_owned());
+    Ok(report)
+}
+
+/// An open call. Dropping it ends the plan.
+struct Session {
+    requests: mpsc::Sender<PlanRequest>,
+    responses: Streaming<PlanResponse>,
+}
+
+impl Session {
+    async fn start(context: &Context, action: PlanAction) -> anyhow::Result<Session> {
+        let (requests, queue) = mpsc::channel(1);
+        let step = Some(plan_request::Step::Start(action));
+        requests.send(PlanRequest { step }).await?;
+        let mut client =
+            PlansClient::new(context.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
+        match client.plan(ReceiverStream::new(queue)).await {
+            Ok(response) => Ok(Session {
+                requests,
+                responses: response.into_inner(),
+            }),
+            Err(status) if status.code() == Code::Unimplemented => {
+                bail!("cannot make a plan: this manager runs an older release; upgrade it first")
+            }
+            Err(status) => Err(status.into()),
+        }
+    }
+
+    async fn report_command_exit(&mut self) {
+        let step = Some(plan_request::Step::CommandExited(PlanCommandExited {}));
+        // If the call has ended, the next response says why.
+        let _ = self.requests.send(PlanRequest { step }).await;
+    }
+
+    async fn receive(&mut self) -> anyhow::Result<plan_response::Step> {
+        let response = self.responses.message().await?;
+        response.and_then(|it| it.step).context(UNEXPECTED)
+    }
+
+    async fn result(&mut self) -> anyhow::Result<PlanResult> {
+        match self.receive().await? {
+            plan_response::Step::Result(result) => Ok(result),
+            plan_response::Step::DockerSocket(_) => bail!(UNEXPECTED),
+        }
+    }
+}
