@@ -12,6 +12,7 @@ mod failover;
 mod jemalloc;
 mod join;
 mod orchestrate;
+mod plan;
 mod requests;
 mod services;
 mod stacks;
@@ -36,6 +37,7 @@ Examples:
   swarm-bench join --state-mb 150 --mbit 50
   swarm-bench agents 1000
   swarm-bench orchestrate --work mix --engine
+  swarm-bench plan --nodes 100 --tasks 30000 --configs-mb 500
   swarm-bench churn --duration 30m";
 
 #[derive(Parser)]
@@ -60,6 +62,8 @@ enum Command {
     Agents(agents::AgentsArgs),
     /// Measure how fast services converge on simulated nodes
     Orchestrate(orchestrate::OrchestrateArgs),
+    /// Measure how long the plan of a deploy takes (needs docker on PATH)
+    Plan(plan::PlanArgs),
     /// Check that memory and disk use level off under constant change
     Churn(churn::ChurnArgs),
     /// Check that short-lived stacks with unique names leave nothing in memory
@@ -105,6 +109,7 @@ async fn run(Cli { format, command }: Cli) -> anyhow::Result<()> {
         Command::Join(args) => join::run(format, args).await,
         Command::Agents(args) => agents::run(format, args, shutdown_signal()).await,
         Command::Orchestrate(args) => orchestrate::run(format, args).await,
+        Command::Plan(args) => plan::run(format, args).await,
         Command::Churn(args) => churn::run(format, args).await,
         Command::Stacks(args) => stacks::run(format, args).await,
     }
