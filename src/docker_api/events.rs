@@ -113,12 +113,19 @@ struct Recorder {
     latest_time: Timestamp,
     /// The last seen values of each node and service, by ID.
     tracked: HashMap<String, TrackedValues>,
+    /// Whether events were lost, and the subscribers have yet to be disconnected.
+    has_gap: bool,
 }
 
 impl Recorder {
     /// Records events until the watch ends.
     async fn run(&mut self, log: &EventLog, channel: &Channel) -> Result<(), Status> {
         let (cluster_id, applied_index) = cluster_id_and_applied_index(channel).await?;
+        // Subscribers learn of a gap only now that its end is known. A client that reconnected
+        // earlier would miss the changes up to `applied_index`, which count as past events.
+        if std::mem::take(&mut self.has_gap) {
+            log.reset();
+        }
         let mut replay_end = 0;
         // On first contact with a cluster, start with the recent changes in its raft log.
         if cluster_id != self.cluster_id {
@@ -139,8 +146,10 @@ impl Recorder {
             && error.code() == Code::OutOfRange
         {
             tracing::warn!(%error, "cannot resume event watch");
-            log.reset();
-            *self = Recorder::default();
+            *self = Recorder {
+                has_gap: true,
+                ..Default::default()
+            };
         }
         result
     }
