@@ -25,7 +25,7 @@ help:
 	@echo "make soak         the tests that have a count, in full and optimised (root). Its parts:"
 	@echo "                  $(SOAK_PARTS)"
 	@echo "make record-stories  record Docker's side of the stories that lack it (root; downloads; SEEDS, JOBS)"
-	@echo "make try-stories  compare fresh stories with Docker (likewise: shrink-stories, verify-stories)"
+	@echo "make try-stories  compare fresh stories with Docker (likewise: shrink-, verify-, replay-stories)"
 	@echo "make churn        constant change; fails unless memory and disk use level off"
 	@echo "make fuzz         coverage-guided fuzzing of each parser for FUZZ_SECONDS (300; TARGETS chooses some)"
 	@echo "make bench        benchmarks, with the disk's fsync rate as a baseline"
@@ -165,13 +165,13 @@ bench-compare: deps-test release
 
 # The comparison with Docker's manager in real time; see CONTRIBUTING.md. These run without nextest,
 # whose time limit they exceed.
-STORY_TARGETS = record-stories try-stories shrink-stories verify-stories
+STORY_TARGETS = record-stories try-stories shrink-stories verify-stories replay-stories
 .PHONY: $(STORY_TARGETS)
 JOBS = 50
-verify-stories: JOBS = 3
+verify-stories replay-stories: JOBS = 3
 $(STORY_TARGETS): deps-test
-	$(CARGO) build $(DEV) --bin swarmd
-	export PATH=$(abspath $(TARGET_DIR))/debug:$$PATH; $(WITH_NEWEST_ENGINE) \
+	$(CARGO) build $(DEV) --bin swarmd --bin swarmctl
+	export PATH=$(abspath $(or $(RELEASE_DIR),$(TARGET_DIR)/debug)):$$PATH; $(WITH_NEWEST_ENGINE) \
 		SWARM_TEST_STORIES=$(@:-stories=) SWARM_TEST_JOBS=$(JOBS) $(if $(SEEDS),SWARM_TEST_SEED=$(SEEDS)) \
 		$(CARGO) test $(DEV) --lib no_story_is_worse -- --nocapture
 

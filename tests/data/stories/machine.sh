@@ -8,9 +8,16 @@ gateway=192.0.2.254
 mirror=$gateway:500${host#n}
 export DOCKER_HOST="unix://$dir/exec/docker.sock"
 
+# Calls the Engine's API. Each start of the `docker` CLI would cost a tenth of a run's processor time.
+api() {
+    path=$1
+    shift
+    curl --silent --show-error --fail --unix-socket "$dir/exec/docker.sock" "$@" "http://localhost/$path"
+}
+
 await_engine() {
     for _ in $(seq 300); do
-        [ -S "$dir/exec/docker.sock" ] && docker version >/dev/null 2>&1 && return
+        [ -S "$dir/exec/docker.sock" ] && api _ping >/dev/null 2>&1 && return
         sleep 0.2
     done
     tail "$dir/log" >&2
@@ -71,8 +78,10 @@ dockerd)
     ;;
 init)
     await_engine
-    docker swarm init --availability drain --advertise-addr $gateway
+    api swarm/init --header 'Content-Type: application/json' \
+        --data '{"ListenAddr": "0.0.0.0:2377", "AdvertiseAddr": "'$gateway'", "Availability": "drain"}'
     ;;
+drain) exec swarmctl --socket "$dir/exec/swarm/control.sock" node drain --wait --yes "$3" ;;
 join)
     mkdir -p "$dir/image/bin"
     cp "$(command -v busybox)" "$dir/image/bin/sh"

@@ -17,6 +17,8 @@
 //! A release command takes the place of the image's name, once the image is pulled. The command
 //! `slow` succeeds after 25 s.
 //!
+//! In a story, a container can need another service; see [`needed_service`].
+//!
 //! In a story, a host also has the delays of Engine 28; see [`Host::has_engine_delays`].
 //!
 //! Docker's manager has been recorded with these hosts. After a change that could alter what they do
@@ -48,7 +50,11 @@ pub(super) const BAD_IMAGES: [&str; 5] = ["missing", "unhealthy", "crashes", "ex
 /// The error in every report of [`Host::forge_report`].
 pub(super) const FORGED: &str = "forged";
 pub(super) const SLOT_TEMPLATE: &str = "{{.Task.Slot}}";
+/// The start of the environment variable that names the service which a container needs.
+pub(super) const NEEDS_PREFIX: &str = "NEEDS=";
 
+/// Time after which a container that has not reached the service which it needs is unhealthy.
+const NEED_TIMEOUT: Duration = Duration::from_secs(30);
 const HEARTBEAT_PERIOD: Duration = Duration::from_secs(5);
 const PULL_TIME: Duration = Duration::from_secs(2);
 const LARGE_PULL_TIME: Duration = Duration::from_secs(15);
@@ -91,6 +97,13 @@ fn preparation_time(task: &Task, images: &BTreeSet<String>) -> Duration {
 
 pub(super) fn is_in_registry(image: &str, pushed: &BTreeSet<String>) -> bool {
     image != "missing" && (!image.starts_with("draft") || pushed.contains(image))
+}
+
+/// Returns the service that a container's health check must reach, such as a web server's database.
+/// Only the start waits for it. Later outages are taken to be shorter than the check's retries.
+pub(super) fn needed_service(spec: &TaskSpec) -> Option<&str> {
+    let mut variables = spec.container().env.iter();
+    variables.find_map(|variable| variable.strip_prefix(NEEDS_PREFIX))
 }
 
 /// The data that one task has written to a volume, named by the task's ID.
@@ -161,6 +174,7 @@ struct Surroundings<'a> {
     addresses: &'a BTreeMap<String, String>,
     files: &'a BTreeMap<String, Vec<u8>>,
     broken_releases: &'a BTreeSet<(String, String)>,
+    reachable_services: &'a BTreeSet<String>,
 }
 
 pub(super) struct Container {
@@ -268,6 +282,8 @@ impl Container {
                 spec.args.first().unwrap_or(&spec.image).as_str()
             };
         let is_attached = self.is_attached(host.addresses);
+        let lacks_service =
+            needed_service(task.spec()).is_some_and(|name| !host.reachable_services.contains(name));
         let was_delayed = self.stop_at.take_if(|at| *at <= Instant::now()).is_some();
         let stops_now = self.must_stop() && self.stop_at.is_none();
         let is_due = self.until.is_some_and(|until| until <= Instant::now());
@@ -333,6 +349,10 @@ impl Container {
             Phase::Starting if program == "hangs" && task.job_iteration.is_none() => {
                 self.until = None
             }
+            Phase::Starting if lacks_service && self.since.elapsed() < NEED_TIMEOUT => {
+                self.until = Some(Instant::now() + Duration::from_secs(1))
+            }
+            Phase::Starting if lacks_service => self.end(TaskState::Failed, "unhealthy container"),
             Phase::Starting => {
                 let run_time = match program {
                     "slow" => Some(SLOW_RUN),
@@ -402,6 +422,8 @@ pub(super) struct Host {
     pub pushed_images: BTreeSet<String>,
     /// The pairs of a service's name and an image that have begun to behave like `crashes`.
     pub broken_releases: BTreeSet<(String, String)>,
+    /// The services that have a healthy container on a host that is online. Only stories set this.
+    pub reachable_services: BTreeSet<String>,
     /// The ports of processes that are not tasks.
     pub foreign_ports: BTreeSet<u32>,
     /// Whether each new container takes at least as long as one of a large image.
@@ -441,6 +463,7 @@ impl Host {
             reaches_manager: true,
             pushed_images: BTreeSet::new(),
             broken_releases: BTreeSet::new(),
+            reachable_services: BTreeSet::new(),
             foreign_ports: BTreeSet::new(),
             is_overloaded: false,
             images: BTreeSet::new(),
@@ -690,6 +713,7 @@ impl Host {
             addresses: &self.addresses,
             files: &self.files,
             broken_releases: &self.broken_releases,
+            reachable_services: &self.reachable_services,
         };
         for container in &mut self.containers {
             while container.phase != Phase::Ended {

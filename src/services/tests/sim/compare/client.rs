@@ -10,18 +10,20 @@ use tonic::transport::Channel;
 use tonic::{Result, Status};
 
 use super::super::agent::{Connection, call};
+use super::super::host::NEEDS_PREFIX;
 use super::super::operator::{container_mut, request};
 use super::super::script::{attach, edit_spec};
+use crate::api::pair;
 use crate::api::types::control_client::ControlClient;
 use crate::api::types::control_server::Control;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::update_service_request::Rollback;
 use crate::api::types::{
     Annotations, CreateNetworkRequest, CreateSecretRequest, CreateServiceRequest, FileTarget,
-    IpamConfig, IpamOptions, ListNodesRequest, ListServicesRequest, ListTasksRequest, NetworkSpec,
-    Node, RemoveNetworkRequest, RemoveNodeRequest, RemoveSecretRequest, RemoveServiceRequest,
-    SecretReference, SecretSpec, Service, ServiceSpec, Task, UpdateNodeRequest,
-    UpdateServiceRequest, secret_reference,
+    IpamConfig, IpamOptions, ListNodesRequest, ListServiceStatusesRequest, ListServicesRequest,
+    ListTasksRequest, NetworkSpec, Node, RemoveNetworkRequest, RemoveNodeRequest,
+    RemoveSecretRequest, RemoveServiceRequest, SecretReference, SecretSpec, Service, ServiceSpec,
+    Task, UpdateNodeRequest, UpdateServiceRequest, secret_reference,
 };
 use crate::services::rpc::control::ControlService;
 
@@ -74,6 +76,17 @@ impl Client {
             .ok_or_else(|| not_found(name))
     }
 
+    /// Returns true if `docker service ls` shows all replicas of these services, such as `2/2`.
+    pub(super) async fn shows_all_replicas(&self, service_ids: &[String]) -> Result<bool> {
+        let services = service_ids.to_vec();
+        // Our Docker API sends this flag, and Docker's manager ignores it.
+        let list = pair::merged(request(ListServiceStatusesRequest { services }));
+        let statuses = call!(self.api()?, Control::list_service_statuses(list))?.statuses;
+        Ok(statuses
+            .iter()
+            .all(|it| it.running_tasks == it.desired_tasks))
+    }
+
     pub(super) async fn tasks(&self) -> Result<Vec<Task>> {
         let list = request(ListTasksRequest::default());
         Ok(call!(self.api()?, Control::list_tasks(list))?.tasks)
@@ -102,6 +115,7 @@ impl Client {
                     container_mut(spec).secrets = vec![self.secret(name).await?]
                 }
                 "network" if name != "none" => attach(spec, self.network_id(name)?),
+                "needs" => container_mut(spec).env = vec![format!("{NEEDS_PREFIX}{name}")],
                 _ => edit_spec(service, setting).expect("a valid setting"),
             }
         }

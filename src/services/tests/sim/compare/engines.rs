@@ -10,7 +10,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use axum::Router;
 use axum::extract::{Path, State};
 use axum::response::{IntoResponse as _, Response};
@@ -57,6 +57,10 @@ pub(super) struct Engines {
 
 impl Engines {
     pub(super) async fn join(story: &Story, token: &str, manager: Program) -> Result<Engines> {
+        ensure!(
+            !story.line().contains("needs="),
+            "only model hosts have a health check that needs another service"
+        );
         let names = story.host_names().into_iter();
         let engines = Engines {
             manager,

@@ -31,16 +31,31 @@ pub(super) fn read_sections(file: &str) -> BTreeMap<String, Vec<String>> {
     sections
 }
 
-/// Returns the outcomes that are known to be worse than Docker's, such as `web:below-scale`, by seed.
-/// A story that has been fixed has none.
-pub(super) fn known_failures() -> BTreeMap<u64, BTreeSet<String>> {
-    let mut failures = BTreeMap::<u64, BTreeSet<String>>::new();
-    for line in read_sections("known-failures.txt").values().flatten() {
-        let (seed, outcomes) = line.split_once(' ').unwrap_or((line.as_str(), ""));
-        let known = failures.entry(seed.parse().expect(line)).or_default();
-        known.extend(outcomes.split_whitespace().map(str::to_owned));
+/// The entries of `known-failures.txt` for one story.
+#[derive(Clone, Default)]
+pub(super) struct Known {
+    /// The outcomes that are worse than Docker's without an exception, such as `web:below-scale`.
+    pub failures: BTreeSet<String>,
+    /// Whether it is in the section `fixed`, and so must pass without an exception.
+    pub is_fixed: bool,
+    /// Whether it is in the section `excused`, and so must need an exception.
+    pub is_excused: bool,
+}
+
+pub(super) fn known_stories() -> BTreeMap<u64, Known> {
+    let mut stories = BTreeMap::<u64, Known>::new();
+    for (section, lines) in read_sections("known-failures.txt") {
+        for line in &lines {
+            let (seed, outcomes) = line.split_once(' ').unwrap_or((line.as_str(), ""));
+            let known = stories.entry(seed.parse().expect(line)).or_default();
+            known
+                .failures
+                .extend(outcomes.split_whitespace().map(str::to_owned));
+            known.is_fixed |= section == "fixed";
+            known.is_excused |= section == "excused";
+        }
     }
-    failures
+    stories
 }
 
 struct Recording {

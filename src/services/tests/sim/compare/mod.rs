@@ -4,7 +4,8 @@
 //! Docker's manager can. A [`story`] is a script that uses only Docker's features. The [`player`]
 //! runs it on the simulation's hosts, and their containers make a [`timeline`]. Docker's side runs
 //! in [`real_time`] and is recorded in [`files`]; ours runs in virtual time. The [`verdict`] compares
-//! the [`outcomes`] of both, not their steps. Real [`engines`] can take the place of the hosts.
+//! the [`outcomes`] of both, not their steps, and [`exceptions`] excuse the intended losses. Real
+//! [`engines`] can take the place of the hosts.
 //!
 //! | Variable | Effect |
 //! |---|---|
@@ -12,9 +13,11 @@
 //! | `SWARM_TEST_PRINT=1` | prints the timelines of every story |
 //! | `SWARM_TEST_STORIES=MODE` | runs Docker; see [`Mode`]. The `make` targets `…-stories` set it |
 //! | `SWARM_TEST_JOBS=N` | runs this many stories at once |
+//! | `SWARM_TEST_RUNS=N` | asks for this many runs of Docker instead of [`RUNS_TO_DECIDE`] |
 
 mod client;
 mod engines;
+mod exceptions;
 mod files;
 mod outcomes;
 mod player;
@@ -26,28 +29,30 @@ mod workers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::env;
+use std::time::{Duration, Instant};
 
-use anyhow::{Result, anyhow, bail, ensure};
+use anyhow::{Result, anyhow, ensure};
 use parking_lot::Mutex;
 use strum_macros::EnumString;
 
 use super::random::{parse_seeds, shrink};
 use crate::testutil::scale::short_or_full;
-use files::Recordings;
+use files::{Known, Recordings};
+use player::Commands;
 use real_time::{Program, WorkerKind};
-use story::{Grammar, Story};
+use story::{FIRST_STACK_SEED, Grammar, Story};
 use timeline::{Timeline, side_by_side};
-use verdict::{Judgement, Verdict};
+use verdict::{Rating, Verdict};
 
-/// The seeds below this must be recorded.
-const STORIES: u64 = 500;
-/// `make test` compares the seeds below this, and every story that has ever failed.
-const SHORT_STORIES: u64 = 100;
-/// The number of stories that [`Mode::Try`] draws.
-const FRESH_STORIES: u64 = 100;
-/// Docker's runs vary, so a story fails only if we are worse than this many. If a tie between two
-/// hosts decides an outcome, Docker wins it three times in one story of 8, and six times in one of 64.
-const RUNS_TO_BLAME: usize = 6;
+/// `make test` compares this many stories of each kind, and those that have been fixed or excused.
+const SHORT_STORIES: u64 = 20;
+/// The number of stories of each kind that [`Mode::Try`] draws.
+const FRESH_STORIES: u64 = 50;
+/// Docker's runs vary, so a win or a loss must hold against this many. If a tie between two hosts
+/// decides an outcome, Docker wins it three times in one story of 8, and six times in one of 64.
+const RUNS_TO_DECIDE: usize = 6;
+/// The least time between two writes of the recordings, each of which replaces the whole file.
+const SAVE_INTERVAL: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Copy, PartialEq, EnumString)]
 #[strum(serialize_all = "lowercase")]
@@ -62,48 +67,82 @@ enum Mode {
     Shrink,
     /// Checks that real Engines as workers give the same verdict as the model hosts.
     Verify,
+    /// Compares the recordings with the programs on `PATH` in real time, such as an earlier release.
+    Replay,
+}
+
+/// Our timelines of one story. A patch day has two.
+type Plays = BTreeMap<Commands, Timeline>;
+
+/// The numbers of stories.
+#[derive(Default)]
+struct Tally {
+    ratings: BTreeMap<Rating, usize>,
+    /// Those of the worse and mixed stories that have a loss which no exception explains.
+    unexcused: usize,
+    /// The stories that have no rating, because they differ from Docker in too few runs to tell.
+    undecided: usize,
 }
 
 struct Comparison {
     grammar: Grammar,
     recordings: Mutex<Recordings>,
-    known_failures: BTreeMap<u64, BTreeSet<String>>,
-    /// The number of stories that have an outcome with each judgement.
-    tally: Mutex<BTreeMap<Judgement, usize>>,
+    saved_at: Mutex<Instant>,
+    known: BTreeMap<u64, Known>,
+    runs_to_decide: usize,
+    tallies: Mutex<BTreeMap<Commands, Tally>>,
+}
+
+/// Plays a story on our manager with each set of commands that it has.
+fn play_each(story: &Story, play: impl Fn(Commands) -> Result<Timeline>) -> Result<Plays> {
+    let mut plays = Plays::from([(Commands::Docker, play(Commands::Docker)?)]);
+    if story.has_patch_day() {
+        plays.insert(Commands::Guide, play(Commands::Guide)?);
+    }
+    Ok(plays)
 }
 
 /// Plays a story in virtual time. Only one does at once, lest it delay the runs in real time.
-fn simulate(story: &Story) -> Result<Timeline> {
+fn simulate(story: &Story) -> Result<Plays> {
     static TURN: Mutex<()> = Mutex::new(());
     let _turn = TURN.lock();
-    player::simulate(story)
+    play_each(story, |commands| player::simulate(story, commands))
 }
 
-/// Adds runs of Docker's manager until the story passes, or has enough runs to fail.
-fn complete_runs(
-    story: &Story,
-    runs: &mut Vec<Timeline>,
-    ours: &Timeline,
-    kind: WorkerKind,
-) -> Result<()> {
-    // The number of runs after each round. Those of one round run at once.
-    let totals = match kind {
-        WorkerKind::Model => [1, 3, RUNS_TO_BLAME],
-        WorkerKind::Engine => [1, 2, 3],
-    };
-    for total in totals {
-        if !runs.is_empty() && Verdict::of(story, runs, ours).failures().is_empty() {
-            break;
-        }
-        let run = || real_time::run(story, Program::Docker, kind);
-        std::thread::scope(|scope| {
-            for thread in Vec::from_iter((runs.len()..total).map(|_| scope.spawn(run))) {
-                runs.push(thread.join().expect("a run catches its panics")?);
-            }
-            anyhow::Ok(())
-        })?;
+fn play_in_real_time(story: &Story, kind: WorkerKind) -> Result<Plays> {
+    play_each(story, |commands| {
+        real_time::run(story, Program::Swarmd(commands), kind)
+    })
+}
+
+fn verdicts(story: &Story, docker: &[Timeline], ours: &Plays) -> BTreeMap<Commands, Verdict> {
+    ours.iter()
+        .map(|(commands, run)| (*commands, Verdict::of(story, docker, run)))
+        .collect()
+}
+
+/// Returns the losses that no exception explains. Those with the guide's commands begin with `guide:`.
+fn failures(verdicts: &BTreeMap<Commands, Verdict>) -> BTreeSet<String> {
+    let mut failures = BTreeSet::new();
+    for (commands, verdict) in verdicts {
+        let prefix = match commands {
+            Commands::Docker => "",
+            Commands::Guide => "guide:",
+        };
+        failures.extend(verdict.failures().iter().map(|it| format!("{prefix}{it}")));
     }
-    Ok(())
+    failures
+}
+
+/// Adds runs of Docker's manager, all at once, until there are `total`.
+fn add_runs(story: &Story, runs: &mut Vec<Timeline>, total: usize, kind: WorkerKind) -> Result<()> {
+    let run = || real_time::run(story, Program::Docker, kind);
+    std::thread::scope(|scope| {
+        for thread in Vec::from_iter((runs.len()..total).map(|_| scope.spawn(run))) {
+            runs.push(thread.join().expect("a run catches its panics")?);
+        }
+        Ok(())
+    })
 }
 
 impl Comparison {
@@ -116,25 +155,38 @@ impl Comparison {
     }
 
     fn default_seeds(&self, mode: Mode) -> BTreeSet<u64> {
-        let mut seeds = BTreeSet::from_iter(0..STORIES);
-        seeds.extend(self.recordings.lock().seeds());
-        seeds.extend(self.known_failures.keys());
+        let mut seeds = BTreeSet::from_iter(self.recordings.lock().seeds());
+        seeds.extend(self.known.keys());
         match mode {
             // An outdated story stays, so that it fails.
             Mode::Compare => seeds.retain(|&seed| {
-                let runs = self.recorded_runs(seed, &self.grammar.generate(seed));
-                seed < short_or_full(SHORT_STORIES, u64::MAX)
-                    || self.known_failures.contains_key(&seed)
-                    || runs.is_err()
+                seed % FIRST_STACK_SEED < short_or_full(SHORT_STORIES, u64::MAX)
+                    || self
+                        .known
+                        .get(&seed)
+                        .is_some_and(|it| it.is_fixed || it.is_excused)
+                    || self
+                        .recordings
+                        .lock()
+                        .runs(seed, &self.grammar.generate(seed))
+                        .is_err()
             }),
             Mode::Record => {}
             Mode::Try => {
-                let first = rand::random_range(10_000..1_000_000_000);
-                seeds = (first..first + FRESH_STORIES).collect();
+                let first: u64 = rand::random_range(100_000..FIRST_STACK_SEED - FRESH_STORIES);
+                let fresh = first..first + FRESH_STORIES;
+                seeds = fresh
+                    .flat_map(|seed| [seed, FIRST_STACK_SEED + seed])
+                    .collect();
             }
-            Mode::Shrink | Mode::Verify => panic!("select the stories with SEEDS"),
+            Mode::Shrink | Mode::Verify | Mode::Replay => panic!("select the stories with SEEDS"),
         }
         seeds
+    }
+
+    /// Returns the number of Docker's runs after each round. Those of one round run at once.
+    fn rounds(&self) -> [usize; 3] {
+        [1, self.runs_to_decide.min(3), self.runs_to_decide]
     }
 
     fn run(&self, mode: Mode, seed: u64) -> Result<()> {
@@ -144,95 +196,146 @@ impl Comparison {
             Mode::Record | Mode::Try => recorded.unwrap_or_default(),
             _ => recorded?,
         };
-        let mut ours = simulate(story)?;
-        let mut expected = self.known_failures.get(&seed).cloned().unwrap_or_default();
-        if matches!(mode, Mode::Record | Mode::Try) {
-            let count = runs.len();
-            let result = complete_runs(story, &mut runs, &ours, WorkerKind::Model);
-            if mode == Mode::Record && runs.len() > count {
-                let mut recordings = self.recordings.lock();
-                recordings.insert(seed, story.clone(), runs.clone());
-                recordings.save();
-                println!("recorded story {seed}");
-            }
-            result?;
-        }
-        let verdict = Verdict::of(story, &runs, &ours);
-        let failures = verdict.failures();
-        if !failures.is_empty() && runs.len() < RUNS_TO_BLAME {
-            print_story(seed, story, &runs, &ours);
-            bail!(
-                "{failures:?} are worse than with Docker; to see if Docker varies, run {}",
-                files::command(seed)
-            );
-        }
+        runs.truncate(self.runs_to_decide);
+        let mut ours = match mode {
+            Mode::Replay => play_in_real_time(story, WorkerKind::Model)?,
+            _ => simulate(story)?,
+        };
+        let mut known = self.known.get(&seed).cloned().unwrap_or_default();
         match mode {
-            Mode::Compare | Mode::Record | Mode::Try => {}
-            Mode::Shrink => return print_shrunk(seed, story, &verdict),
+            Mode::Compare | Mode::Replay => {}
+            Mode::Record | Mode::Try => {
+                for total in self.rounds() {
+                    if runs.len() >= total {
+                        continue;
+                    }
+                    // A further run can only remove a difference.
+                    let is_equal = |verdict: &Verdict| verdict.rating() == Rating::Equal;
+                    if !runs.is_empty() && verdicts(story, &runs, &ours).values().all(is_equal) {
+                        break;
+                    }
+                    add_runs(story, &mut runs, total, WorkerKind::Model)?;
+                    if mode == Mode::Record {
+                        self.record(seed, story, &runs);
+                    }
+                }
+            }
+            Mode::Shrink => {
+                return self.print_shrunk(seed, story, &failures(&verdicts(story, &runs, &ours)));
+            }
             Mode::Verify => {
-                expected = failures;
-                ours = real_time::run(story, Program::Swarmd, WorkerKind::Engine)?;
+                known = Known {
+                    failures: failures(&verdicts(story, &runs, &ours)),
+                    ..Known::default()
+                };
+                ours = play_in_real_time(story, WorkerKind::Engine)?;
                 runs.clear();
-                complete_runs(story, &mut runs, &ours, WorkerKind::Engine)?;
+                for total in 1..=3 {
+                    add_runs(story, &mut runs, total, WorkerKind::Engine)?;
+                    if failures(&verdicts(story, &runs, &ours)).is_empty() {
+                        break;
+                    }
+                }
             }
         }
-        self.judge(seed, story, &runs, &ours, &expected)
+        let verdicts = verdicts(story, &runs, &ours);
+        self.count(&verdicts, runs.len());
+        let result = self.check(seed, &verdicts, runs.len(), &known);
+        if result.is_err() || env::var_os("SWARM_TEST_PRINT").is_some() {
+            for (commands, verdict) in &verdicts {
+                let timelines = side_by_side(&runs[0], &ours[commands]);
+                println!(
+                    "Story {seed} ({commands:?} commands): {}\n{verdict}{timelines}",
+                    story.line()
+                );
+            }
+        }
+        result
     }
 
-    /// Fails unless exactly the `expected` outcomes are worse than Docker's.
-    fn judge(
+    fn record(&self, seed: u64, story: &Story, runs: &[Timeline]) {
+        let mut recordings = self.recordings.lock();
+        recordings.insert(seed, story.clone(), runs.to_vec());
+        let mut saved_at = self.saved_at.lock();
+        if saved_at.elapsed() >= SAVE_INTERVAL {
+            recordings.save();
+            *saved_at = Instant::now();
+        }
+        println!("recorded story {seed} (runs: {})", runs.len());
+    }
+
+    fn count(&self, verdicts: &BTreeMap<Commands, Verdict>, runs: usize) {
+        let mut tallies = self.tallies.lock();
+        for (commands, verdict) in verdicts {
+            let tally = tallies.entry(*commands).or_default();
+            if verdict.rating() != Rating::Equal && runs < self.runs_to_decide {
+                tally.undecided += 1;
+                continue;
+            }
+            *tally.ratings.entry(verdict.rating()).or_default() += 1;
+            if !verdict.failures().is_empty() {
+                tally.unexcused += 1;
+            }
+        }
+    }
+
+    /// Fails unless a story's verdicts are exactly what is `known` about it.
+    fn check(
         &self,
         seed: u64,
-        story: &Story,
-        runs: &[Timeline],
-        ours: &Timeline,
-        expected: &BTreeSet<String>,
+        verdicts: &BTreeMap<Commands, Verdict>,
+        runs: usize,
+        known: &Known,
     ) -> Result<()> {
-        let verdict = Verdict::of(story, runs, ours);
-        for judgement in BTreeSet::from_iter(verdict.0.iter().map(|it| it.judgement)) {
-            *self.tally.lock().entry(judgement).or_default() += 1;
-        }
-        let failures = verdict.failures();
-        if failures != *expected || env::var_os("SWARM_TEST_PRINT").is_some() {
-            print_story(seed, story, runs, ours);
-        }
-        let (new, fixed) = (&failures - expected, expected - &failures);
+        let failures = failures(verdicts);
+        let new = &failures - &known.failures;
+        let fixed = &known.failures - &failures;
+        ensure!(
+            new.is_empty() || runs >= self.runs_to_decide,
+            "{new:?} are worse than with Docker; to see if Docker varies, run {}",
+            files::command(seed)
+        );
         ensure!(
             new.is_empty() && fixed.is_empty(),
             "fails newly in {new:?}, and no longer in {fixed:?}; \
              its line in known-failures.txt would be `{seed} {}`",
             Vec::from_iter(failures).join(" ")
         );
+        if verdicts.values().any(Verdict::needs_exception) {
+            ensure!(
+                !known.is_fixed,
+                "is listed as fixed, but needs an exception"
+            );
+        } else {
+            ensure!(
+                !known.is_excused,
+                "is listed as excused, but needs no exception"
+            );
+        }
         Ok(())
     }
-}
 
-fn print_story(seed: u64, story: &Story, docker: &[Timeline], ours: &Timeline) {
-    let verdict = Verdict::of(story, docker, ours);
-    let timelines = side_by_side(&docker[0], ours);
-    println!("Story {seed}: {}\n{verdict}{timelines}", story.line());
-}
-
-fn print_shrunk(seed: u64, story: &Story, verdict: &Verdict) -> Result<()> {
-    let failures = verdict.failures();
-    ensure!(!failures.is_empty(), "it does not fail");
-    let shrunk = shrink(story.0.clone(), |commands| {
-        let story = &Story(commands.to_vec());
-        let Ok(ours) = simulate(story) else {
-            return false;
-        };
-        let mut runs = Vec::new();
-        let fails = complete_runs(story, &mut runs, &ours, WorkerKind::Model).is_ok()
-            && !Verdict::of(story, &runs, &ours)
-                .failures()
-                .is_disjoint(&failures);
-        if fails {
+    fn print_shrunk(&self, seed: u64, story: &Story, original: &BTreeSet<String>) -> Result<()> {
+        ensure!(!original.is_empty(), "it does not fail");
+        let shrunk = shrink(story.0.clone(), |commands| {
+            let story = &Story(commands.to_vec());
+            let Ok(ours) = simulate(story) else {
+                return false;
+            };
+            let mut runs = Vec::new();
+            for total in self.rounds() {
+                if add_runs(story, &mut runs, total, WorkerKind::Model).is_err()
+                    || failures(&verdicts(story, &runs, &ours)).is_disjoint(original)
+                {
+                    return false;
+                }
+            }
             println!("story {seed} still fails as: {}", story.line());
-        }
-        fails
-    });
-    println!("story {seed} shrinks to: {}", Story(shrunk).line());
-    Ok(())
+            true
+        });
+        println!("story {seed} shrinks to: {}", Story(shrunk).line());
+        Ok(())
+    }
 }
 
 mod counted {
@@ -247,14 +350,19 @@ mod counted {
         let comparison = Comparison {
             grammar: Grammar::load(),
             recordings: Mutex::new(Recordings::load()),
-            known_failures: files::known_failures(),
-            tally: Mutex::default(),
+            saved_at: Mutex::new(Instant::now()),
+            known: files::known_stories(),
+            runs_to_decide: env::var("SWARM_TEST_RUNS")
+                .map_or(RUNS_TO_DECIDE, |it| it.parse().expect("a number of runs")),
+            tallies: Mutex::default(),
         };
         let seeds: BTreeSet<u64> = match env::var("SWARM_TEST_SEED") {
             Ok(list) => list.split(',').flat_map(parse_seeds).collect(),
             Err(_) => comparison.default_seeds(mode),
         };
-        let (count, seeds, errors) = (seeds.len(), Mutex::new(seeds), Mutex::new(Vec::new()));
+        assert!(!seeds.is_empty(), "there is no story to compare");
+        let seeds = Mutex::new(seeds);
+        let errors = Mutex::new(Vec::new());
         let next_seed = || seeds.lock().pop_first();
         std::thread::scope(|scope| {
             for _ in 0..jobs {
@@ -267,7 +375,15 @@ mod counted {
                 });
             }
         });
-        println!("{count} stories: {:?}", comparison.tally.lock());
+        if mode == Mode::Record {
+            comparison.recordings.lock().save();
+        }
+        for (commands, tally) in comparison.tallies.lock().iter() {
+            println!(
+                "{commands:?} commands: {:?}; {} of them with an unexcused loss; {} more undecided",
+                tally.ratings, tally.unexcused, tally.undecided
+            );
+        }
         let errors = errors.into_inner();
         assert!(errors.is_empty(), "\n{}", errors.join("\n"));
     }

@@ -11,14 +11,22 @@ use super::timeline::{Event, Kind, Timeline};
 pub(super) const HOST_LOSSES: [&str; 5] =
     ["drain", "unplug", "power-off", "shut-down", "remove-node"];
 
+/// Seconds by which either manager may reach its end state later than the other. Without them, being
+/// a moment slower would look like ending with another release.
+const END_ALLOWANCE: f64 = 5.0;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Display)]
 #[strum(serialize_all = "kebab-case")]
 pub(super) enum Measure {
-    /// Seconds in which fewer containers served than the service should have.
+    /// Seconds in which fewer containers served than the service should have. A container does not
+    /// serve while a service that it needs is down.
     BelowScale,
     /// The number of requests by which the service's containers are behind at the end, summed over
     /// its replicas. A missing replica is behind all requests.
     OldRelease,
+    /// The number of the script's waits that have succeeded while a container of another release than
+    /// the requested one was running, so that `docker exec` could run a migration there.
+    StaleExec,
     /// 1 if the service's update or rollback is still in progress at the end.
     UpdateHangs,
     /// Seconds in which a container shared a mount with another of its slot, or with another service.
@@ -28,7 +36,8 @@ pub(super) enum Measure {
     /// Seconds in which a serving container shared an address or ingress port with another service.
     SharedAddress,
     /// Seconds in which a drained host had a container of the service that it had not signalled. How
-    /// long the program then takes to exit is not up to the manager.
+    /// long the program then takes to exit is not up to the manager. A drain by `swarmctl` counts from
+    /// the end of that command, since the operator does not touch the host before.
     SlowDrain,
     /// The service's containers on removed hosts at the end.
     LeftBehind,
@@ -42,21 +51,27 @@ pub(super) enum Measure {
 }
 
 impl Measure {
-    pub(super) fn is_worse(self, value: f64, reference: f64) -> bool {
-        let tolerance = match self {
-            Measure::BelowScale
-            | Measure::TwoWriters
-            | Measure::SharedAddress
-            | Measure::SlowDrain => f64::max(3.0, reference / 5.0),
-            Measure::Share => 1.0,
-            _ => 0.0,
+    pub(super) fn is_time(self) -> bool {
+        matches!(
+            self,
+            Measure::BelowScale | Measure::TwoWriters | Measure::SharedAddress | Measure::SlowDrain
+        )
+    }
+
+    fn is_worse(self, value: f64, reference: f64) -> bool {
+        let tolerance = if self.is_time() {
+            f64::max(3.0, reference / 5.0)
+        } else if self == Measure::Share {
+            1.0
+        } else {
+            0.0
         };
         // Times are sums of tenths, whose rounding errors must not decide.
         value > reference + tolerance + 0.001
     }
 
     /// Returns how much a service may lose, with any manager, when a command takes its host away.
-    pub(super) fn cost_of(self, loss: &str) -> f64 {
+    fn cost_of(self, loss: &str) -> f64 {
         match (self, loss) {
             // The Engine's delays.
             (Measure::SlowDrain, "drain") => 3.0,
@@ -83,16 +98,27 @@ fn requested_releases<'a>(run: &'a Timeline, service: &str) -> Vec<&'a str> {
     requests.rev().map(|it| it.details[0].as_str()).collect()
 }
 
+/// Returns the image of a release.
+pub(super) fn image_of(release: &str) -> &str {
+    release.split('+').next().unwrap_or_default()
+}
+
+/// Returns the service without which a release does not serve.
+pub(super) fn need_of(release: &str) -> Option<&str> {
+    release.split('+').find_map(|it| it.strip_prefix("needs:"))
+}
+
 /// A container that has a process.
+#[derive(Clone)]
 pub(super) struct Container<'a> {
     pub service: &'a str,
     /// Such as `web.1`.
     pub slot: &'a str,
     pub host: &'a str,
-    release: &'a str,
+    pub release: &'a str,
     addresses: &'a [String],
-    is_up: bool,
-    is_signalled: bool,
+    pub is_up: bool,
+    pub is_signalled: bool,
     /// Whether it is bound to crash. The moments for which a crash loop is up serve no user.
     is_doomed: bool,
 }
@@ -111,10 +137,6 @@ impl<'a> Container<'a> {
         }
     }
 
-    fn image(&self) -> &'a str {
-        self.release.split('+').next().unwrap_or_default()
-    }
-
     /// Returns the values of the release's parts that have a prefix, such as `mount:`.
     pub(super) fn settings(&self, prefix: &str) -> BTreeSet<&'a str> {
         self.release
@@ -124,80 +146,140 @@ impl<'a> Container<'a> {
     }
 }
 
-/// The outcomes of one run.
-#[derive(Default)]
-pub(super) struct Outcomes {
-    pub values: BTreeMap<Outcome, f64>,
-    /// For each command that took hosts away, its verb and the services that had a container on them.
-    victims: Vec<(String, BTreeSet<String>)>,
-    /// The number of containers that serve at the end.
-    serving: usize,
+/// A stretch of a run in which nothing happens.
+pub(super) struct Period<'a> {
+    /// In seconds since the story began.
+    pub start: f64,
+    pub state: State<'a>,
+    /// The outcomes whose seconds are running.
+    pub ongoing: BTreeSet<Outcome>,
 }
 
-impl Outcomes {
-    /// Measures our run and one of Docker's, and returns them in this order.
-    pub(super) fn of_both(ours: &Timeline, docker: &Timeline, hosts: &[String]) -> [Outcomes; 2] {
-        let mut both = [ours, docker].map(|run| Outcomes::of(run, docker, hosts));
-        let fewest = both[0].serving.min(both[1].serving);
-        for it in &mut both {
-            let share = it
-                .values
-                .entry(("hosts".to_owned(), Measure::Share))
-                .or_default();
-            *share = f64::max(0.0, *share - (it.serving - fewest) as f64);
+/// A timeline, and the states through which the cluster has passed.
+pub(super) struct Run<'a> {
+    pub timeline: &'a Timeline,
+    /// In order, and never empty. The last begins with the end of the story.
+    pub periods: Vec<Period<'a>>,
+}
+
+impl<'a> Run<'a> {
+    pub(super) fn new(timeline: &'a Timeline, hosts: &'a [String]) -> Run<'a> {
+        let mut state = State {
+            hosts,
+            ..Default::default()
+        };
+        let mut periods = Vec::new();
+        for events in timeline.0.chunk_by(|a, b| a.at == b.at) {
+            for event in events {
+                state.apply(event);
+            }
+            periods.push(Period {
+                start: events[0].at,
+                state: state.clone(),
+                ongoing: state.ongoing(),
+            });
         }
-        both
+        Run { timeline, periods }
+    }
+
+    pub(super) fn end(&self) -> &Period<'a> {
+        self.periods.last().expect("the story has ended")
+    }
+
+    pub(super) fn at(&self, time: f64) -> &Period<'a> {
+        let begun = self.periods.partition_point(|it| it.start <= time);
+        &self.periods[begun.saturating_sub(1)]
+    }
+}
+
+/// The outcomes of one run.
+pub(super) struct Outcomes<'a> {
+    pub run: &'a Run<'a>,
+    pub values: BTreeMap<Outcome, f64>,
+    /// The end state as it was [`END_ALLOWANCE`] before the end.
+    before_end: BTreeMap<Outcome, f64>,
+}
+
+impl<'a> Outcomes<'a> {
+    /// Measures our run and one of Docker's, and returns them in this order.
+    pub(super) fn of_both(ours: &'a Run<'a>, docker: &'a Run<'a>) -> [Outcomes<'a>; 2] {
+        [
+            Outcomes::of(ours, docker, docker.timeline),
+            Outcomes::of(docker, ours, docker.timeline),
+        ]
     }
 
     /// Measures a run. The requests in `docker` define which releases are newer than others. A
     /// release that they lack, because only Docker had rolled back before, has its age in `run`.
-    fn of(run: &Timeline, docker: &Timeline, hosts: &[String]) -> Outcomes {
-        let mut replay = Replay {
-            hosts,
-            ..Default::default()
-        };
-        let end = run
-            .events(Kind::End)
-            .next()
-            .expect("the story has ended")
-            .at;
-        let mut now = 0.0;
-        for event in &run.0 {
-            let at = event.at.min(end);
-            if at > now {
-                for outcome in replay.ongoing() {
-                    *replay.outcomes.values.entry(outcome).or_default() += at - now;
-                }
-                now = at;
+    fn of(run: &'a Run<'a>, other: &Run<'_>, docker: &Timeline) -> Outcomes<'a> {
+        let end = run.end();
+        let other_serving = other.end().state.serving().len();
+        let mut values = end.state.end_state(run.timeline, docker, other_serving);
+        values.extend(end.state.incidents.clone());
+        for pair in run.periods.windows(2) {
+            for outcome in &pair[0].ongoing {
+                *values.entry(outcome.clone()).or_default() += pair[1].start - pair[0].start;
             }
-            replay.apply(event);
         }
-        let at_end = replay.end_state(run, docker);
-        replay.outcomes.values.extend(at_end);
-        replay.outcomes.serving = replay.serving().len();
-        replay.outcomes
+        let earlier = &run.at(end.start - END_ALLOWANCE).state;
+        Outcomes {
+            run,
+            values,
+            before_end: earlier.end_state(run.timeline, docker, other_serving),
+        }
     }
 
     pub(super) fn get(&self, outcome: &Outcome) -> f64 {
         self.values.get(outcome).copied().unwrap_or(0.0)
     }
 
+    /// Returns true if an outcome, less its `excused` part, is worse than in `other`. This decides
+    /// both our losses and our wins, so that each allowance applies to both managers.
+    pub(super) fn loses_to(&self, other: &Outcomes<'_>, outcome: &Outcome, excused: f64) -> bool {
+        let allowed = excused + self.bad_luck(other, outcome) + self.longer_watch(other, outcome);
+        let earlier = other.before_end.get(outcome).copied().unwrap_or(0.0);
+        outcome
+            .1
+            .is_worse(self.get(outcome) - allowed, other.get(outcome).max(earlier))
+    }
+
     /// Returns the cost of the commands that took a host from under a service in this run, but not
-    /// in `other`.
-    pub(super) fn bad_luck(&self, other: &Outcomes, (service, measure): &Outcome) -> f64 {
-        let pairs = self.victims.iter().zip(&other.victims);
+    /// in `other`. The managers break ties differently, so a fault that is aimed at one service hits
+    /// others by chance.
+    fn bad_luck(&self, other: &Outcomes<'_>, (service, measure): &Outcome) -> f64 {
+        let pairs = self
+            .run
+            .end()
+            .state
+            .victims
+            .iter()
+            .zip(&other.run.end().state.victims);
         pairs
             .filter(|((_, own), (_, other))| own.contains(service) && !other.contains(service))
             .map(|((verb, _), _)| measure.cost_of(verb))
             .sum()
     }
+
+    /// Returns the seconds by which this run was longer, if the outcome lasts to the end of both. A
+    /// service that stays down with both managers is no worse off because one script waited longer.
+    fn longer_watch(&self, other: &Outcomes<'_>, outcome: &Outcome) -> f64 {
+        let own_end = self.run.end();
+        let other_end = other.run.end();
+        if own_end.ongoing.contains(outcome) && other_end.ongoing.contains(outcome) {
+            f64::max(0.0, own_end.start - other_end.start)
+        } else {
+            0.0
+        }
+    }
 }
 
 /// The state of a cluster at one point of a timeline.
-#[derive(Default)]
-struct Replay<'a> {
+#[derive(Clone, Default)]
+pub(super) struct State<'a> {
     hosts: &'a [String],
     drained: BTreeSet<&'a str>,
+    paused: BTreeSet<&'a str>,
+    is_swarmctl_waiting: bool,
     /// The hosts that are off or unplugged.
     offline: BTreeSet<&'a str>,
     removed: BTreeSet<&'a str>,
@@ -207,11 +289,16 @@ struct Replay<'a> {
     broken: BTreeSet<(&'a str, &'a str)>,
     /// The details of each service's last [`Kind::Service`] event.
     services: BTreeMap<&'a str, &'a [String]>,
-    containers: BTreeMap<&'a str, Container<'a>>,
-    outcomes: Outcomes,
+    /// The release that each service was last given.
+    pub requested: BTreeMap<&'a str, &'a str>,
+    pub containers: BTreeMap<&'a str, Container<'a>>,
+    /// The outcomes that count events.
+    incidents: BTreeMap<Outcome, f64>,
+    /// For each command that took hosts away, its verb and the services that it hit.
+    victims: Vec<(String, BTreeSet<String>)>,
 }
 
-impl<'a> Replay<'a> {
+impl<'a> State<'a> {
     fn apply(&mut self, event: &'a Event) {
         let subject = event.subject.as_str();
         match event.kind {
@@ -219,8 +306,7 @@ impl<'a> Replay<'a> {
                 self.apply_command(subject, event.details.iter().map(String::as_str).collect())
             }
             Kind::Refused => {
-                self.outcomes
-                    .values
+                self.incidents
                     .insert((format!("line{subject}"), Measure::Refused), 1.0);
             }
             Kind::Service => {
@@ -228,13 +314,11 @@ impl<'a> Replay<'a> {
             }
             Kind::Start => {
                 let mut container = Container::new(event);
-                let release = (container.service, container.image());
-                container.is_doomed =
-                    container.image() == "crashes" || self.broken.contains(&release);
-                self.started.insert(release);
+                container.is_doomed = self.is_doomed(container.service, container.release);
+                self.started
+                    .insert((container.service, image_of(container.release)));
                 if !container.settings("secret:").is_disjoint(&self.discarded) {
-                    self.outcomes
-                        .values
+                    self.incidents
                         .insert((container.service.to_owned(), Measure::RemovedSecret), 1.0);
                 }
                 self.containers.insert(subject, container);
@@ -247,7 +331,20 @@ impl<'a> Replay<'a> {
             Kind::Exit => {
                 self.containers.remove(subject);
             }
-            Kind::Asked | Kind::End => {}
+            Kind::Asked => {
+                self.requested.insert(subject, &event.details[0]);
+            }
+            Kind::Exec => {
+                let is_stale = self.containers.values().any(|it| {
+                    it.service == subject && !it.is_signalled && !self.has_requested_release(it)
+                });
+                if is_stale {
+                    let outcome = (subject.to_owned(), Measure::StaleExec);
+                    *self.incidents.entry(outcome).or_default() += 1.0;
+                }
+            }
+            Kind::Swarmctl => self.is_swarmctl_waiting = subject == "begins",
+            Kind::End => {}
         }
     }
 
@@ -258,12 +355,21 @@ impl<'a> Replay<'a> {
                 .containers
                 .values()
                 .filter(|it| objects.contains(it.host) && self.is_usable(it.host));
-            let victims = victims.map(|it| it.service.to_owned()).collect();
-            self.outcomes.victims.push((verb.to_owned(), victims));
+            let mut victims = BTreeSet::from_iter(victims.map(|it| it.service.to_owned()));
+            for container in self.containers.values() {
+                if need_of(container.release).is_some_and(|name| victims.contains(name)) {
+                    victims.insert(container.service.to_owned());
+                }
+            }
+            self.victims.push((verb.to_owned(), victims));
+        }
+        if ["drain", "pause", "activate"].contains(&verb) {
+            self.drained.retain(|it| !objects.contains(it));
+            self.paused.retain(|it| !objects.contains(it));
         }
         match verb {
             "drain" => self.drained.extend(objects),
-            "activate" | "pause" => self.drained.retain(|it| !objects.contains(it)),
+            "pause" => self.paused.extend(objects),
             "unplug" | "power-off" | "shut-down" => self.offline.extend(objects),
             "plug-in" | "boot" => self.offline.retain(|it| !objects.contains(it)),
             "remove-node" => self.removed.extend(objects),
@@ -290,21 +396,51 @@ impl<'a> Replay<'a> {
         self.is_reachable(host) && !self.drained.contains(host)
     }
 
+    pub(super) fn takes_tasks(&self, host: &str) -> bool {
+        self.is_usable(host) && !self.paused.contains(host)
+    }
+
+    /// Returns true if a new container of this release is bound to fail.
+    pub(super) fn is_doomed(&self, service: &str, release: &str) -> bool {
+        let image = image_of(release);
+        matches!(image, "crashes" | "unhealthy")
+            || self
+                .broken
+                .iter()
+                .any(|it| it.0 == service && it.1 == image)
+    }
+
+    pub(super) fn has_requested_release(&self, container: &Container<'_>) -> bool {
+        self.requested
+            .get(container.service)
+            .is_some_and(|it| *it == container.release)
+    }
+
     fn usable_hosts(&self) -> usize {
         self.hosts.iter().filter(|it| self.is_usable(it)).count()
     }
 
-    fn scale(&self, service: &str) -> usize {
+    pub(super) fn scale(&self, service: &str) -> usize {
         let Some(details) = self.services.get(service) else {
             return 0;
         };
         details[0].parse().unwrap_or_else(|_| self.usable_hosts())
     }
 
-    fn serving(&self) -> Vec<&Container<'a>> {
-        let containers = self.containers.values();
-        containers
-            .filter(|it| it.is_up && !it.is_doomed && self.is_reachable(it.host))
+    fn is_healthy(&self, container: &Container<'_>) -> bool {
+        container.is_up && !container.is_doomed && self.is_reachable(container.host)
+    }
+
+    pub(super) fn is_up(&self, service: &str) -> bool {
+        self.containers
+            .values()
+            .any(|it| it.service == service && self.is_healthy(it))
+    }
+
+    pub(super) fn serving(&self) -> Vec<&Container<'a>> {
+        let healthy = self.containers.values().filter(|it| self.is_healthy(it));
+        healthy
+            .filter(|it| need_of(it.release).is_none_or(|name| self.is_up(name)))
             .collect()
     }
 
@@ -329,7 +465,11 @@ impl<'a> Replay<'a> {
             }
         }
         for own in self.containers.values() {
-            if self.drained.contains(own.host) && self.is_reachable(own.host) && !own.is_signalled {
+            if self.drained.contains(own.host)
+                && self.is_reachable(own.host)
+                && !own.is_signalled
+                && !self.is_swarmctl_waiting
+            {
                 add(own.service, Measure::SlowDrain);
             }
             // The replicas of one service share a mount on purpose. Global tasks all have slot 0.
@@ -348,7 +488,14 @@ impl<'a> Replay<'a> {
         ongoing
     }
 
-    fn end_state(&self, run: &Timeline, docker: &Timeline) -> BTreeMap<Outcome, f64> {
+    /// Returns the outcomes of a story that ends here. `other_serving` is the number of containers
+    /// that serve at the end of the other manager's run.
+    fn end_state(
+        &self,
+        run: &Timeline,
+        docker: &Timeline,
+        other_serving: usize,
+    ) -> BTreeMap<Outcome, f64> {
         let mut values = BTreeMap::<Outcome, f64>::new();
         let mut add = |subject: &str, measure: Measure, count: usize| {
             *values.entry((subject.to_owned(), measure)).or_default() += count as f64;
@@ -392,10 +539,11 @@ impl<'a> Replay<'a> {
             .iter()
             .map(|host| serving.iter().filter(|it| it.host == host.as_str()).count());
         let even_share = serving.len().div_ceil(self.usable_hosts().max(1));
+        let excess = serving.len().saturating_sub(other_serving);
         add(
             "hosts",
             Measure::Share,
-            loads.max().unwrap_or(0).saturating_sub(even_share),
+            loads.max().unwrap_or(0).saturating_sub(even_share + excess),
         );
         values
     }

@@ -3,12 +3,15 @@
 //! | Command | Effect |
 //! |---|---|
 //! | `cluster hosts=N` | begins a story with the hosts `n1`, `n2`, … |
-//! | `deploy`, `update`, `force`, `rollback`, `remove`, `crash`, `wait` | as in a [script](super::super::script); `secret` takes a name |
+//! | `deploy`, `update`, `force`, `rollback`, `remove`, `crash`, `wait` | as in a [script](super::super::script); `secret` takes a name, and `needs` the service that the health check must reach |
 //! | `drain`, `pause`, `activate`, `remove-node`, `unplug`, `plug-in HOST...` | likewise |
 //! | `power-off`, `shut-down`, `boot HOST...` | likewise. With the further word `manager`, the only manager is on that host, or else on one without tasks |
 //! | `pick SERVICE` | gives the role `here` to the host of its first replica, and `there` to the emptiest other host |
 //! | `await SERVICE TIME` | waits as `timeout TIME docker service update` does |
 //! | `await-empty HOST TIME` | polls `docker node ps` until no task runs, for at most this time |
+//! | `await-count SERVICE... TIME` | likewise polls `docker service ls`, until it shows all replicas. Without a name, of all services |
+//! | `await-ready HOST TIME` | likewise polls `docker node ls`, until the host is ready |
+//! | `exec SERVICE` | runs a migration with `docker exec`, if the last `await` or `await-count` has succeeded |
 //! | `network NAME [prefix=24]`, `discard NAME` | creates a network; removes a network or a secret |
 //! | `build IMAGE HOST`, `push IMAGE` | gives an image to one host, or to the registry |
 //! | `break SERVICE` | sends every image that the service has run into a crash loop |
@@ -21,12 +24,12 @@ use std::time::Duration;
 
 use goldenscript::{Argument, Command};
 use tokio::time::{Instant, sleep, sleep_until};
-use tonic::Result;
+use tonic::{Result, Status};
 
 use super::super::agent::Connection;
 use super::super::host::service_name;
 use super::super::managers::Managers;
-use super::super::operator::Operator;
+use super::super::operator::{Operator, request};
 use super::super::script::ScriptRunner;
 use super::super::{Rule, SharedSite};
 use super::client::{Api, Client, not_found};
@@ -34,16 +37,14 @@ use super::outcomes::service_of;
 use super::story::Story;
 use super::timeline::{Kind, Timeline};
 use super::workers::{Change, Observer, Switch, Workers};
+use crate::api::admin::nodes_server::Nodes;
+use crate::api::admin::{DrainNodeRequest, GetDrainRequest, drain_status};
 use crate::api::task::is_runnable;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::update_service_request::Rollback;
 use crate::api::types::update_status::UpdateState;
-use crate::api::types::{NodeSpec, Task, TaskState};
+use crate::api::types::{NodeSpec, Task, TaskState, node_status};
 use crate::services::testutil::objects::{self, parse_duration};
-
-/// Time for which our side is observed after the story. Its end state counts only then, so that
-/// being a moment slower than Docker does not look like ending with another release.
-pub(super) const OVERTIME: Duration = Duration::from_secs(10);
 
 /// Time after which a story is taken to hang.
 pub(super) const RUN_TIMEOUT: Duration = Duration::from_secs(900);
@@ -54,15 +55,37 @@ const COMMAND_TIME: Duration = Duration::from_millis(200);
 const BOOT_TIME: Duration = Duration::from_secs(4);
 /// Time for which the CLI watches a service whose tasks all run.
 const VERIFY_TIME: Duration = Duration::from_secs(5);
+/// The default timeout of `swarmctl node drain --wait`.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(180);
 const HOST_INTERVAL: Duration = Duration::from_millis(100);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of attempts at a request whose object the manager changes at the same time.
 const ATTEMPTS: usize = 5;
 
 /// The commands that have events of their own, or need none.
-const UNLOGGED: [&str; 6] = ["wait", "pick", "network", "deploy", "update", "force"];
+const UNLOGGED: [&str; 7] = [
+    "wait", "exec", "pick", "network", "deploy", "update", "force",
+];
 /// The commands that may take long even on an idle machine.
-const BLOCKING: [&str; 5] = ["wait", "await", "await-empty", "boot", "remove-node"];
+const BLOCKING: [&str; 7] = [
+    "wait",
+    "await",
+    "await-count",
+    "await-ready",
+    "await-empty",
+    "boot",
+    "remove-node",
+];
+
+/// The commands with which the operator patches a host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Commands {
+    /// Those of the story, which work with either manager.
+    Docker,
+    /// Those of `docs/maintenance.md`: each drain is `swarmctl node drain --wait`. A sleep that follows
+    /// counts from the start of that command, because it is Docker's way of waiting for the same drain.
+    Guide,
+}
 
 /// The only manager of a story.
 pub(super) trait Manager {
@@ -70,9 +93,43 @@ pub(super) trait Manager {
 
     /// Starts the manager again, to lead shortly before `ready_at`. Returns `None` if it fails to.
     async fn boot(&mut self, ready_at: Instant) -> Option<Api>;
+
+    /// Drains a node as `swarmctl node drain --wait` does.
+    async fn drain_and_wait(&self, node_id: &str) -> Result<()>;
 }
 
 impl Manager for Managers {
+    async fn drain_and_wait(&self, node_id: &str) -> Result<()> {
+        let started = Instant::now();
+        loop {
+            let drain = request(DrainNodeRequest {
+                node_id: node_id.to_owned(),
+                ..Default::default()
+            });
+            let response = Nodes::drain_node(&self.control, drain).await?;
+            let Some(refusal) = response.into_inner().refusal else {
+                break;
+            };
+            if started.elapsed() >= Duration::from_secs(refusal.retry_seconds).min(DRAIN_TIMEOUT) {
+                return Err(Status::failed_precondition(refusal.reason));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        loop {
+            let query = request(GetDrainRequest {
+                node_id: node_id.to_owned(),
+            });
+            let status = Nodes::get_drain(&self.control, query).await?.into_inner();
+            match status.state() {
+                drain_status::State::Done => return Ok(()),
+                drain_status::State::Running if started.elapsed() < DRAIN_TIMEOUT => {
+                    sleep(COMMAND_TIME).await
+                }
+                _ => return Err(Status::aborted(status.message)),
+            }
+        }
+    }
+
     async fn kill(&mut self) {
         self.kill_leader().await;
     }
@@ -84,7 +141,7 @@ impl Manager for Managers {
 }
 
 /// Plays a story on our manager, in virtual time.
-pub(super) fn simulate(story: &Story) -> anyhow::Result<Timeline> {
+pub(super) fn simulate(story: &Story, commands: Commands) -> anyhow::Result<Timeline> {
     let mut runner = ScriptRunner::new();
     let sim = &mut runner.sim;
     // The oracle's other rules do not allow for the commands that only stories have.
@@ -103,20 +160,28 @@ pub(super) fn simulate(story: &Story) -> anyhow::Result<Timeline> {
             .expect("drain the manager's node");
         let site: SharedSite = sim.model.clone();
         let api = Connection::Local(sim.managers.control.clone());
-        let run = Box::pin(play(story, &mut sim.managers, api, &site, OVERTIME));
+        let run = Box::pin(play(
+            story,
+            commands,
+            &mut sim.managers,
+            api,
+            &site,
+            Duration::MAX,
+        ));
         tokio::time::timeout(RUN_TIMEOUT, run).await
     });
     sim.verdict()?;
     Ok(observer?.timeline)
 }
 
-/// Plays a story on a cluster whose hosts have just joined.
+/// Plays a story on a cluster whose hosts have just joined. Gives up once the lag exceeds `lag_max`.
 pub(super) async fn play(
     story: &Story,
+    commands: Commands,
     manager: &mut impl Manager,
     api: Api,
     workers: &dyn Workers,
-    overtime: Duration,
+    lag_max: Duration,
 ) -> Observer {
     sleep(POLL_INTERVAL).await;
     let (client, hosts) = (Client::new(api), story.host_names());
@@ -134,6 +199,9 @@ pub(super) async fn play(
         observer: &observer,
         hosts,
         roles: BTreeMap::new(),
+        commands,
+        has_wait_succeeded: false,
+        drain_time: Duration::ZERO,
     };
     player.assign_roles("n1".to_owned());
     let script = async {
@@ -141,19 +209,22 @@ pub(super) async fn play(
             player.run(command).await;
         }
         observer.borrow_mut().log(Kind::End, "story");
-        player.wait(overtime).await;
     };
+    let has_needs = story.line().contains("needs=");
     let watch = async {
-        loop {
+        while observer.borrow().lag <= lag_max {
             let due = Instant::now() + HOST_INTERVAL;
             sleep_until(due).await;
             observer.borrow_mut().note_lag(due);
             observer.borrow_mut().see_containers(workers.containers());
+            if has_needs {
+                workers.update_reachable_services();
+            }
         }
     };
     tokio::select! {
         biased;
-        _ = watch => {}
+        () = watch => {}
         () = script => {}
     }
     observer.replace(Observer::new())
@@ -167,6 +238,10 @@ struct Player<'a, M> {
     hosts: Vec<String>,
     /// The hosts that have each role.
     roles: BTreeMap<&'static str, Vec<String>>,
+    commands: Commands,
+    has_wait_succeeded: bool,
+    /// The time that the previous command took, if it was `swarmctl node drain`.
+    drain_time: Duration,
 }
 
 fn duration(text: &str) -> Duration {
@@ -187,6 +262,9 @@ impl<M: Manager> Player<'_, M> {
                 .flat_map(|it| self.resolve(&it.value)),
         );
         let objects = Vec::from_iter(objects.iter().map(String::as_str));
+        if verb == "drain" && self.commands == Commands::Guide {
+            return Box::pin(self.drain_by_guide(command, &objects)).await;
+        }
         let mut settings = Vec::from_iter(args.rest_key().into_iter().cloned());
         for setting in &mut settings {
             setting.value = self.resolve(&setting.value).concat();
@@ -211,7 +289,36 @@ impl<M: Manager> Player<'_, M> {
         if !BLOCKING.contains(&verb) {
             self.observer.borrow_mut().note_lag(done_at);
         }
+        self.drain_time = Duration::ZERO;
         sleep_until(done_at).await;
+    }
+
+    /// Drains hosts with `swarmctl`. A failure counts as a refused request. The operator then uses
+    /// Docker's command, so that the rest of the story can still be compared.
+    async fn drain_by_guide(&mut self, command: &Command, hosts: &[&str]) {
+        let started = Instant::now();
+        self.log(Kind::Command, format!("drain {}", hosts.join(" ")));
+        self.log(Kind::Swarmctl, "begins".to_owned());
+        for &host in hosts {
+            let result = match self.client.node(host).await {
+                Ok(node) => self.manager.drain_and_wait(&node.id).await,
+                Err(status) => Err(status),
+            };
+            if let Err(status) = result {
+                self.log(
+                    Kind::Refused,
+                    format!("{} {}", command.line_number, status.message()),
+                );
+                // This line of the story has already been logged as refused.
+                let _ = self
+                    .client
+                    .set_availability(host, Availability::Drain)
+                    .await;
+            }
+        }
+        self.log(Kind::Swarmctl, "ends".to_owned());
+        self.drain_time = started.elapsed();
+        sleep(COMMAND_TIME).await;
     }
 
     fn log(&self, kind: Kind, text: String) {
@@ -228,8 +335,22 @@ impl<M: Manager> Player<'_, M> {
 
     async fn execute(&mut self, verb: &str, objects: &[&str], settings: &[Argument]) -> Result<()> {
         match (verb, objects) {
-            ("wait", [time]) => self.wait(duration(time)).await,
-            ("await", [service, time]) => self.await_service(service, duration(time)).await?,
+            ("wait", [time]) => {
+                self.wait(duration(time).saturating_sub(self.drain_time))
+                    .await
+            }
+            ("await", [service, time]) => {
+                self.has_wait_succeeded = self.await_service(service, duration(time)).await?;
+            }
+            ("await-count", [services @ .., time]) => {
+                self.has_wait_succeeded = self.await_count(services, duration(time)).await?;
+            }
+            ("await-ready", [host, time]) => self.await_ready(host, duration(time)).await?,
+            ("exec", [service]) => {
+                if self.has_wait_succeeded {
+                    self.log(Kind::Exec, service.to_string());
+                }
+            }
             ("await-empty", [host, time]) => self.await_empty(host, duration(time)).await?,
             ("pick", [service]) => self.pick(service),
             ("deploy" | "update" | "force" | "rollback", [service]) => {
@@ -375,7 +496,8 @@ impl<M: Manager> Player<'_, M> {
     }
 
     /// Waits until an update has ended or, without one, until all tasks have run for a while.
-    async fn await_service(&self, name: &str, timeout: Duration) -> Result<()> {
+    /// Returns whether the CLI would report success.
+    async fn await_service(&self, name: &str, timeout: Duration) -> Result<bool> {
         let (deadline, mut converged_at) = (Instant::now() + timeout, Instant::now());
         while Instant::now() < deadline && converged_at.elapsed() < VERIFY_TIME {
             self.wait(POLL_INTERVAL).await;
@@ -389,11 +511,39 @@ impl<M: Manager> Player<'_, M> {
                         .all(is_running)
                 }
                 UpdateState::Updating | UpdateState::RollbackStarted => false,
-                _ => break,
+                state => return Ok(state == UpdateState::Completed),
             };
             if !is_converged {
                 converged_at = Instant::now();
             }
+        }
+        Ok(converged_at.elapsed() >= VERIFY_TIME)
+    }
+
+    /// Returns whether the services have shown all their replicas in time. No names mean all services.
+    async fn await_count(&self, names: &[&str], timeout: Duration) -> Result<bool> {
+        let deadline = Instant::now() + timeout;
+        let mut service_ids = Vec::new();
+        for service in self.client.services().await? {
+            if names.is_empty() || names.contains(&service.spec().annotations().name.as_str()) {
+                service_ids.push(service.id.clone());
+            }
+        }
+        while Instant::now() < deadline {
+            if self.client.shows_all_replicas(&service_ids).await? {
+                return Ok(true);
+            }
+            self.wait(POLL_INTERVAL).await;
+        }
+        Ok(false)
+    }
+
+    async fn await_ready(&self, host: &str, timeout: Duration) -> Result<()> {
+        let deadline = Instant::now() + timeout;
+        while Instant::now() < deadline
+            && self.client.node(host).await?.status().state() != node_status::State::Ready
+        {
+            self.wait(POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -414,7 +564,7 @@ fn story_gives_the_same_timeline_twice() {
         "cluster hosts=3; deploy web replicas=2 publish=80; wait 5s; pick web; drain here
         power-off here manager; wait 5s; boot here manager; force web; await web 20s",
     );
-    let [first, second] = [(); 2].map(|()| simulate(&story).unwrap().to_string());
+    let [first, second] = [(); 2].map(|()| simulate(&story, Commands::Docker).unwrap().to_string());
     assert_eq!(first, second);
 }
 
@@ -423,8 +573,16 @@ fn story_gives_the_same_timeline_twice() {
 fn drained_container_is_signalled_as_late_as_by_an_engine() {
     for (setting, expected) in [("", 1.0), ("publish=80", 3.0)] {
         let text = format!("cluster hosts=1; deploy web {setting}; wait 5s; drain n1; wait 5s");
-        let run = simulate(&Story::parse(&text)).unwrap();
+        let run = simulate(&Story::parse(&text), Commands::Docker).unwrap();
         let [drain, stop] = [Kind::Command, Kind::Stop].map(|it| run.events(it).next().unwrap().at);
         assert_eq!((stop - drain).round(), expected, "{run}");
     }
+}
+
+#[test]
+fn container_is_healthy_only_once_it_reaches_the_service_that_it_needs() {
+    let story = Story::parse("cluster hosts=2; deploy web needs=db; wait 9s; deploy db; wait 5s");
+    let run = simulate(&story, Commands::Docker).unwrap();
+    let healthy = Vec::from_iter(run.events(Kind::Up).map(service_of));
+    assert_eq!(healthy, ["db", "web"], "{run}");
 }

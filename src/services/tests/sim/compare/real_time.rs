@@ -20,7 +20,7 @@ use super::super::host::{Host, Power};
 use super::super::{Hosts, SharedSite, Site, Trace, start_host};
 use super::client::Api;
 use super::engines::Engines;
-use super::player::{Manager, OVERTIME, RUN_TIMEOUT, play};
+use super::player::{Commands, Manager, RUN_TIMEOUT, play};
 use super::story::Story;
 use super::timeline::Timeline;
 use super::workers::Workers;
@@ -51,7 +51,8 @@ static START_TURN: Mutex<()> = Mutex::new(());
 #[derive(Clone, Copy)]
 pub(super) enum Program {
     Docker,
-    Swarmd,
+    /// The `swarmd` and `swarmctl` on `PATH`.
+    Swarmd(Commands),
 }
 
 #[derive(Clone, Copy)]
@@ -60,15 +61,13 @@ pub(super) enum WorkerKind {
     Engine,
 }
 
-impl WorkerKind {
-    /// Returns the lag above which a run is discarded. An overloaded machine would make Docker look
-    /// slow, and its recording would then excuse our faults.
-    fn lag_max(self) -> Duration {
-        match self {
-            WorkerKind::Model => Duration::from_millis(300),
-            // These runs are not recorded, and some of their commands wait for the `docker` CLI.
-            WorkerKind::Engine => Duration::from_millis(750),
-        }
+/// Returns the lag above which a run is discarded. An overloaded machine would make Docker look
+/// slow, and its recording would then excuse our faults.
+fn lag_max(program: Program, kind: WorkerKind) -> Duration {
+    match (program, kind) {
+        (Program::Docker, WorkerKind::Model) => Duration::from_millis(300),
+        // These runs are not recorded. They wait for the `docker` CLI, or for a debug build.
+        _ => Duration::from_millis(750),
     }
 }
 
@@ -116,24 +115,15 @@ async fn set_up_and_play(story: &Story, program: Program, kind: WorkerKind) -> R
         WorkerKind::Model => Box::new(join_model_hosts(story, token, &mut tasks).await?),
         WorkerKind::Engine => Box::new(Engines::join(story, &token, program).await?),
     };
-    let overtime = match program {
-        Program::Docker => Duration::ZERO,
-        Program::Swarmd => OVERTIME,
+    let commands = match program {
+        Program::Docker => Commands::Docker,
+        Program::Swarmd(commands) => commands,
     };
-    let observer = play(
-        story,
-        &mut manager,
-        Connection::Remote(control),
-        &*workers,
-        overtime,
-    )
-    .await;
+    let api = Connection::Remote(control);
+    let lag_max = lag_max(program, kind);
+    let observer = play(story, commands, &mut manager, api, &*workers, lag_max).await;
     ensure!(tasks.try_join_next().is_none(), "a host has panicked");
-    ensure!(
-        observer.lag <= kind.lag_max(),
-        "it lagged by {:.1?}",
-        observer.lag
-    );
+    ensure!(observer.lag <= lag_max, "it lagged by {:.1?}", observer.lag);
     // The recording of a manager that has died would excuse anything.
     if manager.machine.is_some() {
         program.await_leadership().await?;
@@ -190,7 +180,7 @@ impl Program {
     fn boot(self) -> Machine {
         match self {
             Program::Docker => Machine::boot("manager", "docker-manager"),
-            Program::Swarmd => Machine::boot("manager", "swarmd"),
+            Program::Swarmd(_) => Machine::boot("manager", "swarmd"),
         }
     }
 
@@ -198,7 +188,7 @@ impl Program {
         let socket = Path::new(CONTROL_SOCKET);
         Ok(ControlClient::new(match self {
             Program::Docker => engine_control_socket(socket).await?,
-            Program::Swarmd => control_socket(socket).await?,
+            Program::Swarmd(_) => control_socket(socket).await?,
         }))
     }
 
@@ -226,6 +216,13 @@ struct ManagerProcess {
 }
 
 impl Manager for ManagerProcess {
+    async fn drain_and_wait(&self, node_id: &str) -> tonic::Result<()> {
+        let output = script(&["drain", "manager", node_id]).await;
+        output
+            .map(drop)
+            .map_err(|error| tonic::Status::aborted(error.to_string()))
+    }
+
     async fn kill(&mut self) {
         self.machine = None;
     }

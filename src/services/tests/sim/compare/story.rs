@@ -11,6 +11,9 @@ use super::super::random::choose;
 use super::super::script::ScriptResult;
 use super::files::read_sections;
 
+/// The seeds from this one on expand the symbol `stack story`, and the others `story`.
+pub(super) const FIRST_STACK_SEED: u64 = 1_000_000;
+
 /// The commands of a story. The first is `cluster`; [`super::player`] lists the others.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Story(pub Vec<String>);
@@ -41,6 +44,12 @@ impl Story {
         collector.0
     }
 
+    /// Returns true if a host is drained, and later booted or activated.
+    pub(super) fn has_patch_day(&self) -> bool {
+        let mut later = self.0.iter().skip_while(|it| !it.starts_with("drain "));
+        later.any(|it| it.starts_with("boot ") || it.starts_with("activate "))
+    }
+
     pub(super) fn host_names(&self) -> Vec<String> {
         let count = self.commands()[0]
             .consume_args()
@@ -59,7 +68,12 @@ impl Grammar {
     }
 
     pub(super) fn generate(&self, seed: u64) -> Story {
-        Story::parse(&self.expand("story", &mut StdRng::seed_from_u64(seed), &mut 1))
+        let symbol = if seed < FIRST_STACK_SEED {
+            "story"
+        } else {
+            "stack story"
+        };
+        Story::parse(&self.expand(symbol, &mut StdRng::seed_from_u64(seed), &mut 1))
     }
 
     /// Expands a symbol. `serial` is the last number that has replaced a `%`.

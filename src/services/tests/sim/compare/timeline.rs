@@ -30,7 +30,11 @@ pub(super) enum Kind {
     Stop,
     /// A container whose process has ended.
     Exit,
-    /// The word `story`. Any later events are in [`super::player::OVERTIME`].
+    /// A service in whose containers the script runs a command, after a wait that has succeeded.
+    Exec,
+    /// The word `begins` or `ends`, around the wait of `swarmctl node drain`.
+    Swarmctl,
+    /// The word `story`.
     End,
 }
 

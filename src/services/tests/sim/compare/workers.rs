@@ -1,6 +1,6 @@
 //! The hosts of a story, and the observer that writes down what they do.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use strum_macros::EnumString;
 use tokio::time::Instant;
 
 use super::super::SharedSite;
-use super::super::host::{Phase, service_name};
+use super::super::host::{Phase, needed_service, service_name};
 use super::timeline::{Event, Kind, Timeline};
 use crate::api::network::is_ingress_port;
 use crate::api::task::{is_global, replicas};
@@ -61,9 +61,28 @@ pub(super) trait Workers {
 
     /// Adds the settings with which a container behaves as its image's name says.
     fn complete_spec(&self, _spec: &mut ServiceSpec) {}
+
+    /// Tells the health checks on each host which services they can reach now.
+    fn update_reachable_services(&self) {}
 }
 
 impl Workers for SharedSite {
+    fn update_reachable_services(&self) {
+        let mut site = self.lock();
+        let mut services = BTreeSet::new();
+        for host in site.hosts().values().filter(|host| host.is_online()) {
+            let healthy = host
+                .live_containers()
+                .filter(|it| it.phase == Phase::Running);
+            services.extend(healthy.map(|it| service_name(&it.task).to_owned()));
+        }
+        for host in site.hosts().values_mut() {
+            if host.reachable_services != services {
+                host.reachable_services.clone_from(&services);
+            }
+        }
+    }
+
     fn containers(&self) -> Vec<Sighting> {
         let mut sightings = Vec::new();
         for (name, host) in self.lock().hosts().iter() {
@@ -235,6 +254,7 @@ impl Observer {
                 .map(|it| format!("net:{}", self.network_names[&it.target])),
         );
         parts.extend(ports.iter().map(|it| format!("port:{}", it.target_port)));
+        parts.extend(needed_service(spec).map(|name| format!("needs:{name}")));
         parts.sort();
         parts.insert(0, container.image.clone());
         parts.join("+")
