@@ -14,6 +14,8 @@
 //!
 //! That age is a guess, so code that would kill a process for it checks `is_future` first.
 
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration as StdDuration, SystemTime};
 
 use jiff::SignedDuration;
@@ -34,15 +36,41 @@ pub(super) const DURATION_SECONDS_MAX: i64 = i64::MAX / 1_000_000_000;
 /// a little, and a control loop reads the clock before it reads the store.
 const SKEW_MAX: StdDuration = StdDuration::from_secs(60);
 
+/// Set only in the process of a plan.
+static VIRTUAL_CLOCK: OnceLock<VirtualClock> = OnceLock::new();
+
+/// A wall clock that advances with tokio's clock.
+struct VirtualClock {
+    /// The wall-clock time at `started`.
+    origin: SystemTime,
+    started: tokio::time::Instant,
+    /// Each reading adds a nanosecond, so that the events of one virtual instant keep their order.
+    readings: AtomicU64,
+}
+
+/// Makes the wall clock of this whole process follow the clock of the current runtime, for good.
+pub(crate) fn follow_runtime_clock() {
+    let origin = system_now();
+    VIRTUAL_CLOCK.get_or_init(|| VirtualClock {
+        origin,
+        started: tokio::time::Instant::now(),
+        readings: AtomicU64::new(0),
+    });
+}
+
 pub fn now() -> Timestamp {
     from_system(system_now())
 }
 
-/// Returns the wall-clock time. Unlike `SystemTime::now`, tests can shift it.
+/// Returns the wall-clock time. Unlike `SystemTime::now`, plans and tests can shift it.
 pub fn system_now() -> SystemTime {
     #[cfg(test)]
     if let Some(simulated) = crate::testutil::determinism::wall_clock() {
         return simulated;
+    }
+    if let Some(clock) = VIRTUAL_CLOCK.get() {
+        let readings = clock.readings.fetch_add(1, Ordering::Relaxed);
+        return clock.origin + clock.started.elapsed() + StdDuration::from_nanos(readings);
     }
     let now = SystemTime::now();
     #[cfg(feature = "failpoints")]

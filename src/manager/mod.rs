@@ -12,6 +12,7 @@ pub mod offline_renewal;
 pub(crate) mod plan;
 mod probe;
 pub mod recovery;
+pub(crate) mod rehearsal;
 mod startup;
 mod terms;
 mod verify;

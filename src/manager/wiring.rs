@@ -30,7 +30,7 @@ use crate::services::controllers::orchestrator::enforcer::Enforcer;
 use crate::services::controllers::orchestrator::enforcer::volumes::VolumeEnforcer;
 use crate::services::controllers::orchestrator::global::GlobalOrchestrator;
 use crate::services::controllers::orchestrator::jobs::JobOrchestrator;
-use crate::services::controllers::orchestrator::jobs::schedule::JobTimer;
+use crate::services::controllers::orchestrator::jobs::schedule::{JobTimer, Schedules};
 use crate::services::controllers::orchestrator::reaper::Reaper;
 use crate::services::controllers::orchestrator::replicated::ReplicatedOrchestrator;
 use crate::services::controllers::restore::{self, after_restore};
@@ -272,38 +272,63 @@ pub(crate) struct LeaderParts {
 /// Returns the leader services in start order. They stop in reverse. The dispatcher and the
 /// volume enforcer wait until the others have loaded, which leaves the processors to those.
 pub(crate) fn leader_services(parts: LeaderParts) -> Vec<Arc<dyn LeaderService>> {
-    let (scheduler, group) = (parts.scheduler, parts.group.clone());
-    vec![
+    let group = parts.group.clone();
+    let security: Vec<Arc<dyn LeaderService>> = vec![
         parts.migration,
         after_restore(background("key-manager", network::rotate_periodically)),
         Arc::new(parts.ca),
         parts.root_rotation,
-        parts.allocator.leader_service(),
-        control_loop(|_| NetworkRemover::default()),
-        after_restore(scanning_loop(move |_| {
-            SchedulerLoop::with_view(scheduler.clone())
-        })),
-        after_restore(csi::service::leader_service(parts.plugins)),
-        background("orphan-sweep", |term| sweep_orphans(term.store)),
+    ];
+    let controllers = task_controllers(
+        parts.allocator,
+        parts.scheduler,
+        parts.plugins,
+        Schedules::Fire,
+    );
+    let others: Vec<Arc<dyn LeaderService>> = vec![
         background("history", |term| retention::sweep_periodically(term.store)),
         after_restore(background("node-gc", move |term| {
             remove_stale_nodes(term.store, group.clone())
         })),
-        after_restore(scanning_loop(|_| Enforcer::default())),
-        after_restore(scanning_loop(|_| Reaper::default())),
-        after_restore(scanning_loop(|_| ReplicatedOrchestrator::default())),
-        after_restore(control_loop(|_| JobOrchestrator::default())),
-        after_restore(control_loop(|_| GlobalOrchestrator::default())),
-        after_restore(control_loop(|_| JobTimer::default())),
-        after_restore(control_loop(|_| DrainTimer::default())),
         control_loop(|_| VersionGc::default()),
         background("restore", restore::run),
         role_manager(parts.group),
         parts.consistency,
         Arc::new(parts.logs),
         Arc::new(parts.dispatcher),
-        after_restore(control_loop(|_| VolumeEnforcer::default())),
+    ];
+    [security, controllers, others, late_task_controllers()].concat()
+}
+
+/// Returns the leader services that decide which tasks run where. A plan runs these on its copy of
+/// the cluster, so they may reach nothing but the store and `plugins`.
+pub(super) fn task_controllers(
+    allocator: Allocator,
+    scheduler: SchedulerView,
+    plugins: Arc<dyn csi::controller::Connector>,
+    schedules: Schedules,
+) -> Vec<Arc<dyn LeaderService>> {
+    vec![
+        allocator.leader_service(),
+        control_loop(|_| NetworkRemover::default()),
+        after_restore(scanning_loop(move |_| {
+            SchedulerLoop::with_view(scheduler.clone())
+        })),
+        after_restore(csi::service::leader_service(plugins)),
+        background("orphan-sweep", |term| sweep_orphans(term.store)),
+        after_restore(scanning_loop(|_| Enforcer::default())),
+        after_restore(scanning_loop(|_| Reaper::default())),
+        after_restore(scanning_loop(|_| ReplicatedOrchestrator::default())),
+        after_restore(control_loop(|_| JobOrchestrator::default())),
+        after_restore(control_loop(|_| GlobalOrchestrator::default())),
+        after_restore(control_loop(move |_| JobTimer::new(schedules))),
+        after_restore(control_loop(|_| DrainTimer::default())),
     ]
+}
+
+/// Like [`task_controllers`], for those that start after the dispatcher.
+pub(super) fn late_task_controllers() -> Vec<Arc<dyn LeaderService>> {
+    vec![after_restore(control_loop(|_| VolumeEnforcer::default()))]
 }
 
 /// Starts the services that the `Admin` service reports on, and returns that service.

@@ -29,7 +29,7 @@ use crate::identity::pki::cert::sha256;
 use crate::storage::{AnyObject, ReadTx, Source, StoreError};
 use row::Part;
 
-pub(crate) use record::{append, record, record_rollback, retain};
+pub(crate) use record::{SpecPart, append, changed_parts, record, record_rollback, retain};
 pub use row::{Row, Verb};
 pub(crate) use settings::{Settings, is_confidential};
 
@@ -76,7 +76,9 @@ pub(crate) fn stack_horizon_id(view: &ReadTx, stack: &str) -> Result<String, Sto
 }
 
 /// Returns the kind, name and ID of each secret and config that a service uses.
-fn references(service: &Service) -> impl Iterator<Item = (&'static str, &String, &String)> {
+pub(crate) fn references(
+    service: &Service,
+) -> impl Iterator<Item = (&'static str, &String, &String)> {
     let container = service.spec().task().container();
     let (secrets, configs) = (container.secrets.iter(), container.configs.iter());
     let secrets = secrets.map(|each| ("secret", &each.secret_name, &each.secret_id));

@@ -260,30 +260,69 @@ fn settings(spec: &ServiceSpec) -> impl Iterator<Item = (&String, &String)> {
         .filter(|(key, _)| *key != STOPPED_LABEL)
 }
 
+/// A group of settings in the spec of a service.
+#[derive(Debug, Clone, Copy, strum_macros::Display)]
+#[strum(serialize_all = "lowercase")]
+pub(crate) enum SpecPart {
+    Command,
+    #[strum(to_string = "release command")]
+    ReleaseCommand,
+    Environment,
+    Mounts,
+    #[strum(to_string = "health check")]
+    HealthCheck,
+    Ports,
+    Networks,
+    Resources,
+    Placement,
+    #[strum(to_string = "restart policy")]
+    RestartPolicy,
+    #[strum(to_string = "update policy")]
+    UpdatePolicy,
+    #[strum(to_string = "rollback policy")]
+    RollbackPolicy,
+    Labels,
+    #[strum(to_string = "container labels")]
+    ContainerLabels,
+    Credentials,
+}
+
 /// Names the parts of a service's spec that differ, other than those that [`summary`] gives with
 /// their values. Anyone who may see the status page can read the result.
-fn changed_parts(old: &ServiceSpec, new: &ServiceSpec) -> impl Iterator<Item = &'static str> {
+pub(crate) fn changed_parts(
+    old: &ServiceSpec,
+    new: &ServiceSpec,
+) -> impl Iterator<Item = SpecPart> {
     let (old_task, task) = (old.task(), new.task());
     let (was, now) = (old_task.container(), task.container());
     let parts = [
         (
-            "command",
+            SpecPart::Command,
             was.command != now.command || was.args != now.args,
         ),
-        ("release command", command(old) != command(new)),
-        ("environment", was.env != now.env),
-        ("mounts", !has_same_mounts(old_task, task)),
-        ("health check", was.healthcheck != now.healthcheck),
-        ("ports", old.endpoint() != new.endpoint()),
-        ("networks", old_task.networks != task.networks),
-        ("resources", old_task.resources() != task.resources()),
-        ("placement", old_task.placement() != task.placement()),
-        ("restart policy", old_task.restart != task.restart),
-        ("update policy", old.update != new.update),
-        ("rollback policy", old.rollback != new.rollback),
-        ("labels", settings(old).ne(settings(new))),
-        ("container labels", was.labels != now.labels),
-        ("credentials", was.pull_options() != now.pull_options()),
+        (SpecPart::ReleaseCommand, command(old) != command(new)),
+        (SpecPart::Environment, was.env != now.env),
+        (SpecPart::Mounts, !has_same_mounts(old_task, task)),
+        (SpecPart::HealthCheck, was.healthcheck != now.healthcheck),
+        (SpecPart::Ports, old.endpoint() != new.endpoint()),
+        (SpecPart::Networks, old_task.networks != task.networks),
+        (
+            SpecPart::Resources,
+            old_task.resources() != task.resources(),
+        ),
+        (
+            SpecPart::Placement,
+            old_task.placement() != task.placement(),
+        ),
+        (SpecPart::RestartPolicy, old_task.restart != task.restart),
+        (SpecPart::UpdatePolicy, old.update != new.update),
+        (SpecPart::RollbackPolicy, old.rollback != new.rollback),
+        (SpecPart::Labels, settings(old).ne(settings(new))),
+        (SpecPart::ContainerLabels, was.labels != now.labels),
+        (
+            SpecPart::Credentials,
+            was.pull_options() != now.pull_options(),
+        ),
     ];
     let parts = parts.into_iter();
     parts.filter_map(|(name, differs)| differs.then_some(name))
@@ -313,7 +352,7 @@ fn summary(before: &AnyObject, after: &AnyObject) -> Vec<String> {
                     &format!("without {kind} {name}"),
                 );
             }
-            changed_parts(old.spec(), new.spec()).for_each(|part| add(true, part));
+            changed_parts(old.spec(), new.spec()).for_each(|part| add(true, &part.to_string()));
         }
         (AnyObject::Cluster(old), AnyObject::Cluster(new)) => {
             let (was, root) = (old.root_ca(), new.root_ca());

@@ -106,7 +106,7 @@ pub(crate) fn list(
 }
 
 /// Returns the records in which the service of this name has copies.
-pub(super) fn of_service(
+pub(crate) fn of_service(
     source: &impl Source,
     service: &str,
 ) -> Result<Vec<LocalVolume>, StoreError> {

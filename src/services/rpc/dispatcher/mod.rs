@@ -65,6 +65,7 @@ use error::DispatcherError;
 pub(crate) use error::FOREIGN_TASK;
 pub(crate) use registry::duplicate_node::Duplicate;
 pub(crate) use settings::{ColdStart, Settings};
+pub(crate) use writes::{NodeUpdate, TaskReport, Write};
 
 /// The weight of each manager in session messages. Agents choose a manager at random in proportion
 /// to its weight, so all are equally likely.

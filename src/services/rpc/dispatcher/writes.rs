@@ -127,6 +127,17 @@ impl Write {
         }
     }
 
+    /// Applies the write for one of a plan's nodes, which have no sessions.
+    pub(crate) fn apply_without_session(&self, tx: &mut Tx) -> Result<(), StoreError> {
+        let registry = Mutex::default();
+        let context = WriteContext {
+            applied_by: "",
+            now: time::now(),
+            registry: &registry,
+        };
+        self.apply(tx, &context).map(drop)
+    }
+
     /// Applies the write within a transaction.
     pub(crate) fn apply(
         &self,

@@ -47,10 +47,20 @@ const AHEAD_SECS_MAX: i64 = 24 * 3600;
 /// The wake-up time of a job that is examined on the next tick.
 const NEXT_TICK: i64 = i64::MIN;
 
+/// The treatment of the times in a job's schedule.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Schedules {
+    #[default]
+    Fire,
+    /// Only requests start runs. A plan would otherwise never come to rest.
+    Ignore,
+}
+
 /// The control loop for scheduled jobs. While there are any, it compares their wake-up times with
 /// the wall clock on each full second, a *tick*, so that it follows changes of the clock.
 #[derive(Default)]
 pub(crate) struct JobTimer {
+    schedules: Schedules,
     /// The time at which to examine each job, by service ID.
     wake_times: HashMap<String, i64>,
     next_tick: Option<Instant>,
@@ -59,8 +69,8 @@ pub(crate) struct JobTimer {
 }
 
 impl Reconciler for JobTimer {
-    /// The IDs of the jobs to examine, and the time.
-    type Work = (Vec<String>, Timestamp);
+    /// The IDs of the jobs to examine, the time, and whether their schedules count.
+    type Work = (Vec<String>, Timestamp, Schedules);
     /// The new wake-up times, by service ID.
     type Outcome = Vec<(String, i64)>;
     const NAME: &'static str = "job-timer";
@@ -101,12 +111,17 @@ impl Reconciler for JobTimer {
             .extract_if(|_, time| was_set_back || *time <= now.wall.seconds);
         let mut ids: Vec<String> = due.map(|(id, _)| id).collect();
         ids.sort_unstable();
-        (!ids.is_empty()).then_some((ids, now.wall))
+        (!ids.is_empty()).then_some((ids, now.wall, self.schedules))
     }
 
-    async fn perform(store: Store, (ids, now): Self::Work) -> Result<Self::Outcome, StoreError> {
+    async fn perform(
+        store: Store,
+        (ids, now, schedules): Self::Work,
+    ) -> Result<Self::Outcome, StoreError> {
         let action = "examine a schedule";
-        let results = update_in_batches(&store, ids, action, move |tx, id| examine(tx, id, now));
+        let results = update_in_batches(&store, ids, action, move |tx, id| {
+            examine(tx, id, now, schedules)
+        });
         let mut wake_times = Vec::new();
         for (id, result) in results.await? {
             wake_times.extend(result.unwrap_or(Some(NEXT_TICK)).map(|time| (id, time)));
@@ -123,6 +138,13 @@ impl Reconciler for JobTimer {
 }
 
 impl JobTimer {
+    pub(crate) fn new(schedules: Schedules) -> JobTimer {
+        JobTimer {
+            schedules,
+            ..JobTimer::default()
+        }
+    }
+
     fn wake_if_timed(&mut self, service: &Service) {
         if Workload::of(service).is_timed || release::has_command(service) {
             self.wake_times.insert(service.id.clone(), NEXT_TICK);
@@ -132,7 +154,12 @@ impl JobTimer {
 
 /// Ends and starts the runs of a job. Returns when to examine it again, or `None` if only after it
 /// has changed. Deletes the record of a service that is removed or no longer timed.
-fn examine(tx: &mut Tx, id: &str, now: Timestamp) -> Result<Option<i64>, StoreError> {
+fn examine(
+    tx: &mut Tx,
+    id: &str,
+    now: Timestamp,
+    schedules: Schedules,
+) -> Result<Option<i64>, StoreError> {
     let stored = tx.get::<Service>(id)?.unwrap_or_default();
     // A service that has just lost its release command still has the job.
     if is_owned(&stored) || (stored.spec.is_some() && !task::is_job(&stored)) {
@@ -143,9 +170,11 @@ fn examine(tx: &mut Tx, id: &str, now: Timestamp) -> Result<Option<i64>, StoreEr
         return tx.delete_record::<ScheduleState>(id).map(|()| None);
     }
     // A start then changes the schedule, so the times that have passed are not missed.
-    let text = task::schedule(&stored)
-        .filter(|_| goal != Goal::Stopped)
-        .unwrap_or(NEVER);
+    let text = if goal == Goal::Stopped || schedules == Schedules::Ignore {
+        NEVER
+    } else {
+        task::schedule(&stored).unwrap_or(NEVER)
+    };
     let old_state = tx.record_or_default::<ScheduleState>(id)?;
     let (mut service, mut state) = (Service::clone(&stored), old_state.clone());
     if state.served > now.seconds.saturating_add(AHEAD_SECS_MAX) {

@@ -1,0 +1,93 @@
+//! The data in local volumes that an action parts from its service.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::changes::list;
+use super::journal::serves;
+use crate::api::admin::{DataLeft, ServicePlan};
+use crate::api::naming::node_display_name;
+use crate::api::types::{Node, Service, Task};
+use crate::services::model::volumes::spec::Replica;
+use crate::services::model::volumes::stored;
+use crate::storage::{By, ReadTx, StoreError};
+
+/// A volume's name and a node's ID.
+type Place = (String, String);
+
+/// Adds the data that a service leaves behind to its plan, and says what it starts with instead.
+pub(super) fn describe(
+    plan: &mut ServicePlan,
+    service_id: &str,
+    before: &ReadTx,
+    after: &ReadTx,
+) -> Result<(), StoreError> {
+    let old_places = places(before, service_id)?;
+    let new_places = places(after, service_id)?;
+    for place @ (volume, node_id) in old_places.keys() {
+        if !new_places.contains_key(place) {
+            let node = before.get::<Node>(node_id)?;
+            plan.data_left.push(DataLeft {
+                volume: volume.clone(),
+                node: node.map_or("a removed node".to_owned(), |node| node_display_name(&node)),
+            });
+        }
+    }
+    if plan.data_left.is_empty() {
+        return Ok(());
+    }
+
+    let mut starts = BTreeSet::new();
+    for (place @ (volume, node_id), slot) in &new_places {
+        if old_places.contains_key(place) {
+            continue;
+        }
+        let copies = stored::get(before, volume, *slot)?.copies;
+        if copies.iter().any(|copy| copy.node_id == *node_id) {
+            starts.insert(format!("the earlier data in {volume}"));
+        } else {
+            starts.insert("a new volume".to_owned());
+        }
+    }
+    let left = plan
+        .data_left
+        .iter()
+        .map(|left| format!("{} on {}", left.volume, left.node));
+    let mut warning = format!("its data stays in {}", list(left));
+    if !starts.is_empty() {
+        warning = format!("starts with {}; {warning}", list(starts));
+    }
+    plan.warnings.push(warning);
+    Ok(())
+}
+
+/// Returns the volumes that a service writes to, each with one of the slots that do. A replica that
+/// does not run still has its home: a database that waits for its node has left nothing behind.
+fn places(view: &ReadTx, service_id: &str) -> Result<BTreeMap<Place, u64>, StoreError> {
+    let mut places = BTreeMap::new();
+    let Some(service) = view.get::<Service>(service_id)? else {
+        return Ok(places);
+    };
+    for task in view.find::<Task>(By::ServiceId(service.id.clone()))? {
+        if serves(view, &task)?
+            && let Some(replica) = Replica::of_any_task(&task)
+        {
+            for volume in replica.writable {
+                places.insert((volume, task.node_id.clone()), task.slot);
+            }
+        }
+    }
+    if !stored::policy(view, &service)?.is_recorded() {
+        return Ok(places);
+    }
+    let name = &service.spec().annotations().name;
+    for volume in stored::of_service(view, name)? {
+        if let Some(copy) = stored::copies_of(&volume, name).first()
+            && !copy.is_hint()
+            && Replica::of_service(&service, volume.slot)
+                .is_some_and(|replica| replica.writes(&volume.name))
+        {
+            places.insert((volume.name.clone(), copy.node_id.clone()), volume.slot);
+        }
+    }
+    Ok(places)
+}

@@ -1,0 +1,378 @@
+//! The report of a rehearsal: the differences between the baseline and the copy at rest.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use super::baseline::{Baseline, with_names};
+use super::journal::{Course, Journal, ReplicaKey, serves};
+use super::{changes, data};
+use crate::api::admin::{ObjectPlan, PlanReport, PlanVerb, ServicePlan, UnplacedReplicas};
+use crate::api::types::{Service, Task, Volume, mount};
+use crate::api::{task, time};
+use crate::services::model::progress::{Nodes, Progress, is_active};
+use crate::services::model::rollout::earlier::EarlierReplicas;
+use crate::services::model::volumes::spec::{data_mounts, local_volumes};
+use crate::services::model::wait::{Stage, Waits};
+use crate::services::model::workload::{Goal, Phase, Workload};
+use crate::storage::{By, ReadTx, StoreError};
+
+/// Maximum number of groups of waiting tasks that are explained for one service. Each may need a
+/// scan of all nodes.
+const GROUPS_MAX: usize = 20;
+
+/// The states of the copy that a report compares.
+#[derive(Clone, Copy)]
+pub(super) struct States<'a> {
+    pub baseline: &'a Baseline,
+    /// After the client's last request. It has the specs that a rollback may take back.
+    pub requested: &'a ReadTx,
+    /// At rest.
+    pub after: &'a ReadTx,
+}
+
+/// Completes a report that has only the refusal of a drain, or the quorum after a loss.
+pub(super) fn complete(
+    report: &mut PlanReport,
+    states: States<'_>,
+    journal: &Journal,
+    show_values: bool,
+) -> Result<(), StoreError> {
+    let comparison = Comparison {
+        states,
+        nodes: Nodes::read(states.after)?,
+        waits: Waits::new(states.after, time::now()),
+        has_quorum: report.quorum.is_none_or(|quorum| quorum.is_kept),
+        show_values,
+    };
+    report.fails = !report.refusal.is_empty() || !comparison.has_quorum;
+    for (id, course) in journal.involved() {
+        let mut plan = comparison.service(id, course)?;
+        if let Some(failure) = comparison.failure(id, course)? {
+            plan.warnings.insert(0, failure);
+            report.fails = true;
+        }
+        report.fails |= !plan.unplaced.is_empty();
+        if plan.verb() != PlanVerb::Keep || !plan.effects.is_empty() || !plan.warnings.is_empty() {
+            report.services.push(plan);
+        } else if course.is_requested {
+            report.unchanged_services += 1;
+        }
+    }
+    report.services.sort_by(|a, b| a.name.cmp(&b.name));
+    for ((kind, name), verb) in journal.objects() {
+        report.objects.push(ObjectPlan {
+            kind: kind.clone(),
+            name: name.clone(),
+            verb: *verb as i32,
+        });
+    }
+    report
+        .existing_problems
+        .clone_from(&states.baseline.problems);
+
+    let mut assumptions = vec![
+        "images exist",
+        "programs start",
+        "jobs and release commands succeed",
+    ];
+    if states.after.count::<Volume>(By::All)? > 0 {
+        assumptions.push("storage plugins work");
+    }
+    report.assumptions = assumptions.into_iter().map(str::to_owned).collect();
+    Ok(())
+}
+
+struct Comparison<'a> {
+    states: States<'a>,
+    /// The nodes and the waits of the copy at rest.
+    nodes: Nodes,
+    waits: Waits<'a>,
+    has_quorum: bool,
+    show_values: bool,
+}
+
+impl Comparison<'_> {
+    fn service(&self, id: &str, course: &Course) -> Result<ServicePlan, StoreError> {
+        let States {
+            baseline,
+            requested,
+            after,
+        } = self.states;
+        let old = baseline.view.get::<Service>(id)?;
+        let new = requested.get::<Service>(id)?;
+        // The tasks of a service that was removed earlier may still have been stopping.
+        let Some(named) = new.as_ref().or(old.as_ref()) else {
+            return Ok(ServicePlan::default());
+        };
+        let mut plan = ServicePlan {
+            name: named.spec().annotations().name.clone(),
+            serving_before: course.serving_before,
+            fewest_serving: course.fewest_serving,
+            serving_after: course.serving(),
+            ..ServicePlan::default()
+        };
+        match (&old, &new) {
+            (None, _) => plan.set_verb(PlanVerb::Create),
+            (_, None) => plan.set_verb(PlanVerb::Remove),
+            (Some(old), Some(new)) => {
+                if old.spec != new.spec {
+                    plan.changes = changes::describe(requested, old, new, self.show_values)?;
+                }
+                if !plan.changes.is_empty() {
+                    plan.set_verb(PlanVerb::Update);
+                }
+            }
+        }
+        if let Some(service) = after.get::<Service>(id)? {
+            let progress = Progress::of(after, &service, &self.nodes)?;
+            let tasks = after.find::<Task>(By::ServiceId(service.id.clone()))?;
+            plan.replicas = progress.desired;
+            self.count_replacements(&mut plan, id, &tasks)?;
+            plan.unplaced = self.waiting_replicas(&service, &tasks)?;
+            plan.unplaced
+                .extend(self.unfilled_replicas(old.as_deref(), &service, progress)?);
+            plan.effects = effects(&plan, &service, course);
+            plan.warnings = self.warnings(&plan, &service, progress)?;
+        }
+        data::describe(&mut plan, id, &baseline.view, after)?;
+        Ok(plan)
+    }
+
+    /// Counts the replicas that had a task, and are now served by a new one.
+    fn count_replacements(
+        &self,
+        plan: &mut ServicePlan,
+        id: &str,
+        tasks: &[Arc<Task>],
+    ) -> Result<(), StoreError> {
+        let mut old_tasks = self
+            .states
+            .baseline
+            .view
+            .find::<Task>(By::ServiceId(id.to_owned()))?;
+        old_tasks.retain(|task| task::is_runnable(task));
+        // If a replica was in the middle of a replacement, the task that served stands for it.
+        old_tasks.sort_by_key(|task| task::is_serving(task));
+        let by_replica: HashMap<_, _> = old_tasks
+            .iter()
+            .map(|task| (ReplicaKey::of(task), task))
+            .collect();
+        for task in tasks {
+            if serves(self.states.after, task)?
+                && let Some(old) = by_replica.get(&ReplicaKey::of(task))
+                && old.id != task.id
+            {
+                plan.replaced += 1;
+                plan.moved += u64::from(task::is_placed(old) && old.node_id != task.node_id);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns true if a task does not run, unless it was already stuck at the same stage.
+    fn is_newly_waiting(&self, task: &Task) -> Result<bool, StoreError> {
+        let stage = Stage::of(task, self.nodes.of_task(task));
+        if stage == Stage::Running {
+            return Ok(false);
+        }
+        let baseline = self.states.baseline;
+        let old = baseline.view.get::<Task>(&task.id)?;
+        Ok(old.is_none_or(|old| Stage::of(&old, baseline.nodes.of_task(&old)) != stage))
+    }
+
+    /// Explains the tasks that the action leaves waiting. At rest, each of them waits for good.
+    fn waiting_replicas(
+        &self,
+        service: &Service,
+        tasks: &[Arc<Task>],
+    ) -> Result<Vec<UnplacedReplicas>, StoreError> {
+        let mut groups = BTreeMap::new();
+        for task in tasks {
+            // A global service needs no replica on a node that is lost.
+            let is_spare =
+                task::is_global(service) && self.nodes.of_task(task).is_some_and(task::is_down);
+            if is_active(task, service) && !is_spare && self.is_newly_waiting(task)? {
+                let stage = Stage::of(task, self.nodes.of_task(task));
+                let lost_node = (stage == Stage::UnreachableNode).then_some(&task.node_id);
+                let key = (
+                    task.status().state,
+                    &task.status().err,
+                    lost_node,
+                    local_volumes(task),
+                );
+                groups.entry(key).or_insert((0u64, task)).0 += 1;
+            }
+        }
+        let mut by_reason = BTreeMap::<String, u64>::new();
+        for (position, (count, task)) in groups.into_values().enumerate() {
+            let reason = if !self.has_quorum {
+                "the managers have no quorum".to_owned()
+            } else if position < GROUPS_MAX
+                && let Some(wait) = self.waits.of(task)?
+            {
+                with_names(self.states.after, &wait.to_string())?
+            } else {
+                "other reasons".to_owned()
+            };
+            *by_reason.entry(reason).or_default() += count;
+        }
+        let groups = by_reason.into_iter();
+        Ok(groups
+            .map(|(reason, replicas)| UnplacedReplicas { replicas, reason })
+            .collect())
+    }
+
+    /// Explains the replicas that the action leaves without any task.
+    fn unfilled_replicas(
+        &self,
+        old: Option<&Service>,
+        service: &Service,
+        progress: Progress,
+    ) -> Result<Option<UnplacedReplicas>, StoreError> {
+        let mut replicas = progress.unfilled();
+        if let Some(old) = old {
+            let baseline = self.states.baseline;
+            let earlier = Progress::of(&baseline.view, old, &baseline.nodes)?;
+            replicas = replicas.saturating_sub(earlier.unfilled());
+        }
+        if replicas == 0 {
+            return Ok(None);
+        }
+        let reason = if Workload::of(service).goal == Goal::Held {
+            "the release command has not succeeded"
+        } else {
+            "the restart policy allows no new task"
+        };
+        Ok(Some(UnplacedReplicas {
+            replicas,
+            reason: reason.to_owned(),
+        }))
+    }
+
+    fn warnings(
+        &self,
+        plan: &ServicePlan,
+        service: &Service,
+        progress: Progress,
+    ) -> Result<Vec<String>, StoreError> {
+        let mut warnings = Vec::new();
+        for UnplacedReplicas { replicas, reason } in &plan.unplaced {
+            warnings.push(format!("{replicas} cannot start: {reason}"));
+        }
+        if plan.verb() == PlanVerb::Keep {
+            let binds = data_mounts(service.spec().task())
+                .filter(|mount| mount.r#type() == mount::Type::Bind);
+            let paths = changes::list(binds.map(|mount| mount.source.clone()));
+            if plan.moved > 0 && !paths.is_empty() {
+                warnings.push(format!("moves without the files in {paths}"));
+            }
+            return Ok(warnings);
+        }
+        if task::is_global(service) && progress.slots == 0 {
+            warnings
+                .push("no active node satisfies its constraints and can run its image".to_owned());
+        }
+        if let Some(earlier) = EarlierReplicas::read(self.states.after, service)? {
+            warnings.push(format!("still {earlier}"));
+        }
+        Ok(warnings)
+    }
+
+    /// Says why the spec that a client has sent is not rolled out, if it is not.
+    fn failure(&self, id: &str, course: &Course) -> Result<Option<String>, StoreError> {
+        let States {
+            requested, after, ..
+        } = self.states;
+        let (Some(sent), Some(service)) =
+            (requested.get::<Service>(id)?, after.get::<Service>(id)?)
+        else {
+            return Ok(None);
+        };
+        if !course.is_requested {
+            return Ok(None);
+        }
+        if let Some(wait) = self.waits.of_held(&service)? {
+            return with_names(after, &format!("the release command cannot start: {wait}"))
+                .map(Some);
+        }
+        let phase = Phase::of(&service);
+        let outcome = if service.spec != sent.spec {
+            "the update fails and is rolled back"
+        } else if phase == Phase::of(&sent) {
+            return Ok(None);
+        } else if phase.is_paused() {
+            "the update fails and is paused"
+        } else if phase == Phase::Failed {
+            "the run fails"
+        } else {
+            return Ok(None);
+        };
+        Ok(Some(match &course.last_refusal {
+            Some(error) => with_names(after, &format!("{outcome}: {error}"))?,
+            None => outcome.to_owned(),
+        }))
+    }
+}
+
+/// Puts the numbers of a plan into words.
+fn effects(plan: &ServicePlan, service: &Service, course: &Course) -> Vec<String> {
+    let mut effects = Vec::new();
+    if task::is_job(service) {
+        if course.completions > 0 {
+            effects.push(format!(
+                "runs {}",
+                counted(course.completions, "task", "tasks")
+            ));
+        } else if plan.verb() != PlanVerb::Keep && task::schedule(service).is_some() {
+            effects.push("waits for its schedule".to_owned());
+        }
+        return effects;
+    }
+    if course.has_run_command {
+        effects.push("the release command runs first".to_owned());
+    }
+    if plan.verb() == PlanVerb::Create {
+        effects.push(counted(plan.replicas, "replica", "replicas"));
+        return effects;
+    }
+
+    // The node of an updated replica is often a choice between equals, so only a move is named.
+    let is_single_restart =
+        plan.serving_before == 1 && plan.fewest_serving == 0 && plan.replaced == 1;
+    if plan.verb() == PlanVerb::Keep && plan.moved > 0 && !course.is_requested {
+        effects.push(counted(plan.moved, "replica moves", "replicas move"));
+    } else if plan.replaced > 0 && !is_single_restart {
+        effects.push(counted(
+            plan.replaced,
+            "replica is replaced",
+            "replicas are replaced",
+        ));
+    }
+    let is_disturbed =
+        plan.replaced > 0 || plan.fewest_serving < plan.serving_before.min(plan.serving_after);
+    if is_disturbed && plan.fewest_serving > 0 {
+        effects.push(format!(
+            "at least {} throughout",
+            counted(plan.fewest_serving, "serves", "serve")
+        ));
+    } else if is_disturbed && plan.serving_before > 0 {
+        effects.push("down for one restart".to_owned());
+    }
+    if plan.serving_after == 0 && plan.serving_before > 0 {
+        effects.push("stays down".to_owned());
+    } else if plan.serving_after != plan.serving_before {
+        let serving = counted(plan.serving_after, "replica serves", "replicas serve");
+        effects.push(format!(
+            "{serving} afterwards instead of {}",
+            plan.serving_before
+        ));
+    }
+    if effects.is_empty() && plan.verb() == PlanVerb::Update {
+        effects.push("no replica is replaced".to_owned());
+    }
+    effects
+}
+
+fn counted(count: u64, singular: &str, plural: &str) -> String {
+    format!("{count} {}", if count == 1 { singular } else { plural })
+}
