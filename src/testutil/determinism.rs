@@ -26,11 +26,16 @@ pub(crate) struct Determinism(());
 impl Determinism {
     /// Sets the wall clock to `origin`, and makes it follow the clock of the current runtime.
     pub(crate) fn enable(origin: SystemTime) -> Determinism {
+        Determinism::with_seed(origin, 0)
+    }
+
+    /// Like [`Determinism::enable`], with another sequence of IDs for each seed.
+    pub(crate) fn with_seed(origin: SystemTime, seed: u64) -> Determinism {
         STATE.set(Some(State {
             started: Instant::now(),
             origin,
             error_secs: 0,
-            ids: SmallRng::seed_from_u64(0),
+            ids: SmallRng::seed_from_u64(seed),
         }));
         Determinism(())
     }

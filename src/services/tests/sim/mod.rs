@@ -34,6 +34,7 @@ mod mounts;
 mod notifications;
 mod operator;
 mod oracle;
+mod plans;
 mod random;
 mod recovery;
 mod rollouts;
@@ -177,6 +178,8 @@ enum Rule {
     Recovers,
     /// A service that is below its scale for ten minutes has a finding.
     ReportsShortfall,
+    /// A plan says what its action then does on healthy hosts.
+    PlansAreTrue,
     /// The leader's memory and the indexes match the stored objects.
     MatchesStore,
     /// No leader service fails, and nothing panics.

@@ -632,7 +632,7 @@ pub(super) fn shrink(mut script: Vec<String>, fails: impl Fn(&[String]) -> bool)
 }
 
 /// Returns the seeds in `SWARM_TEST_SEED`, if it is set.
-fn selected_seeds() -> Option<Range<u64>> {
+pub(super) fn selected_seeds() -> Option<Range<u64>> {
     Some(parse_seeds(&std::env::var("SWARM_TEST_SEED").ok()?))
 }
 

@@ -45,6 +45,7 @@
 //! | `take-port NODE PORT`, `resize NODE CPUS` | takes a port or processors from tasks |
 //! | `plugins NODE [LIMIT]`, `no-plugins NODE` | enables its CSI plugins, or disables them |
 //! | `volume ...` | acts on cluster volumes; see [`volumes`] |
+//! | `plan ...` | plans an action, does it, and prints the plan; see [`plans`] |
 //! | `backup ...` | takes or restores a backup; see [`backups`] |
 //! | `clock [ahead=TIME] [behind=TIME]` | makes the leader's clock wrong, or else right |
 //! | `fail-over TIME` | kills the leader; the election takes this long |
@@ -68,8 +69,8 @@ use super::host::{Host, Phase, SLOT_TEMPLATE, service_name, volume_mounts};
 use super::operator::{Operator, container_mut};
 use super::oracle::{AFFINITY, is_wanted};
 use super::{
-    Rule, Simulation, Violation, backups, clock, doctor, drains, live_containers, process_of,
-    recovery, rollouts, volumes,
+    Rule, Simulation, Violation, backups, clock, doctor, drains, live_containers, plans,
+    process_of, recovery, rollouts, volumes,
 };
 use crate::api::admin::{DrainNodeRequest, RestoreHistoryRequest};
 use crate::api::labels::{DRAIN_DEADLINE_LABEL, PREFIX, SCHEDULE_LABEL};
@@ -201,6 +202,7 @@ async fn run_command(sim: &mut Simulation, command: &Command) -> ScriptResult<St
             return Ok(recovery::check(sim).await);
         }
         "backup" => return backups::run_command(sim, args).await,
+        "plan" => return plans::run_command(sim, args).await,
         "volume" => return volumes::run_command(sim, args).await,
         "wait" => sim.wait(parse_duration(word(args)?)?).await,
         "cluster" => set_up(sim, args).await?,
