@@ -47,6 +47,9 @@ pub(crate) mod validate;
 pub mod versions;
 pub mod warnings;
 
+/// The minor release to which this one can be downgraded in place.
+pub const PREVIOUS_RELEASE: &str = "0.5";
+
 /// Package `docker.swarmkit.v1`: objects, specs and services of the swarm API.
 ///
 /// Sub-messages are `Option`s. For those that are non-nullable in SwarmKit, `None` is equivalent to

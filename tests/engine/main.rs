@@ -45,5 +45,6 @@ mod stacks;
 mod stalls;
 mod tutorial;
 mod updates;
+mod variables;
 mod volumes;
 mod worker;

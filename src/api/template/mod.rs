@@ -10,10 +10,11 @@
 //! `Ok(None)`, and a manager accepts the template.
 //!
 //! The cost for a real task can still differ from that for the placeholders. [`plain`] recognizes
-//! the templates for which it cannot.
+//! the templates for which it cannot. [`lookups`] are our addition to the language.
 
 mod eval;
 mod lex;
+pub(crate) mod lookups;
 mod parse;
 pub(crate) mod plain;
 

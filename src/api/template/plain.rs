@@ -31,6 +31,8 @@ pub(crate) enum Reference<'a> {
     Constant,
     /// An ID or a name.
     Field,
+    /// A label or the address of the task's node.
+    NodeLookup,
     ServiceLabel(&'a str),
     ContainerLabel(&'a str),
     Env(&'a str),
@@ -63,9 +65,12 @@ fn parse(action: &str) -> Option<Reference<'_>> {
     if let Some(comment) = action.strip_prefix("/*") {
         return comment.ends_with("*/").then_some(Reference::Constant);
     }
+    let is_word = |key: &str| key.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
     if let Some(key) = action.strip_prefix(".Service.Labels.") {
-        let is_word = key.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
-        return is_word.then_some(Reference::ServiceLabel(key));
+        return is_word(key).then_some(Reference::ServiceLabel(key));
+    }
+    if action == ".Node.Addr" || action.strip_prefix(".Node.Labels.").is_some_and(is_word) {
+        return Some(Reference::NodeLookup);
     }
     let Some(quote) = action.find(['"', '`']) else {
         return FIELDS.contains(&action).then_some(Reference::Field);
@@ -79,6 +84,7 @@ fn parse(action: &str) -> Option<Reference<'_>> {
         (Some("secret"), None, _) => Some(Reference::Secret(argument)),
         (Some("config"), None, _) => Some(Reference::Config(argument)),
         (Some("index"), Some(".Service.Labels"), None) => Some(Reference::ServiceLabel(argument)),
+        (Some("index"), Some(".Node.Labels"), None) => Some(Reference::NodeLookup),
         (Some("index"), Some(".ContainerLabels"), None) => {
             Some(Reference::ContainerLabel(argument))
         }

@@ -335,6 +335,7 @@ fn random_input_does_not_panic_or_hang() {
 fn fuzz_template() {
     let seeds = [
         "{{.Service.Name}}-{{.Task.Slot}} {{/* comment */}}",
+        r#"a"{{secret "db"}}{{.Node.Labels.a}}{{index .Service.Labels "\t"}}{{.Node.Addr}}"#,
         r#"{{range $k, $v := .Service.Labels}}{{$k}}={{$v | printf "%s"}}{{else}}x{{end}}"#,
         r#"{{- if and (eq .Node.ID "a") (not 1)}}{{join "," `b` 'c'}}{{else if 0x1}}{{end -}}"#,
         r#"{{with $x := index .Service.Labels "a"}}{{len $x}}{{end}}{{json .List | upper}}"#,
@@ -346,5 +347,10 @@ fn fuzz_template() {
             assert!(expanded.len() <= EXPANDED_BYTES_MAX);
         }
         let _ = render(&text, &document);
+        if let Ok(parts) = lookups::split(&text) {
+            let printed = String::from_iter(parts.iter().map(ToString::to_string));
+            assert_eq!(lookups::split(&printed), Ok(parts));
+        }
+        assert!(!lookups::occur_in(&lookups::escape(&text)));
     });
 }

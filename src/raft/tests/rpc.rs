@@ -212,7 +212,7 @@ impl admission::Nodes for AllButRemoved {
         node_id != "removed"
     }
 
-    fn restore_obstacle(&self) -> Option<String> {
+    fn obstacle(&self, _: u32) -> Option<String> {
         None
     }
 

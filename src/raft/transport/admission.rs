@@ -201,8 +201,9 @@ pub(crate) trait Nodes: Send + Sync {
     /// Returns whether the cluster has a node with this ID, or true if that cannot be read.
     fn exists(&self, node_id: &str) -> bool;
 
-    /// Returns the harm that a leader without knowledge of restores would do now, with its remedy.
-    fn restore_obstacle(&self) -> Option<String>;
+    /// Returns the harm that a leader with this feature level would do now, with its remedy. A
+    /// Docker Engine has level 0.
+    fn obstacle(&self, feature_level: u32) -> Option<String>;
 
     /// Removes a node if it has only just joined with a token. Logs a failure.
     fn remove_newcomer<'a>(&'a self, node_id: &'a str) -> BoxFuture<'a, ()>;
@@ -272,13 +273,13 @@ impl MembershipService {
         })?;
         let existing = self.members_of(node_id);
         // Any member may become leader. An Engine that is not allowed gets another error later.
-        let ignores_restores = match &capabilities {
-            Some(joiner) => joiner.feature_level < handshake::FEATURE_LEVEL_RESTORE,
-            None => self.allow_engine_managers,
+        let feature_level = match &capabilities {
+            Some(joiner) => Some(joiner.feature_level),
+            None => self.allow_engine_managers.then_some(0),
         };
-        if ignores_restores
+        if let Some(feature_level) = feature_level
             && existing.is_empty()
-            && let Some(obstacle) = self.nodes.restore_obstacle()
+            && let Some(obstacle) = self.nodes.obstacle(feature_level)
         {
             return Err(permanent_rejection(format!(
                 "cannot add a Docker Engine or an earlier release as a manager: {obstacle}"

@@ -31,6 +31,8 @@ pub(crate) use crate::api::admin::{CapabilitiesResponse as Capabilities, Hello};
 pub(crate) const FEATURE_LEVEL: u32 = FEATURE_LEVEL_PULL_FIRST;
 /// The feature level of release 0.6, which honours `swarmmanager.pull-first`.
 pub(crate) const FEATURE_LEVEL_PULL_FIRST: u32 = 5;
+/// The feature level of secrets and node labels in environment variables.
+pub(crate) const FEATURE_LEVEL_LOOKUPS: u32 = 5;
 /// The feature level of release 0.5, which honours `swarmmanager.max-unavailable`.
 pub(crate) const FEATURE_LEVEL_BUDGET: u32 = 4;
 /// The feature level from which the leader decides what the rollback of a stack's service does.

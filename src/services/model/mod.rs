@@ -23,6 +23,7 @@ pub(crate) mod restore;
 pub mod rollout;
 pub(crate) mod slot;
 pub mod tasks;
+pub(crate) mod variables;
 pub mod volumes;
 pub(crate) mod wait;
 pub mod workload;

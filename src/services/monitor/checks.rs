@@ -22,7 +22,9 @@ use crate::api::types::TaskState;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State;
 use crate::api::{release, stack};
-use crate::raft::transport::handshake::{FEATURE_LEVEL_BUDGET, FEATURE_LEVEL_PULL_FIRST};
+use crate::raft::transport::handshake::{
+    FEATURE_LEVEL_BUDGET, FEATURE_LEVEL_LOOKUPS, FEATURE_LEVEL_PULL_FIRST,
+};
 use crate::raft::{QuorumStatus, RECENT_MINUTES, Voter, check_removal};
 use crate::services::model::budget;
 use crate::services::model::diagnosis::Diagnosis;
@@ -33,6 +35,7 @@ use crate::services::model::remedy::{
 use crate::services::model::restore::PAUSED;
 use crate::services::model::rollout::policy::Policy;
 use crate::services::model::tasks::failures::{self, CRASH_LOOP_FAILURES};
+use crate::services::model::variables;
 use crate::services::model::wait::Cause;
 use crate::services::model::workload::{Phase, Workload, phase_message};
 use crate::services::rpc::dispatcher::Duplicate;
@@ -1104,7 +1107,8 @@ impl Checks<'_> {
         }
     }
 
-    /// Reports each manager that is too old for a label in use, with the oldest such label.
+    /// Reports each manager that is too old for the variables of a service, or else for a label in
+    /// use, with the oldest such label.
     fn new_labels(&mut self) {
         let facts = self.facts;
         let labels = [
@@ -1112,6 +1116,20 @@ impl Checks<'_> {
             (PULL_FIRST_LABEL, FEATURE_LEVEL_PULL_FIRST),
         ];
         for member in &facts.raft_status().members {
+            if (1..FEATURE_LEVEL_LOOKUPS).contains(&member.feature_level) {
+                let services = facts.workload.services.values();
+                let names = format_names(services.filter(|it| variables::is_user(&it.service)));
+                if !names.is_empty() {
+                    let name = &member.name;
+                    let message = format!(
+                        "if manager {name} leads, no task starts that has a secret or a node label \
+                         in a variable, as in: {names}"
+                    );
+                    let fix = [ManagerRemedy::Upgrade];
+                    self.add(Kind::LabelsIgnored, Warning, name, message, fix);
+                    continue;
+                }
+            }
             for (label, level) in labels {
                 // The level is 0 until a manager has been reached.
                 if !(1..level).contains(&member.feature_level) {

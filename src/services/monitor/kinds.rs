@@ -182,7 +182,8 @@ pub(super) enum Kind {
     #[strum(serialize = "volume_unprotected")]
     EngineManager,
     /// Warning. A service is stopped or has dependencies, a release command, a disruption
-    /// budget or the label `swarmmanager.pull-first`, and a manager would ignore that.
+    /// budget, the label `swarmmanager.pull-first` or a secret or node label in a variable, and a
+    /// manager would ignore that.
     LabelsIgnored,
     /// Warning. A slot's tasks exited three times in a row, and the current one has not run for
     /// five minutes. A service that exits with code 0 and has a restart delay of a minute or more

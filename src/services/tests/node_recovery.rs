@@ -89,6 +89,10 @@ impl DependencySource for NoDependencies {
         Ok(None)
     }
 
+    fn environment(&self, task: &Task) -> Result<Vec<String>, StoreError> {
+        Ok(task.spec().container().env.clone())
+    }
+
     fn secret(&self, _id: &str) -> Result<Option<Arc<Secret>>, StoreError> {
         Ok(None)
     }

@@ -68,6 +68,8 @@ pub struct Inventory {
     pub logins: Vec<String>,
     pub cluster: Cluster,
     pub services: Vec<Service>,
+    /// The names of the services with a secret or a node label in a variable of a spec or a task.
+    pub services_with_lookups: Vec<String>,
     pub networks: Vec<Network>,
     /// The cluster volumes.
     pub volumes: Vec<Volume>,
@@ -394,6 +396,13 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
         "Engines would roll out services whose release command has not succeeded",
         inventory.service_names(|it| Workload::of(it).hold.is_some()),
         "Wait for the command, or run `swarmctl service rollback SERVICE`.",
+    );
+    findings.add(
+        Severity::Blocker,
+        "Engines would not fill in secrets and node labels in the variables of services",
+        inventory.services_with_lookups.iter().cloned(),
+        "Deploy each without those templates, and wait for the update. Then replace its previous \
+         spec with `docker service update --label-add revert=$(date +%s) SERVICE`.",
     );
     findings.add(
         Severity::Note,

@@ -7,9 +7,10 @@ use swarm_manager::api::admin::admin_client::AdminClient;
 use swarm_manager::api::admin::migration_client::MigrationClient;
 use swarm_manager::api::admin::nodes_client::NodesClient;
 use swarm_manager::api::admin::registries_client::RegistriesClient;
+use swarm_manager::api::admin::restore_client::RestoreClient;
 use swarm_manager::api::admin::{
-    DemoteEnginesRequest, FindUnknownFieldsRequest, ListLoginsRequest, ListRemovedNodesRequest,
-    PromoteEnginesRequest, RequestLeadershipRequest, StatusRequest,
+    CheckDowngradeRequest, DemoteEnginesRequest, FindUnknownFieldsRequest, ListLoginsRequest,
+    ListRemovedNodesRequest, PromoteEnginesRequest, RequestLeadershipRequest, StatusRequest,
 };
 use swarm_manager::api::labels::AFFINITY_LABEL;
 use swarm_manager::api::naming::{is_desired_manager, node_name};
@@ -239,6 +240,10 @@ impl Client {
                 Direction::ToSwarmd => Vec::new(),
                 Direction::ToEngines => self.logins().await?,
             },
+            services_with_lookups: match direction {
+                Direction::ToSwarmd => Vec::new(),
+                Direction::ToEngines => self.services_with_lookups().await?,
+            },
             ..Inventory::default()
         })
     }
@@ -269,6 +274,16 @@ impl Client {
             response => response?.into_inner().logins,
         };
         Ok(logins.into_iter().map(|login| login.host).collect())
+    }
+
+    /// Lists the services that need their variables filled in; none if an Engine leads.
+    async fn services_with_lookups(&self) -> anyhow::Result<Vec<String>> {
+        let mut client =
+            RestoreClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
+        match client.check_downgrade(CheckDowngradeRequest {}).await {
+            Err(status) if status.code() == Code::Unimplemented => Ok(Vec::new()),
+            response => Ok(response?.into_inner().services_with_lookups),
+        }
     }
 
     /// Lists the protobuf fields in the cluster's objects that `swarmd` does not know. A `swarmd`

@@ -332,6 +332,7 @@ fn revert_names_the_stack_settings_that_engines_would_ignore() {
             service("db", "com.docker.stack.namespace", replicated, container),
         ],
         logins: vec!["registry.example".into()],
+        services_with_lookups: vec!["db".into()],
         removed_nodes: Some(Vec::new()),
         ..Default::default()
     };
@@ -340,6 +341,7 @@ fn revert_names_the_stack_settings_that_engines_would_ignore() {
         [
             "Blocker: Engines would start the stopped services: api",
             "Blocker: Engines would roll out services whose release command has not succeeded: web",
+            "Blocker: Engines would not fill in secrets and node labels in the variables of services: db",
             "Risk: Engines would ignore the logins to registries: registry.example",
             "Risk: Engines would ignore the label swarmmanager.max-unavailable of services: etcd",
             "Risk: Engines would ignore the schedules of jobs: report",

@@ -11,6 +11,7 @@ use std::time::Duration;
 use crate::api::labels::{self, AFFINITY_LABEL, RUN_DEADLINE_LABEL};
 use crate::api::naming::STACK_LABEL;
 use crate::api::release::{command, job_annotations};
+use crate::api::template::lookups::{self, Part};
 use crate::api::template::{self, Context, Expander};
 use crate::api::time;
 use crate::api::types::endpoint_spec::ResolutionMode;
@@ -141,11 +142,26 @@ fn expand_service(container: &mut ContainerSpec, owner: &Service) {
     };
     let mut expander = Expander::new(&context);
     let Ok(()) = template::map_fields::<Infallible>(container, |_, text| {
-        let expanded = text.contains(".Service").then(|| expander.expand(text));
-        // The node expands the result again, so a label must not smuggle in an unchecked template.
-        Ok(match expanded {
-            Some(Ok(Some(expanded))) if template::plain::is_plain(&expanded) => expanded,
-            _ => text.to_owned(),
-        })
+        Ok(with_service_fields(text, &mut expander).unwrap_or_else(|| text.to_owned()))
     });
+}
+
+/// Returns a template with the fields of the service expanded, or `None` to leave it as it is.
+fn with_service_fields(text: &str, expander: &mut Expander<'_>) -> Option<String> {
+    if !text.contains(".Service") {
+        return None;
+    }
+    if lookups::occur_in(text) {
+        let mut parts = lookups::split(text).ok()?;
+        for part in &mut parts {
+            if let Part::ServiceField(action) = part {
+                *part = Part::Text(expander.expand(action).ok()??);
+            }
+        }
+        return Some(parts.iter().map(Part::to_string).collect());
+    }
+    let expanded = expander.expand(text).ok()??;
+    // The result is expanded again, so a label must not smuggle in an unchecked template.
+    let is_harmless = template::plain::is_plain(&expanded) && !lookups::occur_in(&expanded);
+    is_harmless.then_some(expanded)
 }

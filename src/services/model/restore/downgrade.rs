@@ -2,6 +2,11 @@
 //!
 //! That release opens the data of this one, so going back needs no restore. But it skips the
 //! records that it does not know, and refuses a service spec with a label that it does not know.
+//! It also fills in no [`variables`].
+//!
+//! Of the tables that are new in this release, [`obstacles`] covers the awaited volumes, the
+//! replaced keys and the drains in progress. The status of a finished drain and the versions of the
+//! cluster's spec are no obstacles, because their readers notice when they are stale.
 
 use crate::api::admin::RestorePhase;
 use crate::api::labels::PREFIX;
@@ -9,12 +14,11 @@ use crate::api::naming::node_display_name;
 use crate::api::types::{Annotations, Cluster, Node, Service};
 use crate::services::model::drain;
 use crate::services::model::remedy::TaskRemedy;
+use crate::services::model::variables;
 use crate::services::model::volumes::awaited;
 use crate::storage::{By, Query, ReadTx, StoreError};
 
-pub(crate) const PREVIOUS_RELEASE: &str = "0.5";
-
-/// The labels of clusters, nodes and services that [`PREVIOUS_RELEASE`] knows, without the prefix.
+/// The labels of clusters, nodes and services that the previous release knows, without the prefix.
 const PREVIOUS_LABELS: &str = "after down-node-retention drain-deadline failed-task-retention \
     heartbeat-grace history-bytes history-retention history-secret-retention history-specs \
     immutable-stack-data max-replicas max-unavailable release-command release-of \
@@ -47,9 +51,23 @@ pub(crate) fn restore_obstacles(view: &ReadTx) -> Result<Vec<String>, StoreError
     Ok(found)
 }
 
+/// Returns a sentence for each service whose tasks could not start under a Docker Engine or a
+/// release before 0.6, with its remedy.
+pub(crate) fn lookup_obstacles(view: &ReadTx) -> Result<Vec<String>, StoreError> {
+    let describe = |name: String| {
+        format!(
+            "service {name} has a secret or a node's label or address in a variable of its spec, \
+             its previous spec or a task, and such a task could not start; deploy it without those \
+             templates, wait for the update, and replace its previous spec with `docker service \
+             update --label-add downgrade=$(date +%s) {name}`"
+        )
+    };
+    Ok(variables::users(view)?.into_iter().map(describe).collect())
+}
+
 /// Returns a sentence for each obstacle to a downgrade, with its remedy.
 pub(crate) fn obstacles(view: &ReadTx) -> Result<Vec<String>, StoreError> {
-    let mut found = Vec::new();
+    let mut found = lookup_obstacles(view)?;
     for volume in awaited::list(view, Query::all())? {
         let [copy, start_empty] = TaskRemedy::for_awaited_volume(&volume);
         found.push(format!(

@@ -4,11 +4,13 @@ use tonic::{Request, Response, Status};
 
 use super::node::awaited_volumes;
 use super::{ControlError, ControlResult, ControlService};
+use crate::api::PREVIOUS_RELEASE;
 use crate::api::admin::restore_server::Restore;
 use crate::api::admin::*;
 use crate::api::naming::node_display_name;
 use crate::api::types::Node;
 use crate::services::model::restore::{self, downgrade};
+use crate::services::model::variables;
 use crate::storage::Tx;
 
 #[tonic::async_trait]
@@ -96,8 +98,9 @@ impl Restore for ControlService {
     ) -> Result<Response<CheckDowngradeResponse>, Status> {
         let response = self.list(|view| {
             Ok(CheckDowngradeResponse {
-                release: downgrade::PREVIOUS_RELEASE.to_owned(),
+                release: PREVIOUS_RELEASE.to_owned(),
                 obstacles: downgrade::obstacles(view)?,
+                services_with_lookups: Vec::from_iter(variables::users(view)?),
             })
         });
         Ok(response.await?)

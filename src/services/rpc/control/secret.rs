@@ -8,7 +8,7 @@ use tonic::{Request, Response};
 use super::error::{ControlError, ControlResult};
 use super::list::filter::NameFilters;
 use super::list::{Emit, Scan};
-use super::validate::labels;
+use super::validate::{labels, variables};
 use super::{ControlService, METADATA_ROTATE, create_named, present, required, versions};
 use crate::api::types::*;
 use crate::api::{ids, validate};
@@ -68,7 +68,19 @@ impl ControlService {
             }),
             ..Default::default()
         };
-        let update = move |tx: &mut Tx| versions::update(tx, requested, version, is_rotation);
+        // The secret of another stack is refused later, by an error that tells nothing of its users.
+        let scope = self.actor.scope.as_ref();
+        let is_owner = scope.is_none_or(|scope| scope.owns(requested.spec().annotations()));
+        let update = move |tx: &mut Tx| -> ControlResult<Arc<Secret>> {
+            let old_id = requested.id.clone();
+            let secret = versions::update(tx, requested, version, is_rotation)?;
+            if is_owner && secret.id != old_id {
+                let old =
+                    versions::old_versions::<Secret>(&*tx, &secret.spec().annotations().name)?;
+                variables::check_rotation(tx, &old, &secret)?;
+            }
+            Ok(secret)
+        };
         let secret = self.update(update).await?;
         let secret = Some(without_data(&secret));
         Ok(Response::new(UpdateSecretResponse { secret }))

@@ -14,8 +14,8 @@
 //! volumes have been sent or it is told to stop, since an Engine waits for them in a busy loop.
 //! Changes to a task wait while [its networks are prepared](AssignmentSet::withheld_until).
 //!
-//! A task is sent with the newest registry credential. That is not part of its fingerprint, so a
-//! renewal sends nothing.
+//! A task is sent with the newest registry credential, and with its [`variables`] filled in. Neither
+//! is part of its fingerprint, so a renewal or a changed node label sends nothing.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::convert::Infallible;
@@ -42,6 +42,7 @@ use crate::api::task::{READY, is_completed_job_task, is_runnable, is_terminal};
 use crate::api::types::assignment::Item;
 use crate::api::types::assignment_change::AssignmentAction;
 use crate::api::types::assignments_message::Type as MessageType;
+use crate::api::types::task_spec::Runtime;
 use crate::api::types::{
     Assignment, AssignmentChange, AssignmentsMessage, Config, Node, ResourceType, Secret, Task,
     TaskState, Volume, VolumeAssignment,
@@ -51,6 +52,7 @@ use crate::services::model::csi::state::{can_unmount_released, current_secret, s
 use crate::services::model::facts::without_internal_labels;
 use crate::services::model::registries;
 use crate::services::model::restore::{self, Gate};
+use crate::services::model::variables;
 use crate::services::model::volumes::awaited;
 use crate::storage::{
     Action, By, Change, EventBatch, Interest, ReadTx, RecordTable, RecvError, Source as _, Store,
@@ -61,6 +63,8 @@ use crate::storage::{
 pub(crate) trait DependencySource {
     /// Returns the credential that replaces the one in the task's spec, if any.
     fn credential(&self, task: &Task) -> Result<Option<String>, StoreError>;
+    /// Returns the environment that replaces the one in the spec of a task with lookups.
+    fn environment(&self, task: &Task) -> Result<Vec<String>, StoreError>;
     fn secret(&self, id: &str) -> Result<Option<Arc<Secret>>, StoreError>;
     fn config(&self, id: &str) -> Result<Option<Arc<Config>>, StoreError>;
 }
@@ -192,6 +196,14 @@ impl AssignmentSet {
             if needs_dependencies && let Some(credential) = source.credential(task)? {
                 let shown = Arc::make_mut(&mut shown);
                 registries::set_credential(shown.spec.get_or_insert_default(), &credential);
+                encoded = shown.encode_to_vec();
+            }
+            if variables::has_lookups(task.spec()) {
+                let shown = Arc::make_mut(&mut shown);
+                let spec = shown.spec.get_or_insert_default();
+                if let Some(Runtime::Container(container)) = &mut spec.runtime {
+                    container.env = source.environment(task)?;
+                }
                 encoded = shown.encode_to_vec();
             }
             // The complete set is not rate-limited.
@@ -864,6 +876,10 @@ impl DependencySource for ReadTx {
         registries::credential_for(self, task)
     }
 
+    fn environment(&self, task: &Task) -> Result<Vec<String>, StoreError> {
+        variables::environment(self, task)
+    }
+
     fn secret(&self, id: &str) -> Result<Option<Arc<Secret>>, StoreError> {
         self.get(id)
     }
@@ -879,6 +895,10 @@ impl DependencySource for Store {
         self.view(|view| view.credential(task))
     }
 
+    fn environment(&self, task: &Task) -> Result<Vec<String>, StoreError> {
+        self.view(|view| view.environment(task))
+    }
+
     fn secret(&self, id: &str) -> Result<Option<Arc<Secret>>, StoreError> {
         self.view(|tx| tx.get(id))
     }
@@ -892,7 +912,6 @@ impl DependencySource for Store {
 mod tests {
 
     use super::*;
-    use crate::api::types::task_spec::Runtime;
     use crate::api::types::{
         ConfigReference, ContainerSpec, Meta, ResourceReference, SecretReference, SecretSpec,
         Shared, TaskSpec, TaskStatus, Version,
@@ -922,6 +941,10 @@ mod tests {
     impl DependencySource for FakeSource {
         fn credential(&self, _: &Task) -> Result<Option<String>, StoreError> {
             Ok(None)
+        }
+
+        fn environment(&self, _: &Task) -> Result<Vec<String>, StoreError> {
+            unreachable!("a task without lookups reads nothing for its variables")
         }
 
         fn secret(&self, id: &str) -> Result<Option<Arc<Secret>>, StoreError> {

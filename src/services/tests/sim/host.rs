@@ -52,6 +52,9 @@ pub(super) const FORGED: &str = "forged";
 pub(super) const SLOT_TEMPLATE: &str = "{{.Task.Slot}}";
 /// The start of the environment variable that names the service which a container needs.
 pub(super) const NEEDS_PREFIX: &str = "NEEDS=";
+/// The variable that the setting `variable=secret` adds.
+pub(super) const FILLED_VARIABLE: &str =
+    r#"FILLED={{secret "secret"}} for {{.Service.Name}} in zone {{.Node.Labels.zone}}."#;
 
 /// Time after which a container that has not reached the service which it needs is unhealthy.
 const NEED_TIMEOUT: Duration = Duration::from_secs(30);
@@ -128,6 +131,20 @@ pub(super) fn volume_mounts(spec: &TaskSpec, slot: u64) -> Vec<VolumeMount> {
         .collect()
 }
 
+/// Returns true for [`FILLED_VARIABLE`], whether or not it has been filled in.
+pub(super) fn is_filled_variable(entry: &str) -> bool {
+    entry.starts_with("FILLED=")
+}
+
+/// Returns the environment of a spec or of a host's task, as the operator has written it.
+pub(super) fn written_env(spec: &TaskSpec) -> Vec<String> {
+    let mut env = spec.container().env.clone();
+    for entry in env.iter_mut().filter(|entry| is_filled_variable(entry)) {
+        FILLED_VARIABLE.clone_into(entry);
+    }
+    env
+}
+
 pub(super) fn service_name(task: &Task) -> &str {
     &task.service_annotations().name
 }
@@ -180,6 +197,8 @@ struct Surroundings<'a> {
 pub(super) struct Container {
     /// The task as it was last assigned.
     pub task: Arc<Task>,
+    /// The environment of the first assignment. An Engine ignores later changes.
+    pub env: Vec<String>,
     pub phase: Phase,
     /// The start of the phase.
     pub since: Instant,
@@ -678,6 +697,7 @@ impl Host {
             is_pull_failing,
             is_lost: false,
             lacks_secret: false,
+            env: task.spec().container().env.clone(),
             task,
         };
         match container.status.state() {

@@ -173,7 +173,7 @@ const SPEC_SERVICES: &[(&str, &str)] = &[
     ),
     (
         "api",
-        "stack=app replicas={2|3} network=small {|network=back} {|publish=0} secret=a {|config=a} {|rollback.parallelism=1} {|rollback.order=stop-first}",
+        "stack=app replicas={2|3} network=small {|network=back} {|publish=0} secret=a variable=secret {|config=a} {|rollback.parallelism=1} {|rollback.order=stop-first}",
     ),
     (
         "proxy",
@@ -193,11 +193,11 @@ const SPEC_SERVICES: &[(&str, &str)] = &[
     ),
     (
         "agent",
-        "mode=global {|host-port=9100} {|gigabytes=1} {|network=back} {|secret=a} {||zone=a}",
+        "mode=global {|host-port=9100} {|gigabytes=1} {|network=back} {|secret=a variable=secret} {||zone=a}",
     ),
     (
         "batch",
-        "stack=app mode={1/3|2/5} {|every=20} {|secret=a} {|network=back} {|attempts=1}",
+        "stack=app mode={1/3|2/5} {|every=20} {|secret=a variable=secret} {|network=back} {|attempts=1}",
     ),
     ("sweep", "mode=global-job {|every=30} {|zone=a}"),
 ];
@@ -241,7 +241,7 @@ const STACK_SERVICES: &[(&str, &str)] = &[
     ("db", "stack=app volume=data {||affinity=require}"),
     (
         "web",
-        "stack=app after=db release-command={migrate|migrate|slow} {replicas=2|replicas=3|order=start-first volume=assets} {|network=front} {||publish=80} {|secret=a} {||run-deadline=40s}",
+        "stack=app after=db release-command={migrate|migrate|slow} {replicas=2|replicas=3|order=start-first volume=assets} {|network=front} {||publish=80} {|secret=a variable=secret} {||run-deadline=40s}",
     ),
     (
         "worker",

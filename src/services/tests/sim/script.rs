@@ -10,6 +10,7 @@
 //! | `nodes` | prints the availability of each node |
 //! | `show [SERVICE]` | prints the processes on the hosts, and the tasks that wait |
 //! | `count [SERVICE]` | prints the number of processes on each host |
+//! | `env SERVICE` | prints the environment of each of its processes |
 //! | `starts SERVICE` | prints how many of its containers have ever become healthy, for each image |
 //! | `status SERVICE` | prints its progress, update status and findings |
 //! | `explain SERVICE` | prints the summary of `swarmctl service explain` |
@@ -65,7 +66,9 @@ use goldenscript::{Argument, ArgumentConsumer, Command, Runner};
 use tokio::runtime::{Builder, Runtime};
 use tonic::Status;
 
-use super::host::{Host, Phase, SLOT_TEMPLATE, service_name, volume_mounts};
+use super::host::{
+    FILLED_VARIABLE, Host, Phase, SLOT_TEMPLATE, is_filled_variable, service_name, volume_mounts,
+};
 use super::operator::{Operator, container_mut};
 use super::oracle::{AFFINITY, is_wanted};
 use super::{
@@ -184,6 +187,7 @@ async fn run_command(sim: &mut Simulation, command: &Command) -> ScriptResult<St
             return Ok(rollouts::follow_counts(sim, name, duration).await?);
         }
         "count" => return Ok(count(sim, word(args).ok())),
+        "env" => return Ok(environments(sim, word(args)?)),
         "starts" => return Ok(starts(sim, word(args)?)?),
         "status" => return Ok(rollouts::status(sim, word(args)?).await?),
         "explain" => return Ok(rollouts::explain(sim, word(args)?).await?),
@@ -470,6 +474,7 @@ async fn send_request(
 /// | `run-deadline`, `update-deadline`, `max-unavailable`, `pull-first` | that label |
 /// | `after`, `release-command`, `stopped` | that label; `none` and `stopped=false` remove it |
 /// | `config`, `secret` | its config, or the common secret, with this data; or `none` |
+/// | `variable` | with `secret`, a variable that takes the secret and the zone; or `none` |
 /// | `network` | a further network, or `none` |
 /// | `publish` | a further ingress port; with 0, the managers choose one |
 /// | `gigabytes`, `gpus` | that reservation |
@@ -513,9 +518,24 @@ pub(super) fn edit_spec(service: &mut Service, argument: &Argument) -> ScriptRes
     let spec = service.spec.get_or_insert_default();
     match key {
         "image" => container_mut(spec).image = value.to_owned(),
-        "env" => container_mut(spec).env = vec![format!("SETTING={value}")],
+        "env" => {
+            let env = &mut container_mut(spec).env;
+            env.retain(|entry| is_filled_variable(entry));
+            env.insert(0, format!("SETTING={value}"));
+        }
+        "variable" => {
+            let env = &mut container_mut(spec).env;
+            env.retain(|entry| !is_filled_variable(entry));
+            if value != "none" {
+                env.push(FILLED_VARIABLE.to_owned());
+            }
+        }
         "config" if value == "none" => container_mut(spec).configs.clear(),
-        "secret" if value == "none" => container_mut(spec).secrets.clear(),
+        "secret" if value == "none" => {
+            let container = container_mut(spec);
+            container.secrets.clear();
+            container.env.retain(|entry| !is_filled_variable(entry));
+        }
         "network" if value == "none" => spec.task.get_or_insert_default().networks.clear(),
         "publish" => {
             let published_port: u32 = value.parse()?;
@@ -711,6 +731,20 @@ fn count(sim: &Simulation, service: Option<&str>) -> String {
         counts.push(format!("{id}={count}"));
     }
     counts.join(" ")
+}
+
+fn environments(sim: &Simulation, service: &str) -> String {
+    let mut lines = Vec::new();
+    for container in live_containers(&sim.model.lock().hosts) {
+        if service_name(&container.task) == service {
+            lines.push(format!(
+                "{}: {}",
+                container.task.node_id,
+                container.env.join(" ")
+            ));
+        }
+    }
+    lines.join("\n")
 }
 
 /// Runs every file in `scripts`. Set `UPDATE_GOLDENFILES=1` to regenerate the expected output.

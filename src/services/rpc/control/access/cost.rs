@@ -4,12 +4,14 @@
 use std::collections::{BTreeMap, HashMap};
 
 use ipnet::Ipv6Net;
+use prost::Message as _;
 
 use super::fields::{self, KIB, NAME_BYTES, check_count};
 use crate::api::admin::Scope;
 use crate::api::template;
 use crate::api::template::plain::{self, Reference};
 use crate::api::types::*;
+use crate::services::model::variables;
 use crate::services::rpc::control::error::ControlResult;
 use crate::storage::ReadTx;
 
@@ -156,6 +158,10 @@ impl Spec for ServiceSpec {
             }
             templates.extend(spec.templating.is_some().then(|| spec.data.clone()));
         }
+        let filled_bytes = self.encoded_len() + variables::added_bytes(view, self);
+        let unit = "bytes in a service with its variables filled in";
+        check_count(filled_bytes, unit, Self::BYTES_MAX).map_err(|excess| scope.deny(excess))?;
+        sizes.measure_env();
         for template in templates {
             add(sizes.inserted(&String::from_utf8_lossy(&template)))?;
         }
@@ -208,13 +214,19 @@ impl<'a> Sizes<'a> {
             secrets: HashMap::new(),
             configs: HashMap::new(),
         };
-        let mut env = HashMap::new();
-        let variables = spec.task().container().env.iter();
-        for (name, value) in variables.filter_map(|variable| variable.split_once('=')) {
-            *env.entry(name).or_default() += sizes.expanded(value);
-        }
-        sizes.env = env;
+        sizes.measure_env();
         sizes
+    }
+
+    /// Computes the sizes of the variables, with the secrets that are known so far.
+    fn measure_env(&mut self) {
+        self.env.clear();
+        let mut env = HashMap::new();
+        let variables = self.spec.task().container().env.iter();
+        for (name, value) in variables.filter_map(|variable| variable.split_once('=')) {
+            *env.entry(name).or_default() += self.expanded(value);
+        }
+        self.env = env;
     }
 
     /// Returns an upper bound on the output of a plain template.
@@ -228,7 +240,7 @@ impl<'a> Sizes<'a> {
         let sizes = plain::references(text)
             .flatten()
             .map(|reference| match reference {
-                Reference::Constant | Reference::Field => None,
+                Reference::Constant | Reference::Field | Reference::NodeLookup => None,
                 Reference::ServiceLabel(key) => label(&self.spec.annotations().labels, key),
                 Reference::ContainerLabel(key) => label(&self.spec.task().container().labels, key),
                 Reference::Env(name) => self.env.get(name).copied(),

@@ -211,10 +211,8 @@ impl Index {
         }
         self.removed.remove(&key);
         let services = self.peaks.entry(key.0).or_default();
-        let (peak, tasks) = (
-            services.entry(key.1).or_default(),
-            Tasks::of(service.spec()),
-        );
+        let peak = services.entry(key.1).or_default();
+        let tasks = self.store.view(|view| Tasks::filled(view, service.spec()));
         peak.task_bytes = peak.task_bytes.max(tasks.bytes_each);
         peak.all_tasks_bytes = peak.all_tasks_bytes.max(tasks.bytes());
     }

@@ -16,6 +16,7 @@ use crate::api::unknown::DESCRIPTORS;
 use crate::api::versions::is_hidden;
 use crate::raft::MemberView;
 use crate::services::model::registries::new_login;
+use crate::services::rpc::control::tests::variables::{stack_secret, with_variable};
 use crate::services::rpc::control::tests::{
     Control, Fixture, container_mut, default_cluster, labelled, port, replicated_spec, status_text,
     task, task_mut,
@@ -241,6 +242,48 @@ async fn lookups_cannot_multiply_a_large_value() {
     };
     assert_eq!(deploy(&fixture, mounting("app_few")).await, "OK");
     assert_refused(&deploy(&fixture, mounting("app_many")).await, "in one task");
+}
+
+#[tokio::test]
+async fn variables_take_only_own_secrets_and_count_as_filled() {
+    let fixture = Fixture::new();
+    let mut foreign = stack_secret("bank_key", b"\0");
+    foreign.spec.get_or_insert_default().annotations =
+        labelled("bank_key", &[(STACK_LABEL, "bank")]);
+    fixture
+        .put([stack_secret("app_key", &b"x".repeat(100_000)), foreign])
+        .await;
+    let variable = r#"A={{secret "db"}}{{.Node.Labels.a}}{{.Node.Addr}}"#;
+    let spec = with_variable("app_a", "bank_key", variable);
+    assert_refused(&deploy(&fixture, spec).await, "secret bank_key: its label");
+
+    let mut spec = with_variable("app_a", "app_key", variable);
+    container_mut(&mut spec).env.push(variable.into());
+    assert_refused(&deploy(&fixture, spec).await, "variables filled in");
+
+    let page = Config {
+        id: "app_page".into(),
+        spec: Some(ConfigSpec {
+            annotations: labelled("app_page", &[(STACK_LABEL, "app")]),
+            data: r#"{{env "A"}}"#.repeat(100).into(),
+            templating: Some(Driver::default()),
+        }),
+        ..Default::default()
+    };
+    fixture.put([page]).await;
+    let mut spec = with_variable("app_a", "app_key", variable);
+    container_mut(&mut spec).configs.push(ConfigReference {
+        config_id: "app_page".into(),
+        ..Default::default()
+    });
+    assert_refused(&deploy(&fixture, spec).await, "in one task");
+
+    for (name, expected) in [("app_a", "OK"), ("app_b", "task specs in stack app")] {
+        let mut spec = with_variable(name, "app_key", variable);
+        scale(&mut spec, 100);
+        let status = deploy(&fixture, spec).await;
+        assert!(status.contains(expected), "{status}");
+    }
 }
 
 #[tokio::test]

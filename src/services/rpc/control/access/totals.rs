@@ -12,8 +12,9 @@ use crate::api::types::{Service, ServiceSpec};
 use crate::api::{network, task};
 use crate::services::controllers::orchestrator::reaper::RETAINED_ATTEMPTS_MAX;
 use crate::services::model::cron::Schedule;
+use crate::services::model::variables;
 use crate::services::server::limits::items_of;
-use crate::storage::AnyObject;
+use crate::storage::{AnyObject, Source};
 
 /// The size at which a task's copy of one network is counted.
 const ATTACHMENT_BYTES: usize = 512;
@@ -88,6 +89,18 @@ impl Tasks {
                 + items_of(spec) * ITEM_BYTES
                 + network::attachments(spec).count() * ATTACHMENT_BYTES,
         }
+    }
+
+    /// Like [`Tasks::of`], with the variables filled in. Filled variables count even without a
+    /// replica, because each change of their secrets checks them again.
+    pub(super) fn filled(source: &impl Source, spec: &ServiceSpec) -> Tasks {
+        let mut tasks = Tasks::of(spec);
+        let added_bytes = variables::added_bytes(source, spec);
+        if added_bytes > 0 {
+            tasks.count = tasks.count.max(1);
+            tasks.bytes_each += added_bytes;
+        }
+        tasks
     }
 
     pub(super) fn bytes(&self) -> usize {

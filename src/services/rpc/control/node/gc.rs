@@ -25,6 +25,7 @@ use crate::api::types::node_status::State;
 use crate::api::types::{Cluster, Node, NodeRole, Task, TaskState};
 use crate::api::{pair, time};
 use crate::raft::transport::admission;
+use crate::raft::transport::handshake::{FEATURE_LEVEL_LOOKUPS, FEATURE_LEVEL_RESTORE};
 use crate::services::members::{self, Group};
 use crate::services::model::cluster::default_cluster;
 use crate::services::model::restore::downgrade;
@@ -97,8 +98,17 @@ impl admission::Nodes for ControlService {
         !matches!(self.store.view(|tx| tx.get::<Node>(node_id)), Ok(None))
     }
 
-    fn restore_obstacle(&self) -> Option<String> {
-        let obstacles = self.store.view(downgrade::restore_obstacles);
+    fn obstacle(&self, feature_level: u32) -> Option<String> {
+        let obstacles = self.store.view(|view| -> ControlResult<Vec<String>> {
+            let mut found = Vec::new();
+            if feature_level < FEATURE_LEVEL_RESTORE {
+                found.extend(downgrade::restore_obstacles(view)?);
+            }
+            if feature_level < FEATURE_LEVEL_LOOKUPS {
+                found.extend(downgrade::lookup_obstacles(view)?);
+            }
+            Ok(found)
+        });
         obstacles.map_or_else(|error| Some(error.to_string()), |all| all.first().cloned())
     }
 

@@ -248,7 +248,7 @@ pub(super) fn check_ingress_available(tx: &Tx, spec: &ServiceSpec) -> ControlRes
 }
 
 /// Checks that all referenced secrets and configs exist under the given names, or had them
-/// before they became old versions.
+/// before they became old versions, and that the variables can hold the secrets that they take.
 pub(super) fn check_secrets_and_configs(tx: &Tx, spec: &ServiceSpec) -> ControlResult<()> {
     let container = spec.task().container();
     let mut missing = Vec::new();
@@ -266,7 +266,8 @@ pub(super) fn check_secrets_and_configs(tx: &Tx, spec: &ServiceSpec) -> ControlR
             missing.push(reference.config_name.as_str());
         }
     }
-    reject_missing("config", &missing)
+    reject_missing("config", &missing)?;
+    service::check_filled(tx, spec)
 }
 
 /// Refuses a spec that brings a removed secret back by its ID, as a client's stale copy would.

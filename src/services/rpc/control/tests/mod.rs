@@ -21,6 +21,7 @@ mod service_updates;
 mod services;
 mod stacks;
 mod statuses;
+pub(super) mod variables;
 mod volumes;
 mod warnings;
 

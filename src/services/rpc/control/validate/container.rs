@@ -3,10 +3,12 @@
 
 use std::collections::HashSet;
 
+use super::variables::misplaced;
 use crate::api::image_ref::ImageRef;
-use crate::api::template::{self, Context, Expander, TemplateError};
+use crate::api::template::{self, Context, Expander, TemplateError, lookups};
 use crate::api::types::*;
 use crate::api::validate;
+use crate::services::model::variables::with_lookup;
 use crate::services::model::volumes::spec::has_costly_names;
 use crate::services::rpc::control::error::{ControlError, ControlResult};
 
@@ -104,11 +106,18 @@ fn expand(container: &ContainerSpec, service: &Annotations) -> ControlResult<Con
     let context = Context::placeholder(&service.name, service.labels.clone());
     let mut expander = Expander::new(&context);
     let mut expanded = container.clone();
-    template::map_fields(&mut expanded, |field, text| match expander.expand(text) {
-        Ok(expanded) => Ok(expanded.unwrap_or_else(|| text.to_owned())),
-        Err(TemplateError(reason)) => Err(ControlError::InvalidArgument(format!(
-            "ContainerSpec: invalid template: {reason} (in {field}; {ESCAPE_HINT})"
-        ))),
+    // A variable with a lookup is checked in the transaction, which can read its secrets.
+    expanded.env.retain(|entry| with_lookup(entry).is_none());
+    template::map_fields(&mut expanded, |field, text| {
+        if lookups::occur_in(text) {
+            return Err(misplaced(field));
+        }
+        match expander.expand(text) {
+            Ok(expanded) => Ok(expanded.unwrap_or_else(|| text.to_owned())),
+            Err(TemplateError(reason)) => Err(ControlError::InvalidArgument(format!(
+                "ContainerSpec: invalid template: {reason} (in {field}; {ESCAPE_HINT})"
+            ))),
+        }
     })?;
     if has_costly_names(container, &context) {
         return Err(ControlError::invalid(

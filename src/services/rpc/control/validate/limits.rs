@@ -6,6 +6,7 @@ use crate::api::labels::{self, MAX_REPLICAS_LABEL};
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{Annotations, ServiceSpec};
 use crate::services::model::cluster::default_cluster;
+use crate::services::model::variables;
 use crate::services::rpc::control::error::{ControlError, ControlResult};
 use crate::storage::Tx;
 
@@ -24,12 +25,12 @@ struct TaskTotals {
     concurrent: u64,
     /// All tasks, including those that a job has completed.
     total: u64,
-    /// The encoded size of the spec, times `total`.
+    /// The encoded size of the spec with its variables filled in, times `total`.
     bytes: u64,
 }
 
 impl TaskTotals {
-    fn of(spec: &ServiceSpec) -> TaskTotals {
+    fn of(tx: &Tx, spec: &ServiceSpec) -> TaskTotals {
         let (concurrent, total) = match &spec.mode {
             Some(Mode::Replicated(mode)) => (mode.replicas, mode.replicas),
             Some(Mode::ReplicatedJob(job)) => (
@@ -38,10 +39,11 @@ impl TaskTotals {
             ),
             _ => (0, 0),
         };
+        let bytes_each = spec.encoded_len() + variables::added_bytes(tx, spec);
         TaskTotals {
             concurrent,
             total,
-            bytes: total.saturating_mul(spec.encoded_len() as u64),
+            bytes: total.saturating_mul(bytes_each as u64),
         }
     }
 }
@@ -56,8 +58,8 @@ pub(crate) fn check(tx: &Tx, spec: &ServiceSpec, old: Option<&ServiceSpec>) -> C
     let base = replicas_max.max(labels::number(&unset, MAX_REPLICAS_LABEL));
     let completions_max = base.saturating_mul(COMPLETIONS_PER_REPLICA);
     let bytes_max = base.saturating_mul(BYTES_PER_REPLICA);
-    let new = TaskTotals::of(spec);
-    let old = old.map(TaskTotals::of).unwrap_or_default();
+    let new = TaskTotals::of(tx, spec);
+    let old = old.map(|old| TaskTotals::of(tx, old)).unwrap_or_default();
     for (unit, requested, current, limit) in [
         ("replicas", new.concurrent, old.concurrent, replicas_max),
         ("completions", new.total, old.total, completions_max),

@@ -1,8 +1,9 @@
-//! The labels that every manager must understand.
+//! The labels and templates that every manager must understand.
 //!
 //! Any manager can become the leader. A Docker Engine would then start a stopped service, or roll
 //! out a release whose migration has not run. Release 0.4 would ignore a disruption budget, and
 //! release 0.5 would refuse every update of a service with the label `swarmmanager.pull-first`.
+//! None of them could start a task that has a secret or a node label in a variable.
 
 use std::sync::Arc;
 
@@ -11,8 +12,11 @@ use crate::api::labels::{
 };
 use crate::api::naming::{is_docker_engine, node_display_name};
 use crate::api::types::{Node, Service};
-use crate::raft::transport::handshake::{FEATURE_LEVEL_BUDGET, FEATURE_LEVEL_PULL_FIRST};
+use crate::raft::transport::handshake::{
+    FEATURE_LEVEL_BUDGET, FEATURE_LEVEL_LOOKUPS, FEATURE_LEVEL_PULL_FIRST,
+};
 use crate::services::members::Group;
+use crate::services::model::variables;
 use crate::services::model::workload::{Goal, Workload};
 use crate::services::rpc::control::error::{ControlError, ControlResult};
 use crate::storage::{Action, Change, Tx};
@@ -26,8 +30,12 @@ const LABELS: &[&str] = &[
     STOPPED_LABEL,
 ];
 
-/// Refuses changes that add one of the labels to a service while a manager would ignore it.
+/// Refuses changes that add a lookup or one of the labels to a service while a manager lacks it.
 pub(crate) fn check(tx: &Tx, changes: &[Arc<Change>], group: &dyn Group) -> ControlResult<()> {
+    if let Some(name) = changes.iter().find_map(|change| added_lookup(change)) {
+        let operation = format!("fill in environment variable {name:.100}");
+        check_level(tx, group, FEATURE_LEVEL_LOOKUPS, &operation)?;
+    }
     let added = Vec::from_iter(changes.iter().filter_map(|change| added_label(change)));
     let Some(&label) = LABELS.iter().find(|label| added.contains(label)) else {
         return Ok(());
@@ -37,6 +45,11 @@ pub(crate) fn check(tx: &Tx, changes: &[Arc<Change>], group: &dyn Group) -> Cont
         MAX_UNAVAILABLE_LABEL => FEATURE_LEVEL_BUDGET,
         _ => 0,
     };
+    check_level(tx, group, level_min, &format!("set label {label}"))
+}
+
+/// Refuses `operation` if a manager is a Docker Engine, or has a feature level below `level_min`.
+fn check_level(tx: &Tx, group: &dyn Group, level_min: u32, operation: &str) -> ControlResult<()> {
     for member in group.members().unwrap_or_default() {
         let node = tx.get::<Node>(&member.node_id)?.unwrap_or_default();
         let level = member.capabilities.as_ref().map(|it| it.feature_level);
@@ -49,10 +62,18 @@ pub(crate) fn check(tx: &Tx, changes: &[Arc<Change>], group: &dyn Group) -> Cont
         };
         let name = node_display_name(&node);
         return Err(ControlError::precondition(format!(
-            "cannot set label {label}: manager {name} {obstacle}"
+            "cannot {operation}: manager {name} {obstacle}"
         )));
     }
     Ok(())
+}
+
+/// Returns the name of a variable with a lookup, if the change gives a service its first.
+fn added_lookup(change: &Change) -> Option<&str> {
+    let name = variables::first_name(change.get::<Service>()?.spec().task())?;
+    let old = change.old::<Service>();
+    let had_lookups = old.is_some_and(|old| variables::has_lookups(old.spec().task()));
+    (change.action != Action::Remove && !had_lookups).then_some(name)
 }
 
 fn added_label(change: &Change) -> Option<&'static str> {

@@ -9,4 +9,5 @@ pub(super) mod limits;
 pub(super) mod managers;
 pub(crate) mod release;
 pub(super) mod service;
+pub(super) mod variables;
 pub(super) mod volume;

@@ -6,7 +6,7 @@ use std::collections::HashSet;
 
 use prost::Message as _;
 
-use super::{container, labels, release};
+use super::{container, labels, release, variables};
 use crate::api::labels::SCHEDULE_LABEL;
 use crate::api::network::is_ingress_port;
 use crate::api::types::*;
@@ -14,6 +14,7 @@ use crate::api::{constraint, generic, template, validate};
 use crate::runtime::blocking;
 use crate::services::rpc::control::error::{ControlError, ControlResult};
 use crate::services::rpc::control::known_enum;
+use crate::storage::Tx;
 use crate::storage::store::proposal::MAX_REQUEST_BYTES;
 
 /// Minimum CPU limit or reservation, in billionths of a CPU.
@@ -67,12 +68,21 @@ pub(crate) fn check(spec: &ServiceSpec) -> ControlResult<()> {
     check_update_configs(spec)?;
     check_endpoint(spec.endpoint())?;
     labels::check_service(spec, is_job(spec))?;
-    check_size(spec)
+    variables::check_places(spec)?;
+    check_size(spec.encoded_len())
+}
+
+/// Checks that a spec's variables can be filled in, and that it is not too large then.
+pub(crate) fn check_filled(tx: &Tx, spec: &ServiceSpec) -> ControlResult<()> {
+    match variables::check_values(tx, spec)? {
+        0 => Ok(()),
+        added_bytes => check_size(spec.encoded_len() + added_bytes),
+    }
 }
 
 /// Rejects a spec that could be stored but would be too large to update or restart.
-fn check_size(spec: &ServiceSpec) -> ControlResult<()> {
-    match spec.encoded_len() {
+fn check_size(spec_bytes: usize) -> ControlResult<()> {
+    match spec_bytes {
         0..=SPEC_BYTES_MAX => Ok(()),
         bytes => Err(ControlError::InvalidArgument(format!(
             "the service spec has {bytes} bytes, but the limit is {SPEC_BYTES_MAX}; move \

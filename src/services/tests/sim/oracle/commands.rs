@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::super::host::{service_name, task_name};
+use super::super::host::{service_name, task_name, written_env};
 use super::super::{Hosts, Rule, Trace, live_containers, process_of};
 use super::backlog::{Backlog, PROMPTLY};
 use super::facts::{Facts, has_ended, is_active, is_paused, is_serving, is_to_run, is_wanted};
@@ -160,7 +160,7 @@ fn have_same_program(a: &TaskSpec, b: &TaskSpec) -> bool {
     let (first, second) = (a.container(), b.container());
     a.force_update == b.force_update
         && first.image == second.image
-        && first.env == second.env
+        && written_env(a) == written_env(b)
         && first.mounts == second.mounts
         && first.secrets == second.secrets
 }

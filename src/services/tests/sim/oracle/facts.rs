@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::super::Trace;
-use super::super::host::{VolumeMount, service_name, task_name};
+use super::super::host::{VolumeMount, service_name, task_name, written_env};
 use crate::api::admin::DrainNodeRequest;
 use crate::api::labels::{self, DRAIN_DEADLINE_LABEL};
 use crate::api::release::owner_id;
@@ -618,6 +618,7 @@ pub(crate) fn is_current(task: &Task, service: &Service) -> bool {
     let (actual, wanted) = (task.spec(), service.spec().task());
     let container = |spec: &TaskSpec| ContainerSpec {
         pull_options: None,
+        env: written_env(spec),
         ..spec.container().clone()
     };
     container(actual) == container(wanted)

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::super::host::{FORGED, Host, service_name, task_name};
+use super::super::host::{FORGED, Host, is_filled_variable, service_name, task_name};
 use super::super::managers::ORPHAN_TASKS_AFTER;
 use super::super::{Hosts, Rule, Trace};
 use super::backlog::{Backlog, PROMPTLY};
 use super::facts::{COMMIT_TIME_MAX, Facts, credential, file_ids, is_active};
+use crate::api::release::owner_name;
 use crate::api::types::node_status::State;
 use crate::api::types::{Node, Task, TaskState};
 
@@ -79,12 +80,34 @@ pub(super) fn judge_start(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut
             );
         }
     }
+    judge_variable(task, facts, trace);
     let revisions = facts.revisions(service_name(task), facts.life(task).assigned);
     let mut credentials = revisions
         .iter()
         .map(|it| credential(it.service.spec().task()));
     if !credentials.any(|it| it.is_empty() || it == credential(task.spec())) {
         let detail = format!("{} has an old credential", task_name(task));
+        trace.violate(Rule::HoldsItsFiles, detail);
+    }
+}
+
+/// Checks that a variable has the task's own version of the secret, and that the store lacks it.
+fn judge_variable(task: &Task, facts: &Facts, trace: &mut Trace) {
+    let container = task.spec().container();
+    let Some(variable) = container.env.iter().find(|entry| is_filled_variable(entry)) else {
+        return;
+    };
+    let secret_id = &container.secrets[0].secret_id;
+    if !facts.files.contains_key(secret_id) {
+        return;
+    }
+    let data = String::from_utf8_lossy(&facts.file_data[secret_id]);
+    let service = owner_name(service_name(task)).unwrap_or(service_name(task));
+    let stored = facts.tasks.get(&task.id);
+    if !variable.starts_with(&format!("FILLED={data} for {service} in zone "))
+        || stored.is_some_and(|stored| stored.spec().container().env.contains(variable))
+    {
+        let detail = format!("{} starts with {variable}", task_name(task));
         trace.violate(Rule::HoldsItsFiles, detail);
     }
 }

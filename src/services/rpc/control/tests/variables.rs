@@ -1,0 +1,270 @@
+//! Secrets and node labels in environment variables: what is refused, and what a node receives.
+
+use super::*;
+use crate::api::admin::CapabilitiesResponse;
+use crate::api::labels::RELEASE_COMMAND_LABEL;
+use crate::api::naming::STACK_LABEL;
+use crate::api::template::{Context, Expander};
+use crate::raft::transport::admission;
+use crate::services::model::variables;
+
+const PASSWORD: &str = r#"PASSWORD={{secret "db"}}"#;
+
+/// Returns a secret of the stack `app`, whose ID is its name.
+pub(crate) fn stack_secret(name: &str, data: &[u8]) -> Secret {
+    Secret {
+        id: name.into(),
+        spec: Some(SecretSpec {
+            annotations: labelled(name, &[(STACK_LABEL, "app")]),
+            data: data.to_vec(),
+            ..Default::default()
+        }),
+        ..Default::default()
+    }
+}
+
+/// Returns a service of the stack `app` that has one variable, and mounts `secret` as `db`.
+pub(crate) fn with_variable(name: &str, secret: &str, variable: &str) -> ServiceSpec {
+    let mut spec = replicated_spec(name);
+    spec.annotations = labelled(name, &[(STACK_LABEL, "app")]);
+    let container = container_mut(&mut spec);
+    container.env.push(variable.into());
+    container.secrets.push(SecretReference {
+        secret_id: secret.into(),
+        secret_name: secret.into(),
+        target: Some(secret_reference::Target::File(FileTarget {
+            name: "db".into(),
+            ..Default::default()
+        })),
+    });
+    spec
+}
+
+fn task_of(spec: &ServiceSpec, state: TaskState) -> Task {
+    Task {
+        spec: spec.task.clone(),
+        service_annotations: spec.annotations.clone(),
+        slot: 2,
+        ..task("t1", "s1", "n1", state)
+    }
+}
+
+/// Returns a task's first variable as the dispatcher sends it.
+fn sent(env: &Fixture, task: &Task) -> String {
+    let entries = env.store.view(|view| variables::environment(view, task));
+    entries.unwrap().remove(0)
+}
+
+/// Returns the first variable of a new task, after its Engine has expanded it again.
+fn received(env: &Fixture, spec: &ServiceSpec) -> String {
+    let entry = sent(env, &task_of(spec, TaskState::Assigned));
+    let context = Context::default();
+    Expander::new(&context).expand(&entry).unwrap().unwrap()
+}
+
+#[tokio::test]
+async fn values_arrive_intact() {
+    let env = Fixture::new();
+    let data = "{ \"'`\\n\r\n{{.Task.ID}} {{{ -}} é\n{";
+    env.put([stack_secret("odd", data.as_bytes())]).await;
+    let mut host = node("n1", NodeRole::Worker, node_status::State::Ready);
+    let labels = [("rack", "r1"), ("a.b", r#"{{secret "db"}}"#)];
+    host.spec.get_or_insert_default().annotations = labelled("", &labels);
+    host.status.get_or_insert_default().addr = "10.0.0.7".into();
+    host.description.get_or_insert_default().hostname = "one".into();
+    env.put([host]).await;
+    let twice = format!("A=a={data}{data}2");
+    let cases = [
+        (
+            r#"A=a= {{- secret "db"}}{{ secret `db` }}{{.Task.Slot}}"#,
+            twice.as_str(),
+        ),
+        (
+            "A={{.Node.Labels.rack}}/{{.Node.Labels.none}}/{{.Node.Addr}}",
+            "A=r1//10.0.0.7",
+        ),
+        (r#"A={{index .Node.Labels "a.b"}}"#, r#"A={{secret "db"}}"#),
+        (
+            r#"A={{"{{"}}secret "db"}}{{/* .Node.Addr */}}"#,
+            r#"A={{secret "db"}}"#,
+        ),
+        (
+            "A={{.Node.Labels.rack}} {{.Node.Hostname}} {{.Task.Name}}",
+            "A=r1 one web4.2.t1",
+        ),
+    ];
+    for (number, (variable, expected)) in cases.into_iter().enumerate() {
+        let spec = with_variable(&format!("web{number}"), "odd", variable);
+        let service = env.create(spec).await;
+        assert_eq!(received(&env, service.spec()), expected);
+    }
+}
+
+#[tokio::test]
+async fn release_command_gets_the_values_of_its_owner() {
+    let env = Fixture::new();
+    env.put([stack_secret("good", b"hunter2")]).await;
+    let variable = r#"A={{.Service.Name}}:{{secret "db"}}@{{.Service.Labels.a}}"{{.Task.Slot}}"#;
+    let mut spec = with_variable("web", "good", variable);
+    let labels = [(RELEASE_COMMAND_LABEL, "migrate"), ("a", "{{\n")];
+    spec.annotations = labelled("web", &labels);
+    let job = env.put_owned_job(&env.create(spec).await).await;
+    assert_eq!(received(&env, job.spec()), "A=web:hunter2@{{\n\"2");
+}
+
+#[tokio::test]
+async fn task_without_its_secret_cannot_start_and_ended_task_gets_none() {
+    let env = Fixture::new();
+    env.put([stack_secret("good", b"hunter2")]).await;
+    for (secret, state, expected) in [
+        ("good", TaskState::Running, "PASSWORD=hunter2"),
+        ("good", TaskState::Failed, "PASSWORD="),
+        ("good", TaskState::Orphaned, PASSWORD),
+        ("gone", TaskState::Assigned, PASSWORD),
+        ("gone", TaskState::Ready, PASSWORD),
+        ("gone", TaskState::Running, "PASSWORD="),
+    ] {
+        let task = task_of(&with_variable("web", secret, PASSWORD), state);
+        assert_eq!(sent(&env, &task), expected, "{secret} {state:?}");
+    }
+}
+
+#[tokio::test]
+async fn bad_variable_is_refused_by_its_name() {
+    let env = Fixture::new();
+    let mut templated = stack_secret("templated", b"hunter2");
+    templated.spec.get_or_insert_default().templating = Some(Driver::default());
+    let mut external = stack_secret("external", b"");
+    external.spec.get_or_insert_default().driver = Some(Driver::default());
+    env.put([
+        stack_secret("good", b"hunter2"),
+        stack_secret("nul", b"hunter2\0"),
+        stack_secret("binary", b"hunter2\xff"),
+        stack_secret("large", &b"hunter2".repeat(10_000)),
+        templated,
+        external,
+    ])
+    .await;
+    for (secret, value, expected) in [
+        ("good", r#"{{secret "good"}}"#, "mounts no secret"),
+        ("nul", r#"{{secret "db"}}"#, "NUL"),
+        ("good", r#"{{secret "db"}}{{"\x00"}}"#, "NUL"),
+        ("binary", r#"{{secret "db"}}"#, "UTF-8"),
+        ("large", r#"{{secret "db"}}{{secret "db"}}"#, "131071 bytes"),
+        ("templated", r#"{{secret "db"}}"#, "is a template"),
+        ("external", r#"{{secret "db"}}"#, "has a driver"),
+        ("good", r#"{{secret "db" | urlquery}}"#, "plain"),
+        ("good", r#"{{len (secret "db")}}"#, "plain"),
+        ("good", r#"{{$a := secret "db"}}"#, "plain"),
+        (
+            "good",
+            r#"{{secret "db"}}{{if .Task.ID}}{{.X}}{{end}}"#,
+            "plain",
+        ),
+        ("good", r#"{{secret "db"}}{{.Task.X}}"#, "field X"),
+        ("good", r#"{{define "a"}}{{secret "db"}}{{end}}"#, "plain"),
+        ("good", "{{if .Task.ID}}{{.Node.Addr}}{{end}}", "plain"),
+        ("good", "{{.Node.Labels}}", "plain"),
+    ] {
+        let spec = with_variable("web", secret, &format!("KEY={value}"));
+        let status = env.try_create(spec).await;
+        for part in ["InvalidArgument", "variable KEY", expected] {
+            assert!(status.contains(part), "{secret} {value}: {status}");
+        }
+        assert!(!status.contains("hunter2"), "{status}");
+    }
+
+    let nameless = with_variable("web", "good", r#"={{secret "db"}}"#);
+    let mut many = with_variable("web", "large", PASSWORD);
+    container_mut(&mut many).env = strings(&[PASSWORD; 8]);
+    let mut scaled = with_variable("web", "large", PASSWORD);
+    let replicas = 50_000;
+    scaled.mode = Some(service_spec::Mode::Replicated(ReplicatedService {
+        replicas,
+    }));
+    for (spec, expected) in [
+        (nameless, "must have a name"),
+        (many, "all together"),
+        (scaled, "bytes of task specs"),
+    ] {
+        let status = env.try_create(spec).await;
+        assert!(status.contains(expected), "{expected}: {status}");
+    }
+}
+
+#[tokio::test]
+async fn lookup_outside_a_value_is_refused() {
+    type Edit = fn(&mut ContainerSpec, String);
+    let env = Fixture::new();
+    env.put([stack_secret("good", b"hunter2")]).await;
+    let places: [(&str, Edit); 4] = [
+        ("the hostname", |spec, text| spec.hostname = text),
+        ("the arguments", |spec, text| spec.args.push(text)),
+        ("the name of variable", |spec, text| spec.env.push(text)),
+        ("container label a", |spec, text| {
+            spec.labels.insert("a".into(), text);
+        }),
+    ];
+    for (place, edit) in places {
+        for text in [r#"{{secret "db"}}"#, "{{.Node.Labels.a}}", "{{.Node.Addr}}"] {
+            let mut spec = with_variable("web", "good", PASSWORD);
+            edit(container_mut(&mut spec), text.to_owned());
+            let status = env.try_create(spec).await;
+            assert!(status.contains(place), "{text} in {place}: {status}");
+        }
+    }
+    let mut spec = with_variable("consul-template", "good", PASSWORD);
+    container_mut(&mut spec).args = strings(&[r#"{{secret "kv/db"}} {{.Node.Address}}"#]);
+    assert_eq!(env.try_create(spec).await, "OK");
+}
+
+#[tokio::test]
+async fn rotation_to_a_secret_that_no_variable_can_hold_changes_nothing() {
+    let env = Fixture::new();
+    env.put([stack_secret("key", b"one"), stack_secret("file", b"one")])
+        .await;
+    env.create(with_variable("web", "key", PASSWORD)).await;
+    env.create(with_variable("db", "file", "A={{.Node.Addr}}"))
+        .await;
+    let refusal = "service web uses: cannot fill in environment variable PASSWORD";
+    for (name, data, expected, versions) in [
+        ("key", "\0", refusal, 2),
+        ("key", "two", "OK", 3),
+        // The service still has the first version.
+        ("key", "\0", refusal, 3),
+        ("file", "\0", "OK", 4),
+    ] {
+        let found = env
+            .store
+            .view(|tx| tx.find::<Secret>(By::Name(name.into())));
+        let current = found.unwrap().remove(0);
+        let request = Request::new(UpdateSecretRequest {
+            secret_id: current.id.clone(),
+            secret_version: version_of(&current.meta),
+            spec: stack_secret(name, data.as_bytes()).spec,
+        });
+        let status = status_text(&Control::update_secret(&env.control, request).await);
+        assert!(status.contains(expected), "{name} {data:?}: {status}");
+        assert_eq!(env.all::<Secret>().len(), versions);
+    }
+}
+
+#[tokio::test]
+async fn lookups_and_older_managers_exclude_each_other() {
+    let env = Fixture::new();
+    env.put([stack_secret("good", b"hunter2")]).await;
+    let may_join = |level: u32| admission::Nodes::obstacle(&env.control, level).is_none();
+    assert_eq!([0, 4, 5].map(may_join), [true, true, true]);
+    for (feature_level, expected) in [(0, "is a Docker Engine"), (4, "older release"), (5, "OK")] {
+        let mut peer = member(2, "n2", true);
+        peer.engine = feature_level == 0;
+        peer.capabilities = Some(Arc::new(CapabilitiesResponse {
+            feature_level,
+            ..Default::default()
+        }));
+        *env.group.members.lock() = Some(vec![member(1, "n1", true), peer]);
+        let status = env.try_create(with_variable("web", "good", PASSWORD)).await;
+        assert!(status.contains(expected), "{status}");
+    }
+    assert_eq!([0, 4, 5].map(may_join), [false, false, true]);
+}

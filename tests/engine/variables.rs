@@ -1,0 +1,98 @@
+//! Secrets and node labels in environment variables, on a pair with a worker.
+//!
+//! The stack and its scripts are in `tests/data/variables`. Every secret contains [`MARKER`].
+
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
+
+use crate::harness::lan::Lan;
+use crate::harness::machine::{Machine, Setup};
+use crate::harness::{assert_contains, cleanup, engine_available, pair, postgres};
+
+const MARKER: &str = "hunter2";
+const PASSWORD: &str = r#"hunter2 "it's" {{.Task.ID}} \n {{"#;
+
+const DEPLOY: &str =
+    "docker -H unix://$PWD/deploy.sock stack deploy --resolve-image never -c stack.yml shop";
+const WEB_CONTAINER: &str = "docker ps -q -f label=com.docker.swarm.service.name=shop_web";
+
+#[test]
+fn client_logs_in_with_a_password_that_no_answer_shows() {
+    if !engine_available() || !postgres::available() {
+        return;
+    }
+    let shared = cleanup::directory_on_disk();
+    std::fs::set_permissions(&shared, Permissions::from_mode(0o777)).unwrap();
+    let write = |name: &str, data: &str| std::fs::write(shared.path().join(name), data).unwrap();
+    let write_key = |version: &str| write("key", &format!("{version}\n{PASSWORD}\r\n\t`é}}}}\n"));
+    let dir = shared.path().display();
+    let tar = postgres::write_tar(shared.path());
+
+    let lan = Lan::new();
+    let mut manager = Machine::prepare(&lan, Setup::Pair);
+    manager.swarmd().flags.extend([
+        format!("--listen-docker-api={dir}/view.sock,role=view"),
+        format!("--listen-docker-api={dir}/deploy.sock,role=deploy,stack=shop"),
+    ]);
+    manager.start_pair();
+    let worker = Machine::start(&lan, Setup::Engine);
+    manager.sh("docker swarm init");
+    worker.join(&manager, "worker");
+    for machine in [&manager, &worker] {
+        machine.sh(&format!("docker import {} postgres-test:1", tar.display()));
+    }
+    let root = env!("CARGO_MANIFEST_DIR");
+    manager.sh(&format!("cp {root}/tests/data/variables/* {dir}"));
+    let in_dir = |script: &str| format!("cd {dir}; {script}");
+    let worker_id = worker.sh("docker info -f {{.Swarm.NodeID}}");
+    let set_rack = |rack: &str| format!("docker node update --label-add rack={rack} {worker_id}");
+    let wait_login = |manager: &Machine, service: &str, version: &str, rack: &str| {
+        let script = in_dir(&format!("sh -e last-login {service}"));
+        let expected = format!("{version} in {rack} at {}", worker.host.ip);
+        manager.wait_output(&script, &expected);
+    };
+
+    println!("a service, its release command and a job log in");
+    write("password", PASSWORD);
+    write_key("v1");
+    manager.sh(&set_rack("r1"));
+    manager.sh(&in_dir(DEPLOY));
+    manager.wait_output("docker ps -q -f health=healthy | wc -l", "1");
+    manager.sh(&in_dir("sh -e create-job"));
+    for service in ["shop_web.release", "shop_web", "report"] {
+        wait_login(&manager, service, "v1", "r1");
+    }
+
+    println!("a new leader sends the task again, with another label");
+    let container = worker.sh(WEB_CONTAINER);
+    manager.sh(&set_rack("r2"));
+    manager.swarmd().stop();
+    let mut logs = manager.swarmd().read_log().join("\n");
+    pair::spawn(manager.swarmd());
+    manager.wait_output("docker service update -d --force report 2>&1", "report");
+    wait_login(&manager, "report", "v1", "r2");
+    assert_eq!(worker.sh(WEB_CONTAINER), container);
+    assert_eq!(manager.sh("docker service ps -q shop_web | wc -l"), "1");
+
+    println!("a changed secret rolls out, and rolls back");
+    write_key("\0");
+    let refusal = manager.try_sh(&in_dir(DEPLOY)).unwrap_err();
+    assert_contains(&refusal, "environment variable KEY");
+    write_key("v2");
+    manager.sh(&in_dir(DEPLOY));
+    wait_login(&manager, "shop_web", "v2", "r2");
+    manager.sh("docker service rollback -d shop_web");
+    wait_login(&manager, "shop_web", "v1", "r2");
+
+    let answers = manager.sh(&in_dir("sh -e read-everything 2>&1"));
+    assert_contains(&answers, "PGPASSWORD={{secret");
+    logs += &manager.swarmd().read_log().join("\n");
+    for text in [answers, refusal, logs, worker.engine.log()] {
+        assert_eq!(text.lines().find(|line| line.contains(MARKER)), None);
+    }
+    manager.assert_fails("swarmctl cluster check-downgrade", "shop_web has a secret");
+    manager.assert_fails(
+        "swarmctl migrate plan --revert",
+        "report, shop_db, shop_web",
+    );
+}
