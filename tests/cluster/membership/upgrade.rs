@@ -167,7 +167,8 @@ mod slow {
     #[ignore = "slow: make test-slow"]
     fn drains_pass_between_leaders_of_two_releases() {
         let mut old = Swarmd::prepare(&[]);
-        if let Some(program) = std::env::var_os("SWARM_TEST_PREVIOUS_SWARMD") {
+        let previous = std::env::var_os("SWARM_TEST_PREVIOUS_SWARMD");
+        if let Some(program) = &previous {
             old.program = program.into();
         }
         old.start_and_wait_ready();
@@ -182,6 +183,13 @@ mod slow {
             // The previous drain ran under the other leader.
             wait_ctl(&nodes[client], "node activate worker", "");
             wait_ctl(&nodes[client], "service ls", "1/1");
+            if previous.is_some() && leader == 0 {
+                let output = nodes[client].ctl_output(&["cluster", "check-downgrade"]);
+                let error = stdout(output).expect_err("the previous release can check nothing");
+                assert!(error.contains("nothing was checked"), "{error}");
+            } else {
+                wait_ctl(&nodes[client], "cluster check-downgrade", "can run");
+            }
             nodes[client].ctl(&["node", "drain", "--wait", "worker"]);
             let services = nodes[client].ctl(&["service", "ls"]);
             assert!(services.contains("0/1"), "{services}");

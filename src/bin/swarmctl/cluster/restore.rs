@@ -8,6 +8,7 @@ use tonic::transport::Channel;
 
 use crate::context::{Context, RESPONSE_BYTES_MAX};
 use crate::prompt::ask;
+use swarm_manager::api::PREVIOUS_RELEASE;
 use swarm_manager::api::admin::restore_client::RestoreClient;
 use swarm_manager::api::admin::*;
 use swarm_manager::cli::output::{print_line, print_text, print_text_or_message, sanitize};
@@ -145,16 +146,19 @@ pub async fn accept_volumes(
 pub async fn check_downgrade(context: &Context) -> anyhow::Result<()> {
     let request = CheckDowngradeRequest {};
     let response = match client(context).check_downgrade(request).await {
-        // An operator may turn back in the middle of an upgrade.
         Err(status) if status.code() == tonic::Code::Unimplemented => {
-            eprintln!(
-                "Warning: an earlier release already leads, so nothing was checked. Remove any \
-                 label that `swarmctl doctor` reports as `labels_ignored`."
-            );
-            return print_text_or_message(context.format, "", &CheckDowngradeResponse::default());
+            CheckDowngradeResponse::default()
         }
         response => response?.into_inner(),
     };
+    // An operator may turn back in the middle of an upgrade. If the previous release leads then, it
+    // answers for the release before itself.
+    ensure!(
+        response.release == PREVIOUS_RELEASE,
+        "cannot check a downgrade to {PREVIOUS_RELEASE}: the leader runs another release than this \
+         swarmctl, so nothing was checked; run `systemctl restart swarmd` on the leader until a \
+         manager of this release leads, and try again"
+    );
     let release = &response.release;
     if response.obstacles.is_empty() {
         let text = format!("Release {release} can run this cluster.\n");
