@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use super::exceptions::Excuse;
-use super::outcomes::{Outcome, Outcomes, Run};
+use super::outcomes::{Measure, Outcome, Outcomes, Run};
 use super::story::Story;
-use super::timeline::Timeline;
+use super::timeline::{Kind, Timeline};
 
 #[derive(Debug, PartialEq)]
 enum Judgement {
@@ -95,6 +95,12 @@ fn judge(outcome: &Outcome, story: &Story, pairs: &[[Outcomes<'_>; 2]]) -> Optio
         .iter()
         .all(|[ours, docker]| docker.loses_to(ours, outcome, 0.0))
     {
+        // A drain by `swarmctl` is measured only from the end of that command, so it would always win.
+        let [ours, _] = &pairs[0];
+        let uses_swarmctl = ours.run.timeline.events(Kind::Swarmctl).next().is_some();
+        if outcome.1 == Measure::SlowDrain && uses_swarmctl {
+            return None;
+        }
         return Some(Judgement::Better);
     }
     if !pairs
@@ -253,6 +259,13 @@ fn both_managers_get_the_same_allowances() {
     assert_eq!(
         ratings(&update(50), "9 asked web v2"),
         [Rating::Better, Rating::Worse]
+    );
+
+    // The same drain, with a command that waits for it.
+    let guide = "9 > drain n1; 9 swarmctl begins; 15 exit web.1#1; 15 swarmctl ends";
+    assert_eq!(
+        example(&["9 > drain n1; 15 exit web.1#1"], guide).rating(),
+        Rating::Equal
     );
 
     // One run of Docker that is like ours cancels a win as well as a loss.
