@@ -22,7 +22,7 @@ use super::control_socket::ControlSocket;
 use super::errors::record_refusal;
 use super::handshake_error;
 use super::quota::{Holder, Permit, Quota};
-use super::turn::{Admission, in_turns};
+use super::turn::{Admission, Backlog, in_turns};
 use crate::api::roles::Role;
 use crate::identity::SecurityConfig;
 use crate::identity::origin::Origin;
@@ -202,11 +202,12 @@ struct Acceptor {
 
 /// Accepts connections until `stop` is cancelled, and yields each after its handshake. Cancelling
 /// `close_all` closes the connections. The listener is closed once `tasks` have finished.
-pub(crate) fn incoming(
+pub(super) fn incoming(
     tasks: &TaskTracker,
     listener: Listener,
     security: Arc<SecurityConfig>,
     raft_runtime: Option<Handle>,
+    backlog: Backlog,
     close_all: CancellationToken,
     stop: CancellationToken,
 ) -> mpsc::Receiver<Accepted> {
@@ -216,7 +217,7 @@ pub(crate) fn incoming(
         raft_runtime,
         close_all,
         handshakes_by_address: handshake_quota(),
-        admission: Admission::new(processors()),
+        admission: Admission::with_backlog(processors(), backlog),
         manager_addresses: Mutex::new(LruCache::new(MANAGER_ADDRESSES_MAX)),
         manager_handshakes: handshake_quota(),
         managers: Quota::new(MANAGER.total, MANAGER.per_client),

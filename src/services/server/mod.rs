@@ -118,6 +118,7 @@ pub async fn serve(
     let close_all = CancellationToken::new();
     // Connections run in their own tasks, which must also end if this one is aborted.
     let _close_on_abort = close_all.clone().drop_guard();
+    let backlog = proxy.as_ref().map(|proxy| proxy.backlog.clone());
     let inner = routes.prepare();
     let inner = Limited::new(BoxCloneSyncService::new(Proxied { proxy, inner }));
     let service = ServiceBuilder::new()
@@ -130,6 +131,7 @@ pub async fn serve(
         listener,
         security,
         raft_runtime,
+        backlog.unwrap_or_default(),
         close,
         stop.clone(),
     );

@@ -13,7 +13,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use hyper::rt::Executor;
-use tokio::sync::{Mutex, Semaphore};
+use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
 /// Each processor admits this many clients per [`ADMISSION_PERIOD`], or 125 a second. Their
@@ -26,6 +26,11 @@ pub(super) const ADMISSION_BURST_PER_PROCESSOR: usize = 512;
 /// Time for which a client may wait for admission. In a longer queue, clients would give up just as
 /// they are served.
 const ADMISSION_WAIT_MAX: Duration = Duration::from_secs(1);
+/// Size of the [`Backlog`] from which admission slows down.
+pub(super) const BACKLOG_MAX: usize = 64;
+/// Time by which a full backlog can prolong an [`ADMISSION_PERIOD`]. Admission never stops, because
+/// a client may be a manager whose address is not known yet.
+const BACKLOG_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The queues of one client's tasks.
 #[derive(Clone, Default)]
@@ -52,17 +57,58 @@ pub(crate) async fn in_turns<F: Future + Unpin>(turns: Option<Turns>, mut future
     }
 }
 
+/// The number of session requests that this manager has passed to the leader, which may be itself,
+/// and that have no answer yet. Clones share the count.
+///
+/// Nodes must not be admitted faster than the leader registers them. Suppose that a follower admits
+/// 250 nodes a second, and the leader registers 150. The requests pile up on their way, until each
+/// node has given up before its answer arrives. Heartbeats wait in the same queue, so the nodes that
+/// have a session lose it too, and all of them come back for another handshake.
+#[derive(Clone, Default)]
+pub(super) struct Backlog(watch::Sender<usize>);
+
+impl Backlog {
+    /// Counts a request until the entry is dropped.
+    pub(super) fn enter(&self) -> BacklogEntry {
+        self.0.send_modify(|count| *count += 1);
+        BacklogEntry(self.clone())
+    }
+
+    /// Waits until fewer than [`BACKLOG_MAX`] requests are unanswered.
+    pub(super) async fn wait_for_room(&self) {
+        let mut counts = self.0.subscribe();
+        // Cannot fail, because `self` is a sender.
+        let _ = counts.wait_for(|count| *count < BACKLOG_MAX).await;
+    }
+}
+
+/// One request in a [`Backlog`].
+pub(super) struct BacklogEntry(Backlog);
+
+impl Drop for BacklogEntry {
+    fn drop(&mut self) {
+        let Backlog(counts) = &self.0;
+        counts.send_modify(|count| *count -= 1);
+    }
+}
+
 /// A first-come, first-served token bucket for new clients. A task returns each token, so the rate
-/// falls when the runtime is overloaded.
+/// falls when the runtime is overloaded. It also falls while the [`Backlog`] is full.
 pub(crate) struct Admission {
     tokens: Arc<Semaphore>,
     /// Limits the tokens that return in one period.
     refills: Arc<Semaphore>,
+    backlog: Backlog,
 }
 
 impl Admission {
     pub(crate) fn new(processors: usize) -> Admission {
+        Admission::with_backlog(processors, Backlog::default())
+    }
+
+    pub(super) fn with_backlog(processors: usize, backlog: Backlog) -> Admission {
         Admission {
+            backlog,
             tokens: Arc::new(Semaphore::new(ADMISSION_BURST_PER_PROCESSOR * processors)),
             refills: Arc::new(Semaphore::new(ADMISSIONS_PER_PROCESSOR * processors)),
         }
@@ -79,9 +125,11 @@ impl Admission {
             return false;
         };
         let refill = self.refills.clone().acquire_owned();
+        let backlog = self.backlog.clone();
         tokio::spawn(async move {
             let _refill = refill.await;
             sleep(ADMISSION_PERIOD).await;
+            let _ = timeout(BACKLOG_WAIT_MAX, backlog.wait_for_room()).await;
             drop(token);
         });
         true
@@ -139,6 +187,63 @@ mod tests {
         assert_eq!(admit_crowd().await, 8 * 32);
         sleep(Duration::from_secs(60)).await;
         assert_eq!(admit_crowd().await, 1024 + 7 * 32);
+    }
+
+    /// Returns how many of 3,000 nodes get a session within a minute, from a leader that registers
+    /// 100 a second. Like one behind a follower, it cannot tell that a node has given up.
+    async fn count_reconnected(admission: Admission, backlog: Backlog) -> usize {
+        const REGISTRATION_TIME: Duration = Duration::from_millis(10);
+        const PATIENCE: Duration = Duration::from_secs(5);
+        let leader = Arc::new(Mutex::new(()));
+        let admission = Arc::new(admission);
+        let mut nodes = tokio::task::JoinSet::new();
+        for number in 0..3_000 {
+            let leader = leader.clone();
+            let admission = admission.clone();
+            let backlog = backlog.clone();
+            nodes.spawn(timeout(Duration::from_secs(60), async move {
+                sleep(PATIENCE * number / 3_000).await;
+                loop {
+                    if !admission.admit(&Turns::default()).await {
+                        sleep(PATIENCE - ADMISSION_WAIT_MAX).await;
+                        continue;
+                    }
+                    let _entry = backlog.enter();
+                    let turn = leader.clone().lock_owned();
+                    let registration = tokio::spawn(async move {
+                        let _turn = turn.await;
+                        sleep(REGISTRATION_TIME).await;
+                    });
+                    if timeout(PATIENCE, registration).await.is_ok() {
+                        return;
+                    }
+                }
+            }));
+        }
+        nodes.join_all().await.into_iter().flatten().count()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn crowd_reconnects_at_the_pace_of_a_slow_leader() {
+        let backlog = Backlog::default();
+        let paced = Admission::with_backlog(2, backlog.clone());
+        assert_eq!(count_reconnected(paced, backlog).await, 3_000);
+
+        let unpaced = count_reconnected(Admission::new(2), Backlog::default()).await;
+        assert!(unpaced < 1_000, "the leader is not overloaded: {unpaced}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn full_backlog_slows_admission_without_stopping_it() {
+        let backlog = Backlog::default();
+        let _entries: Vec<_> = (0..BACKLOG_MAX).map(|_| backlog.enter()).collect();
+        let admission = Admission::with_backlog(2, backlog);
+        for expected in [1024, 32, 32] {
+            let crowd = (0..2_000).map(async |_| admission.admit(&Turns::default()).await);
+            let results = join_all(crowd).await;
+            let admitted = results.into_iter().filter(|admitted| *admitted);
+            assert_eq!(admitted.count(), expected);
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -35,6 +35,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 use tower::Service;
 
+use super::turn::{Backlog, BacklogEntry};
 use crate::api::roles::{self, MethodAuth};
 use crate::identity::auth::{actor, forwarded};
 use crate::identity::tls::connect::Connection;
@@ -70,6 +71,7 @@ pub struct Proxy {
     anonymous_link: LeaderLink,
     /// Ends forwarded streams when cancelled.
     cancel_streams: CancellationToken,
+    pub(super) backlog: Backlog,
 }
 
 impl Proxy {
@@ -82,12 +84,19 @@ impl Proxy {
             link: LeaderLink::new(security, leader.clone()),
             leader,
             cancel_streams: CancellationToken::new(),
+            backlog: Backlog::default(),
         })
     }
 
     /// Ends forwarded streams, such as agent sessions, which would otherwise delay shutdown.
     pub(crate) fn end_streams(&self) {
         self.cancel_streams.cancel();
+    }
+
+    /// Adds a session request to the backlog. Call it only once a leader is known: until then, a
+    /// full backlog would delay the handshakes of the managers that must elect one.
+    fn enter_backlog(&self, path: &str) -> Option<BacklogEntry> {
+        is_session(path).then(|| self.backlog.enter())
     }
 
     fn link_for(&self, method: &MethodAuth, caller: Option<&Caller>) -> &LeaderLink {
@@ -135,6 +144,10 @@ fn leader_only_method<B>(request: &Request<B>) -> Option<&'static MethodAuth> {
 
 fn rpc_name(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or(path)
+}
+
+fn is_session(path: &str) -> bool {
+    rpc_name(path) == "Session"
 }
 
 fn is_read(path: &str) -> bool {
@@ -264,7 +277,10 @@ impl Proxy {
         loop {
             let mut changes = self.leader.changes();
             let request = body::request(head.clone(), message.clone());
-            let reason = match link.send(&peer, request, repeat).await {
+            let entry = self.enter_backlog(path);
+            let outcome = link.send(&peer, request, repeat).await;
+            drop(entry);
+            let reason = match outcome {
                 SendOutcome::Response(response, _) if is_from_non_leader(&response) => {
                     peer.deposed_message()
                 }
@@ -359,7 +375,7 @@ where
         let (Some(proxy), Some(method)) = (&self.proxy, leader_only_method(&request)) else {
             return Either::Left(self.inner.call(request));
         };
-        if proxy.leader.is_leader() && !is_read(method.path) {
+        if proxy.leader.is_leader() && !is_read(method.path) && !is_session(method.path) {
             return Either::Left(self.inner.call(request));
         }
         let proxy = proxy.clone();
@@ -374,7 +390,10 @@ where
             };
             match outcome {
                 Ok(Outcome::Response(response)) => Ok(response),
-                Ok(Outcome::Local(request)) => inner.call(request).await,
+                Ok(Outcome::Local(request)) => {
+                    let _entry = proxy.enter_backlog(method.path);
+                    inner.call(request).await
+                }
                 Err(status) => {
                     let (path, code) = (method.path, status.code());
                     tracing::debug!(path, ?code, "{}", status.message());

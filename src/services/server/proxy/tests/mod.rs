@@ -7,6 +7,7 @@ use std::convert::Infallible;
 use std::pin::Pin;
 
 use bytes::Bytes;
+use futures::FutureExt as _;
 use http::HeaderMap;
 use http_body::{Body as HttpBody, Frame};
 use parking_lot::Mutex;
@@ -30,6 +31,7 @@ use crate::identity::auth::authorize::Authorizer;
 use crate::identity::testutil::{TestCluster, TestNode};
 use crate::identity::tls::connect;
 use crate::services::server::control_socket::ControlSocket;
+use crate::services::server::turn::BACKLOG_MAX;
 use crate::services::server::{Listener, bind_remote, serve};
 use crate::services::testutil::group::FakeGroup;
 
@@ -299,6 +301,35 @@ async fn forwarded_calls_keep_caller_identity() {
         (received.caller.node_id.as_str(), received.bytes),
         ("worker", 15)
     );
+}
+
+#[tokio::test]
+async fn session_is_in_the_backlog_of_both_managers_only_while_it_waits() {
+    let (cluster, mut leader, follower) = leader_and_follower().await;
+    let backlogs = [leader.proxy.backlog.clone(), follower.proxy.backlog.clone()];
+    let has_room = |backlog: &Backlog| backlog.wait_for_room().now_or_never().is_some();
+    let _others: Vec<_> = (1..BACKLOG_MAX)
+        .map(|_| backlogs.each_ref().map(Backlog::enter))
+        .collect();
+    let worker = cluster.node("worker", Role::Worker);
+    let mut dispatcher = DispatcherClient::new(follower.dial(&worker).await);
+
+    leader.behavior.lock().keep_open = true;
+    let _open = dispatcher.session(SessionRequest::default()).await.unwrap();
+    leader.next_request().await;
+    assert_eq!(backlogs.each_ref().map(has_room), [true, true]);
+
+    leader.behavior.lock().hang = true;
+    let request = SessionRequest::default();
+    let call = tokio::spawn(async move { dispatcher.session(request).await.is_ok() });
+    leader.next_request().await;
+    assert_eq!(backlogs.each_ref().map(has_room), [false, false]);
+
+    call.abort();
+    for backlog in &backlogs {
+        let room = tokio::time::timeout(Duration::from_secs(30), backlog.wait_for_room());
+        room.await.expect("a cancelled call leaves the backlog");
+    }
 }
 
 // An anonymous caller must not inherit the follower's identity.
