@@ -279,6 +279,15 @@ autolock() {
     fails grep -rsF -D skip "$key" /run/{systemd,swarmd} /var/{log,lib/swarmd} /etc /tmp \
         "/proc/$(property swarmd MainPID)"/{environ,cmdline} | fails grep .
 
+    step "a plan works in the unit, and does not start a stopped Engine"
+    echo '{version: "3", services: {db: {image: busybox}}}' >/root/shop.yml
+    says shop_db swarmctl plan stack deploy --resolve-image never -c /root/shop.yml shop
+    fails docker service inspect shop_db &>/dev/null
+    systemctl --quiet stop docker
+    says "it is stopped" fails swarmctl plan stack deploy --resolve-image never -c /root/shop.yml shop
+    says inactive property docker ActiveState
+    systemctl start docker
+
     step "a stop locks, and an upgrade then says so"
     systemctl stop swarmd
     systemctl start swarmd

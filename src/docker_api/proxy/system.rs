@@ -12,7 +12,6 @@ use http::{HeaderValue, Method, StatusCode, Uri};
 use serde_json::Value;
 
 use super::backends::{Backends, array_elements};
-use super::engine_config::EngineConfig;
 use crate::docker_api::routes::response::json;
 use crate::docker_api::{Error, NodeState, Result};
 
@@ -73,7 +72,7 @@ pub(crate) async fn info(backends: &Backends, uri: &str) -> Result<Response> {
     let (mut info, extra_warnings) = match engine_info {
         Ok(info) => (info, array_elements(&swarm["Warnings"]).collect()),
         Err(error) if error.status == StatusCode::SERVICE_UNAVAILABLE => {
-            if let Some(config) = EngineConfig::read(backends.engine.socket()).await {
+            if let Some(config) = backends.engine.config().await {
                 swarmd_info["DockerRootDir"] = config.data_root().into();
             }
             (swarmd_info, vec![warning(&error)])

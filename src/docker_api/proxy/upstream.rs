@@ -17,6 +17,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixStream;
 use tokio_util::task::TaskTracker;
 
+use super::engine_config::EngineConfig;
 use crate::docker_api::error::{Error, Result};
 
 /// Timeout of `get` and `post`; streams have none. The Engine's `swarm join` may take 20 s.
@@ -92,6 +93,14 @@ impl Upstream {
 
     pub(crate) fn socket(&self) -> &Path {
         &self.socket
+    }
+
+    /// Reads the Engine's settings. That takes a connection, which must not start it either.
+    pub(super) async fn config(&self) -> Option<EngineConfig> {
+        if let Some(unit) = &self.unit {
+            self.check_started(unit).await.ok()?;
+        }
+        EngineConfig::read(&self.socket).await
     }
 
     /// Sends a GET request and decodes the response.
