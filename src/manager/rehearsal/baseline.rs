@@ -96,10 +96,10 @@ fn is_unsettled(
     if task::is_job(service) && counts.observed(TaskState::Running) > 0 {
         return Ok(true);
     }
-    if counts.sum(|desired, observed| {
+    let unfinished = counts.sum(|desired, observed| {
         desired <= task::COMPLETE && observed != desired.max(task::RUNNING)
-    }) == 0
-    {
+    });
+    if unfinished == 0 {
         return Ok(false);
     }
     for (_, task) in waits.groups(service, nodes)? {

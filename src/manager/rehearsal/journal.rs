@@ -110,11 +110,8 @@ impl Journal {
 
     /// Involves the services that had a task on the node.
     pub(super) fn target_node(&mut self, node_id: &str) -> Result<(), StoreError> {
-        for task in self
-            .baseline
-            .view
-            .find::<Task>(By::NodeId(node_id.to_owned()))?
-        {
+        let on_node = By::NodeId(node_id.to_owned());
+        for task in self.baseline.view.find::<Task>(on_node)? {
             if task::is_runnable(&task) && !task.service_id.is_empty() {
                 let id = owner_id(task.service_annotations()).unwrap_or(&task.service_id);
                 self.course(id)?.is_involved = true;

@@ -145,11 +145,8 @@ impl Comparison<'_> {
         id: &str,
         tasks: &[Arc<Task>],
     ) -> Result<(), StoreError> {
-        let mut old_tasks = self
-            .states
-            .baseline
-            .view
-            .find::<Task>(By::ServiceId(id.to_owned()))?;
+        let before = &self.states.baseline.view;
+        let mut old_tasks = before.find::<Task>(By::ServiceId(id.to_owned()))?;
         old_tasks.retain(|task| task::is_runnable(task));
         // If a replica was in the middle of a replacement, the task that served stands for it.
         old_tasks.sort_by_key(|task| task::is_serving(task));
@@ -280,12 +277,11 @@ impl Comparison<'_> {
 
     /// Says why the spec that a client has sent is not rolled out, if it is not.
     fn failure(&self, id: &str, course: &Course) -> Result<Option<String>, StoreError> {
-        let States {
-            requested, after, ..
-        } = self.states;
-        let (Some(sent), Some(service)) =
-            (requested.get::<Service>(id)?, after.get::<Service>(id)?)
-        else {
+        let after = self.states.after;
+        let Some(sent) = self.states.requested.get::<Service>(id)? else {
+            return Ok(None);
+        };
+        let Some(service) = after.get::<Service>(id)? else {
             return Ok(None);
         };
         if !course.is_requested {
