@@ -4,6 +4,8 @@
 //! failed call has no effect. The same code runs in two modes. When proposing, it sets and checks
 //! object versions. When applying a committed entry, it enforces only SwarmKit's state machine
 //! rules, because every manager must accept or discard exactly the same entries.
+//!
+//! Transactions are serializable, because the store runs only one closure at a time.
 
 use std::collections::HashSet;
 use std::sync::Arc;

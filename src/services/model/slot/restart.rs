@@ -5,7 +5,8 @@
 //! while the task that it will replace, its *predecessor*, still serves.
 //!
 //! [`need`] says whether the rule applies to a task, and [`restart`] applies it. The rule has five
-//! parts. Each has a table of cases under its name in `tests.rs`.
+//! parts. Each has a table of cases under its name in `tests.rs`. The [parent module](super) lists
+//! all nine rules.
 //!
 //! # 4a. Restart by policy
 //!
@@ -82,6 +83,9 @@ use crate::storage::{Source, StoreError};
 const STABLE_LIFETIME: Duration = Duration::from_secs(600);
 
 /// A task's need for a restart.
+///
+/// The delay meant here is the one with which this task was itself created, and which may not be
+/// over yet (rule 3). The task that replaces it gets a delay of its own from [`delay::after`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Need {
     None,
@@ -256,7 +260,8 @@ fn create_restart(source: &impl Source, slot: &Slot, old: &Task, factory: &TaskF
 ///
 /// - The successor had a new spec, and the replica may still move with its last good spec.
 /// - The service's disruption budget cannot spare the replica.
-/// - The operator has asked for a drain that fails rather than cause an outage.
+/// - The operator has asked for a drain that fails rather than cause an outage, which
+///   [`Replacement::give_up`] checks.
 fn give_up_failed_move(
     source: &impl Source,
     slot: &Slot,

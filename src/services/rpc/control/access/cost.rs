@@ -220,6 +220,7 @@ impl<'a> Sizes<'a> {
 
     /// Computes the sizes of the variables, with the secrets that are known so far.
     fn measure_env(&mut self) {
+        // A variable must not be measured with the sizes from an earlier call.
         self.env.clear();
         let mut env = HashMap::new();
         let variables = self.spec.task().container().env.iter();
