@@ -31,6 +31,12 @@ pub(super) fn judge_creation(task: &Task, facts: &Facts, hosts: &Hosts, trace: &
         .service_annotations()
         .labels
         .contains_key(MAX_UNAVAILABLE_LABEL);
+    // A member that has outlasted a failing start-first successor still serves from its data, so a
+    // drain takes nothing back by moving it with its own spec.
+    let is_moved = |old: &Task| is_serving(old) && version(old) == version(task);
+    if has_budget && facts.slot_of(task).iter().any(|old| is_moved(old)) {
+        return;
+    }
     let is_noted = |other: &Task| {
         let applied_at = other.status().applied_at.unwrap_or_default();
         !is_held
