@@ -267,13 +267,17 @@ fn settings(view: &ReadTx, spec: &ServiceSpec, part: SpecPart) -> Result<Setting
 /// Returns a phrase for each setting that is added, removed or changed.
 fn compare(old: &Settings, new: &Settings, show_values: bool) -> Vec<String> {
     let mut phrases = Vec::new();
-    for key @ (name, _) in BTreeSet::from_iter(old.keys().chain(new.keys())) {
+    for key @ (name, target) in BTreeSet::from_iter(old.keys().chain(new.keys())) {
         let with_value = |value: &str| {
             if show_values && !value.is_empty() {
                 format!("{name} {value:.VALUE_CHARS_MAX$}")
             } else {
                 name.clone()
             }
+        };
+        let place = match target {
+            Some(target) => format!(" at {target:.VALUE_CHARS_MAX$}"),
+            None => String::new(),
         };
         match (old.get(key), new.get(key)) {
             (Some(old), Some(new)) if old != new => {
@@ -283,8 +287,8 @@ fn compare(old: &Settings, new: &Settings, show_values: bool) -> Vec<String> {
                     phrases.push(format!("{name} changes"));
                 }
             }
-            (Some(old), None) => phrases.push(format!("{} is removed", with_value(old))),
-            (None, Some(new)) => phrases.push(format!("{} is added", with_value(new))),
+            (Some(old), None) => phrases.push(format!("{}{place} is removed", with_value(old))),
+            (None, Some(new)) => phrases.push(format!("{}{place} is added", with_value(new))),
             _ => {}
         }
     }

@@ -256,13 +256,13 @@ impl Comparison<'_> {
         for UnplacedReplicas { replicas, reason } in &plan.unplaced {
             warnings.push(format!("{replicas} cannot start: {reason}"));
         }
+        let binds =
+            data_mounts(service.spec().task()).filter(|mount| mount.r#type() == mount::Type::Bind);
+        let paths = changes::list(binds.map(|mount| mount.source.clone()));
+        if plan.moved > 0 && !paths.is_empty() {
+            warnings.push(format!("moves without the files in {paths}"));
+        }
         if plan.verb() == PlanVerb::Keep {
-            let binds = data_mounts(service.spec().task())
-                .filter(|mount| mount.r#type() == mount::Type::Bind);
-            let paths = changes::list(binds.map(|mount| mount.source.clone()));
-            if plan.moved > 0 && !paths.is_empty() {
-                warnings.push(format!("moves without the files in {paths}"));
-            }
             return Ok(warnings);
         }
         if task::is_global(service) && progress.slots == 0 {
