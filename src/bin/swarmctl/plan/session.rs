@@ -66,8 +66,9 @@ pub async fn plan_deploy(
         }
     };
     let stderr = String::from_utf8_lossy(&output.stderr);
+    // A warning may say how to undo the deploy, which would change the real cluster.
     for line in stderr.lines() {
-        eprintln!("{}", sanitize(line));
+        eprintln!("docker would print: {}", sanitize(line));
     }
     session.report_command_exit().await;
     let result = with_spinner("Planning", session.result()).await?;

@@ -42,7 +42,8 @@ pub fn caveats(report: &PlanReport) -> String {
     join(&lines)
 }
 
-/// Counts the services of a deploy.
+/// Counts the services of a deploy. A service counts as updated if its tasks change although its spec
+/// does not, as when a job runs again or a paused update goes on.
 pub fn deploy_summary(report: &PlanReport) -> String {
     let count = |verb| {
         report
@@ -54,7 +55,7 @@ pub fn deploy_summary(report: &PlanReport) -> String {
     format!(
         "{} to create, {} to update, {} to remove, {} unchanged",
         count(PlanVerb::Create),
-        count(PlanVerb::Update),
+        count(PlanVerb::Update) + count(PlanVerb::Keep),
         count(PlanVerb::Remove),
         report.unchanged_services
     )
