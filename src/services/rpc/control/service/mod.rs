@@ -14,7 +14,7 @@ use super::list::filter::{NameFilters, Values, first_or_all, labels_match};
 use super::list::{Emit, Scan};
 use super::network::{check_not_being_removed, has_ingress};
 use super::validate::release::check_volumes;
-use super::validate::{affinity, limits, service};
+use super::validate::{affinity, limits, service, variables};
 use super::versions::base_name;
 use super::{ControlService, fetch, required};
 use crate::api::admin::{CredentialVersion, StoredUpdates};
@@ -46,6 +46,7 @@ impl ControlService {
         let spec = service::checked(spec).await?;
         let id = ids::new_id();
         affinity::check(&id, &spec, None)?;
+        variables::check_new_places(&spec, None)?;
         let control = self.clone();
         let write = async move {
             let endpoint = spec.endpoint.as_ref();

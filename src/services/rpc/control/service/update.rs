@@ -32,7 +32,7 @@ use crate::services::model::volumes::pin;
 use crate::services::model::volumes::tasks::before_new_spec;
 use crate::services::model::workload::{Goal, Phase, Workload};
 use crate::services::rpc::control::error::{ControlError, ControlResult};
-use crate::services::rpc::control::validate::{affinity, limits, release, service};
+use crate::services::rpc::control::validate::{affinity, limits, release, service, variables};
 use crate::services::rpc::control::{
     ControlService, fetch, known_enum, present, required, set_version,
 };
@@ -73,7 +73,9 @@ impl ControlService {
                 _ => &change.spec,
             };
             if !change.rollback {
-                affinity::check(&change.id, new, stored.as_deref().map(Service::spec))?;
+                let stored_spec = stored.as_deref().map(Service::spec);
+                affinity::check(&change.id, new, stored_spec)?;
+                variables::check_new_places(new, stored_spec)?;
             }
             let claim =
                 claim_ports(control.ports.clone(), &change.id, new.endpoint.as_ref()).await?;

@@ -268,3 +268,27 @@ async fn lookups_and_older_managers_exclude_each_other() {
     }
     assert_eq!([0, 4, 5].map(may_join), [false, false, true]);
 }
+
+#[tokio::test]
+async fn service_that_has_a_lookup_in_its_arguments_already_can_be_updated() {
+    let env = Fixture::new();
+    for (name, stored_text, is_accepted) in [("old", "{{.Node.Addr}}", true), ("new", "a", false)] {
+        let mut spec = replicated_spec(name);
+        container_mut(&mut spec).args = strings(&[stored_text]);
+        let service = Service {
+            id: name.into(),
+            spec: Some(spec.clone()),
+            ..Default::default()
+        };
+        env.put([service]).await;
+        container_mut(&mut spec).args = strings(&["{{.Node.Addr}}", "--verbose"]);
+        let request = Request::new(UpdateServiceRequest {
+            service_id: name.into(),
+            service_version: env.get::<Service>(name).unwrap().meta().version,
+            spec: Some(spec),
+            ..Default::default()
+        });
+        let status = status_text(&Control::update_service(&env.control, request).await);
+        assert_eq!(status == "OK", is_accepted, "{name}: {status}");
+    }
+}

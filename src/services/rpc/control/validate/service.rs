@@ -68,7 +68,6 @@ pub(crate) fn check(spec: &ServiceSpec) -> ControlResult<()> {
     check_update_configs(spec)?;
     check_endpoint(spec.endpoint())?;
     labels::check_service(spec, is_job(spec))?;
-    variables::check_places(spec)?;
     check_size(spec.encoded_len())
 }
 

@@ -9,12 +9,24 @@ use crate::services::model::variables::{self, FillError};
 use crate::services::rpc::control::error::{ControlError, ControlResult};
 use crate::storage::{By, Tx};
 
+/// Applies [`check_places`], unless the `stored` spec fails it too. Docker and earlier releases took
+/// such text literally, and it must stay possible to scale, redeploy and roll back their services.
+pub(crate) fn check_new_places(
+    spec: &ServiceSpec,
+    stored: Option<&ServiceSpec>,
+) -> ControlResult<()> {
+    if stored.is_some_and(|stored| check_places(stored).is_err()) {
+        return Ok(());
+    }
+    check_places(spec)
+}
+
 /// Refuses a lookup anywhere but in the value of a variable.
 ///
 /// Nothing expands a command or a label, so `--password '{{secret "db"}}'` would silently make that
 /// text the password. But such fields may hold templates for other programs, and consul-template has
 /// a function `secret` too. There, only the lookup of a secret that the service mounts is refused.
-pub(super) fn check_places(spec: &ServiceSpec) -> ControlResult<()> {
+fn check_places(spec: &ServiceSpec) -> ControlResult<()> {
     let container = spec.task().container();
     let is_lookup = |reference: Reference<'_>| match reference {
         Reference::Secret(target) => variables::mounted(container, target).is_some(),
