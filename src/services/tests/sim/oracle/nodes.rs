@@ -81,7 +81,9 @@ pub(super) fn judge_start(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut
         }
     }
     judge_variable(task, facts, trace);
-    let revisions = facts.revisions(service_name(task), facts.life(task).assigned);
+    // A release command gets its owner's credential, also one that was renewed during the run.
+    let owner = service_name(task).trim_end_matches(".release");
+    let revisions = facts.revisions(owner, facts.life(task).assigned);
     let mut credentials = revisions
         .iter()
         .map(|it| credential(it.service.spec().task()));
