@@ -19,8 +19,8 @@ use super::spec::Replica;
 use super::stored;
 use crate::api::admin::VolumePin;
 use crate::api::constraint::{matches_all, parse_all};
-use crate::api::pair;
 use crate::api::types::{Node, Service, ServiceSpec};
+use crate::api::{pair, task};
 use crate::storage::records::hashed_id;
 use crate::storage::{By, Source, StoreError, Tx};
 
@@ -134,6 +134,23 @@ pub(crate) fn check_return(tx: &mut Tx, service: &Service) -> Result<(), StoreEr
     let pin = tx.get_record::<VolumePin>(&service.spec().annotations().name)?;
     if let Some(mut pin) = pin.filter(|pin| pin.since == tx.stamp().version)
         && left_for_copies(&*tx, &service.id, service.spec(), &pin.node_id)?.is_none()
+    {
+        pin.node_id.clear();
+        tx.put_record(&pin, &pin.service)?;
+    }
+    Ok(())
+}
+
+/// Voids a service's pin to a down node whose data an operator has given up.
+///
+/// Suppose that a pin has moved a database from a to b, and b is lost. The release of b's copy makes
+/// a the home again. The pin would then permit its move a second time, and the database would wait
+/// for b forever, even if a new host has taken the name of b.
+pub(crate) fn void_if_lost(tx: &mut Tx, service: &str, node_id: &str) -> Result<(), StoreError> {
+    let node = tx.get::<Node>(node_id)?;
+    if node.is_some_and(|node| task::is_down(&node))
+        && let Some(mut pin) = tx.get_record::<VolumePin>(service)?
+        && pin.node_id == node_id
     {
         pin.node_id.clear();
         tx.put_record(&pin, &pin.service)?;

@@ -14,7 +14,7 @@ use crate::api::task::{self, RUNNING};
 use crate::api::types::{Node, Service, Task};
 use crate::services::model::volumes::copy::{DataCopy, Role, Since};
 use crate::services::model::volumes::spec::local_volumes;
-use crate::services::model::volumes::{awaited, stored, tasks};
+use crate::services::model::volumes::{awaited, pin, stored, tasks};
 use crate::services::rpc::control::error::{ControlError, ControlResult};
 use crate::services::rpc::control::{ControlService, fetch, required};
 use crate::storage::{By, Source as _, StoreError, Tx};
@@ -222,6 +222,7 @@ fn edit(
                 Edit::Drop => changed.push(copy),
                 Edit::Release => {
                     awaited::end(tx, &copy.node_id, name)?;
+                    pin::void_if_lost(tx, service, &copy.node_id)?;
                     changed.push(copy);
                 }
                 Edit::SetNodeId(node_id) => {
