@@ -56,6 +56,7 @@ use crate::services::leader::{
 };
 use crate::services::model::cluster::default_cluster;
 use crate::services::model::facts::start_delay;
+use crate::services::model::rollout::dependencies::RESTART_WAIT_MAX;
 use crate::services::model::rollout::policy::{self, Policy};
 use crate::services::model::{budget, drain, restore};
 use crate::services::rpc::control::{ControlOptions, ControlService};
@@ -72,6 +73,7 @@ use stand_ins::{FixedGroup, LocalProposer, ObedientDriver, RAFT_TERM};
 /// Longer than every fixed wait of the controllers. The longest is that of a restart for its
 /// dependencies, which takes two minutes.
 const QUIET_TIME: Duration = Duration::from_secs(150);
+const _: () = assert!(QUIET_TIME.as_secs() > RESTART_WAIT_MAX.as_secs());
 /// The longest timer of a service that is awaited. The report shows what a longer one holds back.
 const TIMER_MAX: Duration = Duration::from_secs(7 * 86_400);
 /// The virtual time after which a copy that still changes is given up.

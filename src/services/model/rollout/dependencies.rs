@@ -34,7 +34,7 @@ use crate::services::model::tasks::lifecycle::{SETTLING_TIME, SlotKey};
 use crate::services::model::workload::{Goal, Phase, Workload};
 use crate::storage::{By, Source, StoreError};
 
-const RESTART_WAIT_MAX: Duration = Duration::from_secs(2 * 60);
+pub(crate) const RESTART_WAIT_MAX: Duration = Duration::from_secs(2 * 60);
 
 /// Time in which a node that has registered reports the tasks that it has lost.
 const REPORT_TIME: Duration = Duration::from_secs(3);
