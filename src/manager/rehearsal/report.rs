@@ -10,6 +10,7 @@ use crate::api::admin::{ObjectPlan, PlanReport, PlanVerb, ServicePlan, UnplacedR
 use crate::api::types::{Service, Task, Volume, mount};
 use crate::api::{task, time};
 use crate::services::model::progress::{Nodes, Progress, is_active};
+use crate::services::model::rollout::dependencies::{Awaited, RESTART_WAIT_MAX, Readiness};
 use crate::services::model::rollout::earlier::EarlierReplicas;
 use crate::services::model::volumes::spec::{data_mounts, local_volumes};
 use crate::services::model::wait::{Stage, Waits};
@@ -256,6 +257,15 @@ impl Comparison<'_> {
         for UnplacedReplicas { replicas, reason } in &plan.unplaced {
             warnings.push(format!("{replicas} cannot start: {reason}"));
         }
+        if plan.moved > 0
+            && let Some(dependency) = self.missing_dependency(service)?
+        {
+            warnings.push(format!(
+                "waits up to {} minutes for {}, and then starts without it",
+                RESTART_WAIT_MAX.as_secs() / 60,
+                dependency.name
+            ));
+        }
         let binds =
             data_mounts(service.spec().task()).filter(|mount| mount.r#type() == mount::Type::Bind);
         let paths = changes::list(binds.map(|mount| mount.source.clone()));
@@ -273,6 +283,20 @@ impl Comparison<'_> {
             warnings.push(format!("still {earlier}"));
         }
         Ok(warnings)
+    }
+
+    /// Returns a dependency without which the service runs once the copy is at rest.
+    ///
+    /// The rehearsal need not have shown the wait for it. Its containers stop at once, so a moved
+    /// replica can start just before its database stops.
+    fn missing_dependency(&self, service: &Service) -> Result<Option<Awaited>, StoreError> {
+        let after = self.states.after;
+        let tasks = after.find::<Task>(By::ServiceId(service.id.clone()))?;
+        let Some(serving) = tasks.iter().find(|task| task::is_serving(task)) else {
+            return Ok(None);
+        };
+        // The wait of a covered task has no limit, so this finds what is still missing.
+        Readiness::at(time::now()).awaited_by(after, service, serving, /* is_covered */ true)
     }
 
     /// Says why the spec that a client has sent is not rolled out, if it is not.
