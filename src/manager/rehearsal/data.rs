@@ -1,21 +1,102 @@
-//! The data in local volumes that an action parts from its service.
+//! The data in volumes that an action parts from its service.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 use super::changes::list;
 use super::journal::serves;
 use crate::api::admin::{DataLeft, ServicePlan};
 use crate::api::naming::node_display_name;
-use crate::api::types::{Node, Service, Task};
-use crate::services::model::volumes::spec::Replica;
+use crate::api::types::{Node, Service, Task, TaskSpec, mount};
+use crate::services::model::volumes::spec::{Replica, data_mounts};
 use crate::services::model::volumes::stored;
 use crate::storage::{By, ReadTx, StoreError};
 
 /// A volume's name and a node's ID.
 type Place = (String, String);
 
-/// Adds the data that a service leaves behind to its plan, and says what it starts with instead.
+/// Warns of the data that a service leaves behind, finds at another path, or loses.
 pub(super) fn describe(
+    plan: &mut ServicePlan,
+    service_id: &str,
+    before: &ReadTx,
+    after: &ReadTx,
+) -> Result<(), StoreError> {
+    describe_left(plan, service_id, before, after)?;
+    if let Some(old) = before.get::<Service>(service_id)?
+        && let Some(new) = after.get::<Service>(service_id)?
+    {
+        let moves = changed_targets(old.spec().task(), new.spec().task());
+        if !moves.is_empty() {
+            plan.warnings
+                .push(format!("must look for its data {}", list(moves)));
+        }
+    }
+    let targets = lost_anonymous_volumes(service_id, before, after)?;
+    if !targets.is_empty() {
+        plan.warnings.push(format!(
+            "loses the data in its anonymous volume at {}",
+            list(targets)
+        ));
+    }
+    Ok(())
+}
+
+/// Returns a phrase for each volume or directory with data that `new` mounts only at another path.
+/// A database that still uses the old path would start empty, and write into its container.
+fn changed_targets(old: &TaskSpec, new: &TaskSpec) -> Vec<String> {
+    let mut new_targets: BTreeMap<&str, BTreeSet<&Path>> = BTreeMap::new();
+    for mount in &new.container().mounts {
+        let targets = new_targets.entry(mount.source.as_str()).or_default();
+        targets.insert(Path::new(&mount.target));
+    }
+    let mut phrases = Vec::new();
+    for mount in data_mounts(old) {
+        if let Some(targets) = new_targets.get(mount.source.as_str())
+            && !targets.contains(&Path::new(&mount.target))
+            && let Some(target) = targets.first()
+        {
+            phrases.push(format!(
+                "at {} instead of {}",
+                target.display(),
+                mount.target
+            ));
+        }
+    }
+    phrases
+}
+
+/// Returns the targets of the anonymous volumes whose tasks no longer serve. Each new task gets an
+/// empty volume, and the Engine deletes the old volume with its container.
+fn lost_anonymous_volumes(
+    service_id: &str,
+    before: &ReadTx,
+    after: &ReadTx,
+) -> Result<BTreeSet<String>, StoreError> {
+    let mut targets = BTreeSet::new();
+    for old in before.find::<Task>(By::ServiceId(service_id.to_owned()))? {
+        if !serves(before, &old)? {
+            continue;
+        }
+        if let Some(current) = after.get::<Task>(&old.id)?
+            && serves(after, &current)?
+        {
+            continue;
+        }
+        for mount in &old.spec().container().mounts {
+            let is_anonymous = mount.r#type() == mount::Type::Volume && mount.source.is_empty();
+            // A volume with driver options is usually a network file system.
+            let options = &mount.volume_options().driver_config().options;
+            if is_anonymous && options.is_empty() && !mount.readonly {
+                targets.insert(mount.target.clone());
+            }
+        }
+    }
+    Ok(targets)
+}
+
+/// Adds the data that a service leaves behind to its plan, and says what it starts with instead.
+fn describe_left(
     plan: &mut ServicePlan,
     service_id: &str,
     before: &ReadTx,

@@ -464,7 +464,7 @@ async fn send_request(
 ///
 /// | Key | Sets |
 /// |---|---|
-/// | `volume`, `read`, `bind`, `unmount` | a mount; `@` in a name stands for the slot |
+/// | `volume`, `read`, `bind`, `unmount` | a mount, as `NAME[:TARGET]`; `@` in a name stands for the slot |
 /// | `disk`, `read-disk` | a mount of a cluster volume; `G@` stands for the group G |
 /// | `on`, `not-on`, `zone` | the only constraint; `on=any` removes it |
 /// | `start`, `stop` | the time that a container takes to become healthy, and to stop |
@@ -552,7 +552,10 @@ pub(super) fn edit_spec(service: &mut Service, argument: &Argument) -> ScriptRes
         "gigabytes" => set(service, "memory", &format!("{value}000000000"))?,
         "gpus" => set(service, "generic", &format!("gpu={value}"))?,
         "volume" | "read" | "bind" | "disk" | "read-disk" | "unmount" => {
-            let target = format!("/{value}");
+            let (value, target) = match value.split_once(':') {
+                Some((name, target)) => (name, target.to_owned()),
+                None => (value, format!("/{value}")),
+            };
             let mounts = &mut container_mut(spec).mounts;
             mounts.retain(|mount| mount.target != target);
             let (kind, source) = match key {
