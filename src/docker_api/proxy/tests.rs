@@ -398,6 +398,7 @@ async fn plan_sends_only_the_reads_of_a_deploy_to_the_engine() {
 
     assert_eq!(*received.lock(), [lookup]);
     let failures = failures.lock();
+    assert!(failures.writes[0].error.contains("use the driver overlay"));
     let refused = failures.writes.iter().map(|write| write.subject.as_str());
     assert_eq!(Vec::from_iter(refused), writes);
     assert_eq!(failures.lookups[0].subject, "example.com/shop:42");

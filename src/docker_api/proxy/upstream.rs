@@ -32,8 +32,8 @@ pub struct Upstream {
     socket: PathBuf,
     /// See [`Upstream::without_starting`].
     unit: Option<String>,
-    /// The client whose writes are refused, as the error names it. It cannot be unset.
-    reader: Option<String>,
+    /// The error with which every write is refused. It cannot be unset.
+    refusal: Option<String>,
 }
 
 impl Upstream {
@@ -43,7 +43,7 @@ impl Upstream {
             name: "the Docker Engine",
             socket,
             unit: None,
-            reader: None,
+            refusal: None,
         }
     }
 
@@ -66,14 +66,20 @@ impl Upstream {
         let Some(role) = role else {
             return self;
         };
-        let reader = Some(format!("role {role}"));
-        Upstream { reader, ..self }
+        let refusal = Some(format!(
+            "role {role} may not change the objects of {}",
+            self.name
+        ));
+        Upstream { refusal, ..self }
     }
 
-    /// Makes writes fail with status 403, because they come from a plan.
+    /// Makes writes fail with status 403, because they come from a plan. A deploy writes to the
+    /// Engine only to create a local network, such as one with `driver: bridge`.
     pub(crate) fn read_only_for_plan(self) -> Upstream {
-        let reader = Some("a plan".to_owned());
-        Upstream { reader, ..self }
+        let message = "a plan creates no network that is local to a host, and no service could \
+                       join one; use the driver overlay";
+        let refusal = Some(message.to_owned());
+        Upstream { refusal, ..self }
     }
 
     async fn check_started(&self, unit: &str) -> Result<()> {
@@ -122,11 +128,10 @@ impl Upstream {
 
     /// Forwards a request, streaming both bodies. A protocol upgrade becomes a byte tunnel.
     pub(super) async fn forward(&self, mut request: Request) -> Result<Response> {
-        if let Some(reader) = &self.reader
+        if let Some(refusal) = &self.refusal
             && !request.method().is_safe()
         {
-            let message = format!("{reader} may not change the objects of {}", self.name);
-            return Err(Error::forbidden(message));
+            return Err(Error::forbidden(refusal.clone()));
         }
         if let Some(unit) = &self.unit {
             self.check_started(unit).await?;
