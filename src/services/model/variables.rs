@@ -124,9 +124,14 @@ pub(crate) fn check(source: &impl Source, spec: &ServiceSpec) -> Result<usize, F
     Ok(bytes(&filled).saturating_sub(bytes(&container.env)))
 }
 
-/// Returns the size that [`check`] finds, or 0 if it fails: the tasks are then not filled in.
-pub(crate) fn added_bytes(source: &impl Source, spec: &ServiceSpec) -> usize {
-    check(source, spec).unwrap_or(0)
+/// Returns the size that [`check`] finds, or 0 if it refuses a variable: the tasks are then not
+/// filled in.
+pub(crate) fn added_bytes(source: &impl Source, spec: &ServiceSpec) -> Result<usize, StoreError> {
+    match check(source, spec) {
+        Ok(bytes) => Ok(bytes),
+        Err(FillError::Variable(..)) => Ok(0),
+        Err(FillError::Store(error)) => Err(error),
+    }
 }
 
 /// Returns the environment with which a task is sent to its node.

@@ -145,7 +145,7 @@ impl Authorizer<'_> {
         };
         let mut peaks = self.index.peak_bytes(stack);
         let before = peaks.remove(&service.id).unwrap_or_default();
-        let bytes = Tasks::filled(self.tx, service.spec()).bytes();
+        let bytes = Tasks::filled(self.tx, service.spec())?.bytes();
         let sum = bytes + peaks.values().sum::<usize>();
         if bytes > before && sum > PEAK_BYTES_MAX {
             return Err(self.scope.deny(format!(

@@ -158,7 +158,7 @@ impl Spec for ServiceSpec {
             }
             templates.extend(spec.templating.is_some().then(|| spec.data.clone()));
         }
-        let filled_bytes = self.encoded_len() + variables::added_bytes(view, self);
+        let filled_bytes = self.encoded_len() + variables::added_bytes(view, self)?;
         let unit = "bytes in a service with its variables filled in";
         check_count(filled_bytes, unit, Self::BYTES_MAX).map_err(|excess| scope.deny(excess))?;
         sizes.measure_env();

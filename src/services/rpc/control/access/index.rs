@@ -212,7 +212,12 @@ impl Index {
         self.removed.remove(&key);
         let services = self.peaks.entry(key.0).or_default();
         let peak = services.entry(key.1).or_default();
-        let tasks = self.store.view(|view| Tasks::filled(view, service.spec()));
+        let filled = self.store.view(|view| Tasks::filled(view, service.spec()));
+        // All stacks share this index, so one unreadable secret must not fail it.
+        let tasks = filled.unwrap_or_else(|error| {
+            tracing::warn!(service = %service.id, %error, "counting variables as unfilled");
+            Tasks::of(service.spec())
+        });
         peak.task_bytes = peak.task_bytes.max(tasks.bytes_each);
         peak.all_tasks_bytes = peak.all_tasks_bytes.max(tasks.bytes());
     }

@@ -14,7 +14,7 @@ use crate::services::controllers::orchestrator::reaper::RETAINED_ATTEMPTS_MAX;
 use crate::services::model::cron::Schedule;
 use crate::services::model::variables;
 use crate::services::server::limits::items_of;
-use crate::storage::{AnyObject, Source};
+use crate::storage::{AnyObject, Source, StoreError};
 
 /// The size at which a task's copy of one network is counted.
 const ATTACHMENT_BYTES: usize = 512;
@@ -93,14 +93,14 @@ impl Tasks {
 
     /// Like [`Tasks::of`], with the variables filled in. Filled variables count even without a
     /// replica, because each change of their secrets checks them again.
-    pub(super) fn filled(source: &impl Source, spec: &ServiceSpec) -> Tasks {
+    pub(super) fn filled(source: &impl Source, spec: &ServiceSpec) -> Result<Tasks, StoreError> {
         let mut tasks = Tasks::of(spec);
-        let added_bytes = variables::added_bytes(source, spec);
+        let added_bytes = variables::added_bytes(source, spec)?;
         if added_bytes > 0 {
             tasks.count = tasks.count.max(1);
             tasks.bytes_each += added_bytes;
         }
-        tasks
+        Ok(tasks)
     }
 
     pub(super) fn bytes(&self) -> usize {

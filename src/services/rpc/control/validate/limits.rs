@@ -30,7 +30,7 @@ struct TaskTotals {
 }
 
 impl TaskTotals {
-    fn of(tx: &Tx, spec: &ServiceSpec) -> TaskTotals {
+    fn of(tx: &Tx, spec: &ServiceSpec) -> ControlResult<TaskTotals> {
         let (concurrent, total) = match &spec.mode {
             Some(Mode::Replicated(mode)) => (mode.replicas, mode.replicas),
             Some(Mode::ReplicatedJob(job)) => (
@@ -39,12 +39,12 @@ impl TaskTotals {
             ),
             _ => (0, 0),
         };
-        let bytes_each = spec.encoded_len() + variables::added_bytes(tx, spec);
-        TaskTotals {
+        let bytes_each = spec.encoded_len() + variables::added_bytes(tx, spec)?;
+        Ok(TaskTotals {
             concurrent,
             total,
             bytes: total.saturating_mul(bytes_each as u64),
-        }
+        })
     }
 }
 
@@ -58,8 +58,11 @@ pub(crate) fn check(tx: &Tx, spec: &ServiceSpec, old: Option<&ServiceSpec>) -> C
     let base = replicas_max.max(labels::number(&unset, MAX_REPLICAS_LABEL));
     let completions_max = base.saturating_mul(COMPLETIONS_PER_REPLICA);
     let bytes_max = base.saturating_mul(BYTES_PER_REPLICA);
-    let new = TaskTotals::of(tx, spec);
-    let old = old.map(|old| TaskTotals::of(tx, old)).unwrap_or_default();
+    let new = TaskTotals::of(tx, spec)?;
+    let old = match old {
+        Some(old) => TaskTotals::of(tx, old)?,
+        None => TaskTotals::default(),
+    };
     for (unit, requested, current, limit) in [
         ("replicas", new.concurrent, old.concurrent, replicas_max),
         ("completions", new.total, old.total, completions_max),
