@@ -34,7 +34,11 @@ pub(crate) enum Fault {
     Store(#[from] StoreError),
     #[error("invalid {0}")]
     Template(#[from] TemplateError),
-    #[error("the service mounts no secret with the target {0:?}; add it to the service's secrets")]
+    #[error(
+        "the service mounts no secret with the target {0:?}; if the secret has another target, \
+         such as a path, write that whole target in the template, or else add the secret to the \
+         service"
+    )]
     NotMounted(String),
     #[error("secret {0} no longer exists")]
     Gone(String),

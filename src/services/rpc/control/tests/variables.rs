@@ -101,6 +101,24 @@ async fn values_arrive_intact() {
 }
 
 #[tokio::test]
+async fn secret_with_an_absolute_target_is_named_by_its_path() {
+    let env = Fixture::new();
+    env.put([stack_secret("db", b"hunter2")]).await;
+    let mut spec = with_variable("web", "db", PASSWORD);
+    let file = FileTarget {
+        name: "/etc/db".into(),
+        ..Default::default()
+    };
+    container_mut(&mut spec).secrets[0].target = Some(secret_reference::Target::File(file));
+    let status = env.try_create(spec.clone()).await;
+    assert!(status.contains("write that whole target"), "{status}");
+
+    container_mut(&mut spec).env = strings(&[r#"PASSWORD={{secret "/etc/db"}}"#]);
+    let service = env.create(spec).await;
+    assert_eq!(received(&env, service.spec()), "PASSWORD=hunter2");
+}
+
+#[tokio::test]
 async fn release_command_gets_the_values_of_its_owner() {
     let env = Fixture::new();
     env.put([stack_secret("good", b"hunter2")]).await;
