@@ -8,6 +8,8 @@
 //! replaced keys and the drains in progress. The status of a finished drain and the versions of the
 //! cluster's spec are no obstacles, because their readers notice when they are stale.
 
+use std::collections::BTreeSet;
+
 use crate::api::admin::RestorePhase;
 use crate::api::labels::PREFIX;
 use crate::api::naming::node_display_name;
@@ -54,7 +56,11 @@ pub(crate) fn restore_obstacles(view: &ReadTx) -> Result<Vec<String>, StoreError
 /// Returns a sentence for each service whose tasks could not start under a Docker Engine or a
 /// release before 0.6, with its remedy.
 pub(crate) fn lookup_obstacles(view: &ReadTx) -> Result<Vec<String>, StoreError> {
-    let describe = |name: String| {
+    Ok(describe_lookups(&variables::users(view)?))
+}
+
+fn describe_lookups(service_names: &BTreeSet<String>) -> Vec<String> {
+    let describe = |name: &String| {
         format!(
             "service {name} has a secret or a node's label or address in a variable of its spec, \
              its previous spec or a task, and such a task could not start; deploy it without those \
@@ -62,12 +68,16 @@ pub(crate) fn lookup_obstacles(view: &ReadTx) -> Result<Vec<String>, StoreError>
              update --label-add downgrade=$(date +%s) {name}`"
         )
     };
-    Ok(variables::users(view)?.into_iter().map(describe).collect())
+    service_names.iter().map(describe).collect()
 }
 
-/// Returns a sentence for each obstacle to a downgrade, with its remedy.
-pub(crate) fn obstacles(view: &ReadTx) -> Result<Vec<String>, StoreError> {
-    let mut found = lookup_obstacles(view)?;
+/// Returns a sentence for each obstacle to a downgrade, with its remedy. `lookup_users` is the
+/// result of [`variables::users`], which reads every live task.
+pub(crate) fn obstacles(
+    view: &ReadTx,
+    lookup_users: &BTreeSet<String>,
+) -> Result<Vec<String>, StoreError> {
+    let mut found = describe_lookups(lookup_users);
     for volume in awaited::list(view, Query::all())? {
         let [copy, start_empty] = TaskRemedy::for_awaited_volume(&volume);
         found.push(format!(

@@ -97,10 +97,11 @@ impl Restore for ControlService {
         _request: Request<CheckDowngradeRequest>,
     ) -> Result<Response<CheckDowngradeResponse>, Status> {
         let response = self.list(|view| {
+            let lookup_users = variables::users(view)?;
             Ok(CheckDowngradeResponse {
                 release: PREVIOUS_RELEASE.to_owned(),
-                obstacles: downgrade::obstacles(view)?,
-                services_with_lookups: Vec::from_iter(variables::users(view)?),
+                obstacles: downgrade::obstacles(view, &lookup_users)?,
+                services_with_lookups: Vec::from_iter(lookup_users),
             })
         });
         Ok(response.await?)
