@@ -26,6 +26,9 @@ pub(crate) fn check_new_places(
 /// Nothing expands a command or a label, so `--password '{{secret "db"}}'` would silently make that
 /// text the password. But such fields may hold templates for other programs, and consul-template has
 /// a function `secret` too. There, only the lookup of a secret that the service mounts is refused.
+///
+/// These fields need not be valid templates, so they get the [`plain`] scan. `lookups::occur_in`
+/// finds nothing in a text that it cannot lex, and does not tell which secret an action names.
 fn check_places(spec: &ServiceSpec) -> ControlResult<()> {
     let container = spec.task().container();
     let is_lookup = |reference: Reference<'_>| match reference {
