@@ -126,6 +126,46 @@ fn join(lines: &[String]) -> String {
 mod tests {
     use super::*;
 
+    /// The phrases are those of the simulation's script `plan_readme`.
+    #[test]
+    fn readme_shows_what_is_printed() {
+        let service = |name: &str, verb: PlanVerb| ServicePlan {
+            name: name.into(),
+            verb: verb.into(),
+            ..Default::default()
+        };
+        let db = ServicePlan {
+            changes: vec!["image postgres:17.5 -> postgres:17.6".into()],
+            effects: vec!["down for one restart".into()],
+            ..service("shop_db", PlanVerb::Update)
+        };
+        let mailer = ServicePlan {
+            warnings: vec!["its data stays in shop_spool on n2".into()],
+            ..service("shop_mailer", PlanVerb::Remove)
+        };
+        let search = ServicePlan {
+            effects: vec!["2 replicas".into()],
+            ..service("shop_search", PlanVerb::Create)
+        };
+        let web = ServicePlan {
+            changes: vec!["image shop:41 -> shop:42".into()],
+            effects: vec![
+                "3 replicas are replaced".into(),
+                "at least 2 serve throughout".into(),
+            ],
+            ..service("shop_web", PlanVerb::Update)
+        };
+        let report = PlanReport {
+            services: vec![db, mailer, search, web],
+            unchanged_services: 1,
+            ..Default::default()
+        };
+        let readme = std::fs::read_to_string("README.md").unwrap();
+        for text in [effects(&report), deploy_summary(&report)] {
+            assert!(readme.contains(&text), "the README lacks:\n{text}");
+        }
+    }
+
     #[test]
     fn services_are_aligned_and_free_of_control_characters() {
         let db = ServicePlan {
