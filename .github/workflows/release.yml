@@ -37,7 +37,9 @@ jobs:
         with:
           name: dist
           path: dist
+      # GitHub refuses this in a private repository, except on its Enterprise Cloud plan.
       - uses: actions/attest-build-provenance@v3
+        if: ${{ !github.event.repository.private }}
         with:
           subject-checksums: dist/SHA256SUMS
       - uses: softprops/action-gh-release@v2
