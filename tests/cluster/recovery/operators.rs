@@ -440,15 +440,12 @@ fn restored_manager_that_crashes_before_the_pause_still_pauses() {
         node.kill();
     }
 
-    // A leader of an earlier release would ignore the pause.
+    // A leader of release 0.4 would ignore the pause.
     node.start_and_wait_ready();
     let (address, token) = (node.remote(), node.token("manager"));
     let mut old = Swarmd::prepare(&["--join-addr", &address, "--join-token", &token]);
     old.env
         .push(("SWARM_TEST_RELEASE".into(), "0.4.0:3".into()));
-    if let Some(program) = std::env::var_os("SWARM_TEST_PREVIOUS_SWARMD") {
-        old.program = program.into();
-    }
     old.spawn();
     old.wait_line("the pause after the restore would end");
     crate::harness::members::start_joiner(&node, "manager", &[]);
