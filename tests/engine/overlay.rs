@@ -161,7 +161,6 @@ mod slow {
 
     /// Restores a backup after which the keys were rotated `missed` times. One Engine connects only
     /// after the cluster has resumed and rotated its keys again, and one joins afterwards.
-    #[cfg(feature = "failpoints")]
     fn restore_after_rotations(missed: i64) {
         if !engine_available() {
             return;
@@ -229,21 +228,18 @@ mod slow {
         }
     }
 
-    #[cfg(feature = "failpoints")]
     #[test]
     #[ignore = "slow: make test-slow"]
     fn overlay_survives_a_restore_that_missed_up_to_one_rotation() {
         (0..=1).for_each(restore_after_rotations);
     }
 
-    #[cfg(feature = "failpoints")]
     #[test]
     #[ignore = "slow: make test-slow"]
     fn overlay_survives_a_restore_that_missed_several_rotations() {
         (2..=3).for_each(restore_after_rotations);
     }
 
-    #[cfg(feature = "failpoints")]
     #[test]
     #[ignore = "slow: make test-slow"]
     fn traffic_survives_leader_kill_and_key_rotations() {

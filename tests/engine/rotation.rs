@@ -230,7 +230,6 @@ mod slow {
     /// An Engine renews a one-hour certificate at most 36 minutes after it was issued. The
     /// manager's clock is behind while the Engines join, so that most of this time has already
     /// passed.
-    #[cfg(feature = "failpoints")]
     #[test]
     #[ignore = "slow: make test-slow"]
     fn an_engine_renews_by_itself() {

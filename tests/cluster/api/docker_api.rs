@@ -545,6 +545,7 @@ fn hostname_does_not_win_over_the_id_prefix_of_another_node() {
 
 /// The manager runs the program in `SWARM_TEST_PREVIOUS_SWARMD`, or else only reports release 0.5.
 #[test]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 fn rollback_of_an_unchanged_service_is_withheld_from_an_older_leader() {
     let mut manager = Swarmd::prepare(MANAGER_FLAGS);
     if let Some(program) = std::env::var_os("SWARM_TEST_PREVIOUS_SWARMD") {
