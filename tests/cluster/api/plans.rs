@@ -28,7 +28,7 @@ use crate::harness::plugin::SOCKETS_DIR;
 use crate::harness::process::Process;
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{
-    TIMEOUT, assert_contains, eventually, free_port, mounts, output_text, wait_for,
+    TIMEOUT, assert_contains, cleanup, eventually, free_port, mounts, output_text, wait_for,
 };
 use crate::security::autolock::enable_autolock;
 
@@ -339,9 +339,14 @@ async fn deploy_ends_with_its_child_client_or_manager() {
 async fn control_group_can_plan_after_an_upgrade_has_replaced_the_program() {
     let group = rustix::process::getegid().as_raw();
     let mut node = Swarmd::prepare(&["--control-group", &group.to_string()]);
-    let dir = tempfile::tempdir_in(node.program.parent().unwrap()).unwrap();
+    let dir = cleanup::directory_on_disk();
     let program = dir.path().join("swarmd");
-    fs::hard_link(&node.program, &program).unwrap();
+    if fs::hard_link(&node.program, &program).is_err() {
+        // If this process wrote the copy, another test's child could inherit the open file. Running
+        // the copy would then fail with "Text file busy".
+        let copied = Command::new("cp").arg(&node.program).arg(&program).status();
+        assert!(copied.unwrap().success());
+    }
     node.program = program;
     node.start_and_wait_ready();
     drop(dir);
