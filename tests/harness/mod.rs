@@ -200,6 +200,8 @@ const PORTS: Range<u16> = 10_000..30_000;
 /// Reserves a loopback port until this process exits.
 pub fn free_port() -> u16 {
     static RESERVATIONS: Mutex<Vec<UnixListener>> = Mutex::new(Vec::new());
+    // Under `cargo test`, one process holds a descriptor for each port of hundreds of tests.
+    swarm_manager::spawn::raise_open_files_limit();
     loop {
         let port = rand::random_range(PORTS);
         // An abstract socket acts as a cross-process lock on the port number.
