@@ -4,44 +4,89 @@
 //! task is to stop it and to create another in its slot. A *successor* is a task that is prepared
 //! while the task that it will replace, its *predecessor*, still serves.
 //!
-//! [`need`] says whether the rule applies to a task, and [`restart`] applies it. The rule has five
-//! parts. Each has a table of cases under its name in `tests.rs`. The [parent module](super) lists
-//! all nine rules.
+//! The rule has five parts, each with a table of cases under its name in `tests.rs`. It also
+//! repairs a successor, as the last section explains. The [parent module](super) lists all nine
+//! rules.
+//!
+//! # When the rule applies
+//!
+//! [`need`] selects a task for one of these reasons, and [`restart`] then applies the rule:
+//!
+//! - The task has exited or was rejected. A job's task that has completed is left alone.
+//! - Its node is down, drained or removed. A replica whose volumes tie it to a down node stays
+//!   there, because it could run nowhere else.
+//! - Its node disconnected before accepting it, and the task could run on another node.
+//! - It was evicted, as by a constraint, or its data is on another node.
+//! - It has yet to start, and needs a secret that has been removed.
+//!
+//! A task that is still within its own restart delay waits for the end of that delay first
+//! (rule 3), unless it has lost its node or its secret.
 //!
 //! # 4a. Restart by policy
 //!
 //! The task is stopped. The slot gets a new task if the restart policy allows that, and if no other
-//! task fills the slot already. Only a task's own failure uses one of the policy's attempts; the
-//! loss of its node does not.
+//! task fills the slot already. For example, `web.1` exits with code 1. Its next task is created at
+//! once, and starts after the default delay of 5 seconds. The policy has three settings:
 //!
-//! For example, `web.1` exits with code 1. Its next task is created at once, and starts after the
-//! restart delay of 5 seconds. With `--restart-condition none`, the slot stays empty.
-//! [`may_restart`] lists the cases in which the policy is not asked.
+//! - **The condition** also applies to the loss of a node: with `--restart-condition none`, the
+//!   slot stays empty after a crash and after a drain alike.
+//! - **The attempts** are used up only by a task's own failures. A lost node and a restarted Engine
+//!   use none. Neither do the first two rejections of a successor, which are retried at once.
+//! - **The delay** is skipped for those retries, after a drain, if the node never accepted the
+//!   task, and if a rollback replaces the failed release. [`delay::after`] also shortens it by the
+//!   time for which a down node was silent, and lengthens it if the service asks for a backoff.
+//!
+//! The policy is about the program, so some tasks are replaced whatever it says: a task that was
+//! evicted, is not with its data or has lost a secret; one that its node never accepted; and one
+//! that was still waiting for a predecessor or a dependency, and has not failed by itself.
+//!
+//! Two kinds of task are never replaced: a global task whose node is no longer eligible, which
+//! [`vacate`] stops too, and a task of a job's earlier run, which is removed.
 //!
 //! # 4b. Move before stopping
 //!
 //! During `swarmctl node drain`, a task that serves is not stopped yet. It gets a successor first,
-//! so that the time for pulling the image is no outage.
+//! so that the time for pulling the image is no outage. This lasts until the drain's deadline at
+//! most. `docker node update --availability drain` gives no such time: rule 4a applies at once.
 //!
 //! For example, `web.1` serves on node a while node b pulls the image. It stops once b has created
-//! the container or, with start-first, once that container has stayed running. A global task cannot
-//! move, so it just runs on for as long as the drain spares it. A replica with the restart
-//! condition `none` gets no successor, and neither does a task of a job.
+//! the container or, with start-first, once that container has stayed running.
+//!
+//! Some tasks get no successor:
+//!
+//! - A global task cannot move. It runs on until the node's replicas have stopped.
+//! - A release command runs on, because a migration may not survive an interruption.
+//! - Any other task of a job, and a replica with the restart condition `none`, are left to rule 4a.
 //!
 //! # 4c. Give up a failed move
 //!
-//! If that successor fails, its predecessor is stopped at once. The operator has asked for an empty
-//! node, and the next successor would probably fail in the same way.
+//! If a replica cannot move, it is stopped all the same, because the operator has asked for an
+//! empty node. A move can fail in two ways:
 //!
-//! For example, the image of `web.1` was built on node a and never pushed. Once the other nodes
-//! have rejected the successor and its immediate retries, `web.1` stops on a, and the drain can
-//! end. [`give_up_failed_move`] lists the three cases in which the predecessor serves on.
+//! - **The successor fails** ([`give_up_failed_move`]). For example, the image of `web.1` was built
+//!   on node a and never pushed. Once the other nodes have rejected the successor and its two
+//!   retries, `web.1` stops on a, because the next successor would probably fail too. The failed
+//!   successor is itself restarted by rule 4a.
+//! - **The successor finds no node** ([`stop_stranded`]). For example, `db.1` has its volume on
+//!   node a. It serves until every replica that can leave a has been told to stop, and any release
+//!   command there has ended. Then `db.1` stops too, and its successor goes on waiting for a node.
+//!
+//! The predecessor serves on if its service's disruption budget cannot spare it, or if the drain
+//! has `--start-first` without `--force`. Such a drain fails rather than cause an outage.
+//!
+//! If the successor has a new spec and rule 4d still allows the old one, only the new spec may be
+//! at fault. After a failed successor, the predecessor then serves on, and can still move with its
+//! own spec. After a successor that finds no node, it is stopped and restarted with its own spec.
 //!
 //! # 4d. Keep the last good spec
 //!
-//! Until a task of a new spec has been ready, an old task is restarted with its own spec, as
-//! [`target`] decides. Such a restart is a *fallback*. If the fallback keeps failing while the
-//! update is paused, a task of the new spec is prepared beside it, because that may be the fix.
+//! An old task is restarted with its own spec until any task of the new spec has been ready, or the
+//! new release command has succeeded. From then on, the old release may be unable to read the data.
+//! Such a restart is a *fallback*; [`target`] has the exceptions, such as a removed secret.
+//!
+//! If the fallback keeps failing while the update is paused, a task of the new spec is prepared
+//! beside it, because that may be the fix. The same happens when the slot returns to an old release
+//! that had ended by itself during the update ([`prepare_fix`]).
 //!
 //! For example, an update from `web:1` to `web:2` pauses, because the registry lacks `web:2`. When
 //! `web.1` crashes, it returns with `web:1`. When it crashes a second time in a row, it returns
@@ -50,11 +95,22 @@
 //!
 //! # 4e. Return after a rejection
 //!
-//! After a node has rejected a task, the restart prefers the node on which the replica last was.
-//! That node may be the only one with the image, or with a directory that the task mounts.
+//! After a node has rejected a task, the restart prefers the node of the slot's last task that was
+//! not rejected. That node may be the only one with the image, or with a directory that the task
+//! mounts. This does not apply to a successor whose predecessor still serves.
 //!
 //! For example, `web.1` crashes on node a, where its image was built. The scheduler puts the
 //! restart on node b, which cannot pull the image. The next restart prefers a.
+//!
+//! # A successor that must begin again
+//!
+//! The scheduler can give a successor what its predecessor holds, such as a host port, only if the
+//! successor names that task and has not been told to start. Any other successor that still has no
+//! node is removed, and [`Replacement::begin_again`] creates a proper one. The predecessor serves
+//! on, and the restart policy is not asked.
+//!
+//! For example, a cluster is migrated during a start-first update. Docker's manager has created a
+//! task for `web.1` that names no predecessor, and would wait forever for the old task's host port.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -281,7 +337,7 @@ fn give_up_failed_move(
     replacement.give_up(source)
 }
 
-/// Stops a task on a drained node, although its successor has found no other node.
+/// Applies rule 4c: stops a task on a drained node, although its successor has found no other node.
 ///
 /// Perhaps only an update's spec fits nowhere, as with a mistyped constraint. The task is then
 /// restarted with its own spec, by rule 4d. If it stayed instead, it would hold up the drain while
