@@ -62,11 +62,21 @@ impl Restarts {
         let Some(last_exit) = exited_at(last).filter(|_| !is_unfinished(service)) else {
             return;
         };
-        let exits = tasks.iter().rev().filter_map(|old| exited_at(old));
-        let exits = exits
-            .filter(|at| at.elapsed() < restart_window(last))
-            .take(last.spec().restart().max_attempts as usize + 1)
-            .count();
+        // The policy limits restarts. If a task and its start-first successor both exit before the
+        // slot gets another task, they share one restart, and so count as one exit.
+        let mut restart_positions = BTreeSet::new();
+        for (position, old) in tasks.iter().enumerate().rev() {
+            if restart_positions.len() as u64 > last.spec().restart().max_attempts {
+                break;
+            }
+            if exited_at(old).is_some_and(|at| at.elapsed() < restart_window(last)) {
+                let overlapping = tasks[position + 1..]
+                    .iter()
+                    .take_while(|later| Some(facts.life(later).created_at) < ended_at(old));
+                restart_positions.insert(position + 1 + overlapping.count());
+            }
+        }
+        let exits = restart_positions.len();
         if forbids_restart(last, exits) {
             let detail = format!("{} follows {exits} exits", task_name(task));
             trace.violate(Rule::RestartsAsAsked, detail);
