@@ -5,12 +5,13 @@
 //! 0.3 or of Docker. A record that is missing, stale or unreadable is rebuilt from the service.
 //! That restarts nothing, because the record outdates no task.
 
+use super::evidence::has_tried_later_spec;
 use super::outdated::has_new_template;
 use super::{records, status};
 use crate::api::admin::stored_rollout::Proof;
 use crate::api::admin::{StoredRollout, StoredUpdates};
 use crate::api::task;
-use crate::api::types::Service;
+use crate::api::types::{Service, Task};
 use crate::services::model::workload::{Phase, Workload};
 use crate::storage::{Source, StoreError, Tx};
 
@@ -49,6 +50,22 @@ pub(crate) fn proof(source: &impl Source, service: &Service) -> Result<Proof, St
 
 pub(crate) fn set_proof(tx: &mut Tx, service: &Service, proof: Proof) -> Result<(), StoreError> {
     edit(tx, service, |rollout| rollout.set_proof(proof))
+}
+
+/// Records that a spec has been tried, if a `task` that is about to be deleted shows that.
+///
+/// A review records the same, but a second or more later. With a history limit of 1, a task that
+/// exits at once is deleted sooner. The old release could then be restarted on data that the new
+/// one has already changed.
+pub(crate) fn preserve_proof(tx: &mut Tx, task: &Task) -> Result<(), StoreError> {
+    if let Some(service) = tx.get::<Service>(&task.service_id)?
+        && service.previous_spec.is_some()
+        && has_tried_later_spec(&service, task)
+        && proof(&*tx, &service)? == Proof::Untried
+    {
+        set_proof(tx, &service, Proof::Tried)?;
+    }
+    Ok(())
 }
 
 /// Makes a service look as it would in Docker if its last update changed nothing. Image updaters

@@ -27,6 +27,7 @@ use crate::services::leader::reconcile::{Now, Reconciler, read, update_items};
 use crate::services::leader::scan::{TaskLoader, load_alone};
 use crate::services::model::cluster::default_cluster;
 use crate::services::model::facts::TaskFacts;
+use crate::services::model::rollout::stored::preserve_proof;
 use crate::services::model::tasks::history::{RestartHistory, generation, is_own_failure};
 use crate::services::model::tasks::lifecycle::{self, SlotKey};
 use crate::services::model::workload::{Goal, Workload, is_stale_iteration};
@@ -246,7 +247,10 @@ impl Reconciler for Reaper {
             }
         }
         update_items(&mut batch, "delete a task", &over_limit, |tx, id| {
-            if tx.get::<Task>(id)?.is_some_and(|task| is_finished(&task)) {
+            if let Some(task) = tx.get::<Task>(id)?
+                && is_finished(&task)
+            {
+                preserve_proof(tx, &task)?;
                 debug!(task = id, "deleting a task");
                 tx.delete::<Task>(id)?;
             }
