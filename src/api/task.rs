@@ -146,7 +146,8 @@ pub(crate) fn creation_time(task: &Task) -> Timestamp {
 ///
 /// The key is a hybrid logical clock. It is normally the creation time in Unix nanoseconds, as for
 /// the tasks of Docker and of earlier releases. If the clock was set back, a new task gets a label
-/// with a key above all others in its slot instead. So never use the key as a time.
+/// with a key above all others in its slot instead. So does a task that exits for good after its
+/// successors were withdrawn. Never use the key as a time.
 pub(crate) fn creation_key(task: &Task) -> Option<i128> {
     if let Some(text) = task.annotations().labels.get(ORDER_LABEL)
         && let Ok(key) = text.parse()

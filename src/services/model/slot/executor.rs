@@ -98,6 +98,10 @@ fn apply(
             TaskFacts::edit(it, |facts| facts.is_first = false)
         }),
         Change::Stop(task, reason, _) => edit(tx, &task, |it| stop(it, SHUTDOWN, &reason)),
+        Change::StopAsLast(task, reason) => edit(tx, &task, |it| {
+            stop(it, SHUTDOWN, &reason);
+            order_last(it, slot)
+        }),
         Change::Remove(task, reason) => edit(tx, &task, |it| stop(it, REMOVE, &reason)),
         Change::Suspend(task) => edit(tx, &task, |it| {
             stop(it, SHUTDOWN, &StopReason::Stopped);
@@ -108,7 +112,7 @@ fn apply(
     Ok(())
 }
 
-/// Makes a new task the newest of its slot, whatever the clock says. Otherwise a predecessor from
+/// Makes a task the newest of its slot, whatever the clock says. Otherwise a predecessor from
 /// a clock that was ahead would remain the last task, and an update would replace it again.
 fn order_last(new: &mut Task, slot: &Slot) {
     let is_earlier = |old: &Arc<Task>| {

@@ -321,6 +321,8 @@ pub(crate) enum Change {
     Link(Arc<Task>, Box<Succession<'static>>),
     Start(Arc<Task>),
     Stop(Arc<Task>, StopReason, Disruption),
+    /// Stop a task that has exited for good, and order it after the newer tasks of its slot.
+    StopAsLast(Arc<Task>, StopReason),
     /// Stop the task, and keep it out of the slot's history.
     Remove(Arc<Task>, StopReason),
     Suspend(Arc<Task>),

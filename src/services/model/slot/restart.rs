@@ -129,7 +129,9 @@ use crate::services::model::rollout::revoked::revoked_secret;
 use crate::services::model::rollout::target::{self, Occasion};
 use crate::services::model::tasks::delay;
 use crate::services::model::tasks::failures::Failures;
-use crate::services::model::tasks::history::{RestartHistory, generation, is_own_failure};
+use crate::services::model::tasks::history::{
+    RestartHistory, generation, has_exited, is_own_failure,
+};
 use crate::services::model::tasks::lifecycle::{self, TaskFactory};
 use crate::services::model::volumes::tasks::{Binding, binding};
 use crate::services::model::workload::{Goal, Workload, is_stale_iteration};
@@ -240,6 +242,9 @@ pub(super) fn restart(
         stop_reason(source, old)?
     };
     let is_allowed = may_restart(source, slot, old, &reason, history)?;
+    if !is_allowed && has_outlived_newer_tasks(source, slot, old)? {
+        return Ok(vec![Change::StopAsLast(Arc::clone(old), reason)]);
+    }
     let mut changes = vec![stop(source, old, reason)?];
     if is_allowed && target::can_follow(source, service, old)? {
         changes.extend(create_restart(source, slot, old, factory)?);
@@ -280,6 +285,24 @@ fn may_restart(
         return Ok(true);
     }
     Ok(history.should_restart(old, &slot.key))
+}
+
+/// Returns true if `old` has exited with the service's spec, and its slot has newer tasks that have
+/// all been told to stop.
+///
+/// The last task of a slot decides whether the slot is filled again, so `old` must become that task.
+/// Suppose that an update of a one-off command is rolled back during the pull, and the command then
+/// succeeds. If the withdrawn successor stayed last, the next leader would run the command again.
+fn has_outlived_newer_tasks(
+    source: &impl Source,
+    slot: &Slot,
+    old: &Task,
+) -> Result<bool, StoreError> {
+    Ok(has_exited(old)
+        && !task::is_job(&slot.service)
+        && slot.runnable().all(|task| task.id == old.id)
+        && task::last_in_slot(&slot.tasks).is_some_and(|last| last.id != old.id)
+        && !is_outdated(source, &slot.service, old)?)
 }
 
 /// Creates the task that follows `old`, with its restart delay, if the slot needs one.

@@ -163,7 +163,9 @@ fn describe_change(change: &Change) -> String {
         Change::Admit(task) => format!("admit {}", task.id),
         Change::Link(task, link) => format!("link {} {}", task.id, link.order),
         Change::Start(task) => format!("start {}", task.id),
-        Change::Stop(task, reason, _) => format!("stop {} {}", task.id, StopKind::from(reason)),
+        Change::Stop(task, reason, _) | Change::StopAsLast(task, reason) => {
+            format!("stop {} {}", task.id, StopKind::from(reason))
+        }
         Change::Remove(task, reason) => format!("remove {} {}", task.id, StopKind::from(reason)),
         Change::Suspend(task) => format!("suspend {}", task.id),
         other => format!("{other:?}"),
