@@ -56,7 +56,10 @@ impl Updates {
         let state = new.update_status().state();
         let has_new_state = state != old.update_status().state();
         let has_new_spec = old.spec_version != new.spec_version;
-        let is_verdict = has_new_state && (!has_new_spec || is_automatic_rollback(new));
+        // An update that changes nothing retries a paused rollback. That is the client's decision.
+        let is_retry = old.update_status().state() == UpdateState::RollbackPaused;
+        let is_verdict =
+            has_new_state && (!has_new_spec || (is_automatic_rollback(new) && !is_retry));
         if is_verdict
             && let Some(update) = self.orderly(&new.id, facts)
             && let Some(mistake) = update.find_mistake(old, new, facts, hosts)
