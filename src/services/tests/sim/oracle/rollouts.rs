@@ -8,7 +8,8 @@ use super::super::host::{service_name, task_name};
 use super::super::{Rule, Trace};
 use super::backlog::{Backlog, PROMPTLY};
 use super::facts::{
-    Facts, Revision, has_platform, is_current, is_open, is_serving, is_wanted, replicas, share_slot,
+    COMMIT_TIME_MAX, Facts, Revision, has_platform, is_current, is_open, is_serving, is_wanted,
+    replicas, share_slot,
 };
 use crate::api::labels::UPDATE_DEADLINE_LABEL;
 use crate::api::task::is_job;
@@ -212,7 +213,7 @@ fn needs_cpus_of(new: &Task, old: &Task, facts: &Facts) -> bool {
             && it.id != old.id
             && cpus(it) > 0
             && !is_wanted(it)
-            && it.version() > facts.life(new).assigned
+            && (it.version() > facts.life(new).assigned || left_during_assignment(it, new, facts))
     };
     let may_have_grown = cpus(new) > 0
         && (facts.was_disturbed(&node.id, facts.created(new))
@@ -222,6 +223,20 @@ fn needs_cpus_of(new: &Task, old: &Task, facts: &Facts) -> bool {
         && new.node_id == old.node_id
         && cpus(new) <= free + shared
         && (cpus(new) + cpus(old) > free || may_have_grown)
+}
+
+/// Returns true if `other` may have been told to stop between the scheduler's decision about `new`
+/// and its commit. A stop by an update is no excuse, since the scheduler must foresee it.
+fn left_during_assignment(other: &Task, new: &Task, facts: &Facts) -> bool {
+    let Some(dismissed_at) = facts.life(other).dismissed_at else {
+        return false;
+    };
+    let Some(assigned_at) = facts.life(new).assigned_at else {
+        return false;
+    };
+    dismissed_at > facts.life(new).created_at
+        && assigned_at <= dismissed_at + COMMIT_TIME_MAX
+        && !matches!(reason_of(other), Some(("update" | "rollback", _)))
 }
 
 fn slot_of<'a>(task: &'a Task, facts: &'a Facts) -> impl Iterator<Item = &'a Task> {
