@@ -19,6 +19,7 @@ use crate::services::leader::reconcile::{read, read_tasks, update_items};
 use crate::services::model::csi::owners;
 use crate::services::model::facts::{StopKind, TaskFacts};
 use crate::services::model::rollout::is_in_progress;
+use crate::services::model::rollout::stored::delete_task;
 use crate::services::model::slot::{Dismissal, dismiss};
 use crate::services::model::tasks::slots::{self, Slots, is_suspended_slot, keeps_slot};
 use crate::services::model::volumes::stored::{SlotData, slots_with_data};
@@ -232,7 +233,9 @@ async fn clear_unused_slots(batch: &mut Batch, slots: &Slots) -> Result<(), Stor
     let action = "delete a task of an unused slot";
     update_items(batch, action, &ids, |tx, id| match tx.get::<Task>(id)? {
         Some(task) if task::is_runnable(&task) => Ok(()),
-        Some(task) if task::has_stopped(&task) && !task::has_failed(&task) => tx.delete::<Task>(id),
+        Some(task) if task::has_stopped(&task) && !task::has_failed(&task) => {
+            delete_task(tx, &task)
+        }
         _ => dismiss(tx, id, Dismissal::ScaledDown),
     })
     .await?;

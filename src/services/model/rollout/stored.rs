@@ -52,12 +52,12 @@ pub(crate) fn set_proof(tx: &mut Tx, service: &Service, proof: Proof) -> Result<
     edit(tx, service, |rollout| rollout.set_proof(proof))
 }
 
-/// Records that a spec has been tried, if a `task` that is about to be deleted shows that.
+/// Deletes a task. If it shows that the spec of its service has been tried, that is recorded.
 ///
 /// A review records the same, but a second or more later. With a history limit of 1, a task that
 /// exits at once is deleted sooner. The old release could then be restarted on data that the new
 /// one has already changed.
-pub(crate) fn preserve_proof(tx: &mut Tx, task: &Task) -> Result<(), StoreError> {
+pub(crate) fn delete_task(tx: &mut Tx, task: &Task) -> Result<(), StoreError> {
     if let Some(service) = tx.get::<Service>(&task.service_id)?
         && service.previous_spec.is_some()
         && has_tried_later_spec(&service, task)
@@ -65,7 +65,7 @@ pub(crate) fn preserve_proof(tx: &mut Tx, task: &Task) -> Result<(), StoreError>
     {
         set_proof(tx, &service, Proof::Tried)?;
     }
-    Ok(())
+    tx.delete::<Task>(&task.id)
 }
 
 /// Makes a service look as it would in Docker if its last update changed nothing. Image updaters

@@ -21,7 +21,7 @@ use crate::services::model::progress::{is_slow, is_unplaceable};
 use crate::services::model::restore::{PAUSED, unreported_task_ids};
 use crate::services::model::rollout::dependencies::may_have_dependencies;
 use crate::services::model::rollout::is_outdated;
-use crate::services::model::rollout::stored::preserve_proof;
+use crate::services::model::rollout::stored::delete_task;
 use crate::services::model::slot::{Dismissal, dismiss};
 use crate::services::model::wait::{PENDING_MAX, Waits};
 use crate::services::model::workload::Workload;
@@ -66,11 +66,10 @@ impl ControlService {
             let remove = |tx: &mut Tx| -> ControlResult<(Task, bool)> {
                 let task = fetch::<Task>(tx, id)?;
                 let has_service = tx.get::<Service>(&task.service_id)?.is_some();
-                preserve_proof(tx, &task)?;
                 if writes_to_mount(&task) && !has_stopped(&task) {
                     dismiss(tx, id, Dismissal::TaskRemoved)?;
                 } else {
-                    tx.delete::<Task>(id)?;
+                    delete_task(tx, &task)?;
                 }
                 Ok((task, has_service))
             };

@@ -24,6 +24,7 @@ use crate::api::task;
 use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::{read, update_in_batches, update_item};
 use crate::services::model::facts::{StopKind, TaskFacts};
+use crate::services::model::rollout::stored::delete_task;
 use crate::services::model::rollout::{is_in_progress, is_outdated};
 use crate::services::model::slot::{self, Dismissal, Input, Request, Slot, dismiss};
 use crate::services::model::tasks::eligibility::{Eligibility, NodeRequirements};
@@ -286,7 +287,7 @@ async fn delete_tasks_of_removed_node(
     let action = "delete a task of a removed node";
     update_in_batches(store, ids, action, |tx, id: &String| {
         match tx.get::<Task>(id)? {
-            Some(task) if tx.get::<Node>(&task.node_id)?.is_none() => tx.delete::<Task>(id),
+            Some(task) if tx.get::<Node>(&task.node_id)?.is_none() => delete_task(tx, &task),
             _ => Ok(()),
         }
     })

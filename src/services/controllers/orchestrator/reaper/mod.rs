@@ -27,7 +27,7 @@ use crate::services::leader::reconcile::{Now, Reconciler, read, update_items};
 use crate::services::leader::scan::{TaskLoader, load_alone};
 use crate::services::model::cluster::default_cluster;
 use crate::services::model::facts::TaskFacts;
-use crate::services::model::rollout::stored::preserve_proof;
+use crate::services::model::rollout::stored::delete_task;
 use crate::services::model::tasks::history::{RestartHistory, generation, is_own_failure};
 use crate::services::model::tasks::lifecycle::{self, SlotKey};
 use crate::services::model::workload::{Goal, Workload, is_stale_iteration};
@@ -250,9 +250,8 @@ impl Reconciler for Reaper {
             if let Some(task) = tx.get::<Task>(id)?
                 && is_finished(&task)
             {
-                preserve_proof(tx, &task)?;
                 debug!(task = id, "deleting a task");
-                tx.delete::<Task>(id)?;
+                delete_task(tx, &task)?;
             }
             Ok(())
         })
@@ -450,7 +449,7 @@ fn delete_or_retain(tx: &mut Tx, id: &str, pass: &Pass) -> Result<Option<Duratio
         }
     }
     debug!(task = id, "deleting a task");
-    tx.delete::<Task>(id)?;
+    delete_task(tx, &task)?;
     Ok(None)
 }
 
