@@ -100,7 +100,10 @@ fn create_member(path: &Path, last: u64) -> RaftStores {
 fn copy_dir(from: &Path, to: &Path) {
     for _ in 0..100 {
         let before = sizes_below(from);
-        if before.is_some() && copy_files(from, to).is_ok() && sizes_below(from) == before {
+        if before.is_none() {
+            continue;
+        }
+        if copy_files(from, to).is_ok() && sizes_below(from) == before {
             return;
         }
         fs::remove_dir_all(to).unwrap();
