@@ -43,6 +43,9 @@
 //! Two kinds of task are never replaced: a global task whose node is no longer eligible, which
 //! [`vacate`] stops too, and a task of a job's earlier run, which is removed.
 //!
+//! A task that exits and is not restarted becomes the last of its slot, even if a successor was
+//! created and withdrawn in the meantime ([`has_outlived_newer_tasks`]).
+//!
 //! # 4b. Move before stopping
 //!
 //! During `swarmctl node drain`, a task that serves is not stopped yet. It gets a successor first,
@@ -290,9 +293,10 @@ fn may_restart(
 /// Returns true if `old` has exited with the service's spec, and its slot has newer tasks that have
 /// all been told to stop.
 ///
-/// The last task of a slot decides whether the slot is filled again, so `old` must become that task.
-/// Suppose that an update of a one-off command is rolled back during the pull, and the command then
-/// succeeds. If the withdrawn successor stayed last, the next leader would run the command again.
+/// The last task of a slot decides whether the slot is filled again, so `old` must become that
+/// task. Suppose that an update of a one-off command is rolled back during the pull, and the
+/// command then succeeds. If the withdrawn successor stayed last, the next leader would run the
+/// command again.
 fn has_outlived_newer_tasks(
     source: &impl Source,
     slot: &Slot,
