@@ -141,20 +141,28 @@ pub(crate) fn check_return(tx: &mut Tx, service: &Service) -> Result<(), StoreEr
     Ok(())
 }
 
-/// Voids a service's pin to a down node whose data an operator has given up.
+/// Voids a service's pin to a down node, once an operator has given up all its data there.
 ///
-/// Suppose that a pin has moved a database from a to b, and b is lost. The release of b's copy makes
-/// a the home again. The pin would then permit its move a second time, and the database would wait
-/// for b forever, even if a new host has taken the name of b.
+/// Suppose that a pin has moved a database from a to b, and b is lost. The release of b's copy
+/// makes a the home again. The pin would then permit its move a second time, and the database would
+/// wait for b forever, even if a new host has taken the name of b.
 pub(crate) fn void_if_lost(tx: &mut Tx, service: &str, node_id: &str) -> Result<(), StoreError> {
+    let Some(mut pin) = tx.get_record::<VolumePin>(service)? else {
+        return Ok(());
+    };
     let node = tx.get::<Node>(node_id)?;
-    if node.is_some_and(|node| task::is_down(&node))
-        && let Some(mut pin) = tx.get_record::<VolumePin>(service)?
-        && pin.node_id == node_id
-    {
-        pin.node_id.clear();
-        tx.put_record(&pin, &pin.service)?;
+    let is_down = node.is_some_and(|node| task::is_down(&node));
+    if pin.node_id != node_id || !is_down {
+        return Ok(());
     }
+    for volume in stored::of_service(&*tx, service)? {
+        let copies = stored::copies_of(&volume, service);
+        if copies.iter().any(|copy| copy.node_id == node_id) {
+            return Ok(());
+        }
+    }
+    pin.node_id.clear();
+    tx.put_record(&pin, &pin.service)?;
     Ok(())
 }
 

@@ -214,6 +214,7 @@ fn edit(
     let old = stored::get(&*tx, name, slot)?;
     let mut new = old.clone();
     let mut changed = Vec::new();
+    let mut released = Vec::new();
     for service in stored::services(&old) {
         let mut copies = Vec::new();
         for copy in stored::copies_of(&old, service) {
@@ -222,7 +223,7 @@ fn edit(
                 Edit::Drop => changed.push(copy),
                 Edit::Release => {
                     awaited::end(tx, &copy.node_id, name)?;
-                    pin::void_if_lost(tx, service, &copy.node_id)?;
+                    released.push((service, copy.node_id.clone()));
                     changed.push(copy);
                 }
                 Edit::SetNodeId(node_id) => {
@@ -261,6 +262,9 @@ fn edit(
     }
     if new != old {
         stored::put(tx, &new)?;
+    }
+    for (service, node_id) in released {
+        pin::void_if_lost(tx, service, &node_id)?;
     }
     for copy in &changed {
         for task in users(tx, &old, copy)? {
