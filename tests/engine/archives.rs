@@ -57,7 +57,7 @@ fn archive_restores_on_a_new_host() {
     );
     old.create_service("db", "--mount src=orders,dst=/data");
     old.wait_output("docker service ls | grep -c 1/1", "2");
-    old.sh("docker exec $(docker ps -q -f name=db) sh -c 'echo 42 >/data/rows'");
+    old.sh("docker exec $(docker ps -q -f name=^db) sh -c 'echo 42 >/data/rows'");
 
     let mirror = format!("{}/swarmd-backup", swarm_dir(&old));
     old.wait_output(&format!("rm -r {mirror}; echo >{mirror}"), "");
@@ -104,7 +104,7 @@ fn archive_restores_on_a_new_host() {
         "swarm directory, made",
     );
     new.wait_output(
-        "docker exec $(docker ps -q -f name=web) cat /run/secrets/password",
+        "docker exec $(docker ps -q -f name=^web) cat /run/secrets/password",
         "hunter2",
     );
 
@@ -113,14 +113,14 @@ fn archive_restores_on_a_new_host() {
         "docker service ps --no-trunc db | grep -c 'waits for volume orders'",
         "1",
     );
-    assert_eq!(new.sh("docker ps -aq -f name=db"), "");
+    assert_eq!(new.sh("docker ps -aq -f name=^db"), "");
     new.sh(&format!(
         "cp -a {}/../volumes/orders {}/../volumes; swarmctl volume accept orders",
         swarm_dir(&old),
         swarm_dir(&new)
     ));
     new.wait_output(
-        "docker exec $(docker ps -q -f name=db) cat /data/rows",
+        "docker exec $(docker ps -q -f name=^db) cat /data/rows",
         "42",
     );
     new.wait_output(&count_mirrors(&new), "1");
@@ -188,8 +188,8 @@ mod slow {
             &new.sh("swarmctl cluster resume --yes"),
             "volume accept orders",
         );
-        new.wait_output("docker ps -q -f name=web | wc -l", "1");
-        assert_eq!(new.sh("docker ps -aq -f name=db"), "");
+        new.wait_output("docker ps -q -f name=^web | wc -l", "1");
+        assert_eq!(new.sh("docker ps -aq -f name=^db"), "");
     }
 
     #[test]

@@ -16,7 +16,7 @@ const CREATE_VOLUME: &str = "docker volume create -d disk:latest --type mount";
 const CREATE_DB: &str = "docker service create -d --no-resolve-image --name db --network host \
     --stop-grace-period 0s --restart-delay 0s --mount type=cluster,src=data,dst=/data \
     --env NODE={{.Node.Hostname}} $IMAGE sh -c 'echo $NODE >>/data/starts; exec sleep 1d'";
-const CONTAINER: &str = "docker ps -q -f name=db";
+const CONTAINER: &str = "docker ps -q -f name=^db";
 
 /// Machines that have the driver. The fields are dropped in this order, so that the Engines
 /// stop before their plugins.

@@ -11,7 +11,7 @@ use crate::harness::{TIMEOUT, assert_contains, engine_available, wait_for};
 const VOLUME: &str = "--mount src=data,dst=/data";
 const PINNED_WITH_PORT: &str =
     "--constraint node.role==manager -p mode=host,target=80,published=8080";
-const CONTAINERS: &str = "docker ps -aq -f name=app | xargs -r docker inspect \
+const CONTAINERS: &str = "docker ps -aq -f name=^app | xargs -r docker inspect \
     -f '{{.Created}} {{.State.StartedAt}} {{.State.FinishedAt}}'";
 const DOCKER_DRAIN: &str = "docker node update --availability drain";
 const SWARMCTL_DRAIN: &str = "swarmctl node drain";

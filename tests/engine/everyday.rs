@@ -70,7 +70,7 @@ fn restarted_manager_completes_a_good_release() {
          --update-failure-action rollback --stop-grace-period 1h $IMAGE sleep 100000"
     ));
     wait_replicas(&machine, "web", 2);
-    let container = |slot| format!("docker ps -q -f name=web.{slot}");
+    let container = |slot| format!("docker ps -q -f name=^web.{slot}");
     let (first, second) = (machine.sh(&container(1)), machine.sh(&container(2)));
     machine.sh("docker service update -d --no-resolve-image --stop-grace-period 0s web");
     let stopping = "docker service ps -f desired-state=shutdown --format {{.Name}} web";
@@ -332,7 +332,7 @@ mod slow {
         );
         machine.wait_output(addresses, "1");
         machine.wait_output("docker service ps web | grep -c 'Running .* Running'", "2");
-        machine.sh("docker kill $(docker ps -q -f name=web.1)");
+        machine.sh("docker kill $(docker ps -q -f name=^web.1)");
         wait_update(&machine, "web", "rollback_completed");
         machine.wait_output(addresses, "2");
     }

@@ -114,7 +114,7 @@ fn take_over(role: &str) {
         role == "worker"
     );
     pair.wait_output(
-        "docker exec $(docker ps -q -f name=db) cat /run/secrets/password",
+        "docker exec $(docker ps -q -f name=^db) cat /run/secrets/password",
         "hunter2",
     );
 }

@@ -147,7 +147,7 @@ mod counted {
             "docker service create -d --no-resolve-image --name other --config shop_page \
                  --stop-grace-period 0s busybox sleep 100000",
         );
-        let other = "docker exec $(docker ps -q -f name=other) cat /shop_page";
+        let other = "docker exec $(docker ps -q -f name=^other) cat /shop_page";
         shop.wait(other, "Welcome");
 
         let db = shop.sh("live db");

@@ -143,7 +143,7 @@ fn older_backup_destroys_nothing() {
 
     server.sh("echo y | swarmctl cluster resume");
     shop.check("1 2 2");
-    assert_contains(&server.sh("docker ps -a -f name=uploads"), "Exited");
+    assert_contains(&server.sh("docker ps -a -f name=^uploads"), "Exited");
     assert_eq!(server.sh(VOLUMES), "2");
     server.wait_output("swarmctl doctor | grep -c 'NOTE placeholders'", "1");
     server.sh("echo y | swarmctl cluster remove-placeholders");
@@ -250,7 +250,7 @@ mod slow {
         assert_contains(&output, "takes the place of node host1");
         let names = rebuilt.sh("docker node ls --format {{.Hostname}} | xargs");
         assert_eq!(names, "host2 host3");
-        rebuilt.wait_output("docker ps -q -f name=proxy | wc -l", "1");
+        rebuilt.wait_output("docker ps -q -f name=^proxy | wc -l", "1");
         assert_eq!(worker.sh("docker ps -q"), before[1]);
     }
 
@@ -273,7 +273,7 @@ mod slow {
         let backup = first.sh(BACK_UP);
         first.create_service("later", "--constraint node.hostname==host1");
         first.wait_output("docker ps -q | wc -l", "2");
-        let web = |machine: &Machine| machine.sh("docker ps -q -f name=web");
+        let web = |machine: &Machine| machine.sh("docker ps -q -f name=^web");
         let before = [&first, &second, &third].map(web);
 
         for machine in [&mut first, &mut second, &mut third] {
@@ -324,7 +324,7 @@ mod slow {
         shop.check("1 2 2");
         let server = &mut shop.server;
         server.wait_output("swarmctl cluster check-downgrade | grep -c 'can run'", "1");
-        let database = server.sh("docker ps -q -f name=shop_db");
+        let database = server.sh("docker ps -q -f name=^shop_db");
 
         server.swarmd().stop();
         if let Some(program) = std::env::var_os("SWARM_TEST_PREVIOUS_SWARMD") {
@@ -333,7 +333,7 @@ mod slow {
         server.swarmd().start_and_wait_ready();
         server.create_service("later", "");
         server.wait_output("docker ps -q | wc -l", "2");
-        assert_eq!(server.sh("docker ps -q -f name=shop_db"), database);
+        assert_eq!(server.sh("docker ps -q -f name=^shop_db"), database);
         shop.deploy(3);
         shop.check("1 2 2 3");
     }

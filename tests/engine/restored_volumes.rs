@@ -52,7 +52,7 @@ fn service_waits_for_a_volume_that_was_not_copied() {
     assert_contains(&report, "`swarmctl volume accept --allow-empty empty`");
     let assert_has_data = |service: &str| {
         let read = "sh -c 'stat -c %u:%a /data; cat /data/table'";
-        let script = format!("docker exec $(docker ps -q -f name={service}) {read}");
+        let script = format!("docker exec $(docker ps -q -f name=^{service}) {read}");
         new.wait_output(&script, "70:700\nrows");
     };
     assert_has_data("copied");

@@ -36,7 +36,7 @@ volumes:
 "#;
 
 /// Prints the number of starts that the local container of `db` has found in the volume.
-const STARTS: &str = "docker logs $(docker ps -q -f name=shop_db)";
+const STARTS: &str = "docker logs $(docker ps -q -f name=^shop_db)";
 const NODE_STATES: &str = "docker node ls --format '{{.Status}}' | xargs";
 
 fn deploy(manager: &Machine, affinity: &str) {
@@ -46,7 +46,7 @@ fn deploy(manager: &Machine, affinity: &str) {
 }
 
 fn wait_for_both_services(home: &Machine) {
-    home.wait_output("docker ps -q -f name=shop_ | wc -l", "2");
+    home.wait_output("docker ps -q -f name=^shop_ | wc -l", "2");
 }
 
 /// Starts three nodes and deploys the stack. Returns the manager, the worker on which both services
@@ -166,7 +166,7 @@ mod slow {
         manager.wait_output("docker node ls | grep -c Down", "1");
         home.host.plug_in();
         manager.wait_output(&format!("sort -u {dir}/writers | wc -l"), "2");
-        home.wait_output("docker ps -q -f name=log | wc -l", "1");
+        home.wait_output("docker ps -q -f name=^log | wc -l", "1");
         assert_eq!(manager.sh(&turns), "2");
         assert_eq!(home.sh(STARTS), "1");
     }
@@ -176,7 +176,7 @@ mod slow {
     fn replicas_stay_spread_when_a_manager_boots_late_after_a_power_cut() {
         /// Longer than every deadline of a node outside a cold start.
         const BOOT_DELAY: Duration = Duration::from_secs(60);
-        const WEB: &str = "docker ps -q -f name=web | wc -l";
+        const WEB: &str = "docker ps -q -f name=^web | wc -l";
         if !engine_available() {
             return;
         }
