@@ -20,7 +20,7 @@ fn wait_doctor(machine: &Machine, text: &str) {
 
 #[test]
 fn containers_are_restarted_and_stopped_on_a_nearly_full_disk() {
-    const CRASH: &str = "docker kill $(docker ps -qf name=db)";
+    const CRASH: &str = "docker kill $(docker ps -qf name=^db)";
     const ALL: &str = "agent db old web web";
     if !engine_available() {
         return;
@@ -53,7 +53,7 @@ fn containers_are_restarted_and_stopped_on_a_nearly_full_disk() {
     wait_containers(&machine, ALL);
     machine.sh("docker service update -d --env-add RELEASE=2 old");
     machine.wait_output(
-        "docker exec $(docker ps -qf name=old) sh -c 'echo $RELEASE'",
+        "docker exec $(docker ps -qf name=^old) sh -c 'echo $RELEASE'",
         "2",
     );
 

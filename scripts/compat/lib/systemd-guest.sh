@@ -42,7 +42,7 @@ create() {
 
 # Prints the Docker socket that the task of a service mounts.
 socket_of() {
-    echo "unix:///proc/$(docker inspect -f '{{.State.Pid}}' "$(docker ps -qf "name=$1")")/root/run/docker.sock"
+    echo "unix:///proc/$(docker inspect -f '{{.State.Pid}}' "$(docker ps -qf "name=^$1")")/root/run/docker.sock"
 }
 
 # Restarts the Engine with additional flags.
@@ -250,7 +250,7 @@ outages() {
 
     step "a task with a dead socket is replaced if its policy allows, and otherwise reported"
     create once --restart-condition none "${mount_socket[@]}"
-    web=$(docker ps -qf name=web)
+    web=$(docker ps -qf name=^web)
     systemctl stop swarmd.socket swarmd-proxy.service
     systemctl restart swarmd.socket swarmd.service
     prints "container once.1" fails swarmctl doctor
