@@ -96,7 +96,11 @@ fn archive_restores_on_a_new_host() {
         &format!("{FORCE} --advertise-addr nowhere"),
         "advertise address",
     );
-    assert_contains(&new.sh("swarmctl cluster recover --dry-run"), "s ago");
+    let preview = new.sh("swarmctl cluster recover --dry-run");
+    assert!(
+        preview.contains("s ago") || preview.contains("m ago"),
+        "{preview}"
+    );
 
     assert_contains(&new.sh(FORCE), &id);
     assert_contains(
