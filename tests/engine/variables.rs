@@ -81,6 +81,8 @@ fn client_logs_in_with_a_password_that_no_answer_shows() {
     write_key("v2");
     manager.sh(&in_dir(DEPLOY));
     wait_login(&manager, "shop_web", "v2", "r2");
+    // An earlier rollback could keep the old container, which would not log in again.
+    worker.wait_output(&format!("docker ps -q -f id={container}"), "");
     manager.sh("docker service rollback -d shop_web");
     wait_login(&manager, "shop_web", "v1", "r2");
 
