@@ -60,10 +60,12 @@ impl Site {
 
     /// Makes one node the only one that accepts new tasks.
     fn accept_tasks_on(&self, number: usize) {
-        self.host(1).sh(&format!(
+        let script = format!(
             "for node in $(docker node ls -q); do docker node update --availability pause $node; done
              docker node update --availability active host{number}"
-        ));
+        );
+        // An update is out of sequence if its node registers just then, as after an election.
+        wait_for(&script, TIMEOUT, || self.host(1).try_sh(&script));
     }
 
     /// Waits until the volume `data` records starts of `db` on exactly these hosts.
