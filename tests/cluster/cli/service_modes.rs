@@ -70,7 +70,8 @@ fn global_services_and_jobs_from_the_command_line() {
     let args = ["--replicas", "2", "--max-concurrent", "1"];
     let output = create("web", &[&args[..], &["host", "true"]].concat());
     assert!(!output.status.success());
-    assert!(!node.ctl(&["service", "ls"]).contains("web"));
+    let names = node.ctl(&["service", "ls", "--format", "{{.Name}}"]);
+    assert!(!names.contains("web"), "{names}");
 }
 
 /// A new node stays empty until a rebalance.
