@@ -350,9 +350,10 @@ fn tour_failover_example_works() {
         .split_once("## Three managers on one machine")
         .expect("the tour has the section");
     let mut recipe_commands = recipe::first_block(section);
-    for port in ["4001", "4002", "4003"] {
+    // Without its colon, a port would also match within an earlier replacement, such as 14002.
+    for port in [":4001", ":4002", ":4003"] {
         assert!(recipe_commands.contains(port));
-        recipe_commands = recipe_commands.replace(port, &free_port().to_string());
+        recipe_commands = recipe_commands.replace(port, &format!(":{}", free_port()));
     }
     // Enable job control, as in an interactive shell.
     let recipe_commands = format!("set -m\n{recipe_commands}");
