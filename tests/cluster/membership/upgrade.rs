@@ -201,8 +201,7 @@ mod slow {
     #[ignore = "slow: make test-slow"]
     fn rollouts_pass_between_leaders_of_two_releases() {
         let mut old = Swarmd::prepare(&[]);
-        let previous = std::env::var_os("SWARM_TEST_PREVIOUS_SWARMD");
-        if let Some(program) = &previous {
+        if let Some(program) = std::env::var_os("SWARM_TEST_PREVIOUS_SWARMD") {
             old.program = program.into();
         }
         old.start_and_wait_ready();
@@ -247,7 +246,6 @@ mod slow {
                 "service create --name probe{first} --constraint node.role==worker host sleep 100000"
             );
             wait_ctl(&nodes[1 - first], &probe, "");
-            let previous_leads = first == 1 && previous.is_some();
             for (name, ..) in &updates {
                 let ctl = |command: &str, expected: &str| {
                     wait_ctl(
@@ -259,8 +257,7 @@ mod slow {
                 assert_eq!(ctl("ps -q", "").lines().count(), 2, "{name}");
                 ctl("update -d --env-add RELEASE=3", "");
                 ctl("rollback -d", "");
-                // Release 0.4 skips a healthy spec that is still in its monitor period.
-                let is_skipped = name.starts_with("bad") || previous_leads;
+                let is_skipped = name.starts_with("bad");
                 ctl(
                     "inspect --format {{.Spec.TaskTemplate.ContainerSpec.Env}}",
                     if is_skipped { "RELEASE=1" } else { "RELEASE=2" },
