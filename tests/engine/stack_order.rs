@@ -286,7 +286,9 @@ impl Shop {
         }
         home.boot_at(home.host.ip);
         self.expect_journal(&["db", "web 1", "web 1", "web 1"]);
-        self.machines[0].wait_output(COUNTS, &self.full_counts());
+        // Docker's count omits the old tasks while a failed release command holds their update.
+        let serving = "swarmctl service ls | awk '$2 ~ /^shop_(agent|db|web)$/ {print $2, $4}'";
+        self.machines[0].wait_output(serving, &self.full_counts());
         assert_eq!(self.migrations(), ["1", "2"]);
     }
 }
