@@ -9,7 +9,7 @@ use crate::api::types::{Extension, Resource};
 use crate::identity::NodeKey;
 use crate::storage::dir::state_dir::StateDir;
 use crate::storage::inspect::Inspection;
-use crate::storage::records::{encoding, hashed_id};
+use crate::storage::records::encoding;
 use crate::storage::testutil::TestStore;
 use crate::storage::{
     By, Interest, Query, RaftStoreOptions, ReadTx, Record, RecordTable, Source as _, StoreError, Tx,
@@ -52,7 +52,7 @@ fn assert_same_bytes<R: Record>(
 #[test]
 fn records_of_earlier_releases_are_encoded_as_they_were() {
     let mut covered = BTreeSet::new();
-    for release in ["0.3.0", "0.4.0", "0.5.0"] {
+    for release in ["0.3.0", "0.4.0", "0.5.0", "0.6.0"] {
         let temp = tempfile::tempdir().unwrap();
         let archive = format!("tests/data/release-{release}/manager.tar.gz");
         let mut tar = assert_cmd::Command::new("tar");
@@ -71,7 +71,9 @@ fn records_of_earlier_releases_are_encoded_as_they_were() {
             };
         }
         let rows = check! {
+            AwaitedVolume: |it, _| (&it.node_id, &it.name);
             CaHistory: |_, _| ();
+            ClusterVersions: |_, _| ();
             ClusterVolumeState: |_, id| id;
             CredentialVersion: |_, id| id;
             NodeDrain: |it, _| &it.node_id;
@@ -95,7 +97,7 @@ fn records_of_earlier_releases_are_encoded_as_they_were() {
         assert!(!view.history_salt().unwrap().is_empty());
         covered.extend(rows);
     }
-    assert_eq!(covered.len(), 10, "{covered:?}");
+    assert_eq!(covered.len(), 18, "{covered:?}");
 }
 
 #[test]
@@ -108,46 +110,16 @@ fn tables_without_frozen_records_keep_their_names_and_type_urls() {
         assert_eq!(type_url, format!("type.googleapis.com/{message}"));
     }
     check(
-        CaHistory::default(),
-        (),
-        "ca-history.0000000000000000cahistory",
-        "swarmmanager.v1.CaHistory",
-    );
-    check(
         CredentialVersion::default(),
         "s",
         "credential-version.credential-s",
         "swarmmanager.v1.CredentialVersion",
     );
     check(
-        DrainStatus::default(),
-        "n",
-        "drain-status.drain-status-n",
-        "swarmmanager.v1.DrainStatus",
-    );
-    check(
-        NetworkKeyRotation::default(),
-        (),
-        "network-keys.network-key-rotation",
-        "google.protobuf.Timestamp",
-    );
-    check(
-        StoredRemovedNode::default(),
-        "n",
-        "removed-node.n",
-        "swarmmanager.v1.StoredRemovedNode",
-    );
-    check(
         RootKeyReencryption {},
         (),
         "root-key.root-key-reencryption",
         "google.protobuf.Empty",
-    );
-    check(
-        VolumePin::default(),
-        "db",
-        &format!("volume-pin.{}", hashed_id("pin:db")),
-        "swarmmanager.v1.VolumePin",
     );
     let names = vec!["a".into(), "b".into()];
     check(

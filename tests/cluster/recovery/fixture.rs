@@ -15,6 +15,7 @@ const RELEASE_0_2_0: Fixture = Fixture("release-0.2.0", 1_798_288_811);
 const RELEASE_0_3_0: Fixture = Fixture("release-0.3.0", 1_798_502_099);
 const RELEASE_0_4_0: Fixture = Fixture("release-0.4.0", 1_798_611_794);
 const RELEASE_0_5_0: Fixture = Fixture("release-0.5.0", 1_798_711_661);
+const RELEASE_0_6_0: Fixture = Fixture("release-0.6.0", 1_798_793_354);
 /// The recovery epoch of [`RECOVERED`].
 const EPOCH: &str = "10189293447242451809";
 
@@ -212,4 +213,48 @@ async fn backups_of_0_5_0_are_restored() {
     node.start_and_wait_ready();
     let service = node.ctl(&["service", "inspect", "quorum"]);
     assert_contains(&service, "swarmmanager.max-unavailable");
+}
+
+/// Asserts that `state` is intact and has the records of [`RELEASE_0_6_0`], and that a manager
+/// awaits the missing volume until it is accepted.
+fn assert_serves_replaced_host(node: &mut Swarmd) {
+    assert_contains(&offline(node, "verify state --index"), "no corruption");
+    for (table, detail) in [
+        ("awaited-volume", "missing on taemrsmqy3qvvamjw4q7yhhy1"),
+        ("cluster-versions", "79 to 96"),
+        ("drain-status", " done "),
+        ("replaced-keys", " taemrsmqy3qvvamjw4q7yhhy1 "),
+    ] {
+        assert_contains(&offline(node, &format!("ls state {table}")), detail);
+    }
+
+    node.start_and_wait_ready();
+    let app = node.ctl(&["service", "inspect", "app"]);
+    assert_contains(&app, "PASSWORD={{secret ");
+    let cache = node.ctl(&["service", "inspect", "cache"]);
+    assert_contains(&cache, "swarmmanager.pull-first");
+    let explanation = node.ctl(&["service", "explain", "db"]);
+    assert_contains(&explanation, "waits for volume data, which is absent");
+    node.ctl(&["volume", "accept", "--allow-empty", "data"]);
+    node.stop();
+    let awaited = offline(node, "ls state awaited-volume");
+    assert!(!awaited.contains("data"), "{awaited}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
+async fn state_directory_of_0_6_0_starts() {
+    let mut node = unpack(RELEASE_0_6_0, &[]);
+    assert_contains(&offline(&node, "ls state config"), "unflushed");
+    assert_serves_replaced_host(&mut node);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
+async fn backups_of_0_6_0_are_restored() {
+    let mut node = unpack(RELEASE_0_6_0, &[FORCE]);
+    std::fs::remove_dir_all(node.state_dir()).unwrap();
+    offline(&node, "restore backup other");
+    offline(&node, "restore encrypted-backup state");
+    assert_serves_replaced_host(&mut node);
 }
