@@ -90,7 +90,7 @@ PARTS = SWARM_TEST_REQUIRE_ALL=1 scripts/parts
 test-slow: deps-test
 	$(CARGO) nextest run $(DEV) --no-run
 	@$(PARTS) "scripts/test slow -E 'not binary(engine)'" \
-		$(foreach half,1 2,"scripts/compat/newer-engine --partition hash:$(half)/2") \
+		$(foreach third,1 2 3,"scripts/compat/newer-engine --partition hash:$(third)/3") \
 		"SWARM_COMPAT_SUITE=sid scripts/compat/newer-engine worker::"
 
 # The scripts in scripts/compat that have a rule below, or that `make test-slow test-dist` run.
