@@ -28,6 +28,9 @@ tests:
       - {series: 'swarm_doctor_finding{check="volume_left_behind",subject="volume_left_behind"}', values: 1+0x5}
       - {series: 'swarm_doctor_finding{check="job_failed",subject="job_failed"}', values: 1+0x5}
       - {series: 'swarm_doctor_finding{check="job_missed",subject="job_missed"}', values: 1+0x5}
+      - {series: 'swarm_doctor_finding{check="job_waiting",subject="job_waiting"}', values: 1+0x5}
+      - {series: 'swarm_doctor_finding{check="old_host_running",subject="old_host_running"}', values: 1+0x5}
+      - {series: 'swarm_doctor_finding{check="address_stale",subject="address_stale"}', values: 1+0x5}
     promql_expr_test:
       - expr: count by (alertname, subject) (ALERTS{alertstate="firing",subject!=""})
         eval_time: 5m
@@ -38,6 +41,9 @@ tests:
           - {labels: '{alertname="SwarmVolumeLeftBehind",subject="volume_left_behind"}', value: 1}
           - {labels: '{alertname="SwarmJobFailed",subject="job_failed"}', value: 1}
           - {labels: '{alertname="SwarmJobMissed",subject="job_missed"}', value: 1}
+          - {labels: '{alertname="SwarmJobWaiting",subject="job_waiting"}', value: 1}
+          - {labels: '{alertname="SwarmOldHostRunning",subject="old_host_running"}', value: 1}
+          - {labels: '{alertname="SwarmAddressStale",subject="address_stale"}', value: 1}
 
   - name: trends alert only for the unhealthy cluster
     interval: 1m
