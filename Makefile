@@ -114,7 +114,7 @@ compat-others:
 compat-migration compat-switch compat-docker-py:
 	@scripts/compat/$(@:compat-%=%)
 
-SOAK_TESTS = soak-sim soak-unit soak-membership soak-cluster soak-engine
+SOAK_TESTS = soak-sim soak-sim-deploys soak-sim-operations soak-unit soak-membership soak-cluster soak-engine
 SOAK_PARTS = $(SOAK_TESTS) churn
 .PHONY: $(SOAK_PARTS)
 # This package keeps its assertions. The dependencies are those of `make release`.
@@ -126,7 +126,12 @@ soak: deps-test release
 	$(CARGO) nextest run $(DEV) $(SOAK_BUILD) --no-run
 	@$(PARTS) $(foreach part,$(SOAK_PARTS),"make $(part)")
 
-soak-sim: TESTS = kind(lib) and test(services::tests::sim::)
+# The simulation needs an hour of CPU time on a slow processor, which is too much for one part.
+SIM_DEPLOYS = test(/rules_hold_for_(specs|stacks)/)
+SIM_OPERATIONS = test(/rules_hold_for_(backups|budgets|clock_steps|cluster_volumes)/)
+soak-sim: TESTS = kind(lib) and test(services::tests::sim::) and not ($(SIM_DEPLOYS) or $(SIM_OPERATIONS))
+soak-sim-deploys: TESTS = kind(lib) and $(SIM_DEPLOYS)
+soak-sim-operations: TESTS = kind(lib) and $(SIM_OPERATIONS)
 soak-unit: TESTS = (kind(lib) and not test(services::tests::sim::)) or binary(store)
 soak-membership: TESTS = binary(cluster) and test(/^membership::/)
 soak-cluster: TESTS = binary(cluster) and not test(/^membership::/)
