@@ -41,8 +41,8 @@ fn client_logs_in_with_a_password_that_no_answer_shows() {
     for machine in [&manager, &worker] {
         machine.sh(&format!("docker import {} postgres-test:1", tar.display()));
     }
-    let root = env!("CARGO_MANIFEST_DIR");
-    manager.sh(&format!("cp {root}/tests/data/variables/* {dir}"));
+    let data = std::fs::canonicalize("tests/data/variables").unwrap();
+    manager.sh(&format!("cp {}/* {dir}", data.display()));
     let in_dir = |script: &str| format!("cd {dir}; {script}");
     let worker_id = worker.sh("docker info -f {{.Swarm.NodeID}}");
     let set_rack = |rack: &str| format!("docker node update --label-add rack={rack} {worker_id}");
