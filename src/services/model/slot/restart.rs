@@ -511,10 +511,14 @@ fn node_to_return_to(slot: &Slot, ended: &Task) -> Option<String> {
 
 /// Makes a `task` that is being prepared to succeed `old` name its restart instead. The task may
 /// hold the host port or the room that the restart needs, and the two can then share it.
+///
+/// An update's successor is kept even if it has no node. If it began again with each restart, a
+/// crash loop would keep resetting its wait: doctor would never report it, and the update would
+/// never reach its deadline. A move without a node does begin again, to get the update's order.
 fn relink(task: &Arc<Task>, old: &Task, restart: &Task) -> Option<Change> {
     let mut link = Succession::of(task).filter(|it| it.predecessor_id == old.id)?;
-    let is_being_prepared = task.desired_state == READY && task::is_placed(task);
-    if !is_restarted_fallback(restart) || !is_being_prepared {
+    let is_worth_keeping = task::is_placed(task) || link.trigger == Trigger::Update;
+    if !is_restarted_fallback(restart) || task.desired_state != READY || !is_worth_keeping {
         return None;
     }
     link.predecessor_id = restart.id.as_str().into();
