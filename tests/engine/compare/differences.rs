@@ -51,6 +51,7 @@ const UPDATE_CONFIG: Reason =
     SwarmKitBug("the rollback config is not checked, and NaN passes as a ratio");
 const TEMPLATE_LABEL: Reason = SwarmKitBug("a template may not use the labels of its own spec");
 const ENUM: Reason = SwarmKitBug("unknown values of enumerations are stored");
+const NETWORK: Reason = SwarmKitBug("it stores a service whose network does not exist");
 const PORT: Reason = SwarmKitBug("ports above 65535 are stored");
 const TICKS: Reason = SwarmKitBug("raft ticks that allow no election are accepted");
 const NAME_CONFLICT: Reason = SwarmKitBug("a network name conflict returns the code Unknown");
@@ -77,6 +78,7 @@ pub const DIFFERENCES: &[Difference] = &[
     differs("negative rollback delay", Ok, InvalidArgument, UPDATE_CONFIG),
     differs("published port 70000", Ok, InvalidArgument, PORT),
     differs("target port 70000", Ok, InvalidArgument, PORT),
+    differs("attached to an unknown network", Ok, InvalidArgument, NETWORK),
     differs("election tick 1, heartbeat tick 10", Ok, InvalidArgument, TICKS),
     differs("create network again", Unknown, AlreadyExists, NAME_CONFLICT),
 

@@ -5,6 +5,7 @@ mod status;
 pub(crate) mod update;
 mod warnings;
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use tonic::{Request, Response};
@@ -207,6 +208,7 @@ pub(super) fn create(
     let spec = service.spec();
     limits::check(tx, spec, None)?;
     check_networks(tx, spec)?;
+    check_added_networks(tx, spec, &ServiceSpec::default())?;
     ports.check(tx)?;
     check_ingress_available(tx, spec)?;
     check_secrets_and_configs(tx, spec)?;
@@ -233,6 +235,24 @@ pub(super) fn check_networks(tx: &Tx, spec: &ServiceSpec) -> ControlResult<()> {
             return Err(ControlError::invalid(
                 "Service cannot be explicitly attached to the ingress network",
             ));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that the networks which `spec` adds to `old` exist. A network can be deleted after the
+/// client has looked up its ID, for example by a `docker stack rm` just before a deploy.
+///
+/// Docker and earlier releases store such services. They can still be scaled and stopped, because
+/// the networks of `old` are not checked.
+fn check_added_networks(tx: &Tx, spec: &ServiceSpec, old: &ServiceSpec) -> ControlResult<()> {
+    let old_ids: HashSet<&String> = attachments(old).map(|it| &it.target).collect();
+    for attachment in attachments(spec) {
+        let id = &attachment.target;
+        if !old_ids.contains(id) && tx.get::<Network>(id)?.is_none() {
+            return Err(ControlError::invalid(format!(
+                "network {id} not found: it may just have been removed; create it again and retry"
+            )));
         }
     }
     Ok(())

@@ -13,8 +13,8 @@ use tonic::Response;
 
 use super::ports::PortClaim;
 use super::{
-    check_ingress_available, check_networks, check_not_revoked, check_secrets_and_configs,
-    claim_ports, warnings,
+    check_added_networks, check_ingress_available, check_networks, check_not_revoked,
+    check_secrets_and_configs, claim_ports, warnings,
 };
 use crate::api::change::ChangeKind;
 use crate::api::release::command;
@@ -141,6 +141,7 @@ pub(crate) fn update(
             }
         }
     } else {
+        check_added_networks(tx, &change.spec, &old)?;
         rollout::replace_spec(tx, &mut service, change.spec, time::now())?;
     }
     if task::schedule(&service).is_none() && task::schedule(&before).is_none() {

@@ -186,6 +186,7 @@ async fn valid_updates_replace_the_spec() {
 #[allow(deprecated)]
 async fn deprecated_networks_can_only_be_migrated() {
     let env = Fixture::new();
+    put_network(&env, "n1").await;
     let networks = || {
         vec![NetworkAttachmentConfig {
             target: "n1".into(),
@@ -328,17 +329,39 @@ async fn job_rollback_starts_a_new_iteration() {
     assert_eq!(status.job_iteration, Some(Version { index: 2 }));
 }
 
+async fn put_network(env: &Fixture, id: &str) {
+    let mut network = Network {
+        id: id.into(),
+        ..Default::default()
+    };
+    let spec = network.spec.get_or_insert_default();
+    spec.annotations.get_or_insert_default().name = id.into();
+    env.put([network]).await;
+}
+
 #[tokio::test]
-async fn rollback_to_a_removed_network_is_rejected() {
+async fn removed_network_can_be_kept_but_not_added() {
     let env = Fixture::new();
     let mut spec = replicated_spec("web");
     task_mut(&mut spec).networks.push(NetworkAttachmentConfig {
         target: "removed".into(),
         ..Default::default()
     });
-    let id = env.create(spec).await.id;
+    let rejected = "InvalidArgument: network removed not found: it may just have been removed; \
+                    create it again and retry";
+    assert_eq!(env.try_create(spec.clone()).await, rejected);
+
+    // An earlier release may have stored a service without its network.
+    put_network(&env, "removed").await;
+    let id = env.create(spec.clone()).await.id;
+    let delete = |tx: &mut crate::storage::Tx| tx.delete::<Network>("removed");
+    env.store.update(delete).await.unwrap();
+    assert_eq!(update(&env, request(&env, &id, scale(2))).await, "OK");
+
     let detach = request(&env, &id, |spec| task_mut(spec).networks.clear());
     assert_eq!(update(&env, detach).await, "OK");
+    let attach = request(&env, &id, |stored| *stored = spec);
+    assert_eq!(update(&env, attach).await, rejected);
     let mut rollback = request(&env, &id, |_| {});
     rollback.set_rollback(Rollback::Previous);
     assert_eq!(

@@ -58,8 +58,8 @@ async fn explicit_ingress_attachment_is_rejected() {
     let rejected = "InvalidArgument: Service cannot be explicitly attached to the ingress network";
     assert_eq!(env.try_create(attached_to("ingressid")).await, rejected);
 
-    // Updates are checked too. An unknown network, unlike the ingress network, is accepted.
-    let service = env.create(attached_to("unknown")).await;
+    // Updates are checked too.
+    let service = env.create(replicated_spec("web")).await;
     let request = UpdateServiceRequest {
         service_id: service.id.clone(),
         service_version: version_of(&service.meta),
