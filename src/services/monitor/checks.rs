@@ -1408,9 +1408,19 @@ impl Checks<'_> {
         };
         let mut message = format!("the {kind} of service {name} {cause}");
         message.extend(service.earlier.iter().map(|it| format!("; still {it}")));
+        // After an update has tolerated a failure, only the restart policy tries again. Once that
+        // has given up, removing the cause is not enough. A paused node only has to be activated.
+        let scan = &service.scan;
+        let has_given_up = matches!(state, Phase::Completed | Phase::RolledBack)
+            && scan.last_exit.is_some()
+            && !scan.is_advancing
+            && scan.blocked.is_none()
+            && scan.paused_nodes.is_empty();
         let mut fix = if has_command_failed {
             let job = release::job_name(name);
             Vec::from(investigate(&job, Report::Logs, Retry::Deploy))
+        } else if has_given_up {
+            Vec::from(investigate(name, Report::Ps, Retry::Restart))
         } else {
             vec![Remedy::Explain {
                 service: name.into(),
