@@ -22,7 +22,7 @@ use crate::api::types::node_spec::Availability;
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Node, Service, Task, TaskState};
-use crate::services::model::remedy::{Remedy, TaskRemedy};
+use crate::services::model::remedy::{Remedy, Retry, TaskRemedy};
 use crate::services::testutil::{is_held, is_stopped};
 
 /// Number of times that the check waits for [`REACTION_TIME`] before it gives up.
@@ -278,7 +278,20 @@ async fn treat(sim: &mut Simulation, name: &str) -> tonic::Result<String> {
     }
     // A paused update leaves slots empty or, with start-first, filled twice.
     let is_paused = is_paused(&service);
+    // An update that has tolerated a failure leaves an old task once the attempts are used up.
+    // Without a limit on them, the leader must get there unaided.
+    let has_limited_attempts = service.spec().task().restart().max_attempts > 0;
+    let advises_retry = findings.iter().any(|problem| {
+        matches!(
+            problem.remedies.first(),
+            Some(Remedy::Investigate {
+                then: Retry::Restart,
+                ..
+            })
+        )
+    });
     if has_finding("restarts_exhausted")
+        || (has_limited_attempts && advises_retry)
         || (is_paused && has_finding("update_blocked") && !has_finding("tasks_pending"))
     {
         remove_short_deadline(Operator(sim), name).await?;
