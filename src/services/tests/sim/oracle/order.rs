@@ -144,7 +144,7 @@ impl Order {
             let Some(service) = facts.owner_of(task) else {
                 continue;
             };
-            if is_stopped(service) && !(is_attempt(task) && is_to_run(task)) {
+            if is_stopped(service) && !may_outlast_stop(task, facts) {
                 let text = format!("{} is not stopped", task_name(task));
                 backlog.add(Rule::StaysStopped, PROMPTLY, text);
             }
@@ -167,6 +167,25 @@ impl Order {
             }
         }
     }
+}
+
+/// Returns true if a task belongs to a run of a release command for which a stop has to wait.
+///
+/// A run lasts until its started attempt has ended, because that may yet succeed. If a drain is
+/// stopping the attempt, its prepared replacement is therefore cancelled only afterwards.
+/// [`Order::judge_start`] checks that the replacement does not start.
+fn may_outlast_stop(task: &Task, facts: &Facts) -> bool {
+    if !is_attempt(task) {
+        return false;
+    }
+    let has_stopping_predecessor = facts.tasks.values().any(|other| {
+        other.service_id == task.service_id
+            && other.job_iteration == task.job_iteration
+            && !is_wanted(other)
+            && is_active(other)
+            && !facts.is_lost(&other.node_id)
+    });
+    is_to_run(task) || has_stopping_predecessor
 }
 
 /// Returns true if a slot's next task is a first one: its service has just been stopped, or all its
