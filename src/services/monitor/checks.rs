@@ -1245,8 +1245,8 @@ impl Checks<'_> {
         if let Some((task, failures)) = &scan.restarting
             && failures.count >= CRASH_LOOP_FAILURES
             && !is_periodic
-// A task that runs may crash again, but can no longer be rejected.
-&& !(was_rejected && task.status().state() == TaskState::Running)
+            // A task that runs may crash again, but can no longer be rejected.
+            && !(was_rejected && task.status().state() == TaskState::Running)
         {
             let is_running = task.status().state() == TaskState::Running;
             let (task, count) = (short_task_name(task), failures.count);
@@ -1408,18 +1408,10 @@ impl Checks<'_> {
         };
         let mut message = format!("the {kind} of service {name} {cause}");
         message.extend(service.earlier.iter().map(|it| format!("; still {it}")));
-        // After an update has tolerated a failure, only the restart policy tries again. Once that
-        // has given up, removing the cause is not enough. A paused node only has to be activated.
-        let scan = &service.scan;
-        let has_given_up = matches!(state, Phase::Completed | Phase::RolledBack)
-            && scan.last_exit.is_some()
-            && !scan.is_advancing
-            && scan.blocked.is_none()
-            && scan.paused_nodes.is_empty();
         let mut fix = if has_command_failed {
             let job = release::job_name(name);
             Vec::from(investigate(&job, Report::Logs, Retry::Deploy))
-        } else if has_given_up {
+        } else if has_given_up(service) {
             Vec::from(investigate(name, Report::Ps, Retry::Restart))
         } else {
             vec![Remedy::Explain {
@@ -1445,6 +1437,18 @@ impl Checks<'_> {
             finding.task_error = failures::cause(task);
         }
     }
+}
+
+/// Returns true if an update has ended after a failure, and nothing tries to finish it.
+///
+/// After an update has tolerated a failure, only the restart policy tries again. Once that has given
+/// up, removing the cause is not enough. A paused node, in contrast, only has to be activated.
+fn has_given_up(service: &ServiceFacts) -> bool {
+    let scan = &service.scan;
+    let phase = Phase::of(&service.service);
+    let has_ended = matches!(phase, Phase::Completed | Phase::RolledBack);
+    let is_still_trying = scan.is_advancing || scan.blocked.is_some();
+    has_ended && scan.last_exit.is_some() && !is_still_trying && scan.paused_nodes.is_empty()
 }
 
 fn investigate(service: &str, with: Report, then: Retry) -> [Remedy; 1] {

@@ -120,12 +120,15 @@ use std::time::Duration;
 
 use super::replace::{self, Replacement, is_outdated};
 use super::{Change, Changes, Disruption, Slot};
-use crate::api::task::{self, COMPLETE, FAILED, ORPHANED, READY, REJECTED, RUNNING, SHUTDOWN};
+use crate::api::task::{
+    self, COMPLETE, FAILED, ORPHANED, PENDING, READY, REJECTED, RUNNING, SHUTDOWN,
+};
 use crate::api::types::{Node, Service, Task};
 use crate::api::{stack, time};
 use crate::services::model::budget::Shortage;
 use crate::services::model::drain;
 use crate::services::model::facts::{StopReason, Succession, TaskFacts, Trigger, was_evicted};
+use crate::services::model::progress::is_unplaceable;
 use crate::services::model::rollout::fallback::{is_fallback, is_restarted_fallback};
 use crate::services::model::rollout::policy::{blocks_replacement, is_rolling_back};
 use crate::services::model::rollout::revoked::revoked_secret;
@@ -512,18 +515,31 @@ fn node_to_return_to(slot: &Slot, ended: &Task) -> Option<String> {
 /// Makes a `task` that is being prepared to succeed `old` name its restart instead. The task may
 /// hold the host port or the room that the restart needs, and the two can then share it.
 ///
-/// An update's successor is kept even if it has no node. If it began again with each restart, a
+/// An update's successor that suits no node is kept too. If it began again with each restart, a
 /// crash loop would keep resetting its wait: doctor would never report it, and the update would
-/// never reach its deadline. A move without a node does begin again, to get the update's order.
+/// never reach its deadline.
 fn relink(task: &Arc<Task>, old: &Task, restart: &Task) -> Option<Change> {
     let mut link = Succession::of(task).filter(|it| it.predecessor_id == old.id)?;
-    let is_worth_keeping = task::is_placed(task) || link.trigger == Trigger::Update;
-    if !is_restarted_fallback(restart) || task.desired_state != READY || !is_worth_keeping {
+    if !is_restarted_fallback(restart) || task.desired_state != READY {
+        return None;
+    }
+    let blocks_update = link.trigger == Trigger::Update && suits_no_node(task);
+    if !task::is_placed(task) && !blocks_update {
         return None;
     }
     link.predecessor_id = restart.id.as_str().into();
     link.trigger = Trigger::Update;
     Some(Change::Link(Arc::clone(task), link.into_owned().into()))
+}
+
+/// Returns true if the scheduler has refused a successor, even in the place of its predecessor.
+///
+/// That excludes a task that waits for an address, or for its turn on a full node. Such a task
+/// would take what the predecessor has freed, and leave nothing for the restart.
+fn suits_no_node(successor: &Task) -> bool {
+    task::observed_state(successor) == PENDING
+        && is_unplaceable(successor)
+        && TaskFacts::room_holder_id(successor).is_none()
 }
 
 /// Returns true if the slot needs no replacement, because it has a task that has not been told to

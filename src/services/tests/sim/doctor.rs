@@ -1,5 +1,7 @@
 //! An operator who follows doctor's advice.
 
+use std::time::Duration;
+
 use tonic::{Code, Result, Status};
 
 use super::Simulation;
@@ -11,10 +13,14 @@ use crate::api::findings::format_remedies;
 use crate::api::time;
 use crate::api::types::control_server::Control as _;
 use crate::api::types::node_spec::Availability;
+use crate::api::types::service_spec::Mode;
 use crate::api::types::volume_spec::VolumeAvailability;
-use crate::api::types::{ListTasksRequest, ServiceSpec};
+use crate::api::types::{ListTasksRequest, ReplicatedService, ServiceSpec};
 use crate::services::model::remedy::Remedy;
 use crate::services::monitor::{Problem, diagnose_store, page_detail};
+
+/// Time that the operator gives the tasks of a service to stop.
+const SCALE_DOWN_TIME: Duration = Duration::from_secs(60);
 
 /// Returns doctor's findings about a service.
 pub(super) fn consult(sim: &Simulation, service: &str) -> Vec<Problem> {
@@ -78,8 +84,27 @@ pub(super) async fn follow(sim: &Simulation, problem: &Problem) -> Result<String
         [first, ..] => first,
     };
     sim.log(remedy);
-    run(sim, remedy).await?;
+    if let Remedy::CopyVolumes { .. } = remedy {
+        run_at_scale_zero(sim, &problem.finding.subject, remedy).await?;
+    } else {
+        run(sim, remedy).await?;
+    }
     Ok(format!("{}: {remedy}\n", problem.finding.check))
+}
+
+/// Runs a remedy that begins with "scale the service to 0", and then restores the scale.
+async fn run_at_scale_zero(sim: &Simulation, name: &str, remedy: &Remedy) -> Result<()> {
+    let operator = Operator(sim);
+    let mode = operator.service(name)?.spec().mode;
+    if !matches!(mode, Some(Mode::Replicated(_))) {
+        return run(sim, remedy).await;
+    }
+    let zero = Mode::Replicated(ReplicatedService { replicas: 0 });
+    operator.update(name, |spec| spec.mode = Some(zero)).await?;
+    sim.wait(SCALE_DOWN_TIME).await;
+    run(sim, remedy).await?;
+    operator.update(name, |spec| spec.mode = mode).await?;
+    Ok(())
 }
 
 fn is_destroyed(sim: &Simulation, node_id: &str) -> bool {

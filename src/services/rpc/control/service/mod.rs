@@ -242,20 +242,32 @@ pub(super) fn check_networks(tx: &Tx, spec: &ServiceSpec) -> ControlResult<()> {
 
 /// Checks that the networks which `spec` adds to `old` exist. A network can be deleted after the
 /// client has looked up its ID, for example by a `docker stack rm` just before a deploy.
-///
-/// Docker and earlier releases store such services. They can still be scaled and stopped, because
-/// the networks of `old` are not checked.
 fn check_added_networks(tx: &Tx, spec: &ServiceSpec, old: &ServiceSpec) -> ControlResult<()> {
+    match missing_added_network(tx, spec, old)? {
+        Some(id) => Err(ControlError::invalid(format!(
+            "network {id} not found: it may just have been removed; create it again and retry"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Returns the ID of a network that `spec` adds to `old` and that does not exist.
+///
+/// Docker and earlier releases store services whose network is missing. They can still be scaled and
+/// stopped, because the networks of `old` are not checked.
+fn missing_added_network(
+    tx: &Tx,
+    spec: &ServiceSpec,
+    old: &ServiceSpec,
+) -> ControlResult<Option<String>> {
     let old_ids: HashSet<&String> = attachments(old).map(|it| &it.target).collect();
     for attachment in attachments(spec) {
         let id = &attachment.target;
         if !old_ids.contains(id) && tx.get::<Network>(id)?.is_none() {
-            return Err(ControlError::invalid(format!(
-                "network {id} not found: it may just have been removed; create it again and retry"
-            )));
+            return Ok(Some(id.clone()));
         }
     }
-    Ok(())
+    Ok(None)
 }
 
 /// Rejects ingress ports if there is no ingress network.

@@ -14,7 +14,7 @@ use tonic::Response;
 use super::ports::PortClaim;
 use super::{
     check_added_networks, check_ingress_available, check_networks, check_not_revoked,
-    check_secrets_and_configs, claim_ports, warnings,
+    check_secrets_and_configs, claim_ports, missing_added_network, warnings,
 };
 use crate::api::change::ChangeKind;
 use crate::api::release::command;
@@ -132,13 +132,10 @@ pub(crate) fn update(
         // Objects that the previous spec references may have been removed.
         check_secrets_and_configs(tx, service.spec())?;
         check_networks(tx, service.spec())?;
-        for network in &service.spec().task().networks {
-            if tx.get::<Network>(&network.target)?.is_none() {
-                return Err(ControlError::invalid(format!(
-                    "cannot roll back: network {} no longer exists",
-                    network.target
-                )));
-            }
+        if let Some(id) = missing_added_network(tx, service.spec(), &old)? {
+            return Err(ControlError::invalid(format!(
+                "cannot roll back: network {id} no longer exists"
+            )));
         }
     } else {
         check_added_networks(tx, &change.spec, &old)?;

@@ -21,7 +21,7 @@ use crate::api::task::is_job;
 use crate::api::types::node_status::State;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, Task, TaskState};
-use crate::services::model::facts::{Succession, TaskFacts, reason_of};
+use crate::services::model::facts::{StopKind, Succession, TaskFacts, reason_of};
 use crate::services::model::tasks::lifecycle::SETTLING_TIME;
 use crate::services::testutil::is_stopped;
 use crate::storage::{Action, AnyObject, Change, EventBatch, StoreObject as _};
@@ -178,14 +178,17 @@ fn may_outlast_stop(task: &Task, facts: &Facts) -> bool {
     if !is_attempt(task) {
         return false;
     }
-    let has_stopping_predecessor = facts.tasks.values().any(|other| {
+    if is_to_run(task) {
+        return true;
+    }
+    facts.tasks.values().any(|other| {
         other.service_id == task.service_id
             && other.job_iteration == task.job_iteration
             && !is_wanted(other)
             && is_active(other)
             && !facts.is_lost(&other.node_id)
-    });
-    is_to_run(task) || has_stopping_predecessor
+            && TaskFacts::stop(other) != Some(StopKind::Cancelled)
+    })
 }
 
 /// Returns true if a slot's next task is a first one: its service has just been stopped, or all its
