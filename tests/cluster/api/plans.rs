@@ -1,7 +1,7 @@
 //! The processes and files of a plan. However a plan ends, it changes nothing and leaves nothing.
 
 use std::fs;
-use std::io::ErrorKind;
+use std::io::Read as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
@@ -247,7 +247,14 @@ async fn plan_calls_no_plugin_and_sends_no_notification() {
     let serving = Vec::from_iter(report.services.iter().map(|plan| plan.serving_after));
     assert_eq!(serving, [0, 1], "{report:#?}");
 
-    assert_eq!(plugin.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
+    // The Engines of other tests probe every plugin in this directory. Nothing else may have called.
+    while let Ok((mut caller, _)) = plugin.accept() {
+        caller.set_read_timeout(Some(TIMEOUT)).unwrap();
+        let mut request = [0; 1024];
+        let length = caller.read(&mut request).unwrap();
+        let request = String::from_utf8_lossy(&request[..length]);
+        assert_contains(&request, "User-Agent: Go-http-client");
+    }
     let events = fs::read_to_string(events).unwrap_or_default();
     assert!(!events.contains("needle"), "{events}");
     assert_eq!(objects(&node).await, before);
