@@ -3,6 +3,8 @@
 export CARGO ?= cargo
 # Checks, lints and documentation use the features of scripts/test, so that they share its build.
 DEV = --locked --features failpoints
+# Optimised builds also have the faster allocator.
+RELEASE = --release --features jemalloc
 TARGET_DIR = $(or $(CARGO_TARGET_DIR),target)
 # The binaries that are measured and packaged.
 BINARIES = $(TARGET_DIR)/release
@@ -86,10 +88,15 @@ cluster engine store wire: deps-test
 # first, so that the time limit of a part covers only its tests.
 PARTS = SWARM_TEST_REQUIRE_ALL=1 scripts/parts
 
+# These tests limit a manager's memory, so they need the allocator of the packages.
+MEMORY_TESTS = test(/^security::(flood|roles)::/)
+
 # The last part checks that the newest Engine stays within the manager's limits for a worker.
 test-slow: deps-test
 	$(CARGO) nextest run $(DEV) --no-run
-	@$(PARTS) "scripts/test slow -E 'not binary(engine)'" \
+	$(CARGO) nextest run $(DEV) --features jemalloc --test cluster --no-run
+	@$(PARTS) "scripts/test slow --features jemalloc --test cluster -E '$(MEMORY_TESTS)'" \
+		"scripts/test slow -E 'not (binary(engine) or $(MEMORY_TESTS))'" \
 		$(foreach third,1 2 3,"scripts/compat/newer-engine --partition hash:$(third)/3") \
 		"SWARM_COMPAT_SUITE=sid scripts/compat/newer-engine worker::"
 
@@ -119,7 +126,7 @@ SOAK_PARTS = $(SOAK_TESTS) churn
 .PHONY: $(SOAK_PARTS)
 # This package keeps its assertions. The dependencies are those of `make release`.
 OUR_RELEASE = --config profile.release.package.swarm-manager
-SOAK_BUILD = --release $(OUR_RELEASE).debug-assertions=true $(OUR_RELEASE).overflow-checks=true \
+SOAK_BUILD = $(RELEASE) $(OUR_RELEASE).debug-assertions=true $(OUR_RELEASE).overflow-checks=true \
 	--lib --test cluster --test engine --test store
 
 soak: deps-test release
@@ -147,7 +154,7 @@ churn: release
 	$(BINARIES)/swarm-bench churn --duration 12m --interval 800ms --dir $(TARGET_DIR)
 
 ENGINE_BENCH = SWARM_TEST_REQUIRE_ALL=1 SWARM_TEST_ON_DISK=1 \
-	$(CARGO) nextest run --locked --release --test engine --profile bench --run-ignored all --no-capture
+	$(CARGO) nextest run --locked $(RELEASE) --test engine --profile bench --run-ignored all --no-capture
 
 # The swarm-bench commands that run against both managers.
 WORKLOADS = "writes --managers 1 --callers 64 --count 20000" "failover --runs 3" \
@@ -184,7 +191,7 @@ bench-docker-api: deps-test
 	SWARM_TEST_SCALE=1 $(ENGINE_BENCH) -E 'test(/^bench::/)'
 
 bench: deps
-	$(CARGO) bench --locked $(if $(FEATURES),--features $(FEATURES))
+	$(CARGO) bench --locked --features jemalloc $(if $(FEATURES),--features $(FEATURES))
 
 # The files that start with a shell's shebang or, if they are sourced, a shell directive.
 SHELL_SCRIPTS = $(shell grep -rlE '^.(!.*sh$$| shellcheck shell=)' .ci packaging scripts tests/data)
@@ -231,6 +238,6 @@ check-build: deps
 	! grep Compiling "$$work/log" | grep -v 'Compiling swarm-manager'
 
 release: deps
-	$(CARGO) build --locked --release $(if $(FEATURES),--features $(FEATURES))
+	$(CARGO) build --locked $(RELEASE) $(if $(FEATURES),--features $(FEATURES))
 
 include packaging/package.mk

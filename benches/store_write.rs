@@ -6,7 +6,7 @@
 //! per object. [`WritePath::goal`] lists the goals for an otherwise idle machine; gRPC with 256
 //! callers should also keep p99 below 60 ms.
 //!
-//! To run one case: `cargo bench --bench store_write -- in-process/256`.
+//! To run one case: `cargo bench -F jemalloc --bench store_write -- in-process/256`.
 
 #[path = "../src/bin/swarmd/jemalloc.rs"]
 mod jemalloc;

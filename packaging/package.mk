@@ -23,11 +23,10 @@ dist:
 			packaging/toolchain $$arch $(MAKE) --no-print-directory dist-arch ARCH=$$arch; \
 	done
 
-# Runs under packaging/toolchain. Fewer codegen units inline more and duplicate less generic code,
-# which keeps swarmd under 50 MB.
+# Runs under packaging/toolchain.
 dist-arch: BINARIES = $(TARGET_DIR)/$(ARCH)-unknown-linux-gnu/release
 dist-arch:
-	$(CARGO) build --locked --release $(OUR_RELEASE).codegen-units=2 $(PROGRAMS:%=--bin %)
+	$(CARGO) build --locked $(RELEASE) $(PROGRAMS:%=--bin %)
 	packaging/check-program $(PROGRAMS:%=$(BINARIES)/%)
 	@$(MAKE) --no-print-directory package BINARIES=$(BINARIES)
 

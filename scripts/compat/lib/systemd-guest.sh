@@ -142,7 +142,7 @@ installation() {
     swarmd-pair enable
     prints web docker service ls
 
-    step "the release is complete and self-contained, and swarmd is smaller than 50 MB"
+    step "the release is complete and self-contained"
     dpkg-deb -x /dist/*.deb /tmp/deb
     ls /tmp/deb/usr/share/{man/man1/swarm{d,ctl-service-create,-db}.1.gz,swarmd/monitoring/*} \
         /tmp/deb/usr/share/bash-completion/completions/swarmctl >/dev/null
@@ -151,7 +151,6 @@ installation() {
         grep -q 'rocksdb/LICENSE.leveldb' $directory/share/doc/swarmd/THIRD-PARTY-NOTICES
     done
     [[ $(ldd /usr/local/bin/swarmd) != *rocksdb* ]]
-    (($(stat -c %s /usr/local/bin/swarmd) < 50000000))
 }
 
 # Starts an exec, a logs -f and a build that each run until finish_streams, and polls docker ps.

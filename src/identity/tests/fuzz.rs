@@ -25,6 +25,7 @@ use crate::identity::pki::pem::{self, Block};
 use crate::identity::testutil::TestCluster;
 use crate::identity::tls::connect::Connection;
 use crate::identity::{Dek, PrivateKey};
+use crate::testutil::allocator::thread_allocated_bytes;
 
 /// Inputs between deadline checks.
 const CASES_PER_ROUND: u32 = 64;
@@ -110,41 +111,6 @@ fn fuzz(name: &'static str, seeds: Vec<Vec<u8>>, parse: impl Fn(&[u8])) {
             panic!("{name}: {error}");
         }
     }
-}
-
-/// Returns the total bytes allocated by this thread.
-#[cfg(feature = "jemalloc")]
-fn thread_allocated_bytes() -> u64 {
-    use std::ffi::{c_char, c_int, c_void};
-    unsafe extern "C" {
-        fn mallctl(
-            name: *const c_char,
-            old: *mut c_void,
-            old_bytes: *mut usize,
-            new: *mut c_void,
-            new_bytes: usize,
-        ) -> c_int;
-    }
-    let mut bytes = 0u64;
-    let mut size = size_of::<u64>();
-    // SAFETY: the allocator writes `size` bytes into `bytes` and reads nothing.
-    let error_code = unsafe {
-        mallctl(
-            c"thread.allocated".as_ptr(),
-            (&raw mut bytes).cast(),
-            &raw mut size,
-            std::ptr::null_mut(),
-            0,
-        )
-    };
-    assert_eq!(error_code, 0, "allocator statistics are unavailable");
-    bytes
-}
-
-/// Returns 0, because other allocators have no per-thread statistics.
-#[cfg(not(feature = "jemalloc"))]
-fn thread_allocated_bytes() -> u64 {
-    0
 }
 
 fn certificates_in_pem() {
