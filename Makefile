@@ -10,18 +10,22 @@ TARGET_DIR = $(or $(CARGO_TARGET_DIR),target)
 BINARIES = $(TARGET_DIR)/release
 # The programs that users run. Only the benchmarks and tests build swarm-bench.
 PROGRAMS = swarmd swarmctl swarm-db
+# The test programs that Cargo builds only when they are named.
+INTEGRATION_TESTS = --test cluster --test engine
 # Demos and tests must not use the settings of an installed swarmd.
 export SWARMD_CONFIG = /dev/null
 
-.PHONY: help demo test soak fuzz bench bench-compare bench-docker-api lint doc build check-build release audit deps deps-test
-.PHONY: check unit bins cluster engine store wire test-slow test-compat lint-workflows reference book
+.PHONY: help demo test soak fuzz bench bench-compare bench-docker-api lint doc build check-build release audit
+.PHONY: deps deps-test deps-integration test-integration
+.PHONY: check unit bins smoke cluster engine store wire test-slow test-compat lint-workflows reference book
 
 help:
 	@echo "make demo         a cluster survives the loss of its leader, its quorum and its disks (no root, no Docker)"
 	@echo "make check        type-check all code"
 	@echo "make unit T=NAME  build only the unit tests, and run those whose path contains NAME"
-	@echo "                  (likewise: bins, cluster, engine, store, wire)"
-	@echo "make test         the tests that CI runs (without root, lists those that it skips)"
+	@echo "                  (likewise: bins, smoke, store, wire, cluster, engine)"
+	@echo "make test         the quick tests (no root, no Docker)"
+	@echo "make test-integration  the other tests of CI (as root, installs Docker, PostgreSQL and a registry)"
 	@echo "make test-slow    the slow tests, those with Engines on a newer release (root; downloads it)"
 	@echo "make test-compat  third-party clients, QEMU, and the commands in the guides (root; downloads)"
 	@echo "make soak         the tests that have a count, in full and optimised (root). Its parts:"
@@ -49,6 +53,9 @@ deps:
 deps-test:
 	@scripts/deps test
 
+deps-integration:
+	@scripts/deps integration
+
 build: deps
 	$(CARGO) build --locked $(PROGRAMS:%=--bin %)
 
@@ -63,26 +70,31 @@ demo: deps
 	@$(TARGET_DIR)/debug/demo
 
 check: deps
-	$(CARGO) check $(DEV) --all-targets
+	$(CARGO) check $(DEV) --all-targets $(INTEGRATION_TESTS)
 
-# nextest cannot run the examples in the documentation. The first line builds everything at once.
+# Compiling the library and its unit tests at once would need more than 8 GB, so they take turns.
 test: deps-test
-	$(CARGO) nextest run $(DEV) --no-run
-	$(CARGO) test $(DEV) --doc
-	@scripts/test default
+	$(CARGO) test $(DEV) --no-run --bins --test smoke --test store --test wire
+	$(CARGO) test $(DEV) --no-fail-fast -- --quiet
 
-# Without T, these run their share of `make test`. T selects from all tiers.
-SELECTED = $(if $(T),--ignore-default-filter $(T))
+test-integration: deps-integration
+	$(CARGO) test $(DEV) --no-run $(INTEGRATION_TESTS)
+	@scripts/test integration --tests $(INTEGRATION_TESTS)
 
-unit:
-	@scripts/deps unit
-	@scripts/test default --lib $(SELECTED)
+# Without T, these run their share of `make test` or `make test-integration`. T selects from all tiers.
+SELECTED = $(if $(T),-- --include-ignored $(T))
+
+unit: deps-test
+	$(CARGO) test $(DEV) --lib $(SELECTED)
 
 bins: deps-test
-	@scripts/test default --bins $(SELECTED)
+	$(CARGO) test $(DEV) --bins $(SELECTED)
 
-cluster engine store wire: deps-test
-	@scripts/test default --test $@ $(SELECTED)
+smoke store wire: deps-test
+	$(CARGO) test $(DEV) --test $@ $(SELECTED)
+
+cluster engine: deps-integration
+	@scripts/test integration --test $@ $(if $(T),--ignore-default-filter $(T))
 
 # A part of a long suite must not be recorded as passed if it skipped a test. Each suite builds
 # first, so that the time limit of a part covers only its tests.
@@ -92,11 +104,11 @@ PARTS = SWARM_TEST_REQUIRE_ALL=1 scripts/parts
 MEMORY_TESTS = test(/^security::(flood|roles)::/)
 
 # The last part checks that the newest Engine stays within the manager's limits for a worker.
-test-slow: deps-test
-	$(CARGO) nextest run $(DEV) --no-run
+test-slow: deps-integration
+	$(CARGO) nextest run $(DEV) --tests $(INTEGRATION_TESTS) --no-run
 	$(CARGO) nextest run $(DEV) --features jemalloc --test cluster --no-run
 	@$(PARTS) "scripts/test slow --features jemalloc --test cluster -E '$(MEMORY_TESTS)'" \
-		"scripts/test slow -E 'not (binary(engine) or $(MEMORY_TESTS))'" \
+		"scripts/test slow --tests --test cluster -E 'not $(MEMORY_TESTS)'" \
 		$(foreach third,1 2 3,"scripts/compat/newer-engine --partition hash:$(third)/3") \
 		"SWARM_COMPAT_SUITE=sid scripts/compat/newer-engine worker::"
 
@@ -127,9 +139,9 @@ SOAK_PARTS = $(SOAK_TESTS) churn
 # This package keeps its assertions. The dependencies are those of `make release`.
 OUR_RELEASE = --config profile.release.package.swarm-manager
 SOAK_BUILD = $(RELEASE) $(OUR_RELEASE).debug-assertions=true $(OUR_RELEASE).overflow-checks=true \
-	--lib --test cluster --test engine --test store
+	--lib --test smoke --test store $(INTEGRATION_TESTS)
 
-soak: deps-test release
+soak: deps-integration release
 	$(CARGO) nextest run $(DEV) $(SOAK_BUILD) --no-run
 	@$(PARTS) $(foreach part,$(SOAK_PARTS),"make $(part)")
 
@@ -141,10 +153,10 @@ soak-sim-deploys: TESTS = kind(lib) and $(SIM_DEPLOYS)
 soak-sim-operations: TESTS = kind(lib) and $(SIM_OPERATIONS)
 soak-unit: TESTS = (kind(lib) and not test(services::tests::sim::)) or binary(store)
 soak-membership: TESTS = binary(cluster) and test(/^membership::/)
-soak-cluster: TESTS = binary(cluster) and not test(/^membership::/)
+soak-cluster: TESTS = binary(smoke) or (binary(cluster) and not test(/^membership::/))
 soak-cluster: export SWARM_TEST_ON_DISK = 1
 soak-engine: TESTS = binary(engine)
-$(SOAK_TESTS): deps-test
+$(SOAK_TESTS): deps-integration
 	SWARM_TEST_SCALE=1 scripts/test soak $(SOAK_BUILD) -E '$(TESTS)' $(T)
 
 fuzz: deps
@@ -168,26 +180,26 @@ WITH_NEWEST_ENGINE = PATH=$$PATH:/usr/sbin SWARM_COMPAT_SUITE=$${SWARM_COMPAT_SU
 	bash -ec 'source scripts/compat/lib/debian.sh; use_newer_engine; \
 		SWARM_TEST_ENGINE_DIR=$$engine_dir exec env "$$@"' bash
 
-bench-compare: deps-test release
+bench-compare: deps-integration release
 	@for workload in $(WORKLOADS); do for engine in "" --engine; do \
 		echo "== swarm-bench $$workload $$engine"; \
 		$(WITH_NEWEST_ENGINE) $(BINARIES)/swarm-bench $$workload $$engine --dir $(TARGET_DIR) || exit; \
 	done; done
-	$(WITH_NEWEST_ENGINE) $(ENGINE_BENCH) -E 'not test(/^bench::/)'
+	$(WITH_NEWEST_ENGINE) SWARM_TEST_SCALE=$${SWARM_TEST_SCALE:-0.1} $(ENGINE_BENCH) -E 'not test(/^bench::/)'
 
-# The comparison with Docker's manager in real time; see CONTRIBUTING.md. These run without nextest,
-# whose time limit they exceed.
+# The comparison with Docker's manager in real time; see docs/design/comparison.md. These run without
+# nextest, whose time limit they exceed.
 STORY_TARGETS = record-stories try-stories shrink-stories verify-stories replay-stories
 .PHONY: $(STORY_TARGETS)
 JOBS = 50
 verify-stories replay-stories: JOBS = 3
-$(STORY_TARGETS): deps-test
+$(STORY_TARGETS): deps-integration
 	$(CARGO) build $(DEV) --bin swarmd --bin swarmctl
 	export PATH=$(abspath $(or $(RELEASE_DIR),$(TARGET_DIR)/debug)):$$PATH; $(WITH_NEWEST_ENGINE) \
 		SWARM_TEST_STORIES=$(@:-stories=) SWARM_TEST_JOBS=$(JOBS) $(if $(SEEDS),SWARM_TEST_SEED=$(SEEDS)) \
 		$(CARGO) test $(DEV) --lib no_story_is_worse -- --nocapture
 
-bench-docker-api: deps-test
+bench-docker-api: deps-integration
 	SWARM_TEST_SCALE=1 $(ENGINE_BENCH) -E 'test(/^bench::/)'
 
 bench: deps
@@ -200,7 +212,7 @@ lint: doc
 	@scripts/deps lint
 	shellcheck $(SHELL_SCRIPTS)
 	$(CARGO) fmt --check
-	$(CARGO) clippy $(DEV) --all-targets -- -D warnings
+	$(CARGO) clippy $(DEV) --all-targets $(INTEGRATION_TESTS) -- -D warnings
 
 lint-workflows:
 	@bash -c 'source scripts/lib/clients.sh; conda_install actionlint 1.7; "$$cache/actionlint-1.7/bin/actionlint"'

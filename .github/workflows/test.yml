@@ -34,3 +34,4 @@ jobs:
       - uses: Swatinem/rust-cache@v2
       - run: make lint lint-workflows
       - run: make test
+      - run: make test-integration

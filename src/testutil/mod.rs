@@ -5,6 +5,7 @@ pub(crate) mod allocator;
 pub(crate) mod child;
 pub(crate) mod determinism;
 pub(crate) mod fuzz;
+pub(crate) mod golden;
 #[path = "reference/page.rs"]
 pub(crate) mod reference;
 pub(crate) mod scale;

@@ -1,14 +1,14 @@
-//! A check that `cargo test` and `make test` leave out the same tests.
+//! A check that each test which `make test` ignores belongs to another tier.
 //!
 //! The profiles in `.config/nextest.toml` select tests by the modules in their path, while
 //! `cargo test` knows only `#[ignore]`. A test must therefore be ignored if, and only if, it is in
-//! the module of another tier than the default one.
+//! the module of another tier.
 
 use std::fs;
 use std::path::Path;
 
-/// The modules that the default profile leaves out.
-const OTHER_TIERS: [&str; 3] = ["slow", "bench", "current_cli"];
+/// The modules that `make test` leaves out.
+const OTHER_TIERS: [&str; 4] = ["integration", "slow", "bench", "current_cli"];
 
 /// Describes each test in a source file whose tier and attributes disagree. Relies on the layout
 /// that rustfmt gives to modules.
@@ -68,11 +68,10 @@ fn mismatches_under(path: &Path) -> Vec<String> {
 #[test]
 fn exactly_the_tests_of_other_tiers_are_ignored() {
     let profiles = fs::read_to_string(".config/nextest.toml").unwrap();
-    let filter = format!(r"'not test(/\b({})::/)'", OTHER_TIERS.join("|"));
-    assert!(
-        profiles.contains(&filter),
-        "the default filter is not {filter}"
-    );
+    for tier in OTHER_TIERS {
+        let filter = format!(r"test(/\b{tier}::/)");
+        assert!(profiles.contains(&filter), "no profile selects {filter}");
+    }
 
     let found = ["src", "tests"]
         .map(|dir| mismatches_under(Path::new(dir)))

@@ -43,7 +43,7 @@ impl Host {
     /// Starts a registry that accepts only one password. Its images outlast it.
     fn start_registry(&self, password: &str) -> Process {
         let program = which("docker-registry");
-        let program = program.expect("docker-registry is missing; run `scripts/deps test`");
+        let program = program.expect("docker-registry is missing; run `scripts/deps integration`");
         let config = self.sh(&format!(
             r#"echo '{password}' >htpasswd
             cat >registry.yml <<END

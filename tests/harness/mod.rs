@@ -157,7 +157,7 @@ pub fn engine_available() -> bool {
 /// Returns true if a program is installed. Otherwise reports the test as skipped.
 pub fn program_available(program: &str) -> bool {
     require(
-        &format!("{program}; run `scripts/deps test`"),
+        &format!("{program}; run `scripts/deps integration`"),
         which(program).is_some(),
     )
 }

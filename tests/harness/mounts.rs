@@ -14,11 +14,8 @@ use rustix::io::Errno;
 
 /// Reports a skipped test, or fails if all tests are required.
 pub fn skip(reason: &str) {
-    let variables_forbidding_skips = ["SWARM_TEST_REQUIRE_ALL", "CI"];
     assert!(
-        !variables_forbidding_skips
-            .iter()
-            .any(|name| std::env::var_os(name).is_some()),
+        std::env::var_os("SWARM_TEST_REQUIRE_ALL").is_none(),
         "this test has to run here, but cannot: {reason}"
     );
     report_skipped(reason);
@@ -33,7 +30,7 @@ pub fn report_skipped(reason: &str) {
     std::io::stderr()
         .write_all(line.as_bytes())
         .expect("report the skip");
-    // nextest hides all output of passing tests, so `make test` prints this file.
+    // nextest hides all output of passing tests, so `scripts/test` prints this file.
     if let Some(path) = std::env::var_os("SWARM_TEST_SKIP_LOG") {
         let mut log = File::options()
             .append(true)

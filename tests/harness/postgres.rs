@@ -19,7 +19,7 @@ const EXTEND_IMAGE: &str = include_str!("../../scripts/lib/postgres-image.sh");
 /// Returns true if PostgreSQL is installed. Otherwise reports the test as skipped.
 pub fn available() -> bool {
     super::require(
-        "PostgreSQL; run `scripts/deps test`",
+        "PostgreSQL; run `scripts/deps integration`",
         find_bin_dir().is_some(),
     )
 }
@@ -34,7 +34,7 @@ fn find_bin_dir() -> Option<PathBuf> {
 }
 
 fn bin_dir() -> PathBuf {
-    find_bin_dir().expect("PostgreSQL is missing; run `scripts/deps test`")
+    find_bin_dir().expect("PostgreSQL is missing; run `scripts/deps integration`")
 }
 
 /// Writes a root file system with PostgreSQL into `dir`. The user `postgres` owns its `/data`.

@@ -35,8 +35,8 @@ impl Registry {
         let text = format!("version: 0.1\nstorage: {storage}\nhttp: {{addr: ':5000'}}\n");
         std::fs::write(&config, text).expect("write the configuration");
         let program = which("docker-registry");
-        let mut command =
-            host.command(program.expect("docker-registry is missing; run `scripts/deps test`"));
+        let mut command = host
+            .command(program.expect("docker-registry is missing; run `scripts/deps integration`"));
         command.arg("serve").arg(config);
         let process = Process::spawn(command.stdout(Stdio::null()).stderr(Stdio::null()));
         wait_for("the registry answers", TIMEOUT, || {

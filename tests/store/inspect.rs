@@ -106,15 +106,20 @@ fn inspect_reports_state_without_modifying_it() {
     );
 }
 
-#[test]
-fn inspect_works_on_read_only_mount() {
-    let temp = tempfile::tempdir().expect("create a temporary directory");
-    create_manager_with_unapplied_entry(temp.path(), 3, None);
-    let dir = temp.path().to_str().expect("the path is UTF-8");
-    let command = [env!("CARGO_BIN_EXE_swarm-db"), "inspect", dir];
-    if let Some(output) = run_with_read_only_dir(temp.path(), &command) {
-        assert!(output.status.success(), "{}", stderr(&output));
-        assert!(stdout(&output).contains(&service_name(3)));
+mod integration {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root: make test-integration"]
+    fn inspect_works_on_read_only_mount() {
+        let temp = tempfile::tempdir().expect("create a temporary directory");
+        create_manager_with_unapplied_entry(temp.path(), 3, None);
+        let dir = temp.path().to_str().expect("the path is UTF-8");
+        let command = [env!("CARGO_BIN_EXE_swarm-db"), "inspect", dir];
+        if let Some(output) = run_with_read_only_dir(temp.path(), &command) {
+            assert!(output.status.success(), "{}", stderr(&output));
+            assert!(stdout(&output).contains(&service_name(3)));
+        }
     }
 }
 

@@ -8,14 +8,13 @@ mod backup;
 mod child;
 mod crash;
 mod docker;
-mod full;
 mod inspect;
+mod integration;
 mod member;
 #[allow(dead_code)]
 #[path = "../harness/mounts.rs"]
 mod mounts;
 mod rotation;
-#[allow(dead_code)]
 #[path = "../../src/testutil/scale.rs"]
 mod scale;
 mod tools;

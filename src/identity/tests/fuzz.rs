@@ -1,7 +1,7 @@
 //! Fuzz tests for the parsers of untrusted input: none may panic or allocate out of proportion to
 //! the input size.
 //!
-//! The parsers run in parallel at low priority, for six seconds (a minute in `make soak`).
+//! The parsers run in parallel at low priority, for a minute in `make soak` and less elsewhere.
 //! Most inputs are mutations of valid seeds, which reach deeper than random bytes.
 //! Past failures in `proptest-regressions` are replayed first.
 

@@ -379,21 +379,10 @@ impl World {
     }
 }
 
-/// Lists the files in a directory below this module's.
-pub(super) fn scripts_in(directory: &str) -> Vec<std::path::PathBuf> {
-    let directory = std::path::Path::new("src/services/tests").join(directory);
-    let entries = std::fs::read_dir(directory).expect("scripts");
-    let mut paths: Vec<_> = entries.map(|entry| entry.expect("entry").path()).collect();
-    paths.sort();
-    assert!(!paths.is_empty());
-    paths
-}
-
 /// Runs every file in `scripts`. Set `UPDATE_GOLDENFILES=1` to regenerate the expected output.
 #[test]
 fn golden_scripts() {
-    for path in scripts_in("scripts") {
-        let mut world = World::new();
-        goldenscript::run(&mut world, &path).unwrap_or_else(|error| panic!("{path:?}: {error}"));
-    }
+    crate::testutil::golden::for_each_script("src/services/tests/scripts", |path| {
+        goldenscript::run(&mut World::new(), path)
+    });
 }

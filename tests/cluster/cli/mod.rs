@@ -1,6 +1,5 @@
 //! `swarmctl`, and `swarmd` as a process.
 
-pub mod demo;
 pub mod explain;
 pub mod history;
 pub mod output;

@@ -2,7 +2,6 @@
 
 pub mod backup;
 pub mod corruption;
-pub mod crash;
 pub mod disk_full;
 pub mod doc_recipes;
 pub mod failpoints;

@@ -309,8 +309,8 @@ impl Runner for Script {
 
 #[test]
 fn golden_scripts() {
-    for path in super::script::scripts_in("release_commands/scripts") {
-        goldenscript::run(&mut Script::new(), &path)
-            .unwrap_or_else(|error| panic!("{path:?}: {error}"));
-    }
+    let directory = "src/services/tests/release_commands/scripts";
+    crate::testutil::golden::for_each_script(directory, |path| {
+        goldenscript::run(&mut Script::new(), path)
+    });
 }

@@ -524,7 +524,7 @@ mod counted {
 
     use super::super::random::{choose, selected_seeds};
     use super::super::script::ScriptRunner;
-    use crate::testutil::scale::short_or_full;
+    use crate::testutil::scale::seed_count;
 
     /// The name of each service, the settings with which it is created, and its possible changes.
     const SERVICES: &[(&str, &str, &str)] = &[
@@ -609,7 +609,7 @@ mod counted {
     fn plans_are_true() {
         let mut failures = String::new();
         let mut repeated = 0;
-        let seeds = selected_seeds().unwrap_or(0..short_or_full(30, 1_000));
+        let seeds = selected_seeds().unwrap_or(0..seed_count(30, 1_000));
         for seed in seeds.clone() {
             let script = generate(seed);
             let mut runner = ScriptRunner::new();

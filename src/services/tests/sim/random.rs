@@ -684,13 +684,13 @@ mod counted {
     use super::super::operator::Operator;
     use super::*;
     use crate::api::types::update_status::UpdateState;
-    use crate::testutil::scale::{scaled, short_or_full};
+    use crate::testutil::scale::{scaled, seed_count};
 
     /// The number of seeds that each test runs in `make soak`. All must fit into one of its parts.
     const SOAK_SEEDS: u64 = 2_000;
 
     fn seeds() -> Range<u64> {
-        selected_seeds().unwrap_or(0..short_or_full(100, 2 * SOAK_SEEDS))
+        selected_seeds().unwrap_or(0..seed_count(100, 2 * SOAK_SEEDS))
     }
 
     #[test]
@@ -705,7 +705,7 @@ mod counted {
 
     #[test]
     fn rules_hold_for_cluster_volumes() {
-        let seeds = selected_seeds().unwrap_or(0..short_or_full(30, SOAK_SEEDS));
+        let seeds = selected_seeds().unwrap_or(0..seed_count(30, SOAK_SEEDS));
         run_seeds(&CLUSTER_VOLUMES, seeds);
     }
 
@@ -713,43 +713,43 @@ mod counted {
     fn rules_hold_for_specs() {
         run_seeds(
             &SPECS,
-            selected_seeds().unwrap_or(0..short_or_full(50, SOAK_SEEDS)),
+            selected_seeds().unwrap_or(0..seed_count(50, SOAK_SEEDS)),
         );
     }
 
     #[test]
     fn rules_hold_for_stacks() {
-        let seeds = selected_seeds().unwrap_or(0..short_or_full(20, SOAK_SEEDS));
+        let seeds = selected_seeds().unwrap_or(0..seed_count(20, SOAK_SEEDS));
         run_seeds(&STACK, seeds);
     }
 
     #[test]
     fn rules_hold_for_budgets() {
-        let seeds = selected_seeds().unwrap_or(0..short_or_full(20, SOAK_SEEDS / 2));
+        let seeds = selected_seeds().unwrap_or(0..seed_count(20, SOAK_SEEDS / 2));
         run_seeds(&BUDGETS, seeds);
     }
 
     #[test]
     fn rules_hold_for_turns() {
-        let seeds = selected_seeds().unwrap_or(0..short_or_full(20, SOAK_SEEDS / 4));
+        let seeds = selected_seeds().unwrap_or(0..seed_count(20, SOAK_SEEDS / 4));
         run_seeds(&TURNS, seeds);
     }
 
     #[test]
     fn rules_hold_for_backups() {
-        let seeds = selected_seeds().unwrap_or(0..short_or_full(20, SOAK_SEEDS / 2));
+        let seeds = selected_seeds().unwrap_or(0..seed_count(20, SOAK_SEEDS / 2));
         run_seeds(&BACKUPS, seeds);
     }
 
     #[test]
     fn rules_hold_for_clock_steps() {
-        let seeds = selected_seeds().unwrap_or(0..short_or_full(20, SOAK_SEEDS / 2));
+        let seeds = selected_seeds().unwrap_or(0..seed_count(20, SOAK_SEEDS / 2));
         run_seeds(&CLOCKS, seeds);
     }
 
     #[test]
     fn seed_gives_the_same_trace_twice() {
-        for seed in selected_seeds().unwrap_or(0..short_or_full(4, 100)) {
+        for seed in selected_seeds().unwrap_or(0..seed_count(4, 100)) {
             for theme in [&GENERAL, &CLUSTER_VOLUMES, &SPECS, &STACK, &BACKUPS] {
                 let script = Generator::generate(theme, seed).join("\n");
                 let [first, second] = [(); 2].map(|()| {

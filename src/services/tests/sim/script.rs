@@ -59,7 +59,6 @@ use std::collections::BTreeMap;
 use std::error::Error;
 use std::fmt::Write as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use goldenscript::{Argument, ArgumentConsumer, Command, Runner};
@@ -759,14 +758,8 @@ fn golden_scripts() {
         println!("{}", runner.trace());
         return verdict.unwrap();
     }
-    let directory = Path::new("src/services/tests/sim/scripts");
-    let mut failures = String::new();
-    for entry in std::fs::read_dir(directory).expect("list the scripts") {
-        let path = entry.expect("list the scripts").path();
+    crate::testutil::golden::for_each_script("src/services/tests/sim/scripts", |path| {
         let mut runner = ScriptRunner::new();
-        if let Err(error) = goldenscript::run(&mut runner, &path) {
-            writeln!(failures, "{}{}: {error}", runner.trace(), path.display()).unwrap();
-        }
-    }
-    assert!(failures.is_empty(), "{failures}");
+        goldenscript::run(&mut runner, path).map_err(|error| format!("\n{}{error}", runner.trace()))
+    });
 }

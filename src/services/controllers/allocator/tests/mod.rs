@@ -2,7 +2,6 @@
 
 mod testutil;
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,10 +20,10 @@ use crate::storage::{Action, AnyObject, Change, EventBatch};
 /// Runs the golden scripts. Set `UPDATE_GOLDENFILES=1` to regenerate their output.
 #[test]
 fn scripts() {
-    let directory = Path::new("src/services/controllers/allocator/tests/scripts");
-    for entry in std::fs::read_dir(directory).unwrap() {
-        goldenscript::run(&mut Harness::new(), entry.unwrap().path()).unwrap();
-    }
+    let directory = "src/services/controllers/allocator/tests/scripts";
+    crate::testutil::golden::for_each_script(directory, |path| {
+        goldenscript::run(&mut Harness::new(), path)
+    });
 }
 
 /// Returns a random command. It draws on few objects, addresses and ports, to cause conflicts.

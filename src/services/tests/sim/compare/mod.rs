@@ -36,7 +36,7 @@ use parking_lot::Mutex;
 use strum_macros::EnumString;
 
 use super::random::{parse_seeds, shrink};
-use crate::testutil::scale::short_or_full;
+use crate::testutil::scale::{is_quick, seed_count};
 use files::{Known, Recordings};
 use player::Commands;
 use real_time::{Program, WorkerKind};
@@ -44,7 +44,8 @@ use story::{FIRST_STACK_SEED, Grammar, Story};
 use timeline::{Timeline, side_by_side};
 use verdict::{Rating, Verdict};
 
-/// `make test` compares this many stories of each kind, and those that have been fixed or excused.
+/// `make test-integration` compares this many stories of each kind, and those that have been fixed
+/// or excused.
 const SHORT_STORIES: u64 = 20;
 /// The number of stories of each kind that [`Mode::Try`] draws.
 const FRESH_STORIES: u64 = 50;
@@ -157,10 +158,13 @@ impl Comparison {
     fn default_seeds(&self, mode: Mode) -> BTreeSet<u64> {
         let mut seeds = BTreeSet::from_iter(self.recordings.lock().seeds());
         seeds.extend(self.known.keys());
+        let is_among_first =
+            |seed: u64| seed % FIRST_STACK_SEED < seed_count(SHORT_STORIES, u64::MAX);
         match mode {
+            Mode::Compare if is_quick() => seeds.retain(|&seed| is_among_first(seed)),
             // An outdated story stays, so that it fails.
             Mode::Compare => seeds.retain(|&seed| {
-                seed % FIRST_STACK_SEED < short_or_full(SHORT_STORIES, u64::MAX)
+                is_among_first(seed)
                     || self
                         .known
                         .get(&seed)

@@ -116,6 +116,7 @@ fn child_that_fills_the_disk(disk: &Path) {
 /// Fills the disk in each phase of a data key rotation. The data must stay readable and a retry
 /// must finish.
 #[test]
+#[ignore = "needs root: make test-integration"]
 fn key_rotation_resumes_after_full_disk() {
     let temp = tempfile::tempdir().expect("a directory");
     let Some(disk) = SmallDisk::mount(temp.path(), "512m") else {
@@ -215,6 +216,7 @@ fn receive_snapshot(incoming: &Incoming, config: impl Fn(u64) -> Config) {
 /// Identical payloads compress well in the received snapshot file but not in the database, so the
 /// installation needs far more space than the file's size suggests.
 #[test]
+#[ignore = "needs root: make test-integration"]
 fn snapshot_install_preserves_disk_reserve() {
     let temp = tempfile::tempdir().expect("a directory");
     let Some(disk) = SmallDisk::mount(temp.path(), "256m") else {
@@ -248,6 +250,7 @@ fn snapshot_install_preserves_disk_reserve() {
 }
 
 #[test]
+#[ignore = "needs root: make test-integration"]
 fn snapshot_install_at_startup_fails_until_space_is_freed() {
     let temp = tempfile::tempdir().expect("a directory");
     let Some(disk) = SmallDisk::mount(temp.path(), "256m") else {
@@ -279,6 +282,7 @@ fn snapshot_install_at_startup_fails_until_space_is_freed() {
 }
 
 #[test]
+#[ignore = "needs root: make test-integration"]
 fn log_accepts_appends_after_space_is_freed() {
     let temp = tempfile::tempdir().expect("a directory");
     let Some(disk) = SmallDisk::mount(temp.path(), "96m") else {
@@ -307,6 +311,7 @@ mod counted {
     use super::*;
 
     #[test]
+    #[ignore = "needs root: make test-integration"]
     fn crash_on_full_disk_loses_no_acknowledged_write() {
         if let Some(disk) = std::env::var_os(CHILD_DISK_VARIABLE) {
             return child_that_fills_the_disk(Path::new(&disk));

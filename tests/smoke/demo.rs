@@ -1,7 +1,7 @@
 //! `make demo`.
 
 #[expect(dead_code, reason = "the test replaces `main`")]
-#[path = "../../../src/bin/demo.rs"]
+#[path = "../../src/bin/demo.rs"]
 mod program;
 
 use crate::harness::{cleanup, free_port};
