@@ -9,8 +9,37 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
-/// Number of translation units. Compiling one takes up to 2 GB of memory.
-const TRANSLATION_UNITS: usize = 6;
+/// The path prefixes of the sources that run for each key that is read or written. A debug build
+/// optimizes only these. The others open, flush and compact a database, or are never called.
+const HOT_SOURCES: [&str; 22] = [
+    "cache/lru_cache.cc",
+    "db/arena_wrapped_db_iter.cc",
+    "db/db_impl/db_impl.cc",
+    "db/db_impl/db_impl_write.cc",
+    "db/db_iter.cc",
+    "db/dbformat.cc",
+    "db/memtable",
+    "db/write_batch.cc",
+    "db/write_thread.cc",
+    "memory/arena.cc",
+    "memtable/skiplistrep.cc",
+    "options/",
+    "table/block_based/block.cc",
+    "table/block_based/block_builder.cc",
+    "table/merging_iterator.cc",
+    "util/coding.cc",
+    "util/comparator.cc",
+    "util/crc32c",
+    "util/hash.cc",
+    "util/string_util.cc",
+    "util/thread_local.cc",
+    "util/xxhash.cc",
+];
+
+// The numbers of translation units. Compiling one takes up to 2 GB of memory, and the hot ones are
+// compiled before the others begin.
+const HOT_UNITS: usize = 2;
+const COLD_UNITS: usize = 4;
 
 /// The `ROCKSDB_LIB_DIR` of `.cargo/config.toml`, with which `librocksdb-sys` provides no library.
 const PLACEHOLDER_LIB_DIR: &str = "/nonexistent";
@@ -124,24 +153,46 @@ fn compile(mut build: cc::Build, root: &Path, build_dir: &Path) {
     patch_log_reader(root, build_dir);
 
     let list = fs::read_to_string(root.join("rocksdb_lib_sources.txt")).expect("source list");
-    let includes: Vec<String> = list
+    let (hot_sources, cold_sources): (Vec<&str>, Vec<&str>) = list
         .split_whitespace()
         .filter(|file| *file != "util/build_version.cc")
-        .map(|file| file.replace("db/log_reader.cc", PATCHED_LOG_READER))
-        .map(|file| format!("#include \"{file}\"\n"))
-        .collect();
-    for (index, chunk) in includes
-        .chunks(includes.len().div_ceil(TRANSLATION_UNITS))
-        .enumerate()
-    {
-        let unit = build_dir.join(format!("unit{index}.cc"));
-        fs::write(&unit, chunk.concat()).expect("writable OUT_DIR");
-        build.file(unit);
+        .partition(|file| HOT_SOURCES.iter().any(|prefix| file.starts_with(prefix)));
+    build.out_dir(build_dir);
+
+    let hot_objects = build
+        .clone()
+        .files(write_units(build_dir, "hot", &hot_sources, HOT_UNITS))
+        .compile_intermediates();
+
+    if is_debug_build() {
+        build.opt_level(0);
     }
     build
+        .objects(hot_objects)
+        .files(write_units(build_dir, "cold", &cold_sources, COLD_UNITS))
         .file(root.join("build_version.cc"))
-        .out_dir(build_dir)
         .compile("rocksdb");
+}
+
+/// Writes `count` files to `build_dir` that together include all `sources`, and returns their paths.
+fn write_units(build_dir: &Path, name: &str, sources: &[&str], count: usize) -> Vec<PathBuf> {
+    let mut units = Vec::new();
+    for (index, chunk) in sources.chunks(sources.len().div_ceil(count)).enumerate() {
+        let includes: String = chunk
+            .iter()
+            .map(|file| file.replace("db/log_reader.cc", PATCHED_LOG_READER))
+            .map(|file| format!("#include \"{file}\"\n"))
+            .collect();
+
+        let unit = build_dir.join(format!("{name}{index}.cc"));
+        fs::write(&unit, includes).expect("writable OUT_DIR");
+        units.push(unit);
+    }
+    units
+}
+
+fn is_debug_build() -> bool {
+    env::var("OPT_LEVEL").is_ok_and(|level| level == "0")
 }
 
 /// Returns the compiler settings for the RocksDB sources in `root`.
@@ -150,13 +201,14 @@ fn configure(root: &Path) -> cc::Build {
     for name in DEFINES {
         build.define(name, "1");
     }
-    if env::var("OPT_LEVEL").is_ok_and(|level| level != "0") {
-        build.opt_level(2);
-    } else {
-        // The demo and the tests share this build. Without optimization it would take a third
-        // less time once, but many tests would take a quarter longer on every run.
-        build.opt_level(1);
+
+    // bindgen needs clang anyway, and clang compiles unoptimized code much faster than GCC.
+    let is_native = env::var("TARGET") == env::var("HOST");
+    if is_debug_build() && is_native && setting("CXX").is_none() {
+        build.compiler("clang++");
     }
+    build.opt_level(if is_debug_build() { 1 } else { 2 });
+
     build
         .include(root.join("rocksdb"))
         .include(root.join("rocksdb/include"))
