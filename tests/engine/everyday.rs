@@ -152,7 +152,6 @@ pub(crate) fn serve_constant(socket: &Path, body: &'static str) -> tokio::runtim
 /// Serves a legacy plugin that answers every request with `body`. Returns its name, and a guard
 /// that removes it.
 pub(crate) fn serve_plugin(body: &'static str) -> (String, impl Sized) {
-    std::fs::create_dir_all("/run/docker/plugins").unwrap();
     let dir = tempfile::TempDir::with_prefix_in("test", "/run/docker/plugins").unwrap();
     let name = dir.path().file_name().unwrap().display().to_string();
     let server = serve_constant(&dir.path().join(format!("{name}.sock")), body);

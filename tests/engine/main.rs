@@ -21,6 +21,7 @@ mod history;
 mod host_failure;
 mod hosts;
 mod import;
+mod isolation;
 mod lifecycle;
 mod logs;
 mod lost_server;

@@ -278,9 +278,9 @@ impl Shop {
         }
     }
 
-    /// Gives a script on the manager a private directory and Docker configuration.
+    /// Gives a script on the manager a private directory.
     fn in_directory(script: &str) -> String {
-        format!("cd $STATE/..; export DOCKER_CONFIG=$PWD/cli; {script}")
+        format!("cd $STATE/..; {script}")
     }
 
     #[track_caller]

@@ -10,7 +10,6 @@ use crate::harness::{assert_contains, engine_available, which};
 /// Shell functions. Those about a service take its name.
 const FUNCTIONS: &str = r#"
 cd "$STATE/.."
-export DOCKER_CONFIG="$PWD/cli"
 APP=127.0.0.1:5000/app
 quick="--stop-grace-period 0s --restart-delay 1s --update-monitor 1h --rollback-monitor 1ms"
 inspect() { docker service inspect -f "$2" "$1"; }

@@ -1,6 +1,7 @@
 //! A real Docker Engine with its own data, runtime directory and socket.
 
-use super::lan::{Host, command_on, is_isolated};
+use super::isolation::is_isolated;
+use super::lan::{Host, command_on};
 use super::swarmd::Swarmd;
 use super::{TIMEOUT, bounded_command, image, wait_for, which};
 use std::cell::RefCell;
@@ -81,7 +82,6 @@ impl Engine {
             child: None,
             host,
         };
-        // An empty configuration keeps dockerd from reading /etc/docker/daemon.json.
         engine.reconfigure("{}");
         let tar = image::write_tar(engine.dir.path());
         let tar = tar.to_string_lossy().into_owned();

@@ -1,10 +1,9 @@
 //! Test hosts: network namespaces attached to a private bridge.
 //!
 //! The machine's own network is never changed. Each namespace is held by a process that exits when
-//! its standard input closes, so a killed test leaves none behind. Hosts share the file system, so
-//! tests reach them through Unix sockets.
+//! its standard input closes, so a killed test leaves none behind. The hosts of a test share its
+//! file system, so the test reaches them through Unix sockets.
 
-use std::cell::Cell;
 use std::ffi::OsStr;
 use std::io::Read as _;
 use std::net::Ipv4Addr;
@@ -15,27 +14,7 @@ use std::time::Duration;
 
 use rustix::process::{Signal, kill_process};
 
-thread_local! {
-    static IS_ISOLATED: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Moves this thread, and the threads and processes that it starts from now on, into a network
-/// namespace that has only a loopback interface.
-pub fn isolate_thread() {
-    // SAFETY: CLONE_NEWNET changes neither the address space nor the descriptor table.
-    let result = unsafe { libc::unshare(libc::CLONE_NEWNET) };
-    assert_eq!(result, 0, "unshare: {}", std::io::Error::last_os_error());
-    let status = Command::new("ip")
-        .args(["link", "set", "lo", "up"])
-        .status();
-    assert!(status.expect("ip starts").success());
-    IS_ISOLATED.set(true);
-}
-
-/// Returns true if this thread has called [`isolate_thread`].
-pub fn is_isolated() -> bool {
-    IS_ISOLATED.get()
-}
+use super::isolation;
 
 /// A network and UTS (hostname) namespace, represented by the process that keeps it alive.
 struct Namespace(Child);
@@ -57,7 +36,7 @@ impl Namespace {
     }
 
     fn command(&self, program: impl AsRef<OsStr>) -> Command {
-        let mut command = Command::new("nsenter");
+        let mut command = isolation::command("nsenter");
         command.args(["--net", "--uts", "--target", &self.0.id().to_string()]);
         command.arg(program);
         command
@@ -206,6 +185,6 @@ impl Host {
 pub fn command_on(host: Option<&Host>, program: impl AsRef<OsStr>) -> Command {
     match host {
         Some(host) => host.command(program),
-        None => Command::new(program),
+        None => isolation::command(program),
     }
 }

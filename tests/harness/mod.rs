@@ -10,6 +10,7 @@ pub mod engine;
 pub mod group;
 pub mod history;
 pub mod image;
+pub mod isolation;
 #[path = "../../src/bin/swarmd/jemalloc.rs"]
 mod jemalloc;
 pub mod lan;
@@ -71,7 +72,7 @@ pub async fn pace_writer() {
 /// Returns a command that is killed if it hangs. The test then panics and prints its nodes' logs,
 /// which it could not do if the test runner's timeout killed it.
 pub fn bounded_command(program: impl AsRef<OsStr>) -> Command {
-    let mut command = Command::new("timeout");
+    let mut command = isolation::command("timeout");
     command.args(["--foreground", "--verbose", "--signal=KILL", "4m"]);
     command.arg(program);
     command
@@ -132,24 +133,27 @@ pub fn wait_for_file(path: &std::path::Path) -> String {
 }
 
 /// Returns true if Docker Engine tests can run. If a prerequisite is missing, the test fails in CI
-/// and is skipped elsewhere. On success, the test continues in a private network namespace, so call
-/// this first.
+/// and is skipped elsewhere. On success, the test continues in [`isolation`], so call this first.
 pub fn engine_available() -> bool {
+    const CGROUPS: &str = "test -w /sys/fs/cgroup/cgroup.procs || test -w /sys/fs/cgroup/devices";
+    const PROGRAMS: [&str; 6] = ["dockerd", "docker", "busybox", "iptables", "curl", "jq"];
+    isolation_available()
+        && PROGRAMS.into_iter().all(program_available)
+        && require("writable cgroups", succeeds(CGROUPS))
+}
+
+/// Like [`engine_available`], for a test that needs only the [`isolation`].
+pub fn isolation_available() -> bool {
     // The user ID is not enough: by default, root in a container has neither capability.
     const NAMESPACES: &str = "unshare --net --uts --mount ip link add probe type bridge";
-    const CGROUPS: &str = "test -w /sys/fs/cgroup/cgroup.procs || test -w /sys/fs/cgroup/devices";
-    const PROGRAMS: [&str; 7] = [
-        "dockerd", "docker", "busybox", "ip", "iptables", "curl", "jq",
-    ];
     let is_available = require("root", rustix::process::geteuid().is_root())
-        && PROGRAMS.into_iter().all(program_available)
+        && program_available("ip")
         && require(
             "network namespaces (CAP_SYS_ADMIN and CAP_NET_ADMIN)",
             succeeds(NAMESPACES),
-        )
-        && require("writable cgroups", succeeds(CGROUPS));
+        );
     if is_available {
-        lan::isolate_thread();
+        isolation::isolate_thread();
     }
     is_available
 }

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use super::process::Process;
 use super::swarmd::Swarmd;
-use super::{TIMEOUT, stdout, wait_for, which};
+use super::{TIMEOUT, isolation, stdout, wait_for, which};
 
 /// Returns the Docker API socket of a node configured by [`configure_wait_for_init`].
 pub fn api_socket(node: &Swarmd) -> PathBuf {
@@ -48,7 +48,7 @@ pub fn shell(socket: &Path, script: &str) -> Result<String, String> {
         cli.display()
     );
     let host = format!("unix://{}", socket.display());
-    let output = Command::new("sh")
+    let output = isolation::command("sh")
         .args(["-ec", &script])
         .env("DOCKER_HOST", host)
         .output();

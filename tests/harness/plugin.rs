@@ -49,10 +49,3 @@ impl Plugin {
         dir.join("propagated-mount")
     }
 }
-
-impl Drop for Plugin {
-    fn drop(&mut self) {
-        // An error means that the plugin is disabled, or that its Engine has removed the directory.
-        let _ = std::fs::remove_dir_all(Path::new(SOCKETS_DIR).join(&self.id));
-    }
-}

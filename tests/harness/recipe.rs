@@ -1,7 +1,7 @@
 //! Runs recipes: the named blocks of shell commands in the documentation.
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
 /// Timeout per block. Some blocks start a cluster or wait for a failover.
@@ -48,7 +48,7 @@ pub fn run(commands: &str, dir: &Path, variables: &[(&str, String)]) -> Backgrou
     // Use a file, because background processes would hold a pipe open.
     let log = dir.join(format!("recipe-{}.log", swarm_manager::api::ids::new_id()));
     let file = std::fs::File::create(&log).expect("the log file is created");
-    let mut child = Command::new("bash")
+    let mut child = super::isolation::command("bash")
         .args(["-e", "-o", "pipefail", "-c", commands])
         .current_dir(dir)
         // `cleanup::kill_processes_using` finds the background processes by this variable.

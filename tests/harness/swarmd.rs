@@ -1,6 +1,7 @@
 //! One `swarmd` process and the clients that connect to it.
 
-use super::lan::{Host, command_on, is_isolated};
+use super::isolation::is_isolated;
+use super::lan::{Host, command_on};
 use super::process::Process;
 use super::{TIMEOUT, bounded_command, cleanup, eventually, free_port};
 use std::io::{BufRead, BufReader};

@@ -1,7 +1,7 @@
 //! The processes and files of a plan. However a plan ends, it changes nothing and leaves nothing.
 
 use std::fs;
-use std::io::Read as _;
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
@@ -28,7 +28,8 @@ use crate::harness::plugin::SOCKETS_DIR;
 use crate::harness::process::Process;
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{
-    TIMEOUT, assert_contains, cleanup, eventually, free_port, mounts, output_text, wait_for,
+    TIMEOUT, assert_contains, cleanup, eventually, free_port, isolation_available, output_text,
+    wait_for,
 };
 use crate::security::autolock::enable_autolock;
 
@@ -216,13 +217,11 @@ async fn follower_under_autolock_plans_on_a_current_and_encrypted_copy() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn plan_calls_no_plugin_and_sends_no_notification() {
-    let plugin_dir = fs::create_dir_all(SOCKETS_DIR)
-        .and_then(|()| tempfile::TempDir::with_prefix_in("test", SOCKETS_DIR));
-    let Ok(plugin_dir) = plugin_dir else {
-        return mounts::skip(&format!("needs to write to {SOCKETS_DIR}"));
-    };
-    let driver = plugin_dir.path().file_name().unwrap().to_str().unwrap();
-    let plugin = UnixListener::bind(plugin_dir.path().join(format!("{driver}.sock"))).unwrap();
+    if !isolation_available() {
+        return;
+    }
+    let driver = "vault";
+    let plugin = UnixListener::bind(format!("{SOCKETS_DIR}/{driver}.sock")).unwrap();
     plugin.set_nonblocking(true).unwrap();
     let mut node = Swarmd::prepare(&[]);
     let events = node.dir.path().join("events");
@@ -247,14 +246,7 @@ async fn plan_calls_no_plugin_and_sends_no_notification() {
     let serving = Vec::from_iter(report.services.iter().map(|plan| plan.serving_after));
     assert_eq!(serving, [0, 1], "{report:#?}");
 
-    // The Engines of other tests probe every plugin in this directory. Nothing else may have called.
-    while let Ok((mut caller, _)) = plugin.accept() {
-        caller.set_read_timeout(Some(TIMEOUT)).unwrap();
-        let mut request = [0; 1024];
-        let length = caller.read(&mut request).unwrap();
-        let request = String::from_utf8_lossy(&request[..length]);
-        assert_contains(&request, "User-Agent: Go-http-client");
-    }
+    assert_eq!(plugin.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
     let events = fs::read_to_string(events).unwrap_or_default();
     assert!(!events.contains("needle"), "{events}");
     assert_eq!(objects(&node).await, before);

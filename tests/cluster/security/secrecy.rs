@@ -14,7 +14,6 @@ fn sh(node: &Swarmd, script: &str) -> String {
         .env("PATH", format!(".:{}:/usr/bin", programs.display()))
         .env("SWARM_SOCKET", node.socket())
         .env("SWARMD_CONFIG", "swarmd.toml")
-        .env("DOCKER_HOST", "unix:///nonexistent")
         .output();
     stdout(output.unwrap()).expect(script)
 }

@@ -4,7 +4,6 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::Arc;
 
 use axum::Router;
@@ -22,7 +21,7 @@ use super::{STACK_IMAGE, STACKS};
 use crate::harness::engine::{Engine, IMAGE};
 use crate::harness::lan::Lan;
 use crate::harness::machine::{Machine, Setup};
-use crate::harness::{engine_available, pair};
+use crate::harness::{engine_available, isolation, pair};
 
 /// Lines of `EXIT_CODE SHELL_COMMAND`, or `restart` to restart the server.
 const COMMANDS: &str = include_str!("../../data/docker-api/commands.txt");
@@ -58,7 +57,7 @@ fn observe(socket: &Path, mut restart: impl FnMut()) -> BTreeSet<String> {
             continue;
         }
         let (expected_code, script) = line.split_once(' ').unwrap();
-        let output = Command::new("timeout")
+        let output = isolation::command("timeout")
             .args(["120", "sh", "-c", script])
             .env("DOCKER_HOST", format!("unix://{}", proxy.display()))
             .env("TMP", scratch.path())
