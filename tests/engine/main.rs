@@ -13,6 +13,7 @@ mod bench;
 mod cluster_volumes;
 mod compare;
 mod confinement;
+mod dev;
 mod docker_cli;
 mod downtime;
 mod everyday;

@@ -65,7 +65,7 @@ pub struct ConfigFlag {
 
 #[derive(Subcommand)]
 pub enum Command {
-    /// Start a temporary one-node cluster on loopback, which runs tasks as processes
+    /// Start a temporary one-node cluster on loopback, and print the commands to deploy a stack
     #[command(after_help = "Example:\n  swarmd dev --state-dir ./try")]
     Dev {
         /// State directory (default: a temporary directory)
@@ -74,7 +74,7 @@ pub enum Command {
         /// Control socket (default: control.sock in the state directory)
         #[arg(long)]
         listen_control_api: Option<PathBuf>,
-        #[arg(short, long, value_enum, default_value_t)]
+        #[arg(short, long, value_enum, default_value_t = LogLevel::Warn)]
         log_level: LogLevel,
     },
     /// Leave the cluster, erasing this node's state

@@ -69,7 +69,7 @@ pub(crate) fn is_systemd_unit(dir: &Path) -> bool {
 }
 
 /// Quotes `text` for a shell, if it needs that.
-pub(crate) fn shell_word(text: &str) -> String {
+pub fn shell_word(text: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.,:/@%+=".contains(c);
     if text.chars().all(is_plain) {
         return text.to_owned();
