@@ -171,17 +171,20 @@ pub async fn story(demo: &mut Demo, ports: [u16; 3]) -> Result<String> {
 
     say("Stop the manager and inspect its state offline");
     demo.kill(survivor, "TERM", Signal::TERM).await?;
-    let report = demo.run(&format!("swarm-db inspect {survivor}")).await?;
+    let report = demo.inspect(survivor).await?;
     for id in tasks.keys() {
         ensure!(report.contains(id), "task {id} is not on the disk");
     }
 
+    say("Read one of its tables");
+    let rows = demo.run(&format!("swarm-db ls {survivor} service")).await?;
+    ensure!(rows.contains("web"), "the service is not on the disk");
+
     say(&format!("Done in {} s", started.elapsed().as_secs()));
     println!("{SUMMARY}");
-    say("Next, start a manager of your own; docs/tour.md goes on from there");
-    println!("$ export PATH={}:$PATH", demo.programs.display());
-    println!("$ cd $(mktemp -d)");
-    println!("$ swarmd -d a --listen-addr 127.0.0.1:4001 --listen-control-api a.sock 2>a.log &");
+    say("Next, run a stack file of your own. This command prints the steps");
+    let swarmd = demo.programs.join("swarmd");
+    println!("$ {} dev", shlex::try_quote(&swarmd.to_string_lossy())?);
     Ok(report)
 }
 
@@ -314,6 +317,23 @@ impl Demo {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Runs `swarm-db inspect` and returns its report. Prints only the summary, which ends with the
+    /// sizes of the tables, because the objects that follow fill several screens.
+    async fn inspect(&self, name: &str) -> Result<String> {
+        let line = format!("swarm-db inspect {name}");
+        let output = self.output(&line, Stdio::inherit()).await?;
+        let report = String::from_utf8_lossy(&output.stdout).into_owned();
+        ensure!(output.status.success(), "`{line}` failed:\n{report}");
+
+        let tables = report.find("\nTABLE").context("the report has no tables")?;
+        let summary = match report[tables..].find("\n\n") {
+            Some(length) => &report[..tables + length],
+            None => report.trim_end(),
+        };
+        println!("$ {line} | head -n {}\n{summary}", summary.lines().count());
+        Ok(report)
     }
 
     async fn output(&self, line: &str, stderr: Stdio) -> Result<std::process::Output> {
