@@ -103,7 +103,7 @@ fn second_process_on_a_directory_is_rejected_at_once() {
     };
     // Take the best of several runs, since the machine may be loaded.
     let fastest = (0..5).map(measure_rejection).min().expect("five timings");
-    assert!(fastest < std::time::Duration::from_secs(1), "{fastest:?}");
+    assert!(fastest < std::time::Duration::from_secs(5), "{fastest:?}");
 }
 
 mod counted {

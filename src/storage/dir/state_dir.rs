@@ -548,7 +548,7 @@ mod tests {
         for attempt in attempts {
             let start = Instant::now();
             let error = attempt(temp.path()).unwrap_err();
-            assert!(start.elapsed() < Duration::from_secs(1));
+            assert!(start.elapsed() < 10 * LOCK_TIMEOUT);
             let text = error.to_string();
             assert!(matches!(error, StateDirError::InUse { .. }), "{text}");
             assert!(
