@@ -150,9 +150,8 @@ fn older_copy_of_the_state_directory_destroys_nothing() {
         server.swarmd().kill();
         server.sh(&format!("rm -r $STATE; {put_back} $STATE-copy $STATE"));
         server.swarmd().start_and_wait_ready();
-        let report = server.sh("swarmctl cluster resume --dry-run");
+        let report = server.wait_contains("swarmctl cluster resume --dry-run", &container);
         assert_contains(&report, "The cluster is paused");
-        assert_contains(&report, &container);
         assert_eq!(server.sh("docker ps -q"), container);
     }
     server.sh("swarmctl cluster resume --yes");

@@ -171,8 +171,9 @@ fn old_container_runs_until_the_new_one_exists() {
     ] {
         assert_contains(&site.manager.sh(command), &earlier);
     }
-    let log = site.manager.swarmd().read_log().join("\n");
-    assert_contains(&log, r#"name="app" state="paused""#);
+    site.manager
+        .swarmd()
+        .wait_logged(r#"name="app" state="paused""#);
 
     pruned_successor_is_replaced_at_once(&site);
     release_command_warns_of_its_tag_and_is_not_listed(&site);

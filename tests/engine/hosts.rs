@@ -95,9 +95,9 @@ fn bare_init_chooses_the_address_that_docker_would() {
         .engine
         .reconfigure(r#"{"swarm-default-advertise-addr": "192.0.2.200"}"#);
     assert_contains(&machine.sh("docker swarm init"), "192.0.2.200:2377");
-    assert_eq!(
-        machine.sh("docker node inspect self -f {{.Status.Addr}}"),
-        "192.0.2.200"
+    machine.wait_output(
+        "docker node inspect self -f {{.Status.Addr}}",
+        "192.0.2.200",
     );
     machine.sh("docker swarm leave --force");
     assert_contains(

@@ -119,15 +119,17 @@ fn rendezvous_connects_engines() {
             .get(&format!("http://{}:7946/", manager_host.ip))
             .is_err()
     );
-    let metrics = manager_host.get("http://127.0.0.1:9323/metrics").unwrap();
-    let drop_counters: Vec<_> = metrics
-        .lines()
-        .filter(|line| line.starts_with("swarm_gossip_dropped"))
-        .collect();
-    assert_eq!(
-        drop_counters,
-        [r#"swarm_gossip_dropped_total{reason="unauthenticated"} 1"#]
-    );
+    wait_for("the drop is counted", TIMEOUT, || {
+        let metrics = manager_host.get("http://127.0.0.1:9323/metrics")?;
+        let counters: Vec<_> = metrics
+            .lines()
+            .filter(|line| line.starts_with("swarm_gossip_dropped"))
+            .collect();
+        match counters[..] {
+            [r#"swarm_gossip_dropped_total{reason="unauthenticated"} 1"#] => Ok(()),
+            _ => Err(format!("{counters:?}")),
+        }
+    });
 }
 
 mod slow {

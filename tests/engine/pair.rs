@@ -213,7 +213,7 @@ fn pairing_completes_after_a_crash() {
         &format!("{LIST_NODES} --filter role=manager | cut -d: -f1,2"),
         "host1:Active\nhost2:Active",
     );
-    assert_eq!(pair.sh("docker node ls -q | wc -l"), "2");
+    pair.wait_output("docker node ls -q | wc -l", "2");
     // No task of the workers-only service was created, so the Engine never counted as a worker,
     // not even between the crash and the restart.
     assert_eq!(pair.sh("docker service ps -q workers"), "");

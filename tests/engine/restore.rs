@@ -131,7 +131,7 @@ fn older_backup_destroys_nothing() {
     {
         assert_contains(&report, expected);
     }
-    assert_contains(&server.sh(DOCTOR), "cluster_paused");
+    server.wait_contains(DOCTOR, "cluster_paused");
     server.assert_fails("swarmctl cluster resume", "no answer");
     for command in ["stack stop shop", "node drain --yes --wait host1"] {
         server.assert_fails(&format!("swarmctl {command}"), "the containers run on");
@@ -143,7 +143,7 @@ fn older_backup_destroys_nothing() {
 
     server.sh("echo y | swarmctl cluster resume");
     shop.check("1 2 2");
-    assert_contains(&server.sh("docker ps -a -f name=^uploads"), "Exited");
+    server.wait_contains("docker ps -a -f name=^uploads", "Exited");
     assert_eq!(server.sh(VOLUMES), "2");
     server.wait_output("swarmctl doctor | grep -c 'NOTE placeholders'", "1");
     server.sh("echo y | swarmctl cluster remove-placeholders");

@@ -60,7 +60,7 @@ fn service_waits_for_a_volume_that_was_not_copied() {
     new.sh(&format!("test ! -e {to}/late"));
     let wait = "waits for volume late, which is absent or empty";
     for command in ["docker service ps --no-trunc", "swarmctl service explain"] {
-        assert_contains(&new.sh(&format!("{command} late || true")), wait);
+        new.wait_contains(&format!("{command} late || true"), wait);
     }
     new.wait_output(
         &format!("({DOCTOR}) | grep -c 'CRITICAL volume_unavailable'"),

@@ -85,6 +85,9 @@ fn homes_follow_the_volumes_of_a_paired_engine() {
     host.wait_output("docker ps -q | wc -l", "3");
     host.wait_output(STARTS, "1");
 
+    // The manager learns of a home only when the Engine reports its task.
+    host.wait_output(HOMES, "lost shop_data");
+
     // The Engine loses its node ID and one of the volumes.
     host.sh("docker service scale -d lost=0");
     host.wait_output("docker volume rm lost", "lost");
@@ -93,7 +96,7 @@ fn homes_follow_the_volumes_of_a_paired_engine() {
     host.boot_at(host.host.ip);
     host.wait_output(STARTS, "2");
     wait_for_both_services(&host);
-    assert_eq!(host.sh(SORTED_STATES), "Down Ready");
+    host.wait_output(SORTED_STATES, "Down Ready");
     host.sh("docker service scale -d lost=1");
     host.wait_output(
         "docker service ps --no-trunc lost | grep -c 'waiting for volume lost'",

@@ -164,6 +164,19 @@ impl Machine {
         });
     }
 
+    /// Repeats a script until its output contains `expected`, and returns that output.
+    #[track_caller]
+    pub fn wait_contains(&self, script: &str, expected: &str) -> String {
+        wait_for(&format!("{script} shows {expected:?}"), TIMEOUT, || {
+            let output = self.try_sh(script)?;
+            if output.contains(expected) {
+                Ok(output)
+            } else {
+                Err(output)
+            }
+        })
+    }
+
     /// Joins the swarm of `manager` as a `worker` or a `manager`.
     pub fn join(&self, manager: &Machine, role: &str) {
         let join = manager.sh(&format!("docker swarm join-token {role} | grep -e --token"));

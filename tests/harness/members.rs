@@ -30,7 +30,13 @@ pub fn start_managers(count: usize) -> Vec<Swarmd> {
 /// Starts a node that joins through `manager` as a `worker` or `manager`, with extra `flags`.
 pub fn start_joiner(manager: &Swarmd, role: &str, flags: &[&str]) -> Swarmd {
     let (address, token) = (manager.remote(), manager.token(role));
-    Swarmd::start(&[&["--join-addr", &address, "--join-token", &token], flags].concat())
+    let mut node =
+        Swarmd::start(&[&["--join-addr", &address, "--join-token", &token], flags].concat());
+    // A manager can be ready before its join has ended. Its vote and data count only from then on.
+    if role == "manager" {
+        node.wait_logged("join completed");
+    }
+    node
 }
 
 /// Prepares a node with a copy of the state directory of `node`.
@@ -157,6 +163,19 @@ pub fn wait_acknowledged(nodes: &[Swarmd]) {
             Err(leader.to_string())
         }
     });
+}
+
+/// Waits until a manager has compacted its raft log, which it does in the background.
+#[track_caller]
+pub fn wait_compacted(node: &Swarmd) {
+    wait_for(
+        "the log is compacted",
+        TIMEOUT,
+        || match status(node)["firstIndex"].as_u64() {
+            Some(2..) => Ok(()),
+            index => Err(format!("its first index is {index:?}")),
+        },
+    );
 }
 
 /// Reads the node ID from the node's certificate.

@@ -224,6 +224,13 @@ impl Swarmd {
         self.wait_any_line(&[text]);
     }
 
+    /// Like `wait_line`, but also accepts a line that has already been read since the last start.
+    pub fn wait_logged(&mut self, text: &str) {
+        if !self.log_lines.iter().any(|line| line.contains(text)) {
+            self.wait_line(text);
+        }
+    }
+
     /// Like `wait_line`, for any of these texts.
     pub fn wait_any_line(&mut self, texts: &[&str]) {
         let deadline = std::time::Instant::now() + TIMEOUT;

@@ -114,6 +114,9 @@ fn rebalance_moves_tasks_to_new_node() {
         "--update-parallelism",
         "0",
     ]);
-    let updates = manager.ctl_json(&["service", "updates", "web"]);
-    assert_eq!(updates[0]["outcome"], "completed", "{updates}");
+    wait_for("the outcome is recorded", TIMEOUT, || {
+        let updates = manager.ctl_json(&["service", "updates", "web"]);
+        let is_recorded = updates[0]["outcome"] == "completed";
+        is_recorded.then_some(()).ok_or(updates.to_string())
+    });
 }

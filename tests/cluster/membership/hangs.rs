@@ -136,15 +136,19 @@ async fn check_stalled_leader(point: &str, component: &str) {
     stuck_write.abort();
 
     let prefix = format!("{component}: ");
-    let response = healthz(leader_metrics_addr).expect("health check");
-    assert!(response.starts_with("HTTP/1.1 503"), "{response}");
-    assert!(response.contains(&prefix), "{response}");
+    wait_for("the health check names the stall", TIMEOUT, || {
+        let response = healthz(leader_metrics_addr)?;
+        let is_named = response.starts_with("HTTP/1.1 503") && response.contains(&prefix);
+        is_named.then_some(()).ok_or(response)
+    });
     assert_eq!(serving_status(&nodes[0]).await, ServingStatus::NotServing);
-    let text = nodes[0].ctl(&["cluster", "status"]);
-    let line = text
-        .lines()
-        .find(|line| line.starts_with("CRITICAL manager_unhealthy:"));
-    assert!(line.is_some_and(|line| line.contains(&prefix)), "{text}");
+    wait_for("the status names the stall", TIMEOUT, || {
+        let text = nodes[0].ctl(&["cluster", "status"]);
+        let is_named = text
+            .lines()
+            .any(|line| line.starts_with("CRITICAL manager_unhealthy:") && line.contains(&prefix));
+        is_named.then_some(()).ok_or(text)
+    });
 
     nodes[0].release();
     wait_healthy(leader_metrics_addr);

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use crate::harness::group::Group;
 use crate::harness::members::{
-    create_config, kill_together, rejoin, salvage, start_managers, status, wait_applied,
+    create_config, kill_together, rejoin, salvage, start_managers, wait_applied, wait_compacted,
     wait_converged,
 };
 use crate::harness::network::Link;
@@ -119,14 +119,7 @@ async fn corrupt_snapshot_is_sent_again() {
     for number in 0..40 {
         create_config(&nodes[0], &format!("c{number}")).await;
     }
-    wait_for("compacted logs", TIMEOUT, || {
-        let first_index = |node: &Swarmd| status(node)["firstIndex"].as_u64();
-        if nodes.iter().all(|node| first_index(node) > Some(1)) {
-            Ok(())
-        } else {
-            Err("a log still starts at index 1".to_owned())
-        }
-    });
+    nodes.iter().for_each(wait_compacted);
     let (address, token) = (nodes[0].remote(), nodes[0].token("manager"));
     let mut node = Swarmd::prepare(&[]);
     let flags = ["--join-addr", &address, "--join-token", &token];

@@ -4,7 +4,9 @@
 use std::os::unix::fs::FileExt as _;
 
 use crate::harness::group::Group;
-use crate::harness::members::{config_count, create_config, status, wait_converged};
+use crate::harness::members::{
+    config_count, create_config, status, wait_applied, wait_compacted, wait_converged,
+};
 use crate::harness::mounts::SmallDisk;
 use crate::harness::network::Link;
 use crate::harness::swarmd::Swarmd;
@@ -105,6 +107,7 @@ async fn corrupt_applied_entry_is_replaced_by_a_snapshot() {
     joiner.spawn();
     let mut nodes = [leader, joiner];
     wait_converged(&nodes);
+    wait_applied(&nodes);
     assert_eq!(status(&nodes[1])["objectCounts"]["config"], 10);
 
     nodes[0].kill();
@@ -120,6 +123,7 @@ async fn snapshot_transfer_resumes_after_a_broken_connection() {
     let leader = &group.nodes[0];
     leader.compact_often().await;
     create_large_configs(leader, 25);
+    wait_compacted(leader);
     let (addr, token) = (group.address(leader), leader.token("manager"));
     let mut joiner = group.prepare();
     joiner
@@ -138,8 +142,10 @@ async fn snapshot_transfer_resumes_after_a_broken_connection() {
     group.nodes[0].wait_line("resumed snapshot transfer");
     group.nodes.push(joiner);
     group.wait_converged().await;
+    wait_applied(&group.nodes);
     // The 25 large configs and "during-transfer".
     assert_eq!(status(&group.nodes[1])["objectCounts"]["config"], 26);
+    group.nodes[0].wait_logged("sent snapshot");
     let log = group.nodes[0].read_log();
     assert_eq!(
         log.iter()
@@ -165,6 +171,7 @@ mod slow {
         leader.wait_ready();
         leader.compact_often().await;
         create_large_configs(&leader, 25);
+        wait_compacted(&leader);
         let mut joiners = [(); 3].map(|()| prepare_joiner(&leader));
         for joiner in &mut joiners {
             joiner.hold_at("snapshot::later_chunk");

@@ -48,8 +48,13 @@ async fn unreachable_nodes_do_not_become_voters() {
     let members = status(&voters[0])["members"].as_array().map(Vec::len);
     assert_eq!(members, Some(3));
     // The node list shows the two pending promotions as "Unknown".
-    let listing = voters[0].ctl(&["node", "ls"]);
-    assert_eq!(listing.matches("Unknown").count(), 2, "{listing}");
+    wait_for("two promotions are pending", TIMEOUT, || {
+        let listing = voters[0].ctl(&["node", "ls"]);
+        match listing.matches("Unknown").count() {
+            2 => Ok(()),
+            _ => Err(listing),
+        }
+    });
     // A single manager still accepts writes while the promotions of unreachable nodes are pending.
     for node in &voters[1..] {
         let id = id_of(node);
@@ -124,10 +129,6 @@ async fn returning_member_finds_leader_that_joined_meanwhile() {
             Err(status(&nodes[3]).to_string())
         }
     });
-    let log = nodes[3].read_log();
-    let logged_unlisted_peer = log.iter().any(|line| line.contains("unlisted peer"));
-    assert!(
-        logged_unlisted_peer,
-        "the leader was already in its member list"
-    );
+    // This shows that the leader was not in its member list.
+    nodes[3].wait_logged("unlisted peer");
 }

@@ -2,7 +2,7 @@
 
 use crate::harness::authority::Authority;
 use crate::harness::members::{
-    PROCESS_EXECUTOR, config_spec, id_of, leader_of, raft_ids, start_joiner,
+    PROCESS_EXECUTOR, config_spec, id_of, leader_of, raft_ids, start_joiner, wait_compacted,
 };
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, wait_for, wait_for_file};
@@ -363,14 +363,7 @@ async fn lagging_members_receive_a_snapshot() {
     let first = Swarmd::start(&[]);
     first.compact_often().await;
     create_configs(&first, 0, 60).await;
-    wait_for(
-        "the log is compacted",
-        TIMEOUT,
-        || match status(&first)["firstIndex"].as_u64() {
-            Some(index) if index > 1 => Ok(()),
-            index => Err(format!("{index:?}")),
-        },
-    );
+    wait_compacted(&first);
     let mut second = start_joiner(&first, "manager", &[]);
     let third = start_joiner(&first, "manager", &[]);
     for node in [&second, &third] {

@@ -1,9 +1,9 @@
 //! Crashes at each durable step of append, apply, compaction, data key rotation, backup and
 //! snapshot installation. The state must stay consistent and keep every acknowledged write.
 
-use crate::harness::members::{assert_store_consistent, config_spec, status};
+use crate::harness::members::{assert_store_consistent, config_spec, wait_compacted};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{TIMEOUT, pace_writer, scaled, short_or_full, wait_for};
+use crate::harness::{pace_writer, scaled, short_or_full};
 use std::collections::BTreeSet;
 use std::os::unix::process::ExitStatusExt as _;
 use std::sync::{Arc, Mutex};
@@ -187,17 +187,6 @@ impl CrashTarget {
     }
 }
 
-/// Waits until the node has compacted its raft log.
-fn wait_compacted(node: &Swarmd, context: &str) {
-    wait_for("a compacted log", TIMEOUT, || {
-        // Status is unavailable while the manager restarts.
-        match status(node)["firstIndex"].as_u64() {
-            Some(index) if index > 1 => Ok(()),
-            index => Err(format!("{context}: first index {index:?}")),
-        }
-    });
-}
-
 mod counted {
     use super::*;
 
@@ -230,7 +219,7 @@ mod counted {
             let load =
                 create_until_error(first.control().await, 200, "c".into(), acknowledged.clone());
             load.await;
-            wait_compacted(&first, point);
+            wait_compacted(&first);
             let (remote, token) = (first.remote(), first.token("manager"));
             let flags = ["--join-addr", &remote, "--join-token", &token];
             let mut joiner = Swarmd::prepare(&flags);
@@ -245,7 +234,7 @@ mod counted {
             );
             joiner.env.clear();
             joiner.start_and_wait_ready();
-            wait_compacted(&joiner, point);
+            wait_compacted(&joiner);
             let expected = acknowledged.lock().unwrap().clone();
             assert_eq!(config_names(&joiner).await, expected, "{point}");
             joiner.kill();

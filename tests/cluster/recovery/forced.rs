@@ -6,6 +6,7 @@ use crate::harness::members::{
 };
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{DAY_SECS, TIMEOUT, assert_within, free_port, scaled, wait_for};
+use crate::recovery::mistakes::wait_status;
 use std::time::{Duration, Instant};
 use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::api::types::{
@@ -109,6 +110,9 @@ fn demotion_that_breaks_quorum_needs_force() {
     let mut nodes = start_managers(4);
     let ids: Vec<String> = nodes.iter().map(id_of).collect();
     nodes[3].kill();
+    for node in &nodes[..3] {
+        wait_status(node, "3 of 4 reachable");
+    }
     // This demotion is allowed, because two of the three remaining members are up.
     nodes[0].ctl(&["node", "demote", &ids[1]]);
     wait_for("the demoted manager has left the group", TIMEOUT, || {

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use crate::harness::members::{
-    config_count, create_config, id_of, kill_together, raft_ids, rejoin, start_managers, status,
-    wait_applied, wait_converged,
+    config_count, create_config, id_of, kill_together, raft_ids, rejoin, start_joiner,
+    start_managers, status, wait_applied, wait_converged,
 };
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::Swarmd;
@@ -39,15 +39,7 @@ pub fn set_join_flags(node: &mut Swarmd, manager: &Swarmd, role: &str) {
 
 /// Starts a node that joins through `manager` as a `worker` or `manager`.
 pub fn join(manager: &Swarmd, role: &str) -> Swarmd {
-    let mut node = Swarmd::prepare(&[]);
-    set_join_flags(&mut node, manager, role);
-    node.start_and_wait_ready();
-    // A manager can be ready before its join has ended. Its data counts only from then on.
-    let completed = "join completed";
-    if role == "manager" && !node.log_lines.iter().any(|line| line.contains(completed)) {
-        node.wait_line(completed);
-    }
-    node
+    start_joiner(manager, role, &[])
 }
 
 /// Waits until `swarmctl` succeeds and prints `expected`, and returns its output.

@@ -4,7 +4,8 @@ use std::path::Path;
 
 use crate::harness::members::{
     clone_node, config_count, config_spec, create_config, id_of, kill_together, leader_of,
-    read_files, rejoin, salvage, start_managers, status, wait_acknowledged, wait_converged,
+    read_files, rejoin, salvage, start_managers, status, wait_acknowledged, wait_compacted,
+    wait_converged,
 };
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::Swarmd;
@@ -251,6 +252,7 @@ async fn salvage_says_what_is_lost_and_keeps_the_original() {
     for number in 0..30 {
         create_config(&node, &format!("small-{number}")).await;
     }
+    wait_compacted(&node);
     // A restart moves the configs into a table file.
     node.stop();
     node.start_and_wait_ready();
@@ -292,6 +294,7 @@ async fn manager_runs_again_after_its_only_table_of_objects_is_halved() {
     for number in 0..30 {
         create_config(&node, &format!("small-{number}")).await;
     }
+    wait_compacted(&node);
     node.stop();
     // Opening the stores moves the WAL into table files, and writes no object.
     {

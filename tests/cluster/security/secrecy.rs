@@ -1,6 +1,6 @@
 //! Neither a bundle for a bug report nor a crash reveals a secret.
 
-use crate::harness::members::{start_joiner, wait_converged};
+use crate::harness::members::{start_joiner, status, wait_converged};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, assert_contains, bounded_command, output_text, stdout, wait_for};
 use std::path::Path;
@@ -77,6 +77,10 @@ fn bundle_needs_no_quorum_and_contains_no_secret() {
     );
     check_bundle(second, &["--join-token (omitted)", "heartbeatPeriod"]);
     second.kill();
+    wait_for("the leader steps down", TIMEOUT, || match status(first) {
+        status if status["isLeader"] == true => Err(status.to_string()),
+        _ => Ok(()),
+    });
     wait_for("the quorum is lost", TIMEOUT, || {
         let text = output_text(&first.ctl_output(&["doctor"]));
         text.contains("quorum_lost").then_some(()).ok_or(text)
