@@ -19,7 +19,7 @@ use crate::raft::bootstrap;
 use crate::storage::crypto::seal::{Dek, DekRing};
 use crate::storage::dir::state_dir::StateDir;
 use crate::storage::store::proposal::HistoryError;
-use crate::storage::{RaftStoreOptions, RaftStores, Store, StoreError, Table};
+use crate::storage::{RaftStoreOptions, RaftStores, Store, StoreError};
 
 /// A member with its store, in a directory that outlives it.
 struct Manager {
@@ -143,43 +143,36 @@ async fn change_history_is_read_from_the_log() {
     manager.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn concurrent_writers_share_fsyncs() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::start(dir.path());
-    manager.wait_until_leader().await;
-    let (rounds, count) = (4, 50u32);
-    // Alternate sequential and concurrent writes, and take the best round of each, because the
-    // machine is shared.
-    let (mut sequential_time, mut concurrent_time) = (Duration::MAX, Duration::MAX);
-    for round in 0..rounds {
-        let started = Instant::now();
-        for number in 0..count {
-            manager.create(&format!("a{round}-{number}")).await.unwrap();
-        }
-        sequential_time = sequential_time.min(started.elapsed());
-        let started = Instant::now();
-        let names = (0..count * 10).map(|number| format!("b{round}-{number}"));
-        let results: Vec<_> = futures::stream::iter(names)
-            .map(|name| {
-                let manager = &manager;
-                async move { manager.create(&name).await }
-            })
-            .buffer_unordered(64)
-            .collect()
-            .await;
-        concurrent_time = concurrent_time.min(started.elapsed());
-        assert!(results.iter().all(Result::is_ok));
+#[cfg(feature = "failpoints")]
+#[test]
+fn concurrent_writers_share_fsyncs() {
+    const WRITES: u64 = 256;
+    if crate::testutil::child::passed_in_own_process() {
+        return;
     }
-    // Each round writes `count` objects sequentially and ten times as many concurrently.
-    let created = u64::from(rounds * count) * 11;
-    assert_eq!(manager.store.len(Table::Config), created);
-    let speedup = 10.0 * sequential_time.as_secs_f64() / concurrent_time.as_secs_f64();
-    println!(
-        "one writer: {sequential_time:?} for {count}; 64 writers: {speedup:.1} times the rate"
-    );
-    assert!(speedup > 2.0, "no group commit: speedup {speedup:.1}");
-    manager.stop().await;
+    let scenario = fail::FailScenario::setup();
+    let latencies = crate::raft::metrics::LOG_WRITE_LATENCY.as_ref().unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    block_on(async {
+        let manager = Manager::start(dir.path());
+        manager.wait_until_leader().await;
+
+        // A sync on a tmpfs takes no time, so no writes would queue up behind it.
+        fail::cfg("log::before_append", "sleep(20)").unwrap();
+        let syncs_before = latencies.get_sample_count();
+        futures::stream::iter(0..WRITES)
+            .for_each_concurrent(64, |number| {
+                let manager = &manager;
+                async move { manager.create(&format!("c{number}")).await.unwrap() }
+            })
+            .await;
+
+        let syncs = latencies.get_sample_count() - syncs_before;
+        assert!((1..WRITES / 2).contains(&syncs), "{syncs} syncs");
+        assert_eq!(manager.store.len(crate::storage::Table::Config), WRITES);
+        manager.stop().await;
+    });
+    scenario.teardown();
 }
 
 /// Returns the space allocated to the files under a directory.
@@ -426,7 +419,11 @@ mod counted {
         let (successful_reads, compacted_reads) = reader.join().unwrap();
         println!("{successful_reads} times read, {compacted_reads} times already compacted");
         assert!(successful_reads > 0);
-        assert!(manager.member.status().first > 1, "nothing was compacted");
+        let deadline = Instant::now() + TIMEOUT;
+        while manager.member.status().first <= 1 {
+            assert!(Instant::now() < deadline, "nothing was compacted");
+            tokio::time::sleep(TICK).await;
+        }
         manager.member.stop().await.unwrap();
     }
 
