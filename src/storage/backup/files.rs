@@ -22,8 +22,7 @@ pub(crate) const RESERVE_BYTES: u64 = 256 << 20;
 /// The source of a backup file.
 pub(crate) enum Content<'a> {
     Bytes(&'a [u8]),
-    /// An immutable file, which may be hard-linked instead of copied.
-    Immutable(&'a Path),
+    File(&'a Path),
 }
 
 /// A writer for the files of one backup.
@@ -48,12 +47,11 @@ impl Writer<'_> {
     ) -> Result<(), BackupError> {
         let target = self.root.join(path);
         let (bytes, sha256) = match content {
-            Content::Immutable(source) => {
-                let linked = self.cipher.is_none() && fs::hard_link(source, &target).is_ok();
+            Content::File(source) => {
                 let file = File::open(source).map_err(BackupError::io("read", source))?;
-                self.copy(path, source, BufReader::new(file), linked, meter)?
+                self.copy(path, source, BufReader::new(file), meter)?
             }
-            Content::Bytes(bytes) => self.copy(path, &target, bytes, false, meter)?,
+            Content::Bytes(bytes) => self.copy(path, &target, bytes, meter)?,
         };
         self.files.push(FileEntry {
             path: path.to_owned(),
@@ -64,21 +62,17 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Hashes `source` and copies it unless it is hard-linked. Returns its length and hash.
+    /// Copies `source` to `path` in the backup. Returns the length and hash of the plaintext.
     fn copy(
         &self,
         path: &str,
         source_path: &Path,
         mut source: impl BufRead,
-        is_linked: bool,
         meter: &mut ProgressMeter<'_>,
     ) -> Result<(u64, String), BackupError> {
         let target = &self.root.join(path);
-        let mut file = if is_linked {
-            File::open(target).map_err(BackupError::io("read", target))?
-        } else {
-            create(target, FILE_MODE)?
-        };
+        let mut file = create(target, FILE_MODE)?;
+
         let mut hash = Context::new(&SHA256);
         let mut bytes = 0;
         for chunk_index in 0.. {
@@ -87,6 +81,7 @@ impl Writer<'_> {
             hash.update(&chunk);
             bytes += chunk.len() as u64;
             meter.advance(chunk.len())?;
+
             if let Some(cipher) = self.cipher {
                 let position = ChunkPosition {
                     file: self.files.len() as u32 + 1,
@@ -96,19 +91,19 @@ impl Writer<'_> {
                 };
                 cipher.seal(position, &mut chunk)?;
             }
-            if !is_linked {
-                // The manager's disk can fill up even if the backup goes to another one, because
-                // the backup's checkpoint pins SST files that would otherwise be deleted.
-                if let Some(state_dir) = self.live_state_dir {
-                    require_reserve(state_dir, chunk.len() as u64)?;
-                }
-                file.write_all(&chunk)
-                    .map_err(BackupError::io("write", target))?;
+
+            // The manager's disk can fill up even if the backup goes to another one, because
+            // the backup's checkpoint pins SST files that would otherwise be deleted.
+            if let Some(state_dir) = self.live_state_dir {
+                require_reserve(state_dir, chunk.len() as u64)?;
             }
+            file.write_all(&chunk)
+                .map_err(BackupError::io("write", target))?;
             if is_last {
                 break;
             }
         }
+
         sync_and_evict(&file).map_err(BackupError::io("sync", target))?;
         Ok((bytes, HEXLOWER.encode(hash.finish().as_ref())))
     }

@@ -102,6 +102,21 @@ impl Manifest {
         let all = [&self.address].into_iter().chain(members);
         all.filter_map(|address| address.parse().ok()).collect()
     }
+
+    /// Iterates over the files that a restore needs, each with its index in `files`.
+    pub(super) fn needed_files(&self) -> impl Iterator<Item = (usize, &FileEntry)> {
+        self.files
+            .iter()
+            .enumerate()
+            .filter(|(_, entry)| entry.is_needed())
+    }
+
+    /// Returns the total size of the files that a restore needs.
+    pub(super) fn needed_bytes(&self) -> u64 {
+        self.needed_files()
+            .map(|(_, entry)| entry.bytes)
+            .fold(0, u64::saturating_add)
+    }
 }
 
 /// A backed-up file. The size and hash are those of the plaintext.
@@ -114,6 +129,19 @@ pub struct FileEntry {
     pub sha256: String,
     /// Unix permission bits.
     pub mode: u32,
+}
+
+impl FileEntry {
+    /// Returns whether a restore needs this file.
+    ///
+    /// Backups before version 0.7 also list RocksDB's diagnostic log, lock and options, and an
+    /// empty WAL. These hold no data, so they may be missing or damaged.
+    pub fn is_needed(&self) -> bool {
+        let name = self.path.rsplit('/').next().unwrap_or_default();
+        let is_auxiliary = self.path.starts_with("raft/db/")
+            && (name == "LOCK" || name.starts_with("LOG") || name.starts_with("OPTIONS"));
+        self.bytes > 0 && !is_auxiliary
+    }
 }
 
 /// The JSON document in a `BACKUP` file. Its manifest may still be sealed.

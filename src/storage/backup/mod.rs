@@ -12,6 +12,9 @@
 //! single-member group and needs none. With a passphrase, every file is encrypted, and the backup
 //! is called *sealed*.
 //!
+//! One damaged file must cost at most one backup, so files are always copied and never hard-linked.
+//! A backup has no empty file and none named `*.log`, because cleanup jobs delete those.
+//!
 //! A database with a corrupt table file is not backed up.
 //!
 //! A backup is written under a `.partial` name and renamed only after it has been read back and

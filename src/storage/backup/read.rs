@@ -57,10 +57,10 @@ impl Backup {
         self.cipher.is_some()
     }
 
-    /// Checks every file against the manifest.
+    /// Checks every file that a restore needs against the manifest.
     pub fn verify(&self, observe: Observer<'_>) -> Result<(), BackupError> {
-        let mut meter = ProgressMeter::new(observe, Step::Verifying, self.header.bytes);
-        for number in 0..self.manifest.files.len() {
+        let mut meter = ProgressMeter::new(observe, Step::Verifying, self.manifest.needed_bytes());
+        for (number, _) in self.manifest.needed_files() {
             self.read(number, &mut meter, |_| Ok(()))?;
         }
         Ok(())

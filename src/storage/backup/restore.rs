@@ -111,8 +111,8 @@ fn check_rocksdb_version(backup: &Backup) -> Result<(), BackupError> {
 
 /// Durably copies the backup's files to `staging`, verifying each again.
 fn copy_files(backup: &Backup, staging: &Path, observe: Observer<'_>) -> Result<(), BackupError> {
-    let mut meter = ProgressMeter::new(observe, Step::Writing, backup.header.bytes);
-    for (number, entry) in backup.manifest.files.iter().enumerate() {
+    let mut meter = ProgressMeter::new(observe, Step::Writing, backup.manifest.needed_bytes());
+    for (number, entry) in backup.manifest.needed_files() {
         let path = staging.join(&entry.path);
         state_dir::create_dir(files::parent_of(&path))?;
         // The manifest may have been edited, so it can only grant read access.

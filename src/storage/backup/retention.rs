@@ -11,9 +11,12 @@ use super::error::BackupError;
 use super::read::{ListedBackup, list};
 use crate::storage::dir::{files, state_dir};
 
-/// An empty file in each backup that the schedule has made. It is not a field of the header,
+/// A marker file in each backup that the schedule has made. It is not a field of the header,
 /// because earlier releases could not decrypt a backup whose header has a field unknown to them.
 pub(super) const SCHEDULED_FILE: &str = "SCHEDULED";
+/// The content of that file, which is never read. A job that deletes empty files would otherwise
+/// exempt every backup from retention.
+const SCHEDULED_TEXT: &[u8] = b"swarmd made this backup on its schedule, and will delete it.\n";
 
 /// A lock that protects a partial backup from removal while it is being written.
 pub(crate) struct PartialLock {
@@ -68,7 +71,8 @@ pub fn prune(
     in_use: &[PathBuf],
 ) -> Result<Vec<PathBuf>, BackupError> {
     let mark = newest.join(SCHEDULED_FILE);
-    File::create(&mark).map_err(BackupError::io("create", &mark))?;
+    files::write_synced(&mark, SCHEDULED_TEXT, state_dir::FILE_MODE)
+        .map_err(BackupError::io("create", &mark))?;
     let mut others = list(directory)?;
     others.retain(|backup| backup.is_complete() && backup.name.node_id == node_id);
     others.retain(|backup| backup.path.join(SCHEDULED_FILE).exists());

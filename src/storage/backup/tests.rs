@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::ops::ControlFlow;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use zeroize::Zeroizing;
@@ -133,6 +133,95 @@ async fn corrupt_database_is_not_backed_up() {
         "{error}"
     );
     assert!(list(directory.path()).unwrap().is_empty());
+}
+
+/// Lists all files below a directory.
+fn files_below(directory: &Path) -> Vec<PathBuf> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(directory).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            files.extend(files_below(&path));
+        } else {
+            files.push(path);
+        }
+    }
+    files
+}
+
+/// Flips a bit in place, so that the damage reaches every hard link of the file.
+fn flip_bit(path: &Path) {
+    let mut content = fs::read(path).unwrap();
+    let middle = content.len() / 2;
+    content[middle] ^= 1;
+    fs::write(path, content).unwrap();
+}
+
+#[tokio::test]
+async fn damage_to_the_live_database_reaches_no_backup() {
+    let temp = tempfile::tempdir().unwrap();
+    let store = TestStore::new();
+    create_nodes(&store, 0, 5).await;
+    let first = back_up(&store, temp.path(), None).unwrap();
+    let second = back_up(&store, temp.path(), None).unwrap();
+    mirror::update(temp.path(), &second.path, &mut ignore_progress()).unwrap();
+
+    for table in store.db().table_files().unwrap() {
+        flip_bit(&table.path);
+    }
+
+    first.verify(&mut ignore_progress()).unwrap();
+    second.verify(&mut ignore_progress()).unwrap();
+    for file in files_below(temp.path()) {
+        assert_eq!(file.metadata().unwrap().nlink(), 1, "{file:?}");
+    }
+}
+
+#[tokio::test]
+async fn backup_has_unflushed_writes_but_no_log_or_empty_file() {
+    let temp = tempfile::tempdir().unwrap();
+    let directory = temp.path().join("backups");
+    prepare_directory(&directory).unwrap();
+
+    // Unlike a checkpoint of an idle store, a plain copy has its rows only in the WAL.
+    let store = TestStore::new();
+    create_nodes(&store, 0, 5).await;
+    let copy = temp.path().join("copy");
+    crate::storage::dir::quarantine::copy_files(store.db().path(), &copy).unwrap();
+    let plan = Plan {
+        directory: &directory,
+        passphrase: None,
+        live_state_dir: None,
+    };
+    let backup = write(
+        &plan,
+        &source_info(),
+        &small_files(),
+        &copy,
+        &ring(),
+        &mut ignore_progress(),
+    )
+    .unwrap();
+    prune(&directory, NODE, 1, DAY, &backup.path, &[]).unwrap();
+
+    assert!(backup.manifest.files.iter().all(FileEntry::is_needed));
+    for file in files_below(&directory) {
+        assert_ne!(file.metadata().unwrap().len(), 0, "{file:?}");
+        assert_ne!(file.extension().unwrap_or_default(), "log", "{file:?}");
+    }
+    let applied = restore_to(&backup.path, None, &temp.path().join("state")).unwrap();
+    assert_eq!(applied, store.applied());
+}
+
+#[test]
+fn wal_with_data_in_an_earlier_backup_is_needed() {
+    let wal = FileEntry {
+        path: "raft/db/1/000021.log".into(),
+        bytes: 1,
+        sha256: String::new(),
+        mode: 0o600,
+    };
+    assert!(wal.is_needed());
 }
 
 #[tokio::test]

@@ -1,20 +1,20 @@
 //! Writing a backup from a database checkpoint and the node's identity files.
 
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
 use super::cipher::{Cipher, Passphrase};
 use super::error::BackupError;
 use super::files::{Content, Writer, require_free, require_reserve};
-use super::manifest::{self, BackupHeader, Manifest, Origin};
+use super::manifest::{self, BackupHeader, FileEntry, Manifest, Origin};
 use super::name::BackupName;
 use super::progress::{Observer, ProgressMeter, Step};
 use super::read::Backup;
 use super::retention::PartialLock;
 use crate::storage::crypto::seal::DekRing;
-use crate::storage::db::{ColumnFamily, Db, DbOptions, ROCKSDB_VERSION, active};
+use crate::storage::db::{ColumnFamily, Db, DbError, DbOptions, ROCKSDB_VERSION, active};
 use crate::storage::dir::files;
 use crate::storage::dir::state_dir::{self, BACKUP_FILE, FILE_MODE};
 use crate::storage::membership::GroupMember;
@@ -109,6 +109,8 @@ fn read_small_file(state_dir: &Path, path: String) -> Result<Option<SmallFile>, 
 
 /// Writes and verifies a backup of the checkpoint `database`. `plan.directory` must exist. An error
 /// or crash leaves at most a partial directory, which the next attempt removes.
+///
+/// The checkpoint is modified, so `database` must be a disposable copy.
 pub fn write(
     plan: &Plan<'_>,
     source: &SourceInfo,
@@ -170,40 +172,18 @@ fn write_contents(
 ) -> Result<Backup, BackupError> {
     let partial = &plan.directory.join(name.partial().to_string());
     let (applied, mut manifest) = verify_checkpoint(source, database, ring, observe)?;
-    drop_deleted_secrets(database, ring)?;
-    let db_files = file_sizes(database)?;
-    let active = active::active_text(active::FIRST_NUMBER);
-    let db_dir = format!("raft/db/{}", active::FIRST_NUMBER);
-    for directory in ["certificates", "raft", "raft/db", &db_dir] {
-        state_dir::create_dir(&partial.join(directory))?;
-    }
+    let db_files = prepare_checkpoint(database, ring, applied)?;
+
     let cipher = plan.passphrase.map(Cipher::create).transpose()?;
-    let small_bytes: u64 = small_files.iter().map(|file| file.bytes.len() as u64).sum();
-    let db_bytes: u64 = db_files.iter().map(|(_, bytes)| bytes).sum();
-    let total = small_bytes + db_bytes;
-    let mut writer = Writer {
-        root: partial,
-        cipher: cipher.as_ref(),
-        live_state_dir: plan.live_state_dir,
-        files: Vec::new(),
-    };
-    require_space(plan, partial, total)?;
-    let mut meter = ProgressMeter::new(observe, Step::Writing, total);
-    for file in small_files {
-        let content = Content::Bytes(&file.bytes);
-        writer.add(&file.path, file.mode, content, &mut meter)?;
-    }
-    for (file_name, _) in &db_files {
-        let (path, from) = (format!("{db_dir}/{file_name}"), database.join(file_name));
-        writer.add(&path, FILE_MODE, Content::Immutable(&from), &mut meter)?;
-        fail::fail_point!("backup::after_file");
-    }
-    let content = Content::Bytes(active.as_bytes());
-    writer.add("raft/db/ACTIVE", FILE_MODE, content, &mut meter)?;
-    manifest.files = writer.files;
-    for directory in [&db_dir, "raft/db", "raft", "certificates"] {
-        state_dir::sync_dir(&partial.join(directory))?;
-    }
+    manifest.files = write_files(
+        plan,
+        partial,
+        cipher.as_ref(),
+        small_files,
+        &db_files,
+        observe,
+    )?;
+
     let header = BackupHeader {
         product_version: env!("CARGO_PKG_VERSION").to_owned(),
         database_version: ROCKSDB_VERSION.to_owned(),
@@ -237,24 +217,104 @@ fn write_contents(
     })
 }
 
+/// Durably writes all files but the manifest to the directory `partial`, and lists them.
+fn write_files(
+    plan: &Plan<'_>,
+    partial: &Path,
+    cipher: Option<&Cipher>,
+    small_files: &[SmallFile],
+    db_files: &[PathBuf],
+    observe: Observer<'_>,
+) -> Result<Vec<FileEntry>, BackupError> {
+    let mut total: u64 = small_files.iter().map(|file| file.bytes.len() as u64).sum();
+    for file in db_files {
+        total += fs::metadata(file)
+            .map_err(BackupError::io("stat", file))?
+            .len();
+    }
+    require_space(plan, partial, total)?;
+
+    let db_dir = format!("raft/db/{}", active::FIRST_NUMBER);
+    let directories = ["certificates", "raft", "raft/db", &db_dir];
+    for directory in directories {
+        state_dir::create_dir(&partial.join(directory))?;
+    }
+
+    let mut meter = ProgressMeter::new(observe, Step::Writing, total);
+    let mut writer = Writer {
+        root: partial,
+        cipher,
+        live_state_dir: plan.live_state_dir,
+        files: Vec::new(),
+    };
+    for file in small_files.iter().filter(|file| !file.bytes.is_empty()) {
+        writer.add(
+            &file.path,
+            file.mode,
+            Content::Bytes(&file.bytes),
+            &mut meter,
+        )?;
+    }
+    for file in db_files {
+        let name = file.file_name().unwrap_or_default();
+        let path = format!("{db_dir}/{}", name.display());
+        writer.add(&path, FILE_MODE, Content::File(file), &mut meter)?;
+        fail::fail_point!("backup::after_file");
+    }
+    let active = active::active_text(active::FIRST_NUMBER);
+    let content = Content::Bytes(active.as_bytes());
+    writer.add("raft/db/ACTIVE", FILE_MODE, content, &mut meter)?;
+
+    for directory in directories.iter().rev() {
+        state_dir::sync_dir(&partial.join(directory))?;
+    }
+    Ok(writer.files)
+}
+
+/// Moves all data of a checkpoint into table files, and returns the files to back up. `applied` is
+/// the checkpoint's applied index.
+fn prepare_checkpoint(
+    database: &Path,
+    ring: &DekRing,
+    applied: u64,
+) -> Result<Vec<PathBuf>, BackupError> {
+    // A writable open flushes the WAL, which has the writes that raced with the checkpoint.
+    let db = Db::open(database, ring, &DbOptions::default())?;
+    drop_deleted_secrets(&db)?;
+    drop(db);
+
+    // A restore will find no WAL, so check now that the database is complete without one.
+    for file in files::children(database).map_err(BackupError::io("list", database))? {
+        if file.extension().is_some_and(|extension| extension == "log") {
+            fs::remove_file(&file).map_err(BackupError::io("remove", &file))?;
+        }
+    }
+    let db = open_checkpoint(database, ring)?;
+    if db.applied()?.index != applied {
+        return Err(DbError::LostWrites(database.display().to_string()).into());
+    }
+
+    Ok(db.files_to_back_up()?)
+}
+
 /// Rewrites the checkpoint's files of secrets and history. RocksDB keeps a deleted value until it
 /// compacts that file, and a backup holds the key to it. Skipped if the disk is too full.
-fn drop_deleted_secrets(database: &Path, ring: &DekRing) -> Result<(), BackupError> {
-    let tables = open_checkpoint(database, ring)?.table_files()?;
+fn drop_deleted_secrets(db: &Db) -> Result<(), BackupError> {
+    let tables = db.table_files()?;
     let objects = tables
         .iter()
         .filter(|file| file.family == ColumnFamily::Obj);
-    if let Err(error) = require_reserve(database, objects.map(|file| file.bytes).sum()) {
+    if let Err(error) = require_reserve(db.path(), objects.map(|file| file.bytes).sum()) {
         tracing::warn!(%error, "backup may hold remains of deleted secrets");
         return Ok(());
     }
-    let (start, end) = ([Table::Resource as u8], [Table::Secret as u8 + 1]);
-    let db = Db::open(database, ring, &DbOptions::default())?;
+
+    let start = [Table::Resource as u8];
+    let end = [Table::Secret as u8 + 1];
     Ok(db.rewrite(ColumnFamily::Obj, &start[..]..&end[..])?)
 }
 
-/// Fails early if the backup cannot fit. Hard links count in full: they take no space now, but keep
-/// the files that the database replaces in its next compactions.
+/// Fails early if the backup cannot fit.
 fn require_space(plan: &Plan<'_>, partial: &Path, needed: u64) -> Result<(), BackupError> {
     if let Some(state_dir) = plan.live_state_dir {
         let same_device = device_of(state_dir)? == device_of(partial)?;
@@ -324,20 +384,4 @@ fn open_checkpoint(database: &Path, ring: &DekRing) -> Result<Arc<Db>, BackupErr
         ..DbOptions::default()
     };
     Ok(Arc::new(Db::open_read_only(database, ring, &options)?))
-}
-
-/// Lists a database's file names and sizes, sorted by name.
-fn file_sizes(database: &Path) -> Result<Vec<(String, u64)>, BackupError> {
-    let mut listing = Vec::new();
-    for entry in fs::read_dir(database).map_err(BackupError::io("list", database))? {
-        let entry = entry.map_err(BackupError::io("list", database))?;
-        let metadata = entry.metadata();
-        let metadata = metadata.map_err(BackupError::io("stat", &entry.path()))?;
-        if metadata.is_file() {
-            let name = entry.file_name().to_string_lossy().into_owned();
-            listing.push((name, metadata.len()));
-        }
-    }
-    listing.sort();
-    Ok(listing)
 }

@@ -597,6 +597,19 @@ impl Db {
         Ok(files.collect())
     }
 
+    /// Lists the files that make up a flushed database, sorted by name. RocksDB recreates all
+    /// others. The copy of the salt is included so that a damaged backup can be salvaged.
+    pub(super) fn files_to_back_up(&self) -> Result<Vec<PathBuf>, DbError> {
+        let current = self.path.join("CURRENT");
+        let manifest = manifest::current(&self.path)
+            .map_err(|error| state_dir::StateDirError::read(&current, error))?;
+
+        let mut paths = vec![current, manifest, self.path.join(SALT_FILE)];
+        paths.extend(self.table_files()?.into_iter().map(|file| file.path));
+        paths.sort();
+        Ok(paths)
+    }
+
     /// Checks every block checksum of an SST file, and records any corruption. A file that a
     /// compaction has deleted meanwhile passes.
     pub(super) fn verify_table(&self, file: &TableFile) -> Result<(), DbError> {

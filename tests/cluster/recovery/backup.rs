@@ -703,7 +703,7 @@ fn scheduled_backup_without_space_or_access_is_a_finding() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn backup_of_hard_links_leaves_the_disk_reserve_alone() {
+async fn backup_on_the_same_disk_leaves_the_disk_reserve_alone() {
     let mut node = Swarmd::prepare(&[]);
     let Some(disk) = SmallDisk::mount(node.dir.path(), "1g") else {
         return;
@@ -718,7 +718,7 @@ async fn backup_of_hard_links_leaves_the_disk_reserve_alone() {
             .await
             .unwrap();
     }
-    // The first backup flushes the database, so the second needs no space at once.
+    // The first backup flushes the database, so the second needs space only for its copy.
     let backups = node.dir.path().join("backups");
     create_backup(&node, &backups);
     disk.resize_leaving_free((256 + 2) << 20);

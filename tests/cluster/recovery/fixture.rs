@@ -67,6 +67,39 @@ async fn backup_is_restored() {
     assert_serves_fixture(&mut node).await;
 }
 
+/// Earlier versions backed up an empty WAL, and RocksDB's diagnostic log, lock and options.
+#[test]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
+fn earlier_backups_are_restored_despite_damage_to_files_without_data() {
+    for fixture in [
+        RELEASE_0_2_0,
+        RELEASE_0_3_0,
+        RELEASE_0_4_0,
+        RELEASE_0_5_0,
+        RELEASE_0_6_0,
+    ] {
+        let node = unpack(fixture, &[]);
+        for backup in ["backup", "encrypted-backup"] {
+            let database = node.dir.path().join(backup).join("raft/db/1");
+            for entry in std::fs::read_dir(database).unwrap() {
+                let path = entry.unwrap().path();
+                let name = path.file_name().unwrap().to_str().unwrap();
+                if name.ends_with(".log") || name == "LOCK" {
+                    std::fs::remove_file(&path).unwrap();
+                } else if name.starts_with("LOG") || name.starts_with("OPTIONS") {
+                    let mut content = std::fs::read(&path).unwrap();
+                    content[100] ^= 1;
+                    std::fs::write(&path, content).unwrap();
+                }
+            }
+
+            offline(&node, &format!("restore {backup} from-{backup}"));
+            let secrets = offline(&node, &format!("ls from-{backup} secret"));
+            assert_contains(&secrets, "password");
+        }
+    }
+}
+
 /// Asserts that `state` is intact and has the objects of [`RELEASE_0_2_0`], and that a manager
 /// serves and changes them.
 async fn assert_serves_release(node: &mut Swarmd, configs: usize) {
