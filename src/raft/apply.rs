@@ -51,6 +51,10 @@ pub(crate) trait StateMachine: Send + 'static {
     fn end_term(&mut self, error: ProposeError);
     /// Makes all applied entries durable.
     fn sync(&mut self) -> Result<(), DiskError>;
+    /// Like `sync`, but prepares for a compaction, after which the log cannot replay the entries.
+    fn flush(&mut self) -> Result<(), DiskError> {
+        self.sync()
+    }
     /// Returns the log retention according to the applied state.
     fn retention(&mut self) -> Retention;
     /// Installs the received snapshot with this index and term. Fails with [`DiskError::Full`] as
@@ -369,8 +373,9 @@ impl<M: StateMachine> Applier<M> {
                 self.report_applied(0);
             }
             ApplyTask::FinishInstall => self.machine.finish_install()?,
-            ApplyTask::Sync | ApplyTask::Stop | ApplyTask::Verify(_) => {
-                self.machine.sync()?;
+            ApplyTask::Stop => self.machine.sync()?,
+            ApplyTask::Sync | ApplyTask::Verify(_) => {
+                self.machine.flush()?;
                 if let ApplyTask::Verify(reply) = task {
                     let verified = (self.verify)(VerifyScope::StateMachine);
                     let _ = reply.send(verified.map(|()| self.applied));
@@ -446,6 +451,10 @@ impl StateMachine for StoreMachine {
 
     fn sync(&mut self) -> Result<(), DiskError> {
         self.store.sync().map_err(disk_error)
+    }
+
+    fn flush(&mut self) -> Result<(), DiskError> {
+        self.store.flush().map_err(disk_error)
     }
 
     fn retention(&mut self) -> Retention {

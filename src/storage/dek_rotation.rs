@@ -208,7 +208,7 @@ fn reseal_log(
 ) -> Result<u64, RotationError> {
     for _ in 0..LOG_ATTEMPTS_MAX {
         let applied = store.applied();
-        store.db().sync_wal()?;
+        store.db().flush_for_log_compaction()?;
         if let Some(entries) = log.reseal(ring.clone(), applied)? {
             return Ok(entries);
         }

@@ -2,11 +2,15 @@
 //!
 //! RocksDB's write-ahead log (WAL) is on, but not synced on each write. A process crash loses
 //! nothing; a power loss reverts to an earlier consistent state, from which the raft log is
-//! replayed. Call [`Db::sync_wal`] before compacting the raft log.
+//! replayed.
 //!
-//! Column families are flushed independently, so **every write must use the WAL**. Before RocksDB
-//! flushes a family, it syncs the WAL files with that data and records their sizes in its manifest.
-//! If such a file is later missing or corrupt, the database does not open.
+//! The WAL is named `*.log`, so a cleanup job may delete it. Two rules make that harmless. All
+//! column families are flushed atomically, so the table files alone are a consistent state. And
+//! [`Db::flush_for_log_compaction`] precedes each compaction of the raft log, so that log has every
+//! write that the table files lack.
+//!
+//! During a flush, RocksDB's manifest lists the WAL files that are being replaced. If such a file
+//! is missing or corrupt after a crash, the database does not open.
 //!
 //! RocksDB can still lose writes and keep later ones, for example if its manifest is truncated. So
 //! each batch puts a key with its own number and deletes the previous batch's key. If a batch is
@@ -35,8 +39,8 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::Mutex;
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{
-    BottommostLevelCompaction, Cache, CompactOptions, DB, IteratorMode, PrefixRange, ReadOptions,
-    WriteBatch, WriteOptions,
+    BottommostLevelCompaction, Cache, CompactOptions, DB, FlushOptions, IteratorMode, PrefixRange,
+    ReadOptions, WriteBatch, WriteOptions,
 };
 use serde::{Deserialize, Serialize};
 
@@ -556,15 +560,29 @@ impl Db {
             .map_err(|error| rocksdb_error("sync", &self.path, error))
     }
 
-    /// Writes all unflushed changes of all families to SST files.
+    /// Atomically writes all unflushed changes of all families to SST files.
     pub fn flush(&self) -> Result<(), DbError> {
-        for family in ColumnFamily::ALL {
-            self.check_wal()?;
-            self.db
-                .flush_cf(self.family(family))
-                .map_err(|error| rocksdb_error("flush", &self.path, error))?;
+        self.check_wal()?;
+        let families = ColumnFamily::ALL.map(|family| self.family(family));
+        self.db
+            .flush_cfs_opt(&families, &FlushOptions::default())
+            .map_err(|error| rocksdb_error("flush", &self.path, error))
+    }
+
+    /// Makes everything written so far durable in SST files, so that the raft log can drop it.
+    ///
+    /// If the disk has no room for those files, the synced WAL has to suffice. A failed flush would
+    /// stop all writes, whereas compacting the raft log frees space.
+    pub fn flush_for_log_compaction(&self) -> Result<(), DbError> {
+        self.sync_wal()?;
+
+        // A deleted WAL counts as empty, so the flush is never skipped in that case.
+        let wal_bytes = files::total_file_bytes(&self.path, ".log");
+        if let Err(error) = state_dir::require_free(&self.path, 2 * wal_bytes) {
+            tracing::warn!(%error, "skipping a flush of the database");
+            return Ok(());
         }
-        Ok(())
+        self.flush()
     }
 
     /// Creates a checkpoint in the new directory `target`, using hard links where possible.

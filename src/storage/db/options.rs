@@ -42,6 +42,8 @@ pub(super) fn database_options(options: &DbOptions) -> Options {
     let mut db = Options::default();
     // Without this, RocksDB silently ignores a missing or truncated WAL that had been synced.
     db.set_track_and_verify_wals_in_manifest(true);
+    // Without this, the table files of different families are consistent only with the WAL.
+    db.set_atomic_flush(true);
     db.set_paranoid_checks(true);
     db.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     db.set_max_total_wal_size(options.wal_bytes);
@@ -91,12 +93,9 @@ const MEMTABLE_FILTER_RATIO: f64 = 0.01;
 
 fn family_options(family: ColumnFamily, options: &DbOptions, cache: &Cache) -> Options {
     let mut cf = Options::default();
-    let buffer_bytes = match family {
-        ColumnFamily::Meta => 1 << 20,
-        // Only 8 MiB by default, because even an idle RocksDB preallocates a slightly larger WAL.
-        _ => (options.write_buffer_bytes / 8).max(1 << 20),
-    };
-    cf.set_write_buffer_size(buffer_bytes);
+    // Only 8 MiB by default, because even an idle RocksDB preallocates a slightly larger WAL. No
+    // family gets less, since one full memtable flushes all families.
+    cf.set_write_buffer_size((options.write_buffer_bytes / 8).max(1 << 20));
     cf.set_max_write_buffer_number(3);
     // Small arena blocks keep an idle manager's memory use low.
     cf.set_arena_block_size(64 << 10);

@@ -88,6 +88,35 @@ fn checkpoints_are_consistent_during_writes_and_flushes() {
 }
 
 #[test]
+fn table_files_are_consistent_without_the_wal_after_an_automatic_flush() {
+    let temp = tempfile::tempdir().unwrap();
+    let path = temp.path().join("db");
+    let options = DbOptions {
+        write_buffer_bytes: 8 << 20,
+        ..DbOptions::default()
+    };
+    let db = Db::create(&path, &ring(), &options).unwrap();
+
+    // One family's memtable overflows, and the next write starts the flush.
+    put_in_all_families(&db, 0);
+    put(&db, ColumnFamily::Obj, b"filler", &vec![1; 2 << 20]);
+    put_in_all_families(&db, 1);
+    db.db.wait_for_compact(&Default::default()).unwrap();
+    drop(db);
+
+    for file in files::children(&path).unwrap() {
+        if file.extension() == Some("log".as_ref()) {
+            std::fs::remove_file(file).unwrap();
+        }
+    }
+    assert_eq!(
+        count_batches(Db::open(&path, &ring(), &options).unwrap()),
+        1
+    );
+}
+
+/// Versions before 0.7 flushed the families separately.
+#[test]
 fn families_agree_or_open_fails_after_a_partial_flush() {
     let temp = tempfile::tempdir().unwrap();
     let (path, options) = (temp.path().join("db"), DbOptions::default());
@@ -186,7 +215,7 @@ fn writes_and_safety_options_survive_reopen() {
     assert!(!options.is_empty());
     for text in options {
         assert!(text.contains("track_and_verify_wals_in_manifest=true"));
-        assert!(text.contains("atomic_flush=false") && text.contains("paranoid_checks=true"));
+        assert!(text.contains("atomic_flush=true") && text.contains("paranoid_checks=true"));
         assert!(text.contains(&format!("rocksdb_version={ROCKSDB_VERSION}\n")));
         // Each family has the pinned table format, and so has the default family.
         for pinned in [

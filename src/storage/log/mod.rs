@@ -616,8 +616,8 @@ impl RaftLog {
         Ok(())
     }
 
-    /// Durably discards entries up to and including `index`. The caller must have synced the state
-    /// machine up to it.
+    /// Durably discards entries up to and including `index`. The caller must have flushed the
+    /// state machine up to it.
     pub fn compact(&mut self, index: u64) -> Result<(), LogError> {
         if index <= self.truncated.index {
             return Ok(());
@@ -737,7 +737,7 @@ impl RaftLog {
     ///
     /// Overwriting an entry truncates all later ones, so the entries must be rewritten in one
     /// atomic batch. To get below the limit, compacts to each index of `compact_to` in turn. The
-    /// state machine must be synced up to those indexes.
+    /// state machine must be flushed up to those indexes.
     ///
     /// The overwritten entries remain in the log files until the next start, which sees the
     /// `RESEALED_MARKER` and calls `rewrite_files`.

@@ -456,6 +456,8 @@ fn open_db(
 fn create_db(dir: &StateDir, ring: &DekRing, options: &RaftStoreOptions) -> Result<Db, OpenError> {
     remove_databases_except(dir, None)?;
     let db = Db::create(&database_path(dir, FIRST_NUMBER), ring, &options.db)?;
+    // The raft log cannot replay the salt and the index key, so they must not be only in the WAL.
+    db.flush()?;
     set_active(dir, FIRST_NUMBER)?;
     Ok(db)
 }

@@ -192,7 +192,7 @@ pub(crate) fn salvage(
         return Err(SalvageError::Unusable(report));
     }
     keep_manager_role(&store, &identity.node_id, &mut report)?;
-    store.sync()?;
+    store.flush()?;
     store.close();
     let at = db.applied()?;
     log.claim_restored(identity, at, at.term, "salvaged data")?;

@@ -570,6 +570,12 @@ impl Store {
         Ok(self.db().sync_wal()?)
     }
 
+    /// Writes everything that was applied so far to table files. Call it before the raft log drops
+    /// those entries.
+    pub fn flush(&self) -> Result<(), StoreError> {
+        Ok(self.db().flush_for_log_compaction()?)
+    }
+
     /// Compacts the database if worthwhile and returns whether it did. Blocks.
     pub(crate) fn reclaim_space(&self, cancelled: &dyn Fn() -> bool) -> Result<bool, StoreError> {
         Ok(self.db().reclaim_space(cancelled)?)

@@ -188,7 +188,6 @@ fn raw_update_entry(
     committed_entry
 }
 
-/// The raft log is compacted on the strength of this call.
 #[tokio::test]
 async fn sync_makes_applied_entries_durable() {
     let store = TestStore::new();

@@ -211,7 +211,7 @@ impl Converter {
                  run `docker service update --force {name}`"
             ));
         }
-        store.sync()?;
+        store.flush()?;
         store.close();
         log.close()?;
         Ok(plan)

@@ -66,6 +66,42 @@ fn missing_file_is_detected_or_harmless() {
     assert!(refused >= 3, "{refused}");
 }
 
+#[test]
+fn raft_log_covers_a_deleted_wal() {
+    let temp = TempDir::new().unwrap();
+    let delete_wal = || {
+        for file in children(&temp.path().join("raft/db/1")).unwrap() {
+            if file.extension() == Some("log".as_ref()) {
+                fs::remove_file(file).unwrap();
+            }
+        }
+    };
+
+    // A new member has all its rows in the WAL.
+    drop(create_member(temp.path(), 10));
+    delete_wal();
+    let mut stores = open(temp.path(), &options()).unwrap();
+    assert_eq!(stores.applied.index, 0);
+    check_log(&stores, 10);
+
+    // A running member keeps writing to the deleted file, and then compacts its log.
+    delete_wal();
+    for index in 1..=10 {
+        apply(&stores, index);
+    }
+    stores.db.flush_for_log_compaction().unwrap();
+    stores.log.compact(10).unwrap();
+    append(&mut stores, 11);
+    apply(&stores, 11);
+    drop(stores);
+    delete_wal();
+
+    let stores = open(temp.path(), &options()).unwrap();
+    assert_eq!(stores.applied.index, 10);
+    check_rows(&stores);
+    check_log(&stores, 11);
+}
+
 /// A power loss may truncate unsynced data.
 #[test]
 fn truncated_file_is_detected_or_replayed() {

@@ -236,7 +236,7 @@ fn check_each_file(runs: u32, damage: Damage) {
         }
         if name.ends_with(".sst") {
             assert!(report.contains(name), "{case}");
-            assert!(configs.contains_key("c0-1.again"), "{case}");
+            assert!(runs < 3 || configs.contains_key("c0-1.again"), "{case}");
             let mut differing = Vec::from_iter(configs.keys().chain(expected.keys()));
             differing.retain(|id| configs.contains_key(*id) != expected.contains_key(*id));
             assert!(differing.iter().all(|id| report.contains(*id)), "{case}");
