@@ -3,7 +3,7 @@
 
 use super::progress::ByteProgress;
 use crate::identity::CaPassphrases;
-use crate::services::rpc::admin::backups::read_passphrase;
+use crate::services::backups::read_passphrase;
 use crate::storage::backup::{self, Backup, BackupError, Manifest, Passphrase};
 use anyhow::Context as _;
 use std::fs::Permissions;

@@ -11,9 +11,9 @@ use crate::api::network::NetworkConfig;
 use crate::api::types::node_spec::Availability;
 use crate::identity::SecurityConfig;
 use crate::identity::enroll::renewal::RenewalTrigger;
+use crate::services::backups::BackupOptions;
 use crate::services::monitor::notify::Notifier;
 use crate::services::plugins::Plugins;
-use crate::services::rpc::admin::backups::BackupOptions;
 use crate::services::server::Listener;
 use crate::storage::dir::state_dir::StateDir;
 

@@ -10,9 +10,9 @@ use crate::api::network::NetworkConfig;
 use crate::api::types::node_spec::Availability;
 use crate::identity::{CaPassphrases, KeyHandover, UnlockKey};
 use crate::manager::PlanOptions;
+use crate::services::backups::BackupOptions;
 use crate::services::monitor::notify::Notifier;
 use crate::services::plugins::Plugins;
-use crate::services::rpc::admin::backups::BackupOptions;
 
 /// The configuration of a node.
 #[derive(Clone)]

@@ -9,6 +9,7 @@
 //! orchestrator creates tasks, the allocator assigns addresses and the scheduler picks nodes. Then
 //! [`rpc::dispatcher`] sends the tasks to agents and stores the statuses they report.
 
+pub mod backups;
 pub(crate) mod bootstrap;
 pub mod controllers;
 pub(crate) mod gossip;

@@ -11,7 +11,7 @@ use swarm_manager::cli::progress::ByteProgress;
 use swarm_manager::identity::{NodeKey, UnlockKey};
 use swarm_manager::manager::recovery::last_write;
 use swarm_manager::raft::is_incomplete;
-use swarm_manager::services::rpc::admin::backups::{OfflineBackupOptions, back_up_stopped};
+use swarm_manager::services::backups::{OfflineBackupOptions, back_up_stopped};
 use swarm_manager::storage::backup::{Backup, Passphrase, list, mirror};
 
 /// The backup to restore.

@@ -13,9 +13,9 @@ use swarm_manager::manager::PlanOptions;
 use swarm_manager::node::addresses::{advertise, all_addresses, parse_socket_addr};
 use swarm_manager::node::daemon::{ApiSocket, DaemonConfig};
 use swarm_manager::node::{NodeConfig, NodeKeys};
+use swarm_manager::services::backups::{BackupOptions, read_passphrase};
 use swarm_manager::services::monitor::notify::{Notifier, Receivers};
 use swarm_manager::services::plugins::Plugins;
-use swarm_manager::services::rpc::admin::backups::{BackupOptions, read_passphrase};
 
 /// The shortest `--backup-interval`, apart from 0, which disables the schedule.
 const BACKUP_INTERVAL_MIN: Duration = Duration::from_secs(1);

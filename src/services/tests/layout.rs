@@ -12,7 +12,7 @@ const ROWS: [&[&str]; 7] = [
     &["members", "plugins"],
     &["leader", "server"],
     &["controllers"],
-    &["bootstrap", "gossip"],
+    &["backups", "bootstrap", "gossip"],
     &["rpc"],
     &["monitor"],
 ];

@@ -8,7 +8,7 @@ use swarm_manager::cli::passphrase::PassphraseArgs;
 use swarm_manager::cli::progress::ByteProgress;
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::identity::NodeKey;
-use swarm_manager::services::rpc::admin::backups::{OfflineBackupOptions, back_up_stopped};
+use swarm_manager::services::backups::{OfflineBackupOptions, back_up_stopped};
 use swarm_manager::storage::dir::state_dir::StateDir;
 
 #[derive(clap::Args)]

@@ -3,7 +3,6 @@
 //! It is served only on the control socket. `Status` needs no quorum and does not wait for the raft
 //! thread, so it works during an outage.
 
-pub mod backups;
 pub(crate) mod consistency;
 pub(crate) mod diagnostics;
 pub(crate) mod reclaim;
@@ -27,6 +26,7 @@ use crate::api::admin::{
 use crate::identity::Caller;
 use crate::raft::transport::handshake;
 use crate::runtime::blocking;
+use crate::services::backups::{self, BackupFailure, Backups};
 use crate::services::controllers::keys::dek_rotation::DekRotator;
 use crate::services::controllers::keys::root_key::RootKeyService;
 use crate::services::model::restore;
@@ -38,7 +38,6 @@ use crate::storage::backup::{
 use crate::storage::dek_rotation::RotationProgress;
 use crate::storage::dir::files::disk_usage;
 use crate::storage::{Store, Table};
-use backups::{BackupFailure, Backups};
 use consistency::ConsistencyCheck;
 use diagnostics::Diagnostics;
 
