@@ -22,7 +22,7 @@ mod block_cache;
 mod engine;
 mod error;
 mod files;
-mod records;
+mod metadata;
 pub(crate) mod scan;
 #[cfg(test)]
 mod tests;
@@ -43,14 +43,14 @@ use super::failure::FailureKind;
 use crate::api::admin::Epoch;
 use block_cache::CacheScope;
 use engine::{open_engine, remove_all_but_newest};
-use records::{HardStateRecord, key};
+use metadata::{HardStateRecord, key};
 
 pub use engine::LogOptions;
 pub(crate) use error::LogError;
 pub(super) use files::Disk;
 pub(crate) use files::Overlay;
-pub use records::{Identity, LogPosition};
-pub(crate) use records::{RESEALED_MARKER, RESTORED_MARKER};
+pub use metadata::{Identity, LogPosition};
+pub(crate) use metadata::{RESEALED_MARKER, RESTORED_MARKER};
 pub(crate) use watermark::{Watermark, WatermarkFile};
 
 /// raft-engine supports many raft groups; a manager has one.
@@ -154,12 +154,12 @@ impl<F: FileSystem> RaftLog<F> {
         if self.identity.is_none() {
             return self.init_unclaimed(ring);
         }
-        let format: records::Format = self.required_record(key::FORMAT)?;
-        if format.version != records::FORMAT_VERSION {
+        let format: metadata::Format = self.required_record(key::FORMAT)?;
+        if format.version != metadata::FORMAT_VERSION {
             let reason = format!(
                 "it has format {}, this release knows format {}: start the release that wrote it",
                 format.version,
-                records::FORMAT_VERSION
+                metadata::FORMAT_VERSION
             );
             let kind = FailureKind::Inaccessible;
             return Err(LogError::disk("open", &self.dir, kind, reason));
@@ -413,7 +413,7 @@ impl<F: FileSystem> RaftLog<F> {
 
     /// Returns the text of a marker, or `None` if the marker is not set.
     pub(crate) fn marker(&self, name: &str) -> Result<Option<String>, LogError> {
-        let marker: Option<records::Marker> = self.record(&marker_key(name))?;
+        let marker: Option<metadata::Marker> = self.record(&marker_key(name))?;
         Ok(marker.map(|marker| marker.0))
     }
 
@@ -505,8 +505,8 @@ impl RaftLog {
         (self.truncated, self.last) = (at, at);
         let mut batch = LogBatch::default();
         self.put(&mut batch, key::SALT, self.salt.clone())?;
-        let format = records::Format {
-            version: records::FORMAT_VERSION,
+        let format = metadata::Format {
+            version: metadata::FORMAT_VERSION,
             created_by: env!("CARGO_PKG_VERSION").to_owned(),
         };
         self.put_record(&mut batch, key::FORMAT, &format)?;
@@ -871,7 +871,7 @@ impl RaftLog {
     }
 
     fn put_marker(&self, batch: &mut LogBatch, name: &str, text: &str) -> Result<(), LogError> {
-        self.put_record(batch, &marker_key(name), &records::Marker(text.to_owned()))
+        self.put_record(batch, &marker_key(name), &metadata::Marker(text.to_owned()))
     }
 
     fn put(&self, batch: &mut LogBatch, key: &[u8], bytes: Vec<u8>) -> Result<(), LogError> {

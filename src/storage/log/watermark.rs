@@ -12,7 +12,7 @@ use std::io::{self, Read as _};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use super::records::LogPosition;
+use super::metadata::LogPosition;
 use crate::storage::dir::state_dir::{self, FILE_MODE, StateDirError};
 
 /// Bytes of one slot. A slot never crosses a disk sector.
