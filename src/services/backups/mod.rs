@@ -151,7 +151,7 @@ pub(crate) struct BackupState {
 
 /// The reason for a backup.
 #[derive(Clone, Copy)]
-enum Occasion {
+enum Trigger {
     Request,
     /// The schedule with this interval. Older scheduled backups are pruned afterwards.
     Schedule(Duration),
@@ -268,7 +268,7 @@ impl Backups {
         observe: impl FnMut(Progress) + Send + 'static,
     ) -> Result<Backup, BackupFailure> {
         let (written, ticket) = self
-            .back_up(Occasion::Request, requested, passphrase, observe)
+            .back_up(Trigger::Request, requested, passphrase, observe)
             .await?;
         if let Some(ticket) = ticket {
             let result = self.stop.run_until_cancelled(ticket.wait()).await;
@@ -280,7 +280,7 @@ impl Backups {
     /// Writes and verifies a backup, reporting progress to `observe`, and queues its command.
     async fn back_up(
         self: &Arc<Self>,
-        occasion: Occasion,
+        trigger: Trigger,
         requested: Option<PathBuf>,
         passphrase: Option<Passphrase>,
         mut observe: impl FnMut(Progress) + Send + 'static,
@@ -314,7 +314,7 @@ impl Backups {
             }
             backups.record_result(&directory, &result);
             let result = result.map(|written| {
-                let ticket = backups.follow_up(occasion, &directory, &written.path);
+                let ticket = backups.follow_up(trigger, &directory, &written.path);
                 (written, ticket)
             });
             (result, backup_lock)
@@ -326,12 +326,12 @@ impl Backups {
 
     /// Does the work that follows a new backup at `path`. The command comes last, because it may
     /// move the backup. Blocks.
-    fn follow_up(&self, occasion: Occasion, directory: &Path, path: &Path) -> Option<Ticket> {
+    fn follow_up(&self, trigger: Trigger, directory: &Path, path: &Path) -> Option<Ticket> {
         if let Some(command) = &self.command {
             command.remember(path);
         }
         unprotected::remember(&self.parts.state_dir, directory);
-        if let Occasion::Schedule(interval) = occasion {
+        if let Trigger::Schedule(interval) = trigger {
             self.prune(directory, interval, path);
         }
         self.update_mirror();
@@ -473,8 +473,8 @@ impl Backups {
                 () = self.wait_for_change(&mut layout_budget), if failures == 0 => {}
                 () = self.wait_for_deploy(&mut deploy_budget, &directory), if failures == 0 => {}
             }
-            let occasion = Occasion::Schedule(interval);
-            match self.back_up(occasion, None, None, |_| {}).await {
+            let trigger = Trigger::Schedule(interval);
+            match self.back_up(trigger, None, None, |_| {}).await {
                 Ok(_) => failures = 0,
                 // Check again shortly: the backup in progress may make this one unnecessary.
                 Err(BackupFailure::Busy) => sleep(POLL_INTERVAL).await,
