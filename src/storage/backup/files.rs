@@ -7,12 +7,12 @@ use std::path::Path;
 
 use data_encoding::HEXLOWER;
 use ring::digest::{Context, SHA256};
-use rustix::fs::{Advice, fadvise};
 
 use super::cipher::{CHUNK_BYTES, ChunkPosition, Cipher};
 use super::error::BackupError;
 use super::manifest::FileEntry;
 use super::progress::ProgressMeter;
+use crate::storage::dir::files::sync_and_evict;
 use crate::storage::dir::state_dir::{self, FILE_MODE, StateDirError};
 
 /// Free space to preserve on a running manager's disk: the manager's threshold for resuming writes
@@ -131,14 +131,6 @@ pub(crate) fn create(path: &Path, mode: u32) -> Result<File, BackupError> {
     file.set_permissions(fs::Permissions::from_mode(mode))
         .map_err(BackupError::io("set the mode of", path))?;
     Ok(file)
-}
-
-/// Syncs a file and evicts it from the page cache, so that verification reads the disk.
-pub(crate) fn sync_and_evict(file: &File) -> io::Result<()> {
-    file.sync_all()?;
-    // Has no effect on tmpfs.
-    let _ = fadvise(file, 0, None, Advice::DontNeed);
-    Ok(())
 }
 
 /// Reads up to `bytes` bytes. Also returns whether they are the last ones.

@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 
 use super::cipher::CHUNK_BYTES;
 use super::error::BackupError;
-use super::files::{create, read_chunk, require_reserve, sync_and_evict};
+use super::files::{create, read_chunk, require_reserve};
 use super::progress::{Observer, ProgressMeter, Step};
 use super::read::{ListedBackup, list};
 use crate::storage::dir::files;
@@ -138,7 +138,7 @@ fn copy_file(from: &Path, to: &Path, meter: &mut ProgressMeter<'_>) -> Result<()
             .map_err(BackupError::io("write", to))?;
         meter.advance(chunk.len())?;
         if is_last {
-            return sync_and_evict(&target).map_err(BackupError::io("sync", to));
+            return files::sync_and_evict(&target).map_err(BackupError::io("sync", to));
         }
     }
 }

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::path::Path;
 
 use super::error::BackupError;
-use super::files::{create, require_free, sync_and_evict};
+use super::files::{create, require_free};
 use super::manifest;
 use super::progress::{Observer, ProgressMeter, Step};
 use super::read::Backup;
@@ -121,7 +121,7 @@ fn copy_files(backup: &Backup, staging: &Path, observe: Observer<'_>) -> Result<
             file.write_all(chunk)
                 .map_err(BackupError::io("write", &path))
         })?;
-        sync_and_evict(&file).map_err(BackupError::io("sync", &path))?;
+        files::sync_and_evict(&file).map_err(BackupError::io("sync", &path))?;
         state_dir::sync_dir(files::parent_of(&path))?;
     }
     Ok(())

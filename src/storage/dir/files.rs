@@ -5,6 +5,8 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{Advice, fadvise};
+
 /// Name prefix of temporary files. The next `replace` overwrites a file left by a crash.
 pub(crate) const TEMP_PREFIX: &str = ".tmp-";
 
@@ -44,6 +46,14 @@ pub(crate) fn write_synced(path: &Path, content: &[u8], mode: u32) -> io::Result
     file.set_permissions(fs::Permissions::from_mode(mode))?;
     file.write_all(content)?;
     file.sync_all()
+}
+
+/// Syncs a file and evicts it from the page cache, so that the next read comes from the disk.
+pub(in crate::storage) fn sync_and_evict(file: &File) -> io::Result<()> {
+    file.sync_all()?;
+    // Has no effect on tmpfs.
+    let _ = fadvise(file, 0, None, Advice::DontNeed);
+    Ok(())
 }
 
 /// Makes renames and new names in a directory durable.

@@ -1,4 +1,4 @@
-//! Configuration of raft-engine, and removal of its files.
+//! Configuration of raft-engine, and maintenance of its files.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
@@ -10,7 +10,8 @@ use raft_engine::{Config, Engine, ReadableSize, RecoveryMode, Version};
 
 use super::error::{ADVICE_CORRUPT, ADVICE_DISK, LogError};
 use super::scan::{self, Queue};
-use crate::storage::dir::state_dir;
+use crate::storage::dir::files::{if_exists, sync_and_evict};
+use crate::storage::dir::state_dir::{self, StateDir, StateDirError};
 use crate::storage::failure::FailureKind;
 
 /// Sizes of the log's files.
@@ -93,6 +94,33 @@ pub(crate) fn open_engine<F: FileSystem>(
         advice,
         FailureKind::of_raft_engine(&error),
     ))
+}
+
+/// Evicts the files that were last written from the page cache, so that a start sees only what is
+/// on the disk. Call it before scanning the log.
+///
+/// When a sync fails, Linux keeps the unwritten pages in its cache and marks them clean. A restarted
+/// manager would take that batch for durable and append after it. After the next reboot, the log
+/// would have a hole in front of acknowledged entries.
+pub(crate) fn evict_tail(dir: &StateDir) -> Result<(), StateDirError> {
+    let log_dir = dir.raft_log();
+    let mut paths = vec![dir.raft_watermark()];
+    for queue in [Queue::Append, Queue::Rewrite] {
+        let mut files =
+            scan::list(&log_dir, queue).map_err(|error| StateDirError::read(&log_dir, error))?;
+        paths.extend(files.pop().map(|file| file.path));
+    }
+
+    for path in paths {
+        let file =
+            if_exists(fs::File::open(&path)).map_err(|error| StateDirError::read(&path, error))?;
+        let Some(file) = file else { continue };
+        // The first sync may only report a write error that the previous process did not see.
+        sync_and_evict(&file)
+            .or_else(|_| sync_and_evict(&file))
+            .map_err(|error| StateDirError::io("sync", &path, error))?;
+    }
+    Ok(())
 }
 
 /// Removes all log files but the newest of the append queue. Each queue loses its oldest file

@@ -46,6 +46,7 @@ use engine::{open_engine, remove_all_but_newest};
 use metadata::{HardStateRecord, key};
 
 pub use engine::LogOptions;
+pub(super) use engine::evict_tail;
 pub(crate) use error::LogError;
 pub(super) use files::Disk;
 pub(crate) use files::Overlay;

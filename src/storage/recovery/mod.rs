@@ -118,6 +118,7 @@ impl RaftStores {
         debug_assert_eq!(dir.access(), Access::Exclusive);
         require_space(dir)?;
         prepare_raft_dir(dir)?;
+        super::log::evict_tail(dir)?;
         snapshot::install_at_startup(dir, ring, &options.db)?;
         let applied = match active_database(dir)? {
             Some(path) => Db::probe(&path, ring, &options.db)?,

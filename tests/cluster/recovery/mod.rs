@@ -9,6 +9,7 @@ pub mod fixture;
 pub mod forced;
 pub mod forced_failpoints;
 pub mod interrupted;
+pub mod lost_writes;
 pub mod mistakes;
 pub mod offline;
 pub mod operators;
