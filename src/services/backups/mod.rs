@@ -143,6 +143,8 @@ pub(crate) struct BackupState {
     pub stays_on_host: bool,
     /// Error of the last attempt to write the mirror, if it failed.
     pub mirror_error: Option<String>,
+    /// Whether scheduled backups had to be removed early to make room for the last backup.
+    pub pruned_for_space: bool,
     /// The path of `newest`, until it is known to be the mirror.
     unmirrored: Option<PathBuf>,
     /// The Unix time at which the layout was found to differ from that of `newest`.
@@ -616,7 +618,7 @@ impl Backups {
     fn prune(&self, directory: &Path, interval: Duration, newest: &Path) {
         let node_id = &self.parts.node_id;
         let keep = self.options().keep;
-        let in_use = Vec::from_iter(self.command.iter().flat_map(CommandRunner::backups_in_use));
+        let in_use = self.backups_in_use();
         match backup::prune(directory, node_id, keep, interval, newest, &in_use) {
             Ok(pruned) => {
                 for path in pruned {
@@ -625,6 +627,14 @@ impl Backups {
             }
             Err(error) => tracing::error!(%error, "failed to prune backups"),
         }
+    }
+
+    /// Returns the backups that the backup command has yet to finish with.
+    fn backups_in_use(&self) -> Vec<PathBuf> {
+        self.command
+            .iter()
+            .flat_map(CommandRunner::backups_in_use)
+            .collect()
     }
 
     fn unlock_key_fingerprint(&self) -> Option<String> {
@@ -712,16 +722,64 @@ impl Backups {
             return Err(BackupFailure::NoState);
         }
         let passphrase = self.passphrase(passphrase)?;
-        let written = self.write_via_staging(&self.staging(), directory, passphrase, observe);
+        let passphrase = passphrase.as_ref();
+        let staging = self.staging();
+
+        let mut written = self.write_via_staging(&staging, directory, passphrase, observe);
         self.remove_staging();
+        if self.options().directory.as_deref() != Some(directory) {
+            return Ok(written?);
+        }
+
+        // Retention runs only after a backup, so a disk that is full of backups would never get
+        // a new one.
+        if written.is_ok() {
+            self.state.lock().pruned_for_space = false;
+        } else if written.as_ref().is_err_and(BackupError::is_disk_full)
+            && !self
+                .prune_for_space(directory, passphrase, observe)?
+                .is_empty()
+        {
+            self.state.lock().pruned_for_space = true;
+            written = self.write_via_staging(&staging, directory, passphrase, observe);
+            self.remove_staging();
+        }
         Ok(written?)
     }
 
+    /// Removes old scheduled backups so that a new one fits, and returns their paths. Blocks.
+    fn prune_for_space(
+        &self,
+        directory: &Path,
+        passphrase: Option<&Passphrase>,
+        observe: backup::Observer<'_>,
+    ) -> Result<Vec<PathBuf>, BackupError> {
+        // The disk may have been too full even to create the directory.
+        if !directory.is_dir() {
+            return Ok(Vec::new());
+        }
+        let db = self.parts.store.db();
+        let bytes = backup::missing_space(&db, self.parts.state_dir.path(), directory)?;
+
+        // No intact backup is given up for a corrupt database. The checkpoint will have these files.
+        db.verify_tables()?;
+
+        let node_id = &self.parts.node_id;
+        let in_use = self.backups_in_use();
+        let pruned =
+            backup::prune_for_space(directory, node_id, bytes, passphrase, &in_use, observe)?;
+        for path in &pruned {
+            tracing::warn!(path = %path.display(), "removed old backup for lack of space");
+        }
+        Ok(pruned)
+    }
+
+    /// Takes a checkpoint in `staging`, which the caller must remove, and backs it up. Blocks.
     fn write_via_staging(
         &self,
         staging: &Path,
         directory: &Path,
-        passphrase: Option<Passphrase>,
+        passphrase: Option<&Passphrase>,
         observe: backup::Observer<'_>,
     ) -> Result<Backup, BackupError> {
         let parts = &self.parts;
@@ -766,7 +824,7 @@ impl Backups {
         };
         let plan = Plan {
             directory,
-            passphrase: passphrase.as_ref(),
+            passphrase,
             live_state_dir: Some(parts.state_dir.path()),
         };
         backup::write(&plan, &source, &small_files, &checkpoint, &ring, observe)

@@ -771,6 +771,13 @@ impl Checks<'_> {
             );
             self.add(Kind::BackupFailed, Warning, name, message, fix.clone());
         }
+        if backups.pruned_for_space {
+            let message = format!(
+                "manager {name} removed its oldest backups early to make room for a new one"
+            );
+            let fix = [ManagerRemedy::FreeBackupSpace];
+            self.add(Kind::LowDisk, Warning, name, message, fix);
+        }
         if !backups.mirror_error.is_empty() {
             let message = format!(
                 "Docker's swarm directory on {name} lacks the newest backup: {}",

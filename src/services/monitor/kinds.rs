@@ -64,7 +64,8 @@ pub(super) enum Kind {
     StoreUnreadable,
     /// Warning. A voter lacks more than 5,000 entries.
     FollowerLag,
-    /// Warning, or critical below 256 MiB. Less than 1 GiB is free.
+    /// Warning, or critical below 256 MiB. Less than 1 GiB is free, or old backups had to make room
+    /// for the last one.
     LowDisk,
     /// Warning. The last attempt, or its `--backup-command`, failed.
     BackupFailed,

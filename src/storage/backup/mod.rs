@@ -49,9 +49,9 @@ pub use read::{Backup, list};
 pub(crate) use read::{BackupStatus, ListedBackup};
 pub use restore::restore;
 pub use retention::prune;
-pub(crate) use retention::{PartialLock, remove_partials};
-pub(crate) use write::read_small_files;
+pub(crate) use retention::{PartialLock, prune_for_space, remove_partials};
 pub use write::{Plan, SourceInfo, prepare_directory, write};
+pub(crate) use write::{missing_space, read_small_files};
 
 /// The default backup directory of a packaged host.
 pub const PACKAGED_BACKUP_DIR: &str = "/var/backups/swarmd";

@@ -2,13 +2,16 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rustix::fs::{FlockOperation, flock};
 
+use super::cipher::Passphrase;
 use super::error::BackupError;
-use super::read::{ListedBackup, list};
+use super::progress::Observer;
+use super::read::{Backup, ListedBackup, list};
 use crate::storage::dir::{files, state_dir};
 
 /// A marker file in each backup that the schedule has made. It is not a field of the header,
@@ -17,6 +20,10 @@ pub(super) const SCHEDULED_FILE: &str = "SCHEDULED";
 /// The content of that file, which is never read. A job that deletes empty files would otherwise
 /// exempt every backup from retention.
 const SCHEDULED_TEXT: &[u8] = b"swarmd made this backup on its schedule, and will delete it.\n";
+
+/// The number of intact backups that are kept even if a new one then does not fit. With two, one
+/// damaged file still leaves a backup.
+const INTACT_BACKUPS_MIN: usize = 2;
 
 /// A lock that protects a partial backup from removal while it is being written.
 pub(crate) struct PartialLock {
@@ -73,32 +80,110 @@ pub fn prune(
     let mark = newest.join(SCHEDULED_FILE);
     files::write_synced(&mark, SCHEDULED_TEXT, state_dir::FILE_MODE)
         .map_err(BackupError::io("create", &mark))?;
-    let mut others = list(directory)?;
-    others.retain(|backup| backup.is_complete() && backup.name.node_id == node_id);
-    others.retain(|backup| backup.path.join(SCHEDULED_FILE).exists());
+
+    let mut others = list_scheduled(directory, node_id)?;
     let interval_of = |backup: &ListedBackup| {
         backup.name.started_at.as_second().unsigned_abs() / interval.as_secs().max(1)
     };
     let current = others.last().map_or(0, interval_of);
+
+    // Spare the newest `keep` backups, of which `newest` is one.
     others.retain(|backup| backup.path != newest);
-    // `newest` counts toward `keep`.
     others.truncate(others.len().saturating_sub(keep.saturating_sub(1)));
+
+    // Spare the first backup of each recent interval.
     let mut intervals = BTreeSet::new();
     others.retain(|backup| {
         let is_first = intervals.insert(interval_of(backup));
         let is_recent = current.saturating_sub(interval_of(backup)) < keep as u64;
         !(is_first && is_recent)
     });
+
     others.retain(|backup| !in_use.contains(&backup.path));
+    remove_complete(directory, others)
+}
+
+/// Frees `bytes` by removing the node's oldest scheduled backups, and returns their paths. The
+/// caller must have verified the database that it is about to back up.
+///
+/// The newest two backups that pass verification stay, as do all later ones and those `in_use`.
+/// Nothing is removed if the rest would not free enough.
+pub(crate) fn prune_for_space(
+    directory: &Path,
+    node_id: &str,
+    bytes: u64,
+    passphrase: Option<&Passphrase>,
+    in_use: &[PathBuf],
+    observe: Observer<'_>,
+) -> Result<Vec<PathBuf>, BackupError> {
+    let mut candidates = list_scheduled(directory, node_id)?;
+    let mut intact = 0;
+    while intact < INTACT_BACKUPS_MIN
+        && let Some(newest) = candidates.pop()
+    {
+        match Backup::open(&newest.path, passphrase).and_then(|backup| backup.verify(observe)) {
+            Ok(()) => intact += 1,
+            Err(BackupError::Cancelled) => return Err(BackupError::Cancelled),
+            Err(error) => tracing::warn!(%error, "cannot verify an earlier backup"),
+        }
+    }
+    candidates.retain(|backup| !in_use.contains(&backup.path));
+
+    let mut to_remove = Vec::new();
+    let mut freed = 0;
+    for backup in candidates {
+        if freed >= bytes {
+            break;
+        }
+        freed += unshared_bytes(&backup.path);
+        to_remove.push(backup);
+    }
+    if freed < bytes {
+        return Ok(Vec::new());
+    }
+
+    remove_complete(directory, to_remove)
+}
+
+/// Returns the disk space that removing `path` is sure to free. Backups before version 0.7 have
+/// hard links, which are not counted.
+fn unshared_bytes(path: &Path) -> u64 {
+    let Ok(metadata) = path.symlink_metadata() else {
+        return 0;
+    };
+    if metadata.is_dir() {
+        let children = files::children(path).unwrap_or_default();
+        children.iter().map(|child| unshared_bytes(child)).sum()
+    } else if metadata.nlink() == 1 {
+        metadata.len()
+    } else {
+        0
+    }
+}
+
+/// Lists a node's complete scheduled backups, oldest first.
+fn list_scheduled(directory: &Path, node_id: &str) -> Result<Vec<ListedBackup>, BackupError> {
+    let mut backups = list(directory)?;
+    backups.retain(|backup| backup.is_complete() && backup.name.node_id == node_id);
+    backups.retain(|backup| backup.path.join(SCHEDULED_FILE).exists());
+    Ok(backups)
+}
+
+/// Removes complete backups, and returns their paths.
+fn remove_complete(
+    directory: &Path,
+    backups: Vec<ListedBackup>,
+) -> Result<Vec<PathBuf>, BackupError> {
     // Rename first, so that a crash cannot leave a half-deleted backup that looks complete.
     let mut renamed = Vec::new();
-    for backup in &others {
+    for backup in &backups {
         let partial = directory.join(backup.name.partial().to_string());
         fs::rename(&backup.path, &partial).map_err(BackupError::io("remove", &backup.path))?;
         renamed.push(partial);
     }
+
     remove(directory, renamed)?;
-    Ok(others.into_iter().map(|backup| backup.path).collect())
+    Ok(backups.into_iter().map(|backup| backup.path).collect())
 }
 
 fn remove(directory: &Path, to_remove: Vec<PathBuf>) -> Result<Vec<PathBuf>, BackupError> {

@@ -603,6 +603,35 @@ async fn prune_removes_oldest_complete_backups_of_the_node() {
     assert!(completed[2].exists() && !completed[3].exists());
 }
 
+#[tokio::test]
+async fn pruning_for_space_keeps_two_backups_that_verify() {
+    let temp = tempfile::tempdir().unwrap();
+    let times = ["01T03", "02T03", "03T03", "04T03", "05T03", "06T03"];
+    let all = backups_at(temp.path(), &times).await;
+    fs::remove_file(all[0].join(super::retention::SCHEDULED_FILE)).unwrap();
+    flip_bit(&all[5].join("raft/db/1/CURRENT"));
+    let free = |bytes, in_use: &[PathBuf]| {
+        prune_for_space(
+            temp.path(),
+            NODE,
+            bytes,
+            None,
+            in_use,
+            &mut ignore_progress(),
+        )
+        .unwrap()
+    };
+
+    assert!(
+        free(1 << 30, &[]).is_empty(),
+        "no backup is given up in vain"
+    );
+    assert_eq!(free(1, &[]), all[1..2]);
+    assert!(free(1, &all[2..3]).is_empty());
+    assert_eq!(free(1, &[]), all[2..3]);
+    assert!(free(1, &[]).is_empty());
+}
+
 /// Returns the JSON document in the manifest file of a backup.
 fn read_manifest(backup: &Path) -> String {
     let text = fs::read_to_string(backup.join(BACKUP_FILE)).unwrap();

@@ -7,14 +7,16 @@ use std::{fs, io};
 
 use super::cipher::{Cipher, Passphrase};
 use super::error::BackupError;
-use super::files::{Content, Writer, require_free, require_reserve};
+use super::files::{Content, RESERVE_BYTES, Writer, require_free, require_reserve};
 use super::manifest::{self, BackupHeader, FileEntry, Manifest, Origin};
 use super::name::BackupName;
 use super::progress::{Observer, ProgressMeter, Step};
 use super::read::Backup;
 use super::retention::PartialLock;
 use crate::storage::crypto::seal::DekRing;
-use crate::storage::db::{ColumnFamily, Db, DbError, DbOptions, ROCKSDB_VERSION, active};
+use crate::storage::db::{
+    ColumnFamily, Db, DbError, DbOptions, ROCKSDB_VERSION, TableFile, active,
+};
 use crate::storage::dir::files;
 use crate::storage::dir::state_dir::{self, BACKUP_FILE, FILE_MODE};
 use crate::storage::membership::GroupMember;
@@ -25,6 +27,8 @@ use crate::storage::{AnyObject, StoreError};
 /// Limits on the files outside the database, such as certificates, which are read into memory.
 const SMALL_FILE_BYTES_MAX: u64 = 1 << 20;
 const SMALL_FILES_MAX: usize = 64;
+/// An allowance for everything in a backup but its table files.
+const METADATA_BYTES: u64 = 1 << 20;
 /// Block cache size for reading a checkpoint once.
 const READ_CACHE_BYTES: usize = 8 << 20;
 
@@ -301,10 +305,7 @@ fn prepare_checkpoint(
 /// compacts that file, and a backup holds the key to it. Skipped if the disk is too full.
 fn drop_deleted_secrets(db: &Db) -> Result<(), BackupError> {
     let tables = db.table_files()?;
-    let objects = tables
-        .iter()
-        .filter(|file| file.family == ColumnFamily::Obj);
-    if let Err(error) = require_reserve(db.path(), objects.map(|file| file.bytes).sum()) {
+    if let Err(error) = require_reserve(db.path(), object_bytes(&tables)) {
         tracing::warn!(%error, "backup may hold remains of deleted secrets");
         return Ok(());
     }
@@ -321,6 +322,37 @@ fn require_space(plan: &Plan<'_>, partial: &Path, needed: u64) -> Result<(), Bac
         require_reserve(state_dir, if same_device { needed } else { 0 })?;
     }
     require_free(plan.directory, needed)
+}
+
+/// Estimates how many bytes must be freed in `directory` for a backup of the live database `db`.
+/// Fails if that would not help, because the state directory is on another disk that is too full.
+pub(crate) fn missing_space(
+    db: &Db,
+    state_dir: &Path,
+    directory: &Path,
+) -> Result<u64, BackupError> {
+    let tables = db.table_files()?;
+    let wal_bytes = files::total_file_bytes(db.path(), ".log");
+    let table_bytes: u64 = tables.iter().map(|file| file.bytes).sum();
+    let mut needed = table_bytes + wal_bytes + METADATA_BYTES;
+
+    if device_of(state_dir)? == device_of(directory)? {
+        // The checkpoint is on this disk too, and `drop_deleted_secrets` rewrites a part of it.
+        needed += RESERVE_BYTES + object_bytes(&tables) + wal_bytes;
+    } else {
+        require_reserve(state_dir, 0)?;
+    }
+
+    Ok(needed.saturating_sub(state_dir::free_bytes(directory)?))
+}
+
+/// Returns the size of the table files that may hold secrets or history.
+fn object_bytes(tables: &[TableFile]) -> u64 {
+    tables
+        .iter()
+        .filter(|file| file.family == ColumnFamily::Obj)
+        .map(|file| file.bytes)
+        .sum()
 }
 
 fn device_of(path: &Path) -> Result<u64, BackupError> {

@@ -729,6 +729,40 @@ async fn backup_on_the_same_disk_leaves_the_disk_reserve_alone() {
 }
 
 #[test]
+fn oldest_scheduled_backups_make_room_for_a_new_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let backups = dir.path().join("backups");
+    let Some(disk) = SmallDisk::mount(&backups, "64m") else {
+        return;
+    };
+    // The test marks the backups as scheduled itself, so that no other backup races with it.
+    let node = Swarmd::start(&["--backup-dir", path_text(&backups), "--backup-interval=0s"]);
+    for name in ["c1", "c2", "c3", "c4"] {
+        crate::recovery::mistakes::create_large_config(&node, name);
+    }
+    let mut paths = Vec::new();
+    for _ in 0..5 {
+        let path = PathBuf::from(create_backup(&node, &backups)["path"].as_str().unwrap());
+        std::fs::write(path.join("SCHEDULED"), "").unwrap();
+        paths.push(path);
+    }
+
+    disk.fill_leaving(0);
+    node.ctl(&["backup", "create"]);
+    assert!(!paths[0].exists() && paths[3].exists() && paths[4].exists());
+    wait_for_finding(&node, "removed its oldest backups");
+
+    disk.remove_filler();
+    node.ctl(&["backup", "create"]);
+    wait_for("the finding ends", TIMEOUT, || {
+        let report = output_text(&node.ctl_output(&["doctor"]));
+        (!report.contains("oldest backups"))
+            .then_some(())
+            .ok_or(report)
+    });
+}
+
+#[test]
 fn backup_as_state_directory_names_the_restore_command() {
     let node = Swarmd::start(&[]);
     let backup = create_backup(&node, &node.dir.path().join("backups"));

@@ -136,6 +136,8 @@ pub enum ManagerRemedy {
     BackUp,
     #[strum(to_string = "repair that directory, then run `swarmctl backup create` there")]
     RepairMirror,
+    #[strum(to_string = "free space for its backups, then run `swarmctl backup create` there")]
+    FreeBackupSpace,
     #[strum(
         to_string = "set backup-dir and backup-interval in /etc/swarmd/swarmd.toml, then run \
                      `systemctl reload swarmd`"

@@ -309,6 +309,7 @@ fn backup_schedule(backups: &Backups) -> BackupSchedule {
         unprotected: state.unprotected,
         stays_on_host: state.stays_on_host,
         mirror_error: state.mirror_error.unwrap_or_default(),
+        pruned_for_space: state.pruned_for_space,
         paused: backups.is_paused(),
         outdated: backups.is_outdated(),
         unsaved_since_unix_seconds: backups.unsaved_since().unwrap_or_default(),
