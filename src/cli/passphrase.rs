@@ -66,8 +66,10 @@ pub fn warn_if_ca_passphrase_missing(manifest: &Manifest) {
         && !CaPassphrases::from_env().is_ok_and(|passphrases| passphrases.has_current())
     {
         eprintln!(
-            "Warning: the root CA key in this backup is encrypted, and SWARM_ROOT_CA_PASSPHRASE is \
-             not set. Without it, no node can join the restored cluster or renew its certificate."
+            "Warning: the root CA key in this backup is encrypted, and the backup does not hold its \
+             passphrase (the KEK). Before you start swarmd, check that /etc/default/swarmd sets \
+             SWARM_ROOT_CA_PASSPHRASE_FILE to the passphrase of the backup's time. Without it, no \
+             node can renew its certificate or join, not even the Docker Engine of a new host."
         );
     }
 }

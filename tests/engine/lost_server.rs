@@ -4,7 +4,7 @@
 
 use crate::harness::lan::Lan;
 use crate::harness::machine::{Machine, Setup};
-use crate::harness::{assert_contains, engine_available};
+use crate::harness::{assert_contains, engine_available, pair};
 use crate::restore::{BACK_UP, restore};
 
 const NODE_ID: &str = "docker info -f {{.Swarm.NodeID}}";
@@ -74,6 +74,42 @@ fn new_server_at_another_address_runs_every_service() {
         "docker exec $(docker ps -q) ping -c 1 -W 1 web >/dev/null",
         "",
     );
+}
+
+#[test]
+fn restore_without_the_root_ca_passphrase_names_a_remedy_that_works() {
+    if !engine_available() {
+        return;
+    }
+    let set_passphrase = |machine: &mut Machine| {
+        let swarmd = machine.swarmd();
+        swarmd.stop();
+        swarmd
+            .env
+            .push(("SWARM_ROOT_CA_PASSPHRASE".into(), "secret".into()));
+        pair::spawn(swarmd);
+    };
+    let lan = Lan::new();
+    let mut old = Machine::start(&lan, Setup::Pair);
+    set_passphrase(&mut old);
+    old.sh("docker swarm init");
+    let id = old.sh(NODE_ID);
+    old.create_service("web", "");
+    old.wait_output("docker service ls --format {{.Replicas}}", "1/1");
+    let backup = old.sh(BACK_UP);
+    old.power_off();
+
+    let mut new = Machine::start(&lan, Setup::Pair);
+    restore(&mut new, &backup);
+    new.assert_fails(
+        "swarmctl cluster recover --yes",
+        "lacks the passphrase (KEK)",
+    );
+
+    set_passphrase(&mut new);
+    new.wait_output("docker -H $ENGINE info -f {{.Swarm.NodeID}}", &id);
+    new.sh("swarmctl cluster resume --yes");
+    new.wait_output(CONTAINERS, "1");
 }
 
 mod slow {

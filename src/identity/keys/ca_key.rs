@@ -36,8 +36,8 @@ pub enum CaKeyError {
     #[error("invalid PEM-encoded private key")]
     NotPem,
     #[error(
-        "cannot decrypt the root CA key with this manager's passphrases; set {CURRENT_VAR} to \
-         the passphrase of the other managers"
+        "cannot decrypt the root CA key with this manager's passphrases; set {CURRENT_VAR} or \
+         {CURRENT_VAR}{FILE_SUFFIX} to the cluster's root CA passphrase (its KEK)"
     )]
     Locked,
     #[error("invalid root CA key: {0}")]

@@ -26,9 +26,10 @@ use super::launch::{Launch, find_manager};
 use super::mounts::{self, text};
 use super::settings::Settings;
 use super::volumes::{VolumeChecker, is_anonymous};
+use crate::api::admin::admin_client::AdminClient;
 use crate::api::admin::nodes_client::NodesClient;
 use crate::api::admin::{
-    ForgetVolumeRequest, PairEngineRequest, ReplaceEngineRequest, StaleAddress,
+    ForgetVolumeRequest, PairEngineRequest, ReplaceEngineRequest, StaleAddress, StatusRequest,
 };
 use crate::api::pair::{self, JOIN_ADDR_UNKNOWN, METADATA_ENGINE_TOKEN};
 use crate::api::types::control_client::ControlClient;
@@ -38,6 +39,7 @@ use crate::api::types::{IssueNodeCertificateRequest, ListClustersRequest};
 use crate::docker_api::engine_config::EngineConfig;
 use crate::docker_api::proxy::{Upstream, event_lines};
 use crate::identity::enroll::join::request_kek;
+use crate::identity::keys::ca_key::Protection;
 use crate::identity::tls::connect::connect_manager;
 use crate::identity::{Clock, SecurityConfig, UnlockKey};
 use crate::manager::offline_renewal::InvalidEngineCertificate;
@@ -67,6 +69,14 @@ pub(super) enum PairError {
     /// The Engine could not start its swarm node, and does not try again until `command` is run.
     #[error("the Engine reports: {error}")]
     EngineFailed { error: String, command: String },
+    /// The Engine has to join, but this manager leads and cannot sign its certificate.
+    #[error(
+        "the Engine needs a certificate, but this manager lacks the passphrase (KEK) of the root CA \
+         key; in /etc/default/swarmd, set SWARM_ROOT_CA_PASSPHRASE_FILE to a file with that \
+         passphrase, and run `systemctl reload swarmd`. After a restore, use the passphrase of the \
+         backup's time, and then run `swarmctl cluster resume`"
+    )]
+    CaKeyLocked,
 }
 
 /// The `Swarm` object of the Engine's `/info`.
@@ -410,9 +420,12 @@ impl Pairing {
             let Some(token) = token? else {
                 return Ok(None);
             };
+            check_can_sign(manager.clone()).await?;
             self.engine.post("/swarm/leave", None).await?;
             return Ok(Some(token));
         }
+
+        check_can_sign(manager.clone()).await?;
         let Some(token) = token? else {
             let token = tokio::time::timeout(RPC_TIMEOUT, worker_token(manager.clone())).await??;
             return Ok(Some(token));
@@ -724,6 +737,24 @@ async fn redirect_tasks(
         let spec = swarmd.spec.get_or_insert_default();
         spec.set_availability(Availability::Drain);
         update_node(&manager, swarmd).await?;
+    }
+    Ok(())
+}
+
+/// Fails if the local manager leads, but cannot decrypt the root CA key. An Engine that tried to
+/// join would wait for its certificate until it timed out.
+async fn check_can_sign(manager: Channel) -> Result<(), PairError> {
+    let mut admin = AdminClient::new(manager);
+    let response = tokio::time::timeout(RPC_TIMEOUT, admin.status(StatusRequest {})).await;
+    // The join itself reports a manager that does not answer.
+    let Ok(Ok(response)) = response else {
+        return Ok(());
+    };
+
+    let status = response.into_inner();
+    let protection = status.root_key.unwrap_or_default().protection;
+    if status.is_leader && protection == Protection::Unknown.name() {
+        return Err(PairError::CaKeyLocked);
     }
     Ok(())
 }

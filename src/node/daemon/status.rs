@@ -127,10 +127,11 @@ impl StatusTask<'_> {
             }
             self.publish_pairing(paired.as_ref().err(), &bypassed_plugins);
             if let Err(error) = paired {
+                let needs_operator = matches!(error.downcast_ref(), Some(PairError::CaKeyLocked));
                 let error = format!("{error:#}");
                 failures += 1;
                 tracing::warn!(error, "cannot pair with the Docker Engine");
-                if failures == FAILURES_BEFORE_REPLY {
+                if needs_operator || failures == FAILURES_BEFORE_REPLY {
                     let message = format!("cannot pair with the Docker Engine: {error}");
                     self.respond(&mut reply, Err(Error::new(PAIRING_FAILED, message)));
                 }
@@ -155,7 +156,7 @@ impl StatusTask<'_> {
         let (error, command) = match error.and_then(|error| error.downcast_ref::<PairError>()) {
             Some(PairError::Unconfirmed(_)) => (None, None),
             Some(PairError::EngineFailed { command, .. }) => (error, Some(command.clone())),
-            None => (error, None),
+            Some(PairError::CaKeyLocked) | None => (error, None),
         };
         let advice = command.as_ref().map(|command| format!("; run `{command}`"));
         let warning = error.map(|error| format!("{error:#}{}", advice.unwrap_or_default()));
