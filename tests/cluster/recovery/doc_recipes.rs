@@ -298,7 +298,7 @@ fn change_passphrase_and_show_unlock_key() {
     let mut node = Swarmd::prepare(&[]);
     let secrets = node.dir.path().to_owned();
     for (variable, file, content) in [
-        ("SWARM_ROOT_CA_PASSPHRASE_FILE", "current", "one\n"),
+        ("SWARM_ROOT_CA_PASSPHRASE_FILE", "current", ""),
         ("SWARM_ROOT_CA_PASSPHRASE_PREV_FILE", "previous", ""),
     ] {
         let path = secrets.join(file);
@@ -309,17 +309,20 @@ fn change_passphrase_and_show_unlock_key() {
     node.spawn();
     node.wait_ready();
     let root_key = || node.ctl_json(&["cluster", "status"])["rootKey"].clone();
-    assert_eq!(root_key()["protection"], "current");
-    let variables = [
-        ("NEW", "two".to_owned()),
-        ("SECRETS", secrets.display().to_string()),
-    ];
-    run_recipe("passphrase-files", &node, &variables);
-    let output = run_recipe("passphrase", &node, &[]).output.clone();
-    assert!(
-        output.contains("re-encrypted") && output.contains("under the passphrase"),
-        "{output}"
-    );
+    assert_eq!(root_key()["protection"], "plain");
+    // The same steps turn the KEK on and rotate it.
+    for passphrase in ["one", "two"] {
+        let variables = [
+            ("NEW", passphrase.to_owned()),
+            ("SECRETS", secrets.display().to_string()),
+        ];
+        run_recipe("passphrase-files", &node, &variables);
+        let output = run_recipe("passphrase", &node, &[]).output.clone();
+        assert!(
+            output.contains("re-encrypted") && output.contains("under the passphrase"),
+            "{output}"
+        );
+    }
     std::fs::write(secrets.join("previous"), "").expect("write a passphrase file");
     let output = run_recipe("passphrase", &node, &[]).output.clone();
     assert!(output.contains("is unchanged"), "{output}");
