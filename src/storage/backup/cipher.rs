@@ -138,6 +138,7 @@ impl Cipher {
         if salt.len() != SALT_BYTES {
             return Err(corrupt("invalid salt"));
         }
+
         let cipher = derive(passphrase, &salt, params.rounds)?;
         if cipher.params.check != params.check {
             let path = backup.to_owned();
@@ -190,6 +191,7 @@ fn derive(passphrase: &Passphrase, salt: &[u8], rounds: u32) -> Result<Cipher, B
         passphrase.as_bytes(),
         &mut root[..],
     );
+
     let root = hkdf::Prk::new_less_safe(hkdf::HKDF_SHA256, &root[..]);
     let expand = |purpose: &[u8], into: &mut [u8]| {
         root.expand(&[purpose], KeyLength(into.len()))?.fill(into)
@@ -198,6 +200,7 @@ fn derive(passphrase: &Passphrase, salt: &[u8], rounds: u32) -> Result<Cipher, B
     let mut check = [0; CHECK_BYTES];
     expand(b"pieces", &mut key[..]).map_err(|_| FAILED)?;
     expand(b"check", &mut check).map_err(|_| FAILED)?;
+
     let key = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &key[..]).map_err(|_| FAILED)?);
     let params = CipherParams {
         algorithm: ALGORITHM.to_owned(),

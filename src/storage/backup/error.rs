@@ -32,7 +32,7 @@ pub enum BackupError {
     UnsupportedFormat {
         path: PathBuf,
         found: u32,
-        /// " (release 1.2.3)", or empty if unknown.
+        /// " (version 1.2.3)", or empty if unknown.
         written_by: String,
         supported: u32,
     },

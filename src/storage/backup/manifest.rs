@@ -20,7 +20,7 @@ use super::name::BackupName;
 use crate::storage::dir::state_dir::BACKUP_FILE;
 use crate::storage::membership::GroupMember;
 
-/// The backup format version. Increment it for changes that older releases cannot read.
+/// The backup format version. Increment it for changes that older versions cannot read.
 pub(crate) const FORMAT_VERSION: u32 = 1;
 const FORMAT_PREFIX: &str = "swarm-manager backup, format ";
 const SHA256_PREFIX: &str = "sha256 ";
@@ -41,7 +41,7 @@ const ALLOWED_PATHS: [&str; 5] = [
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupHeader {
     pub product_version: String,
-    /// The version of RocksDB in the release that wrote the backup.
+    /// The version of RocksDB in the version that wrote the backup.
     pub database_version: String,
     pub cluster_id: String,
     pub node_id: String,
@@ -52,7 +52,7 @@ pub struct BackupHeader {
     /// Total size of all files.
     pub bytes: u64,
     /// A digest of the root CA and the unlock key, to notice their rotation; empty if unknown. Since
-    /// release 0.4, a digest of the nodes and the places of their data follows it.
+    /// version 0.4, a digest of the nodes and the places of their data follows it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub credentials: String,
 }
@@ -61,10 +61,10 @@ pub struct BackupHeader {
 /// tell its backups from those of the original, for example after a drill.
 ///
 /// They are readable without the passphrase, and are not authenticated. They cannot be part of the
-/// [`BackupHeader`], because earlier releases could then not decrypt the backup.
+/// [`BackupHeader`], because earlier versions could then not decrypt the backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Origin {
-    /// The name of the host that wrote the backup. Empty before release 0.6.
+    /// The name of the host that wrote the backup. Empty before version 0.6.
     pub host: String,
     pub epoch: u64,
 }
@@ -149,7 +149,7 @@ impl FileEntry {
 pub(crate) struct ManifestFile {
     #[serde(rename = "label")]
     pub header: BackupHeader,
-    /// `None` before release 0.6.
+    /// `None` before version 0.6.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     origin: Option<Origin>,
     /// The encryption parameters; `None` unless the backup is sealed.
@@ -178,6 +178,7 @@ pub(crate) fn encode(
         cipher.seal(manifest_position(&aad), &mut bytes)?;
         sealed = Some(BASE64.encode(&bytes));
     }
+
     let document = ManifestFile {
         header: header.clone(),
         origin: origin.cloned(),
@@ -187,6 +188,7 @@ pub(crate) fn encode(
     };
     let mut body = serde_json::to_string_pretty(&document).map_err(encode_error)?;
     body.push('\n');
+
     let checksum = HEXLOWER.encode(digest(&SHA256, body.as_bytes()).as_ref());
     Ok(format!("{FORMAT_PREFIX}{FORMAT_VERSION}\n{SHA256_PREFIX}{checksum}\n{body}").into_bytes())
 }
@@ -214,10 +216,12 @@ impl ManifestFile {
             path: backup.to_owned(),
             reason: reason.to_owned(),
         };
+
         let name = backup.file_name().unwrap_or_default().to_string_lossy();
         if BackupName::parse(&name).is_some_and(|name| name.partial) {
             return Err(incomplete("it was never finished"));
         }
+
         let path = backup.join(BACKUP_FILE);
         let text = match File::open(&path).and_then(|file| io::read_to_string(file.take(BYTES_MAX)))
         {
@@ -232,7 +236,7 @@ impl ManifestFile {
         ManifestFile::parse(backup, &text)
     }
 
-    /// Returns the origin, or `None` for a sealed backup from before release 0.6.
+    /// Returns the origin, or `None` for a sealed backup from before version 0.6.
     pub(crate) fn origin(&self) -> Option<Origin> {
         if self.origin.is_some() {
             return self.origin.clone();
@@ -245,6 +249,7 @@ impl ManifestFile {
 
     fn parse(backup: &Path, text: &str) -> Result<ManifestFile, BackupError> {
         let corrupt = |reason: &str| BackupError::corrupt(backup, BACKUP_FILE, reason);
+
         let (format_line, rest) = text.split_once('\n').unwrap_or((text, ""));
         let version = format_line.strip_prefix(FORMAT_PREFIX);
         match version.and_then(|version| version.parse().ok()) {
@@ -259,11 +264,13 @@ impl ManifestFile {
                 });
             }
         }
+
         let (checksum_line, body) = rest.split_once('\n').unwrap_or((rest, ""));
         let checksum = HEXLOWER.encode(digest(&SHA256, body.as_bytes()).as_ref());
         if checksum_line.strip_prefix(SHA256_PREFIX) != Some(&checksum) {
             return Err(corrupt("checksum mismatch"));
         }
+
         serde_json::from_str(body).map_err(|error| corrupt(&error.to_string()))
     }
 
@@ -281,6 +288,7 @@ impl ManifestFile {
                     path: backup.to_owned(),
                 })?;
                 let cipher = Cipher::open(backup, &sealing, passphrase)?;
+
                 let aad = associated_data(&self.header, &sealing)?;
                 let mut bytes = BASE64
                     .decode(sealed.as_bytes())
@@ -294,6 +302,7 @@ impl ManifestFile {
             }
             _ => return Err(corrupt("manifest is missing")),
         };
+
         check_paths(&manifest).map_err(|reason| corrupt(&reason))?;
         Ok((self.header, manifest, cipher))
     }

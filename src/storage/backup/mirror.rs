@@ -69,14 +69,17 @@ pub(crate) fn update(
         require_reserve(swarm_dir, bytes)?;
         state_dir::create_dir(&directory)?;
         remove_partial().map_err(BackupError::io("write to", &directory))?;
+
         let mut meter = ProgressMeter::new(observe, Step::Writing, bytes);
         if let Err(error) = copy_directory(backup, &partial, &mut meter) {
             let _ = remove_partial();
             return Err(error);
         }
+
         fs::rename(&partial, &target).map_err(BackupError::io("rename to", &target))?;
         state_dir::sync_dir(&directory)?;
     }
+
     for other in list(&directory)? {
         if other.path != target {
             files::remove_directory(&other.path).map_err(BackupError::io("remove", &other.path))?;

@@ -40,6 +40,7 @@ impl Backup {
                 reason: "there is no such directory".to_owned(),
             });
         }
+
         let file = ManifestFile::read(path)?;
         let origin = file.origin();
         let (header, manifest, cipher) = file.open(path, passphrase)?;
@@ -74,11 +75,13 @@ impl Backup {
         meter: &mut ProgressMeter<'_>,
         mut sink: impl FnMut(&[u8]) -> Result<(), BackupError>,
     ) -> Result<(), BackupError> {
-        let (entry, cipher) = (&self.manifest.files[number], self.cipher.as_ref());
+        let entry = &self.manifest.files[number];
+        let cipher = self.cipher.as_ref();
         let corrupt = |reason: String| BackupError::corrupt(&self.path, &entry.path, reason);
         let path = self.path.join(&entry.path);
         let file = if_exists(File::open(&path)).map_err(BackupError::io("read", &path))?;
         let mut file = BufReader::new(file.ok_or_else(|| corrupt("file is missing".into()))?);
+
         let stored_chunk_bytes = match cipher {
             Some(_) => CHUNK_BYTES + CHUNK_OVERHEAD_BYTES,
             None => CHUNK_BYTES,
@@ -100,18 +103,21 @@ impl Backup {
                     corrupt(format!("authentication failed for chunk {chunk_index}"))
                 })?;
             }
+
             hash.update(&chunk);
             bytes += chunk.len() as u64;
             if bytes > entry.bytes {
                 let reason = format!("file is longer than {} bytes", entry.bytes);
                 return Err(corrupt(reason));
             }
+
             sink(&chunk)?;
             meter.advance(chunk.len())?;
             if is_last {
                 break;
             }
         }
+
         if bytes != entry.bytes {
             let reason = format!("file has {bytes} bytes instead of {}", entry.bytes);
             return Err(corrupt(reason));
@@ -129,6 +135,7 @@ impl Backup {
             let reason = "not in the manifest";
             return Err(BackupError::corrupt(&self.path, path, reason));
         };
+
         let mut content = Zeroizing::new(Vec::new());
         let mut ignore_progress = |_| std::ops::ControlFlow::Continue(());
         let mut meter = ProgressMeter::new(&mut ignore_progress, Step::Verifying, 0);
@@ -187,6 +194,7 @@ pub fn list(directory: &Path) -> Result<Vec<ListedBackup>, BackupError> {
             });
         }
     }
+
     backups.sort_by(|(a, _), (b, _)| (a.started_at, &a.node_id).cmp(&(b.started_at, &b.node_id)));
     let backups = backups.into_iter().map(|(name, path)| ListedBackup {
         status: read_status(&name, &path),

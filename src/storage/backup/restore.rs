@@ -32,6 +32,8 @@ pub fn restore(
     check_rocksdb_version(backup)?;
     Staging::check(target, RESTORE_STAGING)?;
     backup.verify(observe)?;
+
+    // The target is touched only once the whole backup is known to be intact.
     let staging = Staging::begin(target, RESTORE_STAGING)?;
     fill(staging, backup, ring, observe)
 }
@@ -69,6 +71,7 @@ fn fill(
         backup.header.bytes.saturating_add(OVERHEAD_BYTES),
     )?;
     copy_files(backup, staging.path(), observe)?;
+
     let dir = StateDir::open(staging.path())?;
     create_log(backup, &dir, ring)?;
     if backup.is_sealed() {
@@ -85,6 +88,7 @@ pub(crate) fn unseal(
 ) -> Result<(), BackupError> {
     require_free(target, backup.header.bytes)?;
     copy_files(backup, target, observe)?;
+
     let text = manifest::encode(
         &backup.header,
         backup.origin.as_ref(),
@@ -117,6 +121,7 @@ fn copy_files(backup: &Backup, staging: &Path, observe: Observer<'_>) -> Result<
         state_dir::create_dir(files::parent_of(&path))?;
         // The manifest may have been edited, so it can only grant read access.
         let mut file = create(&path, state_dir::FILE_MODE | (entry.mode & 0o044))?;
+
         backup.read(number, &mut meter, |chunk| {
             file.write_all(chunk)
                 .map_err(BackupError::io("write", &path))
@@ -129,8 +134,11 @@ fn copy_files(backup: &Backup, staging: &Path, observe: Observer<'_>) -> Result<
 
 /// Creates a raft log that starts after the applied index and is marked as restored.
 fn create_log(backup: &Backup, dir: &StateDir, ring: &DekRing) -> Result<(), BackupError> {
-    let (header, manifest) = (&backup.header, &backup.manifest);
+    let header = &backup.header;
+    let manifest = &backup.manifest;
     let corrupt = |reason: String| BackupError::corrupt(&backup.path, "raft/db", reason);
+
+    // The log will start at the manifest's position, so the database must end there.
     let path = active::database_path(dir, active::FIRST_NUMBER);
     let at = Db::open_read_only(&path, ring, &DbOptions::default())?.applied()?;
     if (at.index, at.term) != (header.applied, manifest.applied_term) {
@@ -139,6 +147,7 @@ fn create_log(backup: &Backup, dir: &StateDir, ring: &DekRing) -> Result<(), Bac
             at.index, at.term, header.applied, manifest.applied_term
         )));
     }
+
     for path in [dir.raft_log(), dir.raft_incoming()] {
         state_dir::create_dir(&path)?;
     }
@@ -157,6 +166,7 @@ fn create_log(backup: &Backup, dir: &StateDir, ring: &DekRing) -> Result<(), Bac
         id: manifest.epoch,
         ..Epoch::default()
     })?;
+
     drop(log);
     state_dir::sync_dir(&dir.raft_log())?;
     state_dir::sync_dir(&dir.raft())?;

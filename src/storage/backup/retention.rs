@@ -15,7 +15,7 @@ use super::read::{Backup, ListedBackup, list};
 use crate::storage::dir::{files, state_dir};
 
 /// A marker file in each backup that the schedule has made. It is not a field of the header,
-/// because earlier releases could not decrypt a backup whose header has a field unknown to them.
+/// because earlier versions could not decrypt a backup whose header has a field unknown to them.
 pub(super) const SCHEDULED_FILE: &str = "SCHEDULED";
 /// The content of that file, which is never read. A job that deletes empty files would otherwise
 /// exempt every backup from retention.

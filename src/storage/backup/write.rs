@@ -87,6 +87,7 @@ pub(crate) fn read_small_files(state_dir: &Path) -> Result<Vec<SmallFile>, Backu
             return Err(BackupError::io("back up", &certificates)(error));
         }
     }
+
     for name in ["node.json", "state.json", "raft/FORMAT"] {
         small_files.extend(read_small_file(state_dir, name.to_owned())?);
     }
@@ -127,6 +128,7 @@ pub fn write(
     let partial = plan.directory.join(name.partial().to_string());
     let path = plan.directory.join(name.to_string());
     let _partial_lock = PartialLock::acquire(&partial)?;
+
     let written = write_contents(plan, source, small_files, database, ring, &name, observe)
         .and_then(|backup| {
             backup.verify(observe)?;
@@ -134,6 +136,7 @@ pub fn write(
             finalize(plan.directory, &partial, &path)?;
             Ok(backup)
         });
+
     if written.is_err() {
         // Report the original error. The next attempt retries the removal.
         let _ = files::remove_directory(&partial);
@@ -203,6 +206,9 @@ fn write_contents(
         host: system.nodename().to_string_lossy().into_owned(),
         epoch: source.epoch,
     };
+
+    // The manifest comes last, because it makes the directory a backup. It does not list itself, so
+    // it is read back here.
     fail::fail_point!("backup::before_manifest");
     let text = manifest::encode(&header, Some(&origin), &manifest, cipher.as_ref())?;
     let file = partial.join(BACKUP_FILE);
@@ -212,6 +218,7 @@ fn write_contents(
         let reason = "contents differ from what was written";
         return Err(BackupError::corrupt(partial, BACKUP_FILE, reason));
     }
+
     Ok(Backup {
         path: partial.clone(),
         header,
@@ -390,6 +397,7 @@ fn verify_checkpoint(
         db.verify_table(table)?;
         meter.advance(table.bytes as usize)?;
     }
+
     let applied = db.applied()?;
     let summary = summary::Summary::load(&db.view())?;
     let objects = Table::ALL.map(|table| (table.name().to_owned(), summary.count(table)));

@@ -37,6 +37,7 @@ pub(super) fn record_length(database: &Path) -> io::Result<()> {
     let length = file.metadata()?.len();
     // A compaction may just have appended to it.
     file.sync_data()?;
+
     let text = length_text(&manifest, length);
     files::replace(&database.join(LENGTH_FILE), text.as_bytes(), FILE_MODE)
 }
@@ -53,10 +54,12 @@ pub(super) fn find_truncated(database: &Path) -> Option<PathBuf> {
     let manifest = current(database).ok()?;
     let text = fs::read_to_string(database.join(LENGTH_FILE)).ok()?;
     let length: u64 = text.split_once(' ')?.0.parse().ok()?;
+
     // RocksDB may take a corrupt record for the end too.
     let report = record_file::verify(&manifest).ok()?;
     let first_error = report.corruptions.first().copied().or(report.torn_tail);
     let is_shorter = first_error.unwrap_or(report.bytes) < length;
+
     (is_shorter && text == length_text(&manifest, length)).then_some(manifest)
 }
 

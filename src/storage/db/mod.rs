@@ -127,7 +127,7 @@ impl ColumnFamily {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Schema {
     pub version: u32,
-    /// Release that created the database.
+    /// Version that created the database.
     pub created_by: String,
 }
 
@@ -198,12 +198,14 @@ impl Settings {
                 supported: SCHEMA_VERSION,
             });
         }
+
         let sealer = rows_sealer(path, ring, &read(meta::SALT)?)?;
         let wrong_length = |_| SealError::Format("wrong length".into());
         let index_key: [u8; IndexHasher::KEY_BYTES] = sealer
             .open(&INDEX_KEY_CONTEXT, 0, &read(meta::INDEX_KEY)?)
             .and_then(|opened| opened.body.try_into().map_err(wrong_length))
             .map_err(|error| seal_error(path, meta::INDEX_KEY, error))?;
+
         Ok(Settings {
             schema,
             sealer,
@@ -258,6 +260,7 @@ impl Db {
             sealer,
             hasher: IndexHasher::new(&index_key),
         };
+
         let db = Db::open_in(OpenMode::Create, path, options, |_| Ok(settings))?;
         let mut changes = db.changes();
         changes.put(ColumnFamily::Meta, meta::SALT, &salt);
@@ -274,6 +277,7 @@ impl Db {
         let settings = |db: &DB| Settings::read(db, path, ring);
         let db = Db::open_in(OpenMode::ReadWrite, path, options, settings)?;
         *db.last_batch.lock() = db.check_batches()?;
+
         if let Err(error) = manifest::record_length(path) {
             tracing::warn!(%error, "cannot record the length of the database's manifest");
         }
@@ -348,6 +352,7 @@ impl Db {
         const FAIL_IF_WAL_EXISTS: bool = false;
         let is_writable = mode != OpenMode::ReadOnly;
         let lease = is_writable.then(|| PathLease::acquire(path)).flatten();
+
         let cache = Cache::new_lru_cache(options.block_cache_bytes);
         let auto_compact = !matches!(mode, OpenMode::Repaired | OpenMode::Scratch);
         let families = family_descriptors(options, &cache, auto_compact);
@@ -359,6 +364,7 @@ impl Db {
             db_options.create_missing_column_families(true);
             db_options.set_error_if_exists(true);
         }
+
         let db = if is_writable {
             DB::open_cf_descriptors(&db_options, path, families)
         } else {
@@ -366,6 +372,7 @@ impl Db {
         };
         let operation = if is_new { "create" } else { "open" };
         let db = db.map_err(|error| rocksdb_error(operation, path, error))?;
+
         Ok(Db {
             settings: settings(&db)?,
             db,
@@ -386,6 +393,7 @@ impl Db {
         if let Some(file) = manifest::find_truncated(&self.path) {
             return Err(DbError::TruncatedManifest(file.display().to_string()));
         }
+
         let mut options = ReadOptions::default();
         options.set_iterate_range(PrefixRange(meta::BATCH));
         let family = self.family(ColumnFamily::Meta);
@@ -397,6 +405,7 @@ impl Db {
             let (key, _) = row.map_err(|error| self.read_error("scan", error))?;
             numbers.extend(key.last_chunk().copied().map(u64::from_be_bytes));
         }
+
         if numbers.len() > 1 {
             return Err(DbError::LostWrites(self.path.display().to_string()));
         }
@@ -476,6 +485,7 @@ impl Db {
             sealer.set_keys(ring)?;
             sealer.seal(&INDEX_KEY_CONTEXT, b"", &index_key)
         };
+
         let resealed = reseal().map_err(|error| seal_error(&self.path, meta::INDEX_KEY, error))?;
         let mut changes = self.changes();
         changes.put(ColumnFamily::Meta, meta::INDEX_KEY, &resealed);
@@ -505,9 +515,12 @@ impl Db {
         self.flush()?;
         let mut options = CompactOptions::default();
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-        let (start, end) = (Some(keys.start), Some(keys.end));
-        self.db
-            .compact_range_cf_opt(self.family(family), start, end, &options);
+        self.db.compact_range_cf_opt(
+            self.family(family),
+            Some(keys.start),
+            Some(keys.end),
+            &options,
+        );
         Ok(())
     }
 
@@ -680,6 +693,7 @@ impl Db {
         const GARBAGE_BYTES_MIN: u64 = 16 << 20;
         let file_bytes = files::total_file_bytes(&self.path, ".sst")
             + files::total_file_bytes(&self.path, ".log");
+
         let mut live_bytes = 0;
         for family in ColumnFamily::ALL {
             let view = self.view();
@@ -692,6 +706,7 @@ impl Db {
                 }
             }
         }
+
         // The compaction writes the live rows before it deletes anything.
         if state_dir::require_free(&self.path, live_bytes + GARBAGE_BYTES_MIN).is_err() {
             return Ok(false);
@@ -771,10 +786,13 @@ impl<'a> Changes<'a> {
         let mut options = WriteOptions::default();
         options.set_sync(sync);
         fail::fail_point!("db::before_write");
+
+        // Replace the previous batch's key, so that `check_batches` can detect a lost batch.
         let mut last_batch = self.db.last_batch.lock();
         let batch_key = |number: u64| [meta::BATCH, &number.to_be_bytes()].concat();
         self.delete(ColumnFamily::Meta, &batch_key(*last_batch));
         self.put(ColumnFamily::Meta, &batch_key(*last_batch + 1), b"");
+
         self.db.check_wal()?;
         if let Err(error) = self.db.db.write_opt(self.batch, &options) {
             // RocksDB names the file in its message, and WAL files end in `.log`.
@@ -785,6 +803,7 @@ impl<'a> Changes<'a> {
             }
             return Err(error);
         }
+
         *last_batch += 1;
         fail::fail_point!("db::after_write");
         Ok(())

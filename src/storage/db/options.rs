@@ -7,7 +7,7 @@ use rocksdb::{
 
 use super::ColumnFamily;
 
-// The format of SST files is pinned, because RocksDB's defaults change and an earlier release cannot
+// The format of SST files is pinned, because RocksDB's defaults change and an earlier version cannot
 // read a later format. The only compression is LZ4. To change any of these, change `raft/FORMAT`.
 pub(super) const TABLE_FORMAT_VERSION: i32 = 5;
 pub(super) const TABLE_CHECKSUM: ChecksumType = ChecksumType::XXH3;
@@ -80,6 +80,7 @@ pub(super) fn family_descriptors(
         options.set_disable_auto_compactions(!auto_compact);
         ColumnFamilyDescriptor::new(name, options)
     };
+
     let mut descriptors = vec![describe(
         rocksdb::DEFAULT_COLUMN_FAMILY_NAME,
         ColumnFamily::Meta,
@@ -102,15 +103,18 @@ fn family_options(family: ColumnFamily, options: &DbOptions, cache: &Cache) -> O
     // Most transactional lookups are for absent keys, which the filter answers cheaply.
     cf.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_RATIO);
     cf.set_memtable_whole_key_filtering(true);
+
     cf.set_target_file_size_base(8 << 20);
     // Keys are uniformly distributed, so each compaction of L0 rewrites all of L1. Compact rarely.
     cf.set_level_zero_file_num_compaction_trigger(8);
     cf.set_max_bytes_for_level_base(256 << 20);
+
     // Small records and ciphertext do not compress. Indexes are compressed at the bottom level.
     cf.set_compression_type(DBCompressionType::None);
     if matches!(family, ColumnFamily::Uniq | ColumnFamily::Idx) {
         cf.set_bottommost_compression_type(DBCompressionType::Lz4);
     }
+
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(cache);
     table.set_cache_index_and_filter_blocks(true);

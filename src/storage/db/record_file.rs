@@ -36,6 +36,7 @@ pub(super) fn append(file: &mut Vec<u8>, mut write: &[u8]) {
             file.resize(file.len().next_multiple_of(BLOCK_BYTES), 0);
             continue;
         };
+
         let (data, rest) = write.split_at(room.min(write.len()));
         let kind = match (is_first, rest.is_empty()) {
             (true, true) => 1,
@@ -43,10 +44,12 @@ pub(super) fn append(file: &mut Vec<u8>, mut write: &[u8]) {
             (false, false) => 3,
             (false, true) => 4,
         };
+
         file.extend(checksum(kind, data).to_le_bytes());
         file.extend((data.len() as u16).to_le_bytes());
         file.push(kind);
         file.extend(data);
+
         write = rest;
         is_first = false;
     }
@@ -90,10 +93,13 @@ impl RecordReport {
                 offset += bytes;
                 continue;
             }
+
             // Preallocated space or block padding.
             if rest.iter().all(|byte| *byte == 0) {
                 return;
             }
+
+            // The record's length cannot be trusted, so search for the next record byte by byte.
             self.torn_tail.get_or_insert(self.bytes + offset as u64);
             let next =
                 (offset + 1..block.len()).find(|next| intact_record_len(&block[*next..]).is_some());
@@ -107,7 +113,10 @@ fn intact_record_len(bytes: &[u8]) -> Option<usize> {
     let (header, rest) = bytes.split_first_chunk::<HEADER_BYTES>()?;
     let [c0, c1, c2, c3, low, high, kind] = *header;
     let length = usize::from(u16::from_le_bytes([low, high]));
-    let data = rest.get(..length).filter(|_| TYPES.contains(&kind))?;
+    if !TYPES.contains(&kind) {
+        return None;
+    }
+    let data = rest.get(..length)?;
     (u32::from_le_bytes([c0, c1, c2, c3]) == checksum(kind, data)).then_some(HEADER_BYTES + length)
 }
 

@@ -47,6 +47,7 @@ pub(crate) fn repair_copy(
 ) -> Result<Vec<PathBuf>, DbError> {
     let copy_error = |error| StateDirError::io("copy the database to", copy, error);
     create_dir(copy)?;
+
     let mut damaged = Vec::new();
     let files = children(source).map_err(|error| StateDirError::read(source, error))?;
     for file in &files {
@@ -70,9 +71,12 @@ pub(crate) fn repair_copy(
             fs::write(&target, read_until_damage(file)?).map_err(copy_error)?;
         }
     }
+
+    // The added tables need file numbers that the database does not use.
     let number = |file: &PathBuf| file.file_stem()?.to_str()?.parse::<u32>().ok();
     let last_number = files.iter().filter_map(number).max().unwrap_or(0);
     add_family_tables(copy, u64::from(last_number) + 1)?;
+
     DB::repair(&database_options(&DbOptions::default()), copy)
         .map_err(|error| rocksdb_error("repair", copy, error))?;
     Ok(damaged)
@@ -97,6 +101,7 @@ fn read_until_damage(path: &Path) -> Result<Vec<u8>, StateDirError> {
 fn add_family_tables(copy: &Path, first_number: u64) -> Result<(), DbError> {
     const UNUSED_KEY: [u8; 1] = [0xff];
     let path = copy.join("families");
+
     let write = || -> Result<(), rocksdb::Error> {
         let mut options = database_options(&DbOptions::default());
         options.create_if_missing(true);
@@ -113,6 +118,7 @@ fn add_family_tables(copy: &Path, first_number: u64) -> Result<(), DbError> {
         Ok(())
     };
     write().map_err(|error| rocksdb_error("create", &path, error))?;
+
     let move_tables = || -> io::Result<()> {
         let tables = children(&path)?
             .into_iter()
@@ -171,12 +177,16 @@ impl<'a> TableEntry<'a> {
     fn to_batch(&self, family_of: FamilyOfKey) -> Option<Vec<u8>> {
         let (key, trailer) = self.key.split_last_chunk::<8>()?;
         let sequence = u64::from_le_bytes(*trailer) >> 8;
-        let family = family_of(key).filter(|_| sequence < SEQUENCE_MAX)?;
+        let family = family_of(key)?;
+        if sequence >= SEQUENCE_MAX {
+            return None;
+        }
         let (kind, fields) = match (trailer[0], self.value.is_empty()) {
             (TABLE_DELETE, true) => (BATCH_DELETE, vec![key]),
             (TABLE_PUT, false) => (BATCH_PUT, vec![key, self.value]),
             _ => return None,
         };
+
         // The oldest entries have the number 0, with which a memtable would count as empty.
         let mut batch = sequence.max(1).to_le_bytes().to_vec();
         let entry_count = 1_u32;

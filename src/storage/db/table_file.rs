@@ -30,6 +30,7 @@ pub(crate) fn verify(path: &Path) -> Result<(), DbError> {
         Ok(status) => (FailureKind::of_rocksdb(&status), status),
         Err(error) => (FailureKind::of_io(&error), error.to_string()),
     };
+
     let path = path.display().to_string();
     Err(match kind {
         FailureKind::Corruption => DbError::CorruptTable { path, reason },
@@ -54,13 +55,16 @@ fn check_footer(file: &File) -> io::Result<()> {
     let offset = file.metadata()?.len().saturating_sub(FOOTER_BYTES as u64);
     let mut footer = [0; FOOTER_BYTES];
     file.read_exact_at(&mut footer, offset)?;
+
     // The offsets and sizes of the metaindex and the index, as varints, are padded with zeros.
-    let (mut handles, mut expected) = (&footer[1..41], Vec::<u8>::new());
+    let mut handles = &footer[1..41];
+    let mut expected = Vec::<u8>::new();
     for _ in 0..4 {
         let number = decode_varint(&mut handles).unwrap_or_default();
         encode_varint(number.min(offset), &mut expected);
     }
     expected.resize(40, 0);
+
     let is_valid = footer[1..41] == expected[..]
         && footer[0] == TABLE_CHECKSUM as u8
         && footer[41..45] == TABLE_FORMAT_VERSION.to_le_bytes();

@@ -45,10 +45,12 @@ impl View {
         keys: impl IntoIterator<Item = &'k [u8]>,
     ) -> Result<Vec<Option<Vec<u8>>>, DbError> {
         const SORTED: bool = true;
-        let (db, family) = (self.db(), self.db().family(family));
+        let db = self.db();
+        let family = db.family(family);
         let mut options = ReadOptions::default();
         options.set_verify_checksums(true);
         options.set_snapshot(self.snapshot());
+
         let values = db
             .db
             .batched_multi_get_cf_opt(family, keys, SORTED, &options);
@@ -98,7 +100,7 @@ impl View {
     }
 
     /// Calls `visit` with each row whose key starts with `prefix`, and with an error for each range
-    /// of keys that cannot be read, until it fails.
+    /// of keys that cannot be read, until `visit` fails.
     pub(crate) fn each_readable<E>(
         &self,
         family: ColumnFamily,
@@ -112,7 +114,9 @@ impl View {
             rows.seek(&position.to_be_bytes());
             rows
         };
-        let (mut rows, mut position) = (self.scan_prefix(family, prefix, false), 0);
+
+        let mut rows = self.scan_prefix(family, prefix, false);
+        let mut position = 0;
         loop {
             let error = match rows.next_row() {
                 Ok(Some((key, value))) => {
@@ -124,11 +128,13 @@ impl View {
                 Ok(None) => return Ok(()),
                 Err(error) => error,
             };
+
             visit(Err(error))?;
             let Some(next) = first_after(position, |at| cursor_at(at).next_row().is_ok()) else {
                 return Ok(());
             };
-            (rows, position) = (cursor_at(next), next);
+            rows = cursor_at(next);
+            position = next;
         }
     }
 }

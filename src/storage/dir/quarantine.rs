@@ -59,6 +59,7 @@ fn time_of(path: &Path) -> Option<&str> {
 pub(crate) fn create(dir: &StateDir, scope: Scope) -> Result<PathBuf, StateDirError> {
     let copy = move_aside(dir, scope)?;
     tracing::warn!(path = %copy.display(), "state quarantined");
+
     // The clock may have been set back, so the new copy need not sort first.
     let others = list(&dir.quarantine())?.into_iter();
     for path in others.filter(|path| *path != copy).skip(COPIES_MAX - 1) {
@@ -87,6 +88,7 @@ fn erase_copy(dir: &StateDir, copy: &Path) -> Result<(), StateDirError> {
 fn move_aside(dir: &StateDir, scope: Scope) -> Result<PathBuf, StateDirError> {
     resume(dir)?;
     ballast::release(dir);
+
     let prefix = match scope {
         Scope::RaftData => RAFT_PREFIX,
         Scope::Node => NODE_PREFIX,
@@ -130,11 +132,13 @@ pub(crate) fn list(root: &Path) -> Result<Vec<PathBuf>, StateDirError> {
 pub(crate) fn replace(dir: &StateDir, source: &StateDir) -> Result<Option<PathBuf>, StateDirError> {
     // Until the last file has arrived, the node must not take itself for a new one.
     Marker::JoinPending.set(dir, "")?;
+
     let has_state = raft_entries(dir).any(|path| path.exists());
-    // No copy is displaced, because `source` may have been built from it.
+    // Unlike `create`, this erases no older copy, because `source` may have been built from one.
     let copy = has_state
         .then(|| move_aside(dir, Scope::RaftData))
         .transpose()?;
+
     let move_in = || {
         for path in children(&source.certificates())? {
             move_into(&path, &dir.certificates())?;
@@ -142,6 +146,7 @@ pub(crate) fn replace(dir: &StateDir, source: &StateDir) -> Result<Option<PathBu
         raft_entries(source).try_for_each(|path| move_into(&path, &dir.raft()))
     };
     move_in().map_err(|error| StateDirError::io("move state to", dir.path(), error))?;
+
     Marker::JoinPending.clear(dir)?;
     Ok(copy)
 }
@@ -152,6 +157,7 @@ pub(crate) fn replace(dir: &StateDir, source: &StateDir) -> Result<Option<PathBu
 pub(crate) fn erase_node(dir: &StateDir) -> Result<(), StateDirError> {
     resume(dir)?;
     ballast::release(dir);
+
     for path in raft_entries(dir) {
         erase(&path)?;
     }
@@ -164,6 +170,7 @@ pub(crate) fn erase_node(dir: &StateDir) -> Result<(), StateDirError> {
     ] {
         erase(&path)?;
     }
+
     Marker::JoinPending.clear(dir)?;
     Marker::BackupCommand.clear(dir)?;
     Marker::BackupDirectories.clear(dir)?;
@@ -206,6 +213,7 @@ fn move_state(dir: &StateDir, partial: &Path) -> io::Result<()> {
     } else {
         copy_files(&dir.certificates(), &partial.join("certificates"))?;
     }
+
     for path in raft_entries(dir) {
         move_into(&path, &partial.join("raft"))?;
     }
@@ -226,6 +234,7 @@ fn move_into(path: &Path, parent: &Path) -> io::Result<()> {
     if !path.try_exists()? {
         return Ok(());
     }
+
     let target = prepare_target(parent, path)?;
     let renamed = !has_link_or_mount(path)? && fs::rename(path, &target).is_ok();
     if renamed {
@@ -241,6 +250,7 @@ fn move_into(path: &Path, parent: &Path) -> io::Result<()> {
         }
         fs::remove_file(path)?;
     }
+
     files::sync_directory(files::parent_of(path))
 }
 
@@ -286,6 +296,7 @@ fn erase(path: &Path) -> Result<(), StateDirError> {
         let removed = files::if_exists(fs::remove_file(path));
         return removed.map(drop).map_err(remove_error);
     }
+
     for child in children(path).map_err(remove_error)? {
         if child.is_symlink() {
             fs::remove_file(&child).map_err(remove_error)?;

@@ -12,11 +12,11 @@ const PAIRING_DROP_IN: &str = "/etc/systemd/system/swarmd.service.d/swarmd-pair.
 pub enum Remedy<'a> {
     /// Give up the raft data and join again, through the manager at this address if one is given.
     Rejoin(Option<&'a str>),
-    /// Make the best of the last copy of the state.
+    /// Rebuild the last copy of the state from its readable parts.
     Salvage,
     /// Start a restored or salvaged state directory as a new cluster.
     StartRestored,
-    /// Do so with the state of a pair, on a host that may not be paired yet.
+    /// Like `StartRestored`, for a paired manager's state on a host that may not be paired yet.
     StartRestoredPair,
 }
 

@@ -24,7 +24,8 @@ pub enum Marker {
     /// The state comes from an encrypted backup, and no passphrase has been configured since. The
     /// manager makes no unencrypted backup meanwhile.
     SealBackups,
-    /// The manager has met a successor of its epoch. The text is the record of its fence.
+    /// The manager has learned that a forced recovery left it behind, and stays out of elections.
+    /// The text is the record of that fence.
     Fence,
     /// The raft data is older than the nodes, and the cluster must be paused before it serves them.
     /// If `swarmd` has chosen the backup by itself, the text is the Unix time of that backup.

@@ -38,6 +38,7 @@ impl Staging {
                 "is not a directory".to_owned(),
             ));
         }
+
         let was_interrupted = target.join(name).exists();
         for entry in files::children(target).map_err(|error| StateDirError::read(target, error))? {
             let found = entry.file_name().unwrap_or_default().to_string_lossy();
@@ -68,11 +69,14 @@ impl Staging {
         let path = dir.path().to_owned();
         let target = path.as_path();
         let io_error = |operation| move |error| StateDirError::io(operation, target, error);
+
+        // Check under the lock, because a concurrent restore may have filled the target meanwhile.
         let lock = File::open(target).map_err(io_error("open"))?;
         let in_use = "is being written by another restore or import";
         lock.try_lock()
             .map_err(|_| StateDirError::unsuitable(target, in_use.to_owned()))?;
         Staging::check(target, name)?;
+
         let staging = Staging {
             target: target.to_owned(),
             path: target.join(name),
@@ -103,7 +107,8 @@ impl Staging {
         move_up().map_err(|error| StateDirError::io("write", &self.target, error))
     }
 
-    /// Removes an unfinished attempt. Its own directory goes last: it marks the rest as unfinished.
+    /// Removes an unfinished attempt. The staging directory goes last, because its presence marks
+    /// the other entries as unfinished.
     fn clear(&self) -> io::Result<()> {
         if !self.path.exists() {
             return Ok(());

@@ -168,6 +168,7 @@ impl StateDir {
         let path = path.as_ref();
         prepare_root(path)?;
         let path = canonical(path)?;
+
         let lock_path = path.join("LOCK");
         let mut lock = OpenOptions::new()
             .read(true)
@@ -180,6 +181,7 @@ impl StateDir {
         take_lock(&path, &mut lock, FlockOperation::NonBlockingLockExclusive)?;
         // The process ID only improves an error message, so a full disk must not fail the open.
         let _ = write_pid(&lock);
+
         let dir = StateDir {
             path,
             access: Access::Exclusive,
@@ -220,6 +222,7 @@ impl StateDir {
                 path: path.display().to_string(),
             });
         }
+
         let path = canonical(path)?;
         let lock_path = path.join("LOCK");
         let mut lock = files::if_exists(File::open(&lock_path))
@@ -227,6 +230,7 @@ impl StateDir {
         if let Some(lock) = &mut lock {
             take_lock(&path, lock, FlockOperation::NonBlockingLockShared)?;
         }
+
         Ok(StateDir {
             path,
             access: Access::Shared,
@@ -331,6 +335,7 @@ pub(crate) fn free_bytes(path: &Path) -> Result<u64, StateDirError> {
             .is_ok_and(|map| map.split_whitespace().ne(["0", "0", "4294967295"]));
         rustix::process::geteuid().is_root() && !is_mapped
     });
+
     let stats = statvfs(path)?;
     let is_ext4 = || rustix::fs::statfs(path).is_ok_and(|fs| fs.f_type == libc::EXT4_SUPER_MAGIC);
     let mut blocks = stats.f_bavail;
@@ -369,6 +374,7 @@ fn prepare_root(path: &Path) -> Result<(), StateDirError> {
     let Some(metadata) = metadata.map_err(|error| StateDirError::io("stat", path, error))? else {
         return create_dir(path);
     };
+
     if !metadata.is_dir() {
         return Err(StateDirError::unsuitable(path, "is not a directory".into()));
     }
@@ -383,6 +389,7 @@ fn prepare_root(path: &Path) -> Result<(), StateDirError> {
     if !path.join("LOCK").exists() {
         reject_unrelated_contents(path)?;
     }
+
     if metadata.uid() != rustix::process::geteuid().as_raw() {
         return Err(StateDirError::OtherOwner {
             path: path.display().to_string(),

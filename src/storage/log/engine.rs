@@ -48,6 +48,7 @@ pub(crate) fn open_engine<F: FileSystem>(
         advice,
         kind,
     };
+
     let Some(path) = engine_dir.to_str() else {
         let reason = "its path is not valid UTF-8".to_owned();
         return Err(open_error(
@@ -56,6 +57,7 @@ pub(crate) fn open_engine<F: FileSystem>(
             FailureKind::Inaccessible,
         ));
     };
+
     let config = Config {
         dir: path.to_owned(),
         // The format that `scan` parses.
@@ -70,6 +72,7 @@ pub(crate) fn open_engine<F: FileSystem>(
         enable_log_recycle: false,
         ..Config::default()
     };
+
     let opened = catch_unwind(AssertUnwindSafe(|| {
         Engine::open_with_file_system(config, Arc::new(files))
     }));
@@ -81,6 +84,7 @@ pub(crate) fn open_engine<F: FileSystem>(
             return Err(LogError::corrupt("open", dir, reason));
         }
     };
+
     let (reason, advice) = match &error {
         raft_engine::Error::Io(io) => (io.to_string(), ADVICE_DISK),
         // raft-engine has no error variant for this.

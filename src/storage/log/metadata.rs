@@ -112,7 +112,7 @@ impl Record for Identity {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Format {
     pub version: u32,
-    /// Release that created the log.
+    /// Version that created the log.
     pub created_by: String,
 }
 

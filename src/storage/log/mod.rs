@@ -125,8 +125,10 @@ impl<F: FileSystem> RaftLog<F> {
         options: &LogOptions,
         applied: LogPosition,
     ) -> Result<RaftLog<F>, LogError> {
-        let (watermark_path, dir) = (dir.raft_watermark(), dir.raft_log());
+        let watermark_path = dir.raft_watermark();
+        let dir = dir.raft_log();
         let engine = open_engine(&dir, engine_dir, files, options)?;
+
         let mut log = RaftLog {
             purge_bytes: options.purge_bytes,
             watermark_path,
@@ -165,11 +167,13 @@ impl<F: FileSystem> RaftLog<F> {
             let kind = FailureKind::Inaccessible;
             return Err(LogError::disk("open", &self.dir, kind, reason));
         }
+
         self.salt = self
             .engine
             .get(GROUP, key::SALT)
             .ok_or_else(|| self.missing_record_error(key::SALT))?;
         self.sealer = sealer(&self.dir, ring, &self.salt)?;
+
         self.hard_state = self.required_record(key::HARD_STATE)?;
         self.truncated = self.required_record(key::TRUNCATED)?;
         self.last = self.truncated;
@@ -183,6 +187,7 @@ impl<F: FileSystem> RaftLog<F> {
         if has_data {
             return Err(self.missing_record_error(key::IDENTITY));
         }
+
         let salt = new_salt().map_err(|error| LogError::Seal { index: 0, error })?;
         self.salt = salt.to_vec();
         self.sealer = sealer(&self.dir, ring, &salt)?;
@@ -202,6 +207,7 @@ impl<F: FileSystem> RaftLog<F> {
                 LogError::disk("open", &self.dir, kind, error)
             })?;
         }
+
         let (Some(lowest), Some(highest)) = (
             self.engine.first_index(GROUP),
             self.engine.last_index(GROUP),
@@ -299,6 +305,7 @@ impl<F: FileSystem> RaftLog<F> {
             return Ok(Vec::new());
         }
         self.check_range(low, high)?;
+
         let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
         let mut entries = Vec::new();
         self.cache
@@ -312,8 +319,10 @@ impl<F: FileSystem> RaftLog<F> {
                 )
             })
             .map_err(|error| self.read_error(low + entries.len() as u64, error.to_string()))?;
+
         // raft-engine limits by stored size, but compressed entries can expand a thousandfold.
-        let (mut bytes, mut count) = (0, 0);
+        let mut bytes = 0;
+        let mut count = 0;
         for entry in &mut entries {
             self.unseal(entry)?;
             bytes += entry.data.len();
@@ -378,7 +387,8 @@ impl<F: FileSystem> RaftLog<F> {
         range: RangeInclusive<u64>,
     ) -> impl Iterator<Item = (u64, Result<Entry, LogError>)> {
         let high = range.end().saturating_add(1);
-        let (mut batch, mut has_failed) = (Vec::<Entry>::new().into_iter(), false);
+        let mut batch = Vec::<Entry>::new().into_iter();
+        let mut has_failed = false;
         range.map(move |index| {
             // After a failure, read the rest one by one. Later batches could fail too, and each
             // failure is slow, because it searches all log files for the entry's location.
@@ -440,7 +450,8 @@ impl RaftLog<Overlay> {
     /// would after the next start.
     pub(super) fn simulate_reset(&mut self, at: LogPosition) {
         self.hard_state = self.hard_state.after_reset(at);
-        (self.truncated, self.last) = (at, at);
+        self.truncated = at;
+        self.last = at;
     }
 }
 
@@ -452,7 +463,8 @@ impl RaftLog {
         ring: &DekRing,
         options: &LogOptions,
     ) -> Result<RaftLog, LogError> {
-        let (path, applied) = (dir.raft_log(), LogPosition::default());
+        let path = dir.raft_log();
+        let applied = LogPosition::default();
         RaftLog::open_with(dir, &path, Disk, watermark, ring, options, applied)
     }
 
@@ -499,11 +511,14 @@ impl RaftLog {
                 raft_id: owner.raft_id,
             });
         }
+
         self.watermark = Some(WatermarkFile::create(
             &self.watermark_path,
             Watermark::default(),
         )?);
-        (self.truncated, self.last) = (at, at);
+        self.truncated = at;
+        self.last = at;
+
         let mut batch = LogBatch::default();
         self.put(&mut batch, key::SALT, self.salt.clone())?;
         let format = metadata::Format {
@@ -520,6 +535,7 @@ impl RaftLog {
         }
         let last = self.add_entries(&mut batch, entries)?;
         self.write(batch, "write the first records of")?;
+
         self.identity = Some(identity);
         self.last = last.unwrap_or(self.last);
         self.hard_state = hard_state;
@@ -549,10 +565,12 @@ impl RaftLog {
         self.put_record(&mut batch, key::HARD_STATE, &hard_state)?;
         batch.delete(GROUP, marker_key(RESTORED_MARKER));
         self.put(&mut batch, key::EPOCH, epoch.encode_to_vec())?;
+
         if let Some(first) = entries.first() {
             self.lower_watermark(first.index - 1)?;
         }
         self.write(batch, "start a new epoch in")?;
+
         self.identity = Some(identity);
         self.last = last.unwrap_or(self.last);
         self.hard_state = hard_state;
@@ -591,6 +609,8 @@ impl RaftLog {
                 dir: self.dir.display().to_string(),
             });
         }
+
+        // Raft needs the term and the vote to be durable, but can learn the commit index again.
         let next = hard_state.map_or(self.hard_state, HardStateRecord::of);
         let must_sync = (next.term, next.vote) != (self.hard_state.term, self.hard_state.vote);
         if entries.is_empty() && !must_sync {
@@ -598,19 +618,23 @@ impl RaftLog {
             self.hard_state = next;
             return Ok(());
         }
+
         let mut batch = LogBatch::default();
         let last = self.add_entries(&mut batch, entries)?;
         if next != self.hard_state || self.commit_unwritten {
             self.put_record(&mut batch, key::HARD_STATE, &next)?;
         }
-        if let Some(first) = entries
-            .first()
-            .filter(|first| first.index <= self.last.index)
+
+        // The new entries may replace a suffix of the log. If the watermark still covered that
+        // suffix, the next start would report its entries as lost.
+        if let Some(first) = entries.first()
+            && first.index <= self.last.index
         {
             self.lower_watermark(first.index - 1)?;
         }
         self.write(batch, "append to")?;
         fail::fail_point!("log::after_entries", !entries.is_empty(), |_| Ok(()));
+
         self.last = last.unwrap_or(self.last);
         self.hard_state = next;
         self.commit_unwritten = false;
@@ -623,6 +647,7 @@ impl RaftLog {
         if index <= self.truncated.index {
             return Ok(());
         }
+
         let truncated = LogPosition {
             index,
             term: self.term(index)?,
@@ -633,6 +658,7 @@ impl RaftLog {
         fail::fail_point!("log::before_compact");
         self.write(batch, "compact")?;
         fail::fail_point!("log::after_compact");
+
         self.truncated = truncated;
         self.needs_purge = true;
         Ok(())
@@ -646,6 +672,8 @@ impl RaftLog {
         self.put_record(&mut batch, key::TRUNCATED, &at)?;
         self.put_record(&mut batch, key::HARD_STATE, &hard_state)?;
         batch.add_command(GROUP, Command::Compact { index });
+
+        // The watermark must never exceed the log, so it is lowered before the entries go.
         if let Some(watermark) = self.watermark.as_ref().map(WatermarkFile::watermark)
             && watermark.last.index >= at.index
         {
@@ -655,7 +683,9 @@ impl RaftLog {
             })?;
         }
         self.write(batch, "reset")?;
-        (self.truncated, self.last) = (at, at);
+
+        self.truncated = at;
+        self.last = at;
         self.hard_state = hard_state;
         self.commit_unwritten = false;
         self.needs_purge = true;
@@ -672,9 +702,11 @@ impl RaftLog {
         if !self.needs_purge || (self.engine.get_used_size() as u64) <= self.purge_bytes {
             return Ok(());
         }
+
         // Rewrite the metadata records so that they do not pin old files.
         self.write(self.all_records()?, "purge")?;
         self.commit_unwritten = false;
+
         self.cache
             .run(|| self.engine.purge_expired_files())
             .map_err(|error| self.engine_error("purge", &error))?;
@@ -746,6 +778,7 @@ impl RaftLog {
         self.sealer
             .set_keys(ring)
             .map_err(|error| LogError::Seal { index: 0, error })?;
+
         let keep_all = self.truncated.index;
         for target in std::iter::once(keep_all).chain(compact_to.iter().copied()) {
             self.compact(target.min(self.last.index))?;
@@ -765,11 +798,13 @@ impl RaftLog {
         mut batch: LogBatch,
         bytes_max: u64,
     ) -> Result<Option<u64>, LogError> {
-        let (first, last) = (self.first_index(), self.last_index());
+        let first = self.first_index();
+        let last = self.last_index();
         let entries = self.entries(first, last + 1, bytes_max)?;
         if entries.len() as u64 != last + 1 - first {
             return Ok(None);
         }
+
         self.add_entries(&mut batch, &entries)?;
         self.write(batch, "rewrite")?;
         self.needs_purge = true;
@@ -789,6 +824,7 @@ impl RaftLog {
         {
             return Ok(false);
         }
+
         drop(log);
         remove_all_but_newest(&path).map_err(LogError::io("remove old files of", &path))?;
         Ok(true)
@@ -822,6 +858,8 @@ impl RaftLog {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
             return Ok(None);
         };
+
+        // raft-engine would panic on a gap.
         let contiguous = entries
             .windows(2)
             .all(|pair| pair[0].index + 1 == pair[1].index);
@@ -834,6 +872,7 @@ impl RaftLog {
                 log_last: self.last.index,
             });
         }
+
         let sealed = entries
             .iter()
             .map(|entry| self.seal(entry))

@@ -149,6 +149,7 @@ impl Scan {
 fn scan_file(file: &LogFile, applied: u64, result: &mut Scan) -> io::Result<()> {
     let queue = file.queue;
     let content = fs::read(&file.path)?;
+
     let mut batches = Batches::new(&content, file.number);
     let mut last_offset = batches.offset;
     let mut last_entries_corrupt = false;
@@ -165,6 +166,8 @@ fn scan_file(file: &LogFile, applied: u64, result: &mut Scan) -> io::Result<()> 
             Err(reason) => break Some((offset, reason)),
         }
     };
+
+    // Corrupt entries that the database has applied are harmless, but their batch must be kept.
     if last_entries_corrupt && last_index <= applied && queue == Queue::Append {
         last_entries_corrupt = false;
         result.paddings.push(Padding {
@@ -172,12 +175,17 @@ fn scan_file(file: &LogFile, applied: u64, result: &mut Scan) -> io::Result<()> 
             signature: batches.signature,
         });
     }
+
     // raft-engine also drops the last batch of a file if its entries do not match their checksum.
-    let (offset, reason) = match parse_error {
-        _ if last_entries_corrupt => (last_offset, "entries do not match their checksum".into()),
-        Some(parse_error) => parse_error,
-        None => return Ok(()),
+    let (offset, reason) = if last_entries_corrupt {
+        (last_offset, "entries do not match their checksum".into())
+    } else if let Some(parse_error) = parse_error {
+        parse_error
+    } else {
+        return Ok(());
     };
+
+    // Only an incomplete batch at the very end of a queue can be a torn write.
     let location = file.at(offset);
     if !file.is_last() {
         result.report(Corruption { location, reason });
@@ -270,6 +278,7 @@ pub(crate) fn list(dir: &Path, queue: Queue) -> io::Result<Vec<LogFile>> {
             .and_then(|digits| digits.parse().ok());
         paths.extend(number.map(|number: u64| (number, path)));
     }
+
     let mut numbers = paths.keys().copied().skip(1);
     let files = paths.iter().map(|(number, path)| LogFile {
         number: *number,
@@ -364,7 +373,12 @@ impl<'a> Batch<'a> {
         if !header.is_plausible() {
             return Err("invalid batch header".into());
         }
-        let (bytes, items_offset) = (header.bytes, header.items_offset);
+
+        let Header {
+            bytes,
+            items_offset,
+            ..
+        } = header;
         let batch = rest.get(..bytes).ok_or("truncated batch")?;
         let items =
             verify_checksum(&batch[items_offset..], signature).ok_or("batch checksum mismatch")?;
@@ -416,6 +430,7 @@ impl<'a> BadBatch<'a> {
             signature,
             verified_size: None,
         };
+
         // The header's length may be the corrupt part.
         let declared = batch.header.bytes;
         let one_bit_off = (0..usize::BITS).map(|bit| declared ^ (1 << bit));
@@ -521,6 +536,7 @@ fn entry_runs(mut items: &[u8]) -> Option<Vec<RangeInclusive<u64>>> {
         let length = usize::try_from(varint(items)?).ok()?;
         items.split_off(..length).map(drop)
     };
+
     let mut runs = Vec::new();
     for _ in 0..varint(&mut items)? {
         let _raft_group = varint(&mut items)?;
@@ -627,6 +643,8 @@ fn verify_file(file: &LogFile, content: &[u8], result: &mut VerifyReport) {
             }
         }
     }
+
+    // Nothing readable follows the last error, so it may be a torn write.
     let Some(error) = last_error else { return };
     let offset = error.location.offset as usize;
     if !file.is_last() || batches.is_fully_written(offset) {

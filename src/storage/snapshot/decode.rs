@@ -111,13 +111,16 @@ impl Decoder {
     fn take_object(&mut self, header: &Header) -> Result<Option<(Table, Bytes)>, SnapshotError> {
         let table = Table::ALL
             .into_iter()
-            .find(|table| field_of(*table) == header.field)
-            .filter(|_| header.wire_type == WireType::LengthDelimited)
+            .find(|table| {
+                header.wire_type == WireType::LengthDelimited && field_of(*table) == header.field
+            })
             .ok_or_else(|| corrupt(format!("unknown object kind {}", header.field)))?;
+
         let bytes = header.value.saturating_add(header.encoded_len as u64);
         if bytes > self.store_remaining {
             return Err(corrupt("object extends past the end of the store"));
         }
+
         let Some(object) = self.take_payload(header)? else {
             return Ok(None);
         };

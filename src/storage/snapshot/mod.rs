@@ -100,6 +100,7 @@ impl OutgoingSnapshot {
         if !sink(head.encode_to_vec()) {
             return Ok(false);
         }
+
         let view = &self.view;
         let mut objects = Vec::with_capacity(CHUNK_BYTES);
         for family in [ColumnFamily::Obj, ColumnFamily::Task] {
@@ -109,6 +110,7 @@ impl OutgoingSnapshot {
                     StoreError::corrupt("row belongs to an unknown table".to_owned())
                 })?;
                 let payload = rows::open(view.db(), key, sealed)?.payload;
+
                 // The protobuf field's tag takes at most 2 bytes.
                 let bytes = 2 + encoded_len_varint(payload.len() as u64) + payload.len();
                 if !objects.is_empty()
@@ -186,7 +188,9 @@ impl Incoming {
             .mode(FILE_MODE)
             .open(&path)
             .map_err(file_error("create", &path))?;
-        let (index, term) = (metadata.index(), metadata.term());
+
+        let index = metadata.index();
+        let term = metadata.term();
         let mut spool = Spool {
             shared: self.shared.clone(),
             sealer: self.store.db().sealer().clone(),
@@ -228,6 +232,7 @@ impl Incoming {
         if dir.free_bytes()? < space_needed_to_install(dir) + RESERVE_BYTES {
             return Err(SnapshotError::Full);
         }
+
         let should_continue = || {
             self.shared.progress.fetch_add(1, Ordering::Relaxed);
             should_continue()
@@ -256,10 +261,12 @@ impl Spool {
         if self.shared.state_dir.free_bytes()? < RESERVE_BYTES + chunk.len() as u64 {
             return Err(SnapshotError::Full);
         }
+
         self.shared.progress.fetch_add(1, Ordering::Relaxed);
         let context = [CONTEXT, &self.next_chunk.to_be_bytes()];
         self.next_chunk += 1;
         let sealed = self.sealer.seal(&context, &[], chunk).map_err(corrupt)?;
+
         // The size limit above keeps both lengths far below 4 GiB.
         let lengths = [sealed.len(), chunk.len()].map(|len| (len as u32).to_be_bytes());
         self.file
@@ -275,6 +282,7 @@ impl Spool {
             .flush()
             .and_then(|()| self.file.get_ref().sync_all())
             .map_err(file_error("sync", &self.path))?;
+
         let mut received = self.shared.received.lock();
         *received = None;
         rename_spool(&self.shared.state_dir, PARTIAL, RECEIVED)?;
@@ -307,7 +315,8 @@ pub(super) fn space_needed_to_install(dir: &StateDir) -> u64 {
     let Ok(file) = File::open(dir.raft_incoming().join(ACCEPTED)) else {
         return 0;
     };
-    let (mut file, mut bytes) = (BufReader::new(file), 0);
+    let mut file = BufReader::new(file);
+    let mut bytes = 0;
     while let Ok(Some((sealed_len, plain_len))) = next_lengths(&mut file)
         && file.seek_relative(i64::from(sealed_len)).is_ok()
     {
@@ -340,6 +349,7 @@ fn install_online(
     let Some(db) = discard_if_corrupt(built, &dir.raft_incoming())? else {
         return Ok(None);
     };
+
     let membership = store.replace_database(&db)?;
     clear_spool(&dir.raft_incoming())?;
     Ok(Some(membership))
@@ -360,6 +370,7 @@ pub(super) fn install_at_startup(
         let sealer = Db::open(&path, ring, options)?.sealer().clone();
         build_accepted(dir, number, &sealer, *options, &|| true)
     };
+
     if incoming.join(ACCEPTED).exists()
         && let Some(db) = discard_if_corrupt(build(), &incoming)?
     {
@@ -403,6 +414,7 @@ fn build_accepted(
         next_chunk: 0,
         sealer: sealer.clone(),
     };
+
     let path = active::database_path(dir, number + 1);
     remove(&path)?;
     let mut build_and_activate = || -> Result<Arc<Db>, SnapshotError> {
@@ -420,6 +432,7 @@ fn build_accepted(
         Ok(db)
     };
     let result = build_and_activate();
+
     // Remove a failed build, which may have filled the disk. Keep it if `ACTIVE` already names it
     // (only the sync failed), because the next start needs it.
     let is_inactive = || active::read_active(dir).is_ok_and(|active| active != Some(number + 1));
@@ -455,6 +468,7 @@ impl SpoolReader {
         if sealed_len > 2 * CHUNK_BYTES_MAX {
             return Err(corrupt(format!("chunk too large: {sealed_len} bytes")));
         }
+
         let mut sealed = vec![0; sealed_len];
         self.file
             .read_exact(&mut sealed)
@@ -462,6 +476,7 @@ impl SpoolReader {
                 io::ErrorKind::UnexpectedEof => corrupt("truncated chunk"),
                 _ => file_error("read", &self.path)(error),
             })?;
+
         let context = [CONTEXT, &self.next_chunk.to_be_bytes()];
         self.next_chunk += 1;
         let opened = self.sealer.open(&context, 0, &sealed);
@@ -498,13 +513,18 @@ fn build(
 ) -> Result<(), SnapshotError> {
     let first = chunks.next()?.ok_or_else(|| corrupt("no data"))?;
     let metadata = raftpb::SnapshotMetadata::decode(first).map_err(corrupt)?;
-    let (index, term) = (metadata.index(), metadata.term());
+    let index = metadata.index();
+    let term = metadata.term();
+
     let store = Store::open(db.clone())?;
     let put = |objects: &[(Table, Bytes)]| load_objects(&store, Action::Create, term, objects);
     let mut decoder = Decoder::default();
+
     // SwarmKit sends the few `Resource` objects before the extensions they need, so defer them
     // until another table has followed the extensions.
-    let (mut resources, mut has_extensions, mut is_deferring) = (Vec::new(), false, true);
+    let mut resources = Vec::new();
+    let mut has_extensions = false;
+    let mut is_deferring = true;
     while let Some(chunk) = chunks.next()? {
         if !should_continue() {
             return Err(SnapshotError::Interrupted);
@@ -521,16 +541,19 @@ fn build(
         }
     }
     put(&resources)?;
+
     let cluster = decoder.finish()?;
     if !store.discarded_indexes()?.is_empty() {
         return Err(corrupt("its objects violate store constraints"));
     }
+
     let membership = Membership {
         conf_state: metadata.conf_state.unwrap_or_default(),
         members: cluster.members,
         removed: cluster.removed,
     };
     store.close();
+
     // So far the applied index counts the batches above. Replace it with the snapshot's index.
     let position = LogPosition { index, term };
     let mut changes = db.changes();
