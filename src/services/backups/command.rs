@@ -1,9 +1,8 @@
 //! The `--backup-command`, which typically copies a backup off the host.
 //!
-//! The command runs for one backup at a time, and apart from the backups themselves, so that an
-//! unreachable server does not prevent local backups. It is repeated until it succeeds or a newer
-//! backup takes its turn. After a night without the server, for example, only the newest backup
-//! is copied.
+//! The command runs for one backup at a time, in a task of its own, so that an unreachable server
+//! does not prevent local backups. It is retried until it succeeds or a newer backup is queued.
+//! After a night without the server, for example, only the newest backup is copied.
 
 use std::collections::VecDeque;
 use std::io;
@@ -67,6 +66,7 @@ impl Ticket {
         if timeout(TURN_TIMEOUT, started).await.is_err() {
             return Err(CommandError::Busy(self.backup));
         }
+
         let ended = self
             .stage
             .wait_for(|stage| matches!(stage, Stage::Ended(_)));
@@ -160,6 +160,7 @@ impl CommandRunner {
             let started = Instant::now();
             let result = run_script(&self.script, &job.backup, time_limit).await;
             time_limit = next_time_limit(started.elapsed());
+
             if let Err(error) = result {
                 self.record_failure(&job, &error);
                 if let Ok(newer) = timeout(backoff.next_delay(), self.next_job()).await {
@@ -213,6 +214,7 @@ impl CommandRunner {
             }
         })
         .await;
+
         let mut state = self.state.lock();
         state.current = None;
         state.error = None;
@@ -236,6 +238,7 @@ async fn run_script(script: &str, backup: &Path, time_limit: Duration) -> io::Re
         let minutes = time_limit.as_secs() / 60;
         return Err(io::Error::other(format!("killed after {minutes} minutes")));
     };
+
     let status = status?;
     if status.success() {
         Ok(())

@@ -19,11 +19,13 @@ use crate::storage::{By, Query, Source as _, Store, StoreError};
 /// Returns a digest of the layout. Blocks.
 pub(super) fn digest(store: &Store) -> Result<String, StoreError> {
     let mut hash = Context::new(&SHA256);
-    // If another release formats a value differently, that costs one backup.
+    // If another version formats a value differently, that costs one backup.
     let mut add = |value: &dyn Debug| hash.update(format!("{value:?}").as_bytes());
+
     for member in store.membership().members {
         add(&(member.raft_id, member.addr));
     }
+
     let cluster = store.view(|view| {
         view.each::<Node>(By::All, |node| {
             add(&(&node.id, node.role, pair::engine_id(node)));
@@ -35,17 +37,20 @@ pub(super) fn digest(store: &Store) -> Result<String, StoreError> {
         })?;
         view.each::<Volume>(By::All, |volume| {
             let nodes = volume.publish_status.iter().map(|status| &status.node_id);
-            add(&(&volume.id, Vec::from_iter(nodes)));
+            add(&(&volume.id, nodes.collect::<Vec<_>>()));
         })?;
         default_cluster(view)
     })?;
+
     let cluster = cluster.unwrap_or_default();
     add(&cluster.encryption_key_lamport_clock);
-    let (root, tokens) = (cluster.root_ca(), cluster.root_ca().join_tokens());
+    let root = cluster.root_ca();
+    let tokens = root.join_tokens();
     // The stored key changes with its passphrase, which the operator may then discard.
     hash.update(&root.ca_key);
     hash.update(tokens.worker.as_bytes());
     hash.update(tokens.manager.as_bytes());
+
     Ok(data_encoding::HEXLOWER.encode(hash.finish().as_ref()))
 }
 

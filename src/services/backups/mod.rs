@@ -202,6 +202,7 @@ impl Backups {
             changed: tokio::sync::Notify::new(),
             stop: tasks.stop_token(),
         });
+
         let service = backups.clone();
         tasks.spawn("backups", |stop| async move {
             let run = futures::future::join4(
@@ -291,6 +292,8 @@ impl Backups {
         require_outside(&self.parts.state_dir, &directory)?;
         let backup_lock = timeout(BUSY_TIMEOUT, self.backup_lock.clone().lock_owned()).await;
         let backup_lock = backup_lock.map_err(|_| BackupFailure::Busy)?;
+
+        // Dropping this future cancels the thread, which holds the lock until it has ended.
         let cancel = CancellationToken::new();
         let _on_drop = cancel.clone().drop_guard();
         let backups = self.clone();
@@ -306,6 +309,7 @@ impl Backups {
                     ControlFlow::Continue(())
                 }
             };
+
             backups.state.lock().running = true;
             let result = backups.write(&directory, passphrase, &mut observe);
             if let Err(BackupFailure::Backup(BackupError::Db(DbError::CorruptTable { .. }))) =
@@ -314,6 +318,7 @@ impl Backups {
                 // The checkpoint shares its files with the live database, which must report this too.
                 let _ = backups.parts.store.db().verify_tables();
             }
+
             backups.record_result(&directory, &result);
             let result = result.map(|written| {
                 let ticket = backups.follow_up(trigger, &directory, &written.path);
@@ -321,6 +326,7 @@ impl Backups {
             });
             (result, backup_lock)
         });
+
         let written = result.map_err(BackupFailure::Thread)?.await;
         let (written, _backup_lock) = written.map_err(|_| BackupError::Cancelled)?;
         written
@@ -353,6 +359,7 @@ impl Backups {
             if is_current || self.is_paused() {
                 continue;
             }
+
             let guard = self.backup_lock.clone().lock_owned().await;
             let backups = self.clone();
             let update = move || {
@@ -360,6 +367,7 @@ impl Backups {
                 guard
             };
             drop(blocking(update).await);
+
             if self.state().mirror_error.is_some() {
                 sleep(MIRROR_RETRY_INTERVAL).await;
             }
@@ -375,6 +383,7 @@ impl Backups {
         let Some(backup) = self.state().unmirrored else {
             return;
         };
+
         let mut throttle = IoThrottle::new(self.parts.store.clone());
         let mut observe = |_| {
             throttle.pause();
@@ -389,6 +398,7 @@ impl Backups {
             Ok(None) => return,
             Err(error) => Err(error),
         };
+
         let error = match result {
             Ok(()) => {
                 let mut state = self.state.lock();
@@ -424,6 +434,7 @@ impl Backups {
             guard
         };
         drop(blocking(tidy).await);
+
         let Some(directory) = parts.options.directory.clone() else {
             return;
         };
@@ -431,6 +442,7 @@ impl Backups {
         let path = directory.clone();
         let is_remote = blocking(move || is_on_network(&path)).await;
         self.state.lock().stays_on_host = !is_remote && parts.options.command.is_none();
+
         let Some(interval) = parts.options.interval else {
             return;
         };
@@ -444,14 +456,17 @@ impl Backups {
     /// Makes a backup whenever one is due.
     async fn repeat(self: &Arc<Self>, directory: PathBuf, interval: Duration) {
         let mut failures = 0;
-        // With one budget, a busy CI would delay the backup after a database has moved.
-        let (mut layout_budget, mut deploy_budget) = Default::default();
+        // With a shared budget, a busy CI would delay the backup after a database has moved.
+        let mut layout_budget = schedule::Budget::default();
+        let mut deploy_budget = schedule::Budget::default();
         loop {
-            let (now, started) = (unix_now(), Instant::now());
+            let now = unix_now();
+            let started = Instant::now();
             let newest = self.state().newest.map(|newest| newest.created_unix_s);
             let delay = schedule::due_in(newest, now, interval, failures);
             let next = now.saturating_add_unsigned(delay.as_secs());
             self.state.lock().next_unix_s = Some(next);
+
             // Either clock ends the wait, so a backward jump of the wall clock does not extend it.
             let due = async {
                 while started.elapsed() < delay && unix_now() <= next {
@@ -465,6 +480,7 @@ impl Backups {
                     sleep(POLL_INTERVAL).await;
                 }
             };
+
             tokio::select! {
                 biased;
                 () = due => {}
@@ -502,14 +518,16 @@ impl Backups {
             && (!has_autolock || self.unlock_key_fingerprint().is_some())
     }
 
-    /// Waits until the latest backup has become wrong to restore, and `budget` allows another.
+    /// Waits until the keys or the layout differ from those in the latest backup, and `budget`
+    /// allows another backup.
     async fn wait_for_change(self: &Arc<Self>, budget: &mut schedule::Budget) {
         let mut searched_index = 0;
         while !self.is_outdated() {
             let index = self.parts.store.applied();
             if index != searched_index {
                 // The lock makes a shutdown wait until the search has released the store.
-                let (backups, guard) = (self.clone(), self.backup_lock.clone().lock_owned().await);
+                let backups = self.clone();
+                let guard = self.backup_lock.clone().lock_owned().await;
                 let started = Instant::now();
                 let (current, _) = blocking(move || (backups.fingerprint().ok(), guard)).await;
                 if current != self.state().newest.map(|newest| newest.credentials) {
@@ -522,7 +540,9 @@ impl Backups {
             }
             sleep_aligned(POLL_INTERVAL).await;
         }
-        // Only an operator rotates a key, and doctor warns until that backup is made.
+
+        // A key rotation bypasses the budget: only an operator causes one, and doctor warns until
+        // its backup is made.
         while !self.is_outdated() && !budget.try_spend(Instant::now()) {
             sleep(POLL_INTERVAL).await;
         }
@@ -543,7 +563,8 @@ impl Backups {
     /// Returns false if a disk is known to be short. The backup itself reports any other problem.
     async fn has_spare_space(&self, directory: &Path) -> bool {
         let bytes = self.state().newest.map_or(0, |newest| newest.bytes);
-        let (state_dir, directory) = (self.parts.state_dir.path().to_owned(), directory.to_owned());
+        let state_dir = self.parts.state_dir.path().to_owned();
+        let directory = directory.to_owned();
         blocking(move || {
             let target = require_free(&directory, bytes.saturating_add(SPARE_BYTES_MIN));
             let source = backup::require_reserve(&state_dir, 0);
@@ -559,7 +580,8 @@ impl Backups {
         let interests = [history, Interest::Table(Table::Service)];
         loop {
             // The lock makes a shutdown wait until the scan has released the store.
-            let (backups, guard) = (self.clone(), self.backup_lock.clone().lock_owned().await);
+            let backups = self.clone();
+            let guard = self.backup_lock.clone().lock_owned().await;
             let (view, mut events) = self.parts.store.view_and_watch(&interests, ReadTx::clone);
             let first = self.unsaved.lock().saved_index;
             let add = move |change| backups.unsaved.lock().add(&change);
@@ -567,10 +589,11 @@ impl Backups {
             if let (Err(error), _) = blocking(scan).await {
                 tracing::warn!(%error, "cannot find the changes since the last backup");
             }
+
             while let Ok(batch) = events.recv().await {
                 let changes = batch.changes.iter();
-                let mut services =
-                    changes.filter_map(|it| it.old::<Service>().zip(it.get::<Service>()));
+                let mut services = changes
+                    .filter_map(|change| change.old::<Service>().zip(change.get::<Service>()));
                 if services.any(|(old, new)| unsaved::ends_rollout(old, new)) {
                     let after = batch.index.saturating_sub(1);
                     self.unsaved.lock().add_at(after, unix_now());
@@ -600,7 +623,8 @@ impl Backups {
                 RESCAN_INTERVAL
             };
             self.state.lock().unprotected = paths;
-            // They matter only with autolock.
+
+            // Unprotected backups matter only with autolock, so there is no rescan without it.
             let rescan_due = async {
                 sleep(interval).await;
                 while self.unlock_key_fingerprint().is_none() {
@@ -673,6 +697,7 @@ impl Backups {
             .iter()
             .flatten()
             .rfind(|backup| backup.is_complete() && backup.name.node_id == self.parts.node_id);
+
         if let Some(newest) = newest
             && let BackupStatus::Complete { header, origin, .. } = &newest.status
         {
@@ -698,9 +723,10 @@ impl Backups {
         if requested.is_some() {
             return Ok(requested);
         }
+
         let dir = &self.parts.state_dir;
         if let Some(path) = &self.options().passphrase_file {
-            // The settings are back, so from now on they alone decide.
+            // A passphrase is configured again, so the marker that a restore has left is obsolete.
             Marker::SealBackups.clear(dir).map_err(BackupError::from)?;
             return read_passphrase(path).map(Some);
         }
@@ -788,6 +814,7 @@ impl Backups {
         backup::remove_partials(directory, &parts.node_id)?;
         backup::require_reserve(parts.state_dir.path(), 0)?;
         create_dir(staging)?;
+
         let started = Progress {
             step: Step::Checkpoint,
             bytes_done: 0,
@@ -796,6 +823,7 @@ impl Backups {
         if observe(started).is_break() {
             return Err(BackupError::Cancelled);
         }
+
         let checkpoint = staging.join("tables");
         // Read first, so that a change during the backup makes it count as outdated.
         let credentials = self.fingerprint()?;
@@ -811,6 +839,7 @@ impl Backups {
             let small_files = backup::read_small_files(parts.state_dir.path())?;
             Ok::<_, BackupError>((ring, locked, small_files))
         })?;
+
         let source = SourceInfo {
             cluster_id: parts.cluster_id.clone(),
             node_id: parts.node_id.clone(),

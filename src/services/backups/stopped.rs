@@ -53,6 +53,7 @@ pub fn back_up_stopped(
         return Err(BackupFailure::Unusable(error.to_string()));
     }
     let info = source_info(&stores, options)?;
+
     backup::prepare_directory(options.directory)?;
     backup::remove_partials(options.directory, &info.node_id)?;
     // The staging directory is named like a partial backup, so that the next backup removes it if
@@ -61,6 +62,7 @@ pub fn back_up_stopped(
     let name = BackupName::new(&info.node_id, backdated)?.partial();
     let staging = options.directory.join(name.to_string());
     let _partial_lock = PartialLock::acquire(&staging)?;
+
     let result = stage_and_write(&staging, dir, &stores, ring, &info, options, observe);
     let removed = files::remove_directory(&staging);
     let completed = result?;
@@ -81,7 +83,9 @@ fn stage_and_write(
     let copy = staging.join("tables");
     let source = stores.db.as_ref().map_err(unusable)?.path();
     copy_files(source, &copy).map_err(BackupError::io("copy", source))?;
-    let (mut replayed_entries, mut uncertain_entries) = (0, 0);
+
+    let mut replayed_entries = 0;
+    let mut uncertain_entries = 0;
     if let (Ok(log), Ok(applied)) = (&stores.log, &stores.status)
         && log.last_index() > applied.index
     {
@@ -91,6 +95,7 @@ fn stage_and_write(
         uncertain_entries = log.last_index() - log.hard_state().commit.max(applied.index);
         store.close();
     }
+
     let target = Plan {
         directory: options.directory,
         passphrase: options.passphrase,

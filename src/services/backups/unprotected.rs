@@ -23,7 +23,8 @@ fn remembered(dir: &StateDir) -> String {
 
 /// Remembers that a backup was written to `directory`.
 pub(super) fn remember(dir: &StateDir, directory: &Path) {
-    let (text, directory) = (remembered(dir), directory.to_string_lossy());
+    let text = remembered(dir);
+    let directory = directory.to_string_lossy();
     let mut lines = vec![&*directory];
     lines.extend(text.lines().filter(|line| *line != directory));
     lines.truncate(DIRECTORIES_MAX);
@@ -35,13 +36,14 @@ pub(super) fn remember(dir: &StateDir, directory: &Path) {
 /// Returns the paths of the cluster's unprotected backups in all known directories.
 pub(super) fn find(dir: &StateDir, configured: Option<PathBuf>, cluster_id: &str) -> Vec<String> {
     let mut directories = BTreeSet::from_iter(configured);
-    // Release 0.2.0 did not remember where it wrote backups.
+    // Version 0.2.0 did not remember where it wrote backups.
     directories.extend(
         remembered(dir)
             .lines()
             .chain([backup::PACKAGED_BACKUP_DIR])
             .map(PathBuf::from),
     );
+
     let backups = directories
         .iter()
         .flat_map(|path| backup::list(path).unwrap_or_default());

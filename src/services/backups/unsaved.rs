@@ -44,6 +44,7 @@ impl Unsaved {
             let index = self.indexes.entry(time).or_default();
             *index = after.max(*index);
         }
+
         if self.indexes.len() > TIMES_MAX
             && let Some((_, dropped)) = self.indexes.pop_last()
             && let Some(last) = self.indexes.values_mut().next_back()
@@ -67,7 +68,8 @@ impl Unsaved {
     /// the leader's clock, and one that is far ahead must not put the backup off.
     pub(super) fn is_due(&self, now: i64) -> bool {
         let age = |time: Option<&i64>| time.map_or(0, |time| now.abs_diff(*time));
-        let (oldest, newest) = (self.indexes.keys().next(), self.indexes.keys().next_back());
+        let oldest = self.indexes.keys().next();
+        let newest = self.indexes.keys().next_back();
         age(oldest) >= DELAY_SECS_MAX || age(newest) >= QUIET_SECS
     }
 }
@@ -75,7 +77,8 @@ impl Unsaved {
 /// Returns true if a change of a service ends its rollout or its release command. That counts as a
 /// client's change, because the backup after a deploy lacks the tasks of a rollout that takes longer.
 pub(super) fn ends_rollout(old: &Service, new: &Service) -> bool {
-    let (old, new) = (Workload::of(old), Workload::of(new));
+    let old = Workload::of(old);
+    let new = Workload::of(new);
     let is_rolling = |phase| matches!(phase, Phase::Updating | Phase::RollingBack);
     let was_busy = is_rolling(old.phase) || old.awaits_command();
     was_busy && !is_rolling(new.phase) && !new.awaits_command()
