@@ -149,9 +149,5 @@ mod slow {
         new.wait_output(CONTAINERS, "2");
         assert_eq!(old.sh("docker ps -q"), container);
         new.wait_output(finding, "1");
-
-        new.assert_fails("swarmctl cluster check-downgrade", "swarmctl ca rotate");
-        new.sh("swarmctl ca rotate");
-        new.wait_output("swarmctl cluster check-downgrade | grep -c 'can run'", "1");
     }
 }

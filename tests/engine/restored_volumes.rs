@@ -66,7 +66,6 @@ fn service_waits_for_a_volume_that_was_not_copied() {
         &format!("({DOCTOR}) | grep -c 'CRITICAL volume_unavailable'"),
         "3",
     );
-    new.assert_fails("swarmctl cluster check-downgrade", &remedy);
     let refusal = swarmctl_migrate(&new, &format!("revert --force {BACKUPS}")).unwrap_err();
     assert_contains(&refusal, "would not wait for volume empty");
     new.assert_fails("swarmctl volume accept late", "without data");

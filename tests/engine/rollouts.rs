@@ -211,7 +211,6 @@ fn migration_runs_in_the_new_release(machine: &Machine, registry: &Registry) {
     assert_contains(&machine.sh("swarmctl service ls"), "1/1");
     machine.sh("docker service update -d --label-add swarmmanager.pull-first=false shop_app");
     machine.wait_output("docker ps -q", "");
-    machine.assert_fails("swarmctl cluster check-downgrade", "pull-first");
 }
 
 fn start_first_services_take_turns(machine: &Machine) {

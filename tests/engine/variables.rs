@@ -92,7 +92,7 @@ fn client_logs_in_with_a_password_that_no_answer_shows() {
     for text in [answers, refusal, logs, worker.engine.log()] {
         assert_eq!(text.lines().find(|line| line.contains(MARKER)), None);
     }
-    manager.assert_fails("swarmctl cluster check-downgrade", "shop_web has a secret");
+    assert_contains(&manager.sh("swarmctl cluster check-downgrade"), "can run");
     manager.assert_fails(
         "swarmctl migrate plan --revert",
         "report, shop_db, shop_web",

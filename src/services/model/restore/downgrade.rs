@@ -2,11 +2,9 @@
 //!
 //! That release opens the data of this one, so going back needs no restore. But it skips the
 //! records that it does not know, and refuses a service spec with a label that it does not know.
-//! It also fills in no [`variables`].
 //!
-//! Of the tables that are new in this release, [`obstacles`] covers the awaited volumes, the
-//! replaced keys and the drains in progress. The status of a finished drain and the versions of the
-//! cluster's spec are no obstacles, because their readers notice when they are stale.
+//! This module also has the obstacles that keep a still older manager, or a Docker Engine, from
+//! joining.
 
 use std::collections::BTreeSet;
 
@@ -14,16 +12,13 @@ use crate::api::admin::RestorePhase;
 use crate::api::labels::PREFIX;
 use crate::api::naming::node_display_name;
 use crate::api::types::{Annotations, Cluster, Node, Service};
-use crate::services::model::drain;
-use crate::services::model::remedy::TaskRemedy;
 use crate::services::model::variables;
-use crate::services::model::volumes::awaited;
-use crate::storage::{By, Query, ReadTx, StoreError};
+use crate::storage::{By, ReadTx, StoreError};
 
 /// The labels of clusters, nodes and services that the previous release knows, without the prefix.
 const PREVIOUS_LABELS: &str = "after down-node-retention drain-deadline failed-task-retention \
     heartbeat-grace history-bytes history-retention history-secret-retention history-specs \
-    immutable-stack-data max-replicas max-unavailable release-command release-of \
+    immutable-stack-data max-replicas max-unavailable pull-first release-command release-of \
     restart-delay-max run-deadline schedule stopped update-deadline volume-affinity";
 
 /// Returns the reasons why a manager that knows nothing of restores must not join yet. As the leader,
@@ -71,20 +66,10 @@ fn describe_lookups(service_names: &BTreeSet<String>) -> Vec<String> {
     service_names.iter().map(describe).collect()
 }
 
-/// Returns a sentence for each obstacle to a downgrade, with its remedy. `lookup_users` is the
-/// result of [`variables::users`], which reads every live task.
-pub(crate) fn obstacles(
-    view: &ReadTx,
-    lookup_users: &BTreeSet<String>,
-) -> Result<Vec<String>, StoreError> {
-    let mut found = describe_lookups(lookup_users);
-    for volume in awaited::list(view, Query::all())? {
-        let [copy, start_empty] = TaskRemedy::for_awaited_volume(&volume);
-        found.push(format!(
-            "tasks would no longer wait for volume {} on node {}; {copy}, or, {start_empty}",
-            volume.name, volume.node_name
-        ));
-    }
+/// Returns a sentence for each obstacle to a downgrade, with its remedy.
+pub(crate) fn obstacles(view: &ReadTx) -> Result<Vec<String>, StoreError> {
+    let mut found = Vec::new();
+
     for service in view.find::<Service>(By::All)? {
         let annotations = service.spec().annotations();
         let subject = format!("service {}", annotations.name);
@@ -92,16 +77,8 @@ pub(crate) fn obstacles(
     }
     for node in view.find::<Node>(By::All)? {
         let subject = format!("node {}", node_display_name(&node));
-        if drain::in_progress(view, &node.id)?.is_some() {
-            found.push(format!(
-                "the drain of {subject} would at once stop the replicas that cannot move; wait for \
-                 it with `swarmctl node drain --wait {}`",
-                node.id
-            ));
-        }
         found.extend(new_labels(&subject, node.spec().annotations()));
     }
-    found.extend(super::host::downgrade_obstacles(view)?);
     for cluster in view.find::<Cluster>(By::All)? {
         found.extend(new_labels("the cluster", cluster.spec().annotations()));
     }
@@ -127,11 +104,7 @@ mod tests {
 
     #[test]
     fn only_a_label_that_the_previous_release_lacks_is_named() {
-        let names = [
-            "swarmmanager.max-unavailable",
-            "swarmmanager.pull-first",
-            "team",
-        ];
+        let names = ["swarmmanager.pull-first", "swarmmanager.future", "team"];
         let annotations = Annotations {
             labels: names.map(|name| (name.to_owned(), String::new())).into(),
             ..Annotations::default()
@@ -139,7 +112,7 @@ mod tests {
         assert_eq!(
             Vec::from_iter(new_labels("service db", &annotations)),
             [
-                "the label swarmmanager.pull-first of service db would have no effect, and \
+                "the label swarmmanager.future of service db would have no effect, and \
                  could make updates fail; remove it, also from any stack file"
             ]
         );

@@ -66,6 +66,7 @@ pub(crate) fn replace(tx: &mut Tx, engine: &Node, token: &str) -> Result<(), Sto
     }
     // The old host may have renewed its certificate at any time since the backup.
     keys.before_unix_seconds = engine_key::next_not_before();
+    // Only `check-downgrade` of version 0.6 reads the expiry and the root, after a downgrade.
     keys.expires_unix_seconds = time::now().seconds.saturating_add(lifetime_secs);
     keys.root_hash = root_hash(&*tx)?;
     keys.node_id = engine.id.clone();
@@ -103,25 +104,6 @@ fn await_new_engine(tx: &mut Tx, engine: &Node) -> Result<(), StoreError> {
             ..RestoredNode::default()
         };
     })
-}
-
-/// Returns an obstacle for each node whose replaced keys an earlier release would accept.
-pub(super) fn downgrade_obstacles(source: &impl Source) -> Result<Vec<String>, StoreError> {
-    let mut found = Vec::new();
-    for stored in source.find_records(Query::<ReplacedKeys>::all())? {
-        let keys = stored.record;
-        if keys.expires_unix_seconds > time::now().seconds
-            && keys.root_hash == root_hash(source)?
-            && let Some(node) = source.get::<Node>(&keys.node_id)?
-        {
-            found.push(format!(
-                "the key that node {} had before the restore would be accepted again; unless the \
-                 old host's disk is erased, run `swarmctl ca rotate`",
-                node_display_name(&node)
-            ));
-        }
-    }
-    Ok(found)
 }
 
 fn root_hash(source: &impl Source) -> Result<String, StoreError> {

@@ -100,7 +100,7 @@ impl Restore for ControlService {
             let lookup_users = variables::users(view)?;
             Ok(CheckDowngradeResponse {
                 release: PREVIOUS_RELEASE.to_owned(),
-                obstacles: downgrade::obstacles(view, &lookup_users)?,
+                obstacles: downgrade::obstacles(view)?,
                 services_with_lookups: Vec::from_iter(lookup_users),
             })
         });
