@@ -1,8 +1,8 @@
 //! *Lookups*: the templates that only a manager can fill in, such as `{{secret "db"}}`.
 //!
 //! They are allowed in the value of an environment variable. The leader expands such a value for
-//! every task that it sends, so the value may have no control flow and no calls. It is a sequence
-//! of [`Part`]s.
+//! every task that it sends, so the value may have no control flow, and no calls except for `trim`
+//! after a secret. It is a sequence of [`Part`]s.
 
 use std::fmt;
 
@@ -19,6 +19,8 @@ pub(crate) enum Part {
     Field(String),
     /// The data of the secret that is mounted under this target name.
     Secret(String),
+    /// The same without surrounding white space: `{{secret "db" | trim}}`.
+    TrimmedSecret(String),
     /// The label with this key of the task's node.
     NodeLabel(String),
     NodeAddr,
@@ -30,6 +32,7 @@ impl fmt::Display for Part {
             Part::Text(text) => write!(f, "{{{{{}}}}}", quote(text)),
             Part::ServiceField(action) | Part::Field(action) => f.write_str(action),
             Part::Secret(target) => write!(f, "{{{{secret {}}}}}", quote(target)),
+            Part::TrimmedSecret(target) => write!(f, "{{{{secret {} | trim}}}}", quote(target)),
             Part::NodeLabel(key) => write!(f, "{{{{index .Node.Labels {}}}}}", quote(key)),
             Part::NodeAddr => f.write_str("{{.Node.Addr}}"),
         }
@@ -72,13 +75,14 @@ fn starts_with_lookup(tokens: &[Token]) -> bool {
 
 /// Splits a value into its parts. Fails if an action does more than print a single value.
 pub(crate) fn split(text: &str) -> Result<Vec<Part>, TemplateError> {
-    let template = parse::parse(text, &["secret"])?;
+    let template = parse::parse(text, &["secret", "trim"])?;
     let parts: Option<Vec<Part>> = template.nodes.iter().map(part_of).collect();
     match parts {
         Some(parts) if template.definitions.is_empty() => Ok(parts),
         _ => Err(TemplateError(
             "a value with a secret or with the node's labels or address can only have plain \
-             substitutions, such as {{secret \"db\"}}, {{.Node.Labels.rack}} and {{.Task.Slot}}"
+             substitutions, such as {{secret \"db\"}}, {{secret \"db\" | trim}}, \
+             {{.Node.Labels.rack}} and {{.Task.Slot}}"
                 .into(),
         )),
     }
@@ -90,10 +94,21 @@ fn part_of(node: &Node) -> Option<Part> {
         Node::Action(pipeline) if pipeline.variables.is_empty() => &pipeline.commands,
         _ => return None,
     };
-    let [command] = commands.as_slice() else {
-        return None;
-    };
-    match command.as_slice() {
+
+    match commands.as_slice() {
+        [command] => part_of_command(command),
+        [command, filter] => match (part_of_command(command)?, filter.as_slice()) {
+            (Part::Secret(target), [function]) if is_function(function, "trim") => {
+                Some(Part::TrimmedSecret(target))
+            }
+            _ => None,
+        },
+        _ => None,
+    }
+}
+
+fn part_of_command(command: &[Operand]) -> Option<Part> {
+    match command {
         [value] => match constant(value) {
             Some(text) => Some(Part::Text(text)),
             None => field(&path(value)?),

@@ -65,6 +65,19 @@ fn parse(action: &str) -> Option<Reference<'_>> {
     if let Some(comment) = action.strip_prefix("/*") {
         return comment.ends_with("*/").then_some(Reference::Constant);
     }
+
+    // Trimming makes a secret no larger, so it counts as a reference to that secret.
+    if let Some((command, filter)) = action.rsplit_once('|')
+        && filter.trim_ascii() == "trim"
+    {
+        let reference = parse_command(command.trim_ascii())?;
+        return matches!(reference, Reference::Secret(_)).then_some(reference);
+    }
+    parse_command(action)
+}
+
+/// Parses an action that has no pipe.
+fn parse_command(action: &str) -> Option<Reference<'_>> {
     let is_word = |key: &str| key.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
     if let Some(key) = action.strip_prefix(".Service.Labels.") {
         return is_word(key).then_some(Reference::ServiceLabel(key));

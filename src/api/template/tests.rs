@@ -209,6 +209,7 @@ fn plain_templates_have_only_fields_and_lookups() {
         "text }} {{.Task.Slot}}{{- .Node.ID -}}{{/* note */}}",
         r#"{{"{{"}}{{ index .Service.Labels "a.b" }}{{.Service.Labels.a}}"#,
         r#"{{secret "a"}}{{ config `b` }}{{env "C"}}{{.ImageName}}"#,
+        r#"{{secret "a" | trim}}{{- secret `a`|trim -}}{{secret "a|trim"}}"#,
     ] {
         assert!(plain::is_plain(template), "{template}");
     }
@@ -217,6 +218,8 @@ fn plain_templates_have_only_fields_and_lookups() {
         "{{.}}",
         "{{.Service.Labels}}",
         "{{.Service.Labels.a|js}}",
+        "{{.Task.ID | trim}}",
+        r#"{{secret "a" | js | trim}}"#,
         "{{.Task.ID",
         r#"{{"a" | printf "%999999s"}}"#,
         r#"{{"}}" | printf "%999999s"}}"#,

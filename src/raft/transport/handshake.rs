@@ -28,7 +28,9 @@ use crate::raft::membership::start_mode::OpaquePeer;
 pub(crate) use crate::api::admin::{CapabilitiesResponse as Capabilities, Hello};
 
 /// The feature level of this release. It rises with features that all managers must support.
-pub(crate) const FEATURE_LEVEL: u32 = FEATURE_LEVEL_PULL_FIRST;
+pub(crate) const FEATURE_LEVEL: u32 = FEATURE_LEVEL_TRIM;
+/// The feature level of version 0.7, which fills in `{{secret "db" | trim}}`.
+pub(crate) const FEATURE_LEVEL_TRIM: u32 = 6;
 /// The feature level of release 0.6, which honours `swarmmanager.pull-first`.
 pub(crate) const FEATURE_LEVEL_PULL_FIRST: u32 = 5;
 /// The feature level of secrets and node labels in environment variables.

@@ -19,6 +19,7 @@ use crate::api::types::{
     ContainerSpec, Node, Secret, SecretReference, Service, ServiceSpec, Task, TaskSpec,
 };
 use crate::identity::auth::audit::warn_limited;
+use crate::raft::transport::handshake::{FEATURE_LEVEL_LOOKUPS, FEATURE_LEVEL_TRIM};
 use crate::storage::{By, ReadTx, Source, StoreError};
 
 /// Maximum size of `NAME=VALUE`. Linux starts no program with a longer one (`MAX_ARG_STRLEN`).
@@ -71,38 +72,107 @@ pub(crate) fn with_lookup(entry: &str) -> Option<(&str, &str)> {
     variable.filter(|(_, value)| lookups::occur_in(value))
 }
 
-/// Returns the name of the first variable that has a lookup.
-pub(crate) fn first_name(spec: &TaskSpec) -> Option<&str> {
-    let mut entries = spec.container().env.iter();
-    let (name, _) = entries.find_map(|entry| with_lookup(entry))?;
-    Some(name)
-}
-
+/// Returns true if the spec has a variable that the dispatcher must fill in.
 pub(crate) fn has_lookups(spec: &TaskSpec) -> bool {
-    first_name(spec).is_some()
+    Syntax::Lookup.first_variable(spec).is_some()
 }
 
-/// Returns true if a service's spec has lookups, or would have after a rollback.
-pub(crate) fn is_user(service: &Service) -> bool {
-    has_lookups(service.spec().task()) || has_lookups(service.previous_spec().task())
+/// A kind of template that older managers cannot fill in. As the leader, such a manager could stop
+/// the tasks that have the template, but not start them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum_macros::Display)]
+pub(crate) enum Syntax {
+    /// Any lookup, with or without `trim`.
+    #[strum(to_string = "a secret or a node's label or address")]
+    Lookup,
+    #[strum(to_string = "a secret with `| trim`")]
+    Trim,
 }
 
-/// Returns the names of the services that need a leader which fills in lookups: for their spec,
-/// their previous spec, or a task that has not ended.
-pub(crate) fn users(view: &ReadTx) -> Result<BTreeSet<String>, StoreError> {
-    let mut names = BTreeSet::new();
-    view.each::<Service>(By::All, |service| {
-        if is_user(service) {
-            names.insert(service.spec().annotations().name.clone());
+impl Syntax {
+    /// All kinds, from the oldest to the newest. Each includes the ones after it.
+    pub(crate) const ALL: [Syntax; 2] = [Syntax::Lookup, Syntax::Trim];
+
+    /// Returns the lowest feature level of a manager that fills in this kind of template.
+    pub(crate) fn feature_level(self) -> u32 {
+        match self {
+            Syntax::Lookup => FEATURE_LEVEL_LOOKUPS,
+            Syntax::Trim => FEATURE_LEVEL_TRIM,
         }
-    })?;
-    let is_live = |_: i32, observed: i32| observed <= RUNNING;
-    view.each_task_in_states(is_live, |task| {
-        if has_lookups(task.spec()) {
-            names.insert(task.service_annotations().name.clone());
+    }
+
+    /// Returns the templates that a manager with this feature level cannot fill in, if any.
+    pub(crate) fn unknown_at(feature_level: u32) -> Option<Syntax> {
+        Syntax::ALL
+            .into_iter()
+            .find(|syntax| feature_level < syntax.feature_level())
+    }
+
+    /// Returns the name of the first variable that has such a template.
+    pub(crate) fn first_variable(self, spec: &TaskSpec) -> Option<&str> {
+        let (name, _) = lookup_variables(spec).find(|(_, value)| match self {
+            Syntax::Lookup => true,
+            Syntax::Trim => parts(value).any(|part| matches!(part, Part::TrimmedSecret(_))),
+        })?;
+        Some(name)
+    }
+
+    /// Returns true if a service's spec has such a template, or would have after a rollback.
+    pub(crate) fn is_used_by(self, service: &Service) -> bool {
+        [service.spec(), service.previous_spec()]
+            .iter()
+            .any(|spec| self.first_variable(spec.task()).is_some())
+    }
+
+    /// Returns the names of the services that have such a template in their spec, their previous
+    /// spec, or a task that has not ended. Reads every live task.
+    pub(crate) fn users(self, view: &ReadTx) -> Result<BTreeSet<String>, StoreError> {
+        let mut names = BTreeSet::new();
+        view.each::<Service>(By::All, |service| {
+            if self.is_used_by(service) {
+                names.insert(service.spec().annotations().name.clone());
+            }
+        })?;
+
+        let is_live = |_: i32, observed: i32| observed <= RUNNING;
+        view.each_task_in_states(is_live, |task| {
+            if self.first_variable(task.spec()).is_some() {
+                names.insert(task.service_annotations().name.clone());
+            }
+        })?;
+        Ok(names)
+    }
+}
+
+/// Iterates over the name and the value of each variable that has a lookup.
+fn lookup_variables(spec: &TaskSpec) -> impl Iterator<Item = (&str, &str)> {
+    spec.container()
+        .env
+        .iter()
+        .filter_map(|entry| with_lookup(entry))
+}
+
+/// Iterates over the parts of a value. An invalid value has none.
+fn parts(value: &str) -> impl Iterator<Item = Part> {
+    lookups::split(value).unwrap_or_default().into_iter()
+}
+
+/// Returns the targets of the secrets that end in a newline, and that a variable takes without
+/// `trim`. `echo pw | docker secret create db -` makes such a secret, and the login then fails.
+pub(crate) fn untrimmed_secrets(
+    source: &impl Source,
+    spec: &TaskSpec,
+) -> Result<BTreeSet<String>, StoreError> {
+    let mut targets = BTreeSet::new();
+    for part in lookup_variables(spec).flat_map(|(_, value)| parts(value)) {
+        if let Part::Secret(target) = part
+            && let Some(reference) = mounted(spec.container(), &target)
+            && let Some(secret) = source.get::<Secret>(&reference.secret_id)?
+            && secret.spec().data.ends_with(b"\n")
+        {
+            targets.insert(target);
         }
-    })?;
-    Ok(names)
+    }
+    Ok(targets)
 }
 
 /// Returns the secret that a container mounts under the name `target`.
@@ -260,12 +330,27 @@ impl<S: Source> Filler<'_, S> {
                 self.expander.expand(&action)?.unwrap_or_default()
             }
             Part::Secret(target) => self.secret(&target)?,
+            Part::TrimmedSecret(target) => self.trimmed_secret(&target)?,
             Part::NodeLabel(key) => {
                 let labels = &self.node.spec().annotations().labels;
                 labels.get(&key).cloned().unwrap_or_default()
             }
             Part::NodeAddr => self.node.status().addr.clone(),
         })
+    }
+
+    /// Returns a secret without its surrounding white space.
+    ///
+    /// The dropped bytes count towards the size limit, which also bounds the dispatcher's work.
+    /// Otherwise a spec could have it scan a large secret of spaces thousands of times per task.
+    fn trimmed_secret(&mut self, target: &str) -> Result<String, Fault> {
+        let data = self.secret(target)?;
+        let trimmed = data.trim();
+        self.filled_bytes += data.len() - trimmed.len();
+        if self.filled_bytes > FILLED_BYTES_MAX {
+            return Err(Fault::TooLarge);
+        }
+        Ok(trimmed.to_owned())
     }
 
     fn secret(&self, target: &str) -> Result<String, Fault> {

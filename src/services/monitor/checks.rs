@@ -22,9 +22,7 @@ use crate::api::types::TaskState;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State;
 use crate::api::{release, stack};
-use crate::raft::transport::handshake::{
-    FEATURE_LEVEL_BUDGET, FEATURE_LEVEL_LOOKUPS, FEATURE_LEVEL_PULL_FIRST,
-};
+use crate::raft::transport::handshake::{FEATURE_LEVEL_BUDGET, FEATURE_LEVEL_PULL_FIRST};
 use crate::raft::{QuorumStatus, RECENT_MINUTES, Voter, check_removal};
 use crate::services::model::budget;
 use crate::services::model::diagnosis::Diagnosis;
@@ -1123,14 +1121,16 @@ impl Checks<'_> {
             (PULL_FIRST_LABEL, FEATURE_LEVEL_PULL_FIRST),
         ];
         for member in &facts.raft_status().members {
-            if (1..FEATURE_LEVEL_LOOKUPS).contains(&member.feature_level) {
+            if member.feature_level != 0
+                && let Some(syntax) = variables::Syntax::unknown_at(member.feature_level)
+            {
                 let services = facts.workload.services.values();
-                let names = format_names(services.filter(|it| variables::is_user(&it.service)));
+                let names = format_names(services.filter(|it| syntax.is_used_by(&it.service)));
                 if !names.is_empty() {
                     let name = &member.name;
                     let message = format!(
-                        "if manager {name} leads, no task starts that has a secret or a node label \
-                         in a variable, as in: {names}"
+                        "if manager {name} leads, no task starts that has {syntax} in a variable, \
+                         as in: {names}"
                     );
                     let fix = [ManagerRemedy::Upgrade];
                     self.add(Kind::LabelsIgnored, Warning, name, message, fix);

@@ -435,14 +435,19 @@ fn missing_budget_or_ignored_label_is_reported() {
 #[test]
 fn manager_that_fills_in_no_variables_is_reported() {
     use crate::api::types::{ContainerSpec, task_spec::Runtime};
-    for (level, expected) in [(4, true), (5, false)] {
+    for (level, variable, expected) in [
+        (4, "RACK={{.Node.Labels.rack}}", true),
+        (5, "RACK={{.Node.Labels.rack}}", false),
+        (5, "PASSWORD={{secret `db` | trim}}", true),
+        (6, "PASSWORD={{secret `db` | trim}}", false),
+    ] {
         findings(|facts| {
             facts.local.status.members[1].feature_level = level;
             let mut web = ServiceFacts::default();
             let spec = Arc::make_mut(&mut web.service).spec.get_or_insert_default();
             spec.annotations.get_or_insert_default().name = "web".to_owned();
             spec.task.get_or_insert_default().runtime = Some(Runtime::Container(ContainerSpec {
-                env: vec!["RACK={{.Node.Labels.rack}}".to_owned()],
+                env: vec![variable.to_owned()],
                 ..Default::default()
             }));
             facts.workload = Arc::new(WorkloadFacts {

@@ -2,17 +2,16 @@
 //!
 //! That release opens the data of this one, so going back needs no restore. But it skips the
 //! records that it does not know, and refuses a service spec with a label that it does not know.
+//! It also cannot fill in a variable that has `trim`.
 //!
 //! This module also has the obstacles that keep a still older manager, or a Docker Engine, from
 //! joining.
-
-use std::collections::BTreeSet;
 
 use crate::api::admin::RestorePhase;
 use crate::api::labels::PREFIX;
 use crate::api::naming::node_display_name;
 use crate::api::types::{Annotations, Cluster, Node, Service};
-use crate::services::model::variables;
+use crate::services::model::variables::Syntax;
 use crate::storage::{By, ReadTx, StoreError};
 
 /// The labels of clusters, nodes and services that the previous release knows, without the prefix.
@@ -48,27 +47,29 @@ pub(crate) fn restore_obstacles(view: &ReadTx) -> Result<Vec<String>, StoreError
     Ok(found)
 }
 
-/// Returns a sentence for each service whose tasks could not start under a Docker Engine or a
-/// release before 0.6, with its remedy.
-pub(crate) fn lookup_obstacles(view: &ReadTx) -> Result<Vec<String>, StoreError> {
-    Ok(describe_lookups(&variables::users(view)?))
-}
-
-fn describe_lookups(service_names: &BTreeSet<String>) -> Vec<String> {
-    let describe = |name: &String| {
-        format!(
-            "service {name} has a secret or a node's label or address in a variable of its spec, \
-             its previous spec or a task, and such a task could not start; deploy it without those \
-             templates, wait for the update, and replace its previous spec with `docker service \
-             update --label-add downgrade=$(date +%s) {name}`"
-        )
+/// Returns a sentence for each service whose tasks could not start under a leader that does not
+/// know `syntax`, with its remedy.
+pub(crate) fn variable_obstacles(view: &ReadTx, syntax: Syntax) -> Result<Vec<String>, StoreError> {
+    let change = match syntax {
+        Syntax::Lookup => "without those templates",
+        Syntax::Trim => "without `| trim` and with a secret that has no final newline",
     };
-    service_names.iter().map(describe).collect()
+
+    let mut found = Vec::new();
+    for name in syntax.users(view)? {
+        found.push(format!(
+            "service {name} has {syntax} in a variable of its spec, its previous spec or a task, \
+             and such a task could not start; deploy it {change}, wait for the update, and replace \
+             its previous spec with `docker service update --label-add downgrade=$(date +%s) \
+             {name}`"
+        ));
+    }
+    Ok(found)
 }
 
 /// Returns a sentence for each obstacle to a downgrade, with its remedy.
 pub(crate) fn obstacles(view: &ReadTx) -> Result<Vec<String>, StoreError> {
-    let mut found = Vec::new();
+    let mut found = variable_obstacles(view, Syntax::Trim)?;
 
     for service in view.find::<Service>(By::All)? {
         let annotations = service.spec().annotations();

@@ -10,7 +10,7 @@ use crate::api::admin::*;
 use crate::api::naming::node_display_name;
 use crate::api::types::Node;
 use crate::services::model::restore::{self, downgrade};
-use crate::services::model::variables;
+use crate::services::model::variables::Syntax;
 use crate::storage::Tx;
 
 #[tonic::async_trait]
@@ -97,7 +97,7 @@ impl Restore for ControlService {
         _request: Request<CheckDowngradeRequest>,
     ) -> Result<Response<CheckDowngradeResponse>, Status> {
         let response = self.list(|view| {
-            let lookup_users = variables::users(view)?;
+            let lookup_users = Syntax::Lookup.users(view)?;
             Ok(CheckDowngradeResponse {
                 release: PREVIOUS_RELEASE.to_owned(),
                 obstacles: downgrade::obstacles(view)?,

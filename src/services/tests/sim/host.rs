@@ -54,7 +54,7 @@ pub(super) const SLOT_TEMPLATE: &str = "{{.Task.Slot}}";
 pub(super) const NEEDS_PREFIX: &str = "NEEDS=";
 /// The variable that the setting `variable=secret` adds.
 pub(super) const FILLED_VARIABLE: &str =
-    r#"FILLED={{secret "secret"}} for {{.Service.Name}} in zone {{.Node.Labels.zone}}."#;
+    r#"FILLED={{secret "secret" | trim}} for {{.Service.Name}} in zone {{.Node.Labels.zone}}."#;
 
 /// Time after which a container that has not reached the service which it needs is unhealthy.
 const NEED_TIMEOUT: Duration = Duration::from_secs(30);

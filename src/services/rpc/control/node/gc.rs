@@ -25,10 +25,11 @@ use crate::api::types::node_status::State;
 use crate::api::types::{Cluster, Node, NodeRole, Task, TaskState};
 use crate::api::{pair, time};
 use crate::raft::transport::admission;
-use crate::raft::transport::handshake::{FEATURE_LEVEL_LOOKUPS, FEATURE_LEVEL_RESTORE};
+use crate::raft::transport::handshake::FEATURE_LEVEL_RESTORE;
 use crate::services::members::{self, Group};
 use crate::services::model::cluster::default_cluster;
 use crate::services::model::restore::downgrade;
+use crate::services::model::variables::Syntax;
 use crate::services::rpc::control::ControlService;
 use crate::services::rpc::control::error::ControlResult;
 use crate::storage::{By, Store, Tx};
@@ -104,8 +105,8 @@ impl admission::Nodes for ControlService {
             if feature_level < FEATURE_LEVEL_RESTORE {
                 found.extend(downgrade::restore_obstacles(view)?);
             }
-            if feature_level < FEATURE_LEVEL_LOOKUPS {
-                found.extend(downgrade::lookup_obstacles(view)?);
+            if let Some(syntax) = Syntax::unknown_at(feature_level) {
+                found.extend(downgrade::variable_obstacles(view, syntax)?);
             }
             Ok(found)
         });

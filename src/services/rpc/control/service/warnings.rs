@@ -24,6 +24,7 @@ use crate::services::model::diagnosis;
 use crate::services::model::remedy::{Remedy, TaskRemedy};
 use crate::services::model::restore;
 use crate::services::model::rollout::{self, dependencies};
+use crate::services::model::variables;
 use crate::services::model::volumes::decision::{Decision, Home, by_node, list};
 use crate::services::model::volumes::homes::Homes;
 use crate::services::model::volumes::spec::{Affinity, Overlap, Policy, Replica, Scale};
@@ -80,6 +81,7 @@ pub(super) async fn respond<T>(
         || budget::limit(&service).is_some()
         || (old.is_some() && !container.secrets.is_empty())
         || stack::has_dependencies(service.spec())
+        || variables::has_lookups(service.spec().task())
     {
         let (store, service) = (store.clone(), Arc::clone(&service));
         let read =
@@ -233,6 +235,7 @@ fn collect(
     if let Some(old) = old {
         texts.extend(replaced_secrets(view, service.spec(), old)?);
     }
+    texts.extend(final_newlines(view, service.spec())?);
     texts.extend(mistaken_local_mounts(view, service.spec())?);
     texts.extend(cluster_mounts(view, service, old)?);
     texts.extend(rivals(view, service)?);
@@ -265,6 +268,22 @@ fn collect(
         texts.extend(missed_data(view, service, old)?);
     }
     Ok(texts)
+}
+
+/// Warns if a variable gets the newline at the end of a secret. All such secrets share one warning,
+/// so that they do not displace the warnings about data.
+fn final_newlines(view: &ReadTx, spec: &ServiceSpec) -> Result<Option<String>, StoreError> {
+    let targets = variables::untrimmed_secrets(view, spec.task())?;
+    let targets: Vec<String> = targets.into_iter().collect();
+    let Some(first) = targets.first() else {
+        return Ok(None);
+    };
+    Ok(Some(format!(
+        "a variable of service {} gets the newline at the end of secret {}; unless that is part of \
+         the value, write {{{{secret {first:?} | trim}}}}",
+        spec.annotations().name,
+        targets.join(", ")
+    )))
 }
 
 /// Warns of the mounts of cluster volumes that will not work as they are written.

@@ -5,10 +5,13 @@ use crate::api::admin::CapabilitiesResponse;
 use crate::api::labels::RELEASE_COMMAND_LABEL;
 use crate::api::naming::STACK_LABEL;
 use crate::api::template::{Context, Expander};
+use crate::api::warnings;
 use crate::raft::transport::admission;
+use crate::services::model::restore::downgrade;
 use crate::services::model::variables;
 
 const PASSWORD: &str = r#"PASSWORD={{secret "db"}}"#;
+const TRIMMED: &str = r#"PASSWORD={{secret "db" | trim}}"#;
 
 /// Returns a secret of the stack `app`, whose ID is its name.
 pub(crate) fn stack_secret(name: &str, data: &[u8]) -> Secret {
@@ -121,8 +124,9 @@ async fn secret_with_an_absolute_target_is_named_by_its_path() {
 #[tokio::test]
 async fn release_command_gets_the_values_of_its_owner() {
     let env = Fixture::new();
-    env.put([stack_secret("good", b"hunter2")]).await;
-    let variable = r#"A={{.Service.Name}}:{{secret "db"}}@{{.Service.Labels.a}}"{{.Task.Slot}}"#;
+    env.put([stack_secret("good", b"hunter2\n")]).await;
+    let variable =
+        r#"A={{.Service.Name}}:{{secret "db"|trim}}@{{.Service.Labels.a}}"{{.Task.Slot}}"#;
     let mut spec = with_variable("web", "good", variable);
     let labels = [(RELEASE_COMMAND_LABEL, "migrate"), ("a", "{{\n")];
     spec.annotations = labelled("web", &labels);
@@ -159,6 +163,7 @@ async fn bad_variable_is_refused_by_its_name() {
         stack_secret("nul", b"hunter2\0"),
         stack_secret("binary", b"hunter2\xff"),
         stack_secret("large", &b"hunter2".repeat(10_000)),
+        stack_secret("blank", &b" ".repeat(60_000)),
         templated,
         external,
     ])
@@ -172,6 +177,14 @@ async fn bad_variable_is_refused_by_its_name() {
         ("templated", r#"{{secret "db"}}"#, "is a template"),
         ("external", r#"{{secret "db"}}"#, "has a driver"),
         ("good", r#"{{secret "db" | urlquery}}"#, "plain"),
+        ("good", r#"{{secret "db" | trim | trim}}"#, "plain"),
+        ("good", r#"{{secret "db" | trim "x"}}"#, "plain"),
+        ("good", "{{.Node.Addr | trim}}", "plain"),
+        (
+            "blank",
+            r#"{{secret "db" | trim}}"#.repeat(9).as_str(),
+            "all together",
+        ),
         ("good", r#"{{len (secret "db")}}"#, "plain"),
         ("good", r#"{{$a := secret "db"}}"#, "plain"),
         (
@@ -224,7 +237,12 @@ async fn lookup_outside_a_value_is_refused() {
         }),
     ];
     for (place, edit) in places {
-        for text in [r#"{{secret "db"}}"#, "{{.Node.Labels.a}}", "{{.Node.Addr}}"] {
+        for text in [
+            r#"{{secret "db"}}"#,
+            r#"{{secret "db" | trim}}"#,
+            "{{.Node.Labels.a}}",
+            "{{.Node.Addr}}",
+        ] {
             let mut spec = with_variable("web", "good", PASSWORD);
             edit(container_mut(&mut spec), text.to_owned());
             let status = env.try_create(spec).await;
@@ -308,5 +326,65 @@ async fn service_that_has_a_lookup_in_its_arguments_already_can_be_updated() {
         });
         let status = status_text(&Control::update_service(&env.control, request).await);
         assert_eq!(status == "OK", is_accepted, "{name}: {status}");
+    }
+}
+
+#[tokio::test]
+async fn final_newline_is_trimmed_on_request_and_otherwise_gets_a_warning() {
+    let env = Fixture::new();
+    env.put([
+        stack_secret("echo", b" hunter 2\r\n"),
+        stack_secret("printf", b"hunter2"),
+    ])
+    .await;
+
+    for (name, secret, variable, expected, warns) in [
+        ("trimmed", "echo", TRIMMED, "PASSWORD=hunter 2", false),
+        ("exact", "echo", PASSWORD, "PASSWORD= hunter 2\r\n", true),
+        ("clean", "printf", PASSWORD, "PASSWORD=hunter2", false),
+    ] {
+        let spec = with_variable(name, secret, variable);
+        assert_eq!(received(&env, &spec), expected);
+
+        let request = Request::new(CreateServiceRequest { spec: Some(spec) });
+        let response = Control::create_service(&env.control, request).await;
+        let text = warnings::read(response.unwrap().metadata()).concat();
+        assert_eq!(text.contains(r#"{{secret "db" | trim}}"#), warns, "{text}");
+        assert!(!text.contains("hunter"), "{text}");
+    }
+}
+
+#[tokio::test]
+async fn trim_and_managers_of_version_0_6_exclude_each_other() {
+    let env = Fixture::new();
+    env.put([stack_secret("good", b"hunter2")]).await;
+    let id = env.create(with_variable("web", "good", PASSWORD)).await.id;
+
+    for (feature_level, variable, expected, obstacle_count) in
+        [(5, TRIMMED, "older release", 0), (6, TRIMMED, "OK", 1)]
+    {
+        let mut peer = member(2, "n2", true);
+        peer.capabilities = Some(Arc::new(CapabilitiesResponse {
+            feature_level,
+            ..Default::default()
+        }));
+        *env.group.members.lock() = Some(vec![member(1, "n1", true), peer]);
+
+        let request = Request::new(UpdateServiceRequest {
+            service_id: id.clone(),
+            service_version: env.get::<Service>(&id).unwrap().meta().version,
+            spec: Some(with_variable("web", "good", variable)),
+            ..Default::default()
+        });
+        let status = status_text(&Control::update_service(&env.control, request).await);
+        assert!(status.contains(expected), "{status}");
+
+        let obstacles = env.store.view(downgrade::obstacles).unwrap();
+        assert_eq!(obstacles.len(), obstacle_count, "{obstacles:?}");
+        assert_eq!(
+            admission::Nodes::obstacle(&env.control, 5).as_ref(),
+            obstacles.first()
+        );
+        assert_eq!(admission::Nodes::obstacle(&env.control, 6), None);
     }
 }

@@ -3,7 +3,8 @@
 //! Any manager can become the leader. A Docker Engine would then start a stopped service, or roll
 //! out a release whose migration has not run. Release 0.4 would ignore a disruption budget, and
 //! release 0.5 would refuse every update of a service with the label `swarmmanager.pull-first`.
-//! None of them could start a task that has a secret or a node label in a variable.
+//! None of them could start a task that has a secret or a node label in a variable, and 0.6 could
+//! not start one whose secret has `trim`.
 
 use std::sync::Arc;
 
@@ -12,11 +13,9 @@ use crate::api::labels::{
 };
 use crate::api::naming::{is_docker_engine, node_display_name};
 use crate::api::types::{Node, Service};
-use crate::raft::transport::handshake::{
-    FEATURE_LEVEL_BUDGET, FEATURE_LEVEL_LOOKUPS, FEATURE_LEVEL_PULL_FIRST,
-};
+use crate::raft::transport::handshake::{FEATURE_LEVEL_BUDGET, FEATURE_LEVEL_PULL_FIRST};
 use crate::services::members::Group;
-use crate::services::model::variables;
+use crate::services::model::variables::Syntax;
 use crate::services::model::workload::{Goal, Workload};
 use crate::services::rpc::control::error::{ControlError, ControlResult};
 use crate::storage::{Action, Change, Tx};
@@ -32,10 +31,16 @@ const LABELS: &[&str] = &[
 
 /// Refuses changes that add a lookup or one of the labels to a service while a manager lacks it.
 pub(crate) fn check(tx: &Tx, changes: &[Arc<Change>], group: &dyn Group) -> ControlResult<()> {
-    if let Some(name) = changes.iter().find_map(|change| added_lookup(change)) {
-        let operation = format!("fill in environment variable {name:.100}");
-        check_level(tx, group, FEATURE_LEVEL_LOOKUPS, &operation)?;
+    for syntax in Syntax::ALL {
+        if let Some(name) = changes
+            .iter()
+            .find_map(|change| added_variable(change, syntax))
+        {
+            let operation = format!("fill in environment variable {name:.100}, which has {syntax}");
+            check_level(tx, group, syntax.feature_level(), &operation)?;
+        }
     }
+
     let added = Vec::from_iter(changes.iter().filter_map(|change| added_label(change)));
     let Some(&label) = LABELS.iter().find(|label| added.contains(label)) else {
         return Ok(());
@@ -68,12 +73,12 @@ fn check_level(tx: &Tx, group: &dyn Group, level_min: u32, operation: &str) -> C
     Ok(())
 }
 
-/// Returns the name of a variable with a lookup, if the change gives a service its first.
-fn added_lookup(change: &Change) -> Option<&str> {
-    let name = variables::first_name(change.get::<Service>()?.spec().task())?;
+/// Returns the name of a variable with `syntax`, if the change gives a service its first.
+fn added_variable(change: &Change, syntax: Syntax) -> Option<&str> {
+    let name = syntax.first_variable(change.get::<Service>()?.spec().task())?;
     let old = change.old::<Service>();
-    let had_lookups = old.is_some_and(|old| variables::has_lookups(old.spec().task()));
-    (change.action != Action::Remove && !had_lookups).then_some(name)
+    let was_used = old.is_some_and(|old| syntax.first_variable(old.spec().task()).is_some());
+    (change.action != Action::Remove && !was_used).then_some(name)
 }
 
 fn added_label(change: &Change) -> Option<&'static str> {
