@@ -6,22 +6,18 @@ use http::StatusCode;
 use serde_json::json;
 
 use super::response::{array, created, empty, json, retain};
-use crate::api::admin::StatusRequest;
-use crate::api::admin::admin_client::AdminClient;
 use crate::api::change::sort_mounts;
 use crate::api::network::attachments;
 use crate::api::types::container_spec::PullOptions;
 use crate::api::types::update_service_request::Rollback;
-use crate::api::types::update_status::UpdateState;
 use crate::api::types::*;
-use crate::api::{defaults, ids, stack, warnings};
+use crate::api::{defaults, ids, warnings};
 use crate::docker_api::client::Client;
 use crate::docker_api::error::{Error, Result};
 use crate::docker_api::filters::Filters;
 use crate::docker_api::models::{ServiceView, ToJson, decode_body, mode_name, runtime_name};
 use crate::docker_api::registry;
 use crate::docker_api::request::{ApiVersion, Call};
-use crate::raft::transport::handshake::FEATURE_LEVEL_STACK_ROLLBACK;
 
 pub(crate) async fn list(client: Client, call: &Call) -> Result<Response> {
     let filters = Filters::of(call, &["id", "name", "label", "mode", "runtime"])?;
@@ -85,7 +81,7 @@ pub(crate) async fn create(client: Client, call: &Call) -> Result<Response> {
 
 pub(crate) async fn update(client: Client, call: &Call, reference: &str) -> Result<Response> {
     let version = call.object_version("service")?;
-    let mut rollback = match call.param("rollback") {
+    let rollback = match call.param("rollback") {
         "" | "none" => Rollback::None,
         "previous" => Rollback::Previous,
         other => {
@@ -97,10 +93,6 @@ pub(crate) async fn update(client: Client, call: &Call, reference: &str) -> Resu
     let mut spec = read_spec(&client, call).await?;
     let service = client.owned(client.service(reference).await?)?;
     let auth = registry_auth(call, &service)?;
-    if rollback == Rollback::Previous && must_withhold_rollback(&client, &service).await? {
-        rollback = Rollback::None;
-        spec = service.spec().clone();
-    }
     let current = service.spec.unwrap_or_default();
     keep_inexpressible_fields(&mut spec, &current, call.version);
     let dropped = drop_shared_alias(&client, &mut spec, &current).await?;
@@ -125,27 +117,6 @@ pub(crate) async fn update(client: Client, call: &Call, reference: &str) -> Resu
     Ok(json(
         &json!({ "Warnings": all_warnings(warning, &response) }),
     ))
-}
-
-/// Returns true if a rollback has nothing to undo, and might reach a leader that does not know that.
-///
-/// A rollback leaves a service alone that the last deploy of its stack did not change, such as the
-/// database. The leader decides that, but one of release 0.5 relies on this API to do so. Remove this
-/// function when release 0.5 can no longer be a member.
-async fn must_withhold_rollback(client: &Client, service: &Service) -> Result<bool> {
-    let is_unchanged_in_stack = stack::name(service.spec()).is_some()
-        && service.previous_spec == service.spec
-        && matches!(
-            service.update_status().state(),
-            UpdateState::Unknown | UpdateState::Completed
-        );
-    if !is_unchanged_in_stack {
-        return Ok(false);
-    }
-    // Any member may be the leader by the time the request arrives.
-    let mut admin = AdminClient::new(client.channel());
-    let status = admin.status(StatusRequest {}).await?.into_inner();
-    Ok(status.feature_level < FEATURE_LEVEL_STACK_ROLLBACK)
 }
 
 /// Joins a warning of this API with those of the manager. Docker sends `null` if there are none.

@@ -37,8 +37,6 @@ pub(crate) const FEATURE_LEVEL_PULL_FIRST: u32 = 5;
 pub(crate) const FEATURE_LEVEL_LOOKUPS: u32 = 5;
 /// The feature level of release 0.5, which honours `swarmmanager.max-unavailable`.
 pub(crate) const FEATURE_LEVEL_BUDGET: u32 = 4;
-/// The feature level from which the leader decides what the rollback of a stack's service does.
-pub(crate) const FEATURE_LEVEL_STACK_ROLLBACK: u32 = 5;
 /// The feature level of the pause after a restore, and of placeholders.
 pub(crate) const FEATURE_LEVEL_RESTORE: u32 = 4;
 /// The feature level that every release supports.

@@ -542,38 +542,3 @@ fn hostname_does_not_win_over_the_id_prefix_of_another_node() {
     assert!(crate::harness::failure_stderr(&output).contains("is ambiguous"));
     assert_eq!(client.send_ok(&format!("GET /nodes/{id}"))["ID"], id);
 }
-
-/// The manager runs the program in `SWARM_TEST_PREVIOUS_SWARMD`, or else only reports release 0.5.
-#[test]
-#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
-fn rollback_of_an_unchanged_service_is_withheld_from_an_older_leader() {
-    let mut manager = Swarmd::prepare(MANAGER_FLAGS);
-    if let Some(program) = std::env::var_os("SWARM_TEST_PREVIOUS_SWARMD") {
-        manager.program = program.into();
-    }
-    manager
-        .env
-        .push(("SWARM_TEST_RELEASE".into(), "0.5.0:4".into()));
-    manager.start_and_wait_ready();
-    let client = Client::new(&manager);
-    let deploy = |path: &str, image: &str| {
-        let spec = json!({
-            "Name": "shop_db",
-            "Labels": {"com.docker.stack.namespace": "shop"},
-            "Mode": {"Replicated": {"Replicas": 0}},
-            "TaskTemplate": {"ContainerSpec": {"Image": image}},
-        });
-        client.send_ok(&format!("POST /services/{path} {spec}"))
-    };
-    deploy("create", "db:1");
-    deploy("shop_db/update?version=$VERSION", "db:2");
-    deploy("shop_db/update?version=$VERSION", "db:2");
-    let response = deploy("shop_db/update?version=$VERSION&rollback=previous", "db:2");
-    // This release would warn about a rollback that has reached it.
-    assert_eq!(response["Warnings"], Value::Null);
-    let service = client.send_ok("GET /services/shop_db");
-    assert_eq!(
-        service["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"],
-        "db:2"
-    );
-}
