@@ -8,7 +8,7 @@ pub(crate) mod cluster;
 pub mod cron;
 pub mod csi;
 pub(crate) mod diagnosis;
-pub mod drain;
+pub(crate) mod drain;
 pub(crate) mod engine_key;
 pub mod facts;
 pub mod filters;

@@ -208,10 +208,11 @@ fn move_keeps_old_task_if_the_new_one_exits_at_once() {
 /// Drains both nodes that have replicas. With stop-first, one replica runs throughout.
 #[test]
 fn drain_survives_a_leader_change_at_every_step() {
-    for (mode, allowed) in [
-        (drain::DrainMode::PrepareFirst, 1..=REPLICAS),
-        (drain::DrainMode::StartFirst, REPLICAS..=2 * REPLICAS),
-    ] {
+    for (start_first, allowed) in [(false, 1..=REPLICAS), (true, REPLICAS..=2 * REPLICAS)] {
+        let options = drain::Options {
+            start_first,
+            ..Default::default()
+        };
         let run = |leader_changes: &[usize]| {
             let mut world = start_world(Some(update_config()));
             for id in ["n1", "n2"] {
@@ -221,7 +222,7 @@ fn drain_survives_a_leader_change_at_every_step() {
                     .set_availability(Availability::Drain);
                 world.update(|tx| {
                     tx.update(node)?;
-                    drain::begin(tx, id, mode.into(), Availability::Active)
+                    drain::begin(tx, id, options, Availability::Active)
                 });
             }
             let steps = world.run_with_leader_changes(leader_changes, |world, _| {

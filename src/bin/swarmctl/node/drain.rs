@@ -27,7 +27,6 @@ use swarm_manager::api::task::{has_stopped, is_down, is_drained};
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::{NodeSpec, Task};
 use swarm_manager::cli::output::{print_line, sanitize};
-use swarm_manager::services::model::drain::DrainMode;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Time between two requests for a drain that cannot begin yet.
@@ -68,9 +67,8 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
     let may_be_undone = match drain.begin().await {
         Ok(response) => response.may_be_undone,
         Err(error) if has_code(&error, Code::Unimplemented) => {
-            drain.begin_under_older_leader().await?;
-            // Such a leader does not say whether a budget can undo the drain.
-            !drain.args.force
+            drain.begin_under_engine().await?;
+            false
         }
         Err(error) => return Err(error),
     };
@@ -182,41 +180,25 @@ impl Drain<'_> {
         }
     }
 
-    /// Drains the node with `UpdateNode`, for a manager of release 0.5 or a Docker Engine.
-    async fn begin_under_older_leader(&mut self) -> anyhow::Result<()> {
-        const LIMIT: &str = "a manager runs an older release, and cannot say which tasks can move";
-        let mode = match (self.args.start_first, self.args.force) {
-            (true, false) => bail!(
-                "cannot drain node {} with --start-first: {LIMIT}; add --force to stop those that \
-                 cannot",
-                self.name
-            ),
-            (true, true) => DrainMode::StartFirst,
-            (false, true) => DrainMode::IgnoreBudgets,
-            (false, false) => DrainMode::PrepareFirst,
-        };
+    /// Drains the node as `docker node update` does, for a Docker Engine that leads during a
+    /// migration.
+    async fn begin_under_engine(&mut self) -> anyhow::Result<()> {
+        const LIMIT: &str = "the leader is a Docker Engine or older than 0.6, and stops all of the \
+            node's tasks at once";
+        ensure!(
+            !self.args.start_first || self.args.force,
+            "cannot drain node {} with --start-first: {LIMIT}; add --force to accept the outage",
+            self.name
+        );
+
         eprintln!("Warning: {LIMIT}. Check `docker service ls` afterwards.");
         if self.must_ask() {
             confirm()?;
             self.started = Instant::now();
         }
-        let flag = Some(mode.metadata_key());
+
         let edit = |spec: &mut NodeSpec| spec.set_availability(Availability::Drain);
-        let mut shown = String::new();
-        while let Err(error) = update_spec(self.context, &self.node_id, flag, edit).await {
-            // This code means that a budget does not allow the drain yet.
-            if !has_code(&error, Code::FailedPrecondition)
-                || self.started.elapsed() >= self.args.timeout
-            {
-                return Err(error);
-            }
-            let reason = sanitize(&error_line(&error));
-            if reason != shown {
-                eprintln!("{reason}");
-                shown = reason;
-            }
-            sleep(RETRY_INTERVAL).await;
-        }
+        update_spec(self.context, &self.node_id, /* flag */ None, edit).await?;
         Ok(())
     }
 
@@ -274,7 +256,7 @@ impl Drain<'_> {
     }
 
     /// Returns the leader's status of the drain. Without one, the drain is done when the node is
-    /// empty: an older leader keeps no status, and may take over or hand over at any time.
+    /// empty: a Docker Engine keeps no status, and may gain or lose the leadership at any time.
     async fn status(&mut self) -> anyhow::Result<DrainStatus> {
         let node_id = self.node_id.clone();
         match self

@@ -42,46 +42,11 @@ use crate::api::{pair, task, time};
 use crate::storage::{By, Source, StoreError, Tx};
 
 /// The settings of a drain, which [`NodeDrain`] describes.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Options {
     pub start_first: bool,
     pub force: bool,
     pub must_move: bool,
-}
-
-impl From<DrainMode> for Options {
-    fn from(mode: DrainMode) -> Options {
-        Options {
-            start_first: mode == DrainMode::StartFirst,
-            force: mode == DrainMode::IgnoreBudgets,
-            must_move: false,
-        }
-    }
-}
-
-/// A kind of drain in `UpdateNode`, for clients and leaders of release 0.5, which lack `DrainNode`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DrainMode {
-    /// Each replica runs until its successor is ready.
-    PrepareFirst,
-    /// Replicas move start-first, whatever their update order.
-    StartFirst,
-    /// Like `PrepareFirst`, but `swarmmanager.max-unavailable` does not apply.
-    IgnoreBudgets,
-}
-
-impl DrainMode {
-    pub(crate) const ALL: [Self; 3] = [Self::PrepareFirst, Self::StartFirst, Self::IgnoreBudgets];
-
-    /// Returns the request metadata whose presence selects this mode in `UpdateNode`. Without a mode
-    /// all tasks stop at once, which matches SwarmKit.
-    pub fn metadata_key(self) -> &'static str {
-        match self {
-            Self::PrepareFirst => "swarm-prepare-first",
-            Self::StartFirst => "swarm-start-first",
-            Self::IgnoreBudgets => "swarm-ignore-budgets",
-        }
-    }
 }
 
 /// The way in which a drain ends.

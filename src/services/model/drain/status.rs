@@ -110,7 +110,7 @@ fn set_fate(replica: &mut DrainedReplica, fate: Fate, cause: String) {
     truncate_text(&mut replica.cause, CAUSE_BYTES_MAX);
 }
 
-/// Returns the status of a node's drain, unless it is obsolete. A leader of release 0.5 activates
+/// Returns the status of a node's drain, unless it is obsolete. A Docker Engine that leads activates
 /// and removes nodes without deleting their status.
 pub(crate) fn get(source: &impl Source, node_id: &str) -> Result<Option<DrainStatus>, StoreError> {
     let Some(node) = source.get::<Node>(node_id)? else {

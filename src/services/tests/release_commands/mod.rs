@@ -32,7 +32,7 @@ use crate::api::types::*;
 use crate::api::{release, task};
 use crate::identity::testutil::TestCluster;
 use crate::services::controllers::orchestrator::jobs::schedule::JobTimer;
-use crate::services::model::drain::{self, DrainMode};
+use crate::services::model::drain;
 use crate::services::monitor::diagnose_store;
 use crate::services::rpc::control::{ControlOptions, ControlService};
 use crate::services::testutil::group::FakeGroup;
@@ -291,7 +291,7 @@ impl Runner for Script {
                     drain::begin(
                         tx,
                         name,
-                        DrainMode::PrepareFirst.into(),
+                        drain::Options::default(),
                         node_spec::Availability::Active,
                     )
                 });

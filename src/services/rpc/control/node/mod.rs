@@ -14,7 +14,6 @@ mod pairs;
 pub(super) mod removed;
 mod volumes;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,7 +37,7 @@ use crate::raft::MemberView;
 use crate::services::controllers::keys::network;
 use crate::services::members;
 use crate::services::model::cluster::update_keeping_spec;
-use crate::services::model::drain::{self, DrainMode};
+use crate::services::model::drain;
 use crate::services::model::node_limits::truncate_description;
 use crate::storage::{By, ReadTx, Source as _, Tx};
 use orphans::OrphanOutcome;
@@ -80,8 +79,6 @@ impl ControlService {
         request: Request<UpdateNodeRequest>,
     ) -> ControlResult<Response<UpdateNodeResponse>> {
         let force = request.metadata().contains_key(METADATA_FORCE);
-        let is_selected = |mode: &DrainMode| request.metadata().contains_key(mode.metadata_key());
-        let drain_mode = DrainMode::ALL.into_iter().find(is_selected);
         let merge_pairs = request.metadata().contains_key(pair::METADATA_MERGE);
         let request = request.into_inner();
         required(&request.node_id)?;
@@ -128,15 +125,6 @@ impl ControlService {
             } else {
                 check_role(tx, &node)?;
             }
-            if drain_mode.is_some_and(|mode| mode != DrainMode::IgnoreBudgets)
-                && requested.availability() == node_spec::Availability::Drain
-                && let Some(shortage) = drain::obstacle(&*tx, &node, tx.stamp().now)?
-            {
-                let name = node_name(&node);
-                return Err(ControlError::precondition(format!(
-                    "cannot drain node {name} yet: {shortage}"
-                )));
-            }
             if !only_drains_or_demotes(&current, &requested) {
                 set_version(&mut node, version);
             }
@@ -144,23 +132,11 @@ impl ControlService {
             trim_attachments(&mut node);
             let node = tx.update(node)?;
             let changes_availability = current.availability != requested.availability;
-            if let Some(mode) = drain_mode
-                && (changes_availability || mode == DrainMode::IgnoreBudgets)
-            {
-                drain::begin(tx, &node.id, mode.into(), current.availability())?;
-            }
-            if changes_availability && drain_mode.is_some() {
-                let now = tx.stamp().now;
-                let status = drain::status::initial(&*tx, &node.id, &BTreeMap::new(), now)?;
-                tx.put_record(&status, node.id.as_str())?;
-            } else if changes_availability {
+            if changes_availability {
                 tx.delete_record::<DrainStatus>(node.id.as_str())?;
             }
             // Docker's drain of a node that is already drained sends the same spec again.
-            if drain_mode.is_none()
-                && task::is_drained(&node)
-                && (changes_availability || current == requested)
-            {
+            if task::is_drained(&node) && (changes_availability || current == requested) {
                 drain::cut_short(tx, &node.id)?;
             }
             Ok(node)
