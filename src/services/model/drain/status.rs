@@ -5,6 +5,9 @@
 //! started its successor. We do not wait for the successor's health: a web server may become healthy
 //! only once it reaches its database, which returns only after the operator has patched the host.
 //!
+//! A rejected successor, as for an image that only the drained host has, fails only a start-first
+//! drain. Otherwise a script would end with everything stopped, and never activate the node again.
+//!
 //! A finished status no longer changes. It stays until the node's availability is changed or the
 //! node is removed, and so also tells a drain for maintenance from one through the Docker API.
 
@@ -255,7 +258,9 @@ fn refresh(view: &ReadTx, status: &mut DrainStatus, now: Timestamp) -> Result<()
         (State::Running, format!("{name}: {cause}"))
     } else if let Some(name) = remaining_name {
         (State::Running, format!("{name}: still on the node"))
-    } else if let Some(reason) = rejection(status) {
+    } else if status.start_first
+        && let Some(reason) = rejection(status)
+    {
         (State::Failed, reason)
     } else {
         (State::Done, String::new())

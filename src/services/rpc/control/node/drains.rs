@@ -85,7 +85,7 @@ fn begin(
             return Ok(response);
         }
     }
-    let next = match status::get(&*tx, node_id)? {
+    let mut next = match status::get(&*tx, node_id)? {
         // A repeated request has the same replicas examined again.
         Some(stored) if !stored.is_undone => DrainStatus {
             state: State::Running as i32,
@@ -94,6 +94,7 @@ fn begin(
         },
         _ => status::initial(&*tx, node_id, &plan.staying, now)?,
     };
+    next.start_first = options.start_first;
 
     // Even a drained node is written, so that the controllers look at its tasks again.
     let spec = node.spec.get_or_insert_default();
