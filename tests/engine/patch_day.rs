@@ -72,6 +72,7 @@ fn database_stops_last_and_the_drain_awaits_no_health_check() {
         .manager
         .sh("swarmctl node drain --wait --yes self 2>&1");
     assert_contains(&output, "db.1 is not running: waits for volume data");
+    assert!(!output.contains("Warning"), "{output}");
     assert_eq!(site.manager.sh("docker ps -q"), "");
     let prepared = time_of(&site.worker, "web", ".Created");
     assert!(prepared < time_of(&site.manager, "db", ".State.FinishedAt"));

@@ -110,7 +110,9 @@ fn records_follow_a_replaced_node_and_outlive_a_removed_one() {
     let drain = manager.ctl_output(&["node", "drain", "--wait", "old"]);
     assert!(drain.status.success(), "{}", output_text(&drain));
     ctl(&manager, "service rm backup");
-    assert_contains(&output_text(&drain), "db.1 uses volume data");
+    let text = output_text(&drain);
+    assert_contains(&text, "db.1 is not running: waits for volume data");
+    assert!(!text.contains("Warning"), "{text}");
     let errors = "service ps db --no-trunc --filter desired-state=running --format {{.Error}}";
     wait_for("the task waits for its volume", TIMEOUT, || {
         let output = ctl(&manager, errors);

@@ -241,12 +241,8 @@ impl Drain<'_> {
             !status.is_undone,
             "node {name} was not drained, and has its earlier availability again: {message}"
         );
-        for replica in status.replicas.iter().filter(|it| !it.cause.is_empty()) {
-            let cause = sanitize(&replica.cause);
-            eprintln!(
-                "Warning: {} is not running: {cause}",
-                sanitize(&replica.name)
-            );
+        for line in status.replicas.iter().filter_map(describe_outcome) {
+            eprintln!("{}", sanitize(&line));
         }
         ensure!(
             status.state() == State::Done,
@@ -289,6 +285,20 @@ impl Drain<'_> {
     }
 }
 
+/// Describes a replica that does not serve at the end of a drain. Only a rejection is a warning: a
+/// successor that is still starting and a database that stays are part of every patch day.
+fn describe_outcome(replica: &DrainedReplica) -> Option<String> {
+    let DrainedReplica { name, cause, .. } = replica;
+    if cause.is_empty() {
+        return None;
+    }
+    Some(match replica.fate() {
+        Fate::Moved => format!("{name} has moved: {cause}"),
+        Fate::Moving | Fate::Staying => format!("{name} is not running: {cause}"),
+        Fate::Rejected => format!("Warning: {name} is not running: {cause}"),
+    })
+}
+
 /// Fails unless the operator agrees to the drain.
 fn confirm() -> anyhow::Result<()> {
     ensure!(ask("Drain the node?")?, "cancelled; nothing was changed");
@@ -297,4 +307,35 @@ fn confirm() -> anyhow::Result<()> {
 
 fn has_code(error: &anyhow::Error, code: Code) -> bool {
     error.downcast_ref().map(Status::code) == Some(code)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_rejected_replica_gets_a_warning() {
+        for (fate, cause, expected) in [
+            (Fate::Moved, "", None),
+            (Fate::Moved, "starting", Some("web.2 has moved: starting")),
+            (
+                Fate::Staying,
+                "no node",
+                Some("web.2 is not running: no node"),
+            ),
+            (
+                Fate::Rejected,
+                "no image",
+                Some("Warning: web.2 is not running: no image"),
+            ),
+        ] {
+            let replica = DrainedReplica {
+                name: "web.2".to_owned(),
+                fate: fate.into(),
+                cause: cause.to_owned(),
+                ..Default::default()
+            };
+            assert_eq!(describe_outcome(&replica).as_deref(), expected);
+        }
+    }
 }

@@ -19,7 +19,7 @@ use prost_types::Timestamp;
 
 use crate::api::admin::drain_status::State;
 use crate::api::admin::{DrainNodeRequest, DrainNodeResponse, DrainRefusal, DrainStatus};
-use crate::api::labels::MAX_UNAVAILABLE_LABEL;
+use crate::api::labels::{AFFINITY_LABEL, MAX_UNAVAILABLE_LABEL};
 use crate::api::naming::{node_display_name, short_task_name};
 use crate::api::network::trim_attachments;
 use crate::api::task::{self, PENDING};
@@ -160,7 +160,7 @@ impl Plan {
         }
         let mut replicas = status::replicas_on(view, &node.id)?;
         let missed_node = self.try_moves(view, node, &replicas, now)?;
-        self.warn_about_volumes(node, &replicas);
+        self.warn_about_volumes(view, node, &replicas)?;
         if options.force {
             return Ok(None);
         }
@@ -244,23 +244,31 @@ impl Plan {
         Ok(None)
     }
 
-    /// Says what the drain means for each replica that has data on the node.
-    fn warn_about_volumes(&mut self, node: &Node, replicas: &[Arc<Task>]) {
+    /// Warns of each replica that leaves its data behind, unless its service has asked for that with
+    /// a label, as a proxy or a cache does.
+    fn warn_about_volumes(
+        &mut self,
+        view: &ReadTx,
+        node: &Node,
+        replicas: &[Arc<Task>],
+    ) -> Result<(), StoreError> {
         for task in replicas {
-            let effect = if self.staying.contains_key(&task.id) {
-                "It stops, and waits until the node is active again"
-            } else {
-                "It moves without that data"
-            };
+            let service = view.get::<Service>(&task.service_id)?.unwrap_or_default();
+            let labels = &service.spec().annotations().labels;
+            if self.staying.contains_key(&task.id) || labels.contains_key(AFFINITY_LABEL) {
+                continue;
+            }
+
             for volume in local_volumes(task) {
                 self.response.warnings.push(format!(
-                    "{} uses volume {volume} on node {}. {effect}.",
+                    "{} uses volume {volume} on node {}. It moves without that data.",
                     short_task_name(task),
                     node_display_name(node)
                 ));
             }
         }
         self.response.warnings.truncate(status::REPLICAS_MAX);
+        Ok(())
     }
 }
 
