@@ -9,7 +9,8 @@
 //! 2. **A replica stays only because another node is away.** That node is down, or an earlier drain
 //!    was not followed by an activation. A script that patches hosts in turn must stop there, or it
 //!    would take down one replica after the other. A node that was drained or paused through the
-//!    Docker API does not count, since managers are often drained for good.
+//!    Docker API does not count, since managers are often drained for good. The replica may also
+//!    be one that an earlier drain is still moving to this node.
 //! 3. **A replica stays although the client asked for start-first,** and thus for no outage.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -167,6 +168,10 @@ impl Plan {
         if missed_node.is_some() {
             return Ok(missed_node);
         }
+        if let Some(refusal) = self.check_earlier_drains(view, node, now)? {
+            return Ok(Some(refusal));
+        }
+
         replicas.retain(|task| self.staying.contains_key(&task.id));
         if options.must_move
             && let Some(task) = replicas.first()
@@ -188,11 +193,7 @@ impl Plan {
         replicas: &[Arc<Task>],
         now: Timestamp,
     ) -> Result<Option<Refusal>, StoreError> {
-        let factory = TaskFactory {
-            cluster: default_cluster(view)?,
-            ids: IdSource::default(),
-            now,
-        };
+        let factory = task_factory(view, now)?;
         let mut successors = Vec::new();
         let mut predecessors = BTreeMap::new();
         for old in replicas {
@@ -200,10 +201,7 @@ impl Plan {
                 continue;
             };
             // An update or a rebalance may have found the replica another node already.
-            if slot
-                .runnable()
-                .any(|task| task.node_id != node.id && !task::has_stopped(task))
-            {
+            if has_place_elsewhere(view, &slot, node)? {
                 continue;
             }
             if let Some(new) = pending_successor(view, &slot, old, &factory)? {
@@ -244,6 +242,44 @@ impl Plan {
         Ok(None)
     }
 
+    /// Returns a refusal if a replica has yet to leave another drained node, and only `node` can take
+    /// it. Its successor may not exist yet, so the tasks on `node` do not show this.
+    fn check_earlier_drains(
+        &self,
+        view: &ReadTx,
+        node: &Node,
+        now: Timestamp,
+    ) -> Result<Option<Refusal>, StoreError> {
+        let factory = task_factory(view, now)?;
+        let mut successors = Vec::new();
+        let mut predecessors = BTreeMap::new();
+        for drained_id in &self.drained_ids {
+            for old in status::replicas_on(view, drained_id)? {
+                if let Some(slot) = Slot::of(view, &old)?
+                    && !has_place_elsewhere(view, &slot, node)?
+                    && let Some(new) = pending_successor(view, &slot, &old, &factory)?
+                {
+                    predecessors.insert(new.id.clone(), old);
+                    successors.push(new);
+                }
+            }
+        }
+        if successors.is_empty() || task::is_paused(node) {
+            return Ok(None);
+        }
+
+        // A replica that could not run on `node` either, such as a database, is no reason to refuse.
+        let mut forecast = Forecast::new(view, node, &successors)?;
+        if let Some((task_id, _)) = forecast.bring_back(&[Arc::new(node.clone())]).first()
+            && let Some(old) = predecessors.get(task_id)
+            && let Some(other) = view.get::<Node>(&old.node_id)?
+        {
+            let replica = short_task_name(old);
+            return Ok(Some(Refusal::NeedsNode { replica, other }));
+        }
+        Ok(None)
+    }
+
     /// Warns of each replica that leaves its data behind, unless its service has asked for that with
     /// a label, as a proxy or a cache does.
     fn warn_about_volumes(
@@ -270,6 +306,29 @@ impl Plan {
         self.response.warnings.truncate(status::REPLICAS_MAX);
         Ok(())
     }
+}
+
+/// Returns true if a replica has a live task that will outlast the drain of `node`. A task on another
+/// drained node does not count: it serves only until its successor, perhaps on `node`, is ready.
+fn has_place_elsewhere(view: &ReadTx, slot: &Slot, node: &Node) -> Result<bool, StoreError> {
+    for task in slot.runnable() {
+        if task.node_id == node.id || task::has_stopped(task) {
+            continue;
+        }
+        let other = view.get::<Node>(&task.node_id)?;
+        if !task::is_down_drained_or_removed(other.as_deref()) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn task_factory(view: &ReadTx, now: Timestamp) -> Result<TaskFactory, StoreError> {
+    Ok(TaskFactory {
+        cluster: default_cluster(view)?,
+        ids: IdSource::default(),
+        now,
+    })
 }
 
 /// Builds the task that would follow `old`, as the scheduler would get it from the allocator. It has
