@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use super::types::{IndexEntry, Node, NodeRole, NodeSpec};
 
 /// Request metadata, with any value, that makes the node RPCs treat each pair as a single node
-/// with the Engine's ID. A read of services with this key likewise gets the Docker API's view.
+/// with the Engine's ID. A read of services or tasks with this key gets the Docker API's view.
 pub(crate) const METADATA_MERGE: &str = "swarm-merge-pairs";
 
 /// Request metadata, with any value, that makes `IssueNodeCertificate` exchange a join token for a

@@ -44,7 +44,6 @@ macro_rules! control_service {
 }
 
 control_service! {
-    get_task(GetTaskRequest) -> GetTaskResponse;
     remove_task(RemoveTaskRequest) -> RemoveTaskResponse;
     create_service(CreateServiceRequest) -> CreateServiceResponse;
     update_service(UpdateServiceRequest) -> UpdateServiceResponse;
@@ -71,6 +70,7 @@ control_service! {
     update_volume(UpdateVolumeRequest) -> UpdateVolumeResponse;
     remove_volume(RemoveVolumeRequest) -> RemoveVolumeResponse;
     @with_metadata
+    get_task(GetTaskRequest) -> GetTaskResponse;
     get_service(GetServiceRequest) -> GetServiceResponse;
     list_service_statuses(ListServiceStatusesRequest) -> ListServiceStatusesResponse;
     get_node(GetNodeRequest) -> GetNodeResponse;

@@ -10,15 +10,17 @@ use super::error::ControlResult;
 use super::list::filter::{NameFilters, Values, enum_matches, first_or_all, labels_match};
 use super::list::{Emit, Scan};
 use super::{ControlService, fetch, required};
+use crate::api::admin::RestorePhase;
 use crate::api::naming::{STACK_LABEL, runtime_name, task_name};
 use crate::api::task::{
-    READY, has_stopped, is_runnable, is_terminal, time_in_state, writes_to_mount,
+    COMPLETE, READY, SHUTDOWN, has_stopped, is_runnable, is_terminal, time_in_state,
+    writes_to_mount,
 };
-use crate::api::time;
 use crate::api::types::*;
+use crate::api::{pair, time};
 use crate::services::model::facts::TaskFacts;
 use crate::services::model::progress::{is_slow, is_unplaceable};
-use crate::services::model::restore::{PAUSED, unreported_task_ids};
+use crate::services::model::restore::{self, PAUSED, unreported_task_ids};
 use crate::services::model::rollout::dependencies::may_have_dependencies;
 use crate::services::model::rollout::is_outdated;
 use crate::services::model::rollout::stored::delete_task;
@@ -34,25 +36,34 @@ const SURVEYED_TASKS_MAX: u64 = 10_000;
 impl ControlService {
     pub(super) async fn get_task(
         &self,
-        request: GetTaskRequest,
+        request: Request<GetTaskRequest>,
     ) -> ControlResult<Response<GetTaskResponse>> {
-        let (id, now) = (required(&request.task_id)?, time::now());
-        let read = |tx: &ReadTx| {
-            let task = fetch::<Task>(tx, id)?;
-            if unreported_task_ids(tx)?.contains(id) {
-                return Ok((false, as_unreported(task)));
-            }
-            Ok((may_hide_wait(tx, &task, now)?, task))
-        };
-        let response = self.read(read).await?;
-        let respond = |task| GetTaskResponse { task: Some(task) };
-        if let (true, task) = response.get_ref() {
-            let task = Arc::new(task.clone());
-            return self
-                .list(move |tx| with_wait(tx, &Waits::new(tx, now), task, now).map(respond))
-                .await;
+        let as_docker = request.metadata().contains_key(pair::METADATA_MERGE);
+        let id = required(&request.get_ref().task_id)?;
+        let now = time::now();
+
+        let response = self
+            .read(|tx: &ReadTx| {
+                let task = fetch::<Task>(tx, id)?;
+                let desired_state = DesiredStates::read(tx, as_docker)?.of(&task);
+                if unreported_task_ids(tx)?.contains(id) {
+                    return Ok((false, desired_state, as_unreported(task)));
+                }
+                Ok((may_hide_wait(tx, &task, now)?, desired_state, task))
+            })
+            .await?;
+        let (may_wait, desired_state, _) = *response.get_ref();
+        let mut response = response.map(|(_, _, task)| task);
+
+        // Finding the wait may read all services, so it runs like a list.
+        if may_wait {
+            let task = Arc::new(response.into_inner());
+            response = self
+                .list(move |tx| with_wait(tx, &Waits::new(tx, now), task, now))
+                .await?;
         }
-        Ok(response.map(|(_, task)| respond(task)))
+        response.get_mut().desired_state = desired_state;
+        Ok(response.map(|task| GetTaskResponse { task: Some(task) }))
     }
 
     pub(super) async fn remove_task(
@@ -97,6 +108,9 @@ impl Scan for ListTasksRequest {
         request: Request<Self>,
         emit: Emit<Task>,
     ) -> ControlResult<()> {
+        let as_docker = request.metadata().contains_key(pair::METADATA_MERGE);
+        let desired_states = DesiredStates::read(tx, as_docker)?;
+
         let filters = request.into_inner().filters.unwrap_or_default();
         let names = NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
         let service_ids = Values::new(&filters.service_ids)?;
@@ -107,6 +121,13 @@ impl Scan for ListTasksRequest {
         let by = first_or_all(names.selectors().into_iter().chain([by_service, by_node]));
         let by = match (by, filters.labels.get(STACK_LABEL)) {
             (By::All, Some(stack)) if !stack.is_empty() => by_stack(tx, stack)?,
+            // The index has the stored state, so it lacks the tasks that are only shown as shut down.
+            (By::All, _)
+                if filters.desired_states == [SHUTDOWN]
+                    && !desired_states.down_node_ids.is_empty() =>
+            {
+                By::All
+            }
             // A lookup by state may scan all tasks, so for several states, scan once and filter.
             (By::All, _) if filters.desired_states.len() == 1 => filters
                 .desired_states()
@@ -114,6 +135,7 @@ impl Scan for ListTasksRequest {
                 .map_or(By::All, By::DesiredState),
             (by, _) => by,
         };
+
         let now = time::now();
         let waits = Waits::new(tx, now);
         let unreported = unreported_task_ids(tx)?;
@@ -121,22 +143,58 @@ impl Scan for ListTasksRequest {
         tx.try_each(by, |task: Arc<Task>| {
             let name = names.has_name_filter().then(|| task_name(&task));
             let runtime = || runtime_name(task.spec());
+            let desired_state = desired_states.of(&task);
             if names.all_match(&task.id, &name.unwrap_or_default())
                 && service_ids.matches(&task.service_id)
                 && (runtimes.is_empty() || runtime().is_some_and(|name| runtimes.matches(&name)))
                 && node_ids.matches(&task.node_id)
-                && enum_matches(&filters.desired_states, task.desired_state)
+                && enum_matches(&filters.desired_states, desired_state)
                 && labels_match(&filters.labels, &task.service_annotations().labels)
                 && (!filters.up_to_date || is_up_to_date(tx, &mut service_cache, &task)?)
             {
-                if unreported.contains(&task.id) {
-                    emit(as_unreported(Arc::unwrap_or_clone(task)))?;
+                let mut shown = if unreported.contains(&task.id) {
+                    as_unreported(Arc::unwrap_or_clone(task))
                 } else {
-                    emit(with_wait(tx, &waits, task, now)?)?;
-                }
+                    with_wait(tx, &waits, task, now)?
+                };
+                shown.desired_state = desired_state;
+                emit(shown)?;
             }
             Ok(())
         })
+    }
+}
+
+/// The desired states of tasks as a client sees them.
+///
+/// Docker shuts down every task of a node that is down, and proxies and monitors rely on that: they
+/// use the tasks whose desired state is `running`. We keep a stateful task, so that a lost link
+/// restarts no database. The Docker API shows such a task as shut down until its node is back.
+struct DesiredStates<'a> {
+    /// The sorted IDs of the nodes whose tasks are shown as shut down.
+    down_node_ids: &'a [String],
+}
+
+impl<'a> DesiredStates<'a> {
+    fn read(tx: &'a ReadTx, as_docker: bool) -> ControlResult<Self> {
+        // During a restore, a node may serve although it has not found the manager yet. Nothing
+        // replaces its tasks meanwhile, so proxies must keep them.
+        if !as_docker || restore::phase(tx)? != RestorePhase::Running {
+            return Ok(DesiredStates { down_node_ids: &[] });
+        }
+        Ok(DesiredStates {
+            down_node_ids: tx.down_node_ids()?,
+        })
+    }
+
+    fn of(&self, task: &Task) -> i32 {
+        let is_down = self.down_node_ids.binary_search(&task.node_id).is_ok();
+        let is_finished_job = task.desired_state == COMPLETE && is_terminal(task);
+        if is_down && is_runnable(task) && !is_finished_job {
+            SHUTDOWN
+        } else {
+            task.desired_state
+        }
     }
 }
 

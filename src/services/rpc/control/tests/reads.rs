@@ -1,6 +1,9 @@
 //! Get RPCs and read consistency.
 
 use super::*;
+use crate::api::admin::RestorePhase;
+use crate::api::pair;
+use crate::services::model::restore;
 
 /// Calls every Get RPC with `id` and returns the status texts.
 #[allow(clippy::field_reassign_with_default)] // Some of the requests have more fields.
@@ -220,5 +223,69 @@ async fn deposed_leader_acknowledges_no_write_that_changes_nothing() {
         assert_eq!(status_text(&resumed.await), expected);
         let removed = Restore::remove_placeholders(&env.control, Request::new(Default::default()));
         assert_eq!(status_text(&removed.await), expected);
+    }
+}
+
+/// Returns the IDs of the tasks that the Docker API lists with this desired state, and checks that it
+/// shows the same state when they are inspected.
+async fn docker_tasks(env: &Fixture, desired: TaskState) -> Vec<String> {
+    let filters = Some(list_tasks_request::Filters {
+        desired_states: vec![desired.into()],
+        ..Default::default()
+    });
+    let list = pair::merged(Request::new(ListTasksRequest { filters }));
+
+    let mut ids = Vec::new();
+    for listed in ok(Control::list_tasks(&env.control, list).await).tasks {
+        let task_id = listed.id.clone();
+        let get = pair::merged(Request::new(GetTaskRequest { task_id }));
+        let inspected = ok(Control::get_task(&env.control, get).await).task.unwrap();
+        assert_eq!(listed.desired_state(), desired);
+        assert_eq!(inspected.desired_state(), desired);
+        ids.push(listed.id);
+    }
+    ids.sort();
+    ids
+}
+
+#[tokio::test]
+async fn docker_api_shows_a_task_on_a_down_node_as_shut_down() {
+    use TaskState::{Running, Shutdown};
+    use node_status::State::{Down, Ready};
+    let env = Fixture::new();
+    env.put([
+        node("n1", NodeRole::Worker, Down),
+        node("n2", NodeRole::Worker, Ready),
+    ])
+    .await;
+    env.put([
+        task("t1", "db", "n1", Running),
+        task("t2", "db", "n2", Running),
+    ])
+    .await;
+    assert_eq!(docker_tasks(&env, Running).await, ["t2"]);
+    assert_eq!(docker_tasks(&env, Shutdown).await, ["t1"]);
+
+    // Other clients see the stored state.
+    let list = Request::new(ListTasksRequest::default());
+    let tasks = ok(Control::list_tasks(&env.control, list).await).tasks;
+    assert!(tasks.iter().all(|task| task.desired_state() == Running));
+
+    // So does the Docker API during the pause after a restore, and once the node is back.
+    for (phase, state) in [
+        (RestorePhase::Differs, Down),
+        (RestorePhase::Running, Ready),
+    ] {
+        let mut host = Node::clone(&env.get::<Node>("n1").unwrap());
+        host.status.get_or_insert_default().set_state(state);
+        env.store
+            .update(|tx: &mut Tx| {
+                tx.update(host)?;
+                restore::set_phase(tx, phase)
+            })
+            .await
+            .unwrap();
+        assert_eq!(docker_tasks(&env, Running).await, ["t1", "t2"]);
+        assert!(docker_tasks(&env, Shutdown).await.is_empty());
     }
 }

@@ -3,7 +3,7 @@
 //! Unlike the simulation's [`Operator`](super::super::operator::Operator), it learns about the
 //! cluster only through SwarmKit's Control service.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use goldenscript::Argument;
 use tonic::transport::Channel;
@@ -14,6 +14,7 @@ use super::super::host::NEEDS_PREFIX;
 use super::super::operator::{container_mut, request};
 use super::super::script::{attach, edit_spec};
 use crate::api::pair;
+use crate::api::task::{is_down, is_serving};
 use crate::api::types::control_client::ControlClient;
 use crate::api::types::control_server::Control;
 use crate::api::types::node_spec::Availability;
@@ -88,8 +89,34 @@ impl Client {
     }
 
     pub(super) async fn tasks(&self) -> Result<Vec<Task>> {
-        let list = request(ListTasksRequest::default());
+        let list = pair::merged(request(ListTasksRequest::default()));
         Ok(call!(self.api()?, Control::list_tasks(list))?.tasks)
+    }
+
+    /// Returns a task that is listed as running and wanted although its node is down. A proxy would
+    /// keep sending requests to it.
+    pub(super) async fn dead_backend(&self) -> Result<Option<Task>> {
+        let down_before = self.down_node_ids().await?;
+        if down_before.is_empty() {
+            return Ok(None);
+        }
+        let tasks = self.tasks().await?;
+
+        // A node may have come back between the two requests.
+        let down = &down_before & &self.down_node_ids().await?;
+        Ok(tasks
+            .into_iter()
+            .find(|task| is_serving(task) && down.contains(&task.node_id)))
+    }
+
+    async fn down_node_ids(&self) -> Result<BTreeSet<String>> {
+        let list = request(ListNodesRequest::default());
+        let nodes = call!(self.api()?, Control::list_nodes(list))?.nodes;
+        Ok(nodes
+            .into_iter()
+            .filter(is_down)
+            .map(|node| node.id)
+            .collect())
     }
 
     pub(super) async fn node(&self, hostname: &str) -> Result<Node> {

@@ -39,6 +39,7 @@ use super::timeline::{Kind, Timeline};
 use super::workers::{Change, Observer, Switch, Workers};
 use crate::api::admin::nodes_server::Nodes;
 use crate::api::admin::{DrainNodeRequest, GetDrainRequest, drain_status};
+use crate::api::naming::short_task_name;
 use crate::api::task::is_runnable;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::update_service_request::Rollback;
@@ -171,7 +172,12 @@ pub(super) fn simulate(story: &Story, commands: Commands) -> anyhow::Result<Time
         tokio::time::timeout(RUN_TIMEOUT, run).await
     });
     sim.verdict()?;
-    Ok(observer?.timeline)
+
+    let observer = observer?;
+    if let Some(name) = observer.dead_backend {
+        anyhow::bail!("task {name} was listed as running and wanted while its node was down");
+    }
+    Ok(observer.timeline)
 }
 
 /// Plays a story on a cluster whose hosts have just joined. Gives up once the lag exceeds `lag_max`.
@@ -490,6 +496,9 @@ impl<M: Manager> Player<'_, M> {
             sleep_until(due).await;
             for service in self.client.services().await.unwrap_or_default() {
                 self.observer.borrow_mut().see_service(&service);
+            }
+            if let Ok(Some(task)) = self.client.dead_backend().await {
+                self.observer.borrow_mut().dead_backend = Some(short_task_name(&task));
             }
             self.observer.borrow_mut().note_lag(due);
         }

@@ -120,6 +120,8 @@ impl Workers for SharedSite {
 
 /// The writer of a timeline.
 pub(super) struct Observer {
+    /// The name of a task that was listed as running and wanted while its node was down.
+    pub dead_backend: Option<String>,
     pub timeline: Timeline,
     /// By network ID.
     pub network_names: BTreeMap<String, String>,
@@ -135,6 +137,7 @@ pub(super) struct Observer {
 impl Observer {
     pub(super) fn new() -> Observer {
         Observer {
+            dead_backend: None,
             timeline: Timeline::default(),
             network_names: BTreeMap::new(),
             lag: Duration::ZERO,
