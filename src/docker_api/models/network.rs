@@ -147,6 +147,10 @@ impl FromJson for IpamOptions {
 
 impl FromJson for NetworkSpec {
     fn from_json(input: Input) -> Result<Self> {
+        // Docker has ignored this field since API 1.44, but docker-py still sends it. Reading it keeps
+        // it from being refused as a setting of a newer API.
+        input.field("CheckDuplicate");
+
         let config_from: String = input
             .field("ConfigFrom")
             .object()?

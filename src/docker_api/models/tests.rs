@@ -166,6 +166,13 @@ fn newer_versions_reject_unknown_fields_unless_they_are_empty() {
 }
 
 #[test]
+fn newer_versions_accept_the_obsolete_check_for_duplicate_networks() {
+    let body = json!({ "Name": "net", "Driver": "overlay", "CheckDuplicate": true });
+    let spec = read_value(&body, NEXT_VERSION, |input| input.decode::<NetworkSpec>());
+    assert_eq!(spec.unwrap().annotations().name, "net");
+}
+
+#[test]
 fn addresses_that_go_cannot_parse_are_rejected_and_never_returned() {
     for (text, is_address, is_prefix) in [
         ("10.0.0.1", true, false),
