@@ -157,6 +157,22 @@ impl Client {
         single_match(clusters.pop(), count, "swarm", "default")
     }
 
+    /// Returns the credential for the lookup of an image's digest: the one that the client has `sent`,
+    /// or else the cluster's login. It must not be stored in a spec, or be shown to the client.
+    ///
+    /// Only the roles that can deploy may look up digests, and their tasks get the login too.
+    pub(crate) fn lookup_credential(&self, image: &str, sent: &str) -> Result<String> {
+        let Some(reader) = self.reader.upgrade() else {
+            return Ok(sent.to_owned());
+        };
+        let login = reader
+            .login_for_lookup(image, sent.as_bytes())
+            .map_err(|error| {
+                Error::internal(format!("cannot read the login for image {image}: {error}"))
+            })?;
+        Ok(login.unwrap_or_else(|| sent.to_owned()))
+    }
+
     /// Returns the limits of the actor, or `None` for the role `admin`.
     pub(crate) fn scope(&self) -> Option<&Scope> {
         self.actor.scope.as_ref()

@@ -33,7 +33,7 @@ use crate::manager::plan::files::PlanFiles;
 use crate::manager::plan::pipe::{Member, Reply, Setup, read_frame};
 use crate::manager::rehearsal::{ClusterCopy, Rehearsal, use_virtual_time};
 use crate::services::plugins::Plugins;
-use crate::services::rpc::control::ControlService;
+use crate::services::rpc::control::{ControlService, DirectReader};
 use crate::services::server::control_socket::ControlSocket;
 use crate::storage::Store;
 use crate::storage::backup::throttle::NICE;
@@ -157,9 +157,11 @@ async fn serve_docker_api(
         node_id: setup.node_id.clone(),
         ..Default::default()
     };
+    let reader = DirectReader::without_raft(control.clone());
     let node = watch::Sender::new(LocalNode {
         state: NodeState::Manager(channel_to(control.routes(), actor)),
         id: setup.node_id.clone(),
+        reader: Arc::downgrade(&reader),
         ..Default::default()
     });
     let (lifecycle, _) = Lifecycle::channel();

@@ -21,6 +21,7 @@ mod volumes;
 use axum::Router;
 use axum::extract::Request;
 use axum::response::Response;
+use http::HeaderValue;
 
 pub(crate) use events::lines as event_lines;
 pub use upstream::Upstream;
@@ -29,6 +30,9 @@ pub(super) use upstream::decode;
 use super::{Api, Result};
 use backends::Backends;
 use table::Route;
+
+/// The request header with the credential for a registry.
+const AUTH_HEADER: &str = "x-registry-auth";
 
 /// Returns a router that presents `api` and `engine` as one Docker Engine.
 pub(crate) fn router(api: Api, engine: Upstream) -> Router {
@@ -68,6 +72,7 @@ async fn route(backends: &Backends, request: Request) -> Result<Response> {
         Route::ContainerChange(name, action) => {
             containers::change(&backends.engine, &name, &action, request).await
         }
+        Route::DigestLookup(image) => look_up_digest(backends, &image, request).await,
         Route::Ping => system::ping(backends, request).await,
         Route::Version => system::version(backends, &uri.to_string()).await,
         Route::Info => system::info(backends, &uri.to_string()).await,
@@ -79,4 +84,24 @@ async fn route(backends: &Backends, request: Request) -> Result<Response> {
         Route::Volumes(rest) => volumes::route(backends, &rest, request).await,
         Route::Networks(_) | Route::Engine => backends.engine.forward(request).await,
     }
+}
+
+/// Has the Engine look up an image, because only it is configured with private CAs and proxies.
+async fn look_up_digest(
+    backends: &Backends,
+    image: &str,
+    mut request: Request,
+) -> Result<Response> {
+    let header = request.headers().get(AUTH_HEADER);
+    let sent = header
+        .and_then(|value| value.to_str().ok())
+        .unwrap_or_default();
+
+    let credential = backends.api.context.lookup_credential(image, sent)?;
+    if credential != sent
+        && let Ok(value) = HeaderValue::try_from(credential)
+    {
+        request.headers_mut().insert(AUTH_HEADER, value);
+    }
+    backends.engine.forward(request).await
 }

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::table::Route;
 use super::upstream::{self, Upstream};
 use super::volumes::{self, Wanted};
-use super::{containers, into_router, system};
+use super::{AUTH_HEADER, containers, into_router, system};
 use crate::docker_api::request::decode_path;
 use crate::docker_api::{Error, Result, USER_HEADER};
 use crate::identity::origin::Origin;
@@ -90,6 +90,7 @@ impl Proxy {
         let user = user.unwrap_or(HeaderValue::from_static("unknown"));
         request.headers_mut().insert(USER_HEADER, user);
         let (method, uri) = (request.method().clone(), request.uri().to_string());
+        let credential = request.headers().get(AUTH_HEADER).cloned();
         let response = tokio::select! {
             response = self.manager.forward(request) => response,
             error = self.manager_lost(timeout) => Err(error),
@@ -97,7 +98,10 @@ impl Proxy {
         match response {
             // A read has no body, and can be repeated.
             Err(error) if method.is_safe() => {
-                let request = upstream::request(method, &uri, Body::empty())?;
+                let mut request = upstream::request(method, &uri, Body::empty())?;
+                if let Some(credential) = credential {
+                    request.headers_mut().insert(AUTH_HEADER, credential);
+                }
                 self.route_without_manager(route, request, error).await
             }
             response => response,
@@ -140,6 +144,7 @@ impl Proxy {
             },
             Route::Engine
             | Route::ContainerChange(..)
+            | Route::DigestLookup(_)
             | Route::Ping
             | Route::Version
             | Route::Networks(_) => self.engine.forward(request).await,

@@ -26,6 +26,8 @@ pub(crate) enum Route {
     Swarm,
     /// A swarm route whose body may name the Engine's networks.
     ServiceWrite,
+    /// `/distribution/{0}/json`, which the Engine serves, if need be with the cluster's login.
+    DigestLookup(String),
     Ping,
     Version,
     Info,
@@ -46,6 +48,10 @@ impl Route {
             (_, "swarm" | "nodes" | "services" | "tasks" | "secrets" | "configs", _) => {
                 Route::Swarm
             }
+            ("GET", "distribution", _) => match rest.strip_suffix("/json") {
+                Some(image) => Route::DigestLookup(image.to_owned()),
+                None => Route::Engine,
+            },
             ("GET" | "HEAD", "_ping", "") => Route::Ping,
             ("GET", "version", "") => Route::Version,
             ("GET", "info", "") => Route::Info,

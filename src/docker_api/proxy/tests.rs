@@ -9,6 +9,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::extract::Request;
 use axum::response::{IntoResponse as _, Response};
+use data_encoding::BASE64URL;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -17,7 +18,7 @@ use tokio::sync::watch;
 use tonic::service::InterceptorLayer;
 use tower::ServiceExt as _;
 
-use super::{Upstream, decode, standalone, upstream};
+use super::{AUTH_HEADER, Upstream, decode, standalone, upstream};
 use crate::api::admin::Scope;
 use crate::api::roles::Role;
 use crate::api::types::{Volume, VolumePublishStatus};
@@ -27,7 +28,8 @@ use crate::docker_api::request::Call;
 use crate::docker_api::routes::response::{created, json, no_content};
 use crate::docker_api::{Api, Error, LocalNode, NodeState, plan};
 use crate::identity::testutil::TestCluster;
-use crate::services::rpc::control::{ControlOptions, ControlService, METADATA_READ};
+use crate::services::model::registries;
+use crate::services::rpc::control::{ControlOptions, ControlService, DirectReader, METADATA_READ};
 use crate::services::testutil::group::FakeGroup;
 use crate::storage::testutil::TestStore;
 use crate::storage::{By, StoreError, Tx};
@@ -42,9 +44,14 @@ fn cluster_volume(name: &str) -> Value {
     }})
 }
 
-/// Serves the volume routes of an Engine that is a worker. It ignores filters.
+/// Serves the volume routes of an Engine that is a worker. It ignores filters. A digest lookup
+/// returns the credential that it came with.
 async fn fake_engine(names: Arc<Mutex<BTreeSet<String>>>, request: Request) -> Response {
     let call = Call::read(request).await.unwrap();
+    if call.path.starts_with("/distribution/") {
+        return json(&json!(call.header(AUTH_HEADER)));
+    }
+
     let name = call.path.trim_start_matches("/volumes");
     let name = name.trim_start_matches('/');
     let volume = |name: &str| json!({ "Name": name, "Scope": "local" });
@@ -72,6 +79,7 @@ struct Pair {
     engine: PathBuf,
     router: Router,
     _node: watch::Sender<LocalNode>,
+    _reader: Arc<DirectReader>,
     dir: TempDir,
 }
 
@@ -81,6 +89,7 @@ impl Pair {
         let security = TestCluster::new().node("manager", Role::Manager).security;
         let options = ControlOptions::default();
         let control = ControlService::new(store.store(), security, group, options);
+        let reader = DirectReader::without_raft(control.clone());
         let [manager, engine] = ["manager", "engine"].map(|name| dir.path().join(name));
 
         let listener = UnixListener::bind(&manager).unwrap();
@@ -110,6 +119,7 @@ impl Pair {
 
         let node = watch::Sender::new(LocalNode {
             state: NodeState::Manager(control_socket(&manager).await.unwrap()),
+            reader: Arc::downgrade(&reader),
             ..Default::default()
         });
         let api = Api::new(node.subscribe(), Lifecycle::channel().0);
@@ -121,6 +131,7 @@ impl Pair {
             api,
             engine,
             _node: node,
+            _reader: reader,
             dir,
         }
     }
@@ -340,6 +351,48 @@ async fn limited_role_sees_no_options_flags_or_contexts() {
         assert!(!shown.contains("needle"), "{shown}");
     }
     assert_eq!(pair.call("DELETE /volumes/v").await.0, 403);
+}
+
+#[tokio::test]
+async fn digest_lookup_without_credentials_uses_the_login_for_that_registry() {
+    let mut pair = Pair::start().await;
+    let secret = registries::new_login("example.com", "ci", "hunter2");
+    let login = String::from_utf8(secret.spec().data.clone()).unwrap();
+    pair.store
+        .update(|tx: &mut Tx| tx.create(secret))
+        .await
+        .unwrap();
+
+    // The requests take the way of a packaged host: through the proxy, and then the manager.
+    let socket = pair.dir.path().join("api");
+    let listener = UnixListener::bind(&socket).unwrap();
+    tokio::spawn(axum::serve(listener, pair.router.clone()).into_future());
+    let proxy = standalone::router(pair.engine.clone(), socket);
+
+    let own = BASE64URL.encode(br#"{"username":"ada","password":"own"}"#);
+    let anonymous = BASE64URL.encode(br#"{"serveraddress":"example.com"}"#);
+    for (image, sent, expected) in [
+        ("example.com/shop:latest", "", login.as_str()),
+        ("example.com/shop", anonymous.as_str(), login.as_str()),
+        ("example.com/shop", own.as_str(), own.as_str()),
+        ("example.com:5000/shop", "", ""),
+        ("example.com/../example.org/shop", "", ""),
+        ("shop", "", ""),
+    ] {
+        let request = http::Request::get(format!("/v1.41/distribution/{image}/json"))
+            .header(AUTH_HEADER, sent)
+            .body(axum::body::Body::empty());
+        let Ok(response) = proxy.clone().oneshot(request.unwrap()).await;
+        assert_eq!(decode(response).await.unwrap(), expected, "{image} {sent}");
+    }
+
+    let lookup = "GET /distribution/example.com/shop/json";
+    let engine = Some(Upstream::engine(pair.engine.clone()));
+    pair.router = pair.api.clone().router(engine, Some(Scope::default()));
+    assert_eq!(pair.call(lookup).await.0, 403);
+
+    pair.router = standalone::router(pair.engine.clone(), pair.dir.path().join("absent"));
+    assert_eq!(pair.call(lookup).await, (200, json!("")));
 }
 
 #[tokio::test(start_paused = true)]

@@ -48,6 +48,14 @@ impl Context {
     pub(crate) fn client(&self) -> Result<Client> {
         Client::new(&self.node.borrow(), self.actor.clone())
     }
+
+    /// Calls [`Client::lookup_credential`]. Only a manager has the cluster's logins.
+    pub(crate) fn lookup_credential(&self, image: &str, sent: &str) -> Result<String> {
+        match self.client() {
+            Ok(client) => client.lookup_credential(image, sent),
+            Err(_) => Ok(sent.to_owned()),
+        }
+    }
 }
 
 /// Checks the API version and runs the handler for the request's method and path.
@@ -102,9 +110,11 @@ async fn route(cx: &Context, call: &Call, segments: &[&str]) -> Result<Response>
         ("GET", ["version"]) => Ok(system::version()),
         ("GET", ["info"]) => system::info(cx).await,
         ("GET", ["events"]) => system::events(cx, call),
-        ("GET", ["distribution", image @ .., "json"]) => Ok(json(
-            &registry::inspect(&image.join("/"), call.header("x-registry-auth")).await?,
-        )),
+        ("GET", ["distribution", image @ .., "json"]) => {
+            let image = image.join("/");
+            let auth = cx.lookup_credential(&image, call.header("x-registry-auth"))?;
+            Ok(json(&registry::inspect(&image, &auth).await?))
+        }
 
         ("GET", ["networks"] | ["networks", ""]) => networks::list(client.ok(), call).await,
         (_, [.., ""]) => Err(page_not_found()),

@@ -70,7 +70,7 @@ pub(crate) async fn create(client: Client, call: &Call) -> Result<Response> {
     let mut spec = read_spec(&client, call).await?;
     set_name_if_empty(&mut spec, format!("service_{:.8}", ids::new_id()));
     let dropped = drop_shared_alias(&client, &mut spec, &ServiceSpec::default()).await?;
-    let warning = prepare_image(&mut spec, call, call.header("x-registry-auth")).await;
+    let warning = prepare_image(&client, &mut spec, call, call.header("x-registry-auth")).await;
     let warning = warning.or(dropped);
     let request = CreateServiceRequest { spec: Some(spec) };
     let response = client.control().create_service(request).await?;
@@ -106,7 +106,9 @@ pub(crate) async fn update(client: Client, call: &Call, reference: &str) -> Resu
     } else if sent.task.to_json() == stored.task.to_json() {
         spec.task = current.task;
     }
-    let warning = prepare_image(&mut spec, call, &auth).await.or(dropped);
+    let warning = prepare_image(&client, &mut spec, call, &auth)
+        .await
+        .or(dropped);
     let request = UpdateServiceRequest {
         service_id: service.id,
         service_version: Some(version),
@@ -247,7 +249,12 @@ fn registry_auth(call: &Call, service: &Service) -> Result<String> {
 
 /// Stores the registry credentials in the spec. Clients older than API 1.30 do not pin images, so
 /// for them it also appends the digest to the image name. Returns a warning if the lookup fails.
-async fn prepare_image(spec: &mut ServiceSpec, call: &Call, auth: &str) -> Option<String> {
+async fn prepare_image(
+    client: &Client,
+    spec: &mut ServiceSpec,
+    call: &Call,
+    auth: &str,
+) -> Option<String> {
     let Some(task_spec::Runtime::Container(container)) = &mut spec.task.as_mut()?.runtime else {
         return None;
     };
@@ -260,7 +267,9 @@ async fn prepare_image(spec: &mut ServiceSpec, call: &Call, auth: &str) -> Optio
     if call.version.at_least(30) || image.contains('@') {
         return None;
     }
-    let manifest = registry::inspect(image, auth).await.unwrap_or_default();
+
+    let auth = client.lookup_credential(image, auth).unwrap_or_default();
+    let manifest = registry::inspect(image, &auth).await.unwrap_or_default();
     let Some(digest) = manifest["Descriptor"]["digest"].as_str() else {
         return Some(format!(
             "image {image} could not be accessed on a registry to record\nits digest. Each node \

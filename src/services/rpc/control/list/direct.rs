@@ -8,21 +8,46 @@ use tonic::{Request, Response};
 
 use super::{Scan, paged};
 use crate::api::list::Pages;
-use crate::services::model::restore;
+use crate::services::model::{registries, restore};
 use crate::services::rpc::control::{ControlService, METADATA_READ, ReadFrom};
 use crate::services::server::proxy::LeaderLookup;
+use crate::storage::StoreError;
 
 /// In-process access to the Control service, with the privileges of the control socket.
 pub struct DirectReader {
     service: ControlService,
-    leader: LeaderLookup,
+    /// `None` if the store belongs to no raft member.
+    leader: Option<LeaderLookup>,
 }
 
 impl DirectReader {
     /// Creates a reader. The reader keeps the store open, so clients must hold it as a `Weak`, or
     /// they would keep a stopped manager's database open.
     pub(crate) fn new(service: ControlService, leader: LeaderLookup) -> Arc<DirectReader> {
-        Arc::new(DirectReader { service, leader })
+        Arc::new(DirectReader {
+            service,
+            leader: Some(leader),
+        })
+    }
+
+    /// Creates a reader for the copy on which a plan runs. It leaves all RPCs to the gRPC channel.
+    pub(crate) fn without_raft(service: ControlService) -> Arc<DirectReader> {
+        Arc::new(DirectReader {
+            service,
+            leader: None,
+        })
+    }
+
+    /// Calls [`registries::login_for_lookup`] on this manager's copy of the store. There is no RPC
+    /// for that, because no client may read a login.
+    pub(crate) fn login_for_lookup(
+        &self,
+        image: &str,
+        sent: &[u8],
+    ) -> Result<Option<String>, StoreError> {
+        self.service
+            .store
+            .view(|view| registries::login_for_lookup(view, image, sent))
     }
 
     /// Returns true if this manager's copy of the store has the cluster as paused after a restore.
@@ -45,7 +70,7 @@ impl DirectReader {
     where
         F: Future<Output = tonic::Result<Response<T>>>,
     {
-        if !self.leader.is_leader() {
+        if !self.leader.as_ref()?.is_leader() {
             return None;
         }
         let (metadata, message, _) = rpc(&self.service).await.ok()?.into_parts();
