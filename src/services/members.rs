@@ -12,6 +12,7 @@ use ipnet::IpNet;
 use tokio::sync::watch;
 
 use crate::api::naming::is_docker_engine;
+use crate::api::pair;
 use crate::api::types::raft_member_status::Reachability;
 use crate::api::types::{ManagerStatus, Node};
 use crate::identity::SecurityConfig;
@@ -169,6 +170,20 @@ pub(crate) fn check_removal(members: &[MemberView], raft_id: u64) -> Result<(), 
 pub(super) fn find_engine_manager(managers: &[Arc<Node>]) -> Option<String> {
     let engine = managers.iter().find(|node| is_docker_engine(node))?;
     Some(engine.id.clone())
+}
+
+/// Returns true while a migration or a revert is under way, given the nodes with the manager role.
+///
+/// Only then may another Docker Engine become a manager. An Engine that leads knows none of our rules
+/// for data: after a drain, for example, it starts a database on an empty volume.
+///
+/// An Engine counts if it is a raft member, or if it is paired, because a revert promotes the paired
+/// Engines before they join. One that has only just presented the manager token does not count.
+pub(super) fn is_migrating(managers: &[Arc<Node>], members: &[MemberView]) -> bool {
+    managers.iter().any(|node| {
+        is_docker_engine(node)
+            && (of_node(members, &node.id).is_some() || pair::swarmd_id(node).is_some())
+    })
 }
 
 /// Returns the member that runs on a node.

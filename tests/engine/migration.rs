@@ -85,6 +85,7 @@ fn migrate_and_revert(in_between: &str) {
         "false",
     );
     manager.wait_output(NODES, "host1:Ready host2:Ready");
+    manager.assert_fails("docker node promote host2", "swarmd-pair enable");
     manager.sh("echo kept | docker config create migrated -");
     let flags = manager.sh(in_between);
 

@@ -22,7 +22,8 @@ fn engine_cannot_become_a_manager() {
         return;
     }
     let lan = Lan::new();
-    let manager = Swarmd::start_on(&lan.add_host(), &[]);
+    // A migration leaves this flag behind.
+    let manager = Swarmd::start_on(&lan.add_host(), &["--allow-engine-managers"]);
     let engine = Engine::start_on(&lan.add_host());
     let nodes = manager.ctl(&["node", "ls", "--quiet"]);
     let token = manager.token("manager");
@@ -50,6 +51,8 @@ fn wait_writable(engine: &Engine, node_id: &str) {
 
 mod slow {
     use super::*;
+    use crate::harness::machine::{Machine, Setup};
+    use crate::migration::{BACKUPS, swarmctl_migrate};
 
     #[test]
     #[ignore = "slow: make test-slow"]
@@ -185,16 +188,26 @@ mod slow {
             return;
         }
         let lan = Lan::new();
-        let mut manager = Swarmd::prepare_on(&lan.add_host(), &["--allow-engine-managers"]);
-        manager.hold_at("join::engine_admitted");
-        manager.start_and_wait_ready();
-        let engine = Engine::start_on(&lan.add_host());
-        let id = engine.join(&manager);
-        manager.ctl_output(&["node", "promote", &id]);
+        let mut machine = Machine::prepare(&lan, Setup::Pair);
+        machine
+            .swarmd()
+            .flags
+            .push("--allow-engine-managers".into());
+        machine.swarmd().hold_at("join::engine_admitted");
+        machine.start_pair();
+        machine.sh("docker swarm init --listen-addr 0.0.0.0:2378");
+        let id = machine.sh("docker info -f {{.Swarm.NodeID}}");
+
+        // The command times out if the Engine is admitted before it has seen its step succeed.
+        let _ = swarmctl_migrate(
+            &machine,
+            &format!("revert --force --step --timeout 20s {BACKUPS}"),
+        );
+        let manager = machine.swarmd();
         manager.wait_line("admitted Docker Engine manager");
         manager.kill();
         manager.release();
         manager.spawn();
-        wait_writable(&engine, &id);
+        wait_writable(&machine.engine, &id);
     }
 }

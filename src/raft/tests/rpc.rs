@@ -212,6 +212,10 @@ impl admission::Nodes for AllButRemoved {
         node_id != "removed"
     }
 
+    fn is_migrating(&self) -> bool {
+        true
+    }
+
     fn obstacle(&self, _: u32) -> Option<String> {
         None
     }
@@ -600,7 +604,7 @@ async fn invalid_membership_requests_are_rejected() {
             true,
             Code::FailedPrecondition,
             "a Docker Engine cannot be a manager of this cluster; join with a worker token, or \
-             start every swarmd manager with --allow-engine-managers",
+             run `swarmd-pair enable` on this host first",
         ),
         (
             "10.0.0.2:3",

@@ -201,6 +201,9 @@ pub(crate) trait Nodes: Send + Sync {
     /// Returns whether the cluster has a node with this ID, or true if that cannot be read.
     fn exists(&self, node_id: &str) -> bool;
 
+    /// Returns true while a migration from or to Docker Engine managers is under way.
+    fn is_migrating(&self) -> bool;
+
     /// Returns the harm that a leader with this feature level would do now, with its remedy. A
     /// Docker Engine has level 0.
     fn obstacle(&self, feature_level: u32) -> Option<String>;
@@ -241,6 +244,11 @@ impl MembershipService {
         }
     }
 
+    /// Returns true if a Docker Engine may become a new member.
+    fn admits_engines(&self) -> bool {
+        self.allow_engine_managers && self.nodes.is_migrating()
+    }
+
     /// Returns the members with this node ID; normally at most one.
     fn members_of(&self, node_id: &str) -> Vec<RaftMember> {
         let members = self.member.configuration();
@@ -275,7 +283,7 @@ impl MembershipService {
         // Any member may become leader. An Engine that is not allowed gets another error later.
         let feature_level = match &capabilities {
             Some(joiner) => Some(joiner.feature_level),
-            None => self.allow_engine_managers.then_some(0),
+            None => self.admits_engines().then_some(0),
         };
         if let Some(feature_level) = feature_level
             && existing.is_empty()
@@ -317,12 +325,12 @@ impl MembershipService {
             }
             return Ok(raft_id);
         }
-        if !self.allow_engine_managers {
+        if !self.admits_engines() {
             // The Engine discards its identity after this error, without telling the cluster.
             self.nodes.remove_newcomer(node_id).await;
             return Err(permanent_rejection(
                 "a Docker Engine cannot be a manager of this cluster; join with a worker token, or \
-                 start every swarmd manager with --allow-engine-managers"
+                 run `swarmd-pair enable` on this host first"
                     .to_owned(),
             ));
         }

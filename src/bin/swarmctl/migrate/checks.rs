@@ -312,7 +312,7 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
         },
         "fewer managers would remain",
         (engine_count < swarmd_count).then(|| format!("{engine_count} instead of {swarmd_count}")),
-        "Pair each swarmd manager with an Engine, or promote other Engines.",
+        "Pair each swarmd manager with an Engine, or promote other Engines after the revert.",
     );
     let is_history_dropped = state.paired_worker_engines().next().is_some();
     findings.add(

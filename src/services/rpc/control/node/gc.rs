@@ -99,6 +99,14 @@ impl admission::Nodes for ControlService {
         !matches!(self.store.view(|tx| tx.get::<Node>(node_id)), Ok(None))
     }
 
+    fn is_migrating(&self) -> bool {
+        let members = self.members.members().unwrap_or_default();
+        let managers = self
+            .store
+            .view(|tx| tx.find::<Node>(By::Role(NodeRole::Manager)));
+        managers.is_ok_and(|managers| members::is_migrating(&managers, &members))
+    }
+
     fn obstacle(&self, feature_level: u32) -> Option<String> {
         let obstacles = self.store.view(|view| -> ControlResult<Vec<String>> {
             let mut found = Vec::new();

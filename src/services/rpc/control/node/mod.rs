@@ -108,7 +108,11 @@ impl ControlService {
                     check_demotion(tx, node, members.as_deref(), force)?;
                 }
                 if !is_desired_manager(node) && desired_role == NodeRole::Manager {
-                    check_engine_promotion(tx, node, allow_engines)?;
+                    // The setting often outlasts the migration, so it does not suffice.
+                    let managers = tx.find::<Node>(By::Role(NodeRole::Manager))?;
+                    let is_migrating =
+                        members::is_migrating(&managers, members.as_deref().unwrap_or_default());
+                    check_engine_promotion(tx, node, allow_engines && is_migrating)?;
                     // This may cancel a forced demotion, whose force must not apply to a later one.
                     group.set_force_demotion(&node.id, false);
                 }
@@ -321,8 +325,8 @@ pub(in crate::services) fn check_engine_promotion(
         return Ok(());
     }
     let reason = if !allow_engine_managers {
-        "a Docker Engine cannot be a manager of this cluster; run swarmd --pair-engine on that \
-         host and join with the manager token"
+        "a Docker Engine cannot be a manager of this cluster; on that host, run `swarmd-pair \
+         enable` (or swarmd --pair-engine) and join with the manager token"
     } else if default_cluster(tx)?
         .root_ca
         .is_some_and(|root| ca_key::is_encrypted(&root.ca_key))

@@ -8,7 +8,8 @@ use raft_member_status::Reachability;
 use super::*;
 use crate::api::admin::nodes_server::Nodes as _;
 use crate::api::admin::{ListRemovedNodesRequest, RestoreNodeRequest};
-use crate::api::time;
+use crate::api::{pair, time};
+use crate::raft::transport::admission;
 use crate::services::rpc::control::node::gc::sweep;
 use crate::services::rpc::control::node::removed::LISTED_REVOCATIONS_MAX;
 use crate::services::testutil::scaled;
@@ -588,5 +589,48 @@ mod counted {
         assert_eq!(remove(&env, "n1", false).await, "OK");
         assert!(env.all::<Task>().iter().all(|task| is_orphaned(task)));
         assert_eq!(env.all::<Task>().len(), tasks);
+    }
+}
+
+#[tokio::test]
+async fn engine_can_become_a_manager_only_during_a_migration() {
+    fn engine(id: &str, role: NodeRole) -> Node {
+        let mut engine = node(id, role, Ready);
+        let description = engine.description.get_or_insert_default();
+        description.engine.get_or_insert_default().engine_version = "28.5.2".into();
+        engine
+    }
+
+    for (case, role, is_paired, is_member, is_allowed) in [
+        ("migrating", Manager, false, true, true),
+        ("migrated", Worker, true, false, false),
+        ("joining with the token", Manager, false, false, false),
+        ("reverting", Manager, true, false, true),
+    ] {
+        let env = Fixture::with_options(ControlOptions {
+            allow_engine_managers: true,
+            ..Default::default()
+        });
+        let mut swarmd = node("m1", Manager, Ready);
+        let mut other = engine("e1", role);
+        if is_paired {
+            pair::link(&mut swarmd, &mut other);
+        }
+        let mut members = vec![member(1, "m1", true)];
+        if is_member {
+            members.push(member(2, "e1", true));
+        }
+        *env.group.members.lock() = Some(members);
+        env.put([default_cluster()]).await;
+        env.put([swarmd, other, engine("e2", Worker)]).await;
+
+        assert_eq!(
+            admission::Nodes::is_migrating(&env.control),
+            is_allowed,
+            "{case}"
+        );
+        let status = update_spec(&env, "e2", |spec| spec.set_desired_role(Manager)).await;
+        let expected = if is_allowed { "OK" } else { "swarmd-pair" };
+        assert!(status.contains(expected), "{case}: {status}");
     }
 }
