@@ -85,3 +85,41 @@ fn service_waits_for_a_volume_that_was_not_copied() {
     assert_has_data("newer");
     new.wait_output("docker service ls | grep -c 1/1", "6");
 }
+
+#[test]
+fn copied_volume_with_a_device_needs_no_files_of_its_own() {
+    if !engine_available() {
+        return;
+    }
+    let lan = Lan::new();
+    let mut old = Machine::start(&lan, Setup::Pair);
+    old.sh("docker swarm init");
+    let device = old.sh("mkdir $STATE-device; echo rows >$STATE-device/table; echo $STATE-device");
+    for name in ["early", "late"] {
+        old.sh(&format!(
+            "docker volume create -o type=none -o o=bind -o device={device} {name}"
+        ));
+        old.create_service(name, &format!("--mount src={name},dst=/data"));
+    }
+    old.wait_output("docker service ls | grep -c 1/1", "2");
+    let from = old.sh(VOLUMES_DIR);
+    let backup = old.sh(BACK_UP);
+    old.power_off();
+
+    // Docker finds the first copy when it restarts, and does not know of the second.
+    let mut new = Machine::start(&lan, Setup::Pair);
+    let to = new.sh(VOLUMES_DIR);
+    let copy =
+        |name: &str| format!("mkdir -p {to}/{name}/_data; cp {from}/{name}/opts.json {to}/{name}");
+    new.sh(&copy("early"));
+    new.reboot_at(new.host.ip);
+    new.sh(&copy("late"));
+    restore(&mut new, &backup);
+
+    let report = new.sh("swarmctl cluster recover --yes 2>&1");
+    assert!(!report.contains("absent or empty"), "{report}");
+    new.wait_output(
+        "for id in $(docker ps -q); do docker exec $id cat /data/table; done",
+        "rows\nrows",
+    );
+}

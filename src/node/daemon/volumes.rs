@@ -105,6 +105,15 @@ impl VolumeChecker {
         {
             return Ok(true);
         }
+
+        // The Engine lists a copied volume without its options, although it mounts the device.
+        if let Some(options) = device_options(&stored_options(path).await) {
+            if listed.is_none() {
+                self.register_device(&volume.name, options).await?;
+            }
+            return Ok(true);
+        }
+
         let context = || format!("cannot read {}", path.display());
         if !has_files(path, &volume.name).await.with_context(context)? {
             return Ok(false);
@@ -116,25 +125,38 @@ impl VolumeChecker {
     }
 
     /// Registers the copied volumes that the backup does not know, such as that of a newer database.
-    /// A volume with options is left to the Engine's next start, which reads them.
+    /// A volume with a quota is left to the Engine's next start, which reads its options.
     pub(super) async fn register_others(&self) -> anyhow::Result<()> {
         let mut entries = tokio::fs::read_dir(self.data_root.join("volumes")).await?;
         while let Some(entry) = entries.next_entry().await? {
             let name = entry.file_name().to_string_lossy().into_owned();
             let path = entry.path().join("_data");
-            let options = tokio::fs::read(entry.path().join("opts.json")).await;
-            let options: Value =
-                serde_json::from_slice(&options.unwrap_or_default()).unwrap_or_default();
-            if !path.is_dir() || is_anonymous(&name) || !options.is_null() {
+            if !path.is_dir() || is_anonymous(&name) {
                 continue;
             }
             let listed = self.engine.get(&format!("/volumes/{name}")).await;
-            if listed.is_err_and(|error| error.status == StatusCode::NOT_FOUND)
-                && let Err(error) = self.register(&name, &path).await
-            {
+            if !listed.is_err_and(|error| error.status == StatusCode::NOT_FOUND) {
+                continue;
+            }
+
+            let stored = stored_options(&path).await;
+            let registered = match device_options(&stored) {
+                Some(options) => self.register_device(&name, options).await,
+                None if stored.is_null() => self.register(&name, &path).await,
+                None => continue,
+            };
+            if let Err(error) = registered {
                 tracing::warn!(name, %error, "cannot register copied volume");
             }
         }
+        Ok(())
+    }
+
+    /// Makes the Engine list a copied volume whose data is on a device. The first container would
+    /// create the volume without its options, and so start on an empty directory.
+    async fn register_device(&self, name: &str, options: Value) -> anyhow::Result<()> {
+        let request = json!({ "Name": name, "Driver": "local", "DriverOpts": options });
+        self.engine.post("/volumes/create", Some(request)).await?;
         Ok(())
     }
 
@@ -162,6 +184,23 @@ pub(super) fn is_anonymous(name: &str) -> bool {
 /// export. Its directory is empty until a container mounts it.
 fn is_stored_elsewhere(volume: &Value) -> bool {
     volume["Driver"] != "local" || volume["Options"]["device"].is_string()
+}
+
+/// Reads the options that the Engine keeps beside a volume's directory `path`. Returns `null` if
+/// there are none.
+async fn stored_options(path: &Path) -> Value {
+    let bytes = tokio::fs::read(path.with_file_name("opts.json")).await;
+    serde_json::from_slice(&bytes.unwrap_or_default()).unwrap_or_default()
+}
+
+/// Converts [`stored_options`] to those of `docker volume create`, if they name a device.
+fn device_options(stored: &Value) -> Option<Value> {
+    let device = stored["MountDevice"].as_str().filter(|it| !it.is_empty())?;
+    Some(json!({
+        "device": device,
+        "type": stored["MountType"].as_str().unwrap_or_default(),
+        "o": stored["MountOpts"].as_str().unwrap_or_default(),
+    }))
 }
 
 /// Returns true if the directory `path` of the volume `name` has a file at any depth.
