@@ -133,7 +133,8 @@ pub fn awaited_volumes(report: &RestoreReport) -> String {
     if !unused.is_empty() {
         let names = Vec::from_iter(unused.iter().take(VOLUMES_MAX).map(|it| it.name.as_str()));
         lines.push(format!(
-            "A later deploy would also wait for these volumes of removed services: {}.",
+            "A later deploy would also wait for these volumes, which no service mounts: \
+             {}.",
             names.join(", ")
         ));
     }

@@ -17,9 +17,11 @@ fn service_waits_for_a_volume_that_was_not_copied() {
     }
     let lan = Lan::new();
     let mut old = Machine::start(&lan, Setup::Pair);
-    old.sh("docker swarm init");
+    // After a revert, the Engine needs the default port.
+    old.sh("docker swarm init --listen-addr 0.0.0.0:2378");
     for (name, flags) in [
         ("copied", ""),
+        ("removed", ""),
         ("late", "--label swarmmanager.volume-affinity=prefer"),
         ("empty", "--constraint node.id==$(docker node ls -q)"),
     ] {
@@ -28,7 +30,7 @@ fn service_waits_for_a_volume_that_was_not_copied() {
     }
     old.create_service("reader", "--mode global --mount src=late,dst=/data,ro");
     old.create_service("plain", "");
-    old.wait_output("docker service ls | grep -c 1/1", "5");
+    old.wait_output("docker service ls | grep -c 1/1", "6");
     let from = old.sh(VOLUMES_DIR);
     old.sh(&format!(
         "for dir in {from}/*/_data; do echo rows >$dir/table; chown 70:70 $dir; chmod 700 $dir; done"
@@ -50,6 +52,7 @@ fn service_waits_for_a_volume_that_was_not_copied() {
     let remedy = format!("{to}/late/_data, and then run `swarmctl volume accept late`");
     assert_contains(&report, &remedy);
     assert_contains(&report, "`swarmctl volume accept --allow-empty empty`");
+    new.sh("docker service rm removed");
     let assert_has_data = |service: &str| {
         let read = "sh -c 'stat -c %u:%a /data; cat /data/table'";
         let script = format!("docker exec $(docker ps -q -f name=^{service}) {read}");
@@ -67,7 +70,7 @@ fn service_waits_for_a_volume_that_was_not_copied() {
         "3",
     );
     let refusal = swarmctl_migrate(&new, &format!("revert --force {BACKUPS}")).unwrap_err();
-    assert_contains(&refusal, "would not wait for volume empty");
+    assert_contains(&refusal, "volumes of a restored host: empty, late\n");
     new.assert_fails("swarmctl volume accept late", "without data");
     new.assert_fails(
         "swarmctl volume accept --allow-empty late typo",
@@ -84,6 +87,14 @@ fn service_waits_for_a_volume_that_was_not_copied() {
     new.create_service("newer", "--user 70 --mount src=newer,dst=/data");
     assert_has_data("newer");
     new.wait_output("docker service ls | grep -c 1/1", "6");
+
+    // Only the volume of the removed service is still awaited, and that does not hold up a revert.
+    assert_contains(
+        &new.sh("swarmctl cluster resume --dry-run"),
+        "which no service mounts: removed",
+    );
+    let output = swarmctl_migrate(&new, &format!("revert --force {BACKUPS}")).unwrap();
+    assert_contains(&output, "all managers are Docker Engines");
 }
 
 #[test]

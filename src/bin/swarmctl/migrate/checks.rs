@@ -70,6 +70,8 @@ pub struct Inventory {
     pub services: Vec<Service>,
     /// The names of the services with a secret or a node label in a variable of a spec or a task.
     pub services_with_lookups: Vec<String>,
+    /// The names of the volumes that a service mounts, and that a restored host has yet to show.
+    pub awaited_volumes: Vec<String>,
     pub networks: Vec<Network>,
     /// The cluster volumes.
     pub volumes: Vec<Volume>,
@@ -384,6 +386,13 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
         "Engines would ignore the logins to registries",
         inventory.logins.iter().cloned(),
         "Update their services with --with-registry-auth, then run `swarmctl registry logout HOST`.",
+    );
+    findings.add(
+        Severity::Blocker,
+        "Engines would not wait for the volumes of a restored host",
+        inventory.awaited_volumes.iter().cloned(),
+        "Copy their files, and run `swarmctl volume accept VOLUME`. Add --allow-empty for a volume \
+         that needs no data.",
     );
     findings.add(
         Severity::Blocker,

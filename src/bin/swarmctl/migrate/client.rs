@@ -9,8 +9,9 @@ use swarm_manager::api::admin::nodes_client::NodesClient;
 use swarm_manager::api::admin::registries_client::RegistriesClient;
 use swarm_manager::api::admin::restore_client::RestoreClient;
 use swarm_manager::api::admin::{
-    CheckDowngradeRequest, DemoteEnginesRequest, FindUnknownFieldsRequest, ListLoginsRequest,
-    ListRemovedNodesRequest, PromoteEnginesRequest, RequestLeadershipRequest, StatusRequest,
+    CheckDowngradeRequest, DemoteEnginesRequest, FindUnknownFieldsRequest, GetRestoreReportRequest,
+    ListLoginsRequest, ListRemovedNodesRequest, PromoteEnginesRequest, RequestLeadershipRequest,
+    StatusRequest,
 };
 use swarm_manager::api::labels::AFFINITY_LABEL;
 use swarm_manager::api::naming::{is_desired_manager, node_name};
@@ -244,6 +245,10 @@ impl Client {
                 Direction::ToSwarmd => Vec::new(),
                 Direction::ToEngines => self.services_with_lookups().await?,
             },
+            awaited_volumes: match direction {
+                Direction::ToSwarmd => Vec::new(),
+                Direction::ToEngines => self.awaited_volumes().await?,
+            },
             ..Inventory::default()
         })
     }
@@ -284,6 +289,18 @@ impl Client {
             Err(status) if status.code() == Code::Unimplemented => Ok(Vec::new()),
             response => Ok(response?.into_inner().services_with_lookups),
         }
+    }
+
+    /// Lists the volumes of a restored host for which a service waits; none if an Engine leads.
+    async fn awaited_volumes(&self) -> anyhow::Result<Vec<String>> {
+        let mut client =
+            RestoreClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
+        let mut volumes = match client.get_restore_report(GetRestoreReportRequest {}).await {
+            Err(status) if status.code() == Code::Unimplemented => Vec::new(),
+            response => response?.into_inner().awaited_volumes,
+        };
+        volumes.retain(|volume| !volume.service.is_empty());
+        Ok(volumes.into_iter().map(|volume| volume.name).collect())
     }
 
     /// Lists the protobuf fields in the cluster's objects that `swarmd` does not know. A `swarmd`

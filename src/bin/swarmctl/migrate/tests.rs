@@ -332,6 +332,7 @@ fn revert_names_the_stack_settings_that_engines_would_ignore() {
             service("db", "com.docker.stack.namespace", replicated, container),
         ],
         logins: vec!["registry.example".into()],
+        awaited_volumes: vec!["data".into()],
         services_with_lookups: vec!["db".into()],
         removed_nodes: Some(Vec::new()),
         ..Default::default()
@@ -339,6 +340,7 @@ fn revert_names_the_stack_settings_that_engines_would_ignore() {
     assert_eq!(
         finding_summaries(ToEngines, &mixed_group(), &inventory),
         [
+            "Blocker: Engines would not wait for the volumes of a restored host: data",
             "Blocker: Engines would start the stopped services: api",
             "Blocker: Engines would roll out services whose release command has not succeeded: web",
             "Blocker: Engines would not fill in secrets and node labels in the variables of services: db",

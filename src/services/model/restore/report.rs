@@ -15,7 +15,7 @@ use crate::services::model::volumes::decision::Decision;
 use crate::services::model::volumes::homes::Homes;
 use crate::services::model::volumes::spec::Replica;
 use crate::services::model::volumes::{awaited, pin};
-use crate::storage::{By, Query, ReadTx, StoreError};
+use crate::storage::{By, ReadTx, StoreError};
 
 /// Maximum number of nodes that are offered as the place of one service's data.
 const CANDIDATES_MAX: usize = 5;
@@ -69,12 +69,7 @@ impl RestoreReport {
     pub(crate) fn read(view: &ReadTx) -> Result<RestoreReport, StoreError> {
         let homes = Homes::read(view)?;
         let mut report = RestoreReport::read_nodes(view, &homes)?;
-        report.awaited_volumes = awaited::list(view, Query::all())?;
-        for volume in &mut report.awaited_volumes {
-            if view.count::<Service>(By::Name(volume.service.clone()))? == 0 {
-                volume.service.clear();
-            }
-        }
+        report.awaited_volumes = awaited::list_with_users(view)?;
         if !report.phase().is_paused() {
             return Ok(report);
         }

@@ -116,6 +116,43 @@ pub(crate) fn list(
     Ok(volumes)
 }
 
+/// Returns all awaited volumes, each with the name of a service that mounts it now. That name is
+/// empty if there is none, as when the service has been removed since the backup.
+pub(crate) fn list_with_users(view: &ReadTx) -> Result<Vec<AwaitedVolume>, StoreError> {
+    let mut volumes = list(view, Query::all())?;
+    if volumes.is_empty() {
+        return Ok(volumes);
+    }
+
+    let mut users_by_volume: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    let mut services_with_slot_volumes = BTreeSet::new();
+    view.each::<Service>(By::All, |service| {
+        let Some(replica) = Replica::of_service(service, 1) else {
+            return;
+        };
+        for name in replica.volumes() {
+            let users = users_by_volume.entry(name.clone()).or_default();
+            users.insert(replica.service.clone());
+        }
+        if Replica::of_service(service, 2).is_some_and(|next| next.volumes().ne(replica.volumes()))
+        {
+            services_with_slot_volumes.insert(replica.service);
+        }
+    })?;
+
+    // A name such as `data-{{.Task.Slot}}` was expanded only for the first slot, so such a service
+    // keeps all the volumes that were recorded for it.
+    for volume in &mut volumes {
+        let users = users_by_volume.get(&volume.name);
+        if !services_with_slot_volumes.contains(&volume.service)
+            && !users.is_some_and(|users| users.contains(&volume.service))
+        {
+            volume.service = users.and_then(BTreeSet::first).cloned().unwrap_or_default();
+        }
+    }
+    Ok(volumes)
+}
+
 /// Returns true if the task has yet to start, and mounts a local volume with one of these names.
 pub(crate) fn would_mount(task: &Task, names: &BTreeSet<String>) -> bool {
     !names.is_empty()

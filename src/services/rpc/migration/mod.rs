@@ -37,11 +37,12 @@ use crate::services::leader::{LeaderService, Ready, Serving, Term};
 use crate::services::members::find_engine_manager;
 use crate::services::model::engine_key::{self, Replacement};
 use crate::services::model::remedy::TaskRemedy;
+use crate::services::model::restore::downgrade;
 use crate::services::model::volumes::awaited;
 use crate::services::model::workload::{Goal, Workload};
 use crate::services::server::store_status;
 use crate::storage::snapshot::OutgoingSnapshot;
-use crate::storage::{By, Query, Store, StoreError, Tx};
+use crate::storage::{By, Store, StoreError, Tx};
 
 /// Maximum wait for a removed Engine to stop its manager. It must be short: after 16 s as a manager
 /// outside the group, an Engine starts to renew its certificate, and after 32 s it rejoins.
@@ -205,19 +206,40 @@ impl MigrationService {
         Ok(())
     }
 
-    /// Fails while a restored host has yet to show a volume, for which Engines would not wait.
-    async fn check_no_volume_is_awaited(&self) -> Result<(), Status> {
-        let volumes = read(&self.store, |view| awaited::list(view, Query::all())).await;
+    /// Fails while a restore is unfinished, or a service mounts a volume that the restored host has
+    /// yet to show. Returns the other awaited volumes.
+    async fn check_restore(&self) -> Result<Vec<AwaitedVolume>, Status> {
+        let volumes = read(&self.store, awaited::list_with_users).await;
         let volumes = volumes.map_err(store_status)?;
-        let Some(volume) = volumes.first() else {
-            return Ok(());
-        };
-        let [copy, start_empty] = TaskRemedy::for_awaited_volume(volume);
-        Err(Status::failed_precondition(format!(
-            "cannot promote the Engines: they would not wait for volume {} on node {}; {copy}, \
-             or, {start_empty}",
-            volume.name, volume.node_name
-        )))
+        if let Some(volume) = volumes.iter().find(|volume| !volume.service.is_empty()) {
+            let [copy, start_empty] = TaskRemedy::for_awaited_volume(volume);
+            return Err(Status::failed_precondition(format!(
+                "cannot promote the Engines: they would not wait for volume {} on node {}; {copy}, \
+                 or, {start_empty}",
+                volume.name, volume.node_name
+            )));
+        }
+
+        // The raft group would refuse the promoted Engines for these reasons.
+        let obstacles = read(&self.store, downgrade::restore_obstacles).await;
+        if let Some(obstacle) = obstacles.map_err(store_status)?.first() {
+            return Err(Status::failed_precondition(format!(
+                "cannot promote the Engines: {obstacle}"
+            )));
+        }
+        Ok(volumes)
+    }
+
+    /// Ends the wait for volumes that no service mounts. Engines would keep the records, and after a
+    /// later migration those would hold up a service that has been deployed in between.
+    async fn forget_volumes(&self, volumes: &[AwaitedVolume]) -> Result<(), Status> {
+        for volume in volumes {
+            self.store
+                .update(|tx: &mut Tx| awaited::end(tx, &volume.node_id, &volume.name))
+                .await
+                .map_err(store_status)?;
+        }
+        Ok(())
     }
 
     /// Removes the jobs of release commands, which Engines would list and prune like any other.
@@ -330,9 +352,10 @@ impl Migration for MigrationService {
         let _guard = self.begin_role_change()?;
         // An Engine would hold the history in memory. Nothing is dropped if `promote` must refuse.
         if self.allow_engine_managers {
-            self.check_no_volume_is_awaited().await?;
+            let unused_volumes = self.check_restore().await?;
             self.remove_owned_jobs().await?;
             self.replace_engine_keys().await?;
+            self.forget_volumes(&unused_volumes).await?;
             retention::erase_all(&self.store)
                 .await
                 .map_err(store_status)?;
