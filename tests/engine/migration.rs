@@ -68,6 +68,21 @@ fn migration_and_revert_restart_no_container() {
     migrate_and_revert("true");
 }
 
+#[test]
+fn plan_of_a_revert_passes_without_the_setting_that_the_revert_adds() {
+    if !engine_available() {
+        return;
+    }
+    let lan = Lan::new();
+    let manager = Machine::start(&lan, Setup::Pair);
+    manager.sh("docker swarm init --listen-addr 0.0.0.0:2378");
+
+    let plan = swarmctl_migrate(&manager, "plan --revert").unwrap();
+    assert_contains(&plan, "Note: swarmd does not allow Engine managers");
+    let refusal = swarmctl_migrate(&manager, "revert").unwrap_err();
+    assert_contains(&refusal, "Blocker: swarmd does not allow Engine managers");
+}
+
 /// Runs the script `in_between` on the manager before the revert. It prints flags for `swarm-db`.
 fn migrate_and_revert(in_between: &str) {
     if !engine_available() {

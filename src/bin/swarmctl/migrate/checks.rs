@@ -180,15 +180,16 @@ pub fn check(direction: Direction, state: &State, inventory: &Inventory) -> Vec<
     findings.0
 }
 
-/// Returns the blocker that `swarmctl migrate --revert` resolves by itself, and `check` omits.
-pub fn check_engines_allowed(state: &State) -> Vec<Finding> {
+/// Returns the finding that `swarmctl migrate --revert` resolves by itself, and `check` omits.
+pub fn check_engines_allowed(state: &State, severity: Severity) -> Vec<Finding> {
     let mut findings = Findings::default();
     let members = state.members_rejecting_engines();
     findings.add(
-        Severity::Blocker,
+        severity,
         "swarmd does not allow Engine managers",
         members.map(|member| member.addr.clone()),
-        "Restart it with --allow-engine-managers, as `swarmctl migrate --revert` does.",
+        "`swarmctl migrate --revert` restarts it with --allow-engine-managers. Before a subcommand, \
+         do that yourself.",
     );
     findings.0
 }

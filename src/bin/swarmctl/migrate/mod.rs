@@ -110,7 +110,12 @@ pub async fn run(socket: &Path, format: Format, args: &Args) -> anyhow::Result<(
     let mut findings = Vec::new();
     if !steps.is_empty() {
         let inventory = client.inventory(direction).await?;
-        findings.extend(checks::check_engines_allowed(&state));
+        // `migrate --revert` changes this setting itself, so the plan for it must not fail.
+        let severity = match command {
+            Command::Plan { revert: true } => Severity::Note,
+            _ => Severity::Blocker,
+        };
+        findings.extend(checks::check_engines_allowed(&state, severity));
         findings.extend(checks::check(direction, &state, &inventory));
     }
     let (Command::Run(args) | Command::Revert(args)) = command else {
