@@ -128,7 +128,15 @@ fn copied_volume_with_a_device_needs_no_files_of_its_own() {
     restore(&mut new, &backup);
 
     let report = new.sh("swarmctl cluster recover --yes 2>&1");
-    assert!(!report.contains("absent or empty"), "{report}");
+    for needless in ["absent or empty", "Warning", "silent nodes"] {
+        assert!(!report.contains(needless), "{report}");
+    }
+    assert_contains(&report, &format!("Node {},", new.sh("docker node ls -q")));
+    let log = new.swarmd().read_log().join("\n");
+    assert!(!log.contains("cannot start node"), "{log}");
+    let advice = new.sh(&format!("swarm-db restore {backup} $STATE-again"));
+    assert!(!advice.contains("other nodes"), "{advice}");
+
     new.wait_output(
         "for id in $(docker ps -q); do docker exec $id cat /data/table; done",
         "rows\nrows",

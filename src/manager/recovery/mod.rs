@@ -23,15 +23,42 @@ use crate::storage::{Store, Table};
 #[derive(Debug)]
 pub struct Preview {
     pub(super) plan: ForcePlan,
+    /// The ID under which clients list this manager.
+    node_id: String,
     epoch: u64,
     /// The address of the recovered manager that has fenced this one.
     fenced_by: Option<String>,
-    /// All members but this manager, with their hostnames where known.
-    members_to_remove: Vec<(RaftMember, Option<String>)>,
+    /// All members but this manager, with their hosts.
+    members_to_remove: Vec<(RaftMember, Host)>,
     /// The approximate time of the last entry.
     last_write: Option<SystemTime>,
     /// The number of objects in each table at the applied index.
     objects: [(Table, u64); Table::ALL.len()],
+}
+
+/// A manager as `docker node ls` shows it, where a pair has the ID and the name of its Engine.
+#[derive(Debug)]
+struct Host {
+    node_id: String,
+    hostname: Option<String>,
+}
+
+impl Host {
+    fn of(store: &Store, manager_id: &str) -> Host {
+        let get = |id: &str| store.view(|tx| tx.get::<Node>(id)).ok().flatten();
+        let manager = get(manager_id);
+        let engine = manager.as_deref().and_then(pair::engine_id).and_then(get);
+        match engine.or(manager) {
+            Some(node) => Host {
+                node_id: node.id.clone(),
+                hostname: node.description.as_ref().map(|it| it.hostname.clone()),
+            },
+            None => Host {
+                node_id: manager_id.to_owned(),
+                hostname: None,
+            },
+        }
+    }
 }
 
 impl Preview {
@@ -59,20 +86,7 @@ impl Preview {
             Ok(plan)
         };
         let plan = check().map_err(|error| advise_salvage(error, dir))?;
-        let hostname = |member: &RaftMember| -> Option<String> {
-            let node = store.view(|tx| tx.get::<Node>(&member.node_id)).ok()??;
-            // A pair goes by the name of its Engine.
-            let engine_id = pair::engine_id(&node);
-            let engine = engine_id.and_then(|id| store.view(|tx| tx.get::<Node>(id)).ok()?);
-            Some(
-                engine
-                    .unwrap_or(node)
-                    .description
-                    .as_ref()?
-                    .hostname
-                    .clone(),
-            )
-        };
+
         let members = plan.members.iter();
         let others = members.filter(|member| member.node_id != plan.identity.node_id);
         let last_write = if log.marker(RESTORED_MARKER)?.is_some() {
@@ -82,10 +96,11 @@ impl Preview {
         };
         let fence = stored_fence::read(dir, plan.identity.raft_id);
         Ok(Preview {
+            node_id: Host::of(store, &plan.identity.node_id).node_id,
             fenced_by: fence.successor().map(|successor| successor.addr.clone()),
             epoch: log.epoch()?.id,
             members_to_remove: others
-                .map(|member| (member.clone(), hostname(member)))
+                .map(|member| (member.clone(), Host::of(store, &member.node_id)))
                 .collect(),
             last_write,
             objects: Table::ALL.map(|table| (table, store.len(table))),
@@ -96,10 +111,9 @@ impl Preview {
 
 impl fmt::Display for Preview {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ForcePlan { identity, last, .. } = &self.plan;
-        let (node, term, index) = (&identity.node_id, last.term, last.index);
-        writeln!(f, "Node {node}, epoch {:x}", self.epoch)?;
-        write!(f, "Last entry: term {term}, index {index}")?;
+        let last = &self.plan.last;
+        writeln!(f, "Node {}, epoch {:x}", self.node_id, self.epoch)?;
+        write!(f, "Last entry: term {}, index {}", last.term, last.index)?;
         if let Some(age) = self.last_write.and_then(|time| time.elapsed().ok()) {
             let age = humantime::format_duration(Duration::from_secs(age.as_secs()));
             write!(f, ", written about {age} ago")?;
@@ -122,9 +136,9 @@ impl fmt::Display for Preview {
             return Ok(());
         }
         writeln!(f, "Managers to remove: {}", self.members_to_remove.len())?;
-        for (member, hostname) in &self.members_to_remove {
+        for (member, Host { node_id, hostname }) in &self.members_to_remove {
             let host = hostname.as_deref().unwrap_or("unknown");
-            let RaftMember { node_id, addr, .. } = member;
+            let addr = &member.addr;
             writeln!(f, "  node {node_id}  address {addr}  host {host}")?;
         }
         writeln!(

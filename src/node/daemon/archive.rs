@@ -67,13 +67,13 @@ impl Archive {
     /// Describes the backup and the address that this host would advertise. That takes a trial
     /// restore inside `dir`, which is removed again. Blocks.
     pub(super) fn preview(&self, dir: &StateDir) -> anyhow::Result<String> {
-        let (_staging, adopted) = self.stage(dir)?;
+        let (staging, adopted) = self.stage(dir)?;
         Ok(format!(
             "This manager has no state, but Docker's swarm directory holds a backup:\n  {}\nIt was \
              made {} ago. A recovery restores it, and pauses the cluster.\n{}",
             self.backup.path.display(),
             self.age(),
-            adopted.advice()
+            adopted.advice(staging.path(), &self.backup.manifest)?
         ))
     }
 

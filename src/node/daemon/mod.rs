@@ -608,6 +608,7 @@ impl Daemon {
         if let Some(reply) = reply.take_if(|_| is_unlocked) {
             let _ = reply.send(Ok(Outcome::default()));
         }
+        let awaits_recovery = failure.awaits_recovery;
         let is_recovery = matches!(on_failure, OnFailure::Resume(_));
         let next = match on_failure {
             OnFailure::Keep if reply.is_none() && !can_wait => {
@@ -627,7 +628,14 @@ impl Daemon {
                 Phase::Inactive
             }
         };
-        tracing::error!(%error, "cannot start node");
+        if awaits_recovery {
+            tracing::info!(
+                next = "swarmctl cluster recover",
+                "restored state awaits recovery"
+            );
+        } else {
+            tracing::error!(%error, "cannot start node");
+        }
         if let Some(reply) = reply {
             send_error(reply, start_error(&error, is_recovery));
         }

@@ -10,6 +10,8 @@ use std::path::Path;
 use super::settings::Settings;
 use crate::api::pair::ENGINE_PORT;
 use crate::node::addresses::{self, is_local};
+use crate::storage::Table;
+use crate::storage::backup::Manifest;
 use crate::storage::dir::state_dir::StateDir;
 
 /// The address that a restored manager advertises, unless its configuration names another.
@@ -26,12 +28,23 @@ pub enum Adopted {
 }
 
 impl Adopted {
-    /// Returns the lines that tell the operator about the choice. Empty if nothing changes.
-    pub fn advice(self) -> String {
+    /// Returns the lines that tell the operator about the choice, after `manifest`'s backup has been
+    /// restored to `dir`. Empty if a single server keeps its address.
+    pub fn advice(self, dir: &Path, manifest: &Manifest) -> anyhow::Result<String> {
+        // A pair is stored as two nodes.
+        let is_paired = Settings::load(&StateDir::open(dir)?)?.engine_id.is_some();
+        let own_nodes = if is_paired { 2 } else { 1 };
+        let node_count = manifest.objects.get(Table::Node.name());
+
+        let mut text = self.advice_for_host();
+        if node_count.is_some_and(|count| *count > own_nodes) {
+            text += &self.advice_for_other_nodes(manifest);
+        }
+        Ok(text)
+    }
+
+    fn advice_for_host(self) -> String {
         const COMMAND: &str = "`docker swarm init --force-new-cluster --advertise-addr ADDRESS`";
-        const WORKERS: &str = "workers do not find a new address; if there are any, give this host \
-            the old one and restore again, or else have each leave the swarm, which deletes its \
-            containers, join it again, and run `swarmctl node replace OLD NEW` before you resume";
         match self {
             Adopted::Known(_) => String::new(),
             Adopted::Forwarded(ip) => format!(
@@ -40,14 +53,28 @@ impl Adopted {
             ),
             Adopted::New(ip) => format!(
                 "this host lacks the old address, and advertises {ip}; for another, as behind NAT, \
-                 run {COMMAND} before you resume the cluster\n{WORKERS}\n"
+                 run {COMMAND} before you resume the cluster\n"
             ),
-            Adopted::Undecided => format!(
+            Adopted::Undecided => String::from(
                 "this host lacks the old address, and has no single one to advertise instead; set \
-                 advertise-addr in /etc/swarmd/swarmd.toml, or give swarmd --advertise-addr\n\
-                 {WORKERS}\n"
+                 advertise-addr in /etc/swarmd/swarmd.toml, or give swarmd --advertise-addr\n",
             ),
         }
+    }
+
+    fn advice_for_other_nodes(self, manifest: &Manifest) -> String {
+        let members = manifest.members.iter();
+        let addresses: Vec<&str> = members.map(|member| member.address.as_str()).collect();
+        let mut text = format!(
+            "the other nodes reconnect only to: {}\n",
+            addresses.join(", ")
+        );
+        if matches!(self, Adopted::New(_) | Adopted::Undecided) {
+            text += "give this host such an address and restore again, or else have each of them \
+                     leave the swarm, which deletes its containers, join it again, and run \
+                     `swarmctl node replace OLD NEW` before you resume\n";
+        }
+        text
     }
 }
 

@@ -457,7 +457,6 @@ fn restored_manager_that_crashes_before_the_pause_still_pauses() {
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_restored_on_the_host_of_another_manager_uses_its_address() {
     let mut nodes = start_managers(2);
-    let id = id_of(&nodes[0]);
     // No interface has this address, so it stands for another host.
     let origin = format!("127.0.0.2:{}", nodes[0].port);
     nodes[0].stop();
@@ -473,8 +472,9 @@ async fn backup_restored_on_the_host_of_another_manager_uses_its_address() {
     let report = stdout(swarm_db("restore", &[&backup, &node.state_dir()])).unwrap();
     assert_contains(
         &report,
-        &format!("becomes node {id}, but stays at {}", node.remote()),
+        &format!("manager at {origin}, but stays at {}", node.remote()),
     );
+    assert_contains(&report, "the other nodes reconnect only to");
     set_flags(node, &[FORCE]);
     node.start_and_wait_ready();
     wait_config(node, "acknowledged");

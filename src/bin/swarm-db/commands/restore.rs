@@ -47,13 +47,14 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
         ByteProgress::track(|observer| backup::restore(&backup, &args.dir, &ring, observer))?;
     let addresses = backup.manifest.addresses();
     let adopted = adopt_address(staging.path(), &addresses)?;
+    let advice = adopted.advice(staging.path(), &backup.manifest)?;
     let next = start_remedy(staging.path())?;
     staging.commit()?;
-    let _ = io::stdout().write_all(report(&backup, adopted, next, &args.dir).as_bytes());
+    let _ = io::stdout().write_all(report(&backup, adopted, &advice, next, &args.dir).as_bytes());
     Ok(Outcome::Success)
 }
 
-fn report(backup: &Backup, adopted: Adopted, next: Remedy<'_>, dir: &Path) -> String {
+fn report(backup: &Backup, adopted: Adopted, advice: &str, next: Remedy<'_>, dir: &Path) -> String {
     let (header, manifest) = (&backup.header, &backup.manifest);
     let objects: u64 = manifest.objects.values().sum();
     let mut text = format!(
@@ -62,24 +63,17 @@ fn report(backup: &Backup, adopted: Adopted, next: Remedy<'_>, dir: &Path) -> St
         header.applied,
         dir.display()
     );
-    let (node, origin) = (&header.node_id, &manifest.address);
+    let origin = &manifest.address;
     if let Adopted::Known(own) = adopted
         && own.to_string() != *origin
     {
         let _ = writeln!(
             text,
-            "this host becomes node {node}, but stays at {own}; the manager at {origin} can return \
-             only as a new node"
+            "this host takes the place of the manager at {origin}, but stays at {own}; that manager \
+             can return only as a new node"
         );
     }
-    let addresses = Vec::from_iter(
-        manifest
-            .members
-            .iter()
-            .map(|member| member.address.as_str()),
-    );
-    let _ = writeln!(text, "workers reconnect only to: {}", addresses.join(", "));
-    text.push_str(&adopted.advice());
+    text.push_str(advice);
     if manifest.members.len() > 1 {
         let others = manifest.members.len() - 1;
         let _ = writeln!(

@@ -70,9 +70,11 @@ pub async fn resume(context: &Context, args: &Args) -> anyhow::Result<()> {
         client(context)
             .resume_cluster(ResumeClusterRequest { ignores_old_host })
             .await?;
-        eprintln!(
-            "Waiting up to two minutes for silent nodes, and for unknown containers to stop..."
-        );
+        if !report.nodes.is_empty() {
+            eprintln!(
+                "Waiting up to two minutes for silent nodes, and for unknown containers to stop..."
+            );
+        }
     }
     let is_restoring = |report: &RestoreReport| report.phase() != RestorePhase::Running;
     let report = poll(context, STOPPING_WAIT_MAX, is_restoring).await?;

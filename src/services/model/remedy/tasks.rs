@@ -113,7 +113,8 @@ pub enum TaskRemedy {
     )]
     AcceptCopy { volume: String, place: String },
     #[strum(
-        to_string = "to start without its data, run `swarmctl volume accept --allow-empty {volume}`"
+        to_string = "if it was always empty, or to start without its data, run `swarmctl volume \
+                     accept --allow-empty {volume}`"
     )]
     AcceptEmpty { volume: String },
 }
