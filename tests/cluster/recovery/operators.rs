@@ -407,7 +407,9 @@ async fn restored_manager_under_systemd_waits_for_the_recover_command() {
     stdout(swarm_db("restore", &[&backup, &node.state_dir()])).unwrap();
     node.env.push(("NOTIFY_SOCKET".into(), "@unused".into()));
     node.spawn();
-    node.wait_line("`systemctl start swarmd && swarmctl cluster recover`");
+    node.wait_line("restored state awaits recovery");
+    let log = node.read_log().join("\n");
+    assert!(!log.contains("ERROR"), "{log}");
     for command in [&["cluster", "status"][..], &["doctor"]] {
         wait_for("the next command is named", TIMEOUT, || {
             let error = failure_stderr(&node.ctl_output(command));
