@@ -1,9 +1,10 @@
 //! The services that must be ready before a task may start.
 //!
 //! `docker stack deploy` writes a stack's services in random order, so a dependency is looked up by
-//! name whenever a task is about to start, and one that does not exist yet is awaited. It is
-//! *ready* if one of its tasks has settled on a ready node, and is meant to stay. A service that
-//! runs once and exits, such as one that creates a bucket, stays ready after it has finished.
+//! name whenever a task is about to start. If the dependency does not exist yet, the task waits.
+//! A dependency is ready if one of its tasks has stayed running on a ready node, and has not been
+//! told to stop. A service that runs once and exits, for example to create a bucket, stays ready
+//! after it has finished.
 //!
 //! The length of the wait depends on its cost. The first task of a slot, a job's task and an update
 //! whose old task still serves can wait for as long as it takes. A restart or a move waits only for
@@ -36,11 +37,11 @@ use crate::storage::{By, Source, StoreError};
 
 pub(crate) const RESTART_WAIT_MAX: Duration = Duration::from_secs(2 * 60);
 
-/// Time in which a node that has registered reports the tasks that it has lost.
+/// Time that a node needs after registering to report the tasks that it no longer runs.
 const REPORT_TIME: Duration = Duration::from_secs(3);
 
-/// Interval for noticing that a dependency is stuck, or that the replacement of its task was called
-/// off.
+/// Polling interval for changes that trigger no event: a dependency has become stuck, or the
+/// replacement of the dependency's task was cancelled.
 pub(crate) const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Number of names after which the search for a cycle ends. A longer cycle is awaited, and
@@ -52,8 +53,8 @@ const SEARCHED_NAMES_MAX: usize = 256;
 pub(crate) struct Awaited {
     pub name: String,
     pub state: State,
-    /// The names or IDs of the services whose changes, or tasks that begin to run or finish, can
-    /// end the wait.
+    /// The names or IDs of the services to watch. The wait can end when such a service changes, or
+    /// when one of its tasks begins to run or finishes.
     pub watched: BTreeSet<String>,
     /// The time after which the wait may end without such an event.
     pub changes_in: Option<Duration>,
@@ -86,7 +87,8 @@ pub(crate) enum Ignored {
     Cycle { name: String },
 }
 
-/// The readiness of dependencies at one time. It is read once for all tasks of a service.
+/// The readiness of dependencies at one point in time, cached so that all tasks of a service share
+/// one lookup.
 pub(crate) struct Readiness {
     now: Timestamp,
     /// The time at which the leader loaded its state, if this is the leader's view.
@@ -106,8 +108,8 @@ impl Readiness {
         }
     }
 
-    /// Distrusts the statuses from before `loaded_at` for a moment. A new leader's first pass can
-    /// precede the write with which its dispatcher marks all nodes as unknown.
+    /// Treats task statuses from before `loaded_at` as possibly stale for [`REPORT_TIME`]. A new
+    /// leader may reconcile before its dispatcher has marked all nodes as unknown.
     pub(crate) fn after_load(self, loaded_at: Timestamp) -> Readiness {
         Readiness {
             loaded_at: Some(loaded_at),
@@ -117,7 +119,7 @@ impl Readiness {
 
     /// Returns the dependency that keeps a prepared task from starting. `is_covered` means that the
     /// task belongs to an update, and that the old task can serve meanwhile. A release command has
-    /// the dependencies of its owner.
+    /// the dependencies of the service that it runs for.
     pub(crate) fn awaited_by(
         &self,
         source: &impl Source,
@@ -130,6 +132,8 @@ impl Readiness {
         if !stack::has_dependencies(service.spec()) {
             return Ok(None);
         }
+
+        // Decide how much longer this task may wait. `None` means without limit.
         let time_left = if task.job_iteration.is_some() || TaskFacts::is_first(task) {
             None
         } else if Phase::of(service).is_unfinished_rollback() {
@@ -146,6 +150,7 @@ impl Readiness {
         if time_left == Some(Duration::ZERO) {
             return Ok(None);
         }
+
         let mut by_dependent = self.by_dependent.lock();
         if !by_dependent.contains_key(&task.service_id) {
             let mut found = awaited(source, service, task, self)?;
@@ -154,6 +159,7 @@ impl Readiness {
             }
             by_dependent.insert(task.service_id.clone(), found);
         }
+
         let found = by_dependent.get(&task.service_id).cloned().flatten();
         Ok(found.map(|found| Awaited {
             changes_in: found.changes_in.into_iter().chain(time_left).min(),
@@ -171,28 +177,41 @@ impl Readiness {
         if let Some(&is_stuck) = self.stuck.lock().get(&awaited.name) {
             return Ok(is_stuck);
         }
+
         let Some(service) = source
             .find::<Service>(By::Name(awaited.name.clone()))?
             .pop()
         else {
             return Ok(true);
         };
-        let is_coming = source.any::<Task>(By::ServiceId(service.id.clone()), |task| {
+
+        let may_become_ready = source.any::<Task>(By::ServiceId(service.id.clone()), |task| {
             let is_lost = source
                 .get::<Node>(&task.node_id)?
-                .is_some_and(|it| task::is_down(&it));
+                .is_some_and(|node| task::is_down(&node));
             if is_lost || !task::is_runnable(&task) {
                 return Ok(false);
             }
-            Ok(task::is_serving(&task)
-                || ((task::is_placed(&task) || task.status().err.is_empty())
-                    && TaskFacts::failures(&task) < Some(CRASH_LOOP_FAILURES)
-                    && self
-                        .awaited_by(source, &service, &task, /* is_covered */ false)?
-                        .is_none()))
+
+            if task::is_serving(&task) {
+                return Ok(true);
+            }
+
+            let is_unschedulable = !task::is_placed(&task) && !task.status().err.is_empty();
+            let is_crash_looping = TaskFacts::failures(&task) >= Some(CRASH_LOOP_FAILURES);
+            if is_unschedulable || is_crash_looping {
+                return Ok(false);
+            }
+
+            // The dependency may itself be waiting for another service.
+            let blocker = self.awaited_by(source, &service, &task, /* is_covered */ false)?;
+            Ok(blocker.is_none())
         })?;
-        self.stuck.lock().insert(awaited.name.clone(), !is_coming);
-        Ok(!is_coming)
+
+        self.stuck
+            .lock()
+            .insert(awaited.name.clone(), !may_become_ready);
+        Ok(!may_become_ready)
     }
 }
 
@@ -216,6 +235,7 @@ fn awaited(
         awaited
             .name
             .clone_from(&dependency.spec().annotations().name);
+
         let Workload { goal, mode, .. } = Workload::of(&dependency);
         awaited.state = match (goal, mode) {
             (Goal::Stopped, _) => State::Stopped,
@@ -225,39 +245,43 @@ fn awaited(
                 State::NotReady
             }
         };
+
+        // Avoid a deadlock: skip an unschedulable dependency that needs what this update will free.
         if awaited.changes_in.is_none() && may_make_room(service, &dependency) {
-            let id = By::ServiceId(dependency.id.clone());
-            let lacks_node = |it: &Task| {
-                task::is_runnable(it) && !task::is_placed(it) && !it.status().err.is_empty()
-            };
-            if source.any::<Task>(id, |it| Ok(lacks_node(&it)))? {
+            let is_unschedulable =
+                source.any::<Task>(By::ServiceId(dependency.id.clone()), |task| {
+                    Ok(task::is_runnable(&task)
+                        && !task::is_placed(&task)
+                        && !task.status().err.is_empty())
+                })?;
+            if is_unschedulable {
                 continue;
             }
             awaited.changes_in = Some(RECHECK_INTERVAL);
         }
-        if awaited.changes_in != Some(Duration::ZERO)
-            && why_ignored(source, service, dependency, &mut awaited.watched)?.is_none()
-        {
+
+        let is_ready = awaited.changes_in == Some(Duration::ZERO);
+        if !is_ready && why_ignored(source, service, dependency, &mut awaited.watched)?.is_none() {
             return Ok(Some(awaited));
         }
     }
     Ok(None)
 }
 
-/// Returns true if the service's update gives up a port or a reservation that its dependency asks
-/// for. If the dependency then finds no node, each would wait for the other, so the update goes first.
+/// Returns true if the service's update frees a port or reserved resources that its dependency
+/// asks for.
 fn may_make_room(service: &Service, dependency: &Service) -> bool {
     let specs = [service.previous_spec(), service.spec(), dependency.spec()];
-    let [old, new, wanted] = specs.map(|it| it.task().resources().reservations());
-    let [old_ports, new_ports, wanted_ports] = specs.map(|it| {
-        BTreeSet::from_iter(
-            it.endpoint()
-                .ports
-                .iter()
-                .map(|it| (it.protocol, it.published_port))
-                .filter(|(_, number)| *number != 0),
-        )
+    let [old, new, wanted] = specs.map(|spec| spec.task().resources().reservations());
+    let [old_ports, new_ports, wanted_ports] = specs.map(|spec| {
+        spec.endpoint()
+            .ports
+            .iter()
+            .map(|port| (port.protocol, port.published_port))
+            .filter(|(_, number)| *number != 0)
+            .collect::<BTreeSet<_>>()
     });
+
     has_unfinished_update(service)
         && ((wanted.nano_cpus > 0 && new.nano_cpus < old.nano_cpus)
             || (wanted.memory_bytes > 0 && new.memory_bytes < old.memory_bytes)
@@ -265,7 +289,8 @@ fn may_make_room(service: &Service, dependency: &Service) -> bool {
             || !(&old_ports - &new_ports).is_disjoint(&wanted_ports))
 }
 
-/// Returns the dependencies of a service that have no effect.
+/// Returns the dependencies that a service does not wait for, because they are jobs or form a
+/// cycle.
 pub(crate) fn ignored(source: &impl Source, service: &Service) -> Result<Vec<Ignored>, StoreError> {
     let mut ignored = Vec::new();
     for names in stack::dependency_candidates(service.spec()) {
@@ -310,15 +335,18 @@ fn why_ignored(
     if task::is_job(&dependency) {
         return Ok(Some(Ignored::Job { name }));
     }
+
     let mut queue = vec![dependency];
     while let Some(next) = queue.pop() {
         if next.id == service.id {
             return Ok(Some(Ignored::Cycle { name }));
         }
         for names in stack::dependency_candidates(next.spec()) {
-            if searched.len() < SEARCHED_NAMES_MAX && names.iter().any(|it| !searched.contains(it))
+            if searched.len() < SEARCHED_NAMES_MAX
+                && names.iter().any(|name| !searched.contains(name))
             {
-                queue.extend(resolve(source, service, &names)?.filter(|it| !task::is_job(it)));
+                queue
+                    .extend(resolve(source, service, &names)?.filter(|found| !task::is_job(found)));
                 searched.extend(names);
             }
         }
@@ -326,11 +354,11 @@ fn why_ignored(
     Ok(None)
 }
 
-/// Returns the least time until the service is ready, or `None` if a task of it must start first.
+/// Returns the minimum time until the dependency `service` is ready, or `None` if one of its tasks
+/// must start first.
 ///
-/// A deploy that brings a new database image would stop the database in the middle of its
-/// migration. A release command therefore does not rely on a task whose successor is being
-/// prepared.
+/// A release command does not rely on a task that is about to be replaced. Otherwise a deploy that
+/// also brings a new database image would stop the database in the middle of the migration.
 fn ready_in(
     source: &impl Source,
     service: &Service,
@@ -341,6 +369,7 @@ fn ready_in(
     if counts.observed(TaskState::Running) + counts.observed(TaskState::Complete) == 0 {
         return Ok(None);
     }
+
     let mut least: Option<Duration> = None;
     source.any::<Task>(By::ServiceId(service.id.clone()), |task| {
         let slot = || SlotKey::of(&task, service).tasks(source);
@@ -358,6 +387,8 @@ fn ready_in(
             let node = source.get::<Node>(&task.node_id)?;
             node.map(|node| settles_in(&task, &node, at))
         };
+
+        // One ready task is enough, and ends the scan.
         least = least.into_iter().chain(time).min();
         Ok(least == Some(Duration::ZERO))
     })?;
@@ -368,7 +399,7 @@ fn has_placed_successor(old: &Task, slot: &[Arc<Task>]) -> bool {
     slot.iter().any(|new| {
         task::is_runnable(new)
             && task::is_placed(new)
-            && Succession::of(new).is_some_and(|it| it.predecessor_id == old.id)
+            && Succession::of(new).is_some_and(|link| link.predecessor_id == old.id)
     })
 }
 
@@ -381,6 +412,7 @@ fn settles_in(task: &Task, node: &Node, at: &Readiness) -> Duration {
     if !task::is_ready(node) {
         return REPORT_TIME;
     }
+
     let reported_at = task::status_time(task);
     let mut wait = remaining(SETTLING_TIME, reported_at, at.now);
     for changed_at in [node.meta().updated_at, at.loaded_at] {
@@ -397,8 +429,8 @@ fn remaining(period: Duration, start: Option<Timestamp>, now: Timestamp) -> Dura
     period.saturating_sub(time::elapsed(start.unwrap_or_default(), now))
 }
 
-/// Returns true if the task's service had dependencies when the task was created, or if it runs a
-/// release command, which has those of its owner.
+/// Returns true if the task's service had dependencies when the task was created, or if the task
+/// runs a release command, which inherits the dependencies of its service.
 pub(crate) fn may_have_dependencies(task: &Task) -> bool {
     task.service_annotations().labels.contains_key(AFTER_LABEL) || is_attempt(task)
 }
@@ -410,13 +442,17 @@ pub(crate) fn may_have_dependencies(task: &Task) -> bool {
 /// Services with a release command, and their dependents, precede all others: a running migration
 /// needs its database even if no label says so.
 pub fn stop_order(services: &[Service]) -> Vec<Vec<&Service>> {
-    let servers = services.iter().filter(|service| !task::is_job(service));
-    let by_name: HashMap<&String, &Service> = servers
-        .map(|it| (&it.spec().annotations().name, it))
+    let by_name: HashMap<&String, &Service> = services
+        .iter()
+        .filter(|service| !task::is_job(service))
+        .map(|service| (&service.spec().annotations().name, service))
         .collect();
+
     let mut groups: BTreeMap<_, Vec<&Service>> = BTreeMap::new();
     for service in services {
-        let (mut needed, mut queue) = (BTreeSet::from([&service.id]), vec![service]);
+        // Collect the service's transitive dependencies.
+        let mut needed = BTreeSet::from([&service.id]);
+        let mut queue = vec![service];
         let mut has_command = false;
         while let Some(next) = queue.pop() {
             has_command |= command(next.spec()).is_some();
@@ -428,6 +464,7 @@ pub fn stop_order(services: &[Service]) -> Vec<Vec<&Service>> {
                 }
             }
         }
+
         groups
             .entry(Reverse((has_command, needed.len())))
             .or_default()

@@ -1,5 +1,5 @@
-//! *Fallbacks*: the tasks to which [`target`](super::target) has given an earlier spec than their
-//! service's.
+//! Fallback tasks, which are created from an earlier revision than their service's current one, as
+//! after a crash during an update to a mistyped image. [`target`](super::target) decides when.
 
 use crate::api::network::is_ingress_port;
 use crate::api::task;
@@ -11,8 +11,8 @@ pub(crate) fn is_fallback(task: &Task) -> bool {
     TaskFacts::origin(task) == Origin::EarlierSpec
 }
 
-/// Returns true for a fallback that restarts a task that has ended. An update treats it like a
-/// running task even before it has started, or it would be stopped at once.
+/// Returns true for a fallback that was created to restart an ended task. An update treats such a
+/// fallback as running even before it has started, or else would stop it at once as outdated.
 pub(crate) fn is_restarted_fallback(task: &Task) -> bool {
     is_fallback(task)
         && task::is_runnable(task)
@@ -20,12 +20,14 @@ pub(crate) fn is_restarted_fallback(task: &Task) -> bool {
         && Succession::of(task).is_none()
 }
 
-/// Returns a task's share of its service's `allocated` endpoint. A fallback gets no port that only
-/// the new spec publishes: the same update may have added the password that protects that port.
+/// Returns the part of the service's `allocated` endpoint that applies to a task. A fallback gets
+/// no port that only the new spec publishes: the same update may have added the password that
+/// protects that port.
 pub(crate) fn endpoint_of(task: &Task, allocated: Endpoint) -> Endpoint {
     if !is_fallback(task) || task.endpoint().spec == allocated.spec {
         return allocated;
     }
+
     let allocation = |port: &PortConfig| {
         // The allocated ports are in the order of their spec.
         let mut pairs = allocated.spec().ports.iter().zip(&allocated.ports);
@@ -34,6 +36,7 @@ pub(crate) fn endpoint_of(task: &Task, allocated: Endpoint) -> Endpoint {
             None => (!is_ingress_port(port)).then(|| port.clone()),
         }
     };
+
     Endpoint {
         spec: task.endpoint().spec.clone(),
         ports: task

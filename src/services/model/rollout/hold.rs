@@ -1,8 +1,8 @@
-//! The beginning and end of a *hold*, which keeps a spec from being rolled out until its release
-//! command has succeeded; see [`crate::api::release`].
+//! Holds, which keep a revision from being rolled out until its release command has succeeded; see
+//! [`crate::api::release`].
 //!
-//! The request that stores a spec also stores its hold, so no leader sees one without the other. A
-//! hold stays with its spec when that becomes the previous one, and returns with a rollback.
+//! A spec and its hold are stored in one transaction, so no leader sees the spec without the hold.
+//! If a held spec becomes the previous spec, a rollback restores the hold along with it.
 
 use prost_types::Timestamp;
 
@@ -14,21 +14,24 @@ use crate::api::types::{Service, ServiceSpec};
 use crate::services::model::workload::{Phase, Workload};
 use crate::storage::{Source as _, StoreError, Tx};
 
-/// Returns the hold that `spec` gets as the next spec of the `old` service, or as a new service.
+/// Returns the hold for a new `spec`, or `None` if no release command has to run. `old` is the
+/// service that is being updated, if any.
 pub(crate) fn for_spec(tx: &Tx, old: Option<&Service>, spec: &ServiceSpec) -> Option<u64> {
     command(spec)?;
-    let release = |spec: &ServiceSpec| {
+
+    // Only a change of the task template or of the command itself runs the command again.
+    let inputs = |spec: &ServiceSpec| {
         let mut template = spec.task().clone();
         normalize(&mut template);
         (template, command(spec).cloned())
     };
     match old {
-        Some(old) if release(old.spec()) == release(spec) => Workload::of(old).hold,
+        Some(old) if inputs(old.spec()) == inputs(spec) => Workload::of(old).hold,
         _ => Some(tx.stamp().version),
     }
 }
 
-/// Returns true if the service's command has failed, and this change is no request to try again.
+/// Returns true if the service's release command has failed, and this change must not retry it.
 /// Scaling during an incident, for example, must not repeat a half-applied migration.
 pub(super) fn stays_paused(service: &Service, change: ChangeKind, new_hold: Option<u64>) -> bool {
     let Workload { hold, phase, .. } = Workload::of(service);
@@ -44,7 +47,8 @@ pub(super) fn keep_for_rollback(tx: &mut Tx, service: &Service) -> Result<(), St
     set_previous(tx, service, Workload::of(service).hold)
 }
 
-/// Exchanges the holds, after a rollback has made `service` of `before`.
+/// Swaps the holds of the current and the previous spec after a rollback. `before` is the service
+/// before that rollback.
 pub(crate) fn follow_rollback(
     tx: &mut Tx,
     before: &Service,
@@ -55,7 +59,8 @@ pub(crate) fn follow_rollback(
     keep_for_rollback(tx, before)
 }
 
-/// Ends a hold whose command has succeeded, if one of the service's specs still has it.
+/// Removes the hold `lifted`, whose release command has succeeded, from the service's current or
+/// previous spec.
 pub(crate) fn lift(
     tx: &mut Tx,
     service: &Service,
@@ -65,6 +70,7 @@ pub(crate) fn lift(
     if records::previous_hold(&*tx, service)? == Some(lifted) {
         set_previous(tx, service, None)?;
     }
+
     let mut released = service.clone();
     status::clear_hold(&mut released);
     // The command may have changed the data in a way that the last good spec cannot read.
@@ -73,10 +79,13 @@ pub(crate) fn lift(
     {
         stored::set_proof(tx, service, Proof::Tried)?;
     }
+
     if Workload::of(service).hold != Some(lifted) {
         return Ok(());
     }
-    // The first tasks of a service are no update, and clients must wait for them to run.
+
+    // Let the rollout proceed. A service without tasks gets no update status: its first tasks are
+    // not an update, and clients must wait for them to run.
     if Phase::of(service).is_unfinished_rollback() {
         status::restart(&mut released, now);
     } else {
@@ -88,8 +97,9 @@ pub(crate) fn lift(
 fn set_previous(tx: &mut Tx, service: &Service, hold: Option<u64>) -> Result<(), StoreError> {
     let mut stored = records::get(&*tx, &service.id)?;
     let hold = hold.unwrap_or_default();
-    if std::mem::replace(&mut stored.previous_hold, hold) == hold {
+    if stored.previous_hold == hold {
         return Ok(());
     }
+    stored.previous_hold = hold;
     tx.put_record(&stored, &service.id)
 }

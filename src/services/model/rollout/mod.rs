@@ -1,10 +1,10 @@
-//! The rollout of a service: the spec that it should run, and the one that last worked.
+//! The rollout of a service: the revision that it should run, and the last revision that worked.
 //!
-//! A rollout has a [`Phase`], which `status` advances, and a *last good* spec, which is the target
-//! of a rollback. The phase does not tell whether a spec is good: a paused release may recover, and
-//! a completed one may never have had a task. Only its tasks can prove that (`evidence`), and
-//! `stored` keeps the result, since old tasks are deleted. From these, `target` tells which spec a
-//! slot should run.
+//! A rollout has a [`Phase`], which `status` advances, and a last good spec, which is the rollback
+//! target. The phase does not tell whether a revision works: a paused update may recover, and a
+//! completed update may never have had a task. So `evidence` judges the revision by its tasks, and
+//! `stored` keeps the result, since old tasks are deleted. From these, `target` decides which
+//! revision a slot should run.
 
 pub mod dependencies;
 pub(crate) mod earlier;
@@ -46,8 +46,10 @@ pub(crate) use target::is_outdated;
 /// Maximum number of nodes that an update's status message lists as skipped for being paused.
 const SKIPPED_NODES_MAX: usize = 10;
 
-/// Sets the spec, and stores its rollout. The caller must store the service. The old spec becomes
-/// the target of a rollback, unless it has the same settings or its tasks have not proven it.
+/// Sets a service's spec, and stores the rollout record. The caller must store the service.
+///
+/// The old spec becomes the rollback target, unless the update changes no setting or the old spec
+/// has never run successfully.
 pub(crate) fn replace_spec(
     tx: &mut Tx,
     service: &mut Service,
@@ -55,64 +57,55 @@ pub(crate) fn replace_spec(
     now: Timestamp,
 ) -> Result<(), StoreError> {
     let change = ChangeKind::of(service.spec(), &spec);
-    let (is_repeated, old) = (change.keeps_settings(), Workload::of(service));
+    let is_repeated = change.keeps_settings();
+    let old = Workload::of(service);
     let mut old_proof = stored::proof(&*tx, service)?;
     let new_hold = hold::for_spec(tx, Some(&*service), &spec);
     let paused = hold::stays_paused(service, change, new_hold).then(|| service.clone());
+
+    // An update that changes no setting only retries a paused rollout. Any other begins a new one.
     if is_repeated {
         if !stack::is_stopped(&spec) {
             status::resume(service, now);
         }
     } else {
         if old_proof.is_lacking() {
-            let evidence = Evidence::read(&*tx, service, now)?;
-            let mut templates = [service.spec().task().clone(), spec.task().clone()];
-            templates.iter_mut().for_each(normalize);
-            let [from, to] = &templates;
-            let has_new_image = from.container().image != to.container().image;
-            old_proof =
-                if (evidence.is_healthy && from != to) || (evidence.has_written && has_new_image) {
-                    Proof::Good
-                } else {
-                    old_proof.max(evidence.proof)
-                };
+            old_proof = judge_outgoing_spec(tx, service, &spec, old_proof, now)?;
         }
-        // The new spec may outdate no task, and those of the unfinished rollout must be monitored.
+
+        // Keep monitoring the tasks of an unfinished rollout, even if the new spec replaces none.
         let is_unfinished = old_proof.is_lacking() || old.phase.is_unfinished_update();
         status::reset(service, is_unfinished, now);
+
         if !old_proof.is_lacking() || service.previous_spec.is_none() {
             hold::keep_for_rollback(tx, service)?;
             service.previous_spec = service.spec.take();
             service.previous_spec_version = service.spec_version;
         }
     }
+
+    // A later rollback must bring back neither old registry credentials nor a stop.
     if let Some(previous) = &mut service.previous_spec {
         adopt_credential(previous, &spec);
         stack::set_stopped(previous, false);
     }
     service.spec = Some(spec);
     service.spec_version = service.meta().version;
+
     match paused {
         Some(before) => status::restore(service, &before),
         None => status::set_hold(service, new_hold, now),
     }
+
+    // Without a status, the `docker` CLI would wait for tasks that have already succeeded to run.
     if awaits_success_status(&*tx, service) && Evidence::read(&*tx, service, now)?.has_succeeded {
         status::set_succeeded(service, now);
     }
-    let was_stopped = old.goal == Goal::Stopped;
-    let proof = match old_proof {
-        _ if is_repeated => old_proof,
-        Proof::Unknown => Proof::Unknown,
-        // The data of a stopped service may have been moved or converted for the new spec, so the
-        // old spec must not start again.
-        _ if was_stopped && change != ChangeKind::Scale && has_new_template(service) => {
-            Proof::Tried
-        }
-        Proof::Good if has_new_template(service) => Proof::Untried,
-        _ if has_new_template(service) => old_proof,
-        // Ordinary scaling needs no write: a rebuild gives the same result while there are tasks.
-        _ if Phase::of(service) == Phase::Pending && task::replicas(service) > 0 => Proof::Unknown,
-        _ => Proof::Good,
+
+    let proof = if is_repeated {
+        old_proof
+    } else {
+        judge_incoming_spec(service, change, old.goal, old_proof)
     };
     stored::edit(tx, service, |rollout| {
         rollout.set_proof(proof);
@@ -120,18 +113,75 @@ pub(crate) fn replace_spec(
     })
 }
 
+/// Decides whether the service's unproven spec counts as good, now that `next` is replacing it.
+/// `recorded` is the state that is stored for the spec.
+///
+/// A revision that has served may have upgraded its data even within the monitor period, so a
+/// rollback must not skip it.
+fn judge_outgoing_spec(
+    tx: &Tx,
+    service: &Service,
+    next: &ServiceSpec,
+    recorded: Proof,
+    now: Timestamp,
+) -> Result<Proof, StoreError> {
+    let evidence = Evidence::read(tx, service, now)?;
+
+    let mut from = service.spec().task().clone();
+    let mut to = next.task().clone();
+    normalize(&mut from);
+    normalize(&mut to);
+    let has_new_image = from.container().image != to.container().image;
+
+    if (evidence.is_healthy && from != to) || (evidence.has_written && has_new_image) {
+        return Ok(Proof::Good);
+    }
+    Ok(recorded.max(evidence.proof))
+}
+
+/// Returns the initial state of the revision that an update has just given to `service`.
+fn judge_incoming_spec(
+    service: &Service,
+    change: ChangeKind,
+    old_goal: Goal,
+    old_proof: Proof,
+) -> Proof {
+    if old_proof == Proof::Unknown {
+        return Proof::Unknown;
+    }
+
+    if has_new_template(service) {
+        // The data of a stopped service may have been moved or converted for the new spec, so the
+        // old spec must not start again.
+        if old_goal == Goal::Stopped && change != ChangeKind::Scale {
+            return Proof::Tried;
+        }
+        if old_proof == Proof::Good {
+            return Proof::Untried;
+        }
+        return old_proof;
+    }
+
+    // The revision has the same tasks as the last good one, so it is good too. Ordinary scaling
+    // saves the write: while the service has tasks, that state is derived without a record.
+    if Phase::of(service) == Phase::Pending && task::replicas(service) > 0 {
+        return Proof::Unknown;
+    }
+    Proof::Good
+}
+
 /// Returns true if replacing `task` is the first use of a new spec, and so must begin the update.
-/// Otherwise restarts could replace all outdated tasks before the service is surveyed. The survey
-/// would then find nothing to update, and the new tasks would not be monitored.
+/// Otherwise restarts could replace all outdated tasks before the updater looks at the service. The
+/// updater would then find nothing to update, and would not monitor the new tasks.
 pub(crate) fn begins_by_replacing(service: &Service, task: &Task) -> bool {
     Phase::of(service) == Phase::Pending
         && service.previous_spec.is_some()
         && outdated::differs_on_any_node(service, task)
 }
 
-/// Returns true if a new task must begin the update, because the previous spec already called for
-/// it. That happens if a service is updated right after its creation. No task is outdated then, but
-/// clients wait for an update status.
+/// Returns true if filling an empty slot must begin the update. That happens if a service is
+/// updated right after its creation, before the previous spec got its tasks. No task is outdated
+/// then, but clients wait for an update status.
 pub(crate) fn begins_with_new_task(service: &Service) -> bool {
     let mode = service.previous_spec().mode;
     Phase::of(service) == Phase::Pending
@@ -141,7 +191,7 @@ pub(crate) fn begins_with_new_task(service: &Service) -> bool {
 
 /// Applies a status change. Any change but `Begin` is also added to the service's update history,
 /// and its message names the cause of the failure or else the paused nodes that were skipped. It
-/// also names the replicas that are left on an earlier release.
+/// also names the replicas that are left on an earlier revision.
 pub(crate) fn write_status(
     tx: &mut Tx,
     before: &Service,
@@ -154,13 +204,54 @@ pub(crate) fn write_status(
     if *change == StatusChange::Begin {
         return tx.update(service).map(drop);
     }
+
+    // An automatic rollback may have to undo the move of a stateful task.
     before_new_spec(tx, before, service.spec(), now)?;
 
     let failed_task = match change.failed_task() {
         Some(task_id) => tx.get::<Task>(task_id)?,
         None => None,
     };
-    let detail = match &failed_task {
+    let failed_task = failed_task.as_deref();
+    add_status_details(tx, before, &mut service, change, failed_task)?;
+
+    let state = status::state_name(&service)
+        .unwrap_or_default()
+        .to_lowercase();
+    info!(
+        service = service.id,
+        name = service.spec().annotations().name,
+        state,
+        "update status changed"
+    );
+
+    let has_failed = matches!(change, StatusChange::Complete { has_failed, .. } if *has_failed);
+    records::append(tx, before, &service, has_failed, failed_task, now)?;
+
+    if is_rolling_back(&service) {
+        hold::follow_rollback(tx, before, &mut service, now)?;
+    }
+    if let StatusChange::Complete {
+        is_proven: true, ..
+    } = change
+    {
+        stored::set_proof(tx, &service, Proof::Good)?;
+    }
+
+    let service = tx.update(service)?;
+    crate::services::model::history::record_rollback(tx, before, service)
+}
+
+/// Extends the status message with the cause of the failure or the skipped nodes, and with the
+/// replicas that remain outdated. A failure is also logged.
+fn add_status_details(
+    tx: &Tx,
+    before: &Service,
+    service: &mut Service,
+    change: &StatusChange,
+    failed_task: Option<&Task>,
+) -> Result<(), StoreError> {
+    let detail = match failed_task {
         Some(task) => {
             let cause = records::failure_cause(task);
             warn!(
@@ -173,41 +264,20 @@ pub(crate) fn write_status(
             );
             Some(cause).filter(|cause| !cause.is_empty())
         }
-        None => describe_skipped_nodes(&*tx, before)?,
+        None => describe_skipped_nodes(tx, before)?,
     };
+    if let Some(detail) = &detail {
+        status::add_detail(service, detail);
+    }
+
     let is_clean = detail.is_none() && matches!(change, StatusChange::Complete { failures: 0, .. });
-    if let Some(detail) = detail {
-        status::add_detail(&mut service, &detail);
-    }
     if !is_clean
-        && !is_rolling_back(&service)
-        && let Some(earlier) = EarlierReplicas::read(&*tx, &service)?
+        && !is_rolling_back(service)
+        && let Some(earlier) = EarlierReplicas::read(tx, service)?
     {
-        status::add_detail(&mut service, &format!("left {earlier}"));
+        status::add_detail(service, &format!("left {earlier}"));
     }
-    let state = status::state_name(&service)
-        .unwrap_or_default()
-        .to_lowercase();
-    info!(
-        service = service.id,
-        name = service.spec().annotations().name,
-        state,
-        "update status changed"
-    );
-    let has_failed = matches!(change, StatusChange::Complete { has_failed, .. } if *has_failed);
-    let failed_task = failed_task.as_deref();
-    records::append(tx, before, &service, has_failed, failed_task, now)?;
-    if is_rolling_back(&service) {
-        hold::follow_rollback(tx, before, &mut service, now)?;
-    }
-    if let StatusChange::Complete {
-        is_proven: true, ..
-    } = change
-    {
-        stored::set_proof(tx, &service, Proof::Good)?;
-    }
-    let service = tx.update(service)?;
-    crate::services::model::history::record_rollback(tx, before, service)
+    Ok(())
 }
 
 /// Lists the nodes that a global service's update skipped because their availability is `pause`.
@@ -218,6 +288,7 @@ pub(crate) fn describe_skipped_nodes(
     if !matches!(Workload::of(service).mode, Some(Mode::Global(_))) {
         return Ok(None);
     }
+
     let mut names = Vec::new();
     for task in source.find::<Task>(By::ServiceId(service.id.clone()))? {
         if task::is_runnable(&task)
@@ -228,6 +299,7 @@ pub(crate) fn describe_skipped_nodes(
             names.push(node_name(&node));
         }
     }
+
     names.sort();
     names.dedup();
     if names.len() > SKIPPED_NODES_MAX {

@@ -7,18 +7,20 @@ use crate::api::change::normalize;
 use crate::api::constraint;
 use crate::api::types::{Endpoint, Node, Service, Task, TaskSpec};
 
-/// Returns true if the task lacks the service's spec. `node` is the task's node, if known. If only
-/// the placement has changed and that node satisfies the new constraints, the task can stay.
+/// Returns true if the task differs from the service's spec. `node` is the task's node, if known.
+/// If only the placement has changed and that node meets the new constraints, the task can stay.
 pub(crate) fn differs(service: &Service, task: &Task, node: Option<&Node>) -> bool {
     if let (Some(desired), Some(actual)) = (&service.spec_version, &task.spec_version)
         && desired.index == actual.index
     {
         return false;
     }
+
     let endpoint = task.endpoint.as_ref();
     if endpoint.is_some_and(|endpoint| endpoint.spec != service.spec().endpoint) {
         return true;
     }
+
     let desired = service.spec().task.as_ref();
     if desired == task.spec.as_ref() {
         return false;
@@ -26,14 +28,17 @@ pub(crate) fn differs(service: &Service, task: &Task, node: Option<&Node>) -> bo
     let (Some(desired), Some(actual)) = (desired, &task.spec) else {
         return true;
     };
-    // Most updates change one of these, which is found without copying the specs.
+
+    // Fast path: most updates change one of these two fields, and need no copy of the specs.
     if desired.force_update != actual.force_update
         || desired.container().image != actual.container().image
     {
         return true;
     }
-    let (mut desired, mut actual) = (desired.clone(), actual.clone());
-    // Credentials can be ignored because the dispatcher sends every task with the newest.
+
+    // Ignore registry credentials, because the dispatcher sends the newest ones with every task.
+    let mut desired = desired.clone();
+    let mut actual = actual.clone();
     normalize(&mut desired);
     normalize(&mut actual);
     actual != desired
@@ -63,7 +68,7 @@ fn satisfies_constraints(desired: &TaskSpec, node: Option<&Node>) -> bool {
     node.is_some_and(|node| constraint::matches_all(&constraint::from_spec(Some(desired)), node))
 }
 
-/// Returns a task with the fields of the previous spec that decide whether it is outdated.
+/// Builds a dummy task with the previous spec's template and endpoint, for use with [`differs`].
 pub(super) fn task_of_previous_spec(service: &Service) -> Task {
     let previous = service.previous_spec();
     Task {

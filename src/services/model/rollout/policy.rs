@@ -38,6 +38,7 @@ impl Policy {
         let delay = duration(&config.delay).unwrap_or_default();
         let monitor = duration(&config.monitor)
             .unwrap_or_else(|| time::to_std_or_zero(Some(&defaults::UPDATE_MONITOR)));
+
         Policy {
             parallelism: match usize::try_from(config.parallelism) {
                 Ok(0) | Err(_) => slots.max(1),
@@ -64,11 +65,13 @@ fn config(service: &Service) -> UpdateConfig {
         service.spec().update
     };
     let mut config = config.unwrap_or_else(defaults::update_config);
+
     if changes_resolution_mode(service) {
         config.parallelism = 0;
         config.set_order(UpdateOrder::StopFirst);
     }
-    // Two tasks of the slot would write to the same volume.
+
+    // With start-first, the old and the new task would write to the same volume at once.
     if Affinity::labelled(service.spec()) == Some(Affinity::Require) {
         config.set_order(UpdateOrder::StopFirst);
     }
@@ -122,8 +125,8 @@ pub(crate) fn blocks_replacement(service: &Service) -> bool {
     goal != Goal::Run || phase.is_paused()
 }
 
-/// Returns true if two versions of a service have the same settings and goal, and both or neither
-/// are rolling back, so that an update begun for one also serves the other.
+/// Returns true if an update that was begun for service version `a` is still valid for `b`: both
+/// have the same settings and goal, and both or neither are rolling back.
 pub(crate) fn same_target(a: &Service, b: &Service) -> bool {
     ChangeKind::of(a.spec(), b.spec()).keeps_settings()
         && is_rolling_back(a) == is_rolling_back(b)

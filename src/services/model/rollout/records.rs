@@ -38,6 +38,7 @@ pub(crate) fn append(
     let mut stored = get(&*tx, &after.id)?;
     let updates = &mut stored.updates;
     let last = updates.last().cloned().unwrap_or_default();
+
     let mut record = new_record(before, after, has_failed, now);
     if record.from_version == 0 && record.from_image.is_empty() {
         // An automatic rollback clears `previous_spec`. The rollback starts from the spec that the
@@ -45,12 +46,14 @@ pub(crate) fn append(
         record.from_version = last.to_version;
         record.from_image = last.to_image;
     }
+
     if let Some(task) = failed_task {
         record.task = short_task_name(task);
         let node = tx.get::<Node>(&task.node_id)?;
         record.node = node.map_or_else(|| task.node_id.clone(), |node| node_name(&node));
         record.error = failure_cause(task);
     }
+
     updates.push(record);
     let surplus = updates.len().saturating_sub(UPDATES_MAX);
     updates.drain(..surplus);
@@ -58,30 +61,37 @@ pub(crate) fn append(
     tx.put_record(&stored, &after.id)
 }
 
-/// Returns why a task failed an update. If it has not exited, its predecessor did, or else it is
-/// overdue.
+/// Returns why a task failed an update: its own error, its predecessor's error if the task is a
+/// restart that has not exited, or the state in which it missed the update deadline.
 pub(crate) fn failure_cause(task: &Task) -> String {
-    match Failures::before(task) {
-        Some(failures) if !has_exited(task) => failures.error,
-        None if task::observed_state(task) == task::RUNNING => {
-            "started too late for the update deadline".to_owned()
-        }
-        None if TaskFacts::is_deferred(task) => {
-            "its dependencies, volumes or other replicas were not ready at the update deadline"
-                .to_owned()
-        }
-        None if TaskFacts::room_holder_id(task).is_some() => {
-            "another replacement had not freed room on a node at the update deadline".to_owned()
-        }
-        None if !task::is_terminal(task) => {
-            let state = task.status().state().as_str_name().to_lowercase();
-            let overdue = format!("still {state} at the update deadline");
-            match failures::cause(task).as_str() {
-                "" => overdue,
-                error => format!("{overdue}: {error}"),
-            }
-        }
-        _ => failures::cause(task),
+    if let Some(earlier) = Failures::before(task) {
+        return if has_exited(task) {
+            failures::cause(task)
+        } else {
+            earlier.error
+        };
+    }
+
+    if task::observed_state(task) == task::RUNNING {
+        return "started too late for the update deadline".to_owned();
+    }
+    if TaskFacts::is_deferred(task) {
+        return "its dependencies, volumes or other replicas were not ready at the update deadline"
+            .to_owned();
+    }
+    if TaskFacts::room_holder_id(task).is_some() {
+        return "another replacement had not freed room on a node at the update deadline"
+            .to_owned();
+    }
+    if task::is_terminal(task) {
+        return failures::cause(task);
+    }
+
+    let state = task.status().state().as_str_name().to_lowercase();
+    let overdue = format!("still {state} at the update deadline");
+    match failures::cause(task).as_str() {
+        "" => overdue,
+        error => format!("{overdue}: {error}"),
     }
 }
 
@@ -114,7 +124,7 @@ fn new_record(before: &Service, after: &Service, has_failed: bool, now: Timestam
     }
 }
 
-/// Returns the hold of the service's previous spec.
+/// Returns the hold of the service's previous spec, if that spec's release command never succeeded.
 pub(super) fn previous_hold(
     source: &impl Source,
     service: &Service,
@@ -126,7 +136,7 @@ pub(super) fn previous_hold(
     Ok((hold != 0).then_some(hold))
 }
 
-/// Keeps the specs before the current one from being a fallback or an automatic rollback's target.
+/// Forbids restarts and automatic rollbacks to use any revision before the service's current one.
 pub(crate) fn bar_earlier_specs(tx: &mut Tx, service: &Service) -> Result<(), StoreError> {
     let mut stored = get(&*tx, &service.id)?;
     stored.barred_before = service.spec_version.unwrap_or_default().index;

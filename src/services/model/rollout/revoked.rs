@@ -1,4 +1,4 @@
-//! The secrets and networks that a client has taken away from an earlier spec.
+//! Detection of secrets and networks that an earlier revision needs, but a client has removed.
 //!
 //! An operator who removes a leaked secret relies on no new container getting it. The store keeps
 //! the data for `docker service rollback`, but the managers never use it of their own accord: not for
@@ -10,7 +10,8 @@ use crate::api::types::{Network, NetworkAttachmentConfig, Secret, Service, Servi
 use crate::api::versions::is_hidden;
 use crate::storage::{Source, StoreError};
 
-/// Returns the reason why only an operator may bring back a service's previous spec, if any.
+/// Returns why the service must not be rolled back automatically, if its previous spec comes from a
+/// restored backup or needs a removed object.
 pub(crate) fn withdrawal_reason(
     source: &impl Source,
     service: &Service,
@@ -28,8 +29,8 @@ pub(crate) fn withdrawal_reason(
     Ok(network.map(|id| format!("network {id} no longer exists")))
 }
 
-/// Returns the name of a removed secret that `template` needs. The secrets of the service's
-/// `current` spec do not count, since only an operator can have brought a removed one back there.
+/// Returns the name of a removed secret that `template` needs. A secret that the service's
+/// `current` spec uses too does not count, since an operator must have restored it on purpose.
 pub(crate) fn revoked_secret<'a>(
     source: &impl Source,
     template: &'a TaskSpec,
@@ -39,10 +40,13 @@ pub(crate) fn revoked_secret<'a>(
     if template.container().secrets == *granted {
         return Ok(None);
     }
+
     for reference in &template.container().secrets {
         let secret = source.get::<Secret>(&reference.secret_id)?;
-        if secret.is_none_or(|it| is_hidden(&it.spec().annotations().labels))
-            && granted.iter().all(|it| it.secret_id != reference.secret_id)
+        if secret.is_none_or(|secret| is_hidden(&secret.spec().annotations().labels))
+            && granted
+                .iter()
+                .all(|other| other.secret_id != reference.secret_id)
         {
             return Ok(Some(&reference.secret_name));
         }
@@ -55,10 +59,11 @@ pub(crate) fn removed_network<'a>(
     source: &impl Source,
     attachments: impl IntoIterator<Item = &'a NetworkAttachmentConfig>,
 ) -> Result<Option<String>, StoreError> {
-    for id in attachments.into_iter().map(|it| &it.target) {
+    for attachment in attachments {
+        let id = &attachment.target;
         if source
             .get::<Network>(id)?
-            .is_none_or(|it| it.pending_delete)
+            .is_none_or(|network| network.pending_delete)
         {
             return Ok(Some(id.clone()));
         }

@@ -1,5 +1,6 @@
-//! All writes of a service's `update_status` and `job_status`, which hold its [`Phase`], its hold
-//! and the run of a job. Messages keep SwarmKit's wording as a prefix.
+//! All writes of a service's `update_status` and `job_status`. These fields store the [`Phase`],
+//! the wait for a release command, and a job's current run. Messages keep SwarmKit's wording as a
+//! prefix.
 //!
 //! An `UpdateService` call with new settings clears the status, unless a rollout is unfinished. If
 //! the status is missing when an update ends, a newer one has superseded it and no outcome is
@@ -20,10 +21,11 @@ use crate::services::model::registries::adopt_credential;
 use crate::services::model::workload::{Goal, Phase, Workload, iteration, last_run};
 use crate::storage::{By, StoreError, Tx};
 
-/// The end of the message of an update in which an old task had to stop earlier than usual.
+/// The suffix of an update's status message if an old task had to stop earlier than usual.
 const STOP_FIRST_NOTE: &str = "; old tasks stopped first where new ones needed their ports, addresses, volumes or room on a node";
 
-/// The note of a start-first update that has had to wait for room. A service's name follows.
+/// The note in the status message of a start-first update that waits for another service's update
+/// to free capacity on a node. That service's name follows.
 const TURNS_NOTE: &str = "; taking turns for room on a node with service ";
 
 /// A transition of the update status.
@@ -88,6 +90,7 @@ impl StatusChange {
         if !applies {
             return Ok(None);
         }
+
         let rolling_back = phase.is_unfinished_rollback();
         let mut service = before.clone();
         let status = service.update_status.get_or_insert_default();
@@ -96,7 +99,11 @@ impl StatusChange {
         } else {
             (UpdateState::Paused, "update paused")
         };
-        let mut pause = |message| (status.state, status.message) = (paused_state as i32, message);
+        let mut pause = |message| {
+            status.set_state(paused_state);
+            status.message = message;
+        };
+
         match self {
             StatusChange::Begin => *status = begun(now),
             StatusChange::Complete { failures, .. } => {
@@ -140,7 +147,9 @@ impl StatusChange {
                     status.state = UpdateState::RollbackStarted as i32;
                     status.message = failure_message("update rolled back", task_id);
                     swap_specs(&mut service);
-                    // A rollback that changes the mode again needs the failed spec to show that.
+
+                    // Forget the failed spec, unless the rollback changes the endpoint mode back:
+                    // that change is detected by comparing the two specs.
                     if !policy::changes_resolution_mode(before) {
                         service.previous_spec = None;
                         service.previous_spec_version = None;
@@ -162,7 +171,7 @@ fn begun(now: Timestamp) -> UpdateStatus {
     }
 }
 
-/// Begins an update, or else leaves the service pending.
+/// Sets the status to "updating" if `is_update`, and otherwise clears it.
 pub(super) fn reset(service: &mut Service, is_update: bool, now: Timestamp) {
     service.update_status = is_update.then(|| begun(now));
 }
@@ -187,7 +196,8 @@ pub(super) fn add_detail(service: &mut Service, detail: &str) {
     service.update_status.get_or_insert_default().message += &format!("; {detail}");
 }
 
-/// Gives the service's spec a hold or none. A hold whose command has failed is tried again.
+/// Sets or clears the hold of the service's spec. Setting it also resumes a paused update, which
+/// retries a failed release command.
 pub(crate) fn set_hold(service: &mut Service, hold: Option<u64>, now: Timestamp) {
     if !task::is_job(service) {
         service.job_status = hold.map(|index| job_status(index, None));
@@ -200,7 +210,9 @@ pub(crate) fn set_hold(service: &mut Service, hold: Option<u64>, now: Timestamp)
 
 /// Removes the hold, and leaves the phase as it is.
 pub(super) fn clear_hold(service: &mut Service) {
-    service.job_status = service.job_status.filter(|_| task::is_job(service));
+    if !task::is_job(service) {
+        service.job_status = None;
+    }
 }
 
 fn logs_command(service: &Service) -> String {
@@ -232,7 +244,8 @@ pub(crate) fn show_if_stopped(service: &mut Service) {
     }
 }
 
-/// Removes the statuses that Docker would not have. Clients take a service with a hold for a job.
+/// Removes the statuses that Docker would not have. A hold is stored in `job_status`, so clients
+/// would mistake a held service for a job.
 pub(super) fn show_as_docker(service: &mut Service) {
     clear_hold(service);
     if Phase::of(service) == Phase::Unchanged {
@@ -279,11 +292,13 @@ fn swap_specs(service: &mut Service) {
         stack::set_stopped(restored, stack::is_stopped(newer));
         stack::set_stopped(newer, false);
     }
+
     service.previous_spec_version = service.spec_version;
     service.spec_version = service.meta().version;
 }
 
-/// Adds to the status of an update in progress that a slot has stopped first, unless it says so.
+/// Notes in the status message of an update in progress that an old task had to stop early. This is
+/// idempotent.
 pub(crate) fn note_early_stop(tx: &mut Tx, service_id: &str) -> Result<(), StoreError> {
     let stored = tx.get::<Service>(service_id)?.unwrap_or_default();
     if policy::is_in_progress(&stored) && !has_stop_first_note(&stored) {
@@ -294,7 +309,8 @@ pub(crate) fn note_early_stop(tx: &mut Tx, service_id: &str) -> Result<(), Store
     Ok(())
 }
 
-/// Makes the status of an update in progress name the service for whose room it waits, or none.
+/// Notes in the status message of an update in progress that it waits for the service `holder_id`
+/// to free capacity on a node. `None` removes the note.
 pub(crate) fn note_turns(
     tx: &mut Tx,
     service_id: &str,
@@ -302,6 +318,8 @@ pub(crate) fn note_turns(
 ) -> Result<(), StoreError> {
     let stored = tx.get::<Service>(service_id)?.unwrap_or_default();
     let old_message = &stored.update_status().message;
+
+    // Replace the earlier note, if any. The stop-first note must remain the suffix.
     let mut message = old_message.trim_end_matches(STOP_FIRST_NOTE).to_owned();
     if let Some(start) = message.find(TURNS_NOTE) {
         message.truncate(start);
@@ -315,6 +333,7 @@ pub(crate) fn note_turns(
     if has_stop_first_note(&stored) {
         message += STOP_FIRST_NOTE;
     }
+
     if policy::is_in_progress(&stored) && message != *old_message {
         let mut service = Service::clone(&stored);
         service.update_status.get_or_insert_default().message = message;
@@ -332,6 +351,7 @@ fn rollback_blocker(tx: &Tx, service: &Service) -> Result<Option<String>, StoreE
     let Some(previous) = &service.previous_spec else {
         return Ok(Some("no previous spec is available".to_owned()));
     };
+
     // Only the operator may decide to run an old migration on the newer schema.
     if records::previous_hold(tx, service)?.is_some() {
         return Ok(Some(
@@ -341,6 +361,8 @@ fn rollback_blocker(tx: &Tx, service: &Service) -> Result<Option<String>, StoreE
     if let Some(reason) = withdrawal_reason(tx, service)? {
         return Ok(Some(reason));
     }
+
+    // Another service may have published one of the previous spec's ports in the meantime.
     if previous.endpoint == service.spec().endpoint {
         return Ok(None);
     }
@@ -359,12 +381,15 @@ fn failure_message(outcome: &str, task_id: &str) -> String {
 
 /// Begins an iteration of a job. `time` is `None` if the run has yet to start.
 pub(crate) fn set_run(job: &mut Service, iteration: u64, time: Option<Timestamp>) {
-    (job.job_status, job.update_status) = (Some(job_status(iteration, time)), None);
+    job.job_status = Some(job_status(iteration, time));
+    job.update_status = None;
 }
 
 /// Starts the next iteration for `time` if the service is a job.
 pub(crate) fn start_run(service: &mut Service, time: Timestamp) {
-    if let Some(last) = iteration(service).filter(|_| service.job_status.is_some()) {
+    if service.job_status.is_some()
+        && let Some(last) = iteration(service)
+    {
         set_run(service, last.index + 1, Some(time));
     }
 }
@@ -385,7 +410,7 @@ pub(crate) fn set_idle(job: &mut Service, now: Timestamp) {
     complete(job, message, now).started_at = last_run(job).or(Some(now));
 }
 
-/// Gives a job the status that ends a client's wait for its run with an error.
+/// Marks a job's run as failed, so that a client that waits for the run exits with an error.
 pub(crate) fn set_failed(job: &mut Service, failure: &str, now: Timestamp) {
     set_idle(job, now);
     let status = job.update_status.get_or_insert_default();

@@ -1,9 +1,10 @@
-//! The stored [`Proof`] of a service's spec.
+//! The stored [`Proof`]: whether a service's current revision has run successfully.
 //!
-//! The record shares a row with the update history, and a new service has none. It describes one
-//! version of the spec, so a rollback makes it stale, as does an update under a leader of release
-//! 0.3 or of Docker. A record that is missing, stale or unreadable is rebuilt from the service.
-//! That restarts nothing, because the record outdates no task.
+//! The record shares a row with the update history, and a new service has no record. It applies to
+//! one spec version, so it becomes stale after a rollback, and after an update by a leader that
+//! does not maintain it (Docker or version 0.3). If the record is missing, stale or unreadable, the
+//! state is derived from the service. That restarts no task, because the record has no influence on
+//! which tasks are outdated.
 
 use super::evidence::has_tried_later_spec;
 use super::outdated::has_new_template;
@@ -16,47 +17,61 @@ use crate::services::model::workload::{Phase, Workload};
 use crate::storage::{Source, StoreError, Tx};
 
 impl Proof {
-    /// Returns true if the last good spec is the previous one.
+    /// Returns true if the current revision has yet to run successfully, so that the previous spec
+    /// is still the last good one.
     pub(crate) fn is_lacking(self) -> bool {
         matches!(self, Proof::Untried | Proof::Tried)
     }
 }
 
-/// Returns the proof of the service's spec. It is unknown for a job, and for a service that has yet
-/// to get a task. Each update of those moves the target of a rollback, as in Docker.
+/// Returns whether the current revision has run successfully, which decides the rollback target.
+///
+/// The state is `Unknown` for a job, and for a service that has yet to get a task. For those, every
+/// update makes the replaced spec the rollback target, as in Docker.
 pub(crate) fn proof(source: &impl Source, service: &Service) -> Result<Proof, StoreError> {
     let stored = records::get(source, &service.id)?;
     let proof = current(&stored, service).proof();
-    // A held spec must not become the target of a rollback, even if it has a good one's template.
+
+    // A revision that waits for its release command must not become the rollback target, even if it
+    // has the task template of a good revision.
     if Workload::of(service).hold.is_some() && !proof.is_lacking() {
         return Ok(Proof::Untried);
     }
     if proof != Proof::Unknown || task::is_job(service) {
         return Ok(proof);
     }
+
+    // There is no valid record, so derive the state from the update status.
     let has_failed = stored
         .updates
         .last()
         .is_some_and(|last| last.outcome == records::FAILED);
-    Ok(match Phase::of(service) {
-        Phase::Updating | Phase::Paused => Proof::Tried,
-        Phase::Completed if has_failed => Proof::Tried,
-        _ if !has_tasks(source, service) => Proof::Unknown,
-        Phase::Pending if has_new_template(service) => Proof::Tried,
-        // This includes the first spec and one that a rollback has restored: there is none better.
-        _ => Proof::Good,
-    })
+    let phase = Phase::of(service);
+    if phase.is_unfinished_update() || (phase == Phase::Completed && has_failed) {
+        return Ok(Proof::Tried);
+    }
+    if !has_tasks(source, service) {
+        return Ok(Proof::Unknown);
+    }
+    if phase == Phase::Pending && has_new_template(service) {
+        return Ok(Proof::Tried);
+    }
+
+    // The first revision and a revision that a rollback has restored count as good too, because
+    // there is no better rollback target.
+    Ok(Proof::Good)
 }
 
 pub(crate) fn set_proof(tx: &mut Tx, service: &Service, proof: Proof) -> Result<(), StoreError> {
     edit(tx, service, |rollout| rollout.set_proof(proof))
 }
 
-/// Deletes a task. If it shows that the spec of its service has been tried, that is recorded.
+/// Deletes a task. If the task shows that the service's new revision may have run, the revision is
+/// first recorded as tried.
 ///
-/// A review records the same, but a second or more later. With a history limit of 1, a task that
-/// exits at once is deleted sooner. The old release could then be restarted on data that the new
-/// one has already changed.
+/// The orchestrator's background check records the same, but a second or more later. With a history
+/// limit of 1, a task that exits at once is deleted sooner. The old revision could then be
+/// restarted on data that the new revision has already changed.
 pub(crate) fn delete_task(tx: &mut Tx, task: &Task) -> Result<(), StoreError> {
     if let Some(service) = tx.get::<Service>(&task.service_id)?
         && service.previous_spec.is_some()
@@ -86,7 +101,7 @@ pub(crate) fn is_repeated(source: &impl Source, service: &Service) -> Result<boo
     Ok(current(&records::get(source, &service.id)?, service).is_repeated)
 }
 
-/// Returns the stored rollout if it describes the service's spec, and otherwise an empty one.
+/// Returns the stored rollout record, or an empty one if the record is for another spec version.
 fn current(stored: &StoredUpdates, service: &Service) -> StoredRollout {
     let spec_version = service.spec_version.unwrap_or_default().index;
     let rollout = stored
@@ -98,7 +113,8 @@ fn current(stored: &StoredUpdates, service: &Service) -> StoredRollout {
     })
 }
 
-/// Applies `change` to the rollout of the service's spec, and writes it if it differs.
+/// Applies `change` to the rollout record of the current revision. Skips the write if nothing
+/// changes.
 pub(super) fn edit(
     tx: &mut Tx,
     service: &Service,

@@ -1,19 +1,21 @@
-//! The spec that a slot should run.
+//! The choice of the revision that a slot should run.
 //!
-//! The [`Goal`] answers for a service as a whole, and [`of`] for one of its slots. Whatever creates
-//! or outdates a task asks them, so a new reason to withhold a spec is one more answer here.
+//! The [`Goal`] decides for a service as a whole, and [`of`] for one slot. All code that creates or
+//! replaces tasks uses these two, so any new reason to withhold a revision belongs here.
 //!
 //! After a deploy with a mistyped image, the old tasks run on. If they were restarted with the new
 //! spec, the next crash or reboot would take the service down after all. So they are restarted with
-//! their own spec, until a task of a later one has been ready or its release command has succeeded.
-//! From then on the new release may have changed its data in a way that the old one cannot read.
-//! With a disruption budget, only the tasks of the same slot count.
+//! their own spec, until a later revision has had a ready task or its release command has
+//! succeeded. From then on the new revision may have changed the data in a way that the old one
+//! cannot read. With a disruption budget, only the tasks of the same slot count.
 //!
-//! The secrets, configs and registry credentials of the last good spec still exist, since
-//! they are kept for a rollback. Its ingress ports are kept only while the new spec is held, and
-//! may later belong to another service. A spec whose secret is [revoked](super::revoked) gives way
-//! to the newest one that is not held. So does a spec that writes to a volume which the update has
-//! given up, because another service may be writing there by now.
+//! The secrets, configs and registry credentials of the last good spec still exist, since they are
+//! kept for a rollback. Its ingress ports are kept only while the new spec waits for its release
+//! command, and may later belong to another service.
+//!
+//! An old spec is not restarted if its secret was [removed](super::revoked), or if it writes to a
+//! volume that the update has dropped, where another service may be writing by now. The slot then
+//! gets the newest revision that is not waiting for a release command.
 
 use std::sync::Arc;
 
@@ -39,7 +41,7 @@ pub(crate) fn is_outdated(service: &Service, task: &Task, node: Option<&Node>) -
     differs(service, task, node) && Workload::of(service).goal != Goal::Held
 }
 
-/// The reason for which a slot needs a task. A slice has all tasks of the slot.
+/// The reason why a slot needs a new task. The slices contain all tasks of the slot.
 #[derive(Clone, Copy)]
 pub(crate) enum Occasion<'a> {
     /// The slot is new, or its tasks have all been stopped, as those of a global service are when
@@ -47,14 +49,14 @@ pub(crate) enum Occasion<'a> {
     Vacancy(&'a [Arc<Task>]),
     /// This task has ended, or must leave its node at once.
     Restart(&'a Task, &'a [Arc<Task>]),
-    /// This task is to hand over to another, for an update or a move.
+    /// This task is to be replaced, for an update or a move to another node.
     Successor(&'a Task),
 }
 
 /// The spec of a slot's next task.
 pub(crate) enum Target {
     Current,
-    /// That of this copy of the service, which has an earlier task template and endpoint.
+    /// An earlier revision, as a copy of the service with that task template and endpoint.
     Earlier(Box<Service>),
     /// The slot gets no task.
     Nothing,
@@ -92,13 +94,19 @@ pub(crate) fn of(
     occasion: Occasion<'_>,
 ) -> Result<Target, StoreError> {
     let goal = Workload::of(service).goal;
+    if !goal.has_tasks() {
+        return Ok(Target::Nothing);
+    }
+
     let old = match occasion {
-        _ if !goal.has_tasks() => return Ok(Target::Nothing),
         // The successor of a job's task would do its work a second time.
         Occasion::Successor(_) if task::is_job(service) => return Ok(Target::Nothing),
         Occasion::Vacancy(slot) => task::last_in_slot(slot).map(|last| &**last),
         Occasion::Restart(old, _) | Occasion::Successor(old) => Some(old),
     };
+
+    // Keep the slot on an earlier revision if a rule calls for that, and the revision can still
+    // run.
     if let Some(old) = old
         && let Some(earlier) = last_good_for(source, service, old, occasion)?
             .or_else(|| kept_while_held(service, old, occasion))
@@ -109,13 +117,15 @@ pub(crate) fn of(
     {
         return Ok(Target::Earlier(Box::new(earlier)));
     }
+
     Ok(match goal {
         Goal::Run => Target::Current,
         Goal::Held | Goal::Idle | Goal::Stopped => Target::Nothing,
     })
 }
 
-/// Returns `earlier` unless it needs a removed secret. A held service then tries its previous spec.
+/// Returns the `earlier` revision, unless it needs a removed secret. In that case, returns the
+/// service's previous spec if that is newer than `earlier` and can run.
 fn unless_revoked(
     source: &impl Source,
     service: &Service,
@@ -124,22 +134,27 @@ fn unless_revoked(
     if revoked_secret(source, earlier.spec().task(), service.spec())?.is_none() {
         return Ok(Some(earlier));
     }
+
     let previous = with_previous_spec(service);
-    let version = |it: &Service| it.spec_version.unwrap_or_default().index;
+    let version = |revision: &Service| revision.spec_version.unwrap_or_default().index;
     let is_usable = version(&previous) > version(&earlier)
         && records::previous_hold(source, service)?.is_none()
         && revoked_secret(source, previous.spec().task(), service.spec())?.is_none();
     Ok(is_usable.then_some(previous))
 }
 
-/// Returns the service with the spec of `old`, if the service is held and that spec may go on.
+/// Returns the service with the spec of `old`, if the slot should keep that spec while the service
+/// waits for its release command.
 fn kept_while_held(service: &Service, old: &Task, occasion: Occasion<'_>) -> Option<Service> {
     let hold = Workload::of(service).hold?;
-    // If the hold began during a stop, the migration may count on the old release being down.
+
+    // If the new revision was deployed while the service was stopped, its migration may rely on the
+    // old revision not running.
     if TaskFacts::is_suspended(old) && old.version() <= hold {
         return None;
     }
-    // A node that was down for several releases must not bring back code for a former schema.
+
+    // A node that was down for several revisions must not bring back code for a former schema.
     let previous = with_previous_spec(service);
     let is_obsolete = matches!(occasion, Occasion::Vacancy(_))
         && old.spec_version.unwrap_or_default().index
@@ -148,7 +163,7 @@ fn kept_while_held(service: &Service, old: &Task, occasion: Occasion<'_>) -> Opt
     (!is_obsolete).then(|| with_spec_of(service, old))
 }
 
-/// Returns the service with the last good spec, if that should follow `old`.
+/// Returns the service with the last good spec, if the replacement of `old` should get that spec.
 fn last_good_for(
     source: &impl Source,
     service: &Service,
@@ -156,12 +171,13 @@ fn last_good_for(
     occasion: Occasion<'_>,
 ) -> Result<Option<Service>, StoreError> {
     let (last_good, was_replaced) = match occasion {
-        // The task with that spec may have been deleted, but its successors tell of it.
+        // The task with the last good spec may have been deleted. If `old` was created to replace a
+        // running task, that shows that the slot had such a task.
         Occasion::Vacancy(slot) => (
             last_good(source, service, old, slot)?,
             Succession::of(old).is_some() || Workload::of(service).hold.is_some(),
         ),
-        // Once the update has ended, its constraints would evict the new task too.
+        // Once the update has ended, the new constraints would evict a task of the old spec again.
         Occasion::Restart(..) if was_evicted(old) && !has_unfinished_update(service) => {
             return Ok(None);
         }
@@ -179,15 +195,20 @@ fn last_good_for(
     if was_replaced || last_good.is_none() {
         return Ok(last_good);
     }
-    // If only the constraints are new and `old` meets them, the old ones could only hinder a restart.
+
+    // If only the constraints have changed and the node of `old` meets them, use the new spec. The
+    // old constraints could only hinder the restart.
     let node = source.get::<Node>(&old.node_id)?;
     let is_behind = Workload::of(service).hold.is_some() || differs(service, old, node.as_deref());
-    Ok(last_good.filter(|it| is_behind && has_template(it, old)))
+    if !is_behind {
+        return Ok(None);
+    }
+    Ok(last_good.filter(|revision| has_template(revision, old)))
 }
 
-/// Returns true if `ended` is a rejected task of a paused update, in a slot whose old task had to
-/// stop early, as for a move to another node with a volume. The slot then gives up the new spec
-/// while the old one serves, because each further attempt would stop the old one again.
+/// Returns true if the slot should return to the last good spec, because the update is paused and a
+/// node has rejected the new task `ended` after the old task had to stop early. That happens in a
+/// move to another node with a volume. Each further attempt would stop the old task again.
 fn gives_up(service: &Service, ended: &Task, slot: &[Arc<Task>]) -> bool {
     let previous_version = service.previous_spec_version.unwrap_or_default().index;
     let is_later = |task: &Task| task.spec_version.unwrap_or_default().index > previous_version;
@@ -209,26 +230,40 @@ fn last_good(
     let Some(previous) = &service.previous_spec else {
         return Ok(None);
     };
-    let is_untried = || -> Result<bool, StoreError> {
-        let proof = stored::proof(source, service)?;
-        Ok(proof == Proof::Untried || (proof == Proof::Tried && awaits_turn(service, old)))
-    };
-    // The proof is stored a moment after a task has become ready, so the slot may know better.
-    if previous.endpoint().mode != published_endpoint(service).mode
-        || (Workload::of(service).hold.is_none()
-            && gives_up_data(previous.task(), service.spec().task()))
-        || slot.iter().any(|task| has_tried_later_spec(service, task))
-        || !is_untried()?
-        || records::previous_hold(source, service)?.is_some()
+
+    // The old spec cannot run with another endpoint mode than the service has now.
+    if previous.endpoint().mode != published_endpoint(service).mode {
+        return Ok(None);
+    }
+
+    // Another service may already be writing to a volume that the update has dropped.
+    if Workload::of(service).hold.is_none() && gives_up_data(previous.task(), service.spec().task())
     {
+        return Ok(None);
+    }
+
+    // The stored state lags a moment behind the tasks, so check the slot's own tasks first.
+    if slot.iter().any(|task| has_tried_later_spec(service, task)) {
+        return Ok(None);
+    }
+    let proof = stored::proof(source, service)?;
+    let is_untried =
+        proof == Proof::Untried || (proof == Proof::Tried && awaits_turn(service, old));
+    if !is_untried {
+        return Ok(None);
+    }
+
+    // A spec whose release command never succeeded must not run.
+    if records::previous_hold(source, service)?.is_some() {
         return Ok(None);
     }
     Ok(Some(with_previous_spec(service)))
 }
 
-/// Returns true if `old` is a member of a clustered service that the update has not reached. If a bad
-/// release has cost one etcd member, the reboot of a second must not give that release to it too.
-/// After a stop or a release command, however, the data of all members may have been converted.
+/// Returns true if `old` belongs to a service with a disruption budget, and the update has not
+/// reached it. If a bad revision has broken one etcd member, a reboot must not spread that revision
+/// to a second member. After a stop or a release command, however, the data of all members may have
+/// been converted.
 fn awaits_turn(service: &Service, old: &Task) -> bool {
     budget::limit(service).is_some()
         && release::command(service.spec()).is_none()
@@ -243,11 +278,13 @@ fn with_previous_spec(service: &Service) -> Service {
     }
 }
 
-/// Returns the service with the template of `task`, and those of its ports that it can still have.
+/// Returns a copy of the service with the template and ports of `task`, except for ingress ports
+/// that the service no longer publishes.
 fn with_spec_of(service: &Service, task: &Task) -> Service {
     let mut earlier = service.clone();
     status::clear_hold(&mut earlier);
     earlier.spec_version = task.spec_version;
+
     let spec = earlier.spec.get_or_insert_default();
     spec.task.clone_from(&task.spec);
     spec.endpoint.clone_from(&task.endpoint().spec);
@@ -260,7 +297,8 @@ fn with_spec_of(service: &Service, task: &Task) -> Service {
     earlier
 }
 
-/// Returns the endpoint that is in effect. The allocator leaves that of a held service as it is.
+/// Returns the endpoint that is in effect. A service keeps its old endpoint while it waits for its
+/// release command.
 fn published_endpoint(service: &Service) -> &EndpointSpec {
     match &service.endpoint {
         Some(allocated) if Workload::of(service).hold.is_some() => allocated.spec(),
