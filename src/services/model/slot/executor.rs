@@ -17,7 +17,8 @@ use crate::services::model::rollout::write_status;
 use crate::services::model::volumes::tasks::{Verdict, before_edit};
 use crate::storage::{Guarded, StoreError, Tx};
 
-/// The right to change a desired state. Its private field confines that right to this module.
+/// The token that the store requires for a change of a desired state. Only this module can
+/// construct it.
 pub(crate) struct Executor(());
 
 impl Guarded for Task {
@@ -82,38 +83,40 @@ fn apply(
             outcome.is_changed = true;
             return Ok(());
         }
-        Change::Admit(task) => edit(tx, &task, |it| {
-            TaskFacts::edit(it, |facts| facts.is_deferred = false)
+        Change::Admit(task) => edit(tx, &task, |task| {
+            TaskFacts::edit(task, |facts| facts.is_deferred = false)
         }),
-        Change::Keep(task) => edit(tx, &task, |it| {
-            TaskFacts::edit(it, |facts| facts.origin = Origin::EarlierSpec)
+        Change::Keep(task) => edit(tx, &task, |task| {
+            TaskFacts::edit(task, |facts| facts.origin = Origin::EarlierSpec)
         }),
-        Change::Link(task, succession) => edit(tx, &task, |it| succession.record(it)),
-        Change::Start(task) => edit(tx, &task, |it| {
-            it.desired_state = if it.job_iteration.is_some() {
+        Change::Link(task, succession) => edit(tx, &task, |task| succession.record(task)),
+        Change::Start(task) => edit(tx, &task, |task| {
+            task.desired_state = if task.job_iteration.is_some() {
                 COMPLETE
             } else {
                 RUNNING
             };
-            TaskFacts::edit(it, |facts| facts.is_first = false)
+            TaskFacts::edit(task, |facts| facts.is_first = false)
         }),
-        Change::Stop(task, reason, _) => edit(tx, &task, |it| stop(it, SHUTDOWN, &reason)),
-        Change::StopAsLast(task, reason) => edit(tx, &task, |it| {
-            stop(it, SHUTDOWN, &reason);
-            order_last(it, slot)
+        Change::Stop(task, reason, _) => edit(tx, &task, |task| stop(task, SHUTDOWN, &reason)),
+        Change::StopAsLast(task, reason) => edit(tx, &task, |task| {
+            stop(task, SHUTDOWN, &reason);
+            order_last(task, slot)
         }),
-        Change::Remove(task, reason) => edit(tx, &task, |it| stop(it, REMOVE, &reason)),
-        Change::Suspend(task) => edit(tx, &task, |it| {
-            stop(it, SHUTDOWN, &StopReason::Stopped);
-            TaskFacts::edit(it, |facts| facts.is_suspended = true)
+        Change::Remove(task, reason) => edit(tx, &task, |task| stop(task, REMOVE, &reason)),
+        Change::Suspend(task) => edit(tx, &task, |task| {
+            stop(task, SHUTDOWN, &StopReason::Stopped);
+            TaskFacts::edit(task, |facts| facts.is_suspended = true)
         }),
     };
+
     outcome.is_changed |= verdict? == Verdict::Proceed;
     Ok(())
 }
 
-/// Makes a task the newest of its slot, whatever the clock says. Otherwise a predecessor from
-/// a clock that was ahead would remain the last task, and an update would replace it again.
+/// Makes a task sort as the newest of its slot, whatever the clock says. Otherwise an old task that
+/// was created while the clock was ahead would remain the newest, and an update would replace it
+/// again.
 fn order_last(new: &mut Task, slot: &Slot) {
     let is_earlier = |old: &Arc<Task>| {
         let reported_at = task::status_time(old).unwrap_or_default();
@@ -123,6 +126,7 @@ fn order_last(new: &mut Task, slot: &Slot) {
     if slot.tasks.iter().all(is_earlier) {
         return;
     }
+
     let keys = slot
         .tasks
         .iter()
@@ -135,19 +139,19 @@ fn order_last(new: &mut Task, slot: &Slot) {
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Dismissal {
     ServiceRemoved,
-    /// Its slot no longer counts as a replica.
+    /// The task's slot no longer counts as a replica.
     ScaledDown,
     /// A client has removed the task itself.
     TaskRemoved,
-    /// It belongs to an earlier run of its job.
+    /// The task belongs to an earlier run of its job.
     EarlierRun,
-    /// The run of its job has exceeded the deadline.
+    /// The job's run has exceeded its deadline.
     Deadline,
-    /// It was to run a release command that is no longer needed.
+    /// The task was to run a release command that is no longer needed.
     Cancelled,
-    /// It has not started, and its service no longer asks for it.
+    /// The task has not started, and its service no longer asks for it.
     Unwanted,
-    /// A restored backup has it, but its node no longer runs it.
+    /// The task is in a restored backup, but its node no longer runs it.
     Gone,
 }
 
@@ -163,14 +167,17 @@ pub(crate) fn dismiss(tx: &mut Tx, id: &str, dismissal: Dismissal) -> Result<(),
         Dismissal::Unwanted => (SHUTDOWN, StopReason::Update),
         Dismissal::Gone => (SHUTDOWN, StopReason::Terminated),
     };
-    // These tasks have not failed: the lost cluster may have replaced them in an update. So their
-    // slots are filled again whatever the restart policy, as after the stop of a service.
+
+    // A task that is stopped after a restore has not failed: the lost cluster may have replaced it
+    // in an update. Suspend the task, so that its slot is refilled whatever the restart policy.
     let is_restored = matches!(dismissal, Dismissal::Unwanted | Dismissal::Gone);
-    if let Some(task) = tx.get::<Task>(id)?.filter(|it| it.desired_state < desired) {
-        edit(tx, &task, |it| {
-            stop(it, desired, &reason);
-            if is_restored && it.job_iteration.is_none() {
-                TaskFacts::edit(it, |facts| facts.is_suspended = true);
+    if let Some(task) = tx.get::<Task>(id)?
+        && task.desired_state < desired
+    {
+        edit(tx, &task, |task| {
+            stop(task, desired, &reason);
+            if is_restored && task.job_iteration.is_none() {
+                TaskFacts::edit(task, |facts| facts.is_suspended = true);
             }
         })?;
     }
@@ -179,8 +186,10 @@ pub(crate) fn dismiss(tx: &mut Tx, id: &str, dismissal: Dismissal) -> Result<(),
 
 /// Starts the network attachment of a standalone container, if it [waits](task::awaits_start).
 pub(crate) fn start_attachment(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
-    if let Some(task) = tx.get::<Task>(id)?.filter(|it| task::awaits_start(it)) {
-        edit(tx, &task, |it| it.desired_state = RUNNING)?;
+    if let Some(task) = tx.get::<Task>(id)?
+        && task::awaits_start(&task)
+    {
+        edit(tx, &task, |task| task.desired_state = RUNNING)?;
     }
     Ok(())
 }

@@ -220,7 +220,7 @@ pub(crate) struct Input<'a> {
     pub request: Request<'a>,
     /// The ID of a task that the caller has seen running for the settling time.
     pub settled_id: Option<&'a str>,
-    /// Without this, no task that has dependencies starts.
+    /// The readiness of other services. If this is `None`, no task that has dependencies starts.
     pub readiness: Option<&'a Readiness>,
 }
 
@@ -235,11 +235,11 @@ impl<'a> Input<'a> {
     }
 }
 
-/// A controller's need or permit. A `&str` is the ID of a task in the slot. Only a request with a
-/// factory can lead to a new task.
+/// The action that a controller requests or permits for a slot. A `&str` is the ID of a task in the
+/// slot. Only a request with a factory can lead to a new task.
 #[derive(Clone, Copy)]
 pub(crate) enum Request<'a> {
-    /// Continue with what has begun.
+    /// Only continue the starts and replacements that are in progress.
     Continue,
     /// The slot counts as a replica, and should have a task.
     Fill(&'a TaskFactory),
@@ -252,10 +252,11 @@ pub(crate) enum Request<'a> {
     Rebalance(&'a TaskFactory, &'a str),
     /// The node of this global task is no longer eligible.
     Vacate(&'a str),
-    /// The scheduler cannot place some successor while the predecessor of this task runs.
+    /// Stop this task's predecessor early: it holds resources that the scheduler needs, for this
+    /// task or for another successor.
     Room(&'a str),
-    /// The scheduler has no node for this successor, and every replica that could leave its
-    /// predecessor's drained node has been told to stop.
+    /// This successor is unschedulable, and the drain of its predecessor's node has already stopped
+    /// every replica that can move.
     Stranded(&'a TaskFactory, &'a str),
     /// The allocator has no address left for the task in these networks.
     Address {
@@ -315,7 +316,7 @@ pub(crate) enum Change {
     Create(Box<Task>),
     /// Let a deferred task get an address and a node.
     Admit(Arc<Task>),
-    /// Make an old task a fallback, so that it stays although it does not serve yet.
+    /// Mark an old task as a fallback, so that the update keeps it although it is not running yet.
     Keep(Arc<Task>),
     /// Replace the link from a successor to its predecessor.
     Link(Arc<Task>, Box<Succession<'static>>),
@@ -356,7 +357,7 @@ pub(crate) struct Waiting {
     pub wake: Wake,
 }
 
-/// The occasion on which to ask again for a waiting task.
+/// The trigger for reconciling the slot of a waiting task again.
 #[derive(Debug, Clone)]
 pub(crate) enum Wake {
     After(Duration),

@@ -19,7 +19,8 @@ use crate::services::model::wait::Cause;
 use crate::services::model::workload::{Goal, Workload};
 use crate::storage::{Source, StoreError};
 
-/// Time between two checks of a budget, which any task or node of the service can free.
+/// Polling interval for an exhausted disruption budget. A change to any task or node of the service
+/// can free the budget.
 const BUDGET_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the next step of a slot, and changes nothing.
@@ -44,20 +45,23 @@ fn keep_budget(
     input: &Input,
     mut changes: Vec<Change>,
 ) -> Result<Step, StoreError> {
-    let serving = slot.runnable().filter(|it| task::is_serving(it));
-    let Some(old) = serving.min_by_key(|it| task::creation_key(it)) else {
+    let serving = slot.runnable().filter(|task| task::is_serving(task));
+    let Some(old) = serving.min_by_key(|task| task::creation_key(task)) else {
         return Ok(Step::Change(changes));
     };
     let Some(shortage) = Shortage::without(source, &slot.service, old, None, input.now)? else {
         return Ok(Step::Change(changes));
     };
+
     defer_successors(&mut changes);
     let needs_budget = changes.iter().any(|change| uses_budget(change, old));
     if !needs_budget || is_lost(source, slot, old)? {
         return Ok(Step::Change(changes));
     }
 
-    // The step must wait. The parent module explains why two kinds of successor cannot.
+    // The step must wait, but two kinds of successor are withdrawn instead. One that needs its
+    // predecessor to stop early could mount a disk that is still in use. One of a paused update
+    // would keep a retry from beginning with the failed replica.
     if let Some(new) = slot.runnable().find(|task| task.desired_state == READY)
         && let Some(replacement) = Replacement::of(source, slot, new)?
     {
@@ -66,6 +70,7 @@ fn keep_budget(
             return replacement.withdraw(source).map(Step::Change);
         }
     }
+
     let watched = vec![slot.service.id.clone(), old.id.clone(), old.node_id.clone()];
     let waits = slot.runnable().map(|task| Waiting {
         task_id: task.id.clone(),
@@ -114,6 +119,7 @@ fn propose(source: &impl Source, slot: &Slot, input: &Input) -> Result<Step, Sto
     if !changes.is_empty() {
         return Ok(Step::Change(changes));
     }
+
     let mut waits = Vec::new();
     for task in slot.runnable() {
         match next_for_task(source, slot, task, input)? {
@@ -125,7 +131,7 @@ fn propose(source: &impl Source, slot: &Slot, input: &Input) -> Result<Step, Sto
     Ok(Step::Wait(waits))
 }
 
-/// Applies rule 1. A job keeps the results of its tasks.
+/// Suspends the tasks of a stopped service (rule 1). A job's finished tasks keep their results.
 fn suspend(slot: &Slot) -> Vec<Change> {
     let is_scaled_away =
         !slot.is_occupied() && slot.tasks.iter().any(|task| task.desired_state == REMOVE);
@@ -134,12 +140,14 @@ fn suspend(slot: &Slot) -> Vec<Change> {
     } else {
         task::last_in_slot(&slot.tasks)
     };
+
     let mut changes = Vec::new();
     for task in &slot.tasks {
         let state = State::of(task);
         if state == State::Suspended {
             continue;
         }
+
         let holds_slot = if task::is_job(&slot.service) {
             task::is_runnable(task) && !task::is_terminal(task)
         } else {
@@ -152,7 +160,7 @@ fn suspend(slot: &Slot) -> Vec<Change> {
     changes
 }
 
-/// Applies rule 2.
+/// Returns the changes for the caller's request, if the slot still allows them (rule 2).
 fn grant(source: &impl Source, slot: &Slot, input: &Input) -> Changes {
     let for_task = |id: &str, rule: &dyn Fn(&Arc<Task>) -> Changes| {
         let task = slot.runnable().find(|task| task.id == id);
@@ -163,6 +171,7 @@ fn grant(source: &impl Source, slot: &Slot, input: &Input) -> Changes {
             Replacement::of(source, slot, new)?.map_or(Ok(Vec::new()), rule)
         })
     };
+
     match input.request {
         Request::Continue | Request::Restart(..) => Ok(Vec::new()),
         Request::Fill(factory) => start::fill(source, slot, input, factory),
@@ -171,14 +180,16 @@ fn grant(source: &impl Source, slot: &Slot, input: &Input) -> Changes {
             for_task(id, &|old| replace::rebalance(source, slot, old, factory))
         }
         Request::Vacate(id) => for_task(id, &|task| restart::vacate(source, task)),
-        Request::Room(id) => for_successor(id, &|it| it.make_room(source)),
-        Request::Stranded(factory, id) => {
-            for_successor(id, &|it| restart::stop_stranded(source, slot, &it, factory))
+        Request::Room(id) => for_successor(id, &|replacement| replacement.make_room(source)),
+        Request::Stranded(factory, id) => for_successor(id, &|replacement| {
+            restart::stop_stranded(source, slot, &replacement, factory)
+        }),
+        Request::Address { id, network_ids } => for_successor(id, &|replacement| {
+            replacement.free_address(source, network_ids)
+        }),
+        Request::Ports { id, claims } => {
+            for_successor(id, &|replacement| replacement.free_ports(source, claims))
         }
-        Request::Address { id, network_ids } => {
-            for_successor(id, &|it| it.free_address(source, network_ids))
-        }
-        Request::Ports { id, claims } => for_successor(id, &|it| it.free_ports(source, claims)),
         Request::Assigned { id, is_in_place } => for_task(id, &|new| {
             replace::after_assignment(source, slot, new, is_in_place)
         }),
@@ -203,46 +214,55 @@ fn next_for_task(
         ));
     }
 
-    // Rule 4: the restart.
+    // Rule 4: restart a task that has ended or must leave its node, and recreate a successor that
+    // the scheduler cannot place.
     let replacement = Replacement::of(source, slot, task)?;
-    let misfit = replacement.as_ref().filter(|it| it.must_begin_again());
-    if need != restart::Need::None || misfit.is_some() {
+    let to_recreate = replacement
+        .as_ref()
+        .filter(|replacement| replacement.must_begin_again());
+    if need != restart::Need::None || to_recreate.is_some() {
         let Request::Restart(factory, history) = input.request else {
             return Ok(Step::wait(task, Some(Cause::Restart), Wake::on([&**task])));
         };
         if need == restart::Need::None
-            && let Some(misfit) = misfit
+            && let Some(replacement) = to_recreate
         {
-            return misfit.begin_again(source, factory).map(Step::Change);
+            return replacement.begin_again(source, factory).map(Step::Change);
         }
         return restart::restart(source, slot, task, factory, history).map(Step::Change);
     }
 
-    // Rule 5: a replacement that was called off.
-    if let Some(replacement) = replacement.as_ref().filter(|it| it.reason.is_none()) {
+    // Rule 5: withdraw a successor that is no longer needed.
+    if let Some(replacement) = &replacement
+        && replacement.reason.is_none()
+    {
         return replacement.withdraw(source).map(Step::Change);
     }
 
-    // The exception to rules 6 and 7: data that another writer may be about to get.
-    if let Some(replacement) = replacement.as_ref().filter(|it| it.gives_up_data()) {
+    // The exception to rules 6 and 7: an old task that loses a writable mount stops at once,
+    // because another service may be about to write there.
+    if let Some(replacement) = &replacement
+        && replacement.gives_up_data()
+    {
         return Ok(Step::Change(replacement.stop_old()));
     }
 
-    // A volume that a restored host has yet to show.
+    // After a restore, wait until the task's volumes are known to have their data.
     if let Some(wait) = start::awaited_volume(source, task)? {
         return Ok(wait);
     }
 
-    // Rule 6: the dependencies. A deferral ends as soon as it no longer protects a predecessor.
+    // Rule 6: wait for dependencies. A deferred task stays deferred only while its predecessor can
+    // keep serving.
     let state = State::of(task);
     if let State::Deferred | State::Prepared = state
         && let Some(wait) = start::precondition(source, slot, task, replacement.as_ref(), input)?
-        && (state == State::Prepared || replacement.as_ref().is_some_and(|it| it.is_covered()))
+        && (state == State::Prepared || replacement.as_ref().is_some_and(Replacement::is_covered))
     {
         return Ok(wait);
     }
 
-    // Rules 7 to 9: the exchange of the two tasks, and the start.
+    // Rules 7 to 9: stop the old task and start the new one, in the configured order.
     match (state, replacement) {
         (State::Deferred, _) => Ok(Step::Change(vec![Change::Admit(Arc::clone(task))])),
         (State::Prepared, Some(replacement)) if !replacement.may_overlap() => {

@@ -41,19 +41,24 @@ use crate::storage::{By, Source, StoreError};
 /// only the task's own slot is, so that deploying it again takes linear time.
 const SEARCHED_TASKS_MAX: u64 = 64;
 
-/// Returns the wait of `task` for the `awaited` tasks. The cause names one that is stopping. If none
-/// is, it is `task` that must get further first.
+/// Returns a step in which `task` waits for the `awaited` tasks. The reported cause is an awaited
+/// task that is stopping. If none is stopping, `task` itself must make progress first.
 pub(super) fn wait(
     source: &impl Source,
     task: &Task,
     awaited: &[Arc<Task>],
 ) -> Result<Step, StoreError> {
     let mut cause = None;
-    if let Some(task) = awaited.iter().find(|it| !task::is_runnable(it)).cloned() {
+    if let Some(task) = awaited
+        .iter()
+        .find(|other| !task::is_runnable(other))
+        .cloned()
+    {
         let node = source.get::<Node>(&task.node_id)?;
         cause = node.map(|node| Cause::Predecessor { task, node });
     }
-    let mut watched: Vec<&Task> = awaited.iter().map(|it| &**it).collect();
+
+    let mut watched: Vec<&Task> = awaited.iter().map(|other| &**other).collect();
     // The wait may also end when the task gets a node.
     if !task::is_placed(task) {
         watched.push(task);
@@ -71,6 +76,8 @@ pub(super) fn awaited(
     if let Some(other) = in_other_resolution_mode(source, service, task)? {
         return Ok(vec![other]);
     }
+
+    // Wait for the other tasks of the slot, unless start-first allows an overlap.
     let mut awaited = Vec::new();
     for other in slot.tasks.iter().filter(|other| other.id != task.id) {
         let is_predecessor = other.job_iteration == task.job_iteration || share_data(other, task);
@@ -78,9 +85,11 @@ pub(super) fn awaited(
             awaited.push(Arc::clone(other));
         }
     }
-    if may_overlap(service, task) && awaited.iter().all(|it| is_overlap_useful(it, task)) {
+    if may_overlap(service, task) && awaited.iter().all(|other| is_overlap_useful(other, task)) {
         awaited.clear();
     }
+
+    // Start-first never allows an overlap with a writer outside the slot.
     for other in retired_writers(source, service, task)? {
         if may_run_beside(source, &other, task)? {
             awaited.push(other);
@@ -116,16 +125,19 @@ fn may_run_beside(
     task: &Task,
 ) -> Result<bool, StoreError> {
     // A successor also waits while its predecessor is being restarted with the last good spec.
-    let is_named = || Succession::of(task).is_some_and(|it| it.predecessor_id == predecessor.id);
+    let is_named =
+        || Succession::of(task).is_some_and(|link| link.predecessor_id == predecessor.id);
     if fallback::is_restarted_fallback(predecessor)
         || (task::is_runnable(predecessor) && is_named())
     {
         return Ok(true);
     }
+
     let is_orphaned = task::observed_state(predecessor) == ORPHANED;
     if task::has_stopped(predecessor) && !task::is_runnable(predecessor) && !is_orphaned {
         return Ok(false);
     }
+
     let node = source.get::<Node>(&predecessor.node_id)?;
     let may_share_node = task.node_id.is_empty() || task.node_id == predecessor.node_id;
     if task::is_runnable(predecessor) || !may_share_node {
@@ -133,7 +145,8 @@ fn may_run_beside(
     }
     Ok(match node {
         Some(_) => !is_orphaned,
-        // The node may be restored before `task` gets another one, or is replaced.
+        // The node was removed, but that may be undone before `task` is placed elsewhere or
+        // replaced.
         None => task::writes_to_mount(predecessor),
     })
 }
@@ -149,6 +162,7 @@ fn retired_writers(
     if !task::writes_to_mount(task) {
         return Ok(writers);
     }
+
     let own_id = if task::replicas(service) == 1 {
         Some(service.id.as_str())
     } else {
@@ -160,6 +174,7 @@ fn retired_writers(
         if counts.sum(|_, observed| may_run(observed)) == 0 {
             continue;
         }
+
         let service_id = service_id.to_owned();
         let mut others = if counts.total() <= SEARCHED_TASKS_MAX {
             source.find::<Task>(By::ServiceId(service_id))?
@@ -170,6 +185,7 @@ fn retired_writers(
             };
             slot.tasks(source)?
         };
+
         others.retain(|other| {
             let is_retired = other.service_id != service.id
                 || (other.slot != task.slot && !task::is_runnable(other));
@@ -201,14 +217,17 @@ fn in_other_resolution_mode(
     if !rollout::changes_resolution_mode(service) || !rollout::is_in_progress(service) {
         return Ok(None);
     }
+
     let requirements = NodeRequirements::of(service);
     for other in source.find::<Task>(By::ServiceId(service.id.clone()))? {
         if other.endpoint().spec().mode == task.endpoint().spec().mode {
             continue;
         }
+
         let node = source.get::<Node>(&other.node_id)?;
         let node = node.as_deref();
-        // A restart can precede the update's first step. The update may skip a paused node.
+        // Wait even for an outdated task that the update has yet to stop, since a restart can come
+        // first. Do not wait for a task on a paused node, which the update may skip.
         let will_stop = !task::is_runnable(&other)
             || (rollout::is_outdated(service, &other, node)
                 && node.is_some_and(|node| requirements.can_create_on(node)));

@@ -28,10 +28,12 @@ use crate::services::model::wait::Cause;
 use crate::services::model::{drain, rollout};
 use crate::storage::{By, Source, StoreError};
 
-/// Number of running tasks up to which a drain reads all tasks of a service for each that it stops.
+/// Maximum number of running tasks for which a drain checks that it is not stopping a service's
+/// last replica. The check reads all tasks of the service for every stop.
 const SEARCHED_TASKS_MAX: u64 = 256;
 
-/// Returns true if a task stays until its successor can take over. Any other is stopped at once.
+/// Returns true if an old task is kept until its successor can take over, rather than stopped at
+/// once.
 pub(super) fn is_kept(task: &Task) -> bool {
     task::is_serving(task) || is_restarted_fallback(task)
 }
@@ -47,6 +49,7 @@ pub(super) fn begin(
     let Some(mut new) = successor(source, service, old, factory)? else {
         return Ok(Vec::new());
     };
+
     plan(source, service, old, &new, trigger)?.record(&mut new);
     if trigger == Trigger::Update && stack::has_dependencies(service.spec()) {
         TaskFacts::edit(&mut new, |facts| facts.is_deferred = true);
@@ -54,6 +57,7 @@ pub(super) fn begin(
     if !is_outdated(source, service, old)? {
         inherit_run(&mut new, old, service, factory.now);
     }
+
     Ok(create(service, old, new))
 }
 
@@ -78,7 +82,8 @@ pub(super) fn successor(
     Ok(target.successor(service, old, factory))
 }
 
-/// Begins to move a serving task, unless it has a successor or is left to an update.
+/// Begins to move a serving task to another node, unless the task already has a successor, is
+/// outdated, or its service is being updated.
 pub(super) fn rebalance(
     source: &impl Source,
     slot: &Slot,
@@ -95,7 +100,8 @@ pub(super) fn rebalance(
     begin(source, &slot.service, old, Trigger::Rebalance, factory)
 }
 
-/// Decides how `new` replaces `old`. Off a draining node, every replacement is part of the drain.
+/// Decides the trigger and the order with which `new` replaces `old`. If `old` is on a draining
+/// node, the replacement counts as part of the drain, whatever caused it.
 pub(super) fn plan(
     source: &impl Source,
     service: &Service,
@@ -109,6 +115,7 @@ pub(super) fn plan(
     } else {
         trigger
     };
+
     let is_exclusive = has_exclusive_volume(service, old, new);
     // On two nodes, two tasks that write to files would each miss what the other writes.
     let writes = task::writes_to_mount(old) || task::writes_to_mount(new);
@@ -118,6 +125,7 @@ pub(super) fn plan(
         Trigger::Rebalance if service.spec().update.is_none() => !writes,
         Trigger::Drain | Trigger::Rebalance => rollout::is_start_first(service) && !writes,
     };
+
     let order = if starts_first {
         Order::StartFirst
     } else if is_exclusive {
@@ -128,7 +136,7 @@ pub(super) fn plan(
     Ok(Succession::new(old.id.clone(), trigger, order))
 }
 
-/// Credits `new` with the time for which `old`, of the same spec, has run during an update. A slot
+/// Carries the uptime of `old` over to `new`, which has the same spec, during an update. A slot
 /// that has outlasted the monitor period then cannot fail the update.
 pub(super) fn inherit_run(new: &mut Task, old: &Task, service: &Service, now: Timestamp) {
     if rollout::is_in_progress(service) {
@@ -144,11 +152,11 @@ pub(crate) struct Replacement<'a> {
     slot: &'a Slot,
     pub old: &'a Arc<Task>,
     new: &'a Arc<Task>,
-    /// `None` if `new` does not name `old`, because a leader of Docker or release 0.3 created it, or
-    /// because `old` is the restart of the task that it names.
+    /// The link from `new` to `old`. It is missing if a leader of Docker or version 0.3 created
+    /// `new`, or if the linked task has since been restarted as `old`.
     succession: Option<Succession<'a>>,
     trigger: Trigger,
-    /// The reason for stopping `old`, or `None` if the replacement is called off.
+    /// The reason for stopping `old`, or `None` if the replacement is no longer needed.
     pub(super) reason: Option<StopReason>,
 }
 
@@ -166,8 +174,13 @@ impl<'a> Replacement<'a> {
         let Some(old) = predecessor(source, slot, new)? else {
             return Ok(None);
         };
-        let succession = Succession::of(new).filter(|it| it.predecessor_id == old.id);
-        let trigger = succession.as_ref().map_or(Trigger::Update, |it| it.trigger);
+        let succession = Succession::of(new).filter(|link| link.predecessor_id == old.id);
+        let trigger = succession
+            .as_ref()
+            .map_or(Trigger::Update, |link| link.trigger);
+
+        // Derive the reason from the current state, not from the trigger. The update may have been
+        // rolled back, or the node activated, since the successor was created.
         let node = source.get::<Node>(&old.node_id)?;
         let reason = if !is_fallback(new) && is_outdated(source, service, new)? {
             None
@@ -180,6 +193,7 @@ impl<'a> Replacement<'a> {
         } else {
             None
         };
+
         Ok(Some(Replacement {
             slot,
             old,
@@ -190,7 +204,8 @@ impl<'a> Replacement<'a> {
         }))
     }
 
-    /// Returns true for an update whose old task can stay for any length of time.
+    /// Returns true if this is an update, and the old task can keep serving for as long as it takes
+    /// because its node is not drained.
     pub(super) fn is_covered(&self) -> bool {
         self.trigger == Trigger::Update && !self.is_off_drained_node()
     }
@@ -200,8 +215,9 @@ impl<'a> Replacement<'a> {
     }
 
     fn stops_first(&self) -> bool {
-        let link = self.succession.as_ref();
-        link.is_some_and(|it| it.order != Order::StartFirst)
+        self.succession
+            .as_ref()
+            .is_some_and(|link| link.order != Order::StartFirst)
     }
 
     /// Returns true if a stop-first update takes a writable mount away from the old task.
@@ -213,8 +229,9 @@ impl<'a> Replacement<'a> {
         predecessors::may_overlap(&self.slot.service, self.new)
     }
 
-    /// Returns true if the scheduler could not give the successor the old task's place, because the
-    /// successor has been told to start or does not name that task.
+    /// Returns true if the successor has no node yet and must be recreated. The scheduler can give
+    /// a successor the old task's resources only if it links to that task, and has not been told to
+    /// start.
     pub(super) fn must_begin_again(&self) -> bool {
         self.reason.is_some()
             && !task::is_placed(self.new)
@@ -228,7 +245,8 @@ impl<'a> Replacement<'a> {
         Ok(changes)
     }
 
-    /// Stops the successor. Without a node it has no history worth keeping.
+    /// Cancels the replacement by stopping the successor. A successor that never had a node is
+    /// removed instead, since it is not worth keeping in the task history.
     pub(super) fn withdraw(&self, source: &impl Source) -> Changes {
         let service = &*self.slot.service;
         if task::is_placed(self.new) {
@@ -238,7 +256,7 @@ impl<'a> Replacement<'a> {
         Ok(vec![Change::Remove(Arc::clone(self.new), reason)])
     }
 
-    /// Stops the old task, unless the replacement is called off.
+    /// Stops the old task, unless the replacement is no longer needed.
     pub(super) fn stop_old(&self) -> Vec<Change> {
         let Some(reason) = self.reason.clone() else {
             return Vec::new();
@@ -266,25 +284,32 @@ impl<'a> Replacement<'a> {
             awaited.extend([self.old, self.new].map(Arc::clone));
             return predecessors::wait(source, self.new, &awaited);
         }
+
         let replicas = self.awaited_replicas(source)?;
         if let Some(cause) = replicas.last().cloned().map(Cause::OtherReplica) {
-            let tasks = replicas.iter().chain([self.old, self.new]).map(|it| &**it);
+            let tasks = replicas
+                .iter()
+                .chain([self.old, self.new])
+                .map(|task| &**task);
             return Ok(Step::wait(self.new, Some(cause), Wake::on(tasks)));
         }
+
         Ok(Step::Change(self.stop_old()))
     }
 
-    /// Returns the other replicas that are about to run, if the old task is the only one that does.
-    /// A drain moves all replicas at once, and would otherwise leave the service without any.
+    /// Returns the other replicas that are about to run, if the old task is the only serving one.
+    /// A drain moves all replicas at once, and would otherwise take the whole service down.
     fn awaited_replicas(&self, source: &impl Source) -> Result<Vec<Arc<Task>>, StoreError> {
         let counts = source.task_counts(&self.new.service_id);
         let running = counts.sum(|desired, observed| desired == RUNNING && observed == RUNNING);
         if self.trigger != Trigger::Drain || running > SEARCHED_TASKS_MAX {
             return Ok(Vec::new());
         }
+
         let mut others = source.find::<Task>(By::ServiceId(self.new.service_id.clone()))?;
-        others
-            .retain(|it| it.slot != self.old.slot && task::is_runnable(it) && !is_unplaceable(it));
+        others.retain(|other| {
+            other.slot != self.old.slot && task::is_runnable(other) && !is_unplaceable(other)
+        });
         if others.iter().any(|other| task::is_serving(other)) {
             others.clear();
         }
@@ -307,7 +332,8 @@ impl<'a> Replacement<'a> {
         Ok(Step::Change(self.stop_old()))
     }
 
-    /// Returns true if the successor has a new spec, and the old task's spec could still move instead.
+    /// Returns true if the successor has a new spec, but the replica could still be restarted
+    /// elsewhere with the old task's spec.
     pub(super) fn may_fall_back(&self, source: &impl Source) -> Result<bool, StoreError> {
         let service = &*self.slot.service;
         let old = self.old;
@@ -321,15 +347,20 @@ impl<'a> Replacement<'a> {
         if self.reason.is_none() {
             return self.withdraw(source);
         }
-        // Perhaps only the new spec fits nowhere. The old task then stays until the drain restarts it
-        // with its own spec.
-        if self.is_off_drained_node() && !task::is_placed(self.new) && self.may_fall_back(source)? {
-            return Ok(Vec::new());
+
+        if self.is_off_drained_node() && !task::is_placed(self.new) {
+            // Perhaps only the new spec is unschedulable. The old task then stays until the drain
+            // restarts it with its own spec.
+            if self.may_fall_back(source)? {
+                return Ok(Vec::new());
+            }
+            // A replica with a cluster volume can be scheduled once the old task has stopped.
+            // Without such a volume, stopping does not help, so the move has failed.
+            if self.old.volumes.is_empty() {
+                return self.give_up(source);
+            }
         }
-        // A replica with a cluster volume finds a node only after its stop. Any other is stuck.
-        if self.is_off_drained_node() && !task::is_placed(self.new) && self.old.volumes.is_empty() {
-            return self.give_up(source);
-        }
+
         let mut changes = self.stop_old();
         if matches!(self.reason, Some(StopReason::Update | StopReason::Rollback)) {
             changes.push(Change::NoteEarlyStop);
@@ -354,11 +385,16 @@ impl<'a> Replacement<'a> {
         Ok(Vec::new())
     }
 
-    /// Makes room for a successor that finds no address in some networks, if the old task is in all.
-    /// A start-first update waits instead, since the previous slot may be about to free an address.
+    /// Stops the old task early if it holds an address in each of the exhausted networks that the
+    /// successor needs. A start-first update waits instead, since the previous slot may be about to
+    /// free an address.
     pub(super) fn free_address(&self, source: &impl Source, network_ids: &[String]) -> Changes {
         let old = self.old;
-        let has_address = |id: &String| old.networks.iter().any(|it| it.network().id == *id);
+        let has_address = |id: &String| {
+            old.networks
+                .iter()
+                .any(|attachment| attachment.network().id == *id)
+        };
         if network_ids.iter().all(has_address)
             && (self.trigger == Trigger::Drain
                 || (self.stops_first() && suits_a_node(source, self.new, old)?))
@@ -369,7 +405,8 @@ impl<'a> Replacement<'a> {
     }
 }
 
-/// Gives up the overlap of a task with its predecessor if the task's new node rules that out.
+/// Adjusts a replacement once the successor has a node. If the two tasks cannot coexist there, the
+/// old task stops early or the order changes to stop-first.
 pub(super) fn after_assignment(
     source: &impl Source,
     slot: &Slot,
@@ -379,6 +416,7 @@ pub(super) fn after_assignment(
     let Some(mut link) = Succession::of(new) else {
         return Ok(Vec::new());
     };
+
     // The two tasks share a volume that only one node may have, and are on different nodes.
     if link.order == Order::Exclusive
         && let Some(replacement) = Replacement::of(source, slot, new)?
@@ -388,6 +426,7 @@ pub(super) fn after_assignment(
     {
         return replacement.make_room(source);
     }
+
     // The successor was given what its predecessor still holds, such as a host port.
     if link.order == Order::StartFirst && is_in_place {
         link.order = Order::StopFirst;
@@ -397,17 +436,22 @@ pub(super) fn after_assignment(
     Ok(Vec::new())
 }
 
-/// Returns the kept task that `new` names, or else an earlier one that lacks the service's spec.
+/// Returns the task that `new` is to replace: the task to which it links, or else an older task of
+/// the slot that is outdated.
 fn predecessor<'a>(
     source: &impl Source,
     slot: &'a Slot,
     new: &Task,
 ) -> Result<Option<&'a Arc<Task>>, StoreError> {
     let mut unnamed = None;
-    for old in slot.runnable().filter(|it| it.id != new.id && is_kept(it)) {
-        if Succession::of(new).is_some_and(|it| it.predecessor_id == old.id) {
+    for old in slot
+        .runnable()
+        .filter(|old| old.id != new.id && is_kept(old))
+    {
+        if Succession::of(new).is_some_and(|link| link.predecessor_id == old.id) {
             return Ok(Some(old));
         }
+
         let is_older =
             is_restarted_fallback(old) || task::creation_key(old) < task::creation_key(new);
         let node = source.get::<Node>(&old.node_id)?;
@@ -418,8 +462,8 @@ fn predecessor<'a>(
     Ok(unnamed)
 }
 
-/// Returns true if a successor is in `state` and may stay on its node. A node without a session, as
-/// after a leader change, may be withholding the task's end.
+/// Returns true if a successor is in `state` and may stay on its node. The node must be ready:
+/// without a session, as after a leader change, the task's status may be stale.
 pub(super) fn has_reached(
     source: &impl Source,
     new: &Task,
@@ -440,7 +484,7 @@ fn blocks_claim(
 ) -> Result<bool, StoreError> {
     let key = |port: &PortConfig| (port.protocol, port.published_port);
     for own in &old.endpoint().ports {
-        for (service_id, claimed) in claims.iter().filter(|(_, it)| key(it) == key(own)) {
+        for (service_id, claimed) in claims.iter().filter(|(_, port)| key(port) == key(own)) {
             if is_ingress_port(own) || is_ingress_port(claimed) {
                 return Ok(true);
             }
@@ -463,7 +507,7 @@ fn suits_a_node(source: &impl Source, new: &Task, old: &Task) -> Result<bool, St
         || (new.node_id.is_empty() && source.find::<Node>(By::All)?.iter().any(suits)))
 }
 
-/// Stops a task because another one is to have its slot.
+/// Stops a task that is being replaced, or is surplus in its slot.
 pub(super) fn stop(
     source: &impl Source,
     service: &Service,
@@ -478,7 +522,7 @@ pub(super) fn stop(
     Ok(Change::Stop(Arc::clone(task), reason, disruption))
 }
 
-/// Returns the reason for stopping a task because another one is to have its slot.
+/// Returns the stop reason of a task that is being replaced, or is surplus in its slot.
 fn stop_reason(
     source: &impl Source,
     service: &Service,

@@ -33,7 +33,7 @@
 //! - **The attempts** are used up only by a task's own failures. A lost node and a restarted Engine
 //!   use none. Neither do the first two rejections of a successor, which are retried at once.
 //! - **The delay** is skipped for those retries, after a drain, if the node never accepted the
-//!   task, and if a rollback replaces the failed release. [`delay::after`] also shortens it by the
+//!   task, and if a rollback replaces the failed revision. [`delay::after`] also shortens it by the
 //!   time for which a down node was silent, and lengthens it if the service asks for a backoff.
 //!
 //! The policy is about the program, so some tasks are replaced whatever it says: a task that was
@@ -84,12 +84,12 @@
 //! # 4d. Keep the last good spec
 //!
 //! An old task is restarted with its own spec until any task of the new spec has been ready, or the
-//! new release command has succeeded. From then on, the old release may be unable to read the data.
-//! Such a restart is a *fallback*; [`target`] has the exceptions, such as a removed secret.
+//! new release command has succeeded. From then on, the old revision may be unable to read the
+//! data. Such a restart is a *fallback*; [`target`] has the exceptions, such as a removed secret.
 //!
 //! If the fallback keeps failing while the update is paused, a task of the new spec is prepared
-//! beside it, because that may be the fix. The same happens when the slot returns to an old release
-//! that had ended by itself during the update ([`prepare_fix`]).
+//! beside it, because that may be the fix. The same happens when the slot returns to an old
+//! revision that had ended by itself during the update ([`prepare_fix`]).
 //!
 //! For example, an update from `web:1` to `web:2` pauses, because the registry lacks `web:2`. When
 //! `web.1` crashes, it returns with `web:1`. When it crashes a second time in a row, it returns
@@ -153,7 +153,7 @@ const STABLE_LIFETIME: Duration = Duration::from_secs(600);
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Need {
     None,
-    /// The task has ended, was evicted or is not with its data.
+    /// The task has ended, was evicted or is on another node than its data.
     AfterDelay,
     /// The task has lost its node, or would start with a removed secret.
     AtOnce,
@@ -161,12 +161,13 @@ pub(super) enum Need {
 
 /// Determines whether a runnable task must be stopped, and perhaps replaced.
 ///
-/// A task that requires its home stays while that node is unreachable. A replacement could run
-/// nowhere else, and would restart a container that may have kept running.
+/// A task that requires the node with its data stays there while that node is unreachable. A
+/// replacement could run nowhere else, and would restart a container that may have kept running.
 pub(super) fn need(source: &impl Source, slot: &Slot, task: &Task) -> Result<Need, StoreError> {
     if is_revoked(source, slot, task)? {
         return Ok(Need::AtOnce);
     }
+
     let node = source.get::<Node>(&task.node_id)?;
     let binding = binding(source, task)?;
     let is_lost = has_lost_node(&slot.service, task, node.as_deref(), &binding);
@@ -281,15 +282,18 @@ fn may_restart(
     if had_to_wait && is_unused {
         return Ok(true);
     }
+
     // The node disconnected before it accepted the task.
     let node = source.get::<Node>(&old.node_id)?;
     if lifecycle::is_unaccepted_on_disconnected_node(old, node.as_deref()) {
         return Ok(true);
     }
-    // The task is not with its data, or needs a secret that has been removed.
+
+    // The task is on another node than its data, or needs a secret that has been removed.
     if matches!(reason, StopReason::Volume | StopReason::Update) {
         return Ok(true);
     }
+
     Ok(history.should_restart(old, &slot.key))
 }
 
@@ -318,7 +322,8 @@ fn create_restart(source: &impl Source, slot: &Slot, old: &Task, factory: &TaskF
     let Some(mut new) = build_restart(source, slot, old, factory)? else {
         return Ok(Vec::new());
     };
-    // The failure of a bad release is no reason to delay the one that a rollback restores.
+
+    // The failure of a bad revision is no reason to delay the revision that a rollback restores.
     let delay = if is_rolling_back(service) && is_outdated(source, service, old)? {
         Duration::ZERO
     } else {
@@ -328,11 +333,16 @@ fn create_restart(source: &impl Source, slot: &Slot, old: &Task, factory: &TaskF
     TaskFacts::edit(&mut new, |facts| facts.own_delay = Some(delay));
 
     let mut changes = Vec::new();
-    // The first task of a spec version is no restart, as a new leader would count it too.
+    // The first task of a new revision uses no restart attempt. That matches how a new leader
+    // rebuilds the count.
     if is_own_failure(old) && generation(old) == generation(&new) {
         changes.push(Change::UseAttempt);
     }
-    let links = Vec::from_iter(slot.runnable().filter_map(|task| relink(task, old, &new)));
+
+    let links: Vec<Change> = slot
+        .runnable()
+        .filter_map(|task| relink(task, old, &new))
+        .collect();
     let fix = prepare_fix(source, slot, &new, factory)?;
     changes.extend(replace::create(service, old, new));
     changes.extend(fix);
@@ -360,6 +370,7 @@ fn give_up_failed_move(
     if !replacement.is_off_drained_node() || replacement.may_fall_back(source)? {
         return Ok(Vec::new());
     }
+
     let shortage = Shortage::without(source, &slot.service, replacement.old, None, factory.now)?;
     if shortage.is_some() {
         return Ok(Vec::new());
@@ -369,7 +380,7 @@ fn give_up_failed_move(
 
 /// Applies rule 4c: stops a task on a drained node, although its successor has found no other node.
 ///
-/// Perhaps only an update's spec fits nowhere, as with a mistyped constraint. The task is then
+/// Perhaps only an update's spec is unschedulable, as with a mistyped constraint. The task is then
 /// restarted with its own spec, by rule 4d. If it stayed instead, it would hold up the drain while
 /// the node's database is already down.
 pub(super) fn stop_stranded(
@@ -385,6 +396,7 @@ pub(super) fn stop_stranded(
     if !may_move_with_own_spec {
         return replacement.make_room(source);
     }
+
     let mut changes = replacement.give_up(source)?;
     if !changes.is_empty() {
         changes.extend(create_restart(source, slot, replacement.old, factory)?);
@@ -392,15 +404,15 @@ pub(super) fn stop_stranded(
     Ok(changes)
 }
 
-/// Applies the second half of rule 4d: prepares the service's spec beside a `restart` that is a
-/// fallback and keeps failing.
+/// Applies the second half of rule 4d: if `restart` has the old revision and keeps failing, also
+/// prepares a task of the new revision, which may be the fix.
 ///
-/// A paused update begins no slot, in order to protect the replicas that serve. This replica does
-/// not serve, so there is nothing to protect.
+/// A paused update replaces no further replicas, in order to protect those that serve. This replica
+/// does not serve, so there is nothing to protect.
 ///
-/// The same goes for an old release that returns after it has ended by itself during the update. It
-/// does not go for a release that was stopped for its successor, because each further attempt would
-/// stop that release again.
+/// The same goes for an old revision that is restarted after it has exited by itself during the
+/// update. It does not go for a revision that was stopped for its successor, because each further
+/// attempt would stop that revision again.
 fn prepare_fix(
     source: &impl Source,
     slot: &Slot,
@@ -408,11 +420,12 @@ fn prepare_fix(
     factory: &TaskFactory,
 ) -> Changes {
     let service = &*slot.service;
-    let earlier = slot.tasks.iter().filter(|it| it.spec == restart.spec);
-    let last = earlier.max_by_key(|it| task::creation_key(it));
-    let had_ended = last.is_some_and(|it| {
-        !task::is_runnable(it) && matches!(task::observed_state(it), COMPLETE | FAILED)
+    let earlier = slot.tasks.iter().filter(|task| task.spec == restart.spec);
+    let last = earlier.max_by_key(|task| task::creation_key(task));
+    let had_ended = last.is_some_and(|task| {
+        !task::is_runnable(task) && matches!(task::observed_state(task), COMPLETE | FAILED)
     });
+
     if is_restarted_fallback(restart)
         && (had_ended || TaskFacts::failures(restart) > Some(1))
         && slot.runnable().count() == 1
@@ -451,8 +464,8 @@ fn build_restart(
         return Ok(None);
     }
 
-    // If the slot keeps a task, as after the failure of a successor, the new task succeeds that
-    // one.
+    // If an older task still serves, as after the failure of its successor, the new task becomes
+    // that older task's next successor.
     let kept = if task::is_job(service) {
         None
     } else {
@@ -465,9 +478,11 @@ fn build_restart(
     let Some(mut new) = new else {
         return Ok(None);
     };
+
     if let Some(kept) = kept {
         let mut succession = replace::plan(source, service, kept, &new, Trigger::Update)?;
-        succession.rejected_on = Succession::of(old).map_or([None, None], |it| it.rejected_on);
+        // Remember which nodes have rejected a successor, so that the retry can avoid them.
+        succession.rejected_on = Succession::of(old).map_or([None, None], |link| link.rejected_on);
         if task::observed_state(old) == REJECTED {
             succession.rejected_on.rotate_right(1);
             succession.rejected_on[0] = Some(old.node_id.as_str().into());
@@ -503,36 +518,42 @@ fn node_to_return_to(slot: &Slot, ended: &Task) -> Option<String> {
     if !is_rejected(ended) {
         return None;
     }
-    let tasks = slot.tasks.iter();
-    let accepted = tasks.filter(|it| task::is_placed(it) && !is_rejected(it));
-    let last = accepted.max_by_key(|it| task::creation_key(it))?;
+
+    let last = slot
+        .tasks
+        .iter()
+        .filter(|task| task::is_placed(task) && !is_rejected(task))
+        .max_by_key(|task| task::creation_key(task))?;
     if last.node_id == ended.node_id {
         return None;
     }
     Some(last.node_id.clone())
 }
 
-/// Makes a `task` that is being prepared to succeed `old` name its restart instead. The task may
-/// hold the host port or the room that the restart needs, and the two can then share it.
+/// Links `task`, if it is the prepared successor of `old`, to the `restart` of `old` instead. The
+/// successor may hold the host port or the resources that the restart needs, and linked tasks can
+/// share those.
 ///
-/// An update's successor that suits no node is kept too. If it began again with each restart, a
-/// crash loop would keep resetting its wait: doctor would never report it, and the update would
-/// never reach its deadline.
+/// An update's unschedulable successor is kept too. If it were recreated with each restart, a crash
+/// loop would keep resetting its age: doctor would never report it, and the update would never
+/// reach its deadline.
 fn relink(task: &Arc<Task>, old: &Task, restart: &Task) -> Option<Change> {
-    let mut link = Succession::of(task).filter(|it| it.predecessor_id == old.id)?;
+    let mut link = Succession::of(task).filter(|link| link.predecessor_id == old.id)?;
     if !is_restarted_fallback(restart) || task.desired_state != READY {
         return None;
     }
+
     let blocks_update = link.trigger == Trigger::Update && suits_no_node(task);
     if !task::is_placed(task) && !blocks_update {
         return None;
     }
+
     link.predecessor_id = restart.id.as_str().into();
     link.trigger = Trigger::Update;
     Some(Change::Link(Arc::clone(task), link.into_owned().into()))
 }
 
-/// Returns true if the scheduler has refused a successor, even in the place of its predecessor.
+/// Returns true if a successor is unschedulable even with the resources of its predecessor.
 ///
 /// That excludes a task that waits for an address, or for its turn on a full node. Such a task
 /// would take what the predecessor has freed, and leave nothing for the restart.
@@ -543,8 +564,8 @@ fn suits_no_node(successor: &Task) -> bool {
 }
 
 /// Returns true if the slot needs no replacement, because it has a task that has not been told to
-/// stop and is either starting (with any spec) or running with the current spec where it can stay. A
-/// restarted fallback does not end the attempts to start the new spec.
+/// stop and is either starting (with any spec) or running with the current spec where it can stay.
+/// A restart with the last good spec does not count, so the new spec is still retried.
 fn has_successor(
     source: &impl Source,
     service: &Service,
@@ -555,6 +576,7 @@ fn has_successor(
         {
             continue;
         }
+
         let node = source.get::<Node>(&task.node_id)?;
         let node = node.as_deref();
         let can_stay =
@@ -568,12 +590,10 @@ fn has_successor(
 
 /// Returns true if a drain has already given `old` a successor with the last good spec.
 fn is_moving(old: &Task, slot: &[Arc<Task>]) -> bool {
-    let moves = slot
-        .iter()
-        .filter(|it| is_fallback(it) && task::is_runnable(it));
-    moves
-        .filter_map(|it| Succession::of(it))
-        .any(|it| it.predecessor_id == old.id)
+    slot.iter()
+        .filter(|task| is_fallback(task) && task::is_runnable(task))
+        .filter_map(|task| Succession::of(task))
+        .any(|link| link.predecessor_id == old.id)
 }
 
 /// Stops a task that has ended or must leave its node. Only `swarmctl node drain` leaves a choice
@@ -601,6 +621,7 @@ fn stop_reason(source: &impl Source, task: &Task) -> Result<StopReason, StoreErr
     if task::is_terminal(task) && task::observed_state(task) != ORPHANED {
         return Ok(StopReason::Terminated);
     }
+
     let Some(node) = source.get::<Node>(&id)? else {
         return Ok(StopReason::NodeRemoved(id));
     };

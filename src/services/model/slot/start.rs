@@ -1,4 +1,4 @@
-//! The conditions of a start, and the first task of a vacant slot.
+//! The conditions under which a task may start, and the creation of a task in an empty slot.
 
 use std::time::Duration;
 
@@ -19,11 +19,12 @@ use crate::services::model::wait::Cause;
 use crate::services::model::{release, rollout};
 use crate::storage::{Source, StoreError};
 
-/// Time between two checks of an awaited volume, whose record wakes no task.
+/// Polling interval for a volume that is awaited after a restore. A change of the volume's record
+/// does not trigger reconciliation.
 const VOLUME_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns the wait of a task that mounts a volume which a restored host has yet to show, or whose
-/// home has been silent since the restore.
+/// Returns a wait if, after a restore, the task's volume is not yet known to have its data, or the
+/// node with that data has not reported.
 pub(super) fn awaited_volume(
     source: &impl Source,
     task: &Task,
@@ -52,8 +53,8 @@ pub(super) fn defer_for_volumes(source: &impl Source, mut changes: Vec<Change>) 
     Ok(changes)
 }
 
-/// Returns the wait of a task that could not start even if it had the slot to itself. No predecessor
-/// is stopped for such a task, unless a drain would wait in vain.
+/// Returns a wait if one of the task's dependencies is not ready. The predecessor keeps serving
+/// meanwhile, unless its node is drained and the dependency is stuck.
 pub(super) fn precondition(
     source: &impl Source,
     slot: &Slot,
@@ -67,16 +68,21 @@ pub(super) fn precondition(
     let Some(readiness) = input.readiness else {
         return Ok(Some(Step::REST));
     };
+
     let is_covered = replacement.is_some_and(Replacement::is_covered);
     let awaited = readiness.awaited_by(source, &slot.service, task, is_covered)?;
     let Some(awaited) = awaited else {
         return Ok(None);
     };
-    let mut ids = Vec::from_iter(awaited.watched.iter().cloned());
+
+    let mut ids: Vec<String> = awaited.watched.iter().cloned().collect();
     let mut timeout = awaited.changes_in;
     ids.push(task.id.clone());
     if let Some(replacement) = replacement {
         ids.extend([replacement.old.id.clone(), replacement.old.node_id.clone()]);
+
+        // A drain must not wait for a dependency that cannot start, such as a database whose data
+        // is on the drained node.
         if replacement.is_off_drained_node() {
             if readiness.is_stuck(source, &awaited)? {
                 let changes = replacement.give_up(source)?;
@@ -87,6 +93,7 @@ pub(super) fn precondition(
             timeout = timeout.into_iter().chain([RECHECK_INTERVAL]).min();
         }
     }
+
     let wake = Wake::OnChange(ids, timeout);
     Ok(Some(Step::wait(
         task,
@@ -95,7 +102,8 @@ pub(super) fn precondition(
     )))
 }
 
-/// Returns the wait of a task that another task keeps from starting.
+/// Returns a wait if another task must end before this one starts: a predecessor, or another
+/// release command of the same stack.
 pub(super) fn obstacle(
     source: &impl Source,
     slot: &Slot,
@@ -105,6 +113,8 @@ pub(super) fn obstacle(
     if !awaited.is_empty() {
         return predecessors::wait(source, task, &awaited).map(Some);
     }
+
+    // The remaining conditions apply only to release commands.
     if !is_attempt(task) {
         return Ok(None);
     }
@@ -121,6 +131,7 @@ pub(super) fn obstacle(
     } else {
         return Ok(None);
     };
+
     Ok(Some(Step::wait(task, cause, wake)))
 }
 
@@ -134,6 +145,7 @@ pub(super) fn fill(
     if slot.is_occupied() {
         return Ok(Vec::new());
     }
+
     let service = &*slot.service;
     let last = task::last_in_slot(&slot.tasks);
     let task = match target::of(source, service, Occasion::Vacancy(&slot.tasks))? {
@@ -143,14 +155,17 @@ pub(super) fn fill(
     let Some(mut task) = task else {
         return Ok(Vec::new());
     };
+
     if task.desired_state == READY
         || awaited_volume(source, &task)?.is_some()
         || precondition(source, slot, &task, None, input)?.is_some()
         || obstacle(source, slot, &task)?.is_some()
     {
         task.desired_state = READY;
-        // An update may add a dependency while the task waits for something else.
-        let is_first = last.is_none_or(|it| TaskFacts::is_suspended(it) || TaskFacts::is_first(it));
+        // Mark a slot's first task even if the service has no dependencies now. An update may add
+        // some while the task waits, and only a first task waits for them without a time limit.
+        let is_first =
+            last.is_none_or(|last| TaskFacts::is_suspended(last) || TaskFacts::is_first(last));
         TaskFacts::edit(&mut task, |facts| {
             facts.own_delay = Some(Duration::ZERO);
             facts.is_first = is_first;
@@ -159,6 +174,7 @@ pub(super) fn fill(
     if let Some(last) = last {
         inherit_one_shot(&mut task, last);
     }
+
     let mut changes = Vec::new();
     if rollout::begins_with_new_task(service) {
         changes.push(Change::BeginUpdate);

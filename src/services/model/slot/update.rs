@@ -1,7 +1,7 @@
 //! The update of one slot. The updater decides when, and monitors the result.
 //!
-//! Suppose that `web.1` runs version 1, and the service now asks for version 2. The first step
-//! creates a task of version 2. It spares the task that serves, and stops any other in the slot.
+//! Suppose that `web.1` runs revision 1, and the service now asks for revision 2. The first step
+//! creates a task of revision 2. It spares the task that serves, and stops any other in the slot.
 //! The spared task stops later: with stop-first once the new task is ready, and with start-first
 //! once the new task has settled.
 
@@ -33,7 +33,14 @@ pub(crate) struct Candidates {
 impl Candidates {
     pub(crate) fn of(source: &impl Source, slot: &Slot) -> Result<Candidates, StoreError> {
         let mut others = without_move(source, &slot.service, slot.runnable().cloned().collect())?;
-        let rank = |it: &Task| (!task::is_terminal(it), it.desired_state, it.status().state);
+
+        let rank = |task: &Task| {
+            (
+                !task::is_terminal(task),
+                task.desired_state,
+                task.status().state,
+            )
+        };
         let mut best: Option<usize> = None;
         for (position, task) in others.iter().enumerate() {
             if !is_outdated(source, &slot.service, task)?
@@ -42,12 +49,14 @@ impl Candidates {
                 best = Some(position);
             }
         }
+
         let best = best.map(|position| others.remove(position));
         Ok(Candidates { best, others })
     }
 }
 
-/// Leaves the slot with one task of the service's spec and, until that has taken over, one old task.
+/// Reconciles the slot towards one up-to-date task. One old task is kept until the new task has
+/// taken over.
 pub(super) fn update(
     source: &impl Source,
     slot: &Slot,
@@ -61,7 +70,7 @@ pub(super) fn update(
     let is_current = !is_outdated(source, service, last)?;
     let Candidates { best, others } = Candidates::of(source, slot)?;
 
-    // A command that has run to its end replaces the old tasks without ever serving.
+    // A one-off command that has succeeded replaces the old tasks without ever serving.
     if is_current && has_succeeded(last) {
         return stop_all_except(source, service, &others, Some(last));
     }
@@ -167,7 +176,7 @@ pub(crate) fn without_move(
 ) -> Result<Vec<Arc<Task>>, StoreError> {
     let moves = |new: &Task, old: &Task| {
         Succession::of(new)
-            .is_some_and(|it| it.trigger != Trigger::Update && it.predecessor_id == old.id)
+            .is_some_and(|link| link.trigger != Trigger::Update && link.predecessor_id == old.id)
     };
     if let [first, second] = tasks.as_slice() {
         for (new, old) in [(first, second), (second, first)] {
