@@ -1,4 +1,4 @@
-//! The ways to bring a task and its data together, and the diagnoses of tasks that run without it.
+//! Diagnoses and remedies for tasks that are separated from the data of their local volumes.
 
 use super::remedy::{NodeRef, Remedy};
 use super::volumes::decision::{Decision, Home};
@@ -11,7 +11,7 @@ use crate::api::types::Service;
 /// A problem of one task.
 #[derive(Debug, Clone)]
 pub(crate) struct Diagnosis {
-    /// A predicate whose subject is the task, such as "waits for volume a on node b".
+    /// The text that follows the task's name, such as "waits for volume a on node b".
     pub text: String,
     pub remedies: Vec<Remedy>,
 }
@@ -49,7 +49,7 @@ impl Diagnosis {
         }
     }
 
-    /// Diagnoses a task that runs without data that it had.
+    /// Diagnoses a running task that has left its data behind on another node.
     pub(crate) fn of_left_data(homes: &Homes, service: &Service, left: &LeftData) -> Diagnosis {
         let home = &left.data;
         let mut text = format!("left the data of {home}");
@@ -58,13 +58,18 @@ impl Diagnosis {
                 text += &format!(", and cannot return while that node is {}", outage.state);
                 outage.remedies
             }
-            // A constraint would take the other replicas away from their data.
+            // A constraint would apply to all replicas and separate the others from their data, so
+            // suggest copying the volume instead.
             None if task::replicas(service) > 1 => {
                 let current = homes.nodes().get(&left.node_id);
-                Vec::from_iter(current.map(|node| copy(home, NodeRef::from(&**node))))
+                current
+                    .map(|node| copy(home, NodeRef::from(&**node)))
+                    .into_iter()
+                    .collect()
             }
             None => vec![pin(homes, service, home)],
         };
+
         if !is_under_maintenance(homes, home) {
             remedies.push(release(home));
         }
@@ -72,12 +77,12 @@ impl Diagnosis {
     }
 }
 
-/// The reason why a home takes no task at all.
+/// The reason why the node with a task's data accepts no tasks at all.
 #[derive(Debug)]
 pub(crate) struct Outage {
     pub state: &'static str,
     pub remedies: Vec<Remedy>,
-    /// Whether it often ends by itself within seconds.
+    /// Whether the outage is likely to be transient, and to end within seconds.
     pub may_pass: bool,
 }
 
@@ -100,6 +105,7 @@ impl Outage {
                 Remedy::StartNode { node },
             ));
         }
+
         let is_ready = task::is_ready(stored);
         let (state, remedy) = if task::is_drained(stored) {
             ("drained", Remedy::ActivateNode { node })
@@ -144,8 +150,9 @@ pub(super) fn is_under_maintenance(homes: &Homes, home: &Home) -> bool {
     node.is_some_and(|node| task::is_drained(node) && !task::is_down(node))
 }
 
-/// Returns the ways to start a task away from its home. The label is offered only to a sole replica
-/// that has not chosen to wait. Of several, it would let each start empty in turn.
+/// Returns the remedies that start a task without its data. The affinity `prefer` is suggested only
+/// for a single replica without an affinity label or a node constraint. With several replicas, it
+/// would let each of them start on an empty volume in turn.
 pub(super) fn leave(service: &Service, home: &Home) -> impl Iterator<Item = Remedy> {
     let spec = service.spec();
     let has_chosen = Affinity::labelled(spec).is_some() || names_node(spec.task());
@@ -156,8 +163,8 @@ pub(super) fn leave(service: &Service, home: &Home) -> impl Iterator<Item = Reme
     prefer.into_iter().chain([release(home)])
 }
 
-/// Returns the remedies for a task whose data is on several nodes. A job owns none of that data,
-/// so it only has to choose.
+/// Returns the remedies for a task whose data is on several nodes. A job owns none of that data, so
+/// the remedy is only to pin the job to one of the nodes.
 pub(super) fn resolve_conflict(homes: &Homes, service: &Service, several: &[Home]) -> Vec<Remedy> {
     let [first, second, ..] = several else {
         return Vec::new();
@@ -177,8 +184,9 @@ pub(super) fn unmet_constraints(homes: &Homes, service: &Service, home: &Home) -
     constraints
 }
 
-/// Says that a service stays where a pin has moved it although its constraints allow the earlier
-/// home, and names the way back. The result is a predicate whose subject is the service.
+/// Returns a warning that a service stays on the node to which it was pinned, although its
+/// constraints allow its earlier node again. The text follows the service's name, and includes the
+/// command that moves it back.
 pub(crate) fn describe_lasting_move(
     homes: &Homes,
     service: &Service,

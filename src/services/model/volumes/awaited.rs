@@ -1,4 +1,4 @@
-//! The volumes that a restored host has yet to show.
+//! The volumes whose data must be confirmed on a restored host before tasks may mount them.
 //!
 //! A host that restores a backup becomes the node that made it, and so the home of that node's
 //! databases. But their volumes may not have been copied, and the Engine would create empty ones.
@@ -56,6 +56,7 @@ pub(crate) fn expected_on(view: &ReadTx, node_id: &str) -> Result<Vec<AwaitedVol
             }
         }
     })?;
+
     // Readers, global services and those with the affinity `none` have no records, but need their
     // data too.
     for task in view.find::<Task>(By::NodeId(node_id.to_owned()))? {
@@ -65,7 +66,7 @@ pub(crate) fn expected_on(view: &ReadTx, node_id: &str) -> Result<Vec<AwaitedVol
             && let Some(replica) = Replica::of_any_task(&task)
             && let Some(service) = view.get::<Service>(&task.service_id)?
         {
-            // The records know better whether an earlier task's data is still the current copy.
+            // If the volume is recorded, ignore old tasks: their copy may no longer be current.
             let is_recorded =
                 !replica.writable.is_empty() && stored::policy(view, &service)?.is_recorded();
             if task::is_runnable(&task) || TaskFacts::is_suspended(&task) || !is_recorded {
@@ -76,16 +77,20 @@ pub(crate) fn expected_on(view: &ReadTx, node_id: &str) -> Result<Vec<AwaitedVol
             }
         }
     }
+
     for name in names_on(view, node_id)? {
         services_by_volume.remove(&name);
     }
-    let record = |(name, service)| AwaitedVolume {
-        name,
-        service,
-        node_id: node_id.to_owned(),
-        ..AwaitedVolume::default()
-    };
-    Ok(services_by_volume.into_iter().map(record).collect())
+
+    let records = services_by_volume
+        .into_iter()
+        .map(|(name, service)| AwaitedVolume {
+            name,
+            service,
+            node_id: node_id.to_owned(),
+            ..AwaitedVolume::default()
+        });
+    Ok(records.collect())
 }
 
 /// Returns the names of the volumes that are awaited on a node.
@@ -156,7 +161,8 @@ pub(crate) fn list_with_users(view: &ReadTx) -> Result<Vec<AwaitedVolume>, Store
 /// Returns true if the task has yet to start, and mounts a local volume with one of these names.
 pub(crate) fn would_mount(task: &Task, names: &BTreeSet<String>) -> bool {
     !names.is_empty()
-        && unstarted_replica(task).is_some_and(|it| it.volumes().any(|name| names.contains(name)))
+        && unstarted_replica(task)
+            .is_some_and(|replica| replica.volumes().any(|name| names.contains(name)))
 }
 
 /// Returns a volume that keeps the task from being prepared. Even a container that only reads and
@@ -191,6 +197,7 @@ fn may_belong_on(source: &impl Source, task: &Task, node_id: &str) -> Result<boo
     if !task.node_id.is_empty() {
         return Ok(task.node_id == node_id);
     }
+
     let is_home = match tasks::own_decision(source, task)? {
         bound @ (Decision::Require(_) | Decision::Pinned { .. }) => {
             return Ok(bound.allows(node_id));
@@ -198,6 +205,7 @@ fn may_belong_on(source: &impl Source, task: &Task, node_id: &str) -> Result<boo
         Decision::Prefer(homes) => homes.first().is_some_and(|home| home.node_id == node_id),
         Decision::Anywhere { .. } | Decision::Conflict(_) | Decision::AwaitHome { .. } => false,
     };
+
     let constraints = &task.spec().placement().constraints;
     let node = source.get::<Node>(node_id)?;
     Ok(is_home || node.is_some_and(|node| pin::admits(constraints, &node)))

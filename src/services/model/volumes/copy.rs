@@ -1,4 +1,4 @@
-//! The form in which the rules see a stored [`VolumeCopy`].
+//! The in-memory form of a stored [`VolumeCopy`], with enums in place of its flags.
 
 use crate::api::admin::VolumeCopy;
 
@@ -7,7 +7,7 @@ use crate::api::admin::VolumeCopy;
 pub(crate) struct DataCopy {
     pub service: String,
     pub node_id: String,
-    /// The node's name and the service's stack, which outlive both.
+    /// The names of the node and of the service's stack, which are kept after their removal.
     pub hostname: String,
     pub stack: String,
     pub role: Role,
@@ -23,24 +23,25 @@ pub(crate) enum Role {
     #[default]
     Hint,
     Home,
-    /// A home that a pin has chosen, and on which no task has yet ended after outlasting the
-    /// monitor period. The operator may have forgotten to copy the data, so a rollback takes the
-    /// move back.
+    /// A home to which an operator has moved the replica with a constraint, and that is not
+    /// confirmed yet. The operator may have forgotten to copy the data, so a rollback undoes the
+    /// move. The home is confirmed when a task ends there after outlasting the monitor period.
     TentativeHome,
     /// A former home that the replica has left without a pin, as under `prefer` when the node was
     /// down. Doctor reports it.
     Left,
-    /// A former home that the replica has left for a pin, or whose node was replaced.
+    /// A former home that the replica has left because an operator pinned it to another node, or
+    /// replaced the node.
     LeftByPin,
 }
 
 /// The time at which a copy became the current one, earliest first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Since {
-    /// Release 0.2 recorded the copy, and no task has used it since.
+    /// Version 0.2 recorded the copy, and no task has used it since.
     #[default]
     Retired,
-    /// The copy was found in use, and precedes every pin.
+    /// The copy was already in use when it was first recorded. It counts as older than every pin.
     Unknown,
     /// An object version.
     Version(u64),
@@ -82,6 +83,7 @@ impl From<VolumeCopy> for DataCopy {
             id: stored.first_task_id,
             has_older_data: stored.has_older_data,
         };
+
         DataCopy {
             service: stored.service,
             node_id: stored.node_id,

@@ -45,15 +45,16 @@ impl Home {
 /// The nodes on which a task may run because of its volumes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Decision {
-    /// Any node. Those with the IDs in `ties` have one of the volumes, and win a tie in the spread.
+    /// Any node. The nodes in `ties` already have one of the volumes, and are preferred among
+    /// equally good nodes.
     Anywhere { ties: Vec<String> },
     /// This node only.
     Require(Home),
     /// The first of these nodes that is available, or else any.
     Prefer(Vec<Home>),
-    /// The node of a pin, without the data in `leaves`.
+    /// The node to which an operator has pinned the service. The data in `leaves` stays behind.
     Pinned { node_id: String, leaves: Vec<Home> },
-    /// No node, because the data is spread over these.
+    /// No node, because the task's volumes are on these different nodes.
     Conflict(Vec<Home>),
     /// No node until `service`, which writes to the job's `volume`, has a home.
     AwaitHome { service: String, volume: String },
@@ -74,7 +75,7 @@ impl Decision {
     }
 }
 
-/// The records of a task's own service and slot.
+/// The inputs of a placement decision that concern the task's own service and slot.
 pub(super) struct Facts<'a> {
     pub replica: &'a Replica,
     pub policy: &'a Policy,
@@ -100,7 +101,8 @@ pub(super) enum NeighborData {
         /// Whether the node exists and fails the constraints of the task that is to be placed.
         is_excluded: bool,
     },
-    /// The node on which a job has written to the volume. It ranks below every home.
+    /// The node on which a job has written to the volume, as when loading a dump. Any service's
+    /// home takes precedence.
     Filled(Home),
     /// The ID of a node on which a job, or a task that is not stateful, has mounted the volume.
     Hint(String),
@@ -118,6 +120,7 @@ pub(super) fn decide(facts: &Facts<'_>, neighbors: impl FnOnce() -> Vec<Neighbor
     if facts.policy.scale == Scale::Job {
         return decide_for_job(facts, &neighbors());
     }
+
     let own = facts.homes();
     if own.is_empty() {
         return decide_without_home(facts, &neighbors());
@@ -125,10 +128,13 @@ pub(super) fn decide(facts: &Facts<'_>, neighbors: impl FnOnce() -> Vec<Neighbor
     if let Some(pinned) = follow_pin(facts.pin, &own) {
         return pinned;
     }
+
     let homes = own.iter().map(|(volume, copy)| Home::new(volume, copy));
     if affinity == Affinity::Require {
         return require_all(by_node(homes));
     }
+
+    // With `prefer`, fall back to the task's older copies, and then to other services' data.
     let older = facts.copies.iter().flat_map(|(volume, copies)| {
         copies
             .iter()
@@ -141,8 +147,9 @@ pub(super) fn decide(facts: &Facts<'_>, neighbors: impl FnOnce() -> Vec<Neighbor
 
 impl Facts<'_> {
     fn current_copies(&self) -> impl Iterator<Item = (&str, &DataCopy)> {
-        let volumes = self.copies.iter();
-        volumes.filter_map(|(volume, copies)| Some((*volume, copies.first()?)))
+        self.copies
+            .iter()
+            .filter_map(|(volume, copies)| Some((*volume, copies.first()?)))
     }
 
     /// Returns the copies that bind the task to a node.
@@ -150,7 +157,10 @@ impl Facts<'_> {
     /// Hints count if the replica has just become stateful. When three replicas are scaled down to
     /// one, the survivor stays on the node where it last ran, although it had no home until now.
     pub(super) fn homes(&self) -> Vec<(&str, &DataCopy)> {
-        let homes = Vec::from_iter(self.current_copies().filter(|(_, copy)| !copy.is_hint()));
+        let homes: Vec<_> = self
+            .current_copies()
+            .filter(|(_, copy)| !copy.is_hint())
+            .collect();
         if homes.is_empty() && self.replica.is_stateful(self.policy) {
             return self.current_copies().collect();
         }
@@ -158,13 +168,16 @@ impl Facts<'_> {
     }
 }
 
-/// Returns the move that a pin permits.
+/// Returns the decision to move to the pinned node, if the pin allows the task to leave its data.
 ///
 /// A pin gives up only the homes that existed when the operator made it. If a database was pinned
 /// to b and has since got a home on c, the old pin must not take it back to the stale data on b.
 fn follow_pin(pin: Option<&VolumePin>, own: &[(&str, &DataCopy)]) -> Option<Decision> {
     let pin = pin?;
-    let left = Vec::from_iter(own.iter().filter(|(_, copy)| copy.node_id != pin.node_id));
+    let left: Vec<_> = own
+        .iter()
+        .filter(|(_, copy)| copy.node_id != pin.node_id)
+        .collect();
     if left.is_empty()
         || left
             .iter()
@@ -172,6 +185,7 @@ fn follow_pin(pin: Option<&VolumePin>, own: &[(&str, &DataCopy)]) -> Option<Deci
     {
         return None;
     }
+
     Some(Decision::Pinned {
         node_id: pin.node_id.clone(),
         leaves: by_node(left.iter().map(|(volume, copy)| Home::new(volume, copy))),
@@ -190,6 +204,7 @@ fn decide_without_home(facts: &Facts<'_>, neighbors: &[Neighbor]) -> Decision {
         let ties = own.chain(homes).chain(hints).collect();
         return Decision::Anywhere { ties };
     }
+
     // Several readers may not fit on one node, so they wait only if their label asks for it.
     let may_wait = is_stateful || facts.policy.is_single() || facts.policy.label.is_some();
     if may_wait && facts.policy.affinity() == Affinity::Require {
@@ -215,8 +230,11 @@ fn follow(facts: &Facts<'_>, neighbors: &[Neighbor]) -> (Vec<Home>, Vec<String>)
         let volumes = shared.entry(&neighbor.service).or_default();
         volumes.insert(&neighbor.volume);
     }
-    let (mut current, mut former) = (Vec::new(), Vec::new());
-    let (mut filled, mut hints) = (Vec::new(), Vec::new());
+
+    let mut current = Vec::new();
+    let mut former = Vec::new();
+    let mut filled = Vec::new();
+    let mut hints = Vec::new();
     for neighbor in neighbors {
         let mounts_no_other =
             shared[neighbor.service.as_str()].len() == facts.replica.volumes().count();
@@ -224,6 +242,7 @@ fn follow(facts: &Facts<'_>, neighbors: &[Neighbor]) -> (Vec<Home>, Vec<String>)
         if !(mounts_no_other || is_same_stack || neighbor.service == facts.replica.service) {
             continue;
         }
+
         match &neighbor.data {
             NeighborData::Home {
                 is_excluded: true, ..
@@ -241,6 +260,7 @@ fn follow(facts: &Facts<'_>, neighbors: &[Neighbor]) -> (Vec<Home>, Vec<String>)
             NeighborData::Hint(node_id) => hints.push(node_id.clone()),
         }
     }
+
     let homes = current.into_iter().chain(former).chain(filled);
     (by_node(homes), hints)
 }
@@ -257,7 +277,10 @@ fn decide_for_job(facts: &Facts<'_>, neighbors: &[Neighbor]) -> Decision {
     if facts.replica.names_node() {
         return Decision::ANYWHERE;
     }
-    let (mut current, mut former, mut ties) = (Vec::new(), Vec::new(), Vec::new());
+
+    let mut current = Vec::new();
+    let mut former = Vec::new();
+    let mut ties = Vec::new();
     for neighbor in neighbors {
         match &neighbor.data {
             NeighborData::Home {
@@ -277,10 +300,16 @@ fn decide_for_job(facts: &Facts<'_>, neighbors: &[Neighbor]) -> Decision {
             }
         }
     }
+
+    // A service that no longer mounts the volume counts only if there is no current user to follow.
     let followed = if current.is_empty() { former } else { current };
-    let own = facts.homes().into_iter();
-    let mut own = Vec::from_iter(own.map(|(volume, copy)| Home::new(volume, copy)));
+    let mut own: Vec<Home> = facts
+        .homes()
+        .into_iter()
+        .map(|(volume, copy)| Home::new(volume, copy))
+        .collect();
     own.retain(|own| followed.iter().all(|home| home.volumes != own.volumes));
+
     // Only the job's own label lets it leave the services that it follows. Otherwise every dump in
     // a cluster whose default is `prefer` could run on an empty volume.
     let affinity = if followed.is_empty() {
@@ -288,11 +317,13 @@ fn decide_for_job(facts: &Facts<'_>, neighbors: &[Neighbor]) -> Decision {
     } else {
         facts.policy.label
     };
+
     let mut homes = by_node(followed.into_iter().chain(own));
     if homes.is_empty() {
         ties.extend(facts.current_copies().map(|(_, copy)| copy.node_id.clone()));
         return Decision::Anywhere { ties };
     }
+
     if affinity == Some(Affinity::Prefer) {
         return Decision::Prefer(homes);
     }
@@ -331,7 +362,11 @@ pub(crate) fn by_node(homes: impl IntoIterator<Item = Home>) -> Vec<Home> {
 
 /// Formats homes as in "volume a on node n1 and volume b on node n2".
 pub(crate) fn list(homes: &[Home]) -> String {
-    let mut texts = Vec::from_iter(homes.iter().take(LISTED_HOMES_MAX).map(Home::to_string));
+    let mut texts: Vec<String> = homes
+        .iter()
+        .take(LISTED_HOMES_MAX)
+        .map(Home::to_string)
+        .collect();
     if homes.len() > LISTED_HOMES_MAX {
         texts.push(format!("{} more", homes.len() - LISTED_HOMES_MAX));
     }

@@ -1,6 +1,6 @@
 //! An in-memory index of the volume records, and of the services and tasks that use them.
 //!
-//! The index gathers the facts for [`decide`], and notes the [`Chore`]s that the records need. It
+//! The index gathers the inputs of [`decide`], and queues the maintenance that the records need. It
 //! mirrors the store, except that it knows the scheduler's placements before they are committed.
 
 use std::borrow::Cow;
@@ -26,35 +26,38 @@ use crate::services::model::remedy::NodeNames;
 use crate::services::model::workload::Workload;
 use crate::storage::{By, Change, Query, ReadTx, Source as _, StoreError, Stored};
 
-/// Number of entries that are kept although no service uses them. They may exceed it by a tenth.
+/// Number of entries that are kept although no service uses them. Garbage collection runs in
+/// batches, so the number may be exceeded by a tenth.
 pub(crate) const UNUSED_MAX: usize = if cfg!(test) { 100 } else { 100_000 };
 
-/// Maximum number of tasks in a slot, which it has while one replaces the other.
+/// Maximum number of runnable tasks in a slot: an old task and its replacement.
 const TASKS_PER_SLOT_MAX: usize = 2;
 
 /// Maximum number of another service's slots that are examined for a volume, lowest first.
 const FOLLOWED_SLOTS_MAX: usize = 256;
 
-/// Only jobs have records in this slot, which identifies them even after their removal.
+/// The slot of a job's first task. Services count from 1, so a record in this slot is known to come
+/// from a job even after the job's removal.
 const FIRST_JOB_SLOT: u64 = 0;
 
-/// The index.
+/// An index of which nodes hold the data of local volumes, and which tasks mount them.
 #[derive(Debug, Default)]
 pub(crate) struct Homes {
     cluster: Arc<Cluster>,
     nodes: BTreeMap<String, Arc<Node>>,
     /// The hostname and ID of each node that is not down.
     hostnames: BTreeSet<(String, String)>,
-    /// By name.
+    /// All services, by name.
     services: HashMap<String, Owner>,
     /// The names of the services that write to a volume in their first slot, by volume.
     writers: HashMap<String, BTreeSet<String>>,
     entries: BTreeMap<Key, Entry>,
-    /// By service name.
+    /// The pins, by service name.
     pins: HashMap<String, VolumePin>,
     /// The runnable tasks that mount local volumes, by ID.
     users: HashMap<Arc<str>, User>,
-    /// The IDs of the jobs' and readers' tasks that have a node, and have not been told to start.
+    /// The IDs of the tasks that follow another service's data (jobs and read-only users), have a
+    /// node, and have not been told to start.
     prepared: BTreeSet<Arc<str>>,
     /// Whether a record has changed since the prepared tasks were last checked.
     has_new_copies: bool,
@@ -63,7 +66,7 @@ pub(crate) struct Homes {
     growth: usize,
 }
 
-/// A service.
+/// A service, with its volume settings and those of its tasks that mount local volumes.
 #[derive(Debug)]
 struct Owner {
     id: String,
@@ -95,8 +98,8 @@ struct User {
     reported: Option<String>,
 }
 
-/// The replicas that one search for neighbors has expanded, by service name and slot. Without it, a
-/// neighbor that shares 16 volumes would have all their names expanded 16 times.
+/// A cache of expanded volume names for one search, by service name and slot. Without the cache, a
+/// service that shares 16 volumes would have all their name templates expanded 16 times.
 #[derive(Default)]
 struct Expansions<'a>(HashMap<(&'a str, u64), Option<Replica>>);
 
@@ -145,13 +148,14 @@ struct Writer<'a> {
 struct Writers<'a> {
     all: Vec<Writer<'a>>,
     node_ids: BTreeSet<&'a str>,
-    /// A copy that a writer has left, and that writer's home, by the ID of the copy's node.
+    /// The copies that writers have left behind, by node ID, each with its writer's current copy.
     left: HashMap<&'a str, (&'a DataCopy, &'a DataCopy)>,
 }
 
 impl Writers<'_> {
-    /// Returns the data that a reader on the node misses. A writer that it neither follows nor has
-    /// shared the node with may only happen to use the same name.
+    /// Returns the data that a reader on the node cannot see, because it is written elsewhere. A
+    /// writer counts only if the reader would follow it, or if it used to run on the reader's node.
+    /// Any other writer may just happen to use the same volume name.
     fn missed_by(
         &self,
         volume: &str,
@@ -160,10 +164,12 @@ impl Writers<'_> {
         node_id: &str,
     ) -> Option<MissedData> {
         let left = self.left.get(node_id);
-        // A writer that has left unasked is reported itself, and the reader has the better copy.
+        // If the writer left this node without an operator's pin, the reader has the better copy,
+        // and it is the writer that gets reported.
         if self.node_ids.contains(node_id) || left.is_some_and(|(copy, _)| !copy.is_left_by_pin()) {
             return None;
         }
+
         let followed = self.all.iter().take(FOLLOWED_SLOTS_MAX).find(|writer| {
             let is_same_stack = policy.stack.is_some() && policy.stack == writer.policy.stack;
             is_same_stack || reader.volumes().all(|name| writer.replica.writes(name))
@@ -172,6 +178,7 @@ impl Writers<'_> {
             Some(writer) => writer.home,
             None => left?.1,
         };
+
         (home.service != reader.service).then(|| MissedData {
             data: Home::new(volume, home),
             is_followed: followed.is_some() && reader.writable.is_empty(),
@@ -185,6 +192,7 @@ impl Homes {
     pub(crate) fn read(view: &ReadTx) -> Result<Homes, StoreError> {
         let mut homes = Homes::read_records(view)?;
         view.each::<Node>(By::All, |node| homes.observe_node(node))?;
+
         let mut service_ids = Vec::new();
         view.each::<Service>(By::All, |service| {
             if homes.observe_service(service) {
@@ -202,7 +210,7 @@ impl Homes {
     }
 
     pub(crate) fn node_names(&self) -> NodeNames {
-        let nodes = Vec::from_iter(self.nodes.values().map(|node| &**node));
+        let nodes: Vec<&Node> = self.nodes.values().map(|node| &**node).collect();
         let copies = self.entries.values().flat_map(|entry| &entry.copies);
         let removed = copies.filter(|copy| !self.nodes.contains_key(&copy.node_id));
         NodeNames::new(&nodes, removed.map(|copy| copy.hostname.as_str()))
@@ -212,12 +220,14 @@ impl Homes {
     pub(crate) fn read_records(view: &ReadTx) -> Result<Homes, StoreError> {
         let mut homes = Homes::default();
         homes.observe_cluster(&default_cluster(view)?.unwrap_or_default());
-        view.each_record(Query::all(), |it| homes.observe_volume(None, Some(it)))?;
-        view.each_record(Query::all(), |it| homes.observe_pin(it.record))?;
+        view.each_record(Query::all(), |stored| {
+            homes.observe_volume(None, Some(stored))
+        })?;
+        view.each_record(Query::all(), |stored| homes.observe_pin(stored.record))?;
         Ok(homes)
     }
 
-    /// Reads only what concerns these replicas of a service, and no tasks.
+    /// Reads a partial index, without tasks, that is enough to decide for these replicas.
     pub(crate) fn read_for(
         view: &ReadTx,
         service: &Service,
@@ -225,24 +235,34 @@ impl Homes {
     ) -> Result<Homes, StoreError> {
         let mut homes = Homes::default();
         homes.observe_cluster(&default_cluster(view)?.unwrap_or_default());
-        for volume in BTreeSet::from_iter(replicas.iter().flat_map(Replica::volumes)) {
+
+        let volumes: BTreeSet<_> = replicas.iter().flat_map(Replica::volumes).collect();
+        for volume in volumes {
             let query = Query::volumes_named(volume);
-            view.each_record(query, |it| homes.observe_volume(None, Some(it)))?;
+            view.each_record(query, |stored| homes.observe_volume(None, Some(stored)))?;
         }
         if let Some(pin) = view.get_record::<VolumePin>(&service.spec().annotations().name)? {
             homes.observe_pin(pin);
         }
-        for name in BTreeSet::from_iter(homes.entries.keys().map(|key| key.service.clone())) {
+
+        // The replicas may follow any service that has written to the same volumes.
+        let names: BTreeSet<_> = homes
+            .entries
+            .keys()
+            .map(|key| key.service.clone())
+            .collect();
+        for name in names {
             for other in view.find::<Service>(By::Name(name))? {
                 homes.observe_service(&other);
             }
         }
         homes.observe_service(service);
+
         view.each::<Node>(By::All, |node| homes.observe_node(node))?;
         Ok(homes)
     }
 
-    /// Returns true if the default affinity has changed.
+    /// Updates the cluster's settings. Returns true if the default affinity has changed.
     pub(crate) fn observe_cluster(&mut self, cluster: &Arc<Cluster>) -> bool {
         let default = Affinity::of_cluster(cluster);
         let has_changed = default != Affinity::of_cluster(&self.cluster);
@@ -275,12 +295,14 @@ impl Homes {
         }
     }
 
-    /// Returns true if the service has local volumes, or had them in its previous spec.
+    /// Adds or updates a service. Returns true if the service has local volumes, or had them in its
+    /// previous spec.
     pub(crate) fn observe_service(&mut self, service: &Service) -> bool {
         let name = &service.spec().annotations().name;
         let old = self.take_owner(name).filter(|old| old.id == service.id);
         let policy = Policy::new(service.spec(), &self.cluster);
         let has_new_policy = old.as_ref().is_some_and(|old| old.policy != policy);
+
         let first_replica = Replica::of_service(service, 1);
         for volume in first_replica.iter().flat_map(|replica| &replica.writable) {
             self.writers
@@ -288,6 +310,7 @@ impl Homes {
                 .or_default()
                 .insert(name.clone());
         }
+
         let has_volumes = first_replica.is_some()
             || Replica::of_spec(&service.id, service.previous_spec(), 1).is_some();
         let owner = Owner {
@@ -297,9 +320,14 @@ impl Homes {
             first_replica,
             task_ids: old.map(|old| old.task_ids).unwrap_or_default(),
         };
-        let affected = has_new_policy.then(|| Vec::from_iter(owner.task_ids.iter().cloned()));
+
+        // A new policy can make running tasks stateful, and their nodes must then be recorded.
+        let mut affected = Vec::new();
+        if has_new_policy {
+            affected.extend(owner.task_ids.iter().cloned());
+        }
         self.services.insert(name.clone(), owner);
-        self.check_recorded(affected.unwrap_or_default());
+        self.check_recorded(affected);
         has_volumes
     }
 
@@ -342,6 +370,9 @@ impl Homes {
 
     fn observe_volume(&mut self, old: Option<LocalVolume>, new: Option<Stored<LocalVolume>>) {
         let version = new.as_ref().map_or(0, |new| new.version);
+
+        // Split the record by service. A service that is only in the old record ends up with no
+        // copies, which clears its entry.
         let mut changes: BTreeMap<Key, Vec<DataCopy>> = BTreeMap::new();
         if let Some(old) = old {
             for service in stored::services(&old) {
@@ -360,6 +391,7 @@ impl Homes {
                 self.chores.insert(Chore::Upgrade { volume: name, slot });
             }
         }
+
         for (key, copies) in changes {
             let entry = self.entries.entry(key.clone()).or_default();
             if entry.copies != copies {
@@ -386,13 +418,16 @@ impl Homes {
         if !self.tracks(&task.id) {
             self.track(task);
         }
-        // An event that predates a tentative placement has no node.
+
+        // An event without a node may predate an uncommitted placement, and must not erase it.
         if let Some(user) = self.users.get_mut(task.id.as_str())
             && task::is_placed(task)
             && !user.is_started
         {
             user.node_id = Some(task.node_id.clone());
             user.is_started = tasks::is_started(task);
+
+            // Watch unstarted tasks that follow another service's data, in case that data moves.
             // Any other task is checked against its own records when it starts.
             let is_follower = task.job_iteration.is_some() || user.replica.writable.is_empty();
             if user.is_started {
@@ -400,6 +435,7 @@ impl Homes {
             } else if is_follower {
                 self.prepared.insert(task.id.as_str().into());
             }
+
             self.check_recorded(vec![task.id.as_str().into()]);
         }
     }
@@ -408,6 +444,7 @@ impl Homes {
         let Some(replica) = Replica::of_task(task) else {
             return;
         };
+
         let task_id: Arc<str> = task.id.as_str().into();
         for volume in replica.volumes() {
             let key = Key::new(volume, &replica.service, replica.slot);
@@ -420,6 +457,7 @@ impl Homes {
         if let Some(owner) = self.services.get_mut(&replica.service) {
             owner.task_ids.insert(Arc::clone(&task_id));
         }
+
         let user = User {
             service_id: task.service_id.clone(),
             replica,
@@ -430,12 +468,14 @@ impl Homes {
         self.users.insert(task_id, user);
     }
 
-    /// Stops tracking a task. A task that outlives it in its slot or service may need a home.
+    /// Stops tracking a task. Rechecks the remaining tasks of its slot or service, whose nodes may
+    /// now have to be recorded, as after a scale-down to one replica.
     pub(crate) fn forget(&mut self, task_id: &str) {
         let Some(User { replica, .. }) = self.users.remove(task_id) else {
             return;
         };
         self.prepared.remove(task_id);
+
         let mut survivors = Vec::new();
         for volume in replica.volumes() {
             let key = Key::new(volume, &replica.service, replica.slot);
@@ -447,12 +487,14 @@ impl Homes {
                 }
             }
         }
+
         if let Some(owner) = self.services.get_mut(&replica.service) {
             owner.task_ids.remove(task_id);
             if owner.task_ids.len() <= TASKS_PER_SLOT_MAX {
                 survivors.extend(owner.task_ids.iter().cloned());
             }
         }
+
         self.check_recorded(survivors);
     }
 
@@ -460,12 +502,14 @@ impl Homes {
         self.users.contains_key(task_id)
     }
 
-    /// Notes a tentative placement. Returns the homes that the task leaves.
+    /// Notes a placement that the scheduler has not committed yet. Returns the data that the task
+    /// leaves behind on other nodes.
     pub(crate) fn place(&mut self, task_id: &str, node_id: &str) -> Vec<Home> {
         let Some(user) = self.users.get_mut(task_id) else {
             return Vec::new();
         };
         user.node_id = Some(node_id.to_owned());
+
         let facts = self
             .users
             .get(task_id)
@@ -477,8 +521,12 @@ impl Homes {
 
     /// Notes why a task waits for its home, if it does. Returns true if the reason has changed.
     pub(crate) fn report(&mut self, task_id: &str, reason: Option<String>) -> bool {
-        let user = self.users.get_mut(task_id);
-        user.is_some_and(|user| std::mem::replace(&mut user.reported, reason) != user.reported)
+        let Some(user) = self.users.get_mut(task_id) else {
+            return false;
+        };
+        let has_changed = user.reported != reason;
+        user.reported = reason;
+        has_changed
     }
 }
 
@@ -489,7 +537,7 @@ impl Homes {
         Replica::of_task(task).map_or(Decision::ANYWHERE, |replica| self.decide_for(&replica))
     }
 
-    /// Decides for a task that has been observed. Returns `None` if its service was removed.
+    /// Decides where a task in the index may run. Returns `None` if its service was removed.
     pub(crate) fn decide_tracked(&self, task_id: &str) -> Option<Decision> {
         let Some(user) = self.users.get(task_id) else {
             return Some(Decision::ANYWHERE);
@@ -505,7 +553,7 @@ impl Homes {
         }
     }
 
-    /// Returns the homes of other services for a replica's volumes.
+    /// Returns the nodes on which other services keep the data of a replica's volumes.
     pub(crate) fn foreign_homes(&self, replica: &Replica) -> Vec<Home> {
         let Some(facts) = self.facts(replica) else {
             return Vec::new();
@@ -529,7 +577,10 @@ impl Homes {
         if facts.policy.scale != Scale::Job || !follows_data || !replica.names_node() {
             return None;
         }
-        let (mut missed, mut seen) = (Vec::new(), BTreeSet::new());
+
+        // A volume can have several homes. It is missed only if the constraints exclude them all.
+        let mut missed = Vec::new();
+        let mut reachable = BTreeSet::new();
         for neighbor in self.neighbors(&facts) {
             if let NeighborData::Home {
                 home,
@@ -540,15 +591,19 @@ impl Homes {
                 if is_excluded {
                     missed.push((neighbor.volume, home));
                 } else {
-                    seen.insert(neighbor.volume);
+                    reachable.insert(neighbor.volume);
                 }
             }
         }
-        let mut missed = missed.into_iter();
-        missed.find_map(|(volume, home)| (!seen.contains(&volume)).then_some(home))
+
+        missed
+            .into_iter()
+            .find(|(volume, _)| !reachable.contains(volume))
+            .map(|(_, home)| home)
     }
 
-    /// Returns the data that a replica leaves, or has just left, for a pin made at `version`.
+    /// Returns the data that a replica leaves behind because its service was pinned to another node
+    /// at `version`. The result is the same just before and just after the move.
     pub(crate) fn left_by_pin(&self, replica: &Replica, version: u64) -> Vec<Home> {
         let Some(Facts {
             copies,
@@ -558,6 +613,7 @@ impl Homes {
         else {
             return Vec::new();
         };
+
         let left = copies.iter().filter_map(|(volume, copies)| {
             let copy = copies
                 .iter()
@@ -591,6 +647,7 @@ impl Homes {
         if old.is_some_and(|node| !task::is_down(node)) {
             return None;
         }
+
         let hostname = old.map_or(&home.hostname, |node| &node.description().hostname);
         let first = (hostname.clone(), String::new());
         let (found, id) = self.hostnames.range(first..).next()?;
@@ -620,13 +677,16 @@ impl Homes {
             if facts.policy.scale == Scale::Job {
                 continue;
             }
+
             for by_pin in [false, true] {
                 let homes = facts.copies.iter().flat_map(|(volume, copies)| {
-                    let older = copies.iter().skip(1);
-                    let older = older.filter(move |copy| {
-                        copy.node_id != *node_id && copy.is_left_by_pin() == by_pin
-                    });
-                    older.map(move |copy| Home::new(volume, copy))
+                    copies
+                        .iter()
+                        .skip(1)
+                        .filter(move |copy| {
+                            copy.node_id != *node_id && copy.is_left_by_pin() == by_pin
+                        })
+                        .map(move |copy| Home::new(volume, copy))
                 });
                 left.extend(by_node(homes).into_iter().map(|data| LeftData {
                     task_id: task_id.to_string(),
@@ -638,12 +698,15 @@ impl Homes {
                 }));
             }
         }
-        left.sort_by_cached_key(|it| (it.data.service.clone(), it.slot, it.task_id.clone()));
+
+        left.sort_by_cached_key(|left| {
+            (left.data.service.clone(), left.slot, left.task_id.clone())
+        });
         left
     }
 
-    /// Returns the data that running readers miss, by the ID of their service. A running task does
-    /// not move with the service that it has followed.
+    /// Returns, by service ID, the volumes that a running task mounts read-only while they are
+    /// written on another node. That happens when the writer moves, since running readers stay.
     pub(crate) fn missed_by_readers(&self) -> BTreeMap<&str, MissedData> {
         let writers = self.running_writers();
         let mut missed = BTreeMap::new();
@@ -678,6 +741,7 @@ impl Homes {
             let Some((user, policy, node_id)) = found else {
                 continue;
             };
+
             let writers = by_volume.entry(key.volume.as_str()).or_default();
             writers.all.push(Writer {
                 replica: &user.replica,
@@ -711,32 +775,38 @@ impl Homes {
         owner.filter(|owner| owner.id == user.service_id)
     }
 
-    /// Returns `None` if the replica's service does not exist.
+    /// Gathers the inputs of a placement decision. Returns `None` if the service does not exist.
     fn facts<'a>(&'a self, replica: &'a Replica) -> Option<Facts<'a>> {
         let policy = &self.services.get(&replica.service)?.policy;
-        let volumes = replica.writable.iter().filter(|_| policy.is_recorded());
-        let copies = volumes.filter_map(|volume| {
-            let entry = self
-                .entries
-                .get(&Key::new(volume, &replica.service, replica.slot))?;
-            Some((volume.as_str(), Cow::Borrowed(entry.copies.as_slice())))
-        });
+
+        let mut copies = Vec::new();
+        if policy.is_recorded() {
+            for volume in &replica.writable {
+                let key = Key::new(volume, &replica.service, replica.slot);
+                if let Some(entry) = self.entries.get(&key) {
+                    copies.push((volume.as_str(), Cow::Borrowed(entry.copies.as_slice())));
+                }
+            }
+        }
+
         let pin = self.pins.get(&replica.service).filter(|pin| {
             let node = self.nodes.get(&pin.node_id);
             node.is_some_and(|node| pin::applies(pin, replica, node))
         });
+
         Some(Facts {
             replica,
             policy,
-            copies: copies.collect(),
+            copies,
             pin,
         })
     }
 
-    /// Returns the uses of a replica's volumes by other services. The only replica of a service
-    /// also gets those of its service in other slots.
+    /// Returns the uses of a replica's volumes by other services. For a service with one replica,
+    /// the result also includes the service's own data in other slots.
     fn neighbors(&self, facts: &Facts<'_>) -> Vec<Neighbor> {
-        let (mut neighbors, mut expansions) = (Vec::new(), Expansions::default());
+        let mut neighbors = Vec::new();
+        let mut expansions = Expansions::default();
         for volume in facts.replica.volumes() {
             for service in self.services_using(volume) {
                 if service != facts.replica.service || facts.policy.is_single() {
@@ -747,7 +817,8 @@ impl Homes {
         neighbors
     }
 
-    /// Returns the names of a volume's present and former users, without visiting each slot.
+    /// Returns the names of the services that use or have used a volume, without visiting each
+    /// slot.
     fn services_using(&self, volume: &str) -> BTreeSet<&str> {
         let writers = self.writers.get(volume).into_iter().flatten();
         let mut services: BTreeSet<&str> = writers.map(String::as_str).collect();
@@ -761,7 +832,8 @@ impl Homes {
         services
     }
 
-    /// Returns one service's uses of a volume, in those of its slots that run or would run first.
+    /// Returns where `service` keeps the data of a volume. Only as many slots count as the service
+    /// has replicas (at least one), in the order in which they would be filled.
     fn uses_by<'a>(
         &'a self,
         service: &str,
@@ -770,25 +842,28 @@ impl Homes {
         expansions: &mut Expansions<'a>,
     ) -> Vec<Neighbor> {
         let owner = self.services.get(service);
-        if owner.is_some_and(|it| {
-            it.policy.affinity() == Affinity::None || it.policy.scale == Scale::Global
+        if owner.is_some_and(|owner| {
+            owner.policy.affinity() == Affinity::None || owner.policy.scale == Scale::Global
         }) {
             return Vec::new();
         }
+
         let replicas = match owner.map(|owner| owner.policy.scale) {
             Some(Scale::Replicas(count)) => usize::try_from(count).unwrap_or(usize::MAX),
             _ => 0,
         };
         let entries = self.entries_to_follow(service, volume, facts);
-        let copies = entries
+        let mut copies: Vec<(u64, DataCopy)> = entries
             .iter()
-            .filter_map(|(key, entry)| Some((key.slot, self.copy_to_follow(key, entry, facts)?)));
-        let mut copies: Vec<(u64, DataCopy)> = copies.collect();
+            .filter_map(|(key, entry)| Some((key.slot, self.copy_to_follow(key, entry, facts)?)))
+            .collect();
         copies.sort_by_key(|(slot, copy)| (SlotData::of(copy), *slot));
         copies.truncate(replicas.max(1));
-        // If the held spec pins its service to another node, the release command goes there first.
+
+        // If the new revision pins its service to another node, the release command runs on that
+        // node instead of following the old data.
         if release::owner_name(&facts.replica.service) == Some(service)
-            && let Some(replica) = owner.and_then(|it| it.first_replica.as_ref())
+            && let Some(replica) = owner.and_then(|owner| owner.first_replica.as_ref())
             && matches!(self.decide_for(replica), Decision::Pinned { .. })
         {
             return Vec::new();
@@ -804,27 +879,34 @@ impl Homes {
             data,
         };
         let is_stateful =
-            |replica: &Replica| owner.is_some_and(|it| replica.is_stateful(&it.policy));
+            |replica: &Replica| owner.is_some_and(|owner| replica.is_stateful(&owner.policy));
+
+        // The service has no data yet. Report whether it is going to, so that a job can wait.
         if copies.is_empty() {
             let slot = entries.first().map_or(1, |(key, _)| key.slot);
-            // A held service gets its first home only after a release command, which chooses it.
+            // A release command must not wait for a held service, which starts only after its own
+            // command. The node of that command then becomes the service's home.
             let follows_command = release::owner_name(&facts.replica.service).is_some()
                 && owner
-                    .and_then(|it| it.service.as_deref())
-                    .is_some_and(|it| Workload::of(it).hold.is_some());
+                    .and_then(|owner| owner.service.as_deref())
+                    .is_some_and(|service| Workload::of(service).hold.is_some());
             let is_pending = replicas > 0
                 && !follows_command
                 && expansions
                     .writer(owner, slot, volume)
                     .is_some_and(is_stateful);
-            return Vec::from_iter(is_pending.then(|| neighbor("", NeighborData::Pending)));
+            if is_pending {
+                return vec![neighbor("", NeighborData::Pending)];
+            }
+            return Vec::new();
         }
+
         let uses = copies.into_iter().map(|(slot, copy)| {
             let writer = expansions.writer(owner, slot, volume);
             let is_current = writer.is_some();
             let is_unbound = copy.is_hint()
                 && (service == facts.replica.service || !writer.is_some_and(is_stateful));
-            if is_unbound || owner.is_some_and(|it| it.policy.scale == Scale::Job) {
+            if is_unbound || owner.is_some_and(|owner| owner.policy.scale == Scale::Job) {
                 let is_followed =
                     slot == FIRST_JOB_SLOT && !self.excludes(facts.replica, &copy.node_id);
                 let data = if is_followed {
@@ -834,6 +916,7 @@ impl Homes {
                 };
                 return neighbor(&copy.stack, data);
             }
+
             let data = NeighborData::Home {
                 home: Home::new(volume, &copy),
                 is_current,
@@ -845,8 +928,9 @@ impl Homes {
         uses.collect()
     }
 
-    /// Returns a service's entries for a volume. Services with several replicas share it slot by
-    /// slot, except that readers can all follow one writer or job.
+    /// Returns the entries of `service` for a volume that a replica may follow. If the replica is
+    /// one of several, it follows only the slot with its own number, except that all readers can
+    /// follow a single writer or job.
     fn entries_to_follow(
         &self,
         service: &str,
@@ -858,12 +942,16 @@ impl Homes {
         let has_one_writer = self
             .services
             .get(service)
-            .is_none_or(|it| is_sole(&it.policy));
+            .is_none_or(|owner| is_sole(&owner.policy));
+
         if is_sole(facts.policy) || (has_one_writer && !facts.replica.writes(volume)) {
             let all = self.entries.range(key(0)..=key(u64::MAX));
             return all.take(FOLLOWED_SLOTS_MAX).collect();
         }
-        Vec::from_iter(self.entries.get_key_value(&key(facts.replica.slot)))
+        self.entries
+            .get_key_value(&key(facts.replica.slot))
+            .into_iter()
+            .collect()
     }
 
     /// Returns an entry's current copy, or the one that its task is about to make, so that services
@@ -881,6 +969,7 @@ impl Homes {
         if recorded.is_some() && facts.policy.scale == Scale::Job {
             return recorded.cloned();
         }
+
         Some(DataCopy {
             service: key.service.clone(),
             node_id: node.id.clone(),
@@ -890,7 +979,7 @@ impl Homes {
     }
 }
 
-/// Upkeep.
+/// Background maintenance.
 impl Homes {
     pub(crate) fn has_chores(&self) -> bool {
         !self.chores.is_empty()
@@ -899,7 +988,7 @@ impl Homes {
     }
 
     pub(crate) fn take_chores(&mut self) -> Vec<Chore> {
-        let mut chores = Vec::from_iter(std::mem::take(&mut self.chores));
+        let mut chores: Vec<Chore> = std::mem::take(&mut self.chores).into_iter().collect();
         if self.growth > UNUSED_MAX / 10 {
             self.growth = 0;
             chores.extend(self.evictions());
@@ -918,7 +1007,7 @@ impl Homes {
         })
     }
 
-    /// Queues the adoption of those tasks that run without their records.
+    /// Queues a write for each of these tasks that runs on a node which its volume records lack.
     fn check_recorded(&mut self, mut task_ids: Vec<Arc<str>>) {
         task_ids.retain(|id| {
             self.users
@@ -942,11 +1031,14 @@ impl Homes {
                 .is_some_and(|facts| !tasks::is_recorded(&facts, node_id))
     }
 
-    /// Returns the edits that bring the unused records within [`UNUSED_MAX`].
+    /// Returns the deletions that bring the number of unused records within [`UNUSED_MAX`].
     fn evictions(&self) -> Vec<Chore> {
         if self.entries.len() + self.pins.len() <= UNUSED_MAX {
             return Vec::new();
         }
+
+        // Group the unused entries by stack. A pin is stale if it has neither a service nor
+        // entries.
         let mut unused: BTreeMap<&str, Vec<(u64, &Key)>> = BTreeMap::new();
         let mut stale_pins: BTreeSet<&String> = self.pins.keys().collect();
         stale_pins.retain(|name| !self.services.contains_key(*name));
@@ -964,6 +1056,7 @@ impl Homes {
                     .push((entry.version, key));
             }
         }
+
         let entries = choose_evictions(unused, UNUSED_MAX)
             .into_iter()
             .map(Chore::Evict);

@@ -13,8 +13,8 @@
 //! - `decision`: the pure function that says where a task may run.
 //! - `tasks`: the checks and edits that accompany a task's changes, in their transactions.
 //! - `homes`: an in-memory index of the records and tasks, for the scheduler and for reports.
-//! - `awaited`: the volumes that a restored host has yet to show.
-//! - `upkeep`: the scheduler's background edits.
+//! - `awaited`: the volumes whose data must be confirmed on a restored host.
+//! - `upkeep`: background maintenance of the records, which the scheduler runs.
 
 pub(crate) mod awaited;
 pub(crate) mod copy;

@@ -39,8 +39,11 @@ pub(crate) fn admits(constraints: &[String], node: &Node) -> bool {
 /// Returns constraints as a pin stores them: without their order and spacing, which clients do not
 /// preserve, and as a hash if they are long.
 fn normalized(constraints: &[String]) -> Vec<String> {
-    let texts = BTreeSet::from_iter(constraints.iter().map(|text| text.replace(' ', "")));
-    let texts = Vec::from_iter(texts);
+    let texts: BTreeSet<String> = constraints
+        .iter()
+        .map(|text| text.replace(' ', ""))
+        .collect();
+    let texts: Vec<String> = texts.into_iter().collect();
     let joined = texts.join(" ");
     if joined.len() > CONSTRAINTS_BYTES_MAX {
         return vec![hashed_id(&joined)];
@@ -68,10 +71,13 @@ pub(crate) fn record(
     if replica.constraints.is_empty() {
         return tx.delete_record::<VolumePin>(&replica.service);
     }
+
     let is_changed = is_changed(&*tx, &replica, old)?;
     if !is_changed && is_stored(&*tx, &replica)? {
         return Ok(());
     }
+
+    // Only a change of the constraints permits a move. Unchanged ones are stored without a node.
     let node_id = if is_changed {
         sole_node(&*tx, &replica.constraints)?
     } else {
@@ -83,8 +89,9 @@ pub(crate) fn record(
         node_id: node_id.unwrap_or_default(),
         since: tx.stamp().version,
     };
+
     match tx.put_record(&pin, &pin.service) {
-        // The record stays, and must not prevent an unrelated update or the service's removal.
+        // An undecodable record must not prevent an unrelated update or the service's removal.
         Err(StoreError::Undecodable(_)) if !is_changed => Ok(()),
         result => result,
     }
@@ -114,7 +121,7 @@ pub(crate) fn changes_constraints(old: &ServiceSpec, new: &ServiceSpec) -> bool 
         != normalized(&new.task().placement().constraints)
 }
 
-/// Returns the record of the constraints of `spec`, if `next` has other ones.
+/// Returns the stored pin of `spec`, if the `next` spec drops it by changing the constraints.
 pub(super) fn dropped_by(
     source: &impl Source,
     spec: &ServiceSpec,
@@ -155,12 +162,14 @@ pub(crate) fn void_if_lost(tx: &mut Tx, service: &str, node_id: &str) -> Result<
     if pin.node_id != node_id || !is_down {
         return Ok(());
     }
+
     for volume in stored::of_service(&*tx, service)? {
         let copies = stored::copies_of(&volume, service);
         if copies.iter().any(|copy| copy.node_id == node_id) {
             return Ok(());
         }
     }
+
     pin.node_id.clear();
     tx.put_record(&pin, &pin.service)?;
     Ok(())
@@ -183,8 +192,8 @@ pub(crate) fn left_by_restore(
     Ok(Vec::new())
 }
 
-/// Returns the homes that a service leaves for its older copies on a node, or `None` if that node
-/// lacks one of them.
+/// Returns the homes that a service would leave by returning to its older data on a node, or `None`
+/// if that node has no copy of some volume.
 fn left_for_copies(
     source: &impl Source,
     service_id: &str,
@@ -209,7 +218,8 @@ fn left_for_copies(
     Ok(Some(by_node(left)))
 }
 
-/// Keeps the constraints of a service that is being removed, in case it predates these records.
+/// Records the constraints of a service that is being removed, so that a later deploy can be
+/// compared with them. A service that predates pin records has no record yet.
 pub(crate) fn record_removal(tx: &mut Tx, service: &Service) -> Result<(), StoreError> {
     record(tx, service, Some(service.spec()))
 }

@@ -168,8 +168,12 @@ impl Replica {
         }
         #[cfg(test)]
         EXPANDED_REPLICAS.set(EXPANDED_REPLICAS.get() + 1);
+
+        // A name that differs in the next slot identifies a volume that each replica has for
+        // itself.
         let names = expand(&mounts, service_id, service, slot);
         let names_of_next_slot = expand(&mounts, service_id, service, slot.wrapping_add(1));
+
         let mut replica = Replica {
             service: service.name.clone(),
             slot,
@@ -189,6 +193,7 @@ impl Replica {
                 replica.writable.push(name);
             }
         }
+
         let has_volumes = replica.volumes().next().is_some();
         has_volumes.then_some(replica)
     }
@@ -250,8 +255,11 @@ pub(crate) enum Overlap {
 impl Overlap {
     /// Returns the rollout in which a service's tasks overlap; the update if they do in both.
     pub(crate) fn of(spec: &ServiceSpec) -> Option<Overlap> {
+        // The label `require` makes every rollout stop-first.
+        if Affinity::labelled(spec) == Some(Affinity::Require) {
+            return None;
+        }
         match (spec.update().order(), spec.rollback().order()) {
-            _ if Affinity::labelled(spec) == Some(Affinity::Require) => None,
             (UpdateOrder::StartFirst, _) => Some(Overlap::Update),
             (_, UpdateOrder::StartFirst) => Some(Overlap::Rollback),
             _ => None,
@@ -259,8 +267,8 @@ impl Overlap {
     }
 }
 
-/// Returns true if the service's tasks return to the nodes that hold their volumes, if only in a
-/// tie.
+/// Returns true if the scheduler considers which nodes hold the service's volumes, if only to break
+/// ties.
 pub fn has_affinity(service: &Service, cluster: &Cluster) -> bool {
     task::is_replicated(service)
         && Affinity::effective(service.spec(), cluster) != Affinity::None
@@ -279,8 +287,12 @@ fn any_names_node(constraints: &[String]) -> bool {
 
 /// Returns the names of the writable local volumes of a replicated service's task.
 pub fn local_volumes(task: &Task) -> Vec<String> {
-    let replica = Replica::of_task(task).filter(|_| task.job_iteration.is_none());
-    replica.map(|replica| replica.writable).unwrap_or_default()
+    if task.job_iteration.is_some() {
+        return Vec::new();
+    }
+    Replica::of_task(task)
+        .map(|replica| replica.writable)
+        .unwrap_or_default()
 }
 
 /// Returns true if two tasks, of services in any mode, write to a local volume of the same name.
@@ -312,8 +324,10 @@ pub(crate) fn has_exclusive_volume(service: &Service, old: &Task, new: &Task) ->
 
 /// Iterates over the mounts that [hold data](task::holds_data).
 pub(crate) fn data_mounts(spec: &TaskSpec) -> impl Iterator<Item = &Mount> {
-    let mounts = spec.container().mounts.iter();
-    mounts.filter(|mount| task::holds_data(mount))
+    spec.container()
+        .mounts
+        .iter()
+        .filter(|mount| task::holds_data(mount))
 }
 
 /// Returns true if the template `old` writes to a volume or a host directory that `new` does not
@@ -321,9 +335,9 @@ pub(crate) fn data_mounts(spec: &TaskSpec) -> impl Iterator<Item = &Mount> {
 /// Nor does a cluster volume, whose writers the scheduler limits.
 pub(crate) fn gives_up_data(old: &TaskSpec, new: &TaskSpec) -> bool {
     data_mounts(old).any(|own| match own.r#type() {
-        MountType::Volume => data_mounts(new).all(|it| it.source != own.source),
+        MountType::Volume => data_mounts(new).all(|mount| mount.source != own.source),
         MountType::Bind => {
-            data_mounts(new).all(|it| it.source != own.source && it.target != own.target)
+            data_mounts(new).all(|mount| mount.source != own.source && mount.target != own.target)
         }
         _ => false,
     })
@@ -331,8 +345,11 @@ pub(crate) fn gives_up_data(old: &TaskSpec, new: &TaskSpec) -> bool {
 
 /// Returns the mounts of local volumes that can tie a task to a node, writable ones first.
 fn tracked_mounts(container: &ContainerSpec) -> Vec<&Mount> {
-    let mounts = container.mounts.iter();
-    let mut mounts: Vec<&Mount> = mounts.filter(|mount| is_local_volume(mount)).collect();
+    let mut mounts: Vec<&Mount> = container
+        .mounts
+        .iter()
+        .filter(|mount| is_local_volume(mount))
+        .collect();
     mounts.sort_by_key(|mount| mount.readonly);
     mounts.truncate(VOLUMES_PER_TASK_MAX);
     mounts
@@ -350,7 +367,7 @@ pub(crate) fn has_costly_names(container: &ContainerSpec, context: &Context) -> 
 
 /// Returns the name of each mount's volume. A name that depends on the node or on the task's ID is
 /// `None`, because a replacement would not use it. So is a name beyond [`NAMES_WORK_MAX`], which
-/// Docker or an earlier release may have stored.
+/// Docker or an earlier version may have stored.
 fn expand(
     mounts: &[&Mount],
     service_id: &str,
@@ -358,19 +375,25 @@ fn expand(
     slot: u64,
 ) -> Vec<Option<String>> {
     let sources = mounts.iter().map(|mount| &mount.source);
-    // The usual names need no parser. Any other action leaves braces, which no valid name has.
+
+    // Fast path: plain names and `{{.Task.Slot}}` need no template parser. Any other template
+    // leaves braces in the name, which makes it invalid and leads to the slow path.
     let task_slot = slot.to_string();
-    let substituted = Vec::from_iter(sources.clone().map(|source| {
-        if is_valid_name(source) {
-            return Some(source.clone());
-        }
-        let name = source.replace("{{.Task.Slot}}", &task_slot);
-        Some(name).filter(|name| is_valid_name(name))
-    }));
+    let substituted: Vec<Option<String>> = sources
+        .clone()
+        .map(|source| {
+            if is_valid_name(source) {
+                return Some(source.clone());
+            }
+            let name = source.replace("{{.Task.Slot}}", &task_slot);
+            Some(name).filter(|name| is_valid_name(name))
+        })
+        .collect();
     if substituted.iter().all(Option::is_some) {
         return substituted;
     }
-    // No volume can have this character in its name.
+
+    // Expand the values that vary between tasks to `?`, so that a name which uses them is invalid.
     let varying = || "?".to_owned();
     let context = Context {
         service_id: service_id.to_owned(),
@@ -384,6 +407,7 @@ fn expand(
         node_os: varying(),
         node_architecture: varying(),
     };
+
     let mut expander = Expander::new(&context).with_budget(NAMES_WORK_MAX);
     let names = sources.map(|source| expander.expand(source).ok().flatten());
     names

@@ -1,4 +1,5 @@
-//! The stored [`LocalVolume`] records.
+//! Reads and writes of [`LocalVolume`] records. There is one record per volume name and slot. It
+//! lists, for each service, the nodes that hold a copy of the data.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,16 +10,17 @@ use crate::api::types::Service;
 use crate::services::model::cluster::default_cluster;
 use crate::storage::{Query, ReadTx, Source, StoreError, Tx};
 
-/// Maximum number of one service's copies in a record. The newest and the very first are kept.
+/// Maximum number of copies that a record lists per service. Beyond that, the newest copies and the
+/// oldest one are kept.
 const COPIES_PER_SERVICE_MAX: usize = 8;
 
-/// Returns a service's policy under the stored cluster settings.
+/// Returns a service's volume affinity settings, including the cluster's default.
 pub(crate) fn policy(source: &impl Source, service: &Service) -> Result<Policy, StoreError> {
     let cluster = default_cluster(source)?.unwrap_or_default();
     Ok(Policy::new(service.spec(), &cluster))
 }
 
-/// Returns the record of a volume and slot, which has no copies if none is stored.
+/// Returns the record of a volume and slot, or an empty record if none is stored.
 pub(crate) fn get(source: &impl Source, name: &str, slot: u64) -> Result<LocalVolume, StoreError> {
     let stored = source.get_record((name, slot))?;
     Ok(stored.unwrap_or_else(|| LocalVolume {
@@ -31,13 +33,15 @@ pub(crate) fn get(source: &impl Source, name: &str, slot: u64) -> Result<LocalVo
 /// Stores a record, or deletes it if it has no copies.
 pub(crate) fn put(tx: &mut Tx, volume: &LocalVolume) -> Result<(), StoreError> {
     let key = (volume.name.as_str(), volume.slot);
-    if volume.copies.is_empty() {
-        // A record that cannot be decoded also reads as having no copies, but must stay.
-        let old = tx.get_record::<LocalVolume>(key)?;
-        old.map_or(Ok(()), |_| tx.delete_record::<LocalVolume>(key))
-    } else {
-        tx.put_record(volume, key)
+    if !volume.copies.is_empty() {
+        return tx.put_record(volume, key);
     }
+
+    // An undecodable record also reads as empty, but must not be deleted.
+    if tx.get_record::<LocalVolume>(key)?.is_some() {
+        tx.delete_record::<LocalVolume>(key)?;
+    }
+    Ok(())
 }
 
 /// Returns the names of the services that have copies in a record.
@@ -51,15 +55,16 @@ pub(crate) fn services(volume: &LocalVolume) -> BTreeSet<&str> {
 
 /// Returns a service's copies, the current one first.
 pub(crate) fn copies_of(volume: &LocalVolume, service: &str) -> Vec<DataCopy> {
-    let copies = volume.copies.iter();
-    copies
+    volume
+        .copies
+        .iter()
         .filter(|copy| copy.service == service)
         .map(|copy| copy.clone().into())
         .collect()
 }
 
-/// Replaces a service's copies. The first becomes the current one, and of several on one node the
-/// first is kept. Returns true if the record has changed.
+/// Replaces a service's copies in a record. `copies` lists the current copy first, and later
+/// duplicates for a node are dropped. Returns true if the record has changed.
 pub(crate) fn set_copies(
     volume: &mut LocalVolume,
     service: &str,
@@ -70,6 +75,8 @@ pub(crate) fn set_copies(
     if copies.len() > COPIES_PER_SERVICE_MAX {
         copies.drain(COPIES_PER_SERVICE_MAX - 1..copies.len() - 1);
     }
+
+    // Only the current copy can be the home. Older ones are data that was left behind.
     for (age, copy) in copies.iter_mut().enumerate() {
         copy.role = match (age, copy.role) {
             (0, Role::Left | Role::LeftByPin) => Role::Home,
@@ -80,6 +87,8 @@ pub(crate) fn set_copies(
     if copies_of(volume, service) == copies {
         return false;
     }
+
+    // Keep the service's position among the other services of the record.
     let position = volume
         .copies
         .iter()
@@ -99,7 +108,9 @@ pub(crate) fn list(
 ) -> Result<Vec<LocalVolume>, StoreError> {
     let mut volumes = Vec::new();
     view.each_record(Query::<LocalVolume>::all(), |stored| {
-        volumes.extend(Some(stored.record).filter(&matches));
+        if matches(&stored.record) {
+            volumes.push(stored.record);
+        }
     })?;
     volumes.sort_by(|a, b| (&a.name, a.slot).cmp(&(&b.name, b.slot)));
     Ok(volumes)
@@ -114,12 +125,13 @@ pub(crate) fn of_service(
     Ok(found.into_iter().map(|stored| stored.record).collect())
 }
 
-/// The claim of a slot to be among those that run. The strongest sorts first.
+/// The kind of data that a slot has, which decides the slots that run after scaling. The highest
+/// priority sorts first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum SlotData {
     Home,
-    /// A home that release 0.2 recorded, and whose slot has not run since. That release removed
-    /// slots in any order, so a lower slot may hold retired data.
+    /// A home that version 0.2 recorded, and whose slot has not run since. That version scaled down
+    /// in any order, so even a low slot may hold stale data.
     RetiredHome,
     Hint,
 }
@@ -145,6 +157,7 @@ pub(crate) fn slots_with_data(
     if Replica::of_service(service, 1).is_none() || !policy(view, service)?.is_recorded() {
         return Ok(slots);
     }
+
     let name = &service.spec().annotations().name;
     for volume in of_service(view, name)? {
         if let Some(copy) = copies_of(&volume, name).first()

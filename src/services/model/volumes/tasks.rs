@@ -23,8 +23,9 @@ use crate::services::model::facts::TaskFacts;
 use crate::services::model::workload::{Phase, monitor_period};
 use crate::storage::{By, Source, StoreError, Tx};
 
-/// Number of copies above which a record takes only homes that no other record holds. A volume that
-/// every service mounts beside its own would otherwise outgrow a log entry.
+/// Number of copies at which a record counts as full. Another service is then added only if no
+/// other record would store its home. Otherwise the record of a volume that every service mounts
+/// would outgrow a raft log entry.
 const CROWDED_COPIES: usize = 32;
 
 /// The beginning of an Engine's error for a container whose process it could not create.
@@ -51,14 +52,18 @@ pub(crate) fn is_started(task: &Task) -> bool {
         && !task::is_terminal(task)
 }
 
+/// Returns how strongly a task's local volumes tie it to its node.
 pub(crate) fn binding(source: &impl Source, task: &Task) -> Result<Binding, StoreError> {
     if TaskFacts::is_released(task) {
         return Ok(Binding::Misplaced);
     }
-    // A job's run is not kept on a down node: the services that it follows may move.
+
+    // A job's task is not kept on a down node, because the services whose data it uses may move.
     let Some(slot) = Slot::read(source, task)?.filter(|slot| !slot.is_job()) else {
         return Ok(Binding::Free);
     };
+
+    // A task that is on the wrong node is replaced only if it has not been told to start.
     let decision = slot.decide();
     let is_prepared = task.desired_state < RUNNING;
     if task::is_placed(task) && !decision.allows(&task.node_id) {
@@ -68,9 +73,11 @@ pub(crate) fn binding(source: &impl Source, task: &Task) -> Result<Binding, Stor
             Binding::Preferred
         });
     }
+
     if silent_home_of(source, &decision)?.is_some_and(|home| home.id == task.node_id) {
         return Ok(Binding::Required);
     }
+
     Ok(match decision {
         Decision::Require(_) | Decision::Conflict(_) => Binding::Required,
         Decision::Anywhere { .. } if !slot.replica.is_stateful(&slot.policy) => Binding::Free,
@@ -119,7 +126,7 @@ pub(super) fn own_decision(source: &impl Source, task: &Task) -> Result<Decision
     Ok(Slot::read(source, task)?.map_or(Decision::ANYWHERE, |slot| slot.decide()))
 }
 
-/// The answer to a change of a task.
+/// The result of checking a change of a task against its volume records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Proceed,
@@ -132,6 +139,7 @@ pub(crate) fn before_edit(tx: &mut Tx, old: &Task, new: &Task) -> Result<Verdict
     if !is_started(old) && is_started(new) {
         return before_start(tx, new);
     }
+
     // One update can both make a task stateful and stop it, by adding the affinity label and
     // changing the image. Record the node now, or the successor would have no home to return to.
     if new.desired_state == SHUTDOWN {
@@ -152,10 +160,12 @@ fn before_start(tx: &mut Tx, task: &Task) -> Result<Verdict, StoreError> {
             Verdict::Proceed
         });
     };
+
     let decision = slot.decide();
     if !decision.allows(&task.node_id) {
         return Ok(Verdict::Refuse);
     }
+
     let is_pinned = matches!(decision, Decision::Pinned { .. });
     slot.record(tx, task, Use::Start { is_pinned })?;
     Ok(Verdict::Proceed)
@@ -176,6 +186,7 @@ pub(super) fn adopt(tx: &mut Tx, task: &Task) -> Result<(), StoreError> {
     if is_recorded(&slot.facts(), &task.node_id) {
         return Ok(());
     }
+
     let in_slot = tx.find::<Task>(By::Slot {
         service_id: task.service_id.clone(),
         slot: task.slot,
@@ -184,15 +195,17 @@ pub(super) fn adopt(tx: &mut Tx, task: &Task) -> Result<(), StoreError> {
     if in_slot.iter().any(|other| is_rival(other)) && !slot.facts().homes().is_empty() {
         return Ok(());
     }
+
     match slot.record(tx, task, Use::Running) {
-        // The task must still be able to stop. The same record keeps its successor from starting.
+        // An undecodable record must not keep the task from stopping. This is safe, because the
+        // same error keeps the replacement from starting.
         Err(StoreError::Undecodable(_)) => Ok(()),
         result => result,
     }
 }
 
-/// Returns true if the records need no change for a task that runs on the node. Some of its volumes
-/// may have none, because they were released or are crowded.
+/// Returns true if the records need no change for a task that runs on the node. Some of the task's
+/// volumes may be unrecorded, because an operator has released them or their records are full.
 pub(super) fn is_recorded(facts: &Facts<'_>, node_id: &str) -> bool {
     let is_stateful = facts.replica.is_stateful(facts.policy);
     let mut current = facts
@@ -208,7 +221,7 @@ pub(super) fn is_recorded(facts: &Facts<'_>, node_id: &str) -> bool {
         })
 }
 
-/// Records what an agent's report proves about a task's home.
+/// Updates the volume records for a task status that an agent has reported.
 ///
 /// A task that was rejected, or whose process could not be created, has written nothing, so the
 /// home that it established is dropped. A task that has run may confirm a tentative home. Any other
@@ -229,7 +242,7 @@ pub(crate) fn before_report(
     }
 }
 
-/// Makes a tentative home final if the task that ends there has outlasted the monitor period.
+/// Confirms a move to another node if the task that ends there has outlasted the monitor period.
 fn confirm_home(tx: &mut Tx, task: &Task, end: &TaskStatus) -> Result<(), StoreError> {
     let Some(replica) = writer(task) else {
         return Ok(());
@@ -240,6 +253,7 @@ fn confirm_home(tx: &mut Tx, task: &Task, end: &TaskStatus) -> Result<(), StoreE
     {
         return Ok(());
     }
+
     for name in &replica.writable {
         let mut volume = stored::get(&*tx, name, task.slot)?;
         let mut copies = stored::copies_of(&volume, &replica.service);
@@ -255,7 +269,7 @@ fn confirm_home(tx: &mut Tx, task: &Task, end: &TaskStatus) -> Result<(), StoreE
     Ok(())
 }
 
-/// Drops the home that a task established.
+/// Undoes the record of a task's node as the home, because the task has never started.
 fn drop_home(tx: &mut Tx, task: &Task) -> Result<(), StoreError> {
     let Some(replica) = writer(task) else {
         return Ok(());
@@ -263,12 +277,22 @@ fn drop_home(tx: &mut Tx, task: &Task) -> Result<(), StoreError> {
     for name in &replica.writable {
         let mut volume = stored::get(&*tx, name, task.slot)?;
         let mut copies = stored::copies_of(&volume, &replica.service);
-        let is_own = |copy: &DataCopy| copy.first_task.as_ref().is_some_and(|it| it.id == task.id);
+        let is_own = |copy: &DataCopy| {
+            copy.first_task
+                .as_ref()
+                .is_some_and(|first| first.id == task.id)
+        };
         let Some(position) = copies.iter().position(is_own) else {
             continue;
         };
+
+        // If the node had data before this task, keep it listed as the oldest copy.
         let mut copy = copies.remove(position);
-        if copy.first_task.take().is_some_and(|it| it.has_older_data) {
+        if copy
+            .first_task
+            .take()
+            .is_some_and(|first| first.has_older_data)
+        {
             copies.push(copy);
         }
         stored::set_copies(&mut volume, &replica.service, copies);
@@ -278,7 +302,7 @@ fn drop_home(tx: &mut Tx, task: &Task) -> Result<(), StoreError> {
 }
 
 /// Marks a task for replacement if none of its volumes is recorded on its node any longer. The mark
-/// also keeps the task from being adopted.
+/// also keeps the scheduler from recording that node again.
 pub(crate) fn release_if_homeless(tx: &mut Tx, task: &Task) -> Result<(), StoreError> {
     let Some(slot) = Slot::read(&*tx, task)? else {
         return Ok(());
@@ -307,8 +331,8 @@ pub(crate) fn may_undo_move(service: &Service) -> bool {
     Phase::of(service).is_unfinished_update()
 }
 
-/// Takes back the move of an unfinished update if the service's `next` spec drops the pin, whether
-/// by a rollback, a restore or a corrected deploy.
+/// Undoes an unfinished update's move to another node if the service's `next` spec drops the pin,
+/// whether by a rollback, a restore or a corrected deploy.
 ///
 /// Suppose that an operator pins a database to b but forgets to copy the data, and the task crashes
 /// on the empty volume. The rollback must return it to its old home. But if a task has outlasted
@@ -326,6 +350,7 @@ pub(crate) fn before_new_spec(
         return Ok(());
     };
     tx.delete_record::<VolumePin>(&pin.service)?;
+
     let has_settled = |task: &Task| {
         task::observed_state(task) == RUNNING
             && task::time_in_state(task, now) > monitor_period(service)
@@ -337,6 +362,7 @@ pub(crate) fn before_new_spec(
         if !has_moved {
             continue;
         }
+
         let mut moved = tx.find::<Task>(By::Slot {
             service_id: service.id.clone(),
             slot: volume.slot,
@@ -345,6 +371,8 @@ pub(crate) fn before_new_spec(
         if moved.iter().any(|task| has_settled(task)) {
             continue;
         }
+
+        // Make the old node the home again, and replace the tasks on the new node.
         copies.swap(0, 1);
         copies[1].role = Role::LeftByPin;
         stored::set_copies(&mut volume, &pin.service, copies);
@@ -374,14 +402,18 @@ pub(crate) fn set_home(
         stored::set_copies(&mut volume, &replica.service, copies);
         stored::put(tx, &volume)?;
     }
-    // A task that seems to run on the old home would be adopted, and take the home back.
-    let (service_id, slot) = (service.id.clone(), replica.slot);
-    let mut tasks = tx.find::<Task>(By::Slot { service_id, slot })?;
+
+    // Replace any task that still seems to run on the old node. The scheduler would otherwise
+    // record that node as the home again.
+    let mut tasks = tx.find::<Task>(By::Slot {
+        service_id: service.id.clone(),
+        slot: replica.slot,
+    })?;
     tasks.retain(|task| is_started(task) && task.node_id != node_id);
     tasks.iter().try_for_each(|task| mark_released(tx, task))
 }
 
-/// Returns the copy for a home that a replica gets in this transaction.
+/// Builds the entry that records the node as the replica's home, as of this transaction.
 fn new_home(
     tx: &Tx,
     replica: &Replica,
@@ -405,7 +437,7 @@ fn writer(task: &Task) -> Option<Replica> {
     Replica::of_task(task).filter(|replica| !replica.writable.is_empty())
 }
 
-/// The occasion on which a task's node is recorded.
+/// The event for which a task's node is recorded: the task is told to start, or is found running.
 #[derive(Clone, Copy)]
 enum Use {
     Start { is_pinned: bool },
@@ -421,7 +453,8 @@ struct Slot {
 }
 
 impl Slot {
-    /// Returns `None` if nothing is recorded for such a task.
+    /// Reads the records of a task's writable volumes. Returns `None` if the task has no such
+    /// volumes, or if its service is gone or has no volume affinity.
     fn read(source: &impl Source, task: &Task) -> Result<Option<Slot>, StoreError> {
         let Some(replica) = writer(task) else {
             return Ok(None);
@@ -433,17 +466,19 @@ impl Slot {
         if !policy.is_recorded() {
             return Ok(None);
         }
+
         let volumes = replica
             .writable
             .iter()
-            .map(|name| stored::get(source, name, task.slot));
-        let volumes = volumes.collect::<Result<Vec<_>, _>>()?;
+            .map(|name| stored::get(source, name, task.slot))
+            .collect::<Result<Vec<_>, _>>()?;
         let mut slot = Slot {
             replica,
             policy,
             volumes,
             pin: None,
         };
+
         if !slot.replica.constraints.is_empty()
             && let Some(pin) = source.get_record::<VolumePin>(&slot.replica.service)?
             && let Some(node) = source.get::<Node>(&pin.node_id)?
@@ -456,8 +491,7 @@ impl Slot {
 
     fn facts(&self) -> Facts<'_> {
         let service = &self.replica.service;
-        let volumes = self.volumes.iter();
-        let copies = volumes.map(|volume| {
+        let copies = self.volumes.iter().map(|volume| {
             let copies = stored::copies_of(volume, service);
             (volume.name.as_str(), Cow::Owned(copies))
         });
@@ -473,7 +507,8 @@ impl Slot {
         self.policy.scale == Scale::Job
     }
 
-    /// Decides by the task's own data alone. That settles nothing for a job.
+    /// Decides where the task may run by its own data alone. A job's placement depends on other
+    /// services' data, so any node is allowed here.
     fn decide(&self) -> Decision {
         if self.is_job() {
             return Decision::ANYWHERE;
@@ -481,17 +516,20 @@ impl Slot {
         decide(&self.facts(), Vec::new)
     }
 
-    /// Returns true if the task's node is to be a home, not a hint.
+    /// Returns true if the task's node should bind the replica (a home), rather than only break
+    /// ties in scheduling (a hint).
     fn gets_home(&self, tx: &Tx, task: &Task) -> Result<bool, StoreError> {
         if self.facts().homes().iter().any(|(_, copy)| !copy.is_hint()) {
             return Ok(true);
         }
+
         if !self.replica.is_stateful(&self.policy) {
             return Ok(false);
         }
         if self.replica.has_slot_volume || self.policy.label.is_some() {
             return Ok(true);
         }
+
         // In a scale-down to one replica, only the survivor gets a home.
         let tasks = tx.find::<Task>(By::ServiceId(task.service_id.clone()))?;
         Ok(tasks
@@ -499,12 +537,14 @@ impl Slot {
             .all(|other| other.slot == task.slot || !task::is_runnable(other)))
     }
 
-    /// Makes the copies on the task's node the current ones.
-    fn record(mut self, tx: &mut Tx, task: &Task, occasion: Use) -> Result<(), StoreError> {
+    /// Records that the current data of the task's volumes is on the task's node.
+    fn record(mut self, tx: &mut Tx, task: &Task, event: Use) -> Result<(), StoreError> {
         let mut new = new_home(tx, &self.replica, &self.policy, &task.node_id)?;
         if !self.gets_home(tx, task)? {
             new.role = Role::Hint;
         }
+
+        // A home must be in at least one record even if all are full, so begin with the smallest.
         self.volumes.sort_by_key(|volume| volume.copies.len());
         for (position, volume) in self.volumes.iter_mut().enumerate() {
             let copies = stored::copies_of(volume, &new.service);
@@ -512,8 +552,9 @@ impl Slot {
             if is_optional && volume.copies.len() >= CROWDED_COPIES {
                 continue;
             }
+
             let spent = spent_first_task(tx, &copies, &new.node_id)?;
-            let mut copies = with_current(copies, new.clone(), task, occasion);
+            let mut copies = with_current(copies, new.clone(), task, event);
             if spent.is_some() {
                 copies[0].first_task = spent;
             }
@@ -525,8 +566,8 @@ impl Slot {
     }
 }
 
-/// Returns the first task of the current copy, if that copy is on the node and the task can no
-/// longer report that it never started. Such an entry has no effect, and is kept to save a write.
+/// Returns the [`FirstTask`] entry of the current copy on the node, if that entry is obsolete
+/// because its task can no longer report a failed start. Keeping such an entry saves a write.
 fn spent_first_task(
     tx: &Tx,
     copies: &[DataCopy],
@@ -547,10 +588,11 @@ fn with_current(
     mut copies: Vec<DataCopy>,
     mut new: DataCopy,
     task: &Task,
-    occasion: Use,
+    event: Use,
 ) -> Vec<DataCopy> {
     let position = copies.iter().position(|copy| copy.node_id == new.node_id);
-    match occasion {
+    match event {
+        // The task starts on a node that does not have the current copy.
         Use::Start { is_pinned } if position != Some(0) => {
             new.first_task = Some(FirstTask {
                 id: task.id.clone(),
@@ -578,6 +620,7 @@ fn with_current(
             }
         }
     }
+
     copies.retain(|copy| !copy.is_hint());
     copies.insert(0, new);
     copies

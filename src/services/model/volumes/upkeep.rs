@@ -1,4 +1,4 @@
-//! The edits of volume records that no change of a task or client's request makes.
+//! Background maintenance of volume records.
 
 use std::collections::{BTreeMap, BinaryHeap};
 use std::sync::Arc;
@@ -36,7 +36,8 @@ impl Key {
     }
 }
 
-/// One edit. It is checked again in its transaction.
+/// One maintenance operation. The index that queues it may be stale, so the transaction checks
+/// again that the operation is needed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Chore {
     /// Record the node of the running task with this ID.
@@ -44,15 +45,15 @@ pub(crate) enum Chore {
     /// Mark the prepared task with this ID for replacement, because the data that it follows has
     /// moved.
     Replace(Arc<str>),
-    /// Rewrite a record with its indexes and the current hostnames. One of release 0.2 lacks both.
+    /// Rewrite a record with index entries and current hostnames. Version 0.2 wrote neither.
     Upgrade { volume: String, slot: u64 },
-    /// Drop copies that no service uses.
+    /// Garbage-collect the records of copies that no service uses.
     Evict(Key),
     /// Drop the pin of the removed service with this name.
     DropPin(String),
 }
 
-/// The name that identifies a failed edit in the log.
+/// The name that identifies a failed operation in the log.
 impl AsRef<str> for Chore {
     fn as_ref(&self) -> &str {
         match self {
@@ -63,7 +64,7 @@ impl AsRef<str> for Chore {
     }
 }
 
-/// Makes the edit, unless it is no longer needed.
+/// Applies the operation, unless it is no longer needed.
 pub(crate) fn apply(tx: &mut Tx, chore: &Chore) -> Result<(), StoreError> {
     match chore {
         Chore::Adopt(task_id) => {
@@ -104,19 +105,21 @@ pub(crate) fn apply(tx: &mut Tx, chore: &Chore) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Returns the edits for the records that know a node by a former name, as after a restore on a new
-/// host. Messages would otherwise place the data on the lost host.
+/// Returns the operations that refresh stale hostnames in the records, as after a restore on a new
+/// host. Messages would otherwise say that the data is on the lost host.
 pub(crate) fn renames(view: &ReadTx) -> Result<Vec<Chore>, StoreError> {
     let mut names = BTreeMap::new();
     for node in view.find::<Node>(By::All)? {
         names.insert(node.id.clone(), node_display_name(&node));
     }
+
     let outdated = stored::list(view, |volume| {
         volume.copies.iter().any(|copy| {
             let name = names.get(&copy.node_id);
             name.is_some_and(|name| *name != copy.hostname)
         })
     })?;
+
     let chores = outdated.into_iter().map(|volume| Chore::Upgrade {
         volume: volume.name,
         slot: volume.slot,
@@ -124,13 +127,14 @@ pub(crate) fn renames(view: &ReadTx) -> Result<Vec<Chore>, StoreError> {
     Ok(chores.collect())
 }
 
-/// Chooses the entries to evict so that `keep` remain: each time the oldest of the stack that has
-/// the most. `by_stack` gives each entry with the log index of its last change.
+/// Chooses the entries to evict so that `keep` remain. The stack with the most entries loses its
+/// oldest entry first. `by_stack` gives each entry with the log index of its last change.
 pub(super) fn choose_evictions(
     by_stack: BTreeMap<&str, Vec<(u64, &Key)>>,
     keep: usize,
 ) -> Vec<Key> {
-    let mut stacks = Vec::from_iter(by_stack.into_values());
+    // Sort the newest entries first, so that `pop` returns the oldest.
+    let mut stacks: Vec<_> = by_stack.into_values().collect();
     for entries in &mut stacks {
         entries.sort_unstable_by(|a, b| b.cmp(a));
     }
@@ -139,6 +143,7 @@ pub(super) fn choose_evictions(
         .map(Vec::len)
         .sum::<usize>()
         .saturating_sub(keep);
+
     let mut sizes: BinaryHeap<(usize, usize)> = stacks.iter().map(Vec::len).zip(0..).collect();
     let mut evicted = Vec::new();
     while evicted.len() < excess
