@@ -21,21 +21,22 @@ use crate::storage::{Source, StoreError};
 /// Minimum delay that the backoff doubles. Without it, a zero delay would never grow.
 const BACKOFF_BASE: Duration = Duration::from_millis(500);
 
-/// Returns the rest of the delay of a task in the slot `key`.
+/// Returns the remaining start delay of a task in the slot `key`.
 pub(crate) fn left(
     source: &impl Source,
     key: &SlotKey,
     task: &Task,
     now: Timestamp,
 ) -> Result<Duration, StoreError> {
-    // Earlier releases and Docker do not store every delay. If the previous task was told to stop,
-    // as in an update, this one is no restart.
+    // Earlier versions and Docker do not store every delay. If the previous task was told to stop,
+    // as in an update, this task is not a restart and has no delay.
     if task.desired_state != READY
         || (TaskFacts::own_delay(task).is_none()
             && vacancy_reason(source, key)? == Vacancy::Stopped)
     {
         return Ok(Duration::ZERO);
     }
+
     let age = time::elapsed(task::creation_time(task), now);
     Ok(start_delay(task).saturating_sub(age))
 }
@@ -58,7 +59,8 @@ pub(crate) fn after(
         .unwrap_or_else(|| task::restart_delay(old))
 }
 
-/// Returns true if the task ended before its program ran, for a reason that may be its node's.
+/// Returns true if the task ended before its program ran, and its node may be at fault. Such a task
+/// is retried without a delay.
 pub(crate) fn is_retried_at_once(task: &Task) -> bool {
     has_retry_left(task) || TaskFacts::interruption(task) == Some(Interruption::BeforeStart)
 }
@@ -71,6 +73,7 @@ fn next_backoff(task: &Task, service: &Service) -> Option<Duration> {
     if !is_own_failure(task) || task::observed_state(task) == COMPLETE {
         return None;
     }
+
     let policy_delay = task::restart_delay(task);
     if TaskFacts::failures(task).is_none() || lifetime(task) >= delay_max {
         return Some(policy_delay);
@@ -80,8 +83,8 @@ fn next_backoff(task: &Task, service: &Service) -> Option<Duration> {
 }
 
 /// Returns the rest of the restart delay of a task that was lost with its node, or `None` for any
-/// other task. The delay began when the node fell silent. That time is not stored, so this counts
-/// from the latest at which it can have been.
+/// other task. The delay counts from the node's last heartbeat. That time is not stored, so this
+/// subtracts the shortest silence after which a node is marked down.
 fn after_node_failure(task: &Task, node: &Node, factory: &TaskFactory) -> Option<Duration> {
     let silent_for = heartbeat_period(factory.cluster.as_deref()?) * GRACE_PERIODS_MIN;
     let is_lost = task::is_down(node) && !has_exited(task);

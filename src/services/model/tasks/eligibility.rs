@@ -27,7 +27,8 @@ pub(crate) struct NodeRequirements {
 }
 
 impl NodeRequirements {
-    /// Returns the conditions of the service's spec or, while that is held, of the previous one.
+    /// Returns the conditions of the service's spec. While that spec waits for its release command,
+    /// the conditions of the previous spec apply.
     pub(crate) fn of(service: &Service) -> NodeRequirements {
         let hold = Workload::of(service).hold;
         let serving = hold.and(service.previous_spec.as_ref());

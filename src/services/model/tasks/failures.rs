@@ -41,7 +41,10 @@ impl Failures {
     /// Returns the failures that preceded `task`, or `None` once `task` has reached `RUNNING`.
     pub fn of_predecessors_until_running(task: &Task) -> Option<Failures> {
         let state = task.status.as_ref()?.state;
-        Failures::before(task).filter(|_| state < TaskState::Running as i32)
+        if state >= TaskState::Running as i32 {
+            return None;
+        }
+        Failures::before(task)
     }
 
     /// Returns the failures that preceded `task`, whatever its state.
@@ -62,7 +65,8 @@ impl Failures {
     /// Stores the failures in the facts of a replacement task.
     pub(crate) fn record(self, replacement: &mut Task) {
         TaskFacts::edit(replacement, |facts| {
-            (facts.failures, facts.last_error) = (Some(self.count), Some(self.error.into()));
+            facts.failures = Some(self.count);
+            facts.last_error = Some(self.error.into());
         });
     }
 }
@@ -82,6 +86,7 @@ pub fn cause(task: &Task) -> String {
     if was_interrupted(task) {
         return "ended with a restart of its Engine".to_owned();
     }
+
     let status = task.status();
     let error: String = status.err.chars().take(ERROR_CHARS_MAX).collect();
     if error.is_empty() && status.state() == TaskState::Complete && task.job_iteration.is_none() {
@@ -94,6 +99,7 @@ pub fn cause(task: &Task) -> String {
         };
         return format!("exited with code 0{hint}");
     }
+
     match &status.runtime_status {
         Some(RuntimeStatus::Container(container))
             if container.exit_code != 0 && !error.contains("exit") =>
@@ -111,22 +117,26 @@ pub fn cause(task: &Task) -> String {
 /// or the options of a mount, so only known beginnings are kept.
 pub(crate) fn redact_error(task: &mut Task, placeholder: &str) {
     let is_note = TaskFacts::note(task).as_deref() == Some(&task.status().err);
-    // A manager writes the note, and the errors until the task is assigned.
+    // The scheduler's note and any error before the assignment come from a manager, and are safe.
     if let Some(status) = &mut task.status
         && status.state >= task::ASSIGNED
         && !status.err.is_empty()
         && !is_note
     {
         let error = &mut status.err;
-        match error.find(')') {
-            Some(end) if error.starts_with(EXIT_ERROR) => error.truncate(end + 1),
-            _ if error.starts_with(IMAGE_ERROR) => error.truncate(IMAGE_ERROR.len()),
-            _ => placeholder.clone_into(error),
+        if error.starts_with(EXIT_ERROR)
+            && let Some(end) = error.find(')')
+        {
+            error.truncate(end + 1);
+        } else if error.starts_with(IMAGE_ERROR) {
+            error.truncate(IMAGE_ERROR.len());
+        } else {
+            placeholder.clone_into(error);
         }
     }
 }
 
-/// Returns true if the task has done its work: it [`seems_finished`], and is known to be no server.
+/// Returns true if the task [`seems_finished`], and is known to be a one-off command or a job.
 ///
 /// A server that is stopped as unhealthy may exit with code 0 too, which an Engine reports in the
 /// same way, and we cannot see a health check that is part of the image. Since servers also use the
@@ -149,8 +159,8 @@ pub(crate) fn seems_finished(task: &Task) -> bool {
     task::is_completed_job_task(task) || (has_exited_cleanly(task) && may_exit())
 }
 
-/// Records on a new task that its slot runs a command, if the `previous` task shows that. A failure
-/// in between changes nothing, so a migration that needs a second attempt still succeeds.
+/// Marks a new task as a one-off command if the `previous` task of its slot exited with code 0. The
+/// mark survives a failure, so a migration that needs a second attempt still succeeds.
 pub(crate) fn inherit_one_shot(task: &mut Task, previous: &Task) {
     let is_command = has_exited_cleanly(previous)
         || (TaskFacts::is_one_shot(previous) && task::observed_state(previous) != task::RUNNING);

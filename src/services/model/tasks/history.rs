@@ -71,8 +71,8 @@ pub(crate) fn has_exited(task: &Task) -> bool {
     (task::observed_state(task) == task::COMPLETE || task::has_failed(task)) && !was_evicted(task)
 }
 
-/// Returns true if the task [`has_exited`], neither with success nor because its Engine restarted,
-/// unless it [`has_retry_left`].
+/// Returns true if the task failed by its own fault: it [`has_exited`], but has not succeeded, was
+/// not interrupted by a restart of its Engine, and has no [immediate retry](has_retry_left) left.
 /// Only such a task consumes a restart attempt, and counts towards a crash loop or a failed update.
 pub(crate) fn is_own_failure(task: &Task) -> bool {
     has_exited(task) && !was_interrupted(task) && !has_succeeded(task) && !has_retry_left(task)
@@ -87,6 +87,7 @@ impl RestartHistory {
         if was_evicted(task) || (TaskFacts::is_suspended(task) && !has_succeeded(task)) {
             return true;
         }
+
         let condition_allows = match task::restart_condition(task) {
             RestartCondition::None => false,
             RestartCondition::OnFailure => {
@@ -97,14 +98,14 @@ impl RestartHistory {
         condition_allows && (!is_own_failure(task) || self.has_attempts_left(task, key))
     }
 
-    /// Like [`Self::should_restart`], for the `last` task of a slot that has no runnable one. That
-    /// task has had its restart already if an operator has since removed its replacement.
+    /// Like [`Self::should_restart`], for the `last` task of a slot that has no runnable task. Also
+    /// true if `last` was already granted a restart, but an operator has removed the replacement.
     pub(crate) fn should_refill(&self, last: &Task, key: &SlotKey) -> bool {
         let entry = self
             .services
             .get(&key.service_id)
-            .and_then(|it| it.get(key));
-        let was_replaced = entry.is_some_and(|it| it.last_restart > task::creation_key(last));
+            .and_then(|slots| slots.get(key));
+        let was_replaced = entry.is_some_and(|entry| entry.last_restart > task::creation_key(last));
         was_replaced || self.should_restart(last, key)
     }
 
@@ -113,14 +114,16 @@ impl RestartHistory {
         if attempts_max == 0 {
             return true;
         }
+
         let slots = self.services.get(&key.service_id);
         let Some(entry) = slots.and_then(|slots| slots.get(key)) else {
             return true;
         };
-        // A new generation starts a new count.
+        // A new revision, or a new run of a job, resets the count.
         if generation(task).is_some() && generation(task) != entry.generation {
             return true;
         }
+
         let (Some(window_ns), Some(exited_at)) = (window_ns(task), task::status_time(task)) else {
             return entry.total < attempts_max;
         };
@@ -155,6 +158,7 @@ impl RestartHistory {
         };
         tasks.retain(|record| record.generation.index == newest);
         tasks.sort_by_key(|record| record.order);
+
         for (previous, record) in tasks.iter().zip(tasks.iter().skip(1)) {
             if previous.is_own_failure {
                 let version = Some(record.generation);
@@ -189,14 +193,18 @@ impl RestartHistory {
                 ..SlotRestarts::default()
             };
         }
+
         entry.total += 1;
         entry.last_restart = order;
+
         let times = &mut entry.restart_times_ns;
         if window_ns.is_some() {
             times.push_back(timestamp_nanos(&time));
         }
         let cutoff_ns = timestamp_nanos(&time) - window_ns.unwrap_or_default();
-        while times.len() > RESTART_TIMES_MAX || times.front().is_some_and(|it| *it <= cutoff_ns) {
+        while times.len() > RESTART_TIMES_MAX
+            || times.front().is_some_and(|oldest| *oldest <= cutoff_ns)
+        {
             times.pop_front();
         }
     }

@@ -110,6 +110,7 @@ impl TaskFactory {
         let cluster = self.cluster.as_ref();
         let cluster_default = || cluster?.spec().task_defaults().log_driver.clone();
         let log_driver = spec.task().log_driver.clone().or_else(cluster_default);
+
         Task {
             id: (self.ids.0)(),
             meta: Some(Meta {
@@ -164,6 +165,7 @@ pub fn edit(
     let Some(stored) = tx.get::<Task>(id)? else {
         return Ok(None);
     };
+
     let mut task = Task::clone(&stored);
     if !change(&mut task)
         || observed_state(&task) < observed_state(&stored)
@@ -174,12 +176,14 @@ pub fn edit(
     tx.update(task).map(Some)
 }
 
-/// Returns the task with a status that its agent reported. A repeated RUNNING keeps the time of the
-/// first. An exit records the length of the run by the agent's clock, since the report may be late.
+/// Returns the task with a status that its agent reported. A repeated RUNNING keeps the timestamp
+/// of the first report. An exit records the uptime by the agent's clock, since the report may be
+/// late.
 pub(crate) fn with_status(mut task: Task, mut status: TaskStatus) -> Task {
     let old = task.status.take().unwrap_or_default();
     if old.state == RUNNING && status.state == RUNNING {
-        (status.timestamp, status.applied_at) = (old.timestamp, old.applied_at);
+        status.timestamp = old.timestamp;
+        status.applied_at = old.applied_at;
     } else if old.state == RUNNING
         && task.desired_state == RUNNING
         && !was_interrupted(&task)
@@ -187,7 +191,11 @@ pub(crate) fn with_status(mut task: Task, mut status: TaskStatus) -> Task {
     {
         record_run(&mut task, time::elapsed(start, end));
     }
-    if let Some(note) = TaskFacts::note(&task).filter(|_| status.state == RUNNING) {
+
+    // Put the manager's explanations into the error, the only text that `docker service ps` prints.
+    if status.state == RUNNING
+        && let Some(note) = TaskFacts::note(&task)
+    {
         status.err = note.into_owned();
     }
     if status.state == SHUTDOWN && was_evicted(&task) {
@@ -196,6 +204,7 @@ pub(crate) fn with_status(mut task: Task, mut status: TaskStatus) -> Task {
             _ => EVICTED_ERROR.to_owned(),
         };
     }
+
     task.status = Some(status);
     task
 }

@@ -101,12 +101,13 @@ pub(crate) fn by_keep_priority(occupied: &BTreeMap<u64, Vec<Arc<Task>>>) -> Vec<
         };
         ranked.push((rank, *slot));
     }
+
     ranked.sort_by_key(|(rank, _)| *rank);
     ranked.into_iter().map(|(_, slot)| slot).collect()
 }
 
-/// Returns the order of [`by_keep_priority`], except that the slots with a home come first, lowest
-/// first. Scaling up fills them in the same order, so the slots that ran last return.
+/// Reorders the result of [`by_keep_priority`] so that slots with local data come first, lowest
+/// number first. Scaling up fills slots in the same order, so the most recently used data returns.
 pub(crate) fn homes_first(mut slots: Vec<u64>, data: &BTreeMap<u64, SlotData>) -> Vec<u64> {
     slots.sort_by_key(|slot| match data.get(slot) {
         Some(SlotData::Home | SlotData::RetiredHome) => *slot,
@@ -118,18 +119,20 @@ pub(crate) fn homes_first(mut slots: Vec<u64>, data: &BTreeMap<u64, SlotData>) -
 /// Returns `count` free slots in ascending order. It chooses those that ran when the service was
 /// stopped, then those with data, and then empty ones.
 pub(crate) fn to_fill(slots: &Slots, data: &BTreeMap<u64, SlotData>, count: usize) -> Vec<u64> {
-    let suspended = slots
+    let suspended: BTreeSet<u64> = slots
         .unused
         .iter()
-        .filter(|(_, tasks)| is_suspended_slot(tasks));
-    let suspended = BTreeSet::from_iter(suspended.map(|(slot, _)| *slot));
+        .filter(|(_, tasks)| is_suspended_slot(tasks))
+        .map(|(slot, _)| *slot)
+        .collect();
     let mut known = suspended.clone();
     known.extend(
         data.keys()
             .copied()
             .filter(|slot| !slots.occupied.contains_key(slot)),
     );
-    let mut preferred = Vec::from_iter(known.iter().copied());
+
+    let mut preferred: Vec<u64> = known.iter().copied().collect();
     preferred.sort_by_key(|slot| {
         (
             !suspended.contains(slot),
@@ -137,8 +140,9 @@ pub(crate) fn to_fill(slots: &Slots, data: &BTreeMap<u64, SlotData>, count: usiz
             data.get(slot),
         )
     });
+
     let empty = free_slots(&slots.occupied).filter(|slot| !known.contains(slot));
-    let mut slots = Vec::from_iter(preferred.into_iter().chain(empty).take(count));
+    let mut slots: Vec<u64> = preferred.into_iter().chain(empty).take(count).collect();
     slots.sort_unstable();
     slots
 }
@@ -170,6 +174,7 @@ pub(crate) fn vacancy_reason(source: &impl Source, key: &SlotKey) -> Result<Vaca
     let Some(last) = placed.max_by_key(|task| task::creation_key(task)) else {
         return Ok(Vacancy::Unknown);
     };
+
     let state = task::observed_state(&last);
     if state == ORPHANED
         || task::is_down_drained_or_removed(source.get::<Node>(&last.node_id)?.as_deref())
