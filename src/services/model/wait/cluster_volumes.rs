@@ -16,8 +16,8 @@ use crate::services::model::remedy::{NodeRef, Remedy};
 use crate::services::model::volumes::decision::Decision;
 use crate::storage::{By, ReadTx, StoreError};
 
-/// Returns a volume of an assigned task that is not attached to its node yet. Until there is none,
-/// the node does not get the task.
+/// Returns a volume of an assigned task that is not attached to its node yet. The dispatcher
+/// withholds the task until all its volumes are attached.
 fn awaited_volume(view: &ReadTx, task: &Task) -> Result<Option<Arc<Volume>>, StoreError> {
     for attachment in &task.volumes {
         if let Some(volume) = view.get::<Volume>(&attachment.id)?
@@ -29,14 +29,17 @@ fn awaited_volume(view: &ReadTx, task: &Task) -> Result<Option<Arc<Volume>>, Sto
     Ok(None)
 }
 
+/// Explains why a task that has a node still waits for a cluster volume, if it does.
 pub(super) fn of_assigned(view: &ReadTx, task: &Task) -> Result<Option<Found>, StoreError> {
     let Some(volume) = awaited_volume(view, task)? else {
         return Ok(None);
     };
+
     if state::is_in_state(&volume, &task.node_id, State::PendingNodeUnpublish)
         && let Some(node) = view.get::<Node>(&task.node_id)?
     {
-        let (volume, node) = (name_of(&volume).to_owned(), NodeRef::from(&*node));
+        let volume = name_of(&volume).to_owned();
+        let node = NodeRef::from(&*node);
         let why = format!("{} must first unmount it", node.name);
         let read_log = Remedy::ReadEngineLog { node: node.clone() };
         let release = Remedy::ReleaseClusterVolume {
@@ -45,6 +48,7 @@ pub(super) fn of_assigned(view: &ReadTx, task: &Task) -> Result<Option<Found>, S
         };
         return Ok(Some(waits_for(&volume, why, vec![read_log, release])));
     }
+
     let why = match state::status(&volume, &task.node_id) {
         Some(status) if !status.message.is_empty() => status.message.clone(),
         _ => {
@@ -60,8 +64,9 @@ pub(super) fn of_assigned(view: &ReadTx, task: &Task) -> Result<Option<Found>, S
     )))
 }
 
-/// Returns `None` if the cause is a property of the nodes, such as a missing driver, which a survey
-/// explains. `decision` has the nodes that the task's local volumes allow.
+/// Explains why a cluster volume makes a task unschedulable. Returns `None` if the cause lies with
+/// the nodes, such as a missing driver, which the placement filters explain. `decision` has the
+/// nodes that the task's local volumes allow.
 pub(super) fn of_pending(
     view: &ReadTx,
     task: &Task,
@@ -71,15 +76,17 @@ pub(super) fn of_pending(
     if claims.is_empty() {
         return Ok(None);
     }
+
     let mut nodes = permitted_nodes(view, task)?;
     nodes.retain(|node| decision.allows(&node.id));
     for claim in &claims {
-        // A replica waits for its own member as if its mount named that volume.
+        // A replica that already owns a volume of the group waits for exactly that volume.
         let named = owners::own_member(view, claim, &claims)?.map(|own| Claim {
             source: name_of(&own).to_owned(),
             ..claim.clone()
         });
         let claim = named.as_ref().unwrap_or(claim);
+
         let candidates = claims::candidates(view, claim)?;
         if candidates.is_empty() {
             return Ok(Some(of_missing(claim)));
@@ -119,7 +126,7 @@ pub(crate) fn create(claim: &Claim) -> Remedy {
     }
 }
 
-/// Returns the remedy for a group with a member whose owner's service is gone.
+/// Suggests reusing a volume of the claim's group that is still reserved for a removed service.
 fn take_over(view: &ReadTx, claim: &Claim) -> Result<Option<Remedy>, StoreError> {
     for volume in claims::candidates(view, claim)? {
         let owner = stored::get(view, &volume.id)?.owner;
@@ -140,14 +147,22 @@ fn take_over(view: &ReadTx, claim: &Claim) -> Result<Option<Remedy>, StoreError>
 /// Returns the nodes that take tasks and meet the task's constraints.
 fn permitted_nodes(view: &ReadTx, task: &Task) -> Result<Vec<Arc<Node>>, StoreError> {
     if !task.node_id.is_empty() {
-        return Ok(Vec::from_iter(view.get(&task.node_id)?));
+        return Ok(view.get::<Node>(&task.node_id)?.into_iter().collect());
     }
-    let constraints = task.spec().placement().constraints.iter();
-    let constraints = Vec::from_iter(constraints.filter_map(|text| Constraint::parse(text).ok()));
+
+    let constraints: Vec<Constraint> = task
+        .spec()
+        .placement()
+        .constraints
+        .iter()
+        .filter_map(|text| Constraint::parse(text).ok())
+        .collect();
     let mut nodes = view.find::<Node>(By::All)?;
     nodes.retain(|node| {
         !(task::is_down(node) || task::is_drained(node) || task::is_paused(node))
-            && constraints.iter().all(|it| it.matches(node))
+            && constraints
+                .iter()
+                .all(|constraint| constraint.matches(node))
     });
     Ok(nodes)
 }
@@ -166,8 +181,8 @@ impl Candidate<'_> {
         self.holder.as_deref().is_some_and(task::is_down)
     }
 
-    /// Orders waits as the scheduler does. In a group, the volume on a down node comes first: the
-    /// others have their tasks.
+    /// Returns the sort key that picks the volume to report, in the scheduler's order. In a group,
+    /// a volume on a down node comes first, because the other volumes are in use by their tasks.
     fn rank(&self) -> (bool, (bool, Cause)) {
         (!self.is_stranded(), self.obstacle.cause.rank_in_group())
     }
@@ -193,18 +208,21 @@ impl Candidate<'_> {
             }
             (Cause::Limit | Cause::Topology | Cause::NoDriver, _) => return Ok(None),
         };
+
         let why = obstacle.why(self.holder.as_deref());
         Ok(Some(waits_for(&obstacle.volume, why, remedies)))
     }
 
     /// Returns the ways to get the volume away from the node or the task that has it.
     fn free_from(&self, view: &ReadTx, holder: &Node) -> Result<Vec<Remedy>, StoreError> {
-        let (volume, node) = (name_of(&self.volume).to_owned(), NodeRef::from(holder));
+        let volume = name_of(&self.volume).to_owned();
+        let node = NodeRef::from(holder);
         let state = state::status(&self.volume, &holder.id).map(|status| status.state());
         let release = Remedy::ReleaseClusterVolume {
             volume: volume.clone(),
             node: node.clone(),
         };
+
         if state == Some(State::PendingUnpublish) {
             return Ok(repair_driver(&self.volume));
         }
@@ -215,6 +233,7 @@ impl Candidate<'_> {
         if state == Some(State::PendingNodeUnpublish) {
             return Ok(vec![Remedy::ReadEngineLog { node }, release]);
         }
+
         let mut users = state::holders(view, &self.volume)?;
         users.retain(|user| user.node_id == holder.id && task::is_runnable(user));
         Ok(vec![match users.first() {
@@ -228,8 +247,8 @@ impl Candidate<'_> {
     }
 }
 
-/// Returns the wait that is closest to its end, or `None` if a candidate can serve the claim on one
-/// of `nodes`.
+/// Returns the volume that comes closest to satisfying the claim, with its obstacle. Returns `None`
+/// if some candidate can satisfy the claim on one of `nodes`.
 fn closest_candidate<'a>(
     view: &ReadTx,
     task: &Task,
@@ -249,22 +268,28 @@ fn closest_candidate<'a>(
             });
             continue;
         }
+
         let holders = state::holders(view, &volume)?;
-        // The task that this one replaces gives the volume up once nothing else is in the way.
-        let old_id = Succession::of(task).map(|it| it.predecessor_id);
+        // The task's own predecessor is no obstacle: it is stopped once nothing else is in the way.
+        let old_id = Succession::of(task).map(|link| link.predecessor_id);
         let is_held_for_task = matches!(holders.as_slice(), [only]
             if task::is_runnable(only) && old_id.as_deref() == Some(&only.id));
-        let users = Vec::from_iter(holders.iter().map(|task| User::of(task, &volume.id)));
+
+        let users: Vec<_> = holders
+            .iter()
+            .map(|task| User::of(task, &volume.id))
+            .collect();
         let refusals = nodes
             .iter()
             .map(|node| claims::check(&volume, users.iter(), claim.is_writer, node).err());
-        // A node without a refusal sorts first.
+        // `None` sorts first, so the minimum is a refusal only if every node refuses.
         let Some(refusal @ (_, holder_id)) = refusals.min().flatten() else {
             return Ok(None);
         };
         if is_held_for_task && matches!(refusal.0, Cause::Attached | Cause::InUse) {
             return Ok(None);
         }
+
         let obstacle = Obstacle::new(&volume, refusal, &record.error);
         let holder = holder_id.map_or(Ok(None), |id| view.get(id))?;
         waits.push(Candidate {
@@ -281,17 +306,26 @@ fn closest_candidate<'a>(
 pub(crate) fn repair_driver(volume: &Volume) -> Vec<Remedy> {
     let driver = volume.spec().driver().name.clone();
     let mut remedies = vec![Remedy::RepairDriver { driver }];
+
     let mut statuses = volume.publish_status.iter();
     let Some(failed) = statuses.find(|status| !status.message.is_empty()) else {
         return remedies;
     };
     let id = failed.node_id.clone();
-    let topologies = volume.volume_info().accessible_topology.iter();
-    let keys = BTreeSet::from_iter(topologies.flat_map(|it| it.segments.keys().cloned()));
+
+    let keys: BTreeSet<_> = volume
+        .volume_info()
+        .accessible_topology
+        .iter()
+        .flat_map(|topology| topology.segments.keys().cloned())
+        .collect();
     if !keys.is_empty() {
-        let (id, keys) = (id.clone(), Vec::from_iter(keys));
-        remedies.push(Remedy::LabelTopology { id, keys });
+        remedies.push(Remedy::LabelTopology {
+            id: id.clone(),
+            keys: keys.into_iter().collect(),
+        });
     }
+
     if state::has_detach_failed(failed) {
         let volume = name_of(volume).to_owned();
         remedies.extend([Remedy::UnmountDisk, Remedy::SkipDetach { volume, id }]);

@@ -1,4 +1,4 @@
-//! The function from a task to its [`Wait`].
+//! The analysis that finds out why a task is not running, and returns a [`Wait`].
 
 use std::cell::{Cell, OnceCell};
 use std::collections::HashMap;
@@ -35,13 +35,14 @@ use crate::storage::{By, ReadTx, StoreError};
 /// Maximum number of nodes that are examined for all pending tasks together. The waits of further
 /// tasks quote the scheduler's error.
 const EXAMINED_NODES_MAX: usize = 500_000;
-/// Maximum number of down nodes whose removal is suggested for their addresses.
+/// Maximum number of down nodes whose removal is suggested in order to free their addresses.
 const DOWN_NODES_MAX: usize = 5;
 
-/// A survey in the scheduler's model, which returns `None` while no model is loaded.
+/// A function that runs a task's placement filters on the scheduler's in-memory nodes. It returns
+/// `None` while the scheduler has not loaded them.
 type Surveyor<'a> = &'a dyn Fn(&Task) -> Option<Survey>;
 
-/// The waits in one store view. Its indexes are read when the first task needs them.
+/// An analyzer of waiting tasks in one store view. It builds its indexes lazily.
 pub(crate) struct Waits<'a> {
     view: &'a ReadTx,
     now: Timestamp,
@@ -68,7 +69,7 @@ impl<'a> Waits<'a> {
         }
     }
 
-    /// Uses the leader's scheduler for surveys, which saves reading all tasks.
+    /// Runs placement filters on the leader's scheduler state, which saves reading all tasks.
     pub(crate) fn with_scheduler(mut self, survey: Surveyor<'a>) -> Waits<'a> {
         self.scheduler = Some(survey);
         self
@@ -87,13 +88,15 @@ impl<'a> Waits<'a> {
         nodes: &progress::Nodes,
     ) -> Result<Vec<(u64, Arc<Task>)>, StoreError> {
         let order = |task: &Task| (task::status_time_key(task), task.slot);
-        let (mut groups, mut positions) = (Vec::new(), HashMap::new());
+        let mut groups = Vec::new();
+        let mut positions = HashMap::new();
         self.view
             .each::<Task>(By::ServiceId(service.id.clone()), |task| {
                 let stage = Stage::of(task, nodes.of_task(task));
                 if stage == Stage::Running || !is_active(task, service) {
                     return;
                 }
+
                 let is_node_at_fault = is_slow(task, stage == Stage::UnreachableNode, self.now);
                 let key = (
                     stage,
@@ -103,6 +106,7 @@ impl<'a> Waits<'a> {
                     task.spec_version.map(|version| version.index),
                     is_node_at_fault.then(|| task.node_id.clone()),
                 );
+
                 let position = *positions.entry(key).or_insert(groups.len());
                 if position == groups.len() {
                     groups.push((0, Arc::clone(task)));
@@ -123,17 +127,21 @@ impl<'a> Waits<'a> {
         if stage == Stage::Running || !task::is_runnable(task) {
             return Ok(None);
         }
+
         // The attachment of a standalone container has no service.
-        let (mut service, mut ruled, mut old) = (Arc::<Service>::default(), None, None);
+        let mut service = Arc::<Service>::default();
+        let mut ruled = None;
+        let mut old = None;
         if let Some(slot) = Slot::of(self.view, task)? {
-            // A task gets its address and its node while a rule holds it back, unless it is deferred.
+            // The slot's rules do not delay allocation and scheduling, unless the task is deferred.
             if task::observed_state(task) >= ASSIGNED || TaskFacts::is_deferred(task) {
                 ruled = self.ruled(&slot, task)?;
             }
             old = self.serving_predecessor(&slot, task)?;
             service = slot.service;
         }
-        // The placement of a release command is changed through its owner.
+
+        // Remedies for a release command must edit the service that owns the command.
         let owner = release::owner_of(self.view, task.service_annotations())?;
         let editable = owner.as_ref().unwrap_or(&service);
         let mut survey = None;
@@ -151,6 +159,8 @@ impl<'a> Waits<'a> {
                 self.on_node(task, node, ruled)?
             }
         };
+
+        // Add the general remedies. Giving up the data is suggested only if the replica is down.
         if remedies.is_empty() || matches!(cause, Cause::Node { .. }) {
             let service = task.service_annotations().name.clone();
             remedies.push(Remedy::Explain { service });
@@ -161,29 +171,24 @@ impl<'a> Waits<'a> {
         {
             remedies.extend(diagnosis::leave(editable, home));
         }
+
         let is_tolerated = matches!(cause, Cause::Home(..))
             && budget::limit(&service).is_some_and(|limit| limit < task::replicas(&service))
             && Shortage::without(self.view, &service, task, None, self.now)?.is_none();
-        let since = match &cause {
-            Cause::Predecessor { task, .. } => task.meta().updated_at,
-            Cause::LostNode(Some(node)) => node.meta().updated_at,
-            // A task may have been ready long before it was told to start.
-            Cause::Agent(_) if task::observed_state(task) == READY => task.meta().updated_at,
-            Cause::Acceptance(_) | Cause::Agent(_) => task::status_time(task),
-            _ => None,
-        };
+        let since = waiting_since(task, &cause);
+
         Ok(Some(Wait {
             task: Arc::clone(task),
             cause,
             remedies,
-            age: self.elapsed(since.or(task.meta().created_at)),
+            age: self.elapsed(since),
             is_covered: old.is_some() || is_tolerated,
             survey,
         }))
     }
 
-    /// Returns what a held service waits for: the end of its release command, or whatever keeps
-    /// that from running. Returns `None` for any other service, and between runs.
+    /// Explains the wait of a service for its release command: the command is running, or cannot
+    /// start. Returns `None` if the service awaits no command, and between the command's runs.
     pub(crate) fn of_held(&self, service: &Service) -> Result<Option<Wait>, StoreError> {
         if !Workload::of(service).awaits_command() {
             return Ok(None);
@@ -191,11 +196,13 @@ impl<'a> Waits<'a> {
         let Some(job) = release::job_of(self.view, service)? else {
             return Ok(None);
         };
+
         let started = release::started_attempt(self.view, &job)?;
         let mut attempts = release::attempts(self.view, &job)?.into_iter();
         let Some(task) = attempts.find(|task| is_active(task, &job)).or(started) else {
             return Ok(None);
         };
+
         let cause = if release::is_awaited(&job, service) && task::is_runnable(&task) {
             Cause::ReleaseCommand
         } else {
@@ -209,6 +216,7 @@ impl<'a> Waits<'a> {
             is_covered: false,
             survey: None,
         });
+
         let counts = self.view.task_counts_of_service(&service.id);
         wait.is_covered = counts.sum(|_, state| state == task::RUNNING) > 0;
         Ok(Some(wait))
@@ -231,15 +239,15 @@ impl<'a> Waits<'a> {
         since.map_or(Duration::ZERO, |since| time::elapsed(since, self.now))
     }
 
-    /// Returns the cause for which the rules of its slot hold a task back, if they do.
+    /// Returns the reason why [`slot::next()`] makes the task wait, if it does.
     fn ruled(&self, slot: &Slot, task: &Task) -> Result<Option<Found>, StoreError> {
         let mut input = Input::new(self.now, Request::Continue);
         input.readiness = Some(&self.readiness);
         let Step::Wait(waits) = slot::next(self.view, slot, &input)? else {
             return Ok(None);
         };
-        let waiting = waits.into_iter().find(|it| it.task_id == task.id);
-        Ok(waiting.and_then(|it| it.cause).map(|cause| {
+        let waiting = waits.into_iter().find(|waiting| waiting.task_id == task.id);
+        Ok(waiting.and_then(|waiting| waiting.cause).map(|cause| {
             let remedies = remedies(&cause, &slot.service, task);
             (cause, remedies)
         }))
@@ -272,8 +280,13 @@ impl<'a> Waits<'a> {
                 || (is_ingress(network) && publishes_port)
         };
         let holders = self.homes()?.nodes().values().filter(|node| {
-            task::is_down(node) && node.attachments.iter().any(|it| is_wanted(it.network()))
+            task::is_down(node)
+                && node
+                    .attachments
+                    .iter()
+                    .any(|attachment| is_wanted(attachment.network()))
         });
+
         // `swarmctl node prune` removes only workers.
         let workers = holders
             .clone()
@@ -286,8 +299,8 @@ impl<'a> Waits<'a> {
         Ok(remedies)
     }
 
-    /// Examines a pending task, and stores the results of the filters in `results` if it runs them.
-    /// `old` is the task that it replaces.
+    /// Explains why a task has no node. If the placement filters are run, their results are stored
+    /// in `results`. `old` is the serving task that `task` is to replace.
     fn for_scheduler(
         &self,
         service: &Service,
@@ -299,6 +312,8 @@ impl<'a> Waits<'a> {
         if let Some(found) = self.for_data(service, &decision)? {
             return Ok(found);
         }
+
+        // A start-first replacement may be waiting for another service's update to free capacity.
         if old.is_some()
             && let Some(holder_id) = TaskFacts::room_holder_id(task)
             && let Some(holder) = self.view.get::<Service>(&holder_id)?
@@ -309,72 +324,90 @@ impl<'a> Waits<'a> {
             };
             return Ok((Cause::Room { service }, vec![explain]));
         }
-        let (mut holders, mut remedies) = (Vec::new(), Vec::new());
+
+        let mut holders = Vec::new();
+        let mut remedies = Vec::new();
         if self.examined_nodes.get() < EXAMINED_NODES_MAX {
             let nodes = self.view.count::<Node>(By::All)?;
             self.examined_nodes.set(self.examined_nodes.get() + nodes);
             if let Some(found) = cluster_volumes::of_pending(self.view, task, &decision)? {
                 return Ok(found);
             }
+
+            // Run the filters as the scheduler does: a replacement may use the old task's
+            // resources.
             let mut needs = Requirements::of(task);
             if let Decision::Require(home) = &decision {
                 needs.volume = Some((home.volumes.join(" "), Some(home.node_id.clone())));
             }
-            let vacated = match old.filter(|_| needs.depends_on_usage() && is_refused(task)) {
-                Some(old) => Some(placement::without(self.used_nodes()?, old)),
-                None => None,
-            };
+            let mut vacated = None;
+            if let Some(old) = old
+                && needs.depends_on_usage()
+                && is_refused(task)
+            {
+                vacated = Some(placement::without(self.used_nodes()?, old));
+            }
             *results = self.survey(task, &needs, vacated.as_ref())?;
+
             if let Some(survey) = results.as_ref().filter(|survey| survey.suitable == 0) {
+                // If the task is bound to one node, name the tasks that are in its way there.
                 let only = placement::only_node(self.empty_nodes()?, task, &needs);
-                if let Some(node) = only.filter(|_| needs.depends_on_usage()) {
+                if let Some(node) = only
+                    && needs.depends_on_usage()
+                {
                     let nodes = vacated.as_ref().unwrap_or(self.used_nodes()?);
                     holders = placement::holders(self.view, nodes, task, node)?;
-                    holders.retain(|it| old.is_none_or(|old| old.id != it.id));
+                    holders.retain(|holder| old.is_none_or(|old| old.id != holder.id));
                     remedies.extend(placement::make_room(nodes, task, node, &holders));
                 }
                 remedies.extend(placement::remedies(survey, task.spec(), only));
             }
         }
+
         let may_fit = results.as_ref().is_none_or(|survey| survey.suitable > 0);
+        if may_fit && !is_refused(task) {
+            return Ok((Cause::Scheduler, remedies));
+        }
         let cause = match decision {
-            _ if may_fit && !is_refused(task) => Cause::Scheduler,
             Decision::Require(home) => Cause::Home(home, HomeFault::Unfit { holders }),
             _ => Cause::Node { holders },
         };
         Ok((cause, remedies))
     }
 
-    /// Runs the filters, on the `vacated` nodes if there are any. The store is not read for a task
-    /// that the scheduler has yet to try.
+    /// Runs the placement filters. `vacated`, if given, has the nodes without the task's
+    /// predecessor. The store is not read for a task that the scheduler has yet to try.
     fn survey(
         &self,
         task: &Task,
         needs: &Requirements,
         vacated: Option<&Nodes>,
     ) -> Result<Option<Survey>, StoreError> {
-        let nodes = match (vacated, self.scheduler.and_then(|survey| survey(task))) {
-            (Some(nodes), _) => nodes,
-            (None, known) if known.is_some() || !is_refused(task) => return Ok(known),
-            _ if needs.depends_on_usage() => self.used_nodes()?,
-            _ => self.empty_nodes()?,
+        let from_scheduler = self.scheduler.and_then(|survey| survey(task));
+        let nodes = if let Some(nodes) = vacated {
+            nodes
+        } else if from_scheduler.is_some() || !is_refused(task) {
+            return Ok(from_scheduler);
+        } else if needs.depends_on_usage() {
+            self.used_nodes()?
+        } else {
+            self.empty_nodes()?
         };
+
         let skip = |id: &str| !task.node_id.is_empty() && task.node_id != id;
         Ok(Some(survey(nodes, &task.service_id, needs, skip)))
     }
 
     fn empty_nodes(&self) -> Result<&Nodes, StoreError> {
-        let read = || placement::read_nodes(self.view);
         self.empty_nodes
-            .get_or_init(read)
+            .get_or_init(|| placement::read_nodes(self.view))
             .as_ref()
             .map_err(Clone::clone)
     }
 
     fn used_nodes(&self) -> Result<&Nodes, StoreError> {
-        let read = || placement::read_usage(self.view);
         self.used_nodes
-            .get_or_init(read)
+            .get_or_init(|| placement::read_usage(self.view))
             .as_ref()
             .map_err(Clone::clone)
     }
@@ -386,7 +419,7 @@ impl<'a> Waits<'a> {
         })
     }
 
-    /// Returns the wait of a task whose local volumes leave it no node, however much room there is.
+    /// Explains why a task's local volumes rule out every node, whatever its capacity, if they do.
     fn for_data(
         &self,
         service: &Service,
@@ -431,12 +464,14 @@ impl<'a> Waits<'a> {
         {
             return Ok(found);
         }
+
         let lost = NodeRef::from(&*node);
         let start = Remedy::StartNode { node: lost.clone() };
         let remedies = vec![start, Remedy::RemoveNode { node: lost }];
         Ok((Cause::LostNode(Some(node)), remedies))
     }
 
+    /// Explains why a task on a ready node is not running yet.
     fn on_node(
         &self,
         task: &Task,
@@ -452,6 +487,7 @@ impl<'a> Waits<'a> {
         if let Some(found) = ruled {
             return Ok(found);
         }
+
         if state == ASSIGNED {
             let id = node.id.clone();
             return Ok((Cause::Acceptance(node), vec![Remedy::RestartEngine { id }]));
@@ -459,6 +495,7 @@ impl<'a> Waits<'a> {
         if state >= task.desired_state {
             return Ok((Cause::Start, Vec::new()));
         }
+
         let service = name_to_restart(task);
         let read_log = Remedy::ReadEngineLog {
             node: NodeRef::from(&*node),
@@ -468,6 +505,19 @@ impl<'a> Waits<'a> {
             vec![read_log, Remedy::Restart { service }],
         ))
     }
+}
+
+/// Returns the time at which a task began to wait for `cause`.
+fn waiting_since(task: &Task, cause: &Cause) -> Option<Timestamp> {
+    let since = match cause {
+        Cause::Predecessor { task, .. } => task.meta().updated_at,
+        Cause::LostNode(Some(node)) => node.meta().updated_at,
+        // A task may have been ready long before it was told to start.
+        Cause::Agent(_) if task::observed_state(task) == READY => task.meta().updated_at,
+        Cause::Acceptance(_) | Cause::Agent(_) => task::status_time(task),
+        _ => None,
+    };
+    since.or(task.meta().created_at)
 }
 
 /// Returns the remedies for a cause that the rules of a slot have given.

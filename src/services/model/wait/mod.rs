@@ -41,7 +41,7 @@ type Found = (Cause, Vec<Remedy>);
 pub(crate) const PENDING_MAX: Duration = Duration::from_secs(30);
 /// Time allowed for one step of a start, such as the pull of the image or the move of a volume.
 const STEP_MAX: Duration = Duration::from_secs(5 * 60);
-/// Upper bound of the time that a spec's start or grace period adds.
+/// Maximum extra time that is allowed for a health check's start period or a stop grace period.
 const EXTRA_MAX: Duration = Duration::from_secs(4 * 60);
 /// Maximum number of tasks that a text names.
 const NAMED_TASKS_MAX: usize = 5;
@@ -77,73 +77,81 @@ impl Stage {
         if !task::is_runnable(task) {
             return Stage::Stopping;
         }
-        match state {
-            NEW => Stage::Allocation,
-            PENDING => Stage::Scheduling,
-            _ if !node.is_some_and(is_ready) => Stage::UnreachableNode,
-            RUNNING => Stage::Running,
-            _ if task.desired_state == READY => Stage::StartDelay,
-            _ => Stage::Starting,
+
+        if state == NEW {
+            Stage::Allocation
+        } else if state == PENDING {
+            Stage::Scheduling
+        } else if !node.is_some_and(is_ready) {
+            Stage::UnreachableNode
+        } else if state == RUNNING {
+            Stage::Running
+        } else if task.desired_state == READY {
+            Stage::StartDelay
+        } else {
+            Stage::Starting
         }
     }
 }
 
-/// The thing that a task waits for.
+/// The reason why a task waits.
 #[derive(Debug)]
 pub(crate) enum Cause {
-    /// Its turn at the allocator.
+    /// The allocator has not processed the task yet.
     Allocator,
-    /// Addresses or ports. The leaders of earlier releases record no [`Lack`].
+    /// The allocation of addresses or ports has failed. Earlier versions did not record why.
     Allocation(Option<Lack>),
-    /// Its turn at the scheduler.
+    /// The scheduler has not processed the task yet.
     Scheduler,
-    /// A suitable node. If only one would do, `holders` are the tasks that take up its room.
+    /// The task is unschedulable. If it is bound to one node, `holders` are the tasks that use the
+    /// resources which it needs there.
     Node { holders: Vec<Arc<Task>> },
-    /// The room that an old task of the service with this name will free once it has been replaced.
+    /// The task will fit once the service with this name has replaced an old task.
     Room { service: String },
-    /// The node with its data.
+    /// The node with the task's data cannot run the task.
     Home(Home, HomeFault),
-    /// A node that has all of its data.
+    /// No single node has all of the task's data.
     NoHome(Decision),
-    /// The data of a volume on a restored host.
+    /// A volume on a restored host is not yet known to have its data.
     AwaitedVolume(AwaitedVolume),
-    /// The first report after a restore from the home that it prefers.
+    /// The node with the task's data has not reported since a restore.
     SilentHome(Arc<Node>),
     ClusterVolume {
         volume: String,
-        /// A clause whose subject is the volume, which may be its driver's error.
+        /// The explanation, such as "it is being attached to n1" or the driver's error.
         why: String,
         is_on_down_node: bool,
     },
-    /// The end of an earlier task.
+    /// An earlier task must stop first.
     Predecessor { task: Arc<Task>, node: Arc<Node> },
     RestartDelay {
         left: Duration,
         follows_failure: bool,
     },
-    /// The start of another replica, before a drain stops the last one that runs.
+    /// A drain waits for this other replica to start before it stops the last running one.
     OtherReplica(Arc<Task>),
-    /// Enough available replicas for its predecessor to stop.
+    /// The disruption budget does not allow the task's predecessor to stop.
     Budget(Shortage),
-    /// Another service of its stack.
+    /// A service on which the task depends is not ready.
     Dependency(Awaited),
-    /// The end of this attempt of another release command in its stack.
+    /// This task of another release command must end first, since a stack runs one at a time.
     Turn(Arc<Task>),
-    /// The end of the task itself: it is the release command that a held service waits for.
+    /// The task is a running release command, and its service's update waits for it to end.
     ReleaseCommand,
-    /// Likewise, but the service needs another run afterwards.
+    /// The task is the release command of an earlier deploy, and must end before the current
+    /// deploy's command can run.
     EarlierCommand,
-    /// The cancellation of its run, since no update needs this release command any longer.
+    /// The task is a release command that no update needs any longer, and is about to be cancelled.
     Cancellation,
-    /// Its replacement by another task.
+    /// The task is about to be replaced.
     Restart,
-    /// The order to start, for which it is prepared.
+    /// The task is prepared, and about to be told to start.
     Start,
-    /// The first report of its node.
+    /// The node has not acknowledged the assignment yet.
     Acceptance(Arc<Node>),
-    /// The end of a step on its node: a pull, a mount or a health check.
+    /// The node is pulling the image, mounting volumes or waiting for the health check.
     Agent(Arc<Node>),
-    /// The return of its node, or its own replacement. `None` if the node was removed.
+    /// The task's node is unreachable or down, or was removed (`None`).
     LostNode(Option<Arc<Node>>),
 }
 
@@ -158,8 +166,9 @@ pub(crate) enum HomeFault {
     },
 }
 
-/// The class of a pending task in metrics. Of several, the first applies: a node that a later
-/// filter rejects came closer to fitting, and a volume leaves the task only one node.
+/// The metric label of a pending task. If several apply, the first variant wins. Volumes come first
+/// because they leave the task only one node. Late filters precede early ones, because a node that
+/// a late filter rejects came closer to fitting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub(crate) enum PendingReason {
@@ -202,8 +211,8 @@ pub(crate) struct Wait {
     pub remedies: Vec<Remedy>,
     /// The time since this wait began.
     pub age: Duration,
-    /// Whether the wait is no outage: its predecessor still serves, or its service has a disruption
-    /// budget that allows for the missing replica.
+    /// Whether the wait causes no outage: the task's predecessor still serves, or the service has a
+    /// disruption budget that allows for the missing replica.
     pub is_covered: bool,
     /// The results of the filters, if the task is pending and the nodes were examined.
     pub survey: Option<Survey>,
@@ -215,6 +224,7 @@ impl Wait {
         let extra = |period: Option<prost_types::Duration>| {
             time::to_std_or_zero(period.as_ref()).min(EXTRA_MAX)
         };
+
         Some(match &self.cause {
             Cause::Home(_, HomeFault::Outage(outage)) if !outage.may_pass => Duration::ZERO,
             Cause::Allocation(Some(Lack::FreeAddress))
@@ -259,15 +269,17 @@ impl Wait {
         })
     }
 
-    /// Returns true if the wait is a finding.
+    /// Returns true if the wait has lasted long enough for doctor to report it.
     pub(crate) fn is_overdue(&self) -> bool {
         self.patience().is_some_and(|patience| self.age >= patience)
     }
 
-    /// Returns true if the finding is critical.
+    /// Returns true if doctor should report the wait as critical.
     pub(crate) fn is_critical(&self) -> bool {
+        if self.is_covered {
+            return false;
+        }
         match self.cause {
-            _ if self.is_covered => false,
             // A slow stop, a detach and an attach can take minutes together.
             Cause::ClusterVolume {
                 is_on_down_node, ..
@@ -299,18 +311,19 @@ impl Wait {
         )
     }
 
-    /// Returns true if a label makes the task wait for another service or replica.
+    /// Returns true if the task waits for a dependency or a disruption budget, both of which are
+    /// configured with service labels.
     pub(crate) fn is_for_label(&self) -> bool {
         matches!(self.cause, Cause::Dependency(_) | Cause::Budget(_))
     }
 
     /// Returns true if the task waits for a dependency that is missing, stopped or scaled to 0.
     pub(crate) fn lacks_dependency(&self) -> bool {
-        matches!(&self.cause, Cause::Dependency(it) if it.state != State::NotReady)
+        matches!(&self.cause, Cause::Dependency(awaited) if awaited.state != State::NotReady)
     }
 
-    /// Returns the task's error in the API. The stored error of a pending task stays in front,
-    /// because scripts look for its words, which for a lack of nodes are Docker's.
+    /// Returns the task's error as the API shows it. For a pending task, the stored error remains
+    /// the prefix, because scripts match on Docker's wording, such as "no suitable node".
     pub(crate) fn error(&self) -> String {
         let stored = &self.task.status().err;
         match &self.cause {
@@ -327,17 +340,25 @@ impl Wait {
         }
     }
 
-    /// Returns `None` if the task has been assigned, or does not need a node yet.
+    /// Classifies a pending task for metrics. Returns `None` if the task has been assigned, or does
+    /// not need a node yet.
     pub(crate) fn pending_reason(&self) -> Option<PendingReason> {
+        if task::observed_state(&self.task) >= ASSIGNED {
+            return None;
+        }
+        if self.is_for_data() {
+            return Some(PendingReason::Volume);
+        }
+
         let rejections = self.survey.iter().flat_map(|survey| &survey.rejections);
-        let closest = rejections.map(|it| PendingReason::from(it.filter)).min();
+        let closest = rejections
+            .map(|group| PendingReason::from(group.filter))
+            .min();
         Some(match self.cause {
-            _ if task::observed_state(&self.task) >= ASSIGNED => return None,
             Cause::Dependency(_) | Cause::Budget(_) => return None,
             Cause::Allocation(Some(Lack::FreeAddress)) => PendingReason::Addresses,
             Cause::Allocation(_) => PendingReason::Allocation,
             Cause::Node { .. } => closest.unwrap_or(PendingReason::NoNode),
-            _ if self.is_for_data() => PendingReason::Volume,
             _ => PendingReason::Queued,
         })
     }
@@ -348,17 +369,19 @@ impl Wait {
         if count > 1 {
             subject += &format!(" (and {} more)", count - 1);
         }
-        match self.pending_reason() {
-            _ if matches!(self.cause, Cause::ReleaseCommand | Cause::EarlierCommand) => {
-                self.to_string()
-            }
-            _ if self.is_for_data() => format!("{subject} {self}"),
-            Some(_) => format!("{subject} is pending: {self}"),
-            None => format!("{subject} is not running: {self}"),
+
+        if matches!(self.cause, Cause::ReleaseCommand | Cause::EarlierCommand) {
+            self.to_string()
+        } else if self.is_for_data() {
+            format!("{subject} {self}")
+        } else if self.pending_reason().is_some() {
+            format!("{subject} is pending: {self}")
+        } else {
+            format!("{subject} is not running: {self}")
         }
     }
 
-    /// Says why no node takes the task, and which tasks are in its way.
+    /// Says why the task is unschedulable, and which tasks are in its way.
     fn refusal(&self, holders: &[Arc<Task>]) -> String {
         match self.obstacles(holders) {
             Some((opening, details)) => format!("{opening}{details}"),
@@ -366,15 +389,19 @@ impl Wait {
         }
     }
 
-    /// Returns the opening words and the details of a refusal, if the nodes were examined.
+    /// Returns the prefix and the details of the message for an unschedulable task, if the
+    /// placement filters were run.
     fn obstacles(&self, holders: &[Arc<Task>]) -> Option<(&'static str, String)> {
-        let (task, spec) = (&self.task, self.task.spec());
-        let survey = self.survey.as_ref().filter(|it| it.suitable == 0)?;
-        let has_one_node = !task.node_id.is_empty() || self.is_for_data();
-        let mut rejections = survey.rejections.iter();
-        let (opening, mut text) = match rejections
-            .find(|it| !has_one_node || it.filter != Filter::Volume)
-        {
+        let spec = self.task.spec();
+        let survey = self.survey.as_ref().filter(|survey| survey.suitable == 0)?;
+
+        // If the task is bound to one node, only that node's rejection is of interest.
+        let has_one_node = !self.task.node_id.is_empty() || self.is_for_data();
+        let rejection = survey
+            .rejections
+            .iter()
+            .find(|group| !has_one_node || group.filter != Filter::Volume);
+        let (opening, mut text) = match rejection {
             Some(only) if has_one_node => ("its node cannot take it: ", text::reason(only, spec)),
             Some(_) => (
                 "no suitable node: ",
@@ -383,12 +410,14 @@ impl Wait {
             None if has_one_node => ("", "its node is gone".to_owned()),
             None => ("", "there are no nodes".to_owned()),
         };
+
         if !holders.is_empty() {
-            let names = holders
+            let names: Vec<String> = holders
                 .iter()
                 .take(NAMED_TASKS_MAX)
-                .map(|it| short_task_name(it));
-            text += &format!("; held by {}", Vec::from_iter(names).join(", "));
+                .map(|holder| short_task_name(holder))
+                .collect();
+            text += &format!("; held by {}", names.join(", "));
         }
         if holders.len() > NAMED_TASKS_MAX {
             text += " and others";
@@ -399,7 +428,8 @@ impl Wait {
 
 impl fmt::Display for Wait {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (status, name) = (self.task.status(), node_display_name);
+        let status = self.task.status();
+        let name = node_display_name;
         match &self.cause {
             Cause::Allocator => write!(f, "waiting for the allocator"),
             Cause::Allocation(_) => write!(f, "allocation failed: {}", status.err),

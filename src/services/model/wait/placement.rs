@@ -1,4 +1,4 @@
-//! The remedies for a task that no node takes.
+//! The remedies for an unschedulable task.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::services::model::remedy::{NodeRef, Quoted, Remedy, TaskRemedy};
 use crate::services::model::volumes::spec::Replica;
 use crate::storage::{By, ReadTx, StoreError};
 
-/// Maximum number of services that are tried for a move.
+/// Maximum number of services that are considered for moving away, to make room for a task.
 const MOVED_SERVICES_MAX: usize = 16;
 
 /// Reads the nodes as the scheduler sees them, but without their tasks.
@@ -44,7 +44,7 @@ pub(super) fn read_usage(view: &ReadTx) -> Result<Nodes, StoreError> {
     Ok(nodes)
 }
 
-/// Returns the nodes as a successor finds them, which can take the place of its predecessor `old`.
+/// Returns a copy of the nodes without the task `old`, whose resources its replacement may use.
 pub(super) fn without(nodes: &Nodes, old: &Task) -> Nodes {
     let mut nodes = nodes.copy(|_| true);
     if let Some(index) = nodes.find(&old.node_id) {
@@ -77,12 +77,15 @@ pub(super) fn only_node<'a>(
     task: &Task,
     needs: &Requirements,
 ) -> Option<&'a Node> {
-    let all = nodes.ranking().filter_map(|it| nodes.node_and_info(it));
+    let all = nodes
+        .ranking()
+        .filter_map(|index| nodes.node_and_info(index));
     let mut allowed = all.map(|(node, _)| &**node).filter(|node| {
         (task.node_id.is_empty() || task.node_id == node.id)
             && needs.static_rejection(node).is_none()
     });
-    allowed.next().filter(|_| allowed.next().is_none())
+    let first = allowed.next()?;
+    allowed.next().is_none().then_some(first)
 }
 
 /// Returns the tasks that hold the resources or the port which `task` lacks on a node, those with
@@ -99,52 +102,65 @@ pub(super) fn holders(
         Some(Reason::Resources(lacking)) => lacking.as_slice(),
         _ => &[],
     };
+
     let shares = |other: &Task| {
         let reserved = task::reservations(other);
         let has_port = host_ports(other)
             .iter()
-            .any(|it| needs.host_ports.contains(it));
+            .any(|port| needs.host_ports.contains(port));
         let amounts = lacking.iter().map(|resource| match resource {
             Resource::Cpu => reserved.nano_cpus,
             Resource::Memory => reserved.memory_bytes,
             Resource::Generic(kind) => generic::amount(&reserved.generic, kind).unwrap_or(0),
         });
-        Vec::from_iter([i64::from(has_port)].into_iter().chain(amounts))
+        let mut shares = vec![i64::from(has_port)];
+        shares.extend(amounts);
+        shares
     };
+
     let mut holders = view.find::<Task>(By::NodeId(node.id.clone()))?;
-    holders.retain(|it| !task::has_stopped(it) && shares(it).iter().any(|share| *share > 0));
-    holders.sort_by_cached_key(|it| {
+    holders
+        .retain(|other| !task::has_stopped(other) && shares(other).iter().any(|share| *share > 0));
+    holders.sort_by_cached_key(|holder| {
         (
-            Reverse(shares(it)),
-            it.service_annotations().name.clone(),
-            it.slot,
+            Reverse(shares(holder)),
+            holder.service_annotations().name.clone(),
+            holder.slot,
         )
     });
     Ok(holders)
 }
 
-/// Returns a move of some `holders` after which `task` fits on its node. A service is moved only if
-/// it has no data there, and other nodes have room for its tasks.
+/// Suggests which services of the `holders` to move away so that `task` fits on its node. A service
+/// qualifies only if it has no data there, and other nodes have room for its tasks.
 pub(super) fn make_room(
     nodes: &Nodes,
     task: &Task,
     node: &Node,
     holders: &[Arc<Task>],
 ) -> Option<Remedy> {
-    let (index, needs) = (nodes.find(&node.id)?, Requirements::of(task));
+    let index = nodes.find(&node.id)?;
+    let needs = Requirements::of(task);
+
     let mut service_ids: Vec<&str> = Vec::new();
     for holder in holders
         .iter()
-        .filter(|it| it.service_id != task.service_id && is_movable(it))
+        .filter(|holder| holder.service_id != task.service_id && is_movable(holder))
     {
         if service_ids.len() < MOVED_SERVICES_MAX && !service_ids.contains(&&*holder.service_id) {
             service_ids.push(&holder.service_id);
         }
     }
+
+    // Simulate the moves on a copy of the nodes, one service at a time, until the task fits.
     let is_involved = |id: &str| id == task.service_id || service_ids.contains(&id);
-    let (mut nodes, mut services) = (nodes.copy(is_involved), Vec::new());
+    let mut nodes = nodes.copy(is_involved);
+    let mut services = Vec::new();
     for id in &service_ids {
-        let tasks = Vec::from_iter(holders.iter().filter(|it| it.service_id == *id));
+        let tasks: Vec<_> = holders
+            .iter()
+            .filter(|holder| holder.service_id == *id)
+            .collect();
         let Some(moved) = move_away(nodes.copy(is_involved), index, &tasks) else {
             continue;
         };
@@ -182,10 +198,13 @@ fn move_away(mut nodes: Nodes, from: NodeIndex, tasks: &[&Arc<Task>]) -> Option<
 /// Returns a remedy for each reason for which nodes were rejected. `only` is the [`only_node`].
 pub(super) fn remedies(survey: &Survey, spec: &TaskSpec, only: Option<&Node>) -> Vec<Remedy> {
     let groups = survey.rejections.iter().take(text::REASONS_MAX);
-    Vec::from_iter(groups.filter_map(|group| remedy(group, spec, only)))
+    groups
+        .filter_map(|group| remedy(group, spec, only))
+        .collect()
 }
 
-/// Says how to make the rejected nodes suitable. Nodes without the task's data must not be.
+/// Says how to make the rejected nodes suitable. There is no remedy for nodes that lack the task's
+/// data, since the task must not run there.
 fn remedy(group: &RejectionGroup, spec: &TaskSpec, only: Option<&Node>) -> Option<Remedy> {
     let node = NodeRef::from(&*group.examples.first()?.node);
     Some(Remedy::Task(match &group.reason {
@@ -226,14 +245,16 @@ fn remedy(group: &RejectionGroup, spec: &TaskSpec, only: Option<&Node>) -> Optio
     }))
 }
 
-/// Says how to make nodes suitable for a cluster volume. A cause that lies with the volume is a
-/// wait of its own.
+/// Says how to make nodes suitable for a cluster volume. Problems of the volume itself are handled
+/// in [`super::cluster_volumes`].
 fn volume_remedy(obstacle: &Obstacle, group: &RejectionGroup) -> Option<TaskRemedy> {
-    let (volume, plugin) = (Quoted(obstacle.volume.clone()), obstacle.detail.clone());
+    let volume = Quoted(obstacle.volume.clone());
+    let plugin = obstacle.detail.clone();
     let outdated = group.examples.iter().find_map(|example| {
         let version = &example.node.description().engine().engine_version;
         lacks_csi(version).then(|| (node_display_name(&example.node), version.clone()))
     });
+
     Some(match (obstacle.cause, outdated) {
         (Cause::NoDriver, Some((node, version))) => TaskRemedy::UpgradeEngine {
             node,
@@ -247,7 +268,7 @@ fn volume_remedy(obstacle: &Obstacle, group: &RejectionGroup) -> Option<TaskReme
     })
 }
 
-/// Returns true for the releases of Docker Engine that never report a CSI plugin.
+/// Returns true for the versions of Docker Engine that never report a CSI plugin.
 fn lacks_csi(engine_version: &str) -> bool {
     let mut numbers = engine_version.split('.').map(str::parse::<u32>);
     let (Some(Ok(major)), Some(Ok(minor))) = (numbers.next(), numbers.next()) else {
