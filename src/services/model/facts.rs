@@ -5,9 +5,9 @@
 //! facts with `TaskFacts::of` or just one, as with `TaskFacts::origin`, and use `TaskFacts::edit`
 //! to write.
 //!
-//! A later release may add labels or values. An edit therefore writes only the labels of the facts
+//! A later version may add labels or values. An edit therefore writes only the labels of the facts
 //! that it changes, and all others stay as they are. [`unreadable_labels`] lists those that this
-//! release does not understand.
+//! version does not understand.
 
 use std::borrow::Cow;
 use std::str::FromStr;
@@ -23,7 +23,7 @@ use crate::api::types::Task;
 /// Number of times that a rejected successor is tried again before its slot has failed.
 const RETRIES_MAX: usize = 2;
 
-/// Status message with which SwarmKit and release 0.2 mark an evicted task as REJECTED.
+/// Status message with which SwarmKit and version 0.2 mark an evicted task as REJECTED.
 pub(crate) const EVICTED_MESSAGE: &str = "task rejected by constraint enforcer";
 
 const STOP_LABEL: &str = "swarmmanager.stop-reason";
@@ -187,13 +187,13 @@ fn format_duration(duration: &Option<Duration>) -> Option<String> {
     display(&duration.map(humantime::format_duration))
 }
 
-/// Encodes a fact that the mere presence of its label states.
+/// Encodes a boolean: true as a label with an empty value, and false as no label.
 fn mark(is_set: &bool) -> Option<String> {
     is_set.then(String::new)
 }
 
-/// Returns the names of the task's `swarmmanager.*` labels that its facts do not reproduce, because
-/// this release does not know the name or cannot decode all of the value.
+/// Returns the names of the task's `swarmmanager.*` labels that this version does not know, or
+/// whose values it cannot fully decode.
 pub fn unreadable_labels(task: &Task) -> impl Iterator<Item = &str> {
     let known = TaskFacts::of(task).changes_since(&TaskFacts::default());
     let labels = task.annotations().labels.iter();
@@ -208,8 +208,8 @@ pub(crate) fn is_internal(name: &str) -> bool {
     LABELS.contains(&name)
 }
 
-/// Returns a task as its node may see it. An Engine puts a task's labels on its container, and the
-/// manager's own can quote a failed command.
+/// Removes the manager's own labels before a task is sent to its node. An Engine puts a task's
+/// labels on the container, and these labels can quote a failed command.
 pub(crate) fn without_internal_labels(mut task: Arc<Task>) -> Arc<Task> {
     if task.annotations().labels.keys().any(|key| is_internal(key)) {
         let annotations = Arc::make_mut(&mut task).annotations.get_or_insert_default();
@@ -238,8 +238,8 @@ pub(crate) enum Interruption {
     BeforeStart,
 }
 
-/// The thing that the allocator lacks for a task. Only the leader's memory shows it, so the
-/// allocator records it on the task.
+/// The resource that the allocator could not allocate for a task. The allocator's state exists only
+/// in the leader's memory, so the cause is recorded on the task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Display, EnumString)]
 #[strum(serialize_all = "kebab-case")]
 pub(crate) enum Lack {
@@ -250,7 +250,7 @@ pub(crate) enum Lack {
     Network,
 }
 
-/// The occasion on which a successor was created.
+/// The operation for which a running task is being replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Display, EnumString)]
 #[strum(serialize_all = "kebab-case")]
 pub(crate) enum Trigger {
@@ -298,15 +298,19 @@ impl<'a> Succession<'a> {
         }
     }
 
-    /// Returns the task's link, including that of a move which a leader of release 0.3 began.
+    /// Returns the task's link to its predecessor, if it has one.
     pub(crate) fn of(task: &'a Task) -> Option<Self> {
+        if let Some(link) = TaskFacts::succession(task) {
+            return Some(link);
+        }
+
+        // State that version 0.3 wrote during a move has another label, without the order.
+        let predecessor_id = TaskFacts::moved_task(task)?;
         let order = match task.desired_state {
             READY => Order::StopFirst,
             _ => Order::StartFirst,
         };
-        let moved =
-            || TaskFacts::moved_task(task).map(|id| Self::new(id, Trigger::Rebalance, order));
-        TaskFacts::succession(task).or_else(moved)
+        Some(Self::new(predecessor_id, Trigger::Rebalance, order))
     }
 
     /// Stores the link on the successor, and returns true if that has changed the task.
@@ -341,8 +345,8 @@ impl<'a> Succession<'a> {
 }
 
 /// The reason why the manager stops a task. It appears in `inspect` and in watch events, as a
-/// [`StopKind`] and a text. It is recorded with the desired state, except that the enforcers record
-/// theirs beforehand.
+/// [`StopKind`] and a text. It is recorded with the change of the desired state, except that an
+/// eviction records its reason beforehand.
 #[derive(Debug, Clone, PartialEq, Eq, EnumDiscriminants)]
 #[strum_discriminants(name(StopKind), derive(Display, EnumString))]
 #[strum_discriminants(strum(serialize_all = "kebab-case"))]
@@ -411,12 +415,16 @@ impl StopReason {
         }
     }
 
-    /// Records the reason and returns true, unless the task has one, even of an unknown kind.
+    /// Records the reason and returns true. If the task already has a stop reason, even of an
+    /// unknown kind, keeps that and returns false.
     pub(crate) fn record(&self, task: &mut Task) -> bool {
-        let record = |facts: &mut TaskFacts<'_>| {
-            (facts.stop, facts.stop_detail) = (Some(self.into()), Some(self.detail().into()));
-        };
-        !task.annotations().labels.contains_key(STOP_LABEL) && TaskFacts::edit(task, record)
+        if task.annotations().labels.contains_key(STOP_LABEL) {
+            return false;
+        }
+        TaskFacts::edit(task, |facts| {
+            facts.stop = Some(self.into());
+            facts.stop_detail = Some(self.detail().into());
+        })
     }
 }
 
@@ -424,7 +432,7 @@ impl StopReason {
 /// such as a full disk, so it uses no restart attempt and fails no update yet.
 pub(crate) fn has_retry_left(task: &Task) -> bool {
     task::observed_state(task) == REJECTED
-        && Succession::of(task).is_some_and(|it| it.rejected_on.contains(&None))
+        && Succession::of(task).is_some_and(|link| link.rejected_on.contains(&None))
 }
 
 /// Returns true if the task was evicted because it no longer fits its node, or must give up a

@@ -1,7 +1,7 @@
 //! A service as the rules see it: its mode, its goal and the phase of its rollout.
 //!
 //! SwarmKit's `Service` has no fields for these, and they must pass between our managers of any
-//! release and Docker's. So they are stored in the fields that it has:
+//! version and Docker's. So they are stored in the fields that it has:
 //!
 //! | Value | Stored as |
 //! |---|---|
@@ -25,7 +25,7 @@ use crate::api::{defaults, release, stack, time};
 /// The state of a service that decides which tasks it gets.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Workload {
-    /// `None` if the mode is unknown to this release.
+    /// `None` if the mode is unknown to this version.
     pub mode: Option<Mode>,
     pub goal: Goal,
     pub phase: Phase,
@@ -39,24 +39,39 @@ pub struct Workload {
 impl Workload {
     /// Parses a service, without allocating.
     pub fn of(service: &Service) -> Workload {
-        let (spec, phase) = (service.spec(), Phase::of(service));
-        let hold = service.job_status.and_then(|status| status.job_iteration);
-        let hold = hold.filter(|_| !is_job(service) && release::command(spec).is_some());
-        let has_times = || schedule(service).is_some() || run_deadline(service).is_some();
-        let is_timed = is_job(service) && (has_times() || release::is_owned(service));
+        let spec = service.spec();
+        let phase = Phase::of(service);
+        let is_timed = is_job(service)
+            && (schedule(service).is_some()
+                || run_deadline(service).is_some()
+                || release::is_owned(service));
+
+        // Only a service that is not a job uses `job_status` to store a hold.
+        let mut hold = None;
+        if let Some(version) = service.job_status().job_iteration
+            && !is_job(service)
+            && release::command(spec).is_some()
+        {
+            hold = Some(version.index);
+        }
+
+        let goal = if stack::is_stopped(spec) {
+            Goal::Stopped
+        } else if hold.is_some() {
+            Goal::Held
+        } else if phase == Phase::Idle || (phase == Phase::Failed && is_timed) {
+            // A failure ends only the run of a timed job. An ordinary global job still runs on the
+            // nodes that join later, as in Docker.
+            Goal::Idle
+        } else {
+            Goal::Run
+        };
+
         Workload {
             mode: spec.mode,
-            goal: match phase {
-                _ if stack::is_stopped(spec) => Goal::Stopped,
-                _ if hold.is_some() => Goal::Held,
-                Phase::Idle => Goal::Idle,
-                // A failure ends only the run of a timed job. An ordinary global job still runs on
-                // the nodes that join later, as in Docker.
-                Phase::Failed if is_timed => Goal::Idle,
-                _ => Goal::Run,
-            },
+            goal,
             phase,
-            hold: hold.map(|version| version.index),
+            hold,
             is_timed,
         }
     }
@@ -70,13 +85,14 @@ impl Workload {
 /// The tasks that a service should have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Goal {
-    /// Tasks of its spec.
+    /// The service should run tasks of its current spec.
     Run,
-    /// The tasks that it has, because its spec waits for the release command. A job is never held.
+    /// The service keeps its existing tasks, because its new spec waits for the release command. A
+    /// job is never held.
     Held,
-    /// None, because it is a job that waits for its next run.
+    /// The service is a job that waits for its next run, and should have no tasks.
     Idle,
-    /// None, because an operator has stopped it. Its slots are filled again at the start.
+    /// An operator has stopped the service. Its slots are filled again when it is started.
     Stopped,
 }
 
@@ -123,6 +139,7 @@ impl Phase {
                 _ => Phase::Running,
             };
         }
+
         match state {
             None => Phase::Pending,
             Some(UpdateState::Updating) => Phase::Updating,
@@ -179,7 +196,10 @@ pub(crate) fn is_stale_iteration(task: &Task, service: &Service) -> bool {
 
 /// Returns the time after which a job's run is stopped, or `None` for any other service.
 pub(crate) fn run_deadline(service: &Service) -> Option<Duration> {
-    labels::deadline(service.spec().annotations(), RUN_DEADLINE_LABEL).filter(|_| is_job(service))
+    if !is_job(service) {
+        return None;
+    }
+    labels::deadline(service.spec().annotations(), RUN_DEADLINE_LABEL)
 }
 
 /// Returns the time for which a new task of the service must run to count as stable.
