@@ -33,7 +33,7 @@ pub(crate) use record::{SpecPart, append, changed_parts, record, record_rollback
 pub use row::{Row, Verb};
 pub(crate) use settings::{Settings, is_confidential};
 
-/// The kind under which purges are filed, which leaves the purged object without records.
+/// The pseudo-kind under which a purge is recorded, so that the purged object has no records left.
 const PURGES: &str = "purge";
 
 /// Returns the prefix of the IDs of an object's rows in `part`.
@@ -60,6 +60,7 @@ pub(crate) fn each_change_from(
     first: u64,
     mut f: impl FnMut(HistoryRecord),
 ) -> Result<(), StoreError> {
+    // An ID ends with the complement of its index, so later changes have smaller suffixes.
     let last = format!("{:016x}", !first);
     for id in view.record_ids(Part::Changes.query())? {
         if id.rsplit('/').next().unwrap_or_default() <= last.as_str()
@@ -80,9 +81,15 @@ pub(crate) fn references(
     service: &Service,
 ) -> impl Iterator<Item = (&'static str, &String, &String)> {
     let container = service.spec().task().container();
-    let (secrets, configs) = (container.secrets.iter(), container.configs.iter());
-    let secrets = secrets.map(|each| ("secret", &each.secret_name, &each.secret_id));
-    secrets.chain(configs.map(|each| ("config", &each.config_name, &each.config_id)))
+    let secrets = container
+        .secrets
+        .iter()
+        .map(|secret| ("secret", &secret.secret_name, &secret.secret_id));
+    let configs = container
+        .configs
+        .iter()
+        .map(|config| ("config", &config.config_name, &config.config_id));
+    secrets.chain(configs)
 }
 
 /// Returns the stack of an object, or an empty string.

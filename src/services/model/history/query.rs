@@ -50,7 +50,10 @@ pub fn actor_text(record: &HistoryRecord) -> String {
 
 /// Decodes a record's `object`. Returns `None` if it has none.
 pub fn object_of(record: &HistoryRecord) -> Option<AnyObject> {
-    let table = Table::from_name(&record.kind).filter(|_| !record.object.is_empty())?;
+    if record.object.is_empty() {
+        return None;
+    }
+    let table = Table::from_name(&record.kind)?;
     AnyObject::decode(table, &record.object).ok()
 }
 
@@ -100,8 +103,9 @@ pub(crate) fn resolve(view: &ReadTx, object: &str) -> Result<Vec<HistoryRecord>,
             matches.insert(format!("{kind}/{name}"), records);
         }
     }
+
     if matches.len() > 1 {
-        let names = Vec::from_iter(matches.into_keys()).join(" or ");
+        let names = matches.into_keys().collect::<Vec<_>>().join(" or ");
         return Err(Unanswerable(format!("{name} is ambiguous; use {names}")));
     }
     matches.into_values().next().ok_or(Unanswerable(format!(
@@ -128,6 +132,8 @@ pub fn list(view: &ReadTx, request: &ListHistoryRequest) -> Result<Vec<HistoryRe
     if !(1..=LIMIT_MAX).contains(&request.limit) {
         return Err(Unanswerable(format!("limit must be from 1 to {LIMIT_MAX}")));
     }
+
+    // Rows are not stored in time order, so keep the newest `limit` matches during the scan.
     let limit = request.limit as usize;
     let mut newest = BTreeMap::new();
     let mut add = |record: HistoryRecord| {
@@ -141,21 +147,25 @@ pub fn list(view: &ReadTx, request: &ListHistoryRequest) -> Result<Vec<HistoryRe
             newest.pop_first();
         }
     };
+
     if request.object.is_empty() {
         view.each_record(Part::Changes.query(), |row| add(row.record))?;
     } else {
         let (kinds, name) = parse(&request.object);
         for kind in kinds.iter().chain([&PURGES]) {
-            let records = records_of(view, kind, name, limit)?.into_iter();
-            let records = records.filter(|record| kinds.contains(&record.kind.as_str()));
-            records.for_each(&mut add);
+            for record in records_of(view, kind, name, limit)? {
+                if kinds.contains(&record.kind.as_str()) {
+                    add(record);
+                }
+            }
         }
     }
     Ok(newest.into_values().rev().collect())
 }
 
-/// Returns an object's state after `past`, which is the older part of its `records`: the last
-/// change with a complete spec, or `None` if the object did not exist.
+/// Reconstructs an object's state at a point in its history. `past` is the part of its `records` up
+/// to that point. Returns the last change with its spec filled in, or `None` if the object did not
+/// exist.
 fn state(
     records: &[HistoryRecord],
     past: &[HistoryRecord],
@@ -170,12 +180,15 @@ fn state(
              {kind}/{name}`"
         ))
     };
+
     let mut last = match past.first() {
         None if Verb::of(oldest) == Verb::Create => return Ok(None),
         None => return Err(unknown()),
         Some(last) if Verb::of(last) == Verb::Remove => return Ok(None),
         Some(last) => last.clone(),
     };
+
+    // Changes such as scaling store no spec. Derive it from the last change that has one.
     let is_derived = |record: &HistoryRecord| Verb::of(record).has_derived_spec();
     let base = past.iter().find(|record| !is_derived(record));
     let mut object = base
@@ -191,7 +204,7 @@ fn state(
     Ok(Some(last))
 }
 
-/// Returns the spec of a record, from itself or from another of `records` that has the same.
+/// Returns the spec of a record, from the record itself or from another with the same spec digest.
 fn spec_of(records: &[HistoryRecord], record: &HistoryRecord) -> Option<AnyObject> {
     let digest = &record.spec_digest;
     let same = records
@@ -221,11 +234,15 @@ fn with_data(view: &ReadTx, mut record: HistoryRecord) -> Result<HistoryRecord, 
     let (kind, name, id) = (&record.kind, &record.name, &record.object_id);
     let gone = |what| Unanswerable(format!("{kind} {name}: its {what} is not kept"));
     let mut object = object_of(&record).ok_or_else(|| gone("spec"))?;
+
     let mut source = match &object {
-        AnyObject::Secret(it) if it.spec().driver.is_none() => find_data(view, kind, name, id)?,
+        AnyObject::Secret(secret) if secret.spec().driver.is_none() => {
+            find_data(view, kind, name, id)?
+        }
         AnyObject::Config(_) => find_data(view, kind, name, id)?,
         _ => return Ok(record),
     };
+
     let kept = source.as_mut().and_then(AnyObject::data_mut);
     let (data, kept) = object.data_mut().zip(kept).ok_or_else(|| gone("value"))?;
     std::mem::swap(data, kept);
@@ -233,17 +250,21 @@ fn with_data(view: &ReadTx, mut record: HistoryRecord) -> Result<HistoryRecord, 
     Ok(record)
 }
 
-/// Adds to the record of a service the newest credential that its name has had for its registry.
+/// Fills in a service record's registry credential, which records omit. It gets the newest one that
+/// any service of the same name has had for that registry.
 fn add_credential(view: &ReadTx, record: &mut HistoryRecord) -> Result<(), StoreError> {
     let Some(AnyObject::Service(service)) = object_of(record) else {
         return Ok(());
     };
+
     let prefix = id_prefix(view, Part::Data, &record.kind, &record.name)?;
     let mut rows = Vec::new();
     view.each_record(Query::history(prefix), |row| rows.push(row.record))?;
     rows.sort_by_key(|row| row.index);
-    let removed = Vec::from_iter(rows.iter().filter_map(object_of));
+    let removed: Vec<AnyObject> = rows.iter().filter_map(object_of).collect();
     let live = view.find::<Service>(By::Name(record.name.clone()))?;
+
+    // Apply the credentials from oldest to newest, so that the newest wins.
     let mut service = Arc::unwrap_or_clone(service);
     let spec = service.spec.get_or_insert_default();
     for source in removed.iter().filter_map(Service::from_any).chain(&live) {
@@ -254,11 +275,15 @@ fn add_credential(view: &ReadTx, record: &mut HistoryRecord) -> Result<(), Store
     Ok(())
 }
 
-/// Adds the old versions that the selected services used, and notes them. A service finds all other
-/// secrets and configs by name.
+/// Adds the superseded versions of secrets and configs that the selected services used, and notes
+/// them in each service's summary. A restored service finds all other secrets and configs by name.
 fn add_versions(view: &ReadTx, selection: &mut HistorySelection) -> Result<(), StoreError> {
-    let selected = selection.records.iter().map(|it| it.object_id.clone());
-    let selected = BTreeSet::from_iter(selected);
+    let selected: BTreeSet<String> = selection
+        .records
+        .iter()
+        .map(|record| record.object_id.clone())
+        .collect();
+
     let mut versions = BTreeMap::new();
     for record in &mut selection.records {
         let Some(AnyObject::Service(service)) = object_of(record) else {
@@ -279,6 +304,7 @@ fn add_versions(view: &ReadTx, selection: &mut HistorySelection) -> Result<(), S
         }
         record.summary = notes.join(", ");
     }
+
     for (object_id, (kind, version)) in versions {
         selection.versions.push(HistoryRecord {
             kind: kind.into(),
@@ -301,6 +327,7 @@ pub fn diff(
     let to = request.to.map_or(&records[..], |to| up_to(&records, &to));
     let previous = to.get(1..).unwrap_or_default();
     let from = request.from.map_or(previous, |from| up_to(&records, &from));
+
     let side = |past: &[HistoryRecord]| -> Result<Option<HistoryRecord>, QueryError> {
         let Some(record) = state(&records, past)? else {
             let removal = past.first().cloned();
@@ -314,14 +341,15 @@ pub fn diff(
             result => result.map(Some),
         }
     };
+
     Ok(GetHistoryDiffResponse {
         from: side(from)?,
         to: side(to)?,
     })
 }
 
-/// Selects what restores `request.object` or `request.stack` to `request.at`, or else what undoes
-/// the latest removal.
+/// Selects the records that restore `request.object` or `request.stack` to the point `request.at`.
+/// Without such a point, selects the records that undo the latest removal.
 pub fn select(
     view: &ReadTx,
     request: &RestoreHistoryRequest,
@@ -334,6 +362,8 @@ pub fn select(
     };
     let is_selected = |record: &HistoryRecord| stack.is_empty() || record.stack == *stack;
     let mut services = stack_objects::<Service>(view, stack)?;
+
+    // Find the states to restore. Of the live `services`, keep those that already existed then.
     let mut states = Vec::new();
     let problem = if let Some(at) = &request.at {
         if !stack.is_empty() {
@@ -361,9 +391,11 @@ pub fn select(
         states.extend(removals.into_iter().map(Ok));
         "has no recorded removal; to go back to an earlier spec, add --at"
     };
+
     if states.is_empty() && services.is_empty() {
         return Err(Unanswerable(format!("{object}{stack} {problem}")));
     }
+
     let mut selection = collect(view, states, request.at.is_some())?;
     add_versions(view, &mut selection)?;
     let names = services.iter().filter_map(|service| service.name());
@@ -393,53 +425,44 @@ pub fn select_current(view: &ReadTx, stack: &str) -> Result<HistorySelection, Qu
         stack_objects::<Secret>(view, stack)?,
         stack_objects::<Service>(view, stack)?,
     ];
-    let describe = |object: &AnyObject| describe(object, |id| view.get(id)).map_err(Into::into);
-    let states = Vec::from_iter(objects.iter().flatten().map(describe));
+    let states: Vec<_> = objects
+        .iter()
+        .flatten()
+        .map(|object| describe(object, |id| view.get(id)).map_err(QueryError::from))
+        .collect();
     if states.is_empty() {
         return Err(Unanswerable(format!("it has no stack {stack}")));
     }
+
     let may_update = true;
     let mut selection = collect(view, states, may_update)?;
     add_versions(view, &mut selection)?;
     Ok(selection)
 }
 
-/// Completes the states with their data and credentials, turns those that are missing into
-/// obstacles, and replaces each summary with a note for the plan.
-///
-/// A secret or config gets the version that the selected services use, if they agree. After a
-/// rollback, the name holds the data that failed, and restored services would find that.
+/// Builds a selection from the states to restore, adding their data and credentials. A state that
+/// is unknown or has lost its data is listed as an obstacle.
 fn collect(
     view: &ReadTx,
     states: Vec<Result<HistoryRecord, QueryError>>,
     may_update: bool,
 ) -> Result<HistorySelection, QueryError> {
-    let objects = Vec::from_iter(states.iter().flatten().filter_map(object_of));
+    let objects: Vec<AnyObject> = states.iter().flatten().filter_map(object_of).collect();
     let services = objects.iter().filter_map(Service::from_any);
     let mut used: BTreeMap<String, BTreeSet<&String>> = BTreeMap::new();
     for (kind, name, id) in services.clone().flat_map(|service| references(service)) {
         used.entry(format!("{kind}/{name}")).or_default().insert(id);
     }
-    let mut choose_version = |mut record: HistoryRecord| {
-        let ids = used.remove(&format!("{}/{}", record.kind, record.name));
-        let note = match Vec::from_iter(ids.unwrap_or_default())[..] {
-            [id] if *id != record.object_id => {
-                record.object_id.clone_from(id);
-                "the earlier version that its services used"
-            }
-            _ => "",
-        };
-        record.summary = note.into();
-        record
-    };
+
     let names = services.map(|service| service.spec().annotations().name.clone());
     let mut selection = HistorySelection {
         services: names.collect(),
         may_update,
         ..Default::default()
     };
+
     for state in states {
-        match state.and_then(|record| with_data(view, choose_version(record))) {
+        match state.and_then(|record| with_data(view, choose_version(record, &mut used))) {
             Ok(mut record) => {
                 add_credential(view, &mut record)?;
                 selection.records.push(record);
@@ -449,6 +472,30 @@ fn collect(
         }
     }
     Ok(selection)
+}
+
+/// Points the record of a secret or config at the version that the selected services use, if they
+/// all use the same one. `used` has the IDs of those versions by `KIND/NAME`. The record's summary
+/// is replaced with a note for the operator.
+///
+/// After a rollback, the name still refers to the data of the failed deploy, and restored services
+/// would otherwise get that data.
+fn choose_version(
+    mut record: HistoryRecord,
+    used: &mut BTreeMap<String, BTreeSet<&String>>,
+) -> HistoryRecord {
+    let key = format!("{}/{}", record.kind, record.name);
+    let ids = used.remove(&key).unwrap_or_default();
+
+    record.summary.clear();
+    if ids.len() == 1
+        && let Some(&id) = ids.first()
+        && *id != record.object_id
+    {
+        record.object_id.clone_from(id);
+        record.summary = "the earlier version that its services used".into();
+    }
+    record
 }
 
 /// Returns the existing objects of a stack; none if `stack` is empty.
@@ -478,16 +525,19 @@ fn stack_histories(view: &ReadTx, stack: &str) -> Result<Vec<Vec<HistoryRecord>>
             objects.insert((record.kind, lower(&record.name)));
         }
     })?;
-    let records =
-        |(kind, name): (String, String)| records_of(view, &kind, &name, LIMIT_MAX as usize);
-    objects.into_iter().map(records).collect()
+
+    objects
+        .into_iter()
+        .map(|(kind, name)| records_of(view, &kind, &name, LIMIT_MAX as usize))
+        .collect()
 }
 
-/// Returns the latest uninterrupted series of removals, newest first. What a restore has pruned
-/// does not count, so that the restore can be repeated.
+/// Returns the latest uninterrupted series of removals, newest first. Removals that a restore has
+/// made do not count, so that the restore can be repeated.
 fn latest_removals(mut records: Vec<HistoryRecord>) -> Vec<HistoryRecord> {
     records.retain(|record| Verb::of(record) != Verb::Existing);
     records.sort_by_key(|record| std::cmp::Reverse(record.index));
+
     let seconds = |record: &HistoryRecord| record.time.unwrap_or_default().seconds;
     let mut removals: Vec<HistoryRecord> = Vec::new();
     for record in records {

@@ -27,8 +27,8 @@ use crate::storage::{
     Stored, Tx,
 };
 
-/// The part of a transaction that specs and data leave free for records without them. History must
-/// not make a transaction too large.
+/// The space in a transaction that is reserved for bare records. Specs and data are omitted rather
+/// than use it, because the history must not make a transaction too large.
 const RESERVED_BYTES: usize = 16 << 10;
 /// The largest spec or data that is kept while the disk is nearly full, so that removals free space.
 const LOW_DISK_BYTES_MAX: usize = 16 << 10;
@@ -49,6 +49,7 @@ impl Edit {
             Action::Remove if is_removal_implied(tx, &change.object)? => (None, None),
             Action::Remove => (Some(&change.object), None),
         };
+
         let shown = |object: Option<&AnyObject>| match object.filter(|each| is_current(each)) {
             Some(AnyObject::Node(node)) if change.action == Action::Update => {
                 host_of(tx, node).map(|host| Some(AnyObject::Node(host)))
@@ -70,8 +71,8 @@ impl Edit {
         matches!((&self.before, &self.after), (Some(old), Some(new)) if !differs(old, new))
     }
 
-    /// Adds a later edit of the object `id`, which has the same name. If another object has taken
-    /// that name, the removal of this one does not end it.
+    /// Merges a later edit of the object `id`, which has the same kind and name. If another object
+    /// has already taken over that name, the removal of `id` does not count as a removal.
     fn merge(&mut self, later: Edit, id: &str) {
         let successor = self.after.take().filter(|other| other.id() != id);
         self.before = self.before.take().or(later.before);
@@ -108,9 +109,11 @@ pub(crate) fn record(
                 .merge(edit, change.object.id());
         }
     }
+
     for edit in edits.values() {
         record_edit(tx, author, edit)?;
     }
+
     for change in changes {
         if change.action == Action::Remove {
             retain(tx, &change.object)?;
@@ -162,17 +165,21 @@ pub(crate) fn retain(tx: &mut Tx, object: &AnyObject) -> Result<(), StoreError> 
     let encoded = match object {
         AnyObject::Config(_) => Some(object.encode()),
         AnyObject::Secret(secret) if !secret.internal => Some(object.encode()),
-        AnyObject::Service(service) => only_credentials(service).map(|it| it.encode_to_vec()),
+        AnyObject::Service(service) => {
+            only_credentials(service).map(|reduced| reduced.encode_to_vec())
+        }
         _ => None,
     };
     let (Some(encoded), Some(annotations)) = (encoded, object.annotations()) else {
         return Ok(());
     };
+
     let kind = object.table().name();
     let settings = Settings::of(tx.find::<Cluster>(By::All)?.last().map(Arc::as_ref));
     if is_confidential(kind) && settings.secret_retention.is_zero() {
         return Ok(());
     }
+
     let name = former_name(&annotations.labels).unwrap_or(&annotations.name);
     let row = HistoryRecord {
         index: tx.stamp().version,
@@ -193,6 +200,7 @@ fn record_edit(tx: &mut Tx, author: &HistoryRecord, edit: &Edit) -> Result<(), S
     let Some(object) = edit.object() else {
         return Ok(());
     };
+
     let verb = edit.verb();
     let mut record = HistoryRecord {
         verb: verb.to_string(),
@@ -200,6 +208,7 @@ fn record_edit(tx: &mut Tx, author: &HistoryRecord, edit: &Edit) -> Result<(), S
         by_restore: author.by_restore,
         ..describe(object, |id| tx.get(id))?
     };
+
     if let Some(before) = &edit.before
         && !record.object.is_empty()
     {
@@ -208,13 +217,15 @@ fn record_edit(tx: &mut Tx, author: &HistoryRecord, edit: &Edit) -> Result<(), S
     if let (Some(before), Some(after)) = (&edit.before, &edit.after) {
         record.summary = format!("{:.300}", summary(before, after).join(", "));
     }
+
     if verb.has_derived_spec() {
-        (record.object, record.spec_digest) = (Vec::new(), Vec::new());
+        record.object = Vec::new();
+        record.spec_digest = Vec::new();
     }
     append(tx, record)
 }
 
-/// Records the spec that an object has had until now, if it is older than the history.
+/// Records an object's spec from before its first recorded change, if the object has no history.
 fn record_existing(
     tx: &mut Tx,
     kind: &str,
@@ -228,6 +239,7 @@ fn record_existing(
     if tx.record_exists::<HistoryRecord>(&last_id)? || has_history(tx, kind, name)? {
         return Ok(());
     }
+
     let existing = HistoryRecord {
         // An earlier step of this transaction may have written the object, but the transaction's
         // index belongs to the record of the edit.
@@ -245,14 +257,18 @@ fn service_verb(old: &Service, new: &Service) -> Verb {
         ChangeKind::None | ChangeKind::Credentials => Verb::Renew,
         ChangeKind::Stop if Workload::of(new).goal == Goal::Stopped => Verb::Stop,
         ChangeKind::Stop => Verb::Start,
-        _ if Phase::of(new) == Phase::RollingBack => Verb::Rollback,
+        ChangeKind::Restart | ChangeKind::Scale | ChangeKind::Release
+            if Phase::of(new) == Phase::RollingBack =>
+        {
+            Verb::Rollback
+        }
         ChangeKind::Restart => Verb::Force,
         ChangeKind::Scale => Verb::Scale,
         ChangeKind::Release => Verb::Update,
     }
 }
 
-/// Returns the labels of a service that are settings.
+/// Returns a service's labels, without the label that marks the service as stopped.
 fn settings(spec: &ServiceSpec) -> impl Iterator<Item = (&String, &String)> {
     spec.annotations()
         .labels
@@ -293,8 +309,11 @@ pub(crate) fn changed_parts(
     old: &ServiceSpec,
     new: &ServiceSpec,
 ) -> impl Iterator<Item = SpecPart> {
-    let (old_task, task) = (old.task(), new.task());
-    let (was, now) = (old_task.container(), task.container());
+    let old_task = old.task();
+    let task = new.task();
+    let was = old_task.container();
+    let now = task.container();
+
     let parts = [
         (
             SpecPart::Command,
@@ -324,8 +343,9 @@ pub(crate) fn changed_parts(
             was.pull_options() != now.pull_options(),
         ),
     ];
-    let parts = parts.into_iter();
-    parts.filter_map(|(name, differs)| differs.then_some(name))
+    parts
+        .into_iter()
+        .filter_map(|(name, differs)| differs.then_some(name))
 }
 
 /// Names the notable effects of an update, including all that a record's spec does not show.
@@ -333,35 +353,17 @@ fn summary(before: &AnyObject, after: &AnyObject) -> Vec<String> {
     let mut effects = Vec::new();
     let mut add = |applies: bool, text: &str| effects.extend(applies.then(|| text.to_owned()));
     match (before, after) {
-        (AnyObject::Service(old), AnyObject::Service(new)) => {
-            let [was, image] = [old, new].map(|each| &each.spec().task().container().image);
-            let without_digest = image.split('@').next().unwrap_or_default();
-            add(was != image, &format!("image {without_digest}"));
-            let (was, count) = (replicas(old), replicas(new));
-            add(was != count, &format!("replicas {was} to {count}"));
-            let [was, is] = [old, new].map(|it| Workload::of(it).goal == Goal::Stopped);
-            add(was != is, if is { "stopped" } else { "started" });
-            let used = BTreeSet::from_iter(references(old));
-            for reference @ (kind, name, _) in references(new) {
-                add(!used.contains(&reference), &format!("{kind} {name}"));
-            }
-            let kept = BTreeSet::from_iter(references(new).map(|(kind, name, _)| (kind, name)));
-            for (kind, name, _) in used {
-                add(
-                    !kept.contains(&(kind, name)),
-                    &format!("without {kind} {name}"),
-                );
-            }
-            changed_parts(old.spec(), new.spec()).for_each(|part| add(true, &part.to_string()));
-        }
+        (AnyObject::Service(old), AnyObject::Service(new)) => return service_summary(old, new),
         (AnyObject::Cluster(old), AnyObject::Cluster(new)) => {
-            let (was, root) = (old.root_ca(), new.root_ca());
+            let was = old.root_ca();
+            let root = new.root_ca();
             add(was.join_tokens != root.join_tokens, "new join token");
             add(old.unlock_keys != new.unlock_keys, "unlock key changed");
             add(was.root_rotation != root.root_rotation, "root CA rotation");
         }
         (AnyObject::Node(old), AnyObject::Node(new)) => {
-            let (state, role) = (new.spec().availability(), new.spec().desired_role());
+            let state = new.spec().availability();
+            let role = new.spec().desired_role();
             add(old.spec().availability() != state, state.as_str_name());
             add(old.spec().desired_role() != role, role.as_str_name());
         }
@@ -385,8 +387,48 @@ fn summary(before: &AnyObject, after: &AnyObject) -> Vec<String> {
     effects
 }
 
+/// Names the notable effects of an update of a service.
+fn service_summary(old: &Service, new: &Service) -> Vec<String> {
+    let mut effects = Vec::new();
+
+    let image = &new.spec().task().container().image;
+    if old.spec().task().container().image != *image {
+        let without_digest = image.split('@').next().unwrap_or_default();
+        effects.push(format!("image {without_digest}"));
+    }
+    if replicas(old) != replicas(new) {
+        effects.push(format!("replicas {} to {}", replicas(old), replicas(new)));
+    }
+
+    let was_stopped = Workload::of(old).goal == Goal::Stopped;
+    let is_stopped = Workload::of(new).goal == Goal::Stopped;
+    if was_stopped != is_stopped {
+        effects.push(if is_stopped { "stopped" } else { "started" }.to_owned());
+    }
+
+    // Name the secrets and configs that are new or have new data, and then those that were dropped.
+    let used: BTreeSet<_> = references(old).collect();
+    for reference @ (kind, name, _) in references(new) {
+        if !used.contains(&reference) {
+            effects.push(format!("{kind} {name}"));
+        }
+    }
+    let kept: BTreeSet<_> = references(new)
+        .map(|(kind, name, _)| (kind, name))
+        .collect();
+    for (kind, name, _) in used {
+        if !kept.contains(&(kind, name)) {
+            effects.push(format!("without {kind} {name}"));
+        }
+    }
+
+    effects.extend(changed_parts(old.spec(), new.spec()).map(|part| part.to_string()));
+    effects
+}
+
 fn has_changed<R: Record>(before: &AnyObject, after: &AnyObject) -> bool {
-    Stored::<R>::of(before).map(|it| it.record) != Stored::of(after).map(|it| it.record)
+    Stored::<R>::of(before).map(|stored| stored.record)
+        != Stored::of(after).map(|stored| stored.record)
 }
 
 /// Returns whether an update changed anything that clients set.
@@ -415,7 +457,7 @@ pub(super) fn is_current(object: &AnyObject) -> bool {
     }
 }
 
-/// Returns the kind and name under which an object is recorded, if objects like it are.
+/// Returns the kind and name under which an object is recorded, or `None` if it has no history.
 fn subject(object: &AnyObject) -> Option<(&'static str, String)> {
     match object {
         AnyObject::Node(node) => Some(("node", node_display_name(node))),
@@ -431,7 +473,8 @@ fn subject(object: &AnyObject) -> Option<(&'static str, String)> {
     }
 }
 
-/// Returns a record with an object's names and spec. `network` looks up a network by ID.
+/// Returns a record with an object's names and spec, but without data, keys or credentials.
+/// `network` looks up a network by ID.
 pub(super) fn describe(
     object: &AnyObject,
     network: impl Fn(&str) -> Result<Option<Arc<Network>>, StoreError>,
@@ -445,22 +488,27 @@ pub(super) fn describe(
             .encode_to_vec()
         };
     }
+
     let mut record = HistoryRecord::default();
     let encoded = match object {
         AnyObject::Service(service) => {
             let mut spec = service.spec().clone();
             set_stopped(&mut spec, false);
+
+            // Store networks by name, since a network that is created again gets a new ID.
             let task = spec.task.get_or_insert_default();
             for attachment in task.networks.iter_mut().chain(&mut spec.networks) {
                 if let Some(network) = network(&attachment.target)? {
                     attachment.target = network.spec().annotations().name.clone();
                 }
             }
+
             if let Some(task_spec::Runtime::Container(container)) = &mut task.runtime
                 && let Some(options) = &mut container.pull_options
             {
                 options.registry_auth.clear();
             }
+
             record.replicas = replicas(service);
             record.force_update = spec.task().force_update;
             record.spec_digest = sha256(&release(&spec).encode_to_vec())[..16].to_vec();
@@ -489,6 +537,7 @@ pub(super) fn describe(
         AnyObject::Volume(volume) => encode!(Volume, volume.spec().clone()),
         _ => Vec::new(),
     };
+
     let (kind, name) = subject(object).unwrap_or_default();
     Ok(HistoryRecord {
         kind: kind.into(),
@@ -522,6 +571,7 @@ fn put(tx: &mut Tx, mut record: HistoryRecord) -> Result<(), StoreError> {
     if !fits(tx, &record) {
         record.object = Vec::new();
     }
+
     let is_purge = Verb::of(&record) == Verb::Purge;
     let kind = if is_purge { PURGES } else { &record.kind };
     let id = change_id(tx, kind, &record.name, record.index)?;

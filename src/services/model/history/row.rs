@@ -4,7 +4,7 @@ use crate::api::admin::HistoryRecord;
 use crate::api::naming::HISTORY_ID_PREFIX;
 use crate::storage::Query;
 
-/// The ID of the horizon that applies to all stacks.
+/// The ID of the row that marks how far back the history of all stacks is complete.
 pub(crate) const HORIZON_ID: &str = "history/horizon";
 
 /// A part of the ID space of the history.
@@ -57,7 +57,7 @@ pub enum Verb {
     /// The state of an object before its first recorded change.
     Existing,
     Purge,
-    /// A verb of a later release.
+    /// A verb of a later version.
     Unknown,
 }
 
@@ -82,19 +82,21 @@ pub enum Row {
     /// A deleted secret or config with its data, or the registry credentials of a deleted service.
     Data(HistoryRecord),
     /// The `index` and `time` of the newest deleted change. Earlier states of its `stack`, or of
-    /// all stacks if it names none, cannot be told.
+    /// all stacks if it names none, cannot be reconstructed.
     Horizon(HistoryRecord),
 }
 
 impl Row {
     /// Classifies a record by its ID. Returns `None` if that is in no known part.
     pub fn new(id: &str, record: HistoryRecord) -> Option<Row> {
-        match id {
-            id if Part::Changes.contains(id) => Some(Row::Change(Verb::of(&record), record)),
-            id if Part::Data.contains(id) => Some(Row::Data(record)),
-            id if Part::StackHorizons.contains(id) => Some(Row::Horizon(record)),
-            HORIZON_ID => Some(Row::Horizon(record)),
-            _ => None,
+        if Part::Changes.contains(id) {
+            Some(Row::Change(Verb::of(&record), record))
+        } else if Part::Data.contains(id) {
+            Some(Row::Data(record))
+        } else if Part::StackHorizons.contains(id) || id == HORIZON_ID {
+            Some(Row::Horizon(record))
+        } else {
+            None
         }
     }
 

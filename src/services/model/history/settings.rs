@@ -9,7 +9,7 @@ use crate::api::labels::{
 use crate::api::types::{Annotations, Cluster};
 use crate::storage::Table;
 
-/// The cluster's limits.
+/// The cluster's limits on the size and age of the history.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Settings {
     pub specs: u64,
@@ -33,7 +33,7 @@ impl Settings {
     }
 }
 
-/// Returns whether the retained data of a kind of object is kept only as long as a secret's value.
+/// Returns whether the retained data of this kind of object expires after `secret_retention`.
 pub(crate) fn is_confidential(kind: &str) -> bool {
     kind != Table::Config.name()
 }
