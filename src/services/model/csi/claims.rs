@@ -27,7 +27,8 @@ pub struct Claim {
     pub source: String,
     pub target: String,
     pub is_writer: bool,
-    /// For a group, the replica that can [own](super::owners) a member.
+    /// For a mount of a group, the name of the replica, such as `db.1`, which can come to
+    /// [own](super::owners) one of the group's volumes.
     pub replica: Option<String>,
 }
 
@@ -40,18 +41,20 @@ impl Claim {
 
 /// Returns a spec's cluster mounts, in order.
 pub(crate) fn claims(spec: &TaskSpec) -> Vec<Claim> {
-    let mounts = spec.container().mounts.iter();
-    let mounts = mounts.filter(|mount| mount.r#type() == mount::Type::Cluster);
-    let claims = mounts.map(|mount| Claim {
-        source: mount.source.clone(),
-        target: mount.target.clone(),
-        is_writer: !mount.readonly,
-        replica: None,
-    });
-    claims.collect()
+    spec.container()
+        .mounts
+        .iter()
+        .filter(|mount| mount.r#type() == mount::Type::Cluster)
+        .map(|mount| Claim {
+            source: mount.source.clone(),
+            target: mount.target.clone(),
+            is_writer: !mount.readonly,
+            replica: None,
+        })
+        .collect()
 }
 
-/// Returns a task's cluster mounts, in order and with its replica.
+/// Returns a task's cluster mounts in order, with [`Claim::replica`] filled in.
 pub(crate) fn of_task(task: &Task) -> Vec<Claim> {
     let mut claims = claims(task.spec());
     let service = &task.service_annotations().name;
@@ -98,12 +101,13 @@ pub enum Cause {
     Topology,
     NoDriver,
     Deleting,
-    /// The member of a group belongs to another replica.
+    /// The volume is in a group, and is reserved for another replica.
     Taken,
 }
 
 impl Cause {
-    /// Orders the causes of a group's members. Those that serve other tasks say least about a wait.
+    /// Returns the sort key that picks which volume's cause to report for a group. Volumes that
+    /// other tasks use come last, because they explain the wait least.
     pub(crate) fn rank_in_group(self) -> (bool, Cause) {
         (matches!(self, Cause::InUse | Cause::Taken), self)
     }
@@ -117,12 +121,12 @@ pub struct Obstacle {
     pub volume: String,
     /// For [`Cause::Attached`] and [`Cause::InUse`], the node that has the volume.
     pub node_id: String,
-    /// For [`Cause::NoDriver`], the driver. Otherwise the error of the call that is awaited, if any.
+    /// For [`Cause::NoDriver`], the driver. Otherwise the error of the pending driver call, if any.
     pub detail: String,
 }
 
 impl Obstacle {
-    /// Describes a volume's refusal. `create_error` is the error in its record.
+    /// Describes why a volume cannot serve a claim. `create_error` is the error in its record.
     pub(crate) fn new(
         volume: &Volume,
         (cause, node_id): Refusal<'_>,
@@ -166,6 +170,7 @@ impl Obstacle {
             Some(node) => node_display_name(node),
             None => self.node_id.clone(),
         };
+
         match self.cause {
             Cause::NotCreated | Cause::Attached if !self.detail.is_empty() => self.detail.clone(),
             Cause::Missing if self.volume.starts_with(GROUP_PREFIX) => {
@@ -201,7 +206,10 @@ impl User {
             let mut mounts = task.spec().container().mounts.iter();
             mounts.any(|mount| mount.target == attachment.target && mount.readonly)
         };
-        let mut attachments = task.volumes.iter().filter(|it| it.id == volume_id);
+        let mut attachments = task
+            .volumes
+            .iter()
+            .filter(|attachment| attachment.id == volume_id);
         User {
             node_id: task.node_id.as_str().into(),
             is_writer: !attachments.all(is_read_only),
@@ -209,9 +217,9 @@ impl User {
         }
     }
 
-    /// Returns false if the task can no longer write beside one on `node`: it was told to stop,
-    /// and an operator has had the volume detached from its node. This is stricter than
-    /// [`state::holds`], which ends when the detach begins, although the task can still write.
+    /// Returns true if this task could use the volume at the same time as a new task on `node`.
+    /// That ends once the task was told to stop and the volume has been detached from its node.
+    /// [`state::holds`] ends earlier, when the detach begins, although the task can still write.
     fn counts_on(&self, node: &Node, volume: &Volume) -> bool {
         self.is_runnable
             || *self.node_id == node.id
@@ -233,11 +241,13 @@ pub(crate) fn check<'a, 'n>(
     if let Some(cause) = closure(volume, is_writer) {
         return Err((cause, None));
     }
+
     let info = state::node_info(node, &volume.spec().driver().name);
     let info = info.ok_or((Cause::NoDriver, None))?;
     if !is_accessible(volume, node, info) {
         return Err((Cause::Topology, None));
     }
+
     if is_exclusive(volume, is_writer) {
         let is_unshared = volume.spec().access_mode().sharing() == Sharing::None;
         let mut rivals = users.clone().filter(|user| is_unshared || user.is_writer);
@@ -245,6 +255,7 @@ pub(crate) fn check<'a, 'n>(
             return Err((Cause::InUse, Some(&rival.node_id)));
         }
     }
+
     if let Err(blocked) = state::can_publish(volume, &node.id) {
         let holder = match &blocked {
             Blocked::Elsewhere(node_id) => node_id,
@@ -253,6 +264,7 @@ pub(crate) fn check<'a, 'n>(
         let holder = state::status(volume, holder).map(|status| status.node_id.as_str());
         return Err((Cause::Attached, holder));
     }
+
     // A placement that is not committed yet has no publish status.
     if state::is_single_node(volume)
         && let Some(user) = users
@@ -264,11 +276,14 @@ pub(crate) fn check<'a, 'n>(
     Ok(info)
 }
 
-/// Returns the reason why a volume serves such a mount on no node.
+/// Returns the reason why the volume cannot serve such a mount on any node.
 fn closure(volume: &Volume, is_writer: bool) -> Option<Cause> {
+    if volume.pending_delete {
+        return Some(Cause::Deleting);
+    }
+
     let spec = volume.spec();
     match spec.availability() {
-        _ if volume.pending_delete => Some(Cause::Deleting),
         VolumeAvailability::Drain => Some(Cause::Drained),
         VolumeAvailability::Pause => Some(Cause::Paused),
         VolumeAvailability::Active if !state::is_created(volume) => Some(Cause::NotCreated),
@@ -279,7 +294,7 @@ fn closure(volume: &Volume, is_writer: bool) -> Option<Cause> {
     }
 }
 
-/// Returns true if other users of the volume can exclude such a mount.
+/// Returns true if the volume's sharing mode can make this mount conflict with other tasks.
 pub(crate) fn is_exclusive(volume: &Volume, is_writer: bool) -> bool {
     match volume.spec().access_mode().sharing() {
         Sharing::None => true,
@@ -317,8 +332,9 @@ pub(crate) fn can_reserve(
         let Some(volume) = source.get::<Volume>(&attachment.id)? else {
             return Ok(false);
         };
+
+        // Read the users only if they can conflict. A shared volume can have thousands of tasks.
         let mut users = Vec::new();
-        // A shared volume can have thousands of tasks, and its publish statuses say enough.
         if is_exclusive(&volume, claim.is_writer) {
             let tasks = source.find::<Task>(By::VolumeAttachment(volume.id.clone()))?;
             let others = tasks
@@ -327,6 +343,7 @@ pub(crate) fn can_reserve(
             let live = others.filter(|task| !task::has_stopped(task));
             users.extend(live.map(|task| User::of(task, &volume.id)));
         }
+
         if check(&volume, users.iter(), claim.is_writer, node).is_err() {
             return Ok(false);
         }

@@ -40,10 +40,12 @@ pub(crate) fn select(
     let group = claim.group()?;
     owned.retain(|member| member.volume.spec().group == group);
     owned.sort_by(|a, b| a.volume.id.cmp(&b.volume.id));
+
     let at = |target: &str| owned.iter().find(|member| member.target == target);
     if let Some(member) = at(&claim.target) {
         return Some(Arc::clone(&member.volume));
     }
+
     // The first mount with a new path gets the first volume whose path is gone, and so on.
     let position = claims
         .iter()
@@ -52,13 +54,16 @@ pub(crate) fn select(
     let mut unused = owned
         .iter()
         .filter(|member| !is_mounted_at(&member.target, claim, claims));
-    unused.nth(position).map(|it| Arc::clone(&it.volume))
+    unused
+        .nth(position)
+        .map(|member| Arc::clone(&member.volume))
 }
 
 /// Returns true if one of `claims` mounts the source of `claim` at `target`.
 fn is_mounted_at(target: &str, claim: &Claim, claims: &[Claim]) -> bool {
-    let mut others = claims.iter();
-    others.any(|it| it.source == claim.source && it.target == target)
+    claims
+        .iter()
+        .any(|other| other.source == claim.source && other.target == target)
 }
 
 /// Like [`select`], but reads the replica's volumes from the store.
@@ -70,6 +75,7 @@ pub(crate) fn own_member(
     let Some(replica) = &claim.replica else {
         return Ok(None);
     };
+
     let mut owned = Vec::new();
     for Stored { id, record, .. } in source.find_records(Query::owned_by(replica))? {
         if let Some(volume) = source.get::<Volume>(&id)? {
@@ -105,6 +111,7 @@ pub(crate) fn allow(
             // an empty volume.
             source.require_decodable(Query::owned_by(replica))?;
         }
+
         let is_allowed = if let Some(own) = own_member(source, claim, &claims)? {
             own.id == attachment.id
         } else {
@@ -200,9 +207,10 @@ pub(crate) fn slots(source: &impl Source, service: &Service) -> Result<Vec<u64>,
     if claims.iter().all(|claim| claim.group().is_none()) {
         return Ok(Vec::new());
     }
+
     let prefix = format!("{}.", service.spec().annotations().name);
     let owned = source.find_records(Query::owner_prefix(&prefix))?;
     let slot = |owner: &str| owner.strip_prefix(&prefix)?.parse::<u64>().ok();
-    let slots = owned.iter().filter_map(|it| slot(&it.record.owner));
+    let slots = owned.iter().filter_map(|stored| slot(&stored.record.owner));
     Ok(slots.collect())
 }

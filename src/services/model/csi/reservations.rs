@@ -107,7 +107,8 @@ struct Entry {
     owner: String,
     /// The path at which the owner last mounted the volume.
     owner_target: String,
-    /// The IDs of the nodes that rule 4 excludes until the volume has been detached from them.
+    /// The IDs of the nodes on which the volume's tasks keep failing. They are excluded until the
+    /// volume has been detached from them (rule 4).
     faulty_nodes: BTreeSet<Arc<str>>,
 }
 
@@ -152,10 +153,13 @@ impl Reservations {
             self.by_name.insert(name, id.into());
             self.by_group.insert(&volume.spec().group, id);
         }
+
         let entry = self.volumes.entry(id.into()).or_default();
         let old = std::mem::replace(&mut entry.volume, Arc::clone(volume));
         let published = published_nodes(volume);
-        entry.faulty_nodes.retain(|it| published.contains(&**it));
+        entry
+            .faulty_nodes
+            .retain(|node_id| published.contains(&**node_id));
         for node_id in published_nodes(&old).symmetric_difference(&published) {
             self.reindex(id, node_id);
         }
@@ -216,7 +220,8 @@ impl Reservations {
             let mut mounts = claims.iter().zip(chosen);
             let user = User {
                 node_id: Arc::clone(node_id),
-                is_writer: mounts.any(|(claim, it)| it.id == attachment.id && claim.is_writer),
+                is_writer: mounts
+                    .any(|(claim, other)| other.id == attachment.id && claim.is_writer),
                 is_runnable: true,
             };
             self.add_user(task_id, &attachment.id, user);
@@ -293,7 +298,10 @@ impl Reservations {
             predecessor_id,
             chosen: Vec::new(),
         };
-        claims.iter().map(|it| selection.add(it, claims)).collect()
+        claims
+            .iter()
+            .map(|claim| selection.add(claim, claims))
+            .collect()
     }
 
     /// Returns the IDs of the tasks that must stop before a claim can be served on the node, or
@@ -308,6 +316,7 @@ impl Reservations {
             Cause::Attached => false,
             _ => return None,
         };
+
         let runnable = entry.users.iter().filter(|(_, user)| user.is_runnable);
         let rivals = runnable.filter(|(_, user)| user.is_writer || !readers_may_stay);
         Some(rivals.map(|(id, _)| &**id).collect())
@@ -361,7 +370,7 @@ impl Reservations {
 struct Selection<'a> {
     reservations: &'a Reservations,
     node: &'a Node,
-    /// The ID of a task that will stop first, and so excludes no mount.
+    /// The ID of a task that will stop first, and so conflicts with no mount.
     predecessor_id: Option<&'a str>,
     /// The volumes of the task's earlier claims, each with the use that the claim makes of it.
     chosen: Vec<(&'a Entry, User)>,
@@ -371,13 +380,15 @@ impl<'a> Selection<'a> {
     /// Chooses the volume for `claim`, which is the next of the task's `claims`.
     fn add(&mut self, claim: &Claim, claims: &[Claim]) -> Result<VolumeAttachment, Obstacle> {
         let entry = match self.reservations.find_owned(claim, claims) {
-            // Rule 1.
+            // A replica that owns a volume of the group gets no other (rule 1).
             Some(owned) => {
-                self.check(owned, claim).map_err(|it| owned.obstacle(it))?;
+                self.check(owned, claim)
+                    .map_err(|refusal| owned.obstacle(refusal))?;
                 owned
             }
             None => self.best_candidate(claim)?,
         };
+
         let user = User {
             node_id: self.node.id.as_str().into(),
             is_writer: claim.is_writer,
@@ -391,10 +402,12 @@ impl<'a> Selection<'a> {
         })
     }
 
-    /// Applies rules 2, 6 and 7 to a claim for which the replica owns no volume.
+    /// Chooses the least used volume that is not reserved for another replica, or else returns the
+    /// most useful refusal (rules 2, 6 and 7).
     fn best_candidate(&self, claim: &Claim) -> Result<&'a Entry, Obstacle> {
         let mut candidates = self.reservations.candidates(claim).peekable();
         let has_candidates = candidates.peek().is_some();
+
         // `Ok` sorts before `Err`, and the first of several equal candidates wins.
         let best = candidates
             .filter(|entry| !owners::is_taken(&entry.volume, &entry.owner, claim))
@@ -403,6 +416,7 @@ impl<'a> Selection<'a> {
                 Ok(users) => Ok((users, !entry.owner.is_empty(), !self.is_on_node(entry))),
                 Err((cause, _)) => Err(cause.rank_in_group()),
             });
+
         match best {
             Some((entry, Ok(_))) => Ok(entry),
             Some((entry, Err(refusal))) => Err(entry.obstacle(refusal)),
@@ -411,22 +425,28 @@ impl<'a> Selection<'a> {
         }
     }
 
-    /// Applies rules 3 to 5 to a volume. Returns its number of users, with the task's earlier
-    /// claims.
+    /// Checks that the volume can serve the claim on this node (rules 3 to 5). Returns the volume's
+    /// number of users, including the task's earlier claims.
     fn check<'s>(&'s self, entry: &'s Entry, claim: &Claim) -> Result<usize, Refusal<'s>> {
-        let own = self.chosen.iter().filter(|(it, _)| ptr::eq(*it, entry));
+        let own = self
+            .chosen
+            .iter()
+            .filter(|(other, _)| ptr::eq(*other, entry));
         let own_count = own.clone().count();
-        let users = entry.users.iter();
-        let users = users
+        let users = entry
+            .users
+            .iter()
             .filter(|(id, _)| Some(&***id) != self.predecessor_id)
             .map(|(_, user)| user)
             .chain(own.map(|(_, user)| user));
         let info = check(&entry.volume, users, claim.is_writer, self.node)?;
+
         if let Some(node_id) = entry.faulty_nodes.get(self.node.id.as_str())
             && !entry.has_user_on(node_id)
         {
             return Err((Cause::Attached, Some(node_id)));
         }
+
         if own_count == 0 && !self.is_on_node(entry) && self.is_at_limit(info) {
             return Err((Cause::Limit, None));
         }
@@ -443,16 +463,23 @@ impl<'a> Selection<'a> {
         let Ok(limit @ 1..) = usize::try_from(info.max_volumes_per_node) else {
             return false;
         };
+
         let on_node = self.reservations.by_node.get(&self.node.id);
         // Most nodes are below the limit even with the volumes of all drivers.
         if on_node.len() + self.chosen.len() < limit {
             return false;
         }
+
         let driver = full_name(&info.plugin_name);
         let chosen = self.chosen.iter().map(|(entry, _)| *entry);
-        let entries = self.reservations.entries(on_node).chain(chosen);
-        let of_driver = entries.filter(|it| full_name(&it.volume.spec().driver().name) == driver);
-        BTreeSet::from_iter(of_driver.map(|it| &it.volume.id)).len() >= limit
+        let volume_ids: BTreeSet<_> = self
+            .reservations
+            .entries(on_node)
+            .chain(chosen)
+            .filter(|entry| full_name(&entry.volume.spec().driver().name) == driver)
+            .map(|entry| &entry.volume.id)
+            .collect();
+        volume_ids.len() >= limit
     }
 }
 

@@ -1,4 +1,5 @@
-//! The rules of publish statuses, and the transitions that other components make.
+//! The state machine of a cluster volume's attachment to a node (its publish status), and the
+//! transitions that components other than the CSI controller make.
 
 use std::sync::Arc;
 
@@ -17,8 +18,10 @@ const STALE_MOUNTS_MAX: usize = 16;
 
 /// Returns the volume's publish status on a node.
 pub(crate) fn status<'a>(volume: &'a Volume, node_id: &str) -> Option<&'a VolumePublishStatus> {
-    let mut statuses = volume.publish_status.iter();
-    statuses.find(|status| status.node_id == node_id)
+    volume
+        .publish_status
+        .iter()
+        .find(|status| status.node_id == node_id)
 }
 
 /// Returns true if the volume has a publish status on the node, and that is in `state`.
@@ -30,11 +33,13 @@ pub(crate) fn status_mut<'a>(
     volume: &'a mut Volume,
     node_id: &str,
 ) -> Option<&'a mut VolumePublishStatus> {
-    let mut statuses = volume.publish_status.iter_mut();
-    statuses.find(|status| status.node_id == node_id)
+    volume
+        .publish_status
+        .iter_mut()
+        .find(|status| status.node_id == node_id)
 }
 
-/// Moves a status to a state, and drops the error of the one that it leaves.
+/// Advances a publish status to `state` and clears its error. A status never moves backwards.
 pub(crate) fn enter(status: &mut VolumePublishStatus, state: State) {
     if status.state() < state {
         status.set_state(state);
@@ -52,7 +57,7 @@ pub(crate) fn is_created(volume: &Volume) -> bool {
     !volume.volume_info().volume_id.is_empty()
 }
 
-/// Returns the node's report of a driver, in any spelling of its name.
+/// Returns the node's CSI information for a driver, whose name may omit `:latest`.
 pub(crate) fn node_info<'a>(node: &'a Node, driver: &str) -> Option<&'a NodeCsiInfo> {
     let driver = full_name(driver);
     let mut reports = node.description().csi_info.iter();
@@ -75,9 +80,9 @@ pub(crate) fn current_secret(
     Ok(current.or(Some(listed)))
 }
 
-/// Returns true if the task may use the volume, now or later. That lasts until it has stopped,
-/// unless it was told to stop and the volume is being taken from its node. A holder keeps the
-/// volume on its node; `claims::check` decides whether it excludes another task.
+/// Returns true if the task may use the volume, now or later, and so keeps it attached to its node.
+/// That lasts until the task has stopped, unless it was told to stop and the volume is already
+/// being detached. `claims::check` decides whether the task conflicts with another.
 pub(crate) fn holds(task: &Task, volume: &Volume) -> bool {
     let is_on_node = |status: &VolumePublishStatus| status.state() < State::PendingUnpublish;
     task.volumes.iter().any(|used| used.id == volume.id)
@@ -103,7 +108,8 @@ pub(crate) enum Blocked {
     Elsewhere(String),
 }
 
-/// Checks that the volume's state lets a node have it. The spec's rules for tasks are not checked.
+/// Checks that the volume's state allows attaching it to the node. The volume's availability and
+/// sharing mode are not checked.
 pub(crate) fn can_publish(volume: &Volume, node_id: &str) -> Result<(), Blocked> {
     if volume.pending_delete {
         return Err(Blocked::Deleting);
@@ -114,6 +120,7 @@ pub(crate) fn can_publish(volume: &Volume, node_id: &str) -> Result<(), Blocked>
     if status(volume, node_id).is_some_and(|status| status.state() > State::Published) {
         return Err(Blocked::Leaving);
     }
+
     let mut statuses = volume.publish_status.iter();
     if is_single_node(volume)
         && let Some(other) = statuses.find(|status| status.node_id != node_id)
@@ -131,11 +138,11 @@ pub(crate) fn pending_status(node_id: &str) -> VolumePublishStatus {
     }
 }
 
-/// Has the volume attached to a node, unless it already is. It stays there only while a task holds
-/// it, so the same transaction must assign that task.
+/// Requests the attachment of the volume to a node, unless it is already attached. A volume stays
+/// attached only while a task uses it, so the same transaction must assign that task.
 ///
-/// A node with a stale mount first gives the volume up in the ordinary way, or its Engine would
-/// take that mount for the new one. The worker then publishes the volume for the task.
+/// A node that may have a stale mount is first told to unmount the volume, or its Engine would
+/// reuse that mount. The CSI controller then publishes the volume for the task.
 pub(crate) fn request_publish(
     tx: &mut Tx,
     mut volume: Volume,
@@ -147,15 +154,19 @@ pub(crate) fn request_publish(
     if status(&volume, &node.id).is_some() {
         return Ok(());
     }
+
     let info = node_info(node, &volume.spec().driver().name);
     let info = info.ok_or(StoreError::Rule("the node lacks the volume's driver"))?;
     let mut record = stored::get(&*tx, &volume.id)?;
-    let csi_node_ids = &mut record.csi_node_ids;
-    csi_node_ids.insert(node.id.clone(), info.node_id.clone());
+    record
+        .csi_node_ids
+        .insert(node.id.clone(), info.node_id.clone());
+
     let mut status = pending_status(&node.id);
     if may_have_stale_mount(&volume, &record, &node.id) {
         enter(&mut status, State::PendingNodeUnpublish);
     }
+
     tx.put_record(&record, &volume.id)?;
     volume.publish_status.push(status);
     tx.update(volume).map(drop)
@@ -171,27 +182,29 @@ fn may_have_stale_mount(volume: &Volume, record: &ClusterVolumeState, node_id: &
         || (!record.is_always_unstaged && is_single_node(volume))
 }
 
-/// Applies a node's report that it has unmounted a volume. Ignores one that was not asked for.
+/// Applies a node's report that it has unmounted a volume. Ignores an unsolicited report.
 pub(crate) fn confirm_unpublished(
     tx: &mut Tx,
     volume_id: &str,
     node_id: &str,
 ) -> Result<(), StoreError> {
-    match tx.get::<Volume>(volume_id)? {
-        Some(volume) if is_in_state(&volume, node_id, State::PendingNodeUnpublish) => {
-            let mut record = stored::get(&*tx, volume_id)?;
-            if record.stale_mount_node_ids.iter().any(|id| id == node_id) {
-                record.stale_mount_node_ids.retain(|id| id != node_id);
-                tx.put_record(&record, volume_id)?;
-            }
-            begin_detach(tx, Arc::unwrap_or_clone(volume), node_id)
-        }
-        _ => Ok(()),
+    let Some(volume) = tx.get::<Volume>(volume_id)? else {
+        return Ok(());
+    };
+    if !is_in_state(&volume, node_id, State::PendingNodeUnpublish) {
+        return Ok(());
     }
+
+    let mut record = stored::get(&*tx, volume_id)?;
+    if record.stale_mount_node_ids.iter().any(|id| id == node_id) {
+        record.stale_mount_node_ids.retain(|id| id != node_id);
+        tx.put_record(&record, volume_id)?;
+    }
+    begin_detach(tx, Arc::unwrap_or_clone(volume), node_id)
 }
 
-/// Has the volume detached from a node without waiting for it. The node's tasks that hold the volume
-/// must have been told to stop, or it is attached there again.
+/// Force-detaches the volume from a node, without waiting for the node to unmount it. The node's
+/// tasks that use the volume must have been told to stop, or it is attached there again.
 pub(crate) fn release(tx: &mut Tx, volume: Volume, node_id: &str) -> Result<(), StoreError> {
     if let Some(status) = status(&volume, node_id) {
         let mut record = stored::get(&*tx, &volume.id)?;
@@ -209,17 +222,20 @@ pub(crate) fn has_detach_failed(status: &VolumePublishStatus) -> bool {
     status.state() == State::PendingUnpublish && !status.message.is_empty()
 }
 
-/// Frees a volume from a node that awaits its detach. Any other state belongs to a later use.
+/// Completes a pending detach by removing the node's publish status. A status in any other state
+/// belongs to a later attachment, and stays.
 pub(crate) fn end_detach(volume: &mut Volume, record: &mut ClusterVolumeState, node_id: &str) {
     if is_in_state(volume, node_id, State::PendingUnpublish) {
-        volume.publish_status.retain(|it| it.node_id != node_id);
+        volume
+            .publish_status
+            .retain(|status| status.node_id != node_id);
         record.csi_node_ids.remove(node_id);
         record.released_node_ids.retain(|id| id != node_id);
     }
 }
 
-/// Frees a volume from a node without the detach. A driver that has refused to attach a disk, as
-/// to a node in another zone, may refuse for ever to detach it from there.
+/// Completes a pending detach without calling the driver. A driver that has refused to attach a
+/// disk, as to a node in another zone, may refuse forever to detach it from there.
 pub(crate) fn skip_detach(
     tx: &mut Tx,
     mut volume: Volume,
@@ -231,8 +247,8 @@ pub(crate) fn skip_detach(
     tx.update(volume).map(drop)
 }
 
-/// Returns true if a released node can unmount the volume, because its agent has reported the end
-/// of every task that used it there.
+/// Returns true if a node from which the volume was force-detached can now unmount it, because its
+/// agent has reported the end of every task that used the volume there.
 pub(crate) fn can_unmount_released(
     source: &impl Source,
     volume_id: &str,
@@ -247,12 +263,13 @@ pub(crate) fn can_unmount_released(
     Ok(on_node.all(|task| has_stopped(task)))
 }
 
-/// Returns true if the node may have mounted the volume, and has not been relieved of it.
+/// Returns true if the node may have mounted the volume, and the detach has not begun.
 fn was_sent(status: &VolumePublishStatus) -> bool {
     [State::Published, State::PendingNodeUnpublish].contains(&status.state())
 }
 
-/// Notes a node that is about to lose the volume without being asked, if it may have mounted it.
+/// Records that a node may be left with a stale mount, because the volume is about to be detached
+/// without an unmount.
 pub(crate) fn note_stale_mount(record: &mut ClusterVolumeState, status: &VolumePublishStatus) {
     let ids = &mut record.stale_mount_node_ids;
     if was_sent(status) && !ids.contains(&status.node_id) {
