@@ -83,7 +83,8 @@ impl Filter {
 
     /// Describes `count` rejections.
     pub(crate) fn describe(self, count: u32) -> String {
-        let (text, nodes) = (self.text(), if count == 1 { "node" } else { "nodes" });
+        let text = self.text();
+        let nodes = if count == 1 { "node" } else { "nodes" };
         match self {
             Filter::Ready => format!("{count} {nodes} {text}"),
             Filter::MaxReplicas => text.to_owned(),
@@ -135,8 +136,8 @@ pub struct Requirements {
     pub spread: Vec<SpreadLabel>,
     /// The IDs of the nodes to try first, whatever the spread.
     pub preferred_nodes: Vec<String>,
-    /// The name of a volume, and the ID of the node to which it binds the task, if any node will
-    /// do. Only surveys set this; a pass tries no other node for such a task.
+    /// The name of a local volume, and the ID of the only node that it allows (`None` for no node).
+    /// This is set only to explain a placement. The scheduler itself tries no other node anyway.
     pub volume: Option<(String, Option<String>)>,
     /// The mounts of cluster volumes.
     pub claims: Vec<Claim>,
@@ -226,14 +227,15 @@ impl Requirements {
         let (node, info) = nodes.node_and_info(index)?;
         #[cfg(test)]
         nodes.evaluations.set(nodes.evaluations.get() + 1);
+
         let service_tasks = nodes.service_tasks(service, index);
-        let lacks_volume =
-            || !self.claims.is_empty() && nodes.reservations.choose(&self.claims, node).is_err();
-        let filter = self.rejected_by(node, info, service_tasks);
-        Some((
-            info,
-            filter.or_else(|| lacks_volume().then_some(Filter::ClusterVolume)),
-        ))
+        if let Some(filter) = self.rejected_by(node, info, service_tasks) {
+            return Some((info, Some(filter)));
+        }
+        if !self.claims.is_empty() && nodes.reservations.choose(&self.claims, node).is_err() {
+            return Some((info, Some(Filter::ClusterVolume)));
+        }
+        Some((info, None))
     }
 
     /// Returns the first filter that rejects the node, apart from [`Filter::ClusterVolume`].
@@ -244,13 +246,15 @@ impl Requirements {
         info: &NodeInfo,
         service_tasks: u32,
     ) -> Option<Filter> {
-        // The resources that a successor lacks may be its predecessor's. Naming them would hide the
-        // real cause, such as a mistyped constraint.
+        // Run the static filters first for a replacement. It may lack only the resources of the
+        // task that it replaces, and reporting those would hide the real cause, such as a mistyped
+        // constraint.
         if self.is_successor
             && let Some(filter) = self.static_rejection(node)
         {
             return Some(filter);
         }
+
         first_failing_filter(|filter| match filter {
             Filter::Resource => self.has_resources(info),
             Filter::HostPort => !self.host_ports.iter().any(|port| info.uses_port(*port)),
@@ -272,7 +276,7 @@ impl Requirements {
             })
     }
 
-    /// Returns true if other tasks can keep a task with these requirements from a node.
+    /// Returns true if whether the task fits on a node depends on the other tasks there.
     pub(crate) fn depends_on_usage(&self) -> bool {
         (self.nano_cpus, self.memory_bytes, self.max_replicas) != (0, 0, 0)
             || !(self.generic.is_empty() && self.host_ports.is_empty() && self.claims.is_empty())
@@ -336,8 +340,10 @@ impl SpreadLabel {
 }
 
 fn first_failing_filter(passes: impl Fn(Filter) -> bool) -> Option<Filter> {
-    let mut filters = Filter::VARIANTS.iter().copied();
-    filters.find(|filter| !passes(*filter))
+    Filter::VARIANTS
+        .iter()
+        .copied()
+        .find(|filter| !passes(*filter))
 }
 
 fn is_active(node: &Node) -> bool {
@@ -352,6 +358,7 @@ fn has_executor(node: &Node, is_process: bool) -> bool {
     if node.description.is_none() {
         return false;
     }
+
     let engine = node.description().engine.as_ref();
     let advertised = engine.and_then(|engine| {
         let mut plugins = engine.plugins.iter();
@@ -409,6 +416,7 @@ fn required_plugins(spec: &TaskSpec) -> Vec<Plugin> {
             needed.push(("Volume", driver.clone()));
         }
     }
+
     let driver = &spec.log_driver().name;
     if !matches!(driver.as_str(), "" | "none") {
         needed.push(("Log", driver.clone()));
@@ -422,6 +430,7 @@ fn has_plugin(node: &Node, (kind, name): &Plugin) -> bool {
     let Some(engine) = node.description().engine.as_ref() else {
         return true;
     };
+
     let plugins = engine.plugins.iter();
     let mut plugins_of_kind = plugins.filter(|plugin| plugin.r#type == *kind).peekable();
     if *kind == "Log" && plugins_of_kind.peek().is_none() {

@@ -78,7 +78,8 @@ impl TaskUsage {
         }
     }
 
-    /// Returns what a task adds to the usage of a predecessor on its node that stops before it starts.
+    /// Returns the usage that a stop-first replacement needs beyond that of its predecessor on the
+    /// same node. The two never run together, so they share their reservations.
     pub(crate) fn beyond(&self, predecessor: &TaskUsage) -> TaskUsage {
         TaskUsage {
             nano_cpus: self.nano_cpus.saturating_sub(predecessor.nano_cpus).max(0),
@@ -111,7 +112,7 @@ pub(crate) struct NodeInfo {
     tasks: u32,
     /// Number of those tasks that are desired to run.
     active: u32,
-    /// Number of active tasks whose successor has been placed, and is counted in their stead.
+    /// Number of active tasks whose replacement has been placed, and is counted instead.
     leaving: u32,
 }
 
@@ -320,12 +321,14 @@ impl Nodes {
         if let Some(index) = self.find(id) {
             return index;
         }
+
         let id: Arc<str> = id.into();
         let index = self.free_indexes.pop().unwrap_or_else(|| {
             self.infos.push(None);
             // Memory runs out long before the node count overflows.
             NodeIndex((self.infos.len() - 1) as u32)
         });
+
         let order = self.order.insert(&id);
         self.infos[index.position()] = Some(NodeInfo {
             id: Arc::clone(&id),
@@ -333,6 +336,7 @@ impl Nodes {
             ..NodeInfo::default()
         });
         self.by_id.insert(id, index);
+
         if order.is_none() {
             self.renumber();
         }
@@ -362,6 +366,7 @@ impl Nodes {
         assigned: &[GenericResource],
     ) {
         self.remove_from_ranking(index);
+
         if let Some(info) = self.info_mut(index) {
             info.nano_cpus_reserved += i128::from(usage.nano_cpus);
             info.memory_bytes_reserved += i128::from(usage.memory_bytes);
@@ -378,6 +383,7 @@ impl Nodes {
         if usage.active {
             self.increment_active(index, &usage.service);
         }
+
         self.add_to_ranking(index);
     }
 
@@ -405,6 +411,7 @@ impl Nodes {
         if active == usage.active {
             return false;
         }
+
         usage.active = active;
         self.remove_from_ranking(index);
         if active {
@@ -443,6 +450,7 @@ impl Nodes {
         if let Some(info) = self.info_mut(index) {
             info.active = info.active.saturating_sub(1);
         }
+
         let Some(nodes) = self.service_counts.get_mut(service) else {
             return;
         };

@@ -110,12 +110,17 @@ impl Requirements {
             needed: needed.into(),
             free,
         };
-        let (cpu_left, memory_left) = (info.nano_cpus_left(), info.memory_bytes_left());
+
         let mut shortages = vec![
-            shortage(Resource::Cpu, self.nano_cpus, cpu_left),
-            shortage(Resource::Memory, self.memory_bytes, memory_left),
+            shortage(Resource::Cpu, self.nano_cpus, info.nano_cpus_left()),
+            shortage(
+                Resource::Memory,
+                self.memory_bytes,
+                info.memory_bytes_left(),
+            ),
         ];
         shortages.retain(|amount| amount.needed > amount.free);
+
         let left = info.generic_left();
         for reservation in &self.generic {
             let kind = generic::kind(reservation);

@@ -1,4 +1,4 @@
-//! A *survey*: the results of the filters on all nodes for one task, grouped by reason.
+//! The results of the placement filters on all nodes for one task, grouped by reason.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -64,11 +64,13 @@ pub(crate) fn survey(
         let Some((node, info)) = known_node.filter(|(node, _)| !skip(&node.id)) else {
             continue;
         };
+
         survey.nodes += 1;
         let Some((_, Some(filter))) = requirements.run_filters(nodes, index, service_id) else {
             survey.suitable += 1;
             continue;
         };
+
         let (reason, shortages) =
             requirements.rejection_reason(filter, node, info, &nodes.reservations);
         let group = groups.entry(reason.clone()).or_insert(RejectionGroup {
@@ -83,6 +85,7 @@ pub(crate) fn survey(
             shortages,
         });
     }
+
     survey.rejections = groups.into_values().collect();
     // The sort is stable, so ties stay in reason order.
     survey.rejections.sort_by_key(|group| Reverse(group.nodes));
@@ -92,8 +95,9 @@ pub(crate) fn survey(
 impl RejectionGroup {
     /// Adds an example, keeping only those with the smallest shortages.
     fn add_example(&mut self, example: ExampleNode) {
-        let sorts_before = |other: &ExampleNode| other.sort_key() <= example.sort_key();
-        let at = self.examples.partition_point(sorts_before);
+        let at = self
+            .examples
+            .partition_point(|other| other.sort_key() <= example.sort_key());
         if at < EXAMPLES_MAX {
             self.examples.insert(at, example);
             self.examples.truncate(EXAMPLES_MAX);

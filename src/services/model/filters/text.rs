@@ -39,7 +39,8 @@ pub fn amount(resource: &Resource, value: i128) -> String {
 fn format_decimal(value: i128, unit: i128) -> String {
     let hundredths = value * 100 / unit;
     let sign = if hundredths < 0 { "-" } else { "" };
-    let (whole, rest) = (hundredths.abs() / 100, hundredths.abs() % 100);
+    let whole = hundredths.abs() / 100;
+    let rest = hundredths.abs() % 100;
     let text = format!("{sign}{whole}.{rest:02}");
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
@@ -118,8 +119,9 @@ pub(crate) fn reason(group: &RejectionGroup, spec: &TaskSpec) -> String {
 
 /// Lists the node count per reason, such as `3 with less than 2 GiB of memory free, 1 drained`.
 pub(crate) fn reasons(groups: &[RejectionGroup], spec: &TaskSpec) -> String {
-    let reasons = groups.iter().take(REASONS_MAX);
-    let mut texts: Vec<String> = reasons
+    let mut texts: Vec<String> = groups
+        .iter()
+        .take(REASONS_MAX)
         .map(|group| format!("{} {}", group.nodes, reason(group, spec)))
         .collect();
     let others: u32 = groups.iter().skip(REASONS_MAX).map(|rest| rest.nodes).sum();
@@ -131,8 +133,9 @@ pub(crate) fn reasons(groups: &[RejectionGroup], spec: &TaskSpec) -> String {
 
 /// Converts the reasons to their API form.
 pub(crate) fn rejections(groups: &[RejectionGroup], spec: &TaskSpec) -> Vec<RejectionReport> {
-    let reasons = groups.iter().take(REASONS_MAX);
-    reasons
+    groups
+        .iter()
+        .take(REASONS_MAX)
         .map(|group| RejectionReport {
             filter: <&str>::from(group.filter).to_owned(),
             text: reason(group, spec),
@@ -158,6 +161,7 @@ fn rejected_node(example: &ExampleNode) -> RejectedNode {
             amount(resource, shortage.free)
         )
     });
+
     RejectedNode {
         node_id: example.node.id.clone(),
         name: node_display_name(&example.node),
