@@ -1,7 +1,8 @@
 //! The job that runs a service's release command; see [`crate::api::release`].
 //!
-//! Each of its tasks is an *attempt*. An attempt is prepared like any replacement, and then waits
-//! for its *turn*, because two migrations of one stack usually change the same database.
+//! The service with the command is the job's owner, and each task of the job is one attempt to run
+//! the command. An attempt is prepared like any replacement. It then waits until no other release
+//! command of its stack is running, because two migrations usually change the same database.
 
 pub(crate) mod spec;
 
@@ -16,10 +17,10 @@ use crate::api::task;
 use crate::api::types::{Annotations, Node, Service, Task};
 use crate::storage::{By, Source, StoreError};
 
-/// Number of tasks above which a removed service is not searched for attempts.
+/// Number of tasks above which a removed service is not searched for a running release command.
 const JOB_TASKS_MAX: u64 = 16;
 
-/// Returns the job that a service owns.
+/// Returns the job that runs a service's release command.
 pub(crate) fn job_of(
     source: &impl Source,
     owner: &Service,
@@ -29,7 +30,7 @@ pub(crate) fn job_of(
     Ok(job.filter(|job| owner_id(job.spec().annotations()) == Some(owner.id.as_str())))
 }
 
-/// Returns the owner of the job with these annotations.
+/// Returns the service whose release command the job with these annotations runs.
 pub(crate) fn owner_of(
     source: &impl Source,
     job: &Annotations,
@@ -37,11 +38,11 @@ pub(crate) fn owner_of(
     owner_id(job).map_or(Ok(None), |id| source.get::<Service>(id))
 }
 
-/// Returns true if the owner waits for the job's current run. A newer update, a rollback or a stop
-/// ends that.
+/// Returns true if the service `owner` is waiting for the current run of its release command `job`.
+/// A newer update, a rollback or a stop ends that wait.
 pub(crate) fn is_awaited(job: &Service, owner: &Service) -> bool {
     let Workload { goal, hold, .. } = Workload::of(owner);
-    goal == Goal::Held && hold == job.spec_version.map(|it| it.index)
+    goal == Goal::Held && hold == job.spec_version.map(|version| version.index)
 }
 
 /// Returns the attempts of the job's current run.
@@ -64,8 +65,8 @@ pub(crate) fn started_attempt(
     Ok(None)
 }
 
-/// Returns the attempt that has the turn in the job's stack. That of a removed job keeps it until
-/// it has stopped, as when a stack is removed and deployed again.
+/// Returns a task of any release command in the job's stack that may be running. The task of a
+/// removed job counts until it has stopped, as when a stack is removed and deployed again.
 pub(crate) fn turn_holder(
     source: &impl Source,
     job: &Service,
@@ -73,16 +74,18 @@ pub(crate) fn turn_holder(
     let Some(stack) = job.spec().annotations().labels.get(STACK_LABEL) else {
         return Ok(None);
     };
+
     let jobs = source.find::<Service>(By::Custom {
         index: STACK_INDEX.to_owned(),
         value: stack.clone(),
     })?;
-    let mut ids = Vec::from_iter(jobs.iter().map(|job| job.id.as_str()));
+    let mut ids: Vec<&str> = jobs.iter().map(|job| job.id.as_str()).collect();
     for id in source.removed_service_ids() {
         if source.task_counts(id).total() <= JOB_TASKS_MAX {
             ids.push(id);
         }
     }
+
     for id in ids {
         for task in source.find::<Task>(By::ServiceId(id.to_owned()))? {
             if is_attempt(&task)
@@ -96,8 +99,8 @@ pub(crate) fn turn_holder(
     Ok(None)
 }
 
-/// Returns true if the job's run needs another attempt. A node that was given up may yet report
-/// that an earlier one has succeeded.
+/// Returns true if the job's run still needs an attempt. That can change while an attempt waits: a
+/// down node may return, and report that an earlier attempt has succeeded.
 pub(crate) fn needs_attempt(source: &impl Source, job: &Service) -> Result<bool, StoreError> {
     let owner = owner_of(source, job.spec().annotations())?;
     Ok(owner.is_some_and(|owner| is_awaited(job, &owner))
@@ -112,8 +115,8 @@ pub(crate) fn has_succeeded(source: &impl Source, job: &Service) -> Result<bool,
         .any(|task| task::is_completed_job_task(task)))
 }
 
-/// A cancelled attempt was never told to start, so nothing need wait for its node to confirm its
-/// end.
+/// Returns true if an attempt may be running. A cancelled attempt was never told to start, so there
+/// is no need to wait for its node to confirm the end.
 fn may_be_running(source: &impl Source, attempt: &Task) -> Result<bool, StoreError> {
     let node = source.get::<Node>(&attempt.node_id)?;
     Ok(lifecycle::may_be_running(attempt, node.as_deref())

@@ -1,4 +1,4 @@
-//! The spec of the job that runs a release command, which is derived from its owner's.
+//! The spec of the job that runs a release command, which is derived from the service's spec.
 //!
 //! The command has the service's image, environment, secrets, mounts and networks. It has nothing
 //! by which it could get the service's traffic: no ports, aliases or hostname, and none of the
@@ -30,11 +30,13 @@ const DEFAULT_DEADLINE: Duration = Duration::from_secs(3600);
 /// Splits a command into words as a shell would. The error completes "the command".
 pub(crate) fn words(command: &str) -> Result<Vec<String>, &'static str> {
     let words = shlex::split(command).ok_or("has an unclosed quote or ends with a backslash")?;
-    match words.first() {
-        _ if command.contains('\0') => Err("contains a NUL character"),
-        Some(first) if !first.is_empty() => Ok(words),
-        _ => Err("is empty"),
+    if command.contains('\0') {
+        return Err("contains a NUL character");
     }
+    if words.first().is_none_or(String::is_empty) {
+        return Err("is empty");
+    }
+    Ok(words)
 }
 
 /// Returns the time that a service allows for all attempts together, or `None` for no limit.
@@ -54,6 +56,7 @@ pub(crate) fn for_run(owner: &Service) -> ServiceSpec {
         max_attempts: ATTEMPTS - 1,
         window: None,
     });
+
     if let Some(resources) = &mut task.resources {
         resources.reservations = None;
     }
@@ -64,6 +67,7 @@ pub(crate) fn for_run(owner: &Service) -> ServiceSpec {
         attachment.aliases.clear();
         attachment.addresses.clear();
     }
+
     ServiceSpec {
         annotations: Some(annotations(owner)),
         task: Some(Shared::new(task)),
@@ -71,7 +75,7 @@ pub(crate) fn for_run(owner: &Service) -> ServiceSpec {
             max_concurrent: 1,
             total_completions: 1,
         })),
-        // This saves a virtual IP in each network.
+        // DNS round robin avoids allocating a virtual IP in each network.
         endpoint: Some(EndpointSpec {
             mode: ResolutionMode::Dnsrr as i32,
             ports: Vec::new(),
@@ -116,7 +120,7 @@ fn container(owner: &Service) -> ContainerSpec {
     container.args = args.unwrap_or_default();
     container.labels = inherited(&container.labels);
     container.hostname.clear();
-    // This also turns off the check of the image.
+    // `NONE` also disables a health check that the image defines.
     container.healthcheck = Some(HealthConfig {
         test: vec!["NONE".to_owned()],
         ..HealthConfig::default()
@@ -140,6 +144,7 @@ fn expand_service(container: &mut ContainerSpec, owner: &Service) {
         task_name: "{{.Task.Name}}".into(),
         task_slot: "{{.Task.Slot}}".into(),
     };
+
     let mut expander = Expander::new(&context);
     let Ok(()) = template::map_fields::<Infallible>(container, |_, text| {
         Ok(with_service_fields(text, &mut expander).unwrap_or_else(|| text.to_owned()))
@@ -151,6 +156,7 @@ fn with_service_fields(text: &str, expander: &mut Expander<'_>) -> Option<String
     if !text.contains(".Service") {
         return None;
     }
+
     if lookups::occur_in(text) {
         let mut parts = lookups::split(text).ok()?;
         for part in &mut parts {
@@ -160,6 +166,7 @@ fn with_service_fields(text: &str, expander: &mut Expander<'_>) -> Option<String
         }
         return Some(parts.iter().map(Part::to_string).collect());
     }
+
     let expanded = expander.expand(text).ok()??;
     // The result is expanded again, so a label must not smuggle in an unchecked template.
     let is_harmless = template::plain::is_plain(&expanded) && !lookups::occur_in(&expanded);
