@@ -26,7 +26,8 @@ use crate::api::types::service_spec::Mode;
 use crate::api::types::{Node, Service, ServiceSpec, Task};
 use crate::storage::{By, Source, StoreError};
 
-/// Maximum scale of a service with a budget. Each slot that waits reads all tasks of the service.
+/// Maximum number of replicas of a service with a budget. The cost is quadratic, because each
+/// waiting slot reads all tasks of the service.
 pub(crate) const REPLICAS_MAX: u64 = 100;
 
 /// Returns the number of replicas that may be unavailable, or `None` if there is no budget.
@@ -50,21 +51,21 @@ pub(crate) fn is_ineffective(source: &impl Source, service: &Service) -> Result<
     Ok((1..=limit).contains(&count))
 }
 
-/// Gives a `restored` spec without a budget that of the `newer` spec which it replaces. If the deploy
-/// that adds the label turns out bad, its rollback would otherwise stop all members at once.
+/// Copies the budget of the `newer` spec to a `restored` spec that has none. If the deploy that
+/// adds the budget turns out bad, its rollback would otherwise stop all members at once.
 pub(crate) fn carry_over(restored: &mut ServiceSpec, newer: &ServiceSpec) {
     if let Some((label, value)) = newer
         .annotations()
         .labels
         .get_key_value(MAX_UNAVAILABLE_LABEL)
-        && !matches!(restored.mode, Some(Mode::Replicated(it)) if it.replicas > REPLICAS_MAX)
+        && !matches!(restored.mode, Some(Mode::Replicated(mode)) if mode.replicas > REPLICAS_MAX)
     {
         let labels = &mut restored.annotations.get_or_insert_default().labels;
         labels.entry(label.clone()).or_insert_with(|| value.clone());
     }
 }
 
-/// The reason why a service cannot do without a task.
+/// The reason why stopping a task would violate its service's disruption budget.
 #[derive(Debug, Clone)]
 pub(crate) struct Shortage {
     /// One of the unavailable replicas, such as `etcd.2` or `etcd on node host2`.
@@ -92,8 +93,8 @@ impl Shortage {
         Shortage::without_all(source, service, task, is_vacated, now)
     }
 
-    /// Returns a shortage if the service cannot do without `task` and those for which `stops_too`
-    /// returns true.
+    /// Returns a shortage if the budget forbids stopping `task` together with the tasks for which
+    /// `stops_too` returns true.
     pub(crate) fn without_all(
         source: &impl Source,
         service: &Service,
@@ -101,21 +102,26 @@ impl Shortage {
         stops_too: impl Fn(&Task) -> bool,
         now: Timestamp,
     ) -> Result<Option<Shortage>, StoreError> {
-        // With a new endpoint mode, no new task can start until all old ones have stopped.
-        let Some(limit) = limit(service).filter(|_| !changes_resolution_mode(service)) else {
+        let Some(limit) = limit(service) else {
             return Ok(None);
         };
+        // With a new endpoint mode, no new task can start until all old ones have stopped.
+        if changes_resolution_mode(service) {
+            return Ok(None);
+        }
+
+        // Begin with all other replicas, and strike off each that has an available task.
         let monitor = configured_monitor(service);
         let tasks = source.find::<Task>(By::ServiceId(service.id.clone()))?;
         let mut unavailable = replicas(source, service, &tasks)?;
         unavailable.remove(&slot_of(task));
         for other in tasks
             .iter()
-            .filter(|it| it.id != task.id && task::is_serving(it))
+            .filter(|other| other.id != task.id && task::is_serving(other))
         {
             let node = source.get::<Node>(&other.node_id)?;
             if task::time_in_state(other, now) >= monitor
-                && node.is_some_and(|it| task::is_ready(&it))
+                && node.is_some_and(|node| task::is_ready(&node))
                 && !stops_too(other)
                 && !must_leave(source, other)?
             {
@@ -125,15 +131,19 @@ impl Shortage {
                 unavailable.remove(&slot_of(other));
             }
         }
-        let is_used_up = unavailable.len() as u64 >= limit;
-        let replica = unavailable.into_values().next().filter(|_| is_used_up);
+
+        if (unavailable.len() as u64) < limit {
+            return Ok(None);
+        }
+        let replica = unavailable.into_values().next();
         Ok(replica.map(|replica| Shortage { replica, monitor }))
     }
 }
 
 impl fmt::Display for Shortage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (replica, monitor) = (&self.replica, humantime::format_duration(self.monitor));
+        let replica = &self.replica;
+        let monitor = humantime::format_duration(self.monitor);
         write!(
             f,
             "waiting until replica {replica} has run for {monitor} ({MAX_UNAVAILABLE_LABEL})"
@@ -149,44 +159,66 @@ fn slot_of(task: &Task) -> SlotId {
 }
 
 /// Returns the name of each replica that a service with these tasks should have.
-///
-/// A global service gets no task on a node that is drained, paused or down. That node counts all the
-/// same, because the other members still need its vote. The exception is a drained or paused node that
-/// has never had a task, such as a dedicated manager. Only the task history can tell us that.
 fn replicas(
     source: &impl Source,
     service: &Service,
     tasks: &[Arc<Task>],
 ) -> Result<BTreeMap<SlotId, String>, StoreError> {
-    let (name, mut replicas) = (&service.spec().annotations().name, BTreeMap::new());
     if task::is_global(service) {
-        let needs = Requirements::of_spec(service.spec().task());
-        let filters = [
-            Filter::Constraint,
-            Filter::Executor,
-            Filter::Platform,
-            Filter::Plugin,
-        ];
-        let cluster = default_cluster(source)?.unwrap_or_default();
-        let has_history = cluster.spec().orchestration().task_history_retention_limit != 0;
-        for node in source.find::<Node>(By::All)? {
-            let is_left_out = has_history
-                && (task::is_paused(&node) || task::is_drained(&node))
-                && tasks.iter().all(|it| it.node_id != node.id);
-            if !is_left_out && filters.iter().all(|it| needs.passes_static(*it, &node)) {
-                let name = format!("{name} on node {}", node_display_name(&node));
-                replicas.insert((0, Some(node.id.clone())), name);
-            }
-        }
-        return Ok(replicas);
+        return global_replicas(source, service, tasks);
     }
-    let entry = |slot: u64| ((slot, None), format!("{name}.{slot}"));
-    let runnable = tasks.iter().filter(|it| task::is_runnable(it));
-    replicas.extend(runnable.map(|it| entry(it.slot)));
-    // A replica whose restart policy has given up has no runnable task.
+
+    let name = &service.spec().annotations().name;
+    let mut replicas = BTreeMap::new();
+    for task in tasks.iter().filter(|task| task::is_runnable(task)) {
+        replicas.insert((task.slot, None), format!("{name}.{}", task.slot));
+    }
+
+    // A replica whose restart policy has given up has no runnable task, but still counts.
     let scale = task::replicas(service).min(REPLICAS_MAX);
     for slot in 1..=scale {
-        replicas.extend(((replicas.len() as u64) < scale).then(|| entry(slot)));
+        if (replicas.len() as u64) < scale {
+            replicas.insert((slot, None), format!("{name}.{slot}"));
+        }
+    }
+    Ok(replicas)
+}
+
+/// Returns the name of each replica that a global service with these tasks should have.
+///
+/// A global service gets no task on a node that is drained, paused or down. That node counts all
+/// the same, because the other members still need its vote. The exception is a drained or paused
+/// node that has never had a task, such as a dedicated manager. Only the task history can tell us
+/// that.
+fn global_replicas(
+    source: &impl Source,
+    service: &Service,
+    tasks: &[Arc<Task>],
+) -> Result<BTreeMap<SlotId, String>, StoreError> {
+    let name = &service.spec().annotations().name;
+    let needs = Requirements::of_spec(service.spec().task());
+    let filters = [
+        Filter::Constraint,
+        Filter::Executor,
+        Filter::Platform,
+        Filter::Plugin,
+    ];
+    let cluster = default_cluster(source)?.unwrap_or_default();
+    let has_history = cluster.spec().orchestration().task_history_retention_limit != 0;
+
+    let mut replicas = BTreeMap::new();
+    for node in source.find::<Node>(By::All)? {
+        let is_left_out = has_history
+            && (task::is_paused(&node) || task::is_drained(&node))
+            && tasks.iter().all(|task| task.node_id != node.id);
+        if !is_left_out
+            && filters
+                .iter()
+                .all(|filter| needs.passes_static(*filter, &node))
+        {
+            let name = format!("{name} on node {}", node_display_name(&node));
+            replicas.insert((0, Some(node.id.clone())), name);
+        }
     }
     Ok(replicas)
 }
@@ -194,9 +226,9 @@ fn replicas(
 /// Returns true if a task is about to be stopped whatever the budget, as by Docker's drain.
 fn must_leave(source: &impl Source, task: &Task) -> Result<bool, StoreError> {
     let node = source.get::<Node>(&task.node_id)?;
-    if !node.is_some_and(|it| task::is_drained(&it)) {
+    if !node.is_some_and(|node| task::is_drained(&node)) {
         return Ok(was_evicted(task));
     }
     let drain = source.get_record::<NodeDrain>(task.node_id.as_str())?;
-    Ok(was_evicted(task) || drain.is_none_or(|it| it.force))
+    Ok(was_evicted(task) || drain.is_none_or(|drain| drain.force))
 }

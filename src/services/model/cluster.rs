@@ -18,14 +18,16 @@ pub(crate) const DEFAULT_HEARTBEAT_PERIOD: Duration = Duration::from_secs(5);
 const HEARTBEAT_PERIOD_MIN: Duration = Duration::from_millis(100);
 const HEARTBEAT_PERIOD_MAX: Duration = Duration::from_secs(86_400);
 
-/// The fewest periods for which any node has been silent when it is marked down.
+/// Minimum number of heartbeat periods for which a node is silent before it is marked down.
 pub(crate) const GRACE_PERIODS_MIN: u32 = 2;
 
 /// Returns the cluster object, if there is exactly one.
 pub(crate) fn default_cluster(view: &impl Source) -> Result<Option<Arc<Cluster>>, StoreError> {
     let mut clusters = view.find::<Cluster>(By::Name(DEFAULT_CLUSTER.to_owned()))?;
-    let cluster = clusters.pop();
-    Ok(cluster.filter(|_| clusters.is_empty()))
+    if clusters.len() != 1 {
+        return Ok(None);
+    }
+    Ok(clusters.pop())
 }
 
 /// Stores a change that leaves the cluster's spec alone, such as a rotation of the network keys.
@@ -47,8 +49,8 @@ pub(crate) fn has_same_spec(tx: &Tx, cluster: &Cluster, version: u64) -> Result<
     Ok((first..=cluster.version()).contains(&version))
 }
 
-/// Returns the earliest version that is known to have the cluster's spec. Any write other than
-/// [`update_keeping_spec`] may have changed the spec, also one by a leader of an earlier release.
+/// Returns the earliest object version that is known to have the cluster's current spec. Any write
+/// other than [`update_keeping_spec`] is assumed to have changed the spec.
 fn first_version_of_spec(tx: &Tx, cluster: &Cluster) -> Result<u64, StoreError> {
     let versions = tx.record_or_default::<ClusterVersions>(())?;
     if versions.last == cluster.version() {

@@ -17,22 +17,25 @@ pub(crate) const NEVER: &str = "never";
 
 const TEXT_BYTES_MAX: usize = 512;
 
-/// A time 30 years before the end of every search. Dates and weekdays repeat within 28 years, so a
-/// search from here finds any schedule that occurs, in a hundredth of the steps from the present.
+/// A time 30 years before the last year that the cron library searches. Dates and weekdays repeat
+/// within 28 years, so a search from here finds any schedule that ever occurs. For an impossible
+/// date, it gives up a hundred times sooner than a search from the present.
 const LAST_CYCLE: i64 = (croner::YEAR_UPPER_LIMIT as i64 - 30 - 1970) * 31_556_952;
 
 /// Returns the first time after `now` at which a service runs, if it is a scheduled job.
 pub fn next_run(service: &Service, now: i64) -> Option<i64> {
     let schedule = Schedule::parse(task::schedule(service)?).ok()?;
-    let is_enabled = Workload::of(service).goal != Goal::Stopped;
-    schedule.next_after(now).filter(|_| is_enabled)
+    if Workload::of(service).goal == Goal::Stopped {
+        return None;
+    }
+    schedule.next_after(now)
 }
 
 /// The times at which a job runs.
 ///
-/// A fixed time of day occurs once on a day on which the zone's offset changes: a skipped time when
-/// the gap ends, a repeated one the first time. A schedule with `*` or a step in its time fields
-/// keeps its rhythm instead.
+/// A fixed time of day occurs exactly once on a day with a daylight saving change. A skipped time
+/// occurs when the gap ends, and a repeated time at its first occurrence. A schedule with `*` or a
+/// step in its time fields keeps its interval instead.
 #[derive(Debug)]
 pub struct Schedule {
     /// `None` for [`NEVER`].
@@ -48,6 +51,7 @@ impl Schedule {
             let reason = format!("the schedule is longer than {TEXT_BYTES_MAX} bytes");
             return Err(Invalid(reason));
         }
+
         let (zone, fields) = match text.trim_start().strip_prefix(ZONE_PREFIX) {
             Some(rest) => rest.split_once(char::is_whitespace).unwrap_or((rest, "")),
             None => ("UTC", text),
@@ -56,6 +60,7 @@ impl Schedule {
         if fields.trim().eq_ignore_ascii_case(NEVER) {
             return Ok(Schedule { cron: None, zone });
         }
+
         let parser = CronParser::builder()
             .year(Year::Disallowed)
             .fixed_time_rule(FixedTimeRule::NoWildcard)
@@ -90,11 +95,12 @@ impl Schedule {
         if schedule.is_never() {
             return Ok(());
         }
-        let next = schedule
-            .next_after(LAST_CYCLE)
-            .and_then(|_| schedule.next_after(now));
-        let never = || Invalid(format!("schedule {text:?} never occurs; check its date"));
-        next.map(drop).ok_or_else(never)
+        if schedule.next_after(LAST_CYCLE).is_none() || schedule.next_after(now).is_none() {
+            return Err(Invalid(format!(
+                "schedule {text:?} never occurs; check its date"
+            )));
+        }
+        Ok(())
     }
 
     /// Returns the first time after `time`, if there is one.
@@ -109,7 +115,8 @@ impl Schedule {
         Some(next.timestamp().as_second()).filter(|next| *next > time)
     }
 
-    /// Returns the last time in the range `(after, until]`. Takes one step per time in it.
+    /// Returns the last occurrence in the range `(after, until]`. The cost is linear in the number
+    /// of occurrences in that range.
     pub(crate) fn last_in(&self, after: i64, until: i64) -> Option<i64> {
         let times = std::iter::successors(self.next_after(after), |time| self.next_after(*time));
         times.take_while(|time| *time <= until).last()

@@ -37,8 +37,10 @@ const FETCH_TIME: Duration = Duration::from_secs(2);
 
 /// Returns the ID of the manager that `node` is paired with, if it is such an Engine.
 pub(crate) fn manager_of(node: &Node) -> Option<&str> {
-    let is_manager = pair::effective_role(node) == NodeRole::Manager as i32;
-    pair::hidden_swarmd_id(node).filter(|_| is_manager)
+    if pair::effective_role(node) != NodeRole::Manager as i32 {
+        return None;
+    }
+    pair::hidden_swarmd_id(node)
 }
 
 /// Returns whether a call of `engine` to the manager `receiver_id` came through its own manager,
@@ -64,13 +66,16 @@ pub(crate) fn check_path(
     if caller.role != Some(NodeRole::Worker) {
         return Ok(());
     }
+
     let unreadable =
         |error: StoreError| Status::unavailable(format!("cannot check autolock: {error}"));
     let node = store.view(|view| view.get::<Node>(&caller.node_id));
     let Some(node) = node.map_err(unreadable)? else {
         return Ok(());
     };
-    // Only the first manager sees the caller's certificate.
+
+    // Find the rule, if any, that confines this caller to its own host. A retired key can be
+    // detected only on a direct call, since a forwarded one lacks the caller's certificate.
     let reason = if caller.forwarded_by.is_none() && presents_retired_key(&node, connection) {
         RETIRED
     } else if manager_of(&node).is_some() && method != SESSION_METHOD {
@@ -81,6 +86,7 @@ pub(crate) fn check_path(
     if is_local_call(&node, caller, receiver_id) || !is_autolock_on(store).map_err(unreadable)? {
         return Ok(());
     }
+
     let from = caller.remote_addr;
     warn_limited!(
         &node.id,
@@ -122,7 +128,7 @@ pub(super) fn issued_certificate(node: &Node) -> Option<Certificate> {
     chain.into_iter().next()
 }
 
-/// Returns the start of a certificate that is issued now, in Unix seconds.
+/// Returns the `notBefore` time of a certificate that is issued now, in Unix seconds.
 pub(super) fn next_not_before() -> i64 {
     time::now().seconds / 60 * 60 - LEAF_BACKDATE.as_secs() as i64
 }
@@ -151,6 +157,7 @@ pub(crate) async fn replace(
     if !is_autolock_on(store)? {
         return Ok(Replacement::Done);
     }
+
     let Some(engine) = store.update(|tx: &mut Tx| retire(tx, engine_id)).await? else {
         return Ok(Replacement::Done);
     };
@@ -163,6 +170,7 @@ pub(crate) async fn replace(
         );
         return Ok(Replacement::HostAway);
     }
+
     match tokio::time::timeout(REPLACEMENT_TIMEOUT, wait_for_new_key(store, engine_id)).await {
         Ok(result) => result?,
         Err(_) => return Ok(Replacement::Pending),
@@ -180,6 +188,7 @@ fn retire(tx: &mut Tx, engine_id: &str) -> Result<Option<Arc<Node>>, StoreError>
     else {
         return Ok(None);
     };
+
     let retired = match issued_certificate(&stored) {
         Some(current) => RetiredKeys {
             not_before: current.not_before,
@@ -191,6 +200,7 @@ fn retire(tx: &mut Tx, engine_id: &str) -> Result<Option<Arc<Node>>, StoreError>
             ..pair::retired_keys(&stored).unwrap_or_default()
         },
     };
+
     let mut engine = Node::clone(&stored);
     pair::set_retired_keys(engine.spec.get_or_insert_default(), Some(retired));
     let status = engine
@@ -201,6 +211,7 @@ fn retire(tx: &mut Tx, engine_id: &str) -> Result<Option<Arc<Node>>, StoreError>
     if !matches!(status.state(), State::Renew | State::Pending) {
         status.set_state(State::Rotate);
     }
+
     if engine == *stored {
         return Ok(Some(stored));
     }

@@ -13,9 +13,11 @@ pub(crate) fn values_of(entries: &[String]) -> impl Iterator<Item = &str> {
 pub(crate) fn mask<'a>(error: &str, values: impl Iterator<Item = &'a str>) -> String {
     /// The letters and digits that an escape adds to the next word: none, `\n`, `\x00` or `\u0000`.
     const ESCAPE_LENGTHS: [usize; 4] = [0, 1, 3, 5];
+
     let is_separator = |c: char| !c.is_alphanumeric();
     let mut hidden: HashSet<&str> = values.flat_map(|value| value.split(is_separator)).collect();
     hidden.remove("");
+
     let pieces = error.split_inclusive(is_separator).map(|piece| {
         let word = piece.trim_end_matches(is_separator);
         let mut forms = ESCAPE_LENGTHS

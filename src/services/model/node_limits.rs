@@ -35,6 +35,7 @@ pub(crate) fn truncate_description(description: &mut NodeDescription) -> bool {
         truncate_name(&mut platform.os);
         truncate_name(&mut platform.architecture);
     }
+
     if let Some(engine) = &mut description.engine {
         truncate_name(&mut engine.engine_version);
         let plugins = &mut engine.plugins;
@@ -44,6 +45,7 @@ pub(crate) fn truncate_description(description: &mut NodeDescription) -> bool {
         let labels = &mut engine.labels;
         labels.retain(|key, value| are_printable([key, &*value]) && fits(key.len() + value.len()));
     }
+
     if let Some(resources) = &mut description.resources {
         resources.generic.retain(|item| match &item.resource {
             Some(Resource::NamedResourceSpec(named)) => are_printable([&named.kind, &named.value]),
@@ -52,7 +54,8 @@ pub(crate) fn truncate_description(description: &mut NodeDescription) -> bool {
         });
         truncate_list(&mut resources.generic, LIST_BYTES_MAX);
     }
-    // The issuer must stay, because a root rotation waits for it.
+
+    // Drop the trust root first. The issuer should stay, because a root rotation waits for it.
     let is_escape = |c: char| is_unprintable(c) && !c.is_ascii_whitespace();
     if let Some(tls) = &mut description.tls_info
         && (tls.encoded_len() > INFO_BYTES_MAX
@@ -60,25 +63,29 @@ pub(crate) fn truncate_description(description: &mut NodeDescription) -> bool {
     {
         tls.trust_root = Vec::new();
     }
-    let tls = &mut description.tls_info;
-    tls.take_if(|tls| tls.encoded_len() > INFO_BYTES_MAX);
+    description
+        .tls_info
+        .take_if(|tls| tls.encoded_len() > INFO_BYTES_MAX);
+
     description.csi_info.retain(|csi| {
         let segments = csi.accessible_topology.iter().flat_map(|at| &at.segments);
         let texts = segments.flat_map(|(key, value)| [key, value]);
         are_printable(texts.chain([&csi.plugin_name, &csi.node_id]))
     });
     truncate_list(&mut description.csi_info, INFO_BYTES_MAX);
+
     description.encoded_len() != bytes
 }
 
 /// Reduces a status that a node reports for `task` to 6 KiB plus the task's own ports, and resets
-/// what only a manager may say.
+/// the fields that only a manager may set.
 pub(crate) fn truncate_status(status: &mut TaskStatus, task: &Task) {
     truncate_name(&mut status.message);
     truncate_error(&mut status.err);
     if let Some(RuntimeStatus::Container(container)) = &mut status.runtime_status {
         truncate_name(&mut container.container_id);
     }
+
     if let Some(reported) = &mut status.port_status {
         let count_max = 2 * task.endpoint().ports.len() + EXTRA_PORTS_MAX;
         reported.ports.truncate(count_max);
@@ -87,7 +94,8 @@ pub(crate) fn truncate_status(status: &mut TaskStatus, task: &Task) {
         }
         reported.ports.shrink_to_fit();
     }
-    // An evicted task is replaced whatever its restart policy says.
+
+    // A node must not fake an eviction, because an evicted task bypasses its restart policy.
     if status.message == EVICTED_MESSAGE {
         status.message.clear();
     }

@@ -93,15 +93,15 @@ impl Nodes {
 /// The task counts of a service. Those of a job cover only its current iteration.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Progress {
-    /// A global service has a slot on each node where it may create a task, whether or not it has
-    /// one there, and on each node where it keeps one.
+    /// The number of replicas or completions. A global service has a slot on each node where it may
+    /// create a task, and on each node where it keeps a task.
     pub slots: u64,
     /// Tasks that should be running now. In a job, completions and the concurrency limit make this
     /// less than `slots`.
     pub desired: u64,
     /// Running tasks of any spec, including those that are stopping. A task on a down node keeps
-    /// its last reported state, but does not count. Nor does one that its node has not listed after
-    /// a restore.
+    /// its last reported state, but does not count. Nor does a task that its node has not confirmed
+    /// since a restore.
     pub running: u64,
     /// Completed tasks of a job.
     pub completed: u64,
@@ -110,8 +110,9 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// Uses the store's counters. Only a job's tasks are read, because the counters do not tell its
-    /// iterations apart. Only `slots` and `desired` of a global service or job need all `nodes`.
+    /// Computes the counts from the store's counters. Only a job's tasks are read, because the
+    /// counters do not tell its iterations apart. `nodes` must be complete only for `slots` and
+    /// `desired` of a global service or job.
     pub(crate) fn of(
         view: &ReadTx,
         service: &Service,
@@ -127,6 +128,7 @@ impl Progress {
                 paused.unwrap_or_default(),
             )
         };
+
         let Workload { mode, goal, .. } = Workload::of(service);
         let (slots, concurrency) = match mode {
             Some(Mode::ReplicatedJob(job)) => (job.total_completions, job.max_concurrent),
@@ -140,14 +142,18 @@ impl Progress {
             _ => (task::replicas(service), u64::MAX),
         };
         let concurrency = if goal.has_tasks() { concurrency } else { 0 };
+
         let is_completed = |state| is_job && state == COMPLETE;
         let completed = counts.sum(|_, state| is_completed(state));
+
+        // The counters include stale RUNNING statuses, from down nodes and from a restored backup.
         let key = (
             service.id.clone(),
             iteration(service).map(|version| version.index),
         );
         let on_down_nodes = view.running_on_down_nodes()?.get(&key).unwrap_or(&0);
         let unreported = nodes.unreported_by_service.get(&service.id).unwrap_or(&0);
+
         Ok(Progress {
             slots,
             desired: slots.saturating_sub(completed).min(concurrency),
@@ -166,8 +172,9 @@ impl Progress {
     }
 }
 
-/// Like [`EarlierReplicas::read`], for a list of all services. It reads tasks only if an update may
-/// have left some behind, which takes a successor that has failed or waits, or a paused node.
+/// Like [`EarlierReplicas::read`], but cheap enough for a list of all services. Tasks are read only
+/// if an update is unfinished, or may have skipped a replica because of a failed or waiting task or
+/// a paused node.
 pub(crate) fn earlier_replicas(
     view: &ReadTx,
     service: &Service,
@@ -186,15 +193,17 @@ pub(crate) fn earlier_replicas(
     Ok(None)
 }
 
-/// Counts the tasks of a job's current iteration. Also returns the IDs of the nodes that have an
-/// active or completed one, or are eligible and have any, even if they are not ready.
+/// Counts the tasks of a job's current iteration. Also returns the IDs of the nodes that count as a
+/// slot even while not ready: those with an active or completed task, and eligible nodes with any
+/// task.
 fn count_job_tasks(
     view: &ReadTx,
     job: &Service,
     nodes: &Nodes,
 ) -> Result<(TaskCounts, HashSet<String>), StoreError> {
     let requirements = NodeRequirements::of(job);
-    let (mut counts, mut node_ids) = (TaskCounts::default(), HashSet::new());
+    let mut counts = TaskCounts::default();
+    let mut node_ids = HashSet::new();
     view.each::<Task>(By::ServiceId(job.id.clone()), |task| {
         if !is_stale_iteration(task, job) {
             counts.add(task);
@@ -277,6 +286,7 @@ impl TaskScan {
     ) {
         let state = task::observed_state(task);
         let is_running = state == RUNNING && !node.is_some_and(task::is_down);
+
         let status_time = task::status_time_key;
         if has_exited(task)
             && self
@@ -289,6 +299,8 @@ impl TaskScan {
         if is_running && !task::is_runnable(task) {
             self.stopping = Some(task.clone());
         }
+
+        // The remaining fields concern only active, up-to-date tasks.
         if !is_active(task, service) {
             return;
         }
@@ -300,6 +312,7 @@ impl TaskScan {
         if is_outdated(service, task, node) {
             return;
         }
+
         self.updated += u64::from(is_running && Workload::of(service).hold.is_none());
         self.is_unstable |= is_running && !is_old;
         if is_refused(task) {
@@ -313,6 +326,7 @@ impl TaskScan {
         if is_slow(task, node.is_some_and(task::is_down), now) {
             self.slow.get_or_insert_with(|| task.clone());
         }
+
         if !(is_running && is_old)
             && let Some(failures) = Failures::before(task)
             && self
@@ -324,7 +338,7 @@ impl TaskScan {
         }
     }
 
-    /// Finds `ended`, `abandoned` and `succeeded`.
+    /// Examines the last task of each unfilled slot, to set `ended`, `abandoned` and `succeeded`.
     fn add_ended(
         &mut self,
         view: &ReadTx,
@@ -365,8 +379,8 @@ pub(crate) fn is_refused(task: &Task) -> bool {
     is_held && !task.status().err.is_empty()
 }
 
-/// Returns true if a task's node is down, or has left it in one state for long. The status of such
-/// a task does not show that it waits.
+/// Returns true if a task's node is down, or if the task has been stuck in one state of its start
+/// for [`RESPONSE_MAX`]. The status of such a task shows no error.
 pub(crate) fn is_slow(task: &Task, is_node_down: bool, now: Timestamp) -> bool {
     let state = task::observed_state(task);
     let is_starting = state < task.desired_state.min(RUNNING);
@@ -384,8 +398,8 @@ struct SlotEnd {
     task_id: String,
 }
 
-/// Finds the end of each unfilled slot. Two passes keep the memory proportional to the number of
-/// slots that have a terminal task.
+/// Finds the last task of each unfilled slot. Two passes keep the memory proportional to the number
+/// of slots that have a terminal task.
 fn find_ends(view: &ReadTx, service: &Service, nodes: &Nodes) -> Result<Vec<SlotEnd>, StoreError> {
     let requirements = NodeRequirements::of(service);
     let has_slot = |task: &Task| {
@@ -393,6 +407,7 @@ fn find_ends(view: &ReadTx, service: &Service, nodes: &Nodes) -> Result<Vec<Slot
             && !is_stale_iteration(task, service)
             && (!task::is_global(service) || nodes.is_eligible(task, &requirements))
     };
+
     let mut last_by_slot: HashMap<SlotKey, SlotEnd> = HashMap::new();
     view.each::<Task>(By::ServiceId(service.id.clone()), |task| {
         if has_slot(task) && !fills_slot(task) && task::is_terminal(task) {
@@ -412,6 +427,8 @@ fn find_ends(view: &ReadTx, service: &Service, nodes: &Nodes) -> Result<Vec<Slot
             *last = candidate.max(std::mem::take(last));
         }
     })?;
+
+    // Drop the slots that another task fills.
     view.each::<Task>(By::ServiceId(service.id.clone()), |task| {
         if has_slot(task) && fills_slot(task) {
             last_by_slot.remove(&SlotKey::of(task, service));

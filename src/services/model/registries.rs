@@ -1,8 +1,9 @@
 //! The credentials with which nodes pull images; see `docs/reference/registries.md`.
 //!
-//! A *credential* is JSON in URL-safe base64, as in the header `X-Registry-Auth`. A service keeps
-//! its own in its spec. The cluster's is a *login*: an internal secret, which every release and
-//! Docker itself keep from clients, under a name that no client can choose.
+//! A credential is JSON in URL-safe base64, as in the header `X-Registry-Auth`. A service keeps its
+//! own credential in its spec. A cluster-wide credential is a *login*. It is stored as an internal
+//! secret, which all our versions and Docker hide from clients, under a name that no client can
+//! choose.
 //!
 //! A task's credential is chosen when the task is sent to its node. A renewal therefore changes no
 //! task, and a login is never copied into another object.
@@ -97,7 +98,8 @@ pub(crate) fn adopt_credential(spec: &mut ServiceSpec, newer: &ServiceSpec) {
     }
 }
 
-/// Returns a service with nothing but its name, images and credentials, if it has any of those.
+/// Returns a copy of a service with only its name, images and registry credentials, or `None` if
+/// it has no credentials.
 pub(crate) fn only_credentials(service: &Service) -> Option<Service> {
     let reduce = |spec: &ServiceSpec| {
         let container = spec.task().container();
@@ -115,7 +117,9 @@ pub(crate) fn only_credentials(service: &Service) -> Option<Service> {
             ..Default::default()
         })
     };
-    let (spec, previous_spec) = (reduce(service.spec()), reduce(service.previous_spec()));
+
+    let spec = reduce(service.spec());
+    let previous_spec = reduce(service.previous_spec());
     (spec.is_some() || previous_spec.is_some()).then(|| Service {
         id: service.id.clone(),
         spec,
@@ -137,26 +141,33 @@ fn spec_for<'a>(service: &'a Service, registry: &str) -> Option<&'a TaskSpec> {
     specs.find(|spec| registry_of(spec).is_some_and(|own| own == registry))
 }
 
-/// Returns the credential with which a task must be sent, unless its spec has that one.
+/// Returns the registry credential to send with a task, or `None` if the task's spec needs no
+/// change.
 ///
-/// That is its service's newest for the registry. The login is used if the service has none, or if
-/// it is newer and for the same user. A release command has the credential of its owner.
+/// That is the service's newest credential for the registry. The cluster's login is used instead if
+/// the service has none, or if the login is newer and for the same user. A release command has the
+/// credential of its service.
 pub(crate) fn credential_for(view: &ReadTx, task: &Task) -> Result<Option<String>, StoreError> {
     let service_id = release::owner_id(task.service_annotations()).unwrap_or(&task.service_id);
     let service = view.get::<Service>(service_id)?;
+
     // Without any credential to choose from, the images need not be parsed.
     let is_anonymous = |spec: &ServiceSpec| spec.task().container().pull_options.is_none();
     let mut specs = service
         .iter()
-        .flat_map(|it| [it.spec(), it.previous_spec()]);
+        .flat_map(|service| [service.spec(), service.previous_spec()]);
     if specs.all(is_anonymous) && view.count::<Secret>(all_logins())? == 0 {
         return Ok(None);
     }
+
     let Some(registry) = registry_of(task.spec()) else {
         return Ok(None);
     };
-    let newest = service.as_deref().and_then(|it| spec_for(it, &registry));
+    let newest = service
+        .as_deref()
+        .and_then(|service| spec_for(service, &registry));
     let own = credential_in(newest.unwrap_or(task.spec()), &registry);
+
     if let Some(login) = find_login(view, &registry)? {
         let data = &login.spec().data;
         let is_same_user = own.is_some_and(|own| username(own.as_bytes()) == username(data));
@@ -166,6 +177,7 @@ pub(crate) fn credential_for(view: &ReadTx, task: &Task) -> Result<Option<String
             return Ok(Some(String::from_utf8_lossy(data).into_owned()));
         }
     }
+
     let stored = &task.spec().container().pull_options().registry_auth;
     Ok(own.filter(|own| own != stored).map(str::to_owned))
 }
@@ -212,12 +224,13 @@ pub(crate) fn record_credential(
     if new.is_none() || new == old || find_login(&*tx, &registry)?.is_none() {
         return Ok(());
     }
+
     let version = tx.stamp().version;
     let record = CredentialVersion { registry, version };
     tx.put_record(&record, &service.id)
 }
 
-/// Builds a login.
+/// Builds the internal secret that stores the cluster's credential for a registry.
 pub(crate) fn new_login(registry: &str, username: &str, password: &str) -> Secret {
     let credential = json!({
         "username": username,
@@ -239,8 +252,10 @@ pub(crate) fn new_login(registry: &str, username: &str, password: &str) -> Secre
 
 /// Returns the registry of a secret that is a login.
 pub fn login_registry(secret: &Secret) -> Option<&str> {
-    let name = &secret.spec().annotations().name;
-    name.strip_prefix(LOGIN_PREFIX).filter(|_| secret.internal)
+    if !secret.internal {
+        return None;
+    }
+    secret.spec().annotations().name.strip_prefix(LOGIN_PREFIX)
 }
 
 pub(crate) fn find_login(
