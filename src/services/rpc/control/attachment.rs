@@ -58,6 +58,7 @@ fn attach(tx: &mut Tx, node_id: String, request: AttachNetworkRequest) -> Contro
             )));
         }
     }
+
     let network = match tx.get::<Network>(target)? {
         None => tx.find::<Network>(By::Name(target.to_owned()))?.pop(),
         by_id => by_id,
@@ -69,14 +70,21 @@ fn attach(tx: &mut Tx, node_id: String, request: AttachNetworkRequest) -> Contro
             "network {target} not manually attachable"
         )));
     }
+
     // The node may have been removed since the call was authorized, with its tasks orphaned.
     fetch::<Node>(tx, &node_id)?;
     let tasks = tx.find::<Task>(By::NodeId(node_id.clone()))?;
-    if tasks.iter().filter(|it| it.service_id.is_empty()).count() >= NODE_ATTACHMENTS_MAX {
+    if tasks
+        .iter()
+        .filter(|task| task.service_id.is_empty())
+        .count()
+        >= NODE_ATTACHMENTS_MAX
+    {
         return Err(ControlError::ResourceExhausted(format!(
             "cannot attach container: node {node_id} already has {NODE_ATTACHMENTS_MAX} attachments"
         )));
     }
+
     let task = tx.create(Task {
         id: ids::new_id(),
         node_id,

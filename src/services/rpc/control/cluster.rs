@@ -60,6 +60,7 @@ impl ControlService {
         let spec = present(request.spec)?;
         check_spec(&spec)?;
         let rotation = request.rotation.unwrap_or_default();
+
         let control = self.clone();
         let write = async move {
             // Read in a write transaction, which also sees proposed but unapplied changes.
@@ -69,6 +70,7 @@ impl ControlService {
                 Ok((cluster, has_read_spec))
             };
             let (current, has_read_spec) = control.store.update(read).await?;
+
             // Fail early if the stored root is invalid.
             load_root_ca(&current)?;
             let new_root = if has_read_spec && !abort {
@@ -77,18 +79,22 @@ impl ControlService {
                 None
             };
             let check_engine_versions = starts_rotation(&current, new_root.as_ref()) && !force;
+
             let update = |tx: &mut Tx| -> ControlResult<Arc<Cluster>> {
                 if check_engine_versions {
                     reject_if_engines_too_old(tx)?;
                 }
+
                 let mut cluster = fetch::<Cluster>(tx, &request.cluster_id)?;
-                // A change of the root depends on more than the spec. For example, the rotation that
-                // the client wants to abort may have finished.
+                // Require the exact version that the client has read only if the spec or the root
+                // has changed since. For example, the rotation that it wants to abort may have
+                // finished.
                 let is_root_outdated = (new_root.is_some() && cluster.root_ca != current.root_ca)
                     || (abort && cluster.root_ca().root_rotation.is_none());
                 if is_root_outdated || !has_same_spec(tx, &cluster, version.index)? {
                     set_version(&mut cluster, version);
                 }
+
                 if let Some(mut root) = new_root {
                     check_key_encryption(tx, root.clone())?;
                     root.join_tokens = cluster.root_ca().join_tokens.clone();
@@ -97,6 +103,7 @@ impl ControlService {
                 if abort {
                     abort_rotation(&mut cluster, spec.ca_config().force_rotate);
                 }
+
                 warn_if_heartbeat_reset(&cluster, &spec);
                 warn_if_snapshots_requested(&cluster, &spec);
                 cluster.spec = Some(with_volume_affinity(without_signing_ca(spec), &cluster));
@@ -108,6 +115,7 @@ impl ControlService {
             };
             control.transact(update).await
         };
+
         let cluster = Some(redacted(&*self.write(write).await?));
         Ok(Response::new(UpdateClusterResponse { cluster }))
     }
@@ -190,15 +198,15 @@ fn reject_if_engines_too_old(tx: &Tx) -> ControlResult<()> {
     if old_nodes.is_empty() {
         return Ok(());
     }
-    let name = |node: &Arc<Node>| {
-        let description = node.description();
-        let engine = &description.engine().engine_version;
-        format!("{} ({}, engine {engine})", description.hostname, node.id)
-    };
+
     let mut names: Vec<String> = old_nodes
         .iter()
         .take(NODES_IN_ERROR_MAX)
-        .map(name)
+        .map(|node| {
+            let description = node.description();
+            let engine = &description.engine().engine_version;
+            format!("{} ({}, engine {engine})", description.hostname, node.id)
+        })
         .collect();
     if old_nodes.len() > NODES_IN_ERROR_MAX {
         names.push(format!("{} more", old_nodes.len() - NODES_IN_ERROR_MAX));
@@ -264,6 +272,7 @@ fn redacted(cluster: &Cluster) -> Cluster {
         ca_keys_mut(&mut root_ca).for_each(Vec::clear);
         root_ca
     });
+
     let mut redacted = Cluster {
         id: cluster.id.clone(),
         meta: cluster.meta,
@@ -275,6 +284,7 @@ fn redacted(cluster: &Cluster) -> Cluster {
         vxlanudp_port: cluster.vxlanudp_port,
         ..Default::default()
     };
+
     if redacted.default_address_pool.is_empty() {
         redacted.default_address_pool = vec![DEFAULT_ADDRESS_POOL.to_string()];
         redacted.subnet_size = DEFAULT_SUBNET_SIZE;

@@ -59,8 +59,10 @@ impl ControlService {
             spec: Some(self.admit(request.spec).await?),
             ..Default::default()
         };
-        let update = move |tx: &mut Tx| versions::update(tx, requested, version, is_rotation);
-        let config = self.update(update).await?;
+
+        let config = self
+            .update(move |tx: &mut Tx| versions::update(tx, requested, version, is_rotation))
+            .await?;
         let config = Some(Arc::unwrap_or_clone(config));
         Ok(Response::new(UpdateConfigResponse { config }))
     }
@@ -92,6 +94,7 @@ impl Scan for ListConfigsRequest {
         let omit_data = request.metadata().contains_key(super::METADATA_OMIT_DATA);
         let filters = request.into_inner().filters.unwrap_or_default();
         let names = NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
+
         tx.try_each(names.union(), |config: Arc<Config>| {
             if versions::is_listed(&filters.labels, &config.spec().annotations().labels) {
                 let mut config = Arc::unwrap_or_clone(config);

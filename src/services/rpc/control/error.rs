@@ -157,22 +157,23 @@ impl From<ProposeError> for ControlError {
 impl From<ControlError> for Status {
     fn from(error: ControlError) -> Self {
         let mut status = Status::new(error.code(), error.to_string());
-        if let ControlError::Store(StoreError::Propose(ProposeError::NotLeader)) = error {
-            let metadata = status.metadata_mut();
-            metadata.insert(METADATA_RETRY_SAFE, MetadataValue::from_static("true"));
-        }
-        if let ControlError::LocalRead(_) = error {
-            let local = MetadataValue::from_static(ReadFrom::Local.as_str());
-            status.metadata_mut().insert(METADATA_READ, local);
-        }
-        if let ControlError::Throttled(_) = error {
-            let metadata = status.metadata_mut();
-            metadata.insert(METADATA_THROTTLED, MetadataValue::from_static("true"));
-        }
-        if let ControlError::Store(StoreError::SequenceConflict { given, stored }) = error {
-            let metadata = status.metadata_mut();
-            metadata.insert(METADATA_VERSION_GIVEN, given.into());
-            metadata.insert(METADATA_VERSION_STORED, stored.into());
+        let metadata = status.metadata_mut();
+        match error {
+            ControlError::Store(StoreError::Propose(ProposeError::NotLeader)) => {
+                metadata.insert(METADATA_RETRY_SAFE, MetadataValue::from_static("true"));
+            }
+            ControlError::LocalRead(_) => {
+                let local = MetadataValue::from_static(ReadFrom::Local.as_str());
+                metadata.insert(METADATA_READ, local);
+            }
+            ControlError::Throttled(_) => {
+                metadata.insert(METADATA_THROTTLED, MetadataValue::from_static("true"));
+            }
+            ControlError::Store(StoreError::SequenceConflict { given, stored }) => {
+                metadata.insert(METADATA_VERSION_GIVEN, given.into());
+                metadata.insert(METADATA_VERSION_STORED, stored.into());
+            }
+            _ => {}
         }
         status
     }

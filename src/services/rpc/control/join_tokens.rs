@@ -36,6 +36,7 @@ impl JoinTokens for ControlService {
         let control = self.acting_for(&request)?;
         let request = request.into_inner();
         validate(&request)?;
+
         let now = self.security.clock().unix_secs();
         let cluster_id = self.security.current().cluster_id().to_owned();
         let create = move |tx: &mut Tx| create(tx, &cluster_id, request, now);
@@ -56,9 +57,11 @@ impl JoinTokens for ControlService {
             let cluster = tx.get::<Cluster>(&cluster_id)?.unwrap_or_default();
             let root_hash = &cluster.root_ca().ca_cert_hash;
             let mut stored = tx.find_records(Query::<StoredJoinToken>::all())?;
-            stored.retain(|it| it.record.token.is_some());
-            let tokens = stored.iter().map(|it| describe(&it.record, root_hash, now));
-            let mut tokens = Vec::from_iter(tokens);
+            stored.retain(|row| row.record.token.is_some());
+            let mut tokens: Vec<JoinToken> = stored
+                .iter()
+                .map(|row| describe(&row.record, root_hash, now))
+                .collect();
             tokens.sort_by_cached_key(|token| (token.created_unix_seconds, token.id.clone()));
             Ok(ListJoinTokensResponse { tokens })
         });
@@ -75,6 +78,7 @@ impl JoinTokens for ControlService {
             Ok(token) => token_id(&token.secret_digest()),
             Err(_) => id_or_text,
         };
+
         let now = self.security.clock().unix_secs();
         let cluster_id = self.security.current().cluster_id().to_owned();
         let revoke = move |tx: &mut Tx| revoke(tx, &cluster_id, &id, now);
@@ -97,6 +101,7 @@ fn validate(request: &CreateJoinTokenRequest) -> ControlResult<()> {
             "lifetime: must be between one second and 365 days",
         ));
     }
+
     let labels = request.labels.iter();
     let bytes: usize = labels.map(|(key, value)| key.len() + value.len()).sum();
     if request.labels.len() > LABELS_MAX || bytes > LABEL_BYTES_MAX {
@@ -125,6 +130,7 @@ fn create(
              finish the migration first"
         )));
     }
+
     let cluster = fetch::<Cluster>(tx, cluster_id)?;
     let root_ca = load_root_ca(&cluster)?;
     let text =
@@ -144,6 +150,7 @@ fn create(
         secret_sha256: secret_digest.to_vec(),
         root: cluster.root_ca().ca_cert_hash.clone(),
     };
+
     purge_unusable(tx, &stored.root, now)?;
     tx.put_record(&stored, &id)?;
     Ok(CreateJoinTokenResponse {
@@ -159,6 +166,7 @@ fn purge_unusable(tx: &mut Tx, root_hash: &str, now: i64) -> ControlResult<()> {
     let mut remaining = tokens.len();
     tokens.retain(|token| State::of(&token.record, root_hash, now) != State::Usable);
     tokens.sort_by_cached_key(|token| unusable_since(&token.record));
+
     for token in tokens.iter().take(PURGED_MAX) {
         let since = unusable_since(&token.record);
         if remaining < TOKENS_MAX && now.saturating_sub(since) < RETENTION_SECONDS {
@@ -167,6 +175,7 @@ fn purge_unusable(tx: &mut Tx, root_hash: &str, now: i64) -> ControlResult<()> {
         tx.delete_record::<StoredJoinToken>(&token.id)?;
         remaining -= 1;
     }
+
     if remaining >= TOKENS_MAX {
         return Err(ControlError::ResourceExhausted(format!(
             "cannot create join token: {remaining} usable tokens exist; revoke some (swarmctl \
@@ -180,10 +189,13 @@ fn purge_unusable(tx: &mut Tx, root_hash: &str, now: i64) -> ControlResult<()> {
 /// CA rotation made it unusable earlier.
 fn unusable_since(stored: &StoredJoinToken) -> i64 {
     let token = stored.token.clone().unwrap_or_default();
+    if token.revoked_unix_seconds != 0 {
+        return token.revoked_unix_seconds;
+    }
+
     let last_use = token.joined.last().map(|node| node.joined_unix_seconds);
     let is_used_up = token.uses_max != 0 && token.uses >= token.uses_max;
     match last_use {
-        _ if token.revoked_unix_seconds != 0 => token.revoked_unix_seconds,
         Some(last_use) if is_used_up => last_use,
         _ => token.expires_unix_seconds,
     }

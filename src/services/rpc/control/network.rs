@@ -37,8 +37,10 @@ impl ControlService {
     ) -> ControlResult<Response<CreateNetworkResponse>> {
         let spec = self.admit(request.spec).await?;
         validate_spec(&spec)?;
+
         let host_subnets = self.members.host_subnets(&self.security).await;
         self.allocator.set_host_subnets(host_subnets);
+
         let network = Network {
             id: ids::new_id(),
             spec: Some(spec),
@@ -71,6 +73,7 @@ impl ControlService {
         required(&request.network_id)?;
         let id = request.network_id.clone();
         let tasks = read(&self.store, move |view| tasks_on_network(view, &id)).await?;
+
         let remove = move |tx: &mut Tx| -> ControlResult<()> {
             let network = fetch::<Network>(tx, &request.network_id)?;
             check_removable(tx, &network)?;
@@ -105,9 +108,10 @@ impl Scan for ListNetworksRequest {
     }
 }
 
-/// Returns whether an ingress network takes new users. Tries the default name before a scan.
+/// Returns whether an ingress network exists and is not being removed. Tries the default name
+/// before a scan.
 pub(super) fn has_ingress(tx: &Tx) -> Result<bool, StoreError> {
-    let is_usable = |it: Arc<Network>| Ok(network::is_ingress(&it) && !it.pending_delete);
+    let is_usable = |found: Arc<Network>| Ok(network::is_ingress(&found) && !found.pending_delete);
     let exists = |by| tx.any(by, is_usable);
     Ok(exists(By::Name(INGRESS_NAME.into()))? || exists(By::All)?)
 }
@@ -130,6 +134,7 @@ pub(super) fn validate_spec(spec: &NetworkSpec) -> ControlResult<()> {
             "ingress network cannot be attachable",
         ));
     }
+
     let annotations = spec.annotations();
     validate::dns_name(&annotations.name)?;
     if annotations.labels.contains_key(PREDEFINED_LABEL) {
@@ -137,6 +142,7 @@ pub(super) fn validate_spec(spec: &NetworkSpec) -> ControlResult<()> {
             "label {PREDEFINED_LABEL} is reserved for predefined networks"
         )));
     }
+
     let driver = spec.driver_config.as_ref();
     if spec.ingress && driver.is_some_and(|driver| driver.name != OVERLAY_DRIVER) {
         return Err(ControlError::Unimplemented(
@@ -150,6 +156,7 @@ pub(super) fn validate_spec(spec: &NetworkSpec) -> ControlResult<()> {
             "driver name: if driver is specified name is required",
         ));
     }
+
     if spec.encoded_len() > SPEC_BYTES_MAX || ipam.configs.len() > SUBNETS_MAX {
         return Err(ControlError::invalid(format!(
             "network spec exceeds the limit of {SPEC_BYTES_MAX} bytes or {SUBNETS_MAX} subnets"
@@ -169,6 +176,7 @@ pub(super) fn create(tx: &mut Tx, network: Network) -> ControlResult<Arc<Network
             StoreError::NameConflict
         )));
     }
+
     let mut space = AddressSpace::new(tx.find::<Cluster>(By::All)?.pop().as_deref());
     let mut networks = tx.find::<Network>(By::All)?;
     for existing in &networks {
@@ -177,6 +185,7 @@ pub(super) fn create(tx: &mut Tx, network: Network) -> ControlResult<Arc<Network
         }
         space.insert(existing);
     }
+
     // If this network needs an automatic subnet, first set one aside for each existing network that
     // is still waiting for its own.
     let needs_subnet = |network: &Network| {
@@ -188,17 +197,20 @@ pub(super) fn create(tx: &mut Tx, network: Network) -> ControlResult<Arc<Network
             space.insert(&allocated);
         }
     }
+
     space.allocate(&network)?;
     Ok(tx.create(network)?)
 }
 
 fn check_removable(tx: &Tx, network: &Network) -> ControlResult<()> {
-    let (id, name) = (&network.id, network::name(network));
+    let id = &network.id;
+    let name = network::name(network);
     if network::is_predefined(network) {
         return Err(ControlError::precondition(format!(
             "network {name} ({id}) is a swarm predefined network and cannot be removed"
         )));
     }
+
     if network::is_ingress(network) {
         for service in tx.find::<Service>(By::All)? {
             if network::needs_ingress(service.spec().endpoint.as_ref()) {
@@ -209,6 +221,7 @@ fn check_removable(tx: &Tx, network: &Network) -> ControlResult<()> {
             }
         }
     }
+
     let in_use = |kind: &str, user_id: &str| {
         ControlError::precondition(format!("network {id} is in use by {kind} {user_id}"))
     };
@@ -242,6 +255,7 @@ fn ipam_status(allocator: &Allocator, network_id: &str, appdata: Option<&Any>) -
             value: status.encode_to_vec(),
         });
     }
+
     let is_requested = appdata
         .type_url
         .ends_with("docker.engine.netextra.GetNetworkExtraOptions")

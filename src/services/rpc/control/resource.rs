@@ -62,6 +62,7 @@ impl ControlService {
             }
             Ok(())
         };
+
         self.remove_object(request.extension_id, check).await?;
         Ok(Response::new(RemoveExtensionResponse {}))
     }
@@ -99,6 +100,7 @@ impl ControlService {
     ) -> ControlResult<Response<UpdateResourceResponse>> {
         required(&request.resource_id)?;
         let version = present(request.resource_version)?;
+
         let resource = self.update(move |tx| {
             let mut resource = fetch::<Resource>(tx, &request.resource_id)?;
             reject_reserved(&resource.kind)?;
@@ -109,6 +111,7 @@ impl ControlService {
                 resource.annotations = Some(annotations);
             }
             resource.payload = request.payload.or(resource.payload);
+
             set_version(&mut resource, version);
             tx.update(resource).map_err(|error| match error {
                 // SwarmKit uses InvalidArgument here and Unknown for all other objects.
@@ -143,6 +146,7 @@ impl Scan for ListResourcesRequest {
             By::All if !filters.kind.is_empty() => By::Kind(filters.kind.clone()),
             by => by,
         };
+
         tx.try_each(by, |resource: Arc<Resource>| {
             // Reserved kinds are listed only when requested explicitly.
             let kind_matches = match filters.kind.as_str() {
@@ -161,7 +165,8 @@ impl Scan for ListResourcesRequest {
 
 /// Validates and stores a new extension or resource.
 fn create<T: StoreObject>(tx: &mut Tx, object: T) -> ControlResult<T> {
-    let (table, name) = (T::TABLE.name(), name_of(&object));
+    let table = T::TABLE.name();
+    let name = name_of(&object);
     if name.is_empty() {
         return Err(ControlError::invalid(format!(
             "{table} name must be provided"
@@ -170,6 +175,7 @@ fn create<T: StoreObject>(tx: &mut Tx, object: T) -> ControlResult<T> {
     // Resource names are unique across kinds, so a client could otherwise take the name that one
     // of the manager's own records needs.
     reject_reserved(&name)?;
+
     let any = T::into_any(Arc::new(object.clone()));
     let kind = any.kind().unwrap_or_default();
     match create_named(tx, object) {

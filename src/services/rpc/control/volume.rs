@@ -24,6 +24,7 @@ impl ControlService {
     ) -> ControlResult<Response<CreateVolumeResponse>> {
         let mut spec = field(request.spec, "spec")?;
         check_spec(&spec)?;
+
         let create = move |tx: &mut Tx| {
             resolve_secrets(tx, &mut spec.secrets)?;
             let volume = Volume {
@@ -45,6 +46,7 @@ impl ControlService {
         let id = field(id, "VolumeID")?;
         let spec = field(request.spec, "Spec")?;
         let version = field(request.volume_version, "VolumeVersion")?;
+
         let update = move |tx: &mut Tx| {
             let mut volume: Volume = fetch(tx, &id)?;
             check_update(volume.spec(), &spec)?;
@@ -68,10 +70,12 @@ impl ControlService {
             if request.force {
                 return Ok(state::delete(tx, &volume.id)?);
             }
+
             check_unmounted(tx, &volume)?;
             if !volume.publish_status.is_empty() || !state::holders(&*tx, &volume)?.is_empty() {
                 return Err(ControlError::precondition("volume is still in use"));
             }
+
             if !volume.pending_delete {
                 volume.pending_delete = true;
                 tx.update(volume)?;
@@ -104,6 +108,7 @@ fn check_unmounted(tx: &Tx, volume: &Volume) -> ControlResult<()> {
     if !may_have_disk || volume.pending_delete {
         return Ok(());
     }
+
     for service in tx.find::<Service>(By::All)? {
         if !owners::tied_claims(&service, volume, &record.owner).is_empty() {
             let name = &service.spec().annotations().name;
@@ -136,6 +141,7 @@ fn resolve_secrets(tx: &Tx, secrets: &mut [VolumeSecret]) -> ControlResult<()> {
             Err(error) => return Err(error),
         }
     }
+
     if missing.is_empty() {
         return Ok(());
     }
@@ -158,10 +164,12 @@ impl Scan for ListVolumesRequest {
         let names = NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
         let groups = Values::new(&filters.groups)?;
         let drivers = Values::new(&filters.drivers)?;
+
         let [by_name, by_name_prefix, by_id_prefix] = names.selectors();
         let by_group = groups.selector(By::VolumeGroup);
         let by_driver = drivers.selector(By::Driver);
         let by = first_or_all([by_name, by_id_prefix, by_group, by_driver, by_name_prefix]);
+
         for volume in tx.find::<Volume>(by)? {
             let spec = volume.spec();
             let is_match = names.all_match(&volume.id, &spec.annotations().name)

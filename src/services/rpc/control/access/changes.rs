@@ -1,4 +1,4 @@
-//! The judgement of a limited client's transaction.
+//! Authorization of the changes in a transaction, for a client that is limited to some stacks.
 //!
 //! An object belongs to the stack in its label. Names, volumes and ports have no label: a new name
 //! must begin with `STACK_`, and none of the three may be taken from the service of another stack.
@@ -39,6 +39,7 @@ pub(crate) fn authorize(
     managers: &[MemberView],
 ) -> ControlResult<()> {
     index.apply_events().map_err(|_| index::busy())?;
+
     let changes = tx.changed();
     let authorizer = Authorizer {
         scope,
@@ -47,6 +48,7 @@ pub(crate) fn authorize(
         index,
         managers,
     };
+
     for change in &changes {
         authorizer.check_change(change)?;
     }
@@ -64,24 +66,35 @@ struct Authorizer<'a> {
 
 impl Authorizer<'_> {
     fn check_change(&self, change: &Change) -> ControlResult<()> {
-        let (object, table) = (&change.object, change.object.table());
-        let (kind, name) = (table.name(), object.name().unwrap_or_default());
-        match table {
-            Table::Service | Table::Network | Table::Secret | Table::Config => {}
-            // The manager's own records about those objects.
-            _ if records::is_internal(object) => return Ok(()),
-            _ => return Err(self.scope.deny(format!("{kind} {name}"))),
+        let object = &change.object;
+        let table = object.table();
+        let kind = table.name();
+        let name = object.name().unwrap_or_default();
+        if !matches!(
+            table,
+            Table::Service | Table::Network | Table::Secret | Table::Config
+        ) {
+            // The manager writes its own records about those objects in the same transaction.
+            if records::is_internal(object) {
+                return Ok(());
+            }
+            return Err(self.scope.deny(format!("{kind} {name}")));
         }
+
+        // The object must belong to the client's stacks both before and after the change.
         for version in change.versions() {
             let annotations = version.annotations().ok_or(ControlError::Incomplete)?;
             self.scope.check_owner(kind, annotations)?;
         }
+
+        // For any form of removal, ownership is enough.
         if change.action == Action::Remove
             || change.get::<Network>().is_some_and(|n| n.pending_delete)
             || is_hidden_version(object)
         {
             return Ok(());
         }
+
         // A new version of a secret or config inherits its name, whatever that is.
         let mut replaced = self.changes.iter().filter_map(|change| change.old.as_ref());
         if change.action == Action::Create
@@ -92,6 +105,7 @@ impl Authorizer<'_> {
         if let Some(annotations) = object.annotations() {
             self.check_labels(&annotations.labels)?;
         }
+
         let checked = match object {
             AnyObject::Service(service) => return self.check_service(service, change.old()),
             AnyObject::Network(network) => settings::check_network(network.spec()),
@@ -103,15 +117,17 @@ impl Authorizer<'_> {
     }
 
     fn check_service(&self, service: &Service, old: Option<&Arc<Service>>) -> ControlResult<()> {
-        let (spec, container) = (service.spec(), service.spec().task().container());
+        let spec = service.spec();
+        let container = spec.task().container();
         settings::check_service(spec).map_err(|setting| self.scope.deny(setting))?;
-        // A failed update restores the previous spec without asking.
+        // Check the previous spec too, because an automatic rollback restores it without a request.
         settings::check_service(service.previous_spec()).map_err(|setting| {
             let remedy = "remove the service and deploy it again";
             self.scope
                 .deny(format!("a service with {setting}; {remedy}"))
         })?;
         self.check_labels(&container.labels)?;
+
         for reference in &container.secrets {
             let secret = self.tx.get::<Secret>(&reference.secret_id)?;
             let secret = secret.unwrap_or_default();
@@ -124,9 +140,11 @@ impl Authorizer<'_> {
             self.scope
                 .check_owner("config", config.spec().annotations())?;
         }
+
         for mount in &container.mounts {
             self.check_labels(&mount.volume_options().labels)?;
         }
+
         // The service keeps the ports and names that it has, even if only `admin` could add them.
         let old = old.cloned().unwrap_or_default();
         let shared_networks = self.check_networks(spec)?;
@@ -137,16 +155,18 @@ impl Authorizer<'_> {
         self.check_stopping_tasks(spec)
     }
 
-    /// Limits the growth of a service by the earlier sizes of the others. A slot keeps its stopped
-    /// tasks, each with the spec that it had, however small the current one is.
+    /// Limits the growth of a service, counting the stack's other services at their peak sizes.
+    /// Stopped tasks are retained with their old specs, so shrinking a service frees no space.
     fn check_peak(&self, service: &Service) -> ControlResult<()> {
         let Some(stack) = stack_of(service.spec().annotations()) else {
             return Ok(());
         };
+
         let mut peaks = self.index.peak_bytes(stack);
         let before = peaks.remove(&service.id).unwrap_or_default();
         let bytes = Tasks::filled(self.tx, service.spec())?.bytes();
         let sum = bytes + peaks.values().sum::<usize>();
+
         if bytes > before && sum > PEAK_BYTES_MAX {
             return Err(self.scope.deny(format!(
                 "{sum} bytes of task specs in stack {stack}, with each service at its largest so \
@@ -160,9 +180,13 @@ impl Authorizer<'_> {
     /// Fails while the stack has more stopping tasks than it may run. A client can replace tasks far
     /// faster than nodes stop them, so they would accumulate without bound.
     fn check_stopping_tasks(&self, spec: &ServiceSpec) -> ControlResult<()> {
-        let Some(stack) = stack_of(spec.annotations()).filter(|_| Tasks::of(spec).count > 0) else {
+        let Some(stack) = stack_of(spec.annotations()) else {
             return Ok(());
         };
+        if Tasks::of(spec).count == 0 {
+            return Ok(());
+        }
+
         for (total, amount) in self.index.stopping_tasks(self.tx, stack) {
             let (limit, unit) = total.limit();
             if amount > limit {
@@ -189,18 +213,24 @@ impl Authorizer<'_> {
     /// `app` only as long as no stack is called `app_db`.
     fn check_name(&self, what: &str, name: &str) -> ControlResult<()> {
         let deny = |reason: &str| self.scope.deny(format!("the {what} {name}: {reason}"));
-        let stacks = self.scope.stacks.iter();
-        let own = stacks.filter(|stack| is_in_namespace(name, stack));
+        let own = self
+            .scope
+            .stacks
+            .iter()
+            .filter(|stack| is_in_namespace(name, stack));
         let Some(own_len) = own.map(String::len).max() else {
             let prefixes = self.scope.stacks.join("_ or ");
             return Err(deny(&format!("it must begin with {prefixes}_")));
         };
+
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
         if !name.replace(SLOT_TEMPLATE, "").chars().all(is_plain) {
             return Err(deny(
                 "it may contain only [a-zA-Z0-9_.-], {{.Service.Name}} and {{.Task.Slot}}",
             ));
         }
+
+        // The name belongs to the stack with the longest matching prefix.
         let pattern = Pattern::parse(&lower(&name.replace(SLOT_TEMPLATE, "*")));
         let is_closer = |stack: Option<&String>| {
             self.is_outside(stack) && stack.is_some_and(|stack| stack.len() >= own_len)
@@ -223,6 +253,7 @@ impl Authorizer<'_> {
                 .get::<Network>(&attachment.target)?
                 .unwrap_or_default();
             let annotations = network.spec().annotations();
+
             if network::driver(&network) == "host" {
                 return Err(self.scope.deny("the host's network".into()));
             }
@@ -245,6 +276,7 @@ impl Authorizer<'_> {
     ) -> ControlResult<()> {
         let current: HashSet<_> = names::dns_names(old.spec()).collect();
         let previous: HashSet<_> = names::dns_names(old.previous_spec()).collect();
+
         for entry @ (network_id, template) in names::dns_names(spec) {
             if !shared.contains(network_id) {
                 continue;
@@ -257,6 +289,7 @@ impl Authorizer<'_> {
             if name.contains("{{") || !is_granted {
                 self.check_name("shared network's alias or hostname", &name)?;
             }
+
             if !current.contains(&entry) {
                 let what = format!("the name {name} on a shared network");
                 let pattern = names::dns_pattern(template, spec);
@@ -272,6 +305,7 @@ impl Authorizer<'_> {
         for name in names::volumes(spec).map(name_of) {
             self.check_name("volume", &name)?;
             let pattern = Pattern::parse(&name.replace(SLOT_TEMPLATE, "*"));
+
             if !current.contains(&name) {
                 self.check_unused(&format!("volume {name}"), &Namespace::Volumes, &pattern)?;
                 if self.index.count_users(&Namespace::Volumes, &pattern) >= VOLUME_USERS_MAX {
@@ -280,6 +314,7 @@ impl Authorizer<'_> {
                     )));
                 }
             }
+
             let with_options =
                 self.index
                     .find_user(&Namespace::VolumesWithOptions, &pattern, |_| true);
@@ -297,10 +332,13 @@ impl Authorizer<'_> {
     fn check_ports(&self, spec: &ServiceSpec, old: &Service) -> ControlResult<()> {
         let current: HashSet<_> = fixed_ports(old.spec()).collect();
         let previous: HashSet<_> = fixed_ports(old.previous_spec()).collect();
-        let added = Vec::from_iter(fixed_ports(spec).filter(|port| !current.contains(port)));
+        let added: Vec<_> = fixed_ports(spec)
+            .filter(|port| !current.contains(port))
+            .collect();
         if added.is_empty() {
             return Ok(());
         }
+
         let cluster_ports = self.cluster_ports()?;
         for port @ (protocol, number) in added {
             let what = format!("port {number}");
@@ -329,6 +367,7 @@ impl Authorizer<'_> {
         for login in self.tx.find::<Secret>(all_logins())? {
             ports.extend(login_registry(&login).into_iter().flat_map(registry_ports));
         }
+
         for manager in self.managers {
             let advertised = manager.addr.rsplit_once(':');
             ports.extend(advertised.and_then(|(_, port)| port.parse::<u32>().ok()));
@@ -362,7 +401,8 @@ impl Authorizer<'_> {
         stack.is_none_or(|stack| !self.scope.stacks.contains(stack))
     }
 
-    /// Fails if the changes make a total grow beyond its limit. One that is beyond it may stay there.
+    /// Fails if the changes make a stack exceed a quota. A stack that is already over its quota may
+    /// still make changes that add nothing to it.
     fn check_totals(&self) -> ControlResult<()> {
         let mut growth: BTreeMap<(&String, Total), i128> = BTreeMap::new();
         for (sign, object) in self.changes.iter().flat_map(|change| index::signed(change)) {
@@ -373,6 +413,7 @@ impl Authorizer<'_> {
                 *growth.entry((stack, total)).or_default() += sign as i128 * amount;
             }
         }
+
         for ((stack, total), added) in growth {
             let (limit, unit) = total.limit();
             let sum = self.index.total(stack, total) + added;
@@ -421,8 +462,9 @@ fn with_service_name(template: &str, spec: &ServiceSpec) -> String {
 
 /// Yields the protocol and number of each published port that a spec chooses itself.
 fn fixed_ports(spec: &ServiceSpec) -> impl Iterator<Item = (i32, u32)> {
-    let ports = spec.endpoint().ports.iter();
-    ports
+    spec.endpoint()
+        .ports
+        .iter()
         .filter(|port| port.published_port != 0)
         .map(|port| (port.protocol, port.published_port))
 }

@@ -112,6 +112,7 @@ impl Spec for ServiceSpec {
             check_plain(field, text).map(|()| String::new())
         })?;
         check_count(bytes, "bytes of expanded templates", Self::BYTES_MAX)?;
+
         if let Some(tag) = self.task().log_driver().options.get("tag") {
             check_plain(&"the log tag", tag)?;
             check_count(
@@ -132,6 +133,8 @@ impl Spec for ServiceSpec {
             let unit = "bytes of secrets and configs in one task";
             check_count(total, unit, FILE_BYTES_MAX).map_err(|excess| scope.deny(excess))
         };
+
+        // Count the stored data, and note its sizes, since templates can insert that data again.
         let mut sizes = Sizes::of(self);
         let mut templates = Vec::new();
         for reference in &self.task().container().secrets {
@@ -144,8 +147,11 @@ impl Spec for ServiceSpec {
             if let Some(secret_reference::Target::File(file)) = &reference.target {
                 sizes.secrets.insert(&file.name, spec.data.len());
             }
-            templates.extend(spec.templating.is_some().then(|| spec.data.clone()));
+            if spec.templating.is_some() {
+                templates.push(spec.data.clone());
+            }
         }
+
         for reference in &self.task().container().configs {
             let Some(config) = view.get::<Config>(&reference.config_id)? else {
                 continue;
@@ -156,11 +162,16 @@ impl Spec for ServiceSpec {
             if let Some(config_reference::Target::File(file)) = &reference.target {
                 sizes.configs.insert(&file.name, spec.data.len());
             }
-            templates.extend(spec.templating.is_some().then(|| spec.data.clone()));
+            if spec.templating.is_some() {
+                templates.push(spec.data.clone());
+            }
         }
+
         let filled_bytes = self.encoded_len() + variables::added_bytes(view, self)?;
         let unit = "bytes in a service with its variables filled in";
         check_count(filled_bytes, unit, Self::BYTES_MAX).map_err(|excess| scope.deny(excess))?;
+
+        // Templates come last, when the size of everything that they can look up is known.
         sizes.measure_env();
         for template in templates {
             add(sizes.inserted(&String::from_utf8_lossy(&template)))?;
@@ -185,7 +196,8 @@ fn check_data(field: &str, data: &[u8], templating: Option<&Driver>) -> Result<(
     check_plain(&field, &String::from_utf8_lossy(data))
 }
 
-/// The error does not quote the template, which may be part of a secret, because it is logged.
+/// Fails if a template has an action other than a field or a lookup. The error is logged, so it
+/// does not quote the template, which may be part of a secret.
 fn check_plain(field: &dyn std::fmt::Display, text: &str) -> Result<(), String> {
     match plain::references(text).position(|reference| reference.is_none()) {
         None => Ok(()),
@@ -200,7 +212,7 @@ fn check_plain(field: &dyn std::fmt::Display, text: &str) -> Result<(), String> 
 struct Sizes<'a> {
     spec: &'a ServiceSpec,
     env: HashMap<&'a str, usize>,
-    /// By the name of the target, like `configs`.
+    /// The sizes by target file name, as in `configs`.
     secrets: HashMap<&'a str, usize>,
     configs: HashMap<&'a str, usize>,
 }

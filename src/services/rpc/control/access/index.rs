@@ -1,8 +1,9 @@
-//! An index of what each stack uses, so that a limited write reads no other service.
+//! An index of the names and quotas that each stack uses, so that authorizing a write of the role
+//! `deploy` reads no other service.
 //!
-//! It is loaded for the first such write and then follows the store's events. Limited writes hold
-//! it in turn until they are applied, so each sees all earlier ones. It can lack a write of `admin`
-//! that is still in flight. The result is then as if that write had come second.
+//! The index is loaded for the first such write, and then follows the store's events. Each of those
+//! writes locks the index until it is applied, so it sees all earlier ones. The index can lack a
+//! write of `admin` that is still in flight. The result is then as if that write had come second.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ops::Bound;
@@ -27,7 +28,7 @@ const TURN_TIMEOUT: Duration = Duration::from_secs(15);
 /// The period in which events are applied between writes, so that they do not accumulate.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Exclusive use of the index.
+/// The lock on the index.
 pub(crate) type Turn = OwnedMappedMutexGuard<Option<Index>, Index>;
 
 /// The index of one manager; `None` until it is needed, and after it has lost events.
@@ -35,11 +36,13 @@ pub(crate) type Turn = OwnedMappedMutexGuard<Option<Index>, Index>;
 pub(crate) struct SharedIndex(Arc<Mutex<Option<Index>>>);
 
 impl SharedIndex {
-    /// Waits for the earlier limited writes, and returns the current index.
+    /// Locks the index, which waits for earlier limited writes, and brings it up to date.
     pub(crate) async fn turn(&self, store: &Store) -> ControlResult<Turn> {
         let guard = tokio::time::timeout(TURN_TIMEOUT, self.0.clone().lock_owned()).await;
         let mut guard = guard.map_err(|_| busy())?;
-        let (store, shared) = (store.clone(), Arc::downgrade(&self.0));
+
+        let store = store.clone();
+        let shared = Arc::downgrade(&self.0);
         blocking(move || -> ControlResult<Turn> {
             if let Some(index) = &mut *guard {
                 if index.apply_events().is_err() {
@@ -66,6 +69,7 @@ async fn follow(shared: Weak<Mutex<Option<Index>>>) {
         let Some(shared) = shared.upgrade() else {
             return;
         };
+
         let mut guard = shared.lock_owned().await;
         let dropped = blocking(move || {
             guard.iter_mut().for_each(Index::forget_removed);
@@ -130,6 +134,7 @@ impl Index {
         let mut interests = Vec::from(tables.map(Interest::Table));
         interests.push(Interest::Records(RecordTable::VolumesWithOptions));
         let (view, events) = store.view_and_watch(&interests, ReadTx::clone);
+
         let mut index = Index {
             store: store.clone(),
             events,
@@ -139,11 +144,14 @@ impl Index {
             totals: BTreeMap::new(),
             dropping: BTreeSet::new(),
         };
+
         index.add_all::<Service>(&view)?;
         index.add_all::<Network>(&view)?;
         index.add_all::<Secret>(&view)?;
         index.add_all::<Config>(&view)?;
-        view.each_record(Query::all(), |it| index.apply_volumes(Sign::Add, &it))?;
+        view.each_record(Query::all(), |stored| {
+            index.apply_volumes(Sign::Add, &stored)
+        })?;
         Ok(index)
     }
 
@@ -173,6 +181,7 @@ impl Index {
                 }
             }
         }
+
         match object {
             AnyObject::Service(service) => {
                 self.apply_tasks(sign, service);
@@ -209,9 +218,11 @@ impl Index {
             self.removed.insert(key);
             return;
         }
+
         self.removed.remove(&key);
         let services = self.peaks.entry(key.0).or_default();
         let peak = services.entry(key.1).or_default();
+
         let filled = self.store.view(|view| Tasks::filled(view, service.spec()));
         // All stacks share this index, so one unreadable secret must not fail it.
         let tasks = filled.unwrap_or_else(|error| {
@@ -240,7 +251,8 @@ impl Index {
     /// Returns the number and the size of a stack's tasks that were told to stop and have not yet.
     pub(super) fn stopping_tasks(&self, tx: &Tx, stack: &str) -> [(Total, usize); 2] {
         let is_stopping = |desired: i32, observed: i32| desired > COMPLETE && observed <= RUNNING;
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         for (id, peak) in self.peaks.get(stack).into_iter().flatten() {
             let tasks = tx.applied_task_counts(id).sum(is_stopping) as usize;
             count += tasks;
@@ -279,6 +291,7 @@ impl Index {
             Sign::Add => ids.insert(user_id.to_owned()),
             Sign::Subtract => ids.remove(user_id),
         };
+
         if ids.is_empty() {
             users.remove(&stack);
         }
@@ -310,16 +323,18 @@ impl Index {
         ids.len()
     }
 
-    /// Returns the users of each name that may equal `pattern`. A name that varies from its first
-    /// character is taken to differ from all others.
+    /// Returns the users of each name that may equal `pattern`. A stored pattern with an empty
+    /// prefix is assumed to match no other name.
     fn users(&self, namespace: &Namespace, pattern: &Pattern) -> Vec<&Users> {
         let Some(taken) = self.taken.get(namespace) else {
             return Vec::new();
         };
+
         let start = pattern.start();
         let beginnings = (1..=start.len()).filter_map(|end| start.get(..end));
-        let mut matches =
-            Vec::from_iter(beginnings.filter_map(|prefix| taken.prefixes.get(prefix)));
+        let mut matches: Vec<&Users> = beginnings
+            .filter_map(|prefix| taken.prefixes.get(prefix))
+            .collect();
         match pattern {
             Pattern::Exact(name) => matches.extend(taken.exact.get(name)),
             Pattern::Prefix(_) => {

@@ -48,7 +48,8 @@ impl Scope {
         if self.owns(object) {
             return Ok(());
         }
-        let (name, stacks) = (&object.name, self.stacks.join(" or "));
+        let name = &object.name;
+        let stacks = self.stacks.join(" or ");
         Err(self.deny(format!(
             "{kind} {name}: its label {STACK_LABEL} is not {stacks}"
         )))

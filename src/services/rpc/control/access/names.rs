@@ -1,4 +1,4 @@
-//! The names and ports that a service takes outside its own object.
+//! The cluster-wide names that a service occupies: DNS names, volume names and published ports.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -40,8 +40,8 @@ impl Pattern {
         }
     }
 
-    /// Returns the pattern of a template in `spec`. One that is not plain is taken to stay within
-    /// the service's stack, unless it begins with text.
+    /// Returns the pattern of a template in `spec`. A template with more than plain fields is not
+    /// expanded. Its leading text is used as the prefix or, if there is none, its stack's prefix.
     pub(super) fn of(template: &str, spec: &ServiceSpec) -> Pattern {
         let Some((start, _)) = template.split_once("{{") else {
             return Pattern::Exact(template.to_owned());
@@ -143,12 +143,13 @@ pub(super) fn dns_pattern(name: &str, spec: &ServiceSpec) -> Pattern {
     }
 }
 
-/// Returns all that a service takes, or would take after a rollback.
+/// Returns all names that a service occupies, or would occupy after a rollback.
 pub(super) fn taken_by(service: &Service) -> Vec<(Namespace, Pattern)> {
     let mut taken = Vec::new();
     if let Some(stack) = stack_of(service.spec().annotations()) {
         taken.push((Namespace::Stacks, Pattern::Prefix(lower(stack) + "_")));
     }
+
     for spec in specs(service) {
         for mount in volumes(spec) {
             taken.push((Namespace::Volumes, Pattern::of(&mount.source, spec)));
@@ -167,8 +168,10 @@ pub(super) fn taken_by(service: &Service) -> Vec<(Namespace, Pattern)> {
     taken
 }
 
-/// Records the volumes with options of the changed services, before and after each change: an
-/// earlier release or a Docker Engine may have stored them. The records are never deleted.
+/// Records the names of the volumes that the changed services mount with driver options, which a
+/// node may apply to any later mount. The specs from before each change count too, because an
+/// earlier version or a Docker Engine may have stored them without a record. The records are never
+/// deleted.
 pub(crate) fn record_volumes_with_options(
     tx: &mut Tx,
     changes: &[Arc<Change>],
@@ -179,7 +182,7 @@ pub(crate) fn record_volumes_with_options(
             .into_iter()
             .chain(change.old::<Service>());
         for spec in versions.flat_map(|service| specs(service)) {
-            let names = BTreeSet::from_iter(volumes_with_options(spec));
+            let names: BTreeSet<Pattern> = volumes_with_options(spec).collect();
             if !names.is_empty() {
                 record_once(tx, names.iter().map(Pattern::to_string).collect())?;
             }

@@ -1,4 +1,4 @@
-//! The values of allowed fields that would lead to a host or to another stack.
+//! Checks for values of allowed fields that would give access to a host or to another stack.
 //!
 //! Each function describes the first forbidden setting of a spec, to follow "may not use".
 
@@ -35,7 +35,7 @@ pub(super) const VOLUME_DRIVERS: Drivers = Drivers {
     names: &["local"],
     options: &[],
 };
-/// In particular no VXLAN IDs, which could be those of another network.
+/// VXLAN IDs in particular are not allowed, because they could be those of another network.
 const NETWORK_DRIVERS: Drivers = Drivers {
     kind: "network",
     names: &[OVERLAY_DRIVER],
@@ -47,7 +47,8 @@ const IPAM_DRIVERS: Drivers = Drivers {
     options: &[],
 };
 
-/// The others give priority over the host's processes, or use up what root has on the host.
+/// The allowed ulimits. Others give priority over the host's processes, or use up limits that root
+/// shares with the host.
 const ULIMITS: &[&str] = &[
     "as", "core", "cpu", "data", "fsize", "locks", "memlock", "nofile", "nproc", "rss", "stack",
 ];
@@ -72,6 +73,7 @@ pub(super) fn check_service(spec: &ServiceSpec) -> Result<(), String> {
     if is_host_image(&container.image) {
         return Err(format!("the image {}", container.image));
     }
+
     for name in container.sysctls.keys() {
         // A runtime makes a path of the name, which must not lead out of /proc/sys/net.
         if !name.starts_with("net.") || name.contains('/') {
@@ -86,6 +88,7 @@ pub(super) fn check_service(spec: &ServiceSpec) -> Result<(), String> {
     if container.oom_score_adj < 0 {
         return Err("a negative ContainerSpec.oom_score_adj".into());
     }
+
     LOG_DRIVERS.check(spec.task().log_driver())?;
     fields::check_listed(spec)
 }

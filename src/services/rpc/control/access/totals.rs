@@ -25,7 +25,7 @@ const STOPPED_TASK_BYTES_MIN: usize = KIB;
 /// The number of tasks at which a global service is counted, because nodes can join at any time.
 const GLOBAL_TASKS: usize = 50;
 
-/// Something of which a stack may have only so much.
+/// A per-stack quota.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Total {
     Services,
@@ -71,7 +71,7 @@ impl Total {
 /// The tasks that a spec asks for.
 pub(super) struct Tasks {
     pub count: usize,
-    /// The estimated memory of the spec, of which each has a copy.
+    /// The estimated memory of the spec, of which each task has a copy.
     pub bytes_each: usize,
 }
 
@@ -108,8 +108,8 @@ impl Tasks {
     }
 }
 
-/// Counts the larger of the two specs if a failed update would restore the previous one, because no
-/// write precedes that which could be refused.
+/// Returns a service's use of each quota. With automatic rollback, the larger of the current and
+/// the previous spec counts, because such a rollback is no request that could be refused.
 fn service_amounts(service: &Service) -> Vec<(Total, i128)> {
     let mut amounts = amounts_with(service, service.spec());
     if let Some(previous) = &service.previous_spec
@@ -129,9 +129,11 @@ fn amounts_with(service: &Service, spec: &ServiceSpec) -> Vec<(Total, i128)> {
     let Tasks { count, bytes_each } = Tasks::of(spec);
     let specs = names::specs(service);
     let spec_bytes: usize = specs.map(|spec| Tasks::of(spec).bytes_each).sum();
+
     let attempts = spec.task().restart().max_attempts;
     let attempts = attempts.min(RETAINED_ATTEMPTS_MAX) as usize;
     let attempt_bytes = attempts * bytes_each.max(STOPPED_TASK_BYTES_MIN);
+
     let mounting = if task::is_global(service) {
         1
     } else {
@@ -141,6 +143,7 @@ fn amounts_with(service: &Service, spec: &ServiceSpec) -> Vec<(Total, i128)> {
         names::dns_names(spec).count() + names::volumes(spec).count() + spec.endpoint().ports.len()
     };
     let is_frequent = task::schedule(service).is_some_and(Schedule::has_seconds);
+
     let amounts = [
         (Total::Services, 1),
         (Total::Tasks, count),

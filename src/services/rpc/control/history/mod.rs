@@ -59,9 +59,10 @@ impl History for ControlService {
 
 impl ControlService {
     async fn purge(&self, object: String) -> ControlResult<PurgeHistoryResponse> {
-        let records = self.list_for_write(move |view| Ok(query::resolve(view, &object)?));
-        let mut records = records.await?.into_iter();
-        let newest = records.next().unwrap_or_default();
+        let records = self
+            .list_for_write(move |view| Ok(query::resolve(view, &object)?))
+            .await?;
+        let newest = records.into_iter().next().unwrap_or_default();
         let purge = HistoryRecord {
             verb: Verb::Purge.to_string(),
             kind: newest.kind.clone(),
@@ -69,6 +70,8 @@ impl ControlService {
             stack: newest.stack.clone(),
             ..self.author()
         };
+
+        // Also delete the removed versions that were kept for a rollback, since they hold the data.
         let mut still_exists = Verb::of(&newest) != Verb::Remove;
         let note = |tx: &mut Tx| {
             still_exists |= match Table::from_name(&newest.kind) {

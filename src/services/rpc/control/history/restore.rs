@@ -41,7 +41,7 @@ const NETWORK_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A change to one object.
 enum Step {
-    /// Removes a service that was added since.
+    /// Removes a service that was added after the selected point.
     Prune(AddedService),
     Restore(Box<Target>),
 }
@@ -84,11 +84,19 @@ impl ControlService {
         if request.object.is_empty() == request.stack.is_empty() {
             return Err(ControlError::invalid("name either an object or a stack"));
         }
+
         let RestoreHistoryRequest { dry_run, prune, .. } = request;
-        let read = self.list_for_write(move |view| select(view, request));
-        let (mut selection, mut added) = read.await?;
+        let (mut selection, mut added) = self
+            .list_for_write(move |view| select(view, request))
+            .await?;
         let mut obstacles = selection.obstacles;
-        let versions = Vec::from_iter(selection.versions.iter().filter_map(query::object_of));
+        let versions: Vec<AnyObject> = selection
+            .versions
+            .iter()
+            .filter_map(query::object_of)
+            .collect();
+
+        // A removed network keeps its name until its tasks have stopped.
         let records = &mut selection.records;
         let old_networks = self.store.view(|view| note_old_networks(view, records))?;
         if !dry_run && obstacles.is_empty() {
@@ -111,12 +119,16 @@ impl ControlService {
             steps.push(Step::Restore(Box::new(target)));
         }
 
+        // Try all steps without committing, so that any obstacle prevents the whole restore.
         let try_all = |tx: &mut Tx| {
-            // A dry run shows the plan for after the wait. A network may have gone meanwhile.
-            for id in old_networks.iter().filter(|_| dry_run) {
-                let _ = tx.delete::<Network>(id);
+            // A dry run has not waited for the removed networks, so pretend that they are gone.
+            // The deletion fails harmlessly if a network has gone meanwhile.
+            if dry_run {
+                for id in &old_networks {
+                    let _ = tx.delete::<Network>(id);
+                }
             }
-            Vec::from_iter(steps.iter().map(|step| step.run(tx)))
+            steps.iter().map(|step| step.run(tx)).collect::<Vec<_>>()
         };
         let outcomes = self.store.dry_run(try_all).await?;
         let mut plan = Vec::new();
@@ -135,11 +147,13 @@ impl ControlService {
                 }
             }
         }
+
         if !dry_run && obstacles.is_empty() {
             for step in changes {
                 self.update(move |tx| step.run(tx)).await?;
             }
         }
+
         for service in added {
             plan.push(Step::Prune(service).describe(Action::Keep));
         }
@@ -149,7 +163,8 @@ impl ControlService {
         })
     }
 
-    /// Waits until networks are deleted. One that outlasts [`NETWORK_TIMEOUT`] becomes an obstacle.
+    /// Waits until the networks are deleted, for [`NETWORK_TIMEOUT`] at most. A network that
+    /// remains is reported as an obstacle later.
     async fn await_deletion(&self, network_ids: &[String]) -> Result<(), StoreError> {
         let start = tokio::time::Instant::now();
         for id in network_ids {
@@ -162,7 +177,8 @@ impl ControlService {
         Ok(())
     }
 
-    /// Does what must precede the transaction that restores an object.
+    /// Does the work that cannot run inside the transaction that restores an object, such as
+    /// claiming a service's ports and asking the managers for their hosts' subnets.
     async fn prepare(
         &self,
         mut record: HistoryRecord,
@@ -183,6 +199,7 @@ impl ControlService {
                 let task = wanted.spec().task();
                 let is_used = |old: &&AnyObject| data_references(task).any(|id| id == old.id());
                 versions.extend(all_versions.iter().filter(is_used).cloned());
+
                 let by_name = By::Name(record.name.clone());
                 if let Some(existing) = self.store.view(|view| view.find::<Service>(by_name))?.pop()
                 {
@@ -190,11 +207,12 @@ impl ControlService {
                 } else if self.store.view(|view| has_lost_credential(view, task))? {
                     add_note(&mut record, "without its registry credentials");
                 }
-                let read = |view: &ReadTx| note_left_data(view, &id, wanted.spec(), &mut record);
-                self.store.view(read)?;
+                self.store
+                    .view(|view| note_left_data(view, &id, wanted.spec(), &mut record))?;
             }
             _ => {}
         }
+
         let ports = service::claim_ports(self.ports.clone(), &id, endpoint).await?;
         Ok(Target {
             record,
@@ -215,7 +233,7 @@ fn add_note(record: &mut HistoryRecord, note: &str) {
     record.summary.push_str(note);
 }
 
-/// Adds to a record's note the data that the service with this ID would not use with `spec`.
+/// Notes in the record which local data the service with this ID would leave unused with `spec`.
 fn note_left_data(
     view: &ReadTx,
     id: &str,
@@ -247,6 +265,7 @@ fn describe_lasting_move(
     if !pin::changes_constraints(existing.spec(), spec) || tasks::may_undo_move(existing) {
         return Ok(None);
     }
+
     let restored = Service {
         spec: Some(spec.clone()),
         ..existing.clone()
@@ -298,6 +317,7 @@ fn select(
         let position = KINDS.iter().position(|kind| *kind == record.kind);
         (position, record.name.clone())
     });
+
     let mut added = Vec::new();
     for service in query::stack_objects::<Service>(view, &request.stack)? {
         let name = service.name().unwrap_or_default().into_owned();
@@ -377,7 +397,7 @@ impl Target {
 
     fn restore_network(&self, tx: &mut Tx, mut wanted: Network) -> ControlResult<Action> {
         let existing = self.existing::<Network>(tx)?;
-        if existing.is_some_and(|it| it.spec == wanted.spec && !it.pending_delete) {
+        if existing.is_some_and(|stored| stored.spec == wanted.spec && !stored.pending_delete) {
             return Ok(Action::Keep);
         }
         network::validate_spec(wanted.spec())?;
@@ -391,11 +411,13 @@ impl Target {
             new.id_mut().clone_from(&self.id);
             return create_named(tx, new).map(|_| Action::Create);
         };
+
         existing.id().clone_into(new.id_mut());
         *new.meta_mut() = existing.meta().copied();
         if *existing == new {
             return Ok(Action::Keep);
         }
+
         self.check_update(&existing)?;
         *new.meta_mut() = None;
         let index = existing.version();
@@ -403,9 +425,10 @@ impl Target {
         versions::update(tx, new, Version { index }, is_rotation).map(|_| Action::Update)
     }
 
-    /// Fails with all that stands in the way.
+    /// Creates or updates the service. An error lists all missing objects and conflicts at once.
     fn restore_service(&self, tx: &mut Tx, mut spec: ServiceSpec) -> ControlResult<Action> {
-        // In the service's own transaction, because an unused version would soon be deleted.
+        // Restore old secret and config versions in the service's own transaction, because an
+        // unused version would soon be garbage-collected.
         for version in &self.versions {
             match version {
                 AnyObject::Secret(secret) => restore_version(tx, Secret::clone(secret))?,
@@ -414,12 +437,14 @@ impl Target {
             }
         }
         let mut errors = resolve(tx, &mut spec, &self.versions)?;
+
         let existing = self.existing::<Service>(tx)?;
         if let Some(existing) = &existing {
             budget::carry_over(&mut spec, existing.spec());
-            // A stop, the force counter and the credentials are no settings, so they stay.
+            // The stopped state, the force counter and the registry credentials are not restored.
             stack::set_stopped(&mut spec, stack::is_stopped(existing.spec()));
-            let (task, current) = (spec.task.get_or_insert_default(), existing.spec().task());
+            let task = spec.task.get_or_insert_default();
+            let current = existing.spec().task();
             task.force_update = current.force_update;
             if registry_of(task) == registry_of(current) {
                 set_pull_options(task, current.container().pull_options.clone());
@@ -428,19 +453,26 @@ impl Target {
                 return Ok(Action::Keep);
             }
         }
-        errors.extend(existing.as_ref().and_then(|it| self.check_update(it).err()));
+
+        errors.extend(
+            existing
+                .as_ref()
+                .and_then(|stored| self.check_update(stored).err()),
+        );
         errors.extend(self.ports.conflicts(tx)?);
         if !errors.is_empty() {
-            let texts = Vec::from_iter(errors.iter().map(ControlError::to_string));
+            let texts: Vec<String> = errors.iter().map(ControlError::to_string).collect();
             return Err(ControlError::precondition(texts.join("; ")));
         }
         validate::service::check(&spec)?;
+
         let id = self.id.clone();
         let Some(index) = existing.map(|service| service.version()) else {
             let created = service::create(tx, id, spec, &self.ports)?;
             pin::check_return(tx, &created)?;
             return Ok(Action::Create);
         };
+
         let change = ServiceUpdate {
             id,
             version: Version { index },
@@ -462,8 +494,8 @@ fn restore_version<T: Versioned>(tx: &mut Tx, mut version: T) -> Result<(), Stor
     Ok(())
 }
 
-/// Points a spec at the networks, secrets and configs that have its names now, except where it
-/// refers to one of `versions`. Returns an error for each that does not exist.
+/// Resolves the names of a spec's networks, secrets and configs to their current IDs, except for
+/// references to one of the old `versions`. Returns an error for each object that does not exist.
 fn resolve(
     tx: &Tx,
     spec: &mut ServiceSpec,
@@ -475,23 +507,26 @@ fn resolve(
     for attachment in task.networks.iter_mut().chain(&mut spec.networks) {
         attachment.target = id_of::<Network>(tx, &attachment.target, &mut missing)?;
     }
+
     let Some(container) = container_mut(spec) else {
         return Ok(missing);
     };
     for secret in container
         .secrets
         .iter_mut()
-        .filter(|it| is_by_name(&it.secret_id))
+        .filter(|secret| is_by_name(&secret.secret_id))
     {
         secret.secret_id = id_of::<Secret>(tx, &secret.secret_name, &mut missing)?;
     }
+
+    // A credential spec refers to its config by ID, so it must follow the config's new ID.
     let privileges = container.privileges.as_mut();
     let credentials = privileges.and_then(|privileges| privileges.credential_spec.as_mut());
     let mut source = credentials.and_then(|credentials| credentials.source.as_mut());
     for config in container
         .configs
         .iter_mut()
-        .filter(|it| is_by_name(&it.config_id))
+        .filter(|config| is_by_name(&config.config_id))
     {
         let id = id_of::<Config>(tx, &config.config_name, &mut missing)?;
         if let Some(Source::Config(source)) = &mut source

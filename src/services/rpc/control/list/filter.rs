@@ -61,8 +61,10 @@ impl<'a> Values<'a> {
     /// Returns a selector for name prefixes that finds no object twice, however they overlap.
     fn name_prefix_selector(&self) -> Option<By> {
         let prefixes = || self.values.iter().map(|prefix| lower(prefix));
+
+        // In sorted order, a prefix comes just before the longer prefixes that it covers.
         let mut shortest: BTreeSet<String> = BTreeSet::new();
-        for prefix in BTreeSet::from_iter(prefixes()) {
+        for prefix in prefixes().collect::<BTreeSet<_>>() {
             if shortest
                 .last()
                 .is_none_or(|last| !prefix.starts_with(last.as_str()))
@@ -70,6 +72,7 @@ impl<'a> Values<'a> {
                 shortest.insert(prefix);
             }
         }
+
         any_of(
             prefixes()
                 .filter(|prefix| shortest.remove(prefix))

@@ -65,9 +65,11 @@ pub(super) async fn unpaged<R: Scan>(
     control: &ControlService,
     request: Request<R>,
 ) -> ControlResult<Response<R::Response>> {
-    let (service, bytes_max) = (control.clone(), control.options.list_bytes_max);
+    let service = control.clone();
+    let bytes_max = control.options.list_bytes_max;
     let collect = move |tx: &ReadTx| {
-        let (mut objects, mut bytes) = (Vec::new(), 0);
+        let mut objects = Vec::new();
+        let mut bytes = 0;
         R::scan(&service, tx, request, &mut |object| {
             bytes += estimated_bytes(&object);
             if bytes > bytes_max {
@@ -103,6 +105,7 @@ pub(super) async fn paged<R: Scan>(
             return Ok(response.map(|page| stream::iter([Ok(R::objects(page))]).boxed()));
         }
     }
+
     let list_permit =
         tokio::time::timeout(STALL_TIMEOUT, acquire(&control.paged_list_permits)).await;
     let list_permit = list_permit
@@ -111,10 +114,12 @@ pub(super) async fn paged<R: Scan>(
     let mut scan_permit = Some(acquire(&control.scan_permits).await?);
     let tx = control.store.view(ReadTx::clone);
     let applied_index = tx.applied();
+
     let (sender, full_pages) = mpsc::channel(1);
     let scan = tokio::task::spawn_blocking(move || -> ControlResult<_> {
         let _list_permit = list_permit;
-        let (mut page, mut bytes) = (Vec::new(), 0);
+        let mut page = Vec::new();
+        let mut bytes = 0;
         R::scan(&control, &tx, request, &mut |object| {
             if bytes >= page_bytes {
                 // Send without the scan permit, so that a slow client cannot block other scans.
@@ -129,6 +134,7 @@ pub(super) async fn paged<R: Scan>(
         })?;
         Ok(page)
     });
+
     // The last page is the scan's result, so a list cannot end early without an error.
     let last_page = async {
         let interrupted = |_| ControlError::Internal("the list was interrupted".into());
@@ -160,6 +166,7 @@ async fn send_and_reacquire<T>(
             })?;
         acquire(&control.scan_permits).await
     };
+
     tokio::select! {
         biased;
         _ = store_events.recv() => Err(StoreError::Closed.into()),

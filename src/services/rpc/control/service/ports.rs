@@ -65,6 +65,7 @@ impl PortIndex {
         let mut ports = ports.to_vec();
         ports.retain(|port| port.published_port != 0);
         let service_id: Arc<str> = service_id.into();
+
         if !ports.is_empty() {
             let mut state = self.state.lock();
             state.refresh_stored(&self.store)?;
@@ -73,6 +74,7 @@ impl PortIndex {
                 owners.push(service_id.clone());
             }
         }
+
         Ok(PortClaim {
             index: self.clone(),
             service_id,
@@ -186,10 +188,12 @@ impl PortClaim {
         if self.ports.is_empty() {
             return Ok(candidates);
         }
+
         let mut state = self.index.state.lock();
         for key in self.ports.iter().flat_map(conflicting_keys) {
             candidates.extend(state.pending.get(&key).into_iter().flatten().cloned());
         }
+
         let stored = state.refresh_stored(&self.index.store)?;
         for key in self.ports.iter().flat_map(conflicting_keys) {
             candidates.extend(stored.owners.get(&key).into_iter().flatten().cloned());
@@ -204,6 +208,7 @@ impl Drop for PortClaim {
         if self.ports.is_empty() {
             return;
         }
+
         let mut state = self.index.state.lock();
         for port in &self.ports {
             let key = key(port);

@@ -31,12 +31,14 @@ impl ControlService {
         let wants_progress = request.metadata().contains_key(METADATA_PROGRESS);
         let as_docker = !wants_progress && request.metadata().contains_key(pair::METADATA_MERGE);
         let request = request.into_inner();
+
         let response = self.list(move |tx| {
             let nodes = if wants_progress {
                 Nodes::read(tx)?
             } else {
                 Nodes::read_unreported(tx)?
             };
+
             let mut cache: HashMap<&str, ServiceStatus> = HashMap::new();
             let mut statuses = Vec::with_capacity(request.services.len());
             for id in &request.services {
@@ -53,6 +55,7 @@ impl ControlService {
                 };
                 statuses.push(status.clone());
             }
+
             let texts = if wants_progress {
                 describe_earlier_replicas(tx, cache.into_keys(), &nodes)?
             } else {
@@ -60,6 +63,7 @@ impl ControlService {
             };
             Ok((statuses, texts))
         });
+
         let mut response = response.await?;
         let texts = std::mem::take(&mut response.get_mut().1);
         warnings::attach(response.metadata_mut(), &texts);
@@ -67,7 +71,7 @@ impl ControlService {
     }
 }
 
-/// Returns the warnings about replicas that run an earlier release, which the counts do not show.
+/// Returns the warnings about replicas that run an earlier revision, which the counts do not show.
 fn describe_earlier_replicas<'a>(
     tx: &ReadTx,
     service_ids: impl Iterator<Item = &'a str>,
@@ -76,9 +80,12 @@ fn describe_earlier_replicas<'a>(
     let mut texts = Vec::new();
     for id in service_ids {
         if let Some(service) = tx.get::<Service>(id)? {
-            texts.extend(earlier_replicas(tx, &service, nodes)?.map(|it| format!("still {it}")));
+            texts.extend(
+                earlier_replicas(tx, &service, nodes)?.map(|earlier| format!("still {earlier}")),
+            );
         }
     }
+
     texts.sort();
     if texts.len() > WARNINGS_MAX {
         let others = texts.split_off(WARNINGS_MAX - 1).len();
@@ -103,6 +110,7 @@ fn status_of(
             ..Service::default()
         })
     });
+
     let progress = Progress::of(tx, &service, nodes)?;
     Ok(ServiceStatus {
         service_id: id.to_owned(),
@@ -129,7 +137,9 @@ fn count_prepared_successors(tx: &ReadTx, id: &str) -> ControlResult<u64> {
     {
         return Ok(0);
     }
-    let (mut prepared, mut started) = (HashSet::<String>::new(), HashSet::<String>::new());
+
+    let mut prepared = HashSet::<String>::new();
+    let mut started = HashSet::<String>::new();
     tx.each::<Task>(By::ServiceId(id.to_owned()), |task| {
         if task.desired_state == READY {
             prepared.insert(task.node_id.clone());
@@ -145,7 +155,7 @@ fn count_prepared_successors(tx: &ReadTx, id: &str) -> ControlResult<u64> {
 ///
 /// Scripts deploy, wait until `docker service ls` shows 1/1, and then run a migration with
 /// `docker exec`. If the old task counted while its successor pulls the image, or while the old task
-/// stops after that, the migration would run in the old release.
+/// stops after that, the migration would run in the old revision.
 ///
 /// An update that waits for its release command has reached no slot. Docker knows no such command,
 /// and would have stopped as many tasks as the update's parallelism allows.
@@ -159,6 +169,7 @@ fn count_superseded(tx: &ReadTx, id: &str) -> ControlResult<u64> {
     if !has_prepared_task && !is_unfinished {
         return Ok(0);
     }
+
     let mut reached_slots = HashSet::new();
     let mut running = Vec::new();
     let mut has_new_task = false;
@@ -168,7 +179,7 @@ fn count_superseded(tx: &ReadTx, id: &str) -> ControlResult<u64> {
         } else if task::observed_state(task) == RUNNING {
             running.push(Arc::clone(task));
         }
-        // A successor that has failed for good counts too: the new release still does not run.
+        // A successor that has failed for good counts too: the new revision still does not run.
         if (task.desired_state == READY || task.spec_version == service.spec_version)
             && Succession::of(task).is_some_and(|link| link.order != Order::StartFirst)
             && !is_fallback(task)
@@ -176,12 +187,15 @@ fn count_superseded(tx: &ReadTx, id: &str) -> ControlResult<u64> {
             reached_slots.insert(SlotKey::of(task, &service));
         }
     })?;
-    // This also covers the moment between the command's success and the first new task.
+
+    // Detect the wait for a release command by the tasks, which also covers the moment between the
+    // command's success and the first new task.
     let awaits_first_slot = is_unfinished
         && release::command(service.spec()).is_some()
         && !is_start_first(&service)
         && !has_new_task
         && reached_slots.is_empty();
+
     let mut count: usize = 0;
     for old in &running {
         if (awaits_first_slot || reached_slots.contains(&SlotKey::of(old, &service)))

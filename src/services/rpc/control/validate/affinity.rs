@@ -1,4 +1,4 @@
-//! The refusal of a volume affinity that would promise a protection and give none.
+//! Rejection of a volume affinity label that could not protect any data.
 
 use crate::api::labels::AFFINITY_LABEL;
 use crate::api::types::ServiceSpec;

@@ -67,6 +67,7 @@ fn check_configs(container: &ContainerSpec) -> ControlResult<()> {
             }
         }
     }
+
     if let Some(privileges::credential_spec::Source::Config(id)) =
         container.privileges().credential_spec().source.as_ref()
         && !runtime_config_ids.contains(id.as_str())
@@ -108,6 +109,7 @@ fn expand(container: &ContainerSpec, service: &Annotations) -> ControlResult<Con
     let mut expanded = container.clone();
     // A variable with a lookup is checked in the transaction, which can read its secrets.
     expanded.env.retain(|entry| with_lookup(entry).is_none());
+
     template::map_fields(&mut expanded, |field, text| {
         if lookups::occur_in(text) {
             return Err(misplaced(field));
@@ -119,6 +121,7 @@ fn expand(container: &ContainerSpec, service: &Annotations) -> ControlResult<Con
             ))),
         }
     })?;
+
     if has_costly_names(container, &context) {
         return Err(ControlError::invalid(
             "ContainerSpec: invalid template: the names of the volumes take too much work to \
@@ -171,6 +174,7 @@ fn check_health(health: &HealthConfig) -> ControlResult<()> {
             )));
         }
     }
+
     if health.retries < 0 {
         return Err(ControlError::invalid(
             "ContainerSpec: Retries in HealthConfig cannot be negative",

@@ -27,14 +27,15 @@ fn adds_object(changes: &[Arc<Change>]) -> bool {
         AnyObject::Task(_) => false,
         // The job of a release command is part of its owner's update.
         AnyObject::Service(service) => !release::is_owned(service),
-        // Beside an update or a removal, these only keep a record of that change.
+        // An internal record is allowed if it only accompanies an update or a removal.
         object if object.table().encodes_records() => only_creates,
         _ => true,
     })
 }
 
-/// Returns true if a request updates a service, secret or config, other than to make room. One
-/// change that does is enough, because a stop or a removal may have to update other objects.
+/// Returns true if a request updates a service, secret or config, and does not free space. One
+/// change that frees space exempts the whole request, because a stop or a removal may update other
+/// objects.
 fn stores_new_spec(changes: &[Arc<Change>]) -> bool {
     const TABLES: [Table; 3] = [Table::Service, Table::Secret, Table::Config];
     let mut specs = changes

@@ -45,6 +45,7 @@ pub(super) fn check_service(spec: &ServiceSpec, is_job: bool) -> Result<(), Inva
     check_budget(spec, is_job)?;
     check_values(labels, Object::Service)?;
     check_dependencies(spec)?;
+
     for label in [SCHEDULE_LABEL, RUN_DEADLINE_LABEL] {
         let limits_command = label == RUN_DEADLINE_LABEL && release::command(spec).is_some();
         if !is_job && !limits_command && labels.contains_key(label) {
@@ -70,15 +71,17 @@ fn check_budget(spec: &ServiceSpec, is_job: bool) -> Result<(), Invalid> {
     let Some(value) = spec.annotations().labels.get(MAX_UNAVAILABLE_LABEL) else {
         return Ok(());
     };
-    let fault = match &spec.mode {
-        _ if is_job => "has no effect on a job; remove it".to_owned(),
-        _ if value.parse::<std::num::NonZeroU64>().is_err() => {
-            "must be a positive integer, such as 1".to_owned()
-        }
-        Some(Mode::Replicated(mode)) if mode.replicas > REPLICAS_MAX => {
-            format!("allows at most {REPLICAS_MAX} replicas; use the update's parallelism instead")
-        }
-        _ => return Ok(()),
+
+    let fault = if is_job {
+        "has no effect on a job; remove it".to_owned()
+    } else if value.parse::<std::num::NonZeroU64>().is_err() {
+        "must be a positive integer, such as 1".to_owned()
+    } else if let Some(Mode::Replicated(mode)) = &spec.mode
+        && mode.replicas > REPLICAS_MAX
+    {
+        format!("allows at most {REPLICAS_MAX} replicas; use the update's parallelism instead")
+    } else {
+        return Ok(());
     };
     Err(Invalid(format!("label {MAX_UNAVAILABLE_LABEL} {fault}")))
 }
@@ -159,6 +162,7 @@ fn check_value(label: &Label, value: &str) -> Result<(), Invalid> {
             return Ok(());
         }
     };
+
     let shown = format!("{value:.100}");
     Err(Invalid(format!(
         "label {}: {shown:?} is not {expected}",

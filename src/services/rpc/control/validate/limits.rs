@@ -58,11 +58,13 @@ pub(crate) fn check(tx: &Tx, spec: &ServiceSpec, old: Option<&ServiceSpec>) -> C
     let base = replicas_max.max(labels::number(&unset, MAX_REPLICAS_LABEL));
     let completions_max = base.saturating_mul(COMPLETIONS_PER_REPLICA);
     let bytes_max = base.saturating_mul(BYTES_PER_REPLICA);
+
     let new = TaskTotals::of(tx, spec)?;
     let old = match old {
         Some(old) => TaskTotals::of(tx, old)?,
         None => TaskTotals::default(),
     };
+
     for (unit, requested, current, limit) in [
         ("replicas", new.concurrent, old.concurrent, replicas_max),
         ("completions", new.total, old.total, completions_max),

@@ -12,7 +12,8 @@ use crate::services::model::volumes::stored;
 use crate::services::rpc::control::error::{ControlError, ControlResult};
 use crate::storage::{StoreError, Tx};
 
-/// Checks the command, and the kind of service that has it. Also refuses the spec of an owned job.
+/// Checks that the release command is valid, and that the service can have one. Also refuses any
+/// change to the internal job that runs a release command.
 pub(super) fn check_spec(spec: &ServiceSpec, is_job: bool) -> ControlResult<()> {
     let name = &spec.annotations().name;
     if let Some(owner) = owner_id(spec.annotations()).and(owner_name(name)) {
@@ -21,6 +22,7 @@ pub(super) fn check_spec(spec: &ServiceSpec, is_job: bool) -> ControlResult<()> 
              instead"
         )));
     }
+
     let Some(text) = command(spec) else {
         return Ok(());
     };
@@ -58,11 +60,12 @@ fn volume_obstacle(tx: &Tx, service: &Service) -> Result<Option<String>, StoreEr
             mount.source
         )));
     }
+
     for claim in claims::claims(spec.task()) {
         let volumes = claims::candidates(tx, &claim)?;
         if volumes
             .iter()
-            .any(|it| claims::is_exclusive(it, claim.is_writer))
+            .any(|volume| claims::is_exclusive(volume, claim.is_writer))
         {
             return Ok(Some(format!(
                 "cluster volume {:.100} is not shared",
@@ -70,15 +73,20 @@ fn volume_obstacle(tx: &Tx, service: &Service) -> Result<Option<String>, StoreEr
             )));
         }
     }
+
     let policy = stored::policy(tx, service)?;
     if policy.label == Some(Affinity::Require) {
         return Ok(Some(format!(
             "{AFFINITY_LABEL}=require allows only one task on a volume"
         )));
     }
+
+    // With start-first, the operator has already accepted two writers on a volume.
+    if spec.update().order() == UpdateOrder::StartFirst {
+        return Ok(None);
+    }
     let stateful = Replica::of_service(service, 1).filter(|replica| replica.is_stateful(&policy));
-    let unshared = stateful.filter(|_| spec.update().order() != UpdateOrder::StartFirst);
-    Ok(unshared.map(|replica| {
+    Ok(stateful.map(|replica| {
         let volumes = replica.writable.join(", ");
         format!("only the update order start-first lets two tasks write to volume {volumes}")
     }))

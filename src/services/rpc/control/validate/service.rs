@@ -56,7 +56,8 @@ fn has_only_plain_templates(spec: &ServiceSpec) -> bool {
 }
 
 pub(crate) fn check(spec: &ServiceSpec) -> ControlResult<()> {
-    let (annotations, task) = (spec.annotations(), spec.task());
+    let annotations = spec.annotations();
+    let task = spec.task();
     release::check_spec(spec, is_job(spec))?;
     validate::dns_name(&annotations.name)?;
     check_resources(task.resources())?;
@@ -91,8 +92,10 @@ fn check_size(spec_bytes: usize) -> ControlResult<()> {
 }
 
 fn check_resources(resources: &ResourceRequirements) -> ControlResult<()> {
-    let (limits, reservations) = (resources.limits(), resources.reservations());
-    for (field, amount) in [("limits", limits), ("reservations", reservations)] {
+    for (field, amount) in [
+        ("limits", resources.limits()),
+        ("reservations", resources.reservations()),
+    ] {
         if amount.nano_cpus != 0 && amount.nano_cpus < NANO_CPUS_MIN {
             return Err(ControlError::InvalidArgument(format!(
                 "invalid cpu value {} in the {field}: must be at least 0.001",
@@ -154,6 +157,7 @@ fn check_mode(spec: &ServiceSpec) -> ControlResult<()> {
             "{field} must be non-negative and below 2^63"
         ))),
     };
+
     match &spec.mode {
         Some(service_spec::Mode::Replicated(mode)) => {
             check_count("Number of replicas", mode.replicas)
@@ -184,6 +188,7 @@ fn check_update_configs(spec: &ServiceSpec) -> ControlResult<()> {
         }
         return Ok(());
     }
+
     for (field, config) in [("update", &spec.update), ("rollback", &spec.rollback)] {
         let Some(config) = config else { continue };
         for (name, value) in [("delay", &config.delay), ("monitor", &config.monitor)] {
@@ -211,6 +216,7 @@ fn check_endpoint(endpoint: &EndpointSpec) -> ControlResult<()> {
                 "EndpointSpec: port published with ingress mode can't be used with dnsrr mode",
             ));
         }
+
         for (field, number) in [
             ("target", port.target_port),
             ("published", port.published_port),
@@ -221,6 +227,7 @@ fn check_endpoint(endpoint: &EndpointSpec) -> ControlResult<()> {
                 )));
             }
         }
+
         let is_new = published.insert((port.protocol, port.published_port));
         if port.published_port != 0 && !is_new {
             return Err(ControlError::invalid(

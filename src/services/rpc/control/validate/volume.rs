@@ -21,6 +21,7 @@ pub(crate) fn check_spec(spec: &VolumeSpec) -> ControlResult<()> {
         }
         _ => {}
     }
+
     check_name(&spec.annotations().name)?;
     let mode = spec.access_mode.as_ref();
     check_access_mode(mode.ok_or_else(|| ControlError::invalid("AccessMode must not be nil"))?)?;
@@ -53,7 +54,8 @@ fn check_name(name: &str) -> ControlResult<()> {
     if name.is_empty() {
         return Err(ControlError::invalid("meta: name must be provided"));
     }
-    // A route could not address a name with a slash, nor a mount one that looks like a group.
+    // An HTTP path could not address a name with a slash, and a mount would take `group:…` for a
+    // group.
     if name.len() > NAME_BYTES_MAX
         || name.contains(|c: char| c == '/' || c.is_control())
         || name.starts_with(GROUP_PREFIX)
@@ -72,6 +74,7 @@ fn check_access_mode(mode: &VolumeAccessMode) -> ControlResult<()> {
             "Volume AccessMode must specify either Mount or Block access type",
         ));
     }
+
     let scope: Scope = known_enum("Scope", mode.scope)?;
     let sharing: Sharing = known_enum("Sharing", mode.sharing)?;
     if (scope, sharing) == (Scope::MultiNode, Sharing::None) {
@@ -84,7 +87,8 @@ fn check_access_mode(mode: &VolumeAccessMode) -> ControlResult<()> {
 }
 
 fn check_capacity(range: &CapacityRange) -> ControlResult<()> {
-    let (required, limit) = (range.required_bytes, range.limit_bytes);
+    let required = range.required_bytes;
+    let limit = range.limit_bytes;
     if required < 0 || (limit != 0 && limit < required) {
         return Err(ControlError::invalid(format!(
             "invalid CapacityRange from {required} to {limit} bytes: the sizes must not be \

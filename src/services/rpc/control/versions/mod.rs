@@ -81,8 +81,8 @@ pub(super) fn fetch<T: Versioned>(source: &impl Source, id: &str) -> ControlResu
 /// Updates the object with the ID of `requested`, which the client has read at `version`. Empty
 /// data means unchanged. Returns the object that has the name afterwards.
 ///
-/// Only the data of a stack can change, unless the request is a rotation. A rotation of an old
-/// version gives it its name back.
+/// New data is allowed only for an object of a stack, or if the request is a rotation. Rotating to
+/// an old version makes that version the current one again.
 pub(super) fn update<T: Versioned>(
     tx: &mut Tx,
     mut requested: T,
@@ -92,6 +92,7 @@ pub(super) fn update<T: Versioned>(
     let kind = T::TABLE.name();
     let mut stored = Arc::unwrap_or_clone(fetch::<T>(&*tx, requested.id())?);
     set_version(&mut stored, version);
+
     let annotations = requested.annotations_mut().clone();
     let name = &annotations.name;
     let data = requested.data_mut();
@@ -104,6 +105,8 @@ pub(super) fn update<T: Versioned>(
         return Err(immutable("the name differs"));
     }
     labels::check_data(&annotations)?;
+
+    // Without new data, no new version is needed.
     if is_same_data {
         data.zeroize();
         if is_old {
@@ -116,6 +119,7 @@ pub(super) fn update<T: Versioned>(
         }
         return Ok(tx.update(stored)?);
     }
+
     if stored.data_mut().is_empty() {
         return Err(immutable("the data comes from a plugin"));
     }
@@ -126,6 +130,7 @@ pub(super) fn update<T: Versioned>(
         let detail = format!("the data differs; use `swarmctl {kind} rotate`");
         return Err(immutable(&detail));
     }
+
     requested.check()?;
     retire(tx, stored, &requested)?;
     *requested.id_mut() = ids::new_id();
@@ -134,7 +139,8 @@ pub(super) fn update<T: Versioned>(
 
 /// Turns the current version into an old one, which frees its name for `successor`.
 fn retire<T: Versioned>(tx: &mut Tx, mut object: T, successor: &T) -> ControlResult<()> {
-    let (kind, name) = (T::TABLE.name(), base_name(&object).to_owned());
+    let kind = T::TABLE.name();
+    let name = base_name(&object).to_owned();
     let bytes = object.encoded_len() + successor.encoded_len();
     if bytes > TWO_VERSIONS_BYTES_MAX {
         return Err(ControlError::invalid(format!(
@@ -142,6 +148,7 @@ fn retire<T: Versioned>(tx: &mut Tx, mut object: T, successor: &T) -> ControlRes
              but the limit is {TWO_VERSIONS_BYTES_MAX}; give the new one another name"
         )));
     }
+
     let id = object.id().to_owned();
     mark_old(object.annotations_mut(), &id);
     tx.update(object)?;
@@ -160,10 +167,13 @@ pub(super) fn remove<T: Versioned>(
     versions.retain(|old| !is_removed(&**old));
     versions.push(object);
     check_unused(tx, &name, &versions)?;
+
     let candidates = tx.find::<Service>(rollback_candidates)?;
-    let previous_specs = candidates.iter().map(|service| service.previous_spec());
-    let needed = previous_specs.flat_map(|spec| data_references(spec.task()));
-    let needed = BTreeSet::from_iter(needed.map(String::as_str));
+    let needed: BTreeSet<&str> = candidates
+        .iter()
+        .flat_map(|service| data_references(service.previous_spec().task()))
+        .map(String::as_str)
+        .collect();
     for version in versions {
         if needed.contains(version.id()) {
             let mut hidden = T::clone(&version);
@@ -186,10 +196,12 @@ fn check_unused<T: Versioned>(tx: &Tx, name: &str, versions: &[Arc<T>]) -> Contr
     if users.is_empty() {
         return Ok(());
     }
-    let (kind, plural) = (T::TABLE.name(), if users.len() == 1 { "" } else { "s" });
+
+    let kind = T::TABLE.name();
+    let plural = if users.len() == 1 { "" } else { "s" };
     Err(ControlError::InvalidArgument(format!(
         "{kind} '{name}' is in use by the following service{plural}: {}",
-        Vec::from_iter(users).join(", ")
+        users.into_iter().collect::<Vec<_>>().join(", ")
     )))
 }
 
@@ -213,14 +225,18 @@ pub(super) fn old_versions<T: Versioned>(
     source: &impl Source,
     name: &str,
 ) -> Result<Vec<Arc<T>>, StoreError> {
-    let (index, value) = (FORMER_NAME_INDEX.to_owned(), name.to_owned());
-    let mut versions = source.find::<T>(By::Custom { index, value })?;
+    let mut versions = source.find::<T>(By::Custom {
+        index: FORMER_NAME_INDEX.to_owned(),
+        value: name.to_owned(),
+    })?;
     versions.retain(|old| version_of(&**old) == Some(name));
     Ok(versions)
 }
 
 fn is_removed<T: Versioned>(object: &T) -> bool {
-    object.annotations().is_some_and(|it| is_hidden(&it.labels))
+    object
+        .annotations()
+        .is_some_and(|annotations| is_hidden(&annotations.labels))
 }
 
 /// Returns the former name of an old version.
