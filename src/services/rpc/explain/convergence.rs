@@ -33,10 +33,12 @@ pub(super) fn assess(
             ..ServiceProgress::default()
         });
     }
+
     let nodes = Nodes::read(context.view)?;
     if Workload::of(service).goal == Goal::Stopped {
         return assess_stop(context, service, &nodes);
     }
+
     let (progress, scan) = context.progress(service, &nodes)?;
     let is_job = task::is_job(service);
     // Nothing changes on paused nodes, so there is nothing to wait for.
@@ -51,6 +53,8 @@ pub(super) fn assess(
     };
     let is_updating = is_in_progress(service);
     let has_no_node = total == 0 && task::is_global(service);
+
+    // Find the wait that best explains a delay. A pending release command takes precedence.
     let wait = match (scan.blocked.as_ref().or(scan.slow.as_ref()), &scan.prepared) {
         (Some(task), _) => context.waits.of(task)?,
         (None, Some(task)) => {
@@ -60,6 +64,7 @@ pub(super) fn assess(
         (None, None) => None,
     };
     let wait = context.waits.of_held(service)?.or(wait);
+
     let awaits_turn = wait
         .as_ref()
         .is_some_and(|wait| matches!(wait.cause, Cause::Room { .. }) && !wait.is_overdue());
@@ -86,6 +91,7 @@ pub(super) fn assess(
         Phase::Progressing | Phase::Monitoring if is_paused(service) => Phase::Blocked,
         other => other,
     };
+
     let endless_restarts = scan
         .restarting
         .as_ref()
@@ -115,11 +121,15 @@ fn assess_stop(
     let job = release::job_of(context.view, service)?;
     let ids = job.iter().map(|job| &job.id).chain([&service.id]);
     let by = By::Or(ids.cloned().map(By::ServiceId).collect());
-    let (mut phase, mut total, mut names) = (Phase::Converged, 0u64, Vec::new());
+
+    let mut phase = Phase::Converged;
+    let mut total = 0u64;
+    let mut names = Vec::new();
     context.view.each::<Task>(by, |task| {
         if task::is_terminal(task) || (task::has_stopped(task) && !task::is_runnable(task)) {
             return;
         }
+
         let node = nodes.of_task(task);
         let mut name = short_task_name(task);
         name.extend(node.map(|node| format!(" on node {}", node_display_name(node))));
@@ -131,11 +141,13 @@ fn assess_stop(
         } else {
             phase = Phase::Progressing;
         }
+
         total += 1;
         if names.len() < NAMED_TASKS_MAX {
             names.push(name);
         }
     })?;
+
     names.sort();
     if total > names.len() as u64 {
         names.push("and others".to_owned());
@@ -148,7 +160,8 @@ fn assess_stop(
     })
 }
 
-/// Describes the task that best explains a delay which is not a wait.
+/// Describes the task that best explains a delay if no task is waiting: a task that is restarting,
+/// has been given up by its restart policy, or is stopping.
 fn obstacle(scan: &TaskScan, nodes: &Nodes) -> Option<String> {
     let (task, state) = if let Some((task, failures)) = &scan.restarting {
         // The node is left out, because the failures may have been on other nodes.
@@ -182,7 +195,8 @@ fn skipped_nodes(service: &Service, nodes: &Nodes) -> Vec<String> {
         };
         Some(format!("{} ({reason})", node_display_name(node)))
     });
-    let mut skipped = Vec::from_iter(skipped.take(SKIPPED_NODES_MAX));
+
+    let mut skipped: Vec<String> = skipped.take(SKIPPED_NODES_MAX).collect();
     skipped.sort();
     skipped
 }

@@ -92,7 +92,9 @@ impl Explainer {
         let interrupted = || ControlError::Internal("the explanation was interrupted".to_owned());
         let permit = self.permits.clone().acquire_owned().await;
         let permit = permit.map_err(|_| interrupted())?;
-        let (store, scheduler) = (self.store.clone(), self.scheduler.clone());
+
+        let store = self.store.clone();
+        let scheduler = self.scheduler.clone();
         let work = move || {
             let _permit = permit;
             let now = Now::system().wall;
@@ -109,8 +111,9 @@ impl Explainer {
                 })
             })
         };
-        let work = crate::runtime::spawn_blocking(work);
-        work.await.map_err(|_| interrupted())?
+        crate::runtime::spawn_blocking(work)
+            .await
+            .map_err(|_| interrupted())?
     }
 }
 

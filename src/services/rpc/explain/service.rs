@@ -60,6 +60,7 @@ pub(super) fn explain(
     } else if unfilled > 0 {
         explanation.unfilled_reason = unfilled_reason(scan.ended.as_deref());
     }
+
     let mut groups = context.waits.groups(service, &nodes)?;
     groups.sort_by_key(|(size, example)| (Reverse(*size), example.slot, example.id.clone()));
     explanation.omitted = groups.iter().skip(GROUPS_MAX).map(|(tasks, _)| tasks).sum();
@@ -69,6 +70,7 @@ pub(super) fn explain(
             example: Some(explain_task(context, &example)?),
         });
     }
+
     explanation.summary = summary(service, &explanation, progress.completed);
     if let Some(wait) = context.waits.of_held(service)? {
         explanation.summary += &format!("; {}", wait.describe(1));
@@ -110,19 +112,33 @@ fn unfilled_reason(ended: Option<&Task>) -> String {
     )
 }
 
+fn describe_counts(
+    service: &Service,
+    explanation: &ExplainServiceResponse,
+    completed: u64,
+) -> String {
+    let running = explanation.running;
+    let desired = explanation.desired;
+    if desired == 0 && task::is_global(service) && completed == 0 {
+        "no active node satisfies its constraints and can run its image".to_owned()
+    } else if task::is_job(service) {
+        format!("{completed} tasks have completed and {running} are running")
+    } else if desired == 0 {
+        "no tasks are desired".to_owned()
+    } else if running == desired {
+        format!("all {desired} tasks are running")
+    } else {
+        format!("{running} of {desired} tasks are running")
+    }
+}
+
 fn summary(service: &Service, explanation: &ExplainServiceResponse, completed: u64) -> String {
-    let mut summary = match (explanation.running, explanation.desired) {
-        _ if !Workload::of(service).goal.has_tasks() => phase_message(service).to_owned(),
-        (_, 0) if task::is_global(service) && completed == 0 => {
-            "no active node satisfies its constraints and can run its image".to_owned()
-        }
-        (running, _) if task::is_job(service) => {
-            format!("{completed} tasks have completed and {running} are running")
-        }
-        (_, 0) => "no tasks are desired".to_owned(),
-        (running, desired) if running == desired => format!("all {desired} tasks are running"),
-        (running, desired) => format!("{running} of {desired} tasks are running"),
+    let mut summary = if Workload::of(service).goal.has_tasks() {
+        describe_counts(service, explanation, completed)
+    } else {
+        phase_message(service).to_owned()
     };
+
     if is_paused(service) {
         summary.push_str("; its update is paused until the service is updated or rolled back");
     }
@@ -132,7 +148,8 @@ fn summary(service: &Service, explanation: &ExplainServiceResponse, completed: u
         let noun = if first.tasks == 1 { "task" } else { "tasks" };
         summary.push_str(&format!("; {} {noun}: {}", first.tasks, example.summary));
     } else if explanation.unfilled > 0 {
-        let (unfilled, reason) = (explanation.unfilled, &explanation.unfilled_reason);
+        let unfilled = explanation.unfilled;
+        let reason = &explanation.unfilled_reason;
         let noun = if unfilled == 1 { "replica" } else { "replicas" };
         summary += &format!("; {unfilled} {noun}: {reason}");
     }

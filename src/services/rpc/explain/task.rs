@@ -38,6 +38,7 @@ pub(super) fn explain(
         error: failures::cause(task),
         ..TaskExplanation::default()
     };
+
     let wait = context.waits.of(task)?;
     match (&wait, stage) {
         (_, Stage::Ended) => explain_ended(context, task, &mut explanation)?,
@@ -45,6 +46,8 @@ pub(super) fn explain(
         (None, Stage::Stopping) => explain_stopping(task, node, &mut explanation),
         (None, _) => explanation.summary = "running".to_owned(),
     }
+
+    // Mention what ties the task to a node, unless the wait has already said so.
     let decision = context.scheduler.decide(task);
     if !matches!(stage, Stage::Stopping | Stage::Ended)
         && !matches!(decision, Decision::Anywhere { .. })
@@ -52,6 +55,7 @@ pub(super) fn explain(
     {
         explanation.summary += &format!("; it {decision}");
     }
+
     let mut engine_error = (stage == Stage::Ended).then(|| explanation.error.clone());
     if let Some(failures) = Failures::of_predecessors_until_running(task) {
         explanation.summary += &format!("; {failures}");
@@ -62,6 +66,7 @@ pub(super) fn explain(
     if let Some(remedy) = engine_error.and_then(|error| TaskRemedy::for_engine_error(&error)) {
         explanation.help.push(remedy.to_string());
     }
+
     if let Some(detail) = TaskFacts::stop_detail(task)
         && TaskFacts::stop(task) != Some(StopKind::Terminated)
     {
@@ -81,10 +86,15 @@ fn explain_wait(
         explanation.suitable_nodes = survey.suitable;
         explanation.rejections = text::rejections(&survey.rejections, wait.task.spec());
     }
+
+    // Leave out the remedy that only says to run this very command.
     let service = wait.task.service_annotations().name.clone();
     let this_command = Remedy::Explain { service };
     let names = context.waits.homes()?.node_names();
-    let remedies = wait.remedies.iter().filter(|it| **it != this_command);
+    let remedies = wait
+        .remedies
+        .iter()
+        .filter(|remedy| **remedy != this_command);
     explanation.help = remedies.map(|remedy| remedy.text(&names)).collect();
     Ok(())
 }
@@ -111,10 +121,12 @@ fn explain_ended(
         );
         return Ok(());
     }
+
     let mut summary = "terminated".to_owned();
     if !explanation.error.is_empty() {
         summary.push_str(&format!(": {}", explanation.error));
     }
+
     let slot = Slot::of(context.view, task)?;
     let successor = slot
         .iter()
@@ -128,6 +140,7 @@ fn explain_ended(
         }
         None => summary.push_str("; not replaced"),
     }
+
     if task::restart_condition(task) == RestartCondition::None {
         summary.push_str("; its restart condition is none");
     }
