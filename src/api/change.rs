@@ -7,18 +7,18 @@ use super::types::service_spec::Mode;
 use super::types::task_spec::Runtime;
 use super::types::{ServiceSpec, TaskSpec};
 
-/// A kind of change. One that has several parts is of the greatest kind among them.
+/// The kind of a service update. If several apply, the last of those variants is used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum_macros::Display)]
 #[strum(serialize_all = "lowercase")]
 pub enum ChangeKind {
     None,
-    /// Other registry credentials.
+    /// The registry credentials change.
     Credentials,
     /// The service is stopped or started.
     Stop,
-    /// Another force counter, as after `--force`.
+    /// The force counter changes, as with `--force`.
     Restart,
-    /// Another replica count.
+    /// The replica count changes.
     Scale,
     /// Any other difference.
     Release,
@@ -51,7 +51,8 @@ impl ChangeKind {
     }
 }
 
-/// Returns a spec without the fields that a change below [`ChangeKind::Release`] sets.
+/// Returns a spec without its replica count, force counter, stopped state and registry credentials.
+/// Two specs that still differ are different revisions.
 pub(crate) fn release(spec: &ServiceSpec) -> ServiceSpec {
     let mut spec = spec.clone();
     rescale(&mut spec, 0, 0);
@@ -77,7 +78,8 @@ pub(crate) fn sort_mounts(spec: &mut TaskSpec) {
 
 /// Returns true if two specs have the same mounts, in any order.
 pub(crate) fn has_same_mounts(a: &TaskSpec, b: &TaskSpec) -> bool {
-    let (mut a, mut b) = (a.clone(), b.clone());
+    let mut a = a.clone();
+    let mut b = b.clone();
     sort_mounts(&mut a);
     sort_mounts(&mut b);
     a.container().mounts == b.container().mounts

@@ -1,6 +1,6 @@
 //! Defaults for unset service spec fields.
 //!
-//! Stored specs keep exactly what the user sent, so defaults can change between releases.
+//! Stored specs keep exactly what the user sent, so defaults can change between versions.
 //! [`fill_service_spec`] is applied to a copy for clients that request the defaults.
 
 use std::sync::LazyLock;
@@ -67,12 +67,14 @@ pub fn fill_service_spec(spec: &mut ServiceSpec) {
         container.pull_options.get_or_insert_default();
         container.dns_config.get_or_insert_default();
     }
+
     task.resources.get_or_insert_default();
     task.restart
         .get_or_insert_with(restart_policy)
         .delay
         .get_or_insert(RESTART_DELAY);
     task.placement.get_or_insert_default();
+
     for config in [&mut spec.update, &mut spec.rollback] {
         config
             .get_or_insert_with(update_config)

@@ -15,7 +15,7 @@ pub enum Severity {
 }
 
 impl Finding {
-    /// Returns the severity. One that only a later release knows counts as a warning.
+    /// Returns the severity. A severity that only a later version knows counts as a warning.
     pub fn severity(&self) -> Severity {
         self.severity.parse().unwrap_or(Severity::Warning)
     }
@@ -24,6 +24,8 @@ impl Finding {
 /// Formats the remedies of which the operator chooses one. Each begins a new, indented line.
 pub fn format_remedies(remedies: impl Iterator<Item = String>) -> String {
     let labels = std::iter::once("Fix:").chain(std::iter::repeat(" or:"));
-    let lines = labels.zip(remedies);
-    String::from_iter(lines.map(|(label, remedy)| format!("\n  {label} {remedy}")))
+    labels
+        .zip(remedies)
+        .map(|(label, remedy)| format!("\n  {label} {remedy}"))
+        .collect()
 }

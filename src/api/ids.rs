@@ -47,6 +47,7 @@ pub(crate) fn to_base36(number: &[u8], width: usize) -> String {
             .fold(0, |limb, byte| limb << 8 | u32::from(*byte))
     };
     let mut limbs: Vec<u32> = number.rchunks(4).rev().map(limb).collect();
+
     let mut digits = vec![0; width];
     for part in digits.rchunks_mut(CHUNK_DIGITS) {
         let mut remainder = divide(&mut limbs);

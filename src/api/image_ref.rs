@@ -78,11 +78,13 @@ impl ImageRef {
         if text.len() == 64 && is_lower_hex(text) {
             return Err(ImageRefError::LooksLikeId);
         }
+
         let (domain, rest) = split_domain(text);
         let repository = rest.split(':').next().unwrap_or(rest);
         if repository.chars().any(char::is_uppercase) {
             return Err(ImageRefError::UpperCase);
         }
+
         let (name, digest) = split_optional(rest, '@');
         let (path, tag) = split_optional(name, ':');
         let path = if domain.is_none() && !path.contains('/') {
@@ -90,6 +92,7 @@ impl ImageRef {
         } else {
             path.to_owned()
         };
+
         let reference = ImageRef {
             domain: domain.unwrap_or(DEFAULT_DOMAIN).to_owned(),
             path,
@@ -144,13 +147,17 @@ pub fn server_address(domain: &str) -> &str {
     }
 }
 
-/// Returns the [`canonical_domain`] of a text that an image's name can have as its registry.
+/// Returns the [`canonical_domain`] of `text`, or `None` if it is not a valid registry host.
 pub(crate) fn parse_domain(text: &str) -> Option<String> {
     const PATH: &str = "team/app";
     let text = text.to_ascii_lowercase();
     let reference = ImageRef::parse(&format!("{text}/{PATH}")).ok()?;
-    let port = text.rsplit_once(':').filter(|_| !text.ends_with(']'));
-    let is_port_valid = port.is_none_or(|(_, port)| port.parse::<NonZeroU16>().is_ok());
+
+    // The colons of a bracketed IPv6 address do not introduce a port.
+    let is_port_valid = text.ends_with(']')
+        || text
+            .rsplit_once(':')
+            .is_none_or(|(_, port)| port.parse::<NonZeroU16>().is_ok());
     (reference.path == PATH && is_port_valid).then(|| canonical_domain(&reference.domain))
 }
 

@@ -91,6 +91,7 @@ pub async fn pages<R: ListRequest>(
         .ready()
         .await
         .map_err(|error| Status::unavailable(error.to_string()))?;
+
     let path = PathAndQuery::from_static(R::PATH);
     let response = client
         .server_streaming(request, path, ProstCodec::<R, R::Response>::new())

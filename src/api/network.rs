@@ -80,6 +80,7 @@ impl NetworkConfig {
         for block in self.pools().iter().chain(&self.ingress_subnet) {
             check_assignable((*block).into())?;
         }
+
         let size = self.prefix_len();
         for pool in self.pools() {
             if !(u32::from(pool.prefix_len())..=PREFIX_LEN_MAX).contains(&size) {
@@ -89,6 +90,7 @@ impl NetworkConfig {
                 )));
             }
         }
+
         if let Some(subnet) = self.ingress_subnet
             && u32::from(subnet.prefix_len()) > PREFIX_LEN_MAX
         {
@@ -96,6 +98,7 @@ impl NetworkConfig {
                 "invalid ingress subnet {subnet}: must be /{PREFIX_LEN_MAX} or larger"
             )));
         }
+
         match self.data_path_port {
             0 | 1024..=49151 => Ok(()),
             port => Err(Invalid(format!(
@@ -173,9 +176,10 @@ pub(crate) fn trim_attachments(node: &mut Node) -> bool {
         version: Some(Default::default()),
         ..Default::default()
     });
+
     let mut is_changed = false;
     let networks = node.attachments.iter_mut().flat_map(|a| &mut a.network);
-    for network in networks.filter(|it| it.meta != trimmed_meta && !is_ingress(it)) {
+    for network in networks.filter(|network| network.meta != trimmed_meta && !is_ingress(network)) {
         is_changed = true;
         let network = &mut **network;
         let annotations = Some(Annotations {
@@ -187,6 +191,7 @@ pub(crate) fn trim_attachments(node: &mut Node) -> bool {
             annotations,
             ..Default::default()
         });
+
         let ipam = network.ipam.get_or_insert_default();
         ipam.configs.clear();
         for driver in network.driver_state.iter_mut().chain(&mut ipam.driver) {

@@ -1,8 +1,8 @@
 //! Release commands, as they appear in the objects of the API.
 //!
-//! A spec is *held* until its release command has succeeded. The command runs as a job, which the
-//! service *owns*: the *owned job* of `web` is `web.release`. This module has the names and labels
-//! that tie the two together.
+//! A release command, such as a schema migration, must succeed before a service's new spec is
+//! rolled out. It runs as a separate job that the service owns: the job of `web` is `web.release`.
+//! This module has the names and labels that tie the two together.
 
 use std::collections::BTreeMap;
 
@@ -60,7 +60,7 @@ pub(crate) fn job_annotations(
     Annotations {
         name: job_name(&owner.spec().annotations().name),
         labels,
-        indices: Vec::from_iter(index),
+        indices: index.into_iter().collect(),
     }
 }
 

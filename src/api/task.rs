@@ -53,7 +53,8 @@ pub fn reservations(task: &Task) -> &Resources {
 
 /// Returns the IDs of the secrets and configs that a spec refers to.
 pub fn data_references(spec: &TaskSpec) -> impl Iterator<Item = &String> {
-    let (secrets, configs) = (&spec.container().secrets, &spec.container().configs);
+    let secrets = &spec.container().secrets;
+    let configs = &spec.container().configs;
     let secret_ids = secrets.iter().map(|secret| &secret.secret_id);
     secret_ids.chain(configs.iter().map(|config| &config.config_id))
 }
@@ -145,7 +146,7 @@ pub(crate) fn creation_time(task: &Task) -> Timestamp {
 /// Returns a key that sorts the tasks of a slot in the order of their creation.
 ///
 /// The key is a hybrid logical clock. It is normally the creation time in Unix nanoseconds, as for
-/// the tasks of Docker and of earlier releases. If the clock was set back, a new task gets a label
+/// the tasks of Docker and of earlier versions. If the clock was set back, a new task gets a label
 /// with a key above all others in its slot instead. So does a task that exits for good after its
 /// successors were withdrawn. Never use the key as a time.
 pub(crate) fn creation_key(task: &Task) -> Option<i128> {

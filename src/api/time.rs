@@ -72,6 +72,7 @@ pub fn system_now() -> SystemTime {
         let readings = clock.readings.fetch_add(1, Ordering::Relaxed);
         return clock.origin + clock.started.elapsed() + StdDuration::from_nanos(readings);
     }
+
     let now = SystemTime::now();
     #[cfg(feature = "failpoints")]
     if let Some(skewed) = apply_test_offset(now) {

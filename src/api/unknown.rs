@@ -1,4 +1,4 @@
-//! Protobuf fields that a newer Docker Engine or `swarmd` wrote and this release does not know.
+//! Protobuf fields that a newer Docker Engine or `swarmd` wrote and this version does not know.
 //!
 //! The store keeps such fields until a `swarmd` leader updates the object, which drops them. The
 //! update of a record carries them over.
@@ -105,6 +105,7 @@ impl UnknownFields {
         if self.fields.len() == FIELDS_MAX && !self.fields.contains_key(&key) {
             return;
         }
+
         let objects = self.fields.entry(key).or_default();
         let Some(Object { kind, id }) = object else {
             return;
@@ -131,17 +132,21 @@ pub(crate) fn carry_over(
     for (number, value, encoded) in fields(new) {
         let shape = message
             .get_field(number)
-            .map(|it| (it.kind(), it.is_list()));
+            .map(|field| (field.kind(), field.is_list()));
         let Some((Kind::Message(inner), is_list)) = shape else {
             merged.extend(encoded);
             continue;
         };
+
+        // Merge a sub-message with its old counterpart, which in a list is the item with the same
+        // key.
         let is_key = |number| is_list && number <= key_fields && inner.get_field(number).is_some();
         let key = |item| fields(item).filter(|(number, ..)| is_key(*number));
         let former = fields(old).find(|(n, item, _)| *n == number && key(*item).eq(key(value)));
         let value = carry_over(&inner, key_fields, former.unwrap_or_default().1, value);
         encoding::bytes::encode(number, &value, &mut merged);
     }
+
     let unknown = fields(old).filter(|(number, ..)| message.get_field(*number).is_none());
     merged.extend(unknown.flat_map(|(.., encoded)| encoded));
     merged
@@ -161,6 +166,7 @@ pub(crate) fn next_field<'a>(bytes: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
     if bytes.is_empty() {
         return None;
     }
+
     let (number, wire_type) = decode_key(bytes).ok()?;
     let length = match wire_type {
         WireType::Varint => bytes.iter().position(|byte| *byte < 0x80)? + 1,

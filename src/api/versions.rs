@@ -1,4 +1,5 @@
-//! The marks of an *old version*: a secret or config whose name has passed to another object.
+//! The labels that mark a superseded version of a secret or config, whose name has passed to a
+//! newer object.
 
 use std::collections::BTreeMap;
 
@@ -15,8 +16,10 @@ pub fn former_name(labels: &BTreeMap<String, String>) -> Option<&String> {
 
 /// Makes the version with this ID an old one, and renames it to `NAME.ID`.
 pub(crate) fn mark_old(annotations: &mut Annotations, id: &str) {
-    let name = former_name(&annotations.labels).unwrap_or(&annotations.name);
-    let (key, name) = (VERSION_OF_LABEL.to_owned(), name.clone());
+    let name = former_name(&annotations.labels)
+        .unwrap_or(&annotations.name)
+        .clone();
+    let key = VERSION_OF_LABEL.to_owned();
     // At most 64 characters, like any name.
     annotations.name = format!("{name:.51}.{id:.12}");
     annotations.labels.insert(key.clone(), name.clone());

@@ -85,10 +85,12 @@ pub(crate) fn unknown_key_warning(expression: &str) -> Option<String> {
     if Constraint::parse(expression).ok()?.key != Key::Unknown {
         return None;
     }
+
     // Truncated because the edit distance takes quadratic time.
     let key = format!("{:.100}", expression.split(['=', '!']).next()?.trim());
     // The part that would be the label name, such as `zone` in `node.label.zone`.
     let label = key.splitn(3, '.').last()?;
+
     let attributes = [
         "id",
         "hostname",
@@ -112,13 +114,16 @@ impl Constraint {
         let negated = !expression.contains("==");
         let operands = expression.split_once(if negated { "!=" } else { "==" });
         let (key, value) = operands.ok_or(ConstraintError::Operator)?;
-        let (key, value) = (key.trim(), value.trim());
+        let key = key.trim();
+        let value = value.trim();
+
         if !is_well_formed_key(key) {
             return Err(ConstraintError::Key(key.to_owned()));
         }
         if value.is_empty() || !value.bytes().all(is_value_byte) {
             return Err(ConstraintError::Value(value.to_owned()));
         }
+
         Ok(Constraint {
             key: Key::parse(key, value),
             negated,
@@ -136,6 +141,7 @@ impl Constraint {
         let label_equals = |labels: &BTreeMap<String, String>, key: &str| {
             self.equals(labels.get(key).map_or("", String::as_str))
         };
+
         let equal = match &self.key {
             Key::Unknown | Key::Address(None) => return false,
             Key::Id => self.equals(&node.id),

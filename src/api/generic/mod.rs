@@ -35,7 +35,8 @@ pub fn discrete(kind: impl Into<String>, value: i64) -> GenericResource {
 }
 
 pub fn named(kind: impl Into<String>, value: impl Into<String>) -> GenericResource {
-    let (kind, value) = (kind.into(), value.into());
+    let kind = kind.into();
+    let value = value.into();
     GenericResource {
         resource: Some(Resource::NamedResourceSpec(NamedGenericResource {
             kind,
@@ -121,10 +122,12 @@ pub fn claim(
                 value: requested.value,
             });
         }
+
         let chosen = choose(&remaining, requested);
         consume(&mut remaining, &chosen);
         claimed.extend(chosen);
     }
+
     *available = remaining;
     assigned.extend(claimed);
     Ok(())

@@ -94,6 +94,7 @@ impl<'a> Expander<'a> {
         if !text.contains(LEFT_DELIMITER) {
             return Ok(Some(text.to_owned()));
         }
+
         // Parsing is work too, even of a branch that is never taken.
         self.work_left = self.work_left.saturating_sub(text.len());
         if self.is_exhausted() {
@@ -110,7 +111,7 @@ const ROOT_NAME: &str = "expansion";
 const SCALAR_BYTES: usize = 64;
 /// The most that a struct prints, besides the service's labels.
 const STRUCT_BYTES: usize = 1024;
-/// The most bytes that quoting or escaping makes of one.
+/// The maximum size of one byte after quoting or escaping.
 const ESCAPED_BYTES: usize = 6;
 
 enum EvalError {
@@ -181,6 +182,7 @@ pub(super) fn run(
         output: Some(String::new()),
         output_bytes: 0,
     };
+
     let root_definition = template.definitions.get(ROOT_NAME);
     for nodes in root_definition.into_iter().chain([&template.nodes]) {
         if let Err(EvalError::Invalid(reason) | EvalError::Excessive(reason)) =
@@ -230,6 +232,7 @@ impl Evaluation<'_, '_> {
         if self.depth > NESTING_MAX {
             return excessive(format!("nested deeper than {NESTING_MAX} levels"));
         }
+
         let outer_variable_count = self.variables.len();
         self.depth += 1;
         let mut results = nodes.iter().map(|node| self.eval_node(node, dot));
@@ -273,16 +276,19 @@ impl Evaluation<'_, '_> {
         argument: Option<&Pipeline>,
         dot: &Value,
     ) -> EvalResult<()> {
+        if name == ROOT_NAME {
+            return excessive("the template calls itself");
+        }
         let template = self.template;
-        let body = match template.definitions.get(name) {
-            _ if name == ROOT_NAME => return excessive("the template calls itself"),
-            Some(body) => body,
-            None => return invalid(format!("template {name:?} not defined")),
+        let Some(body) = template.definitions.get(name) else {
+            return invalid(format!("template {name:?} not defined"));
         };
         let dot = match argument {
             Some(pipeline) => self.eval_pipeline(pipeline, dot)?,
             None => Value::Nil,
         };
+
+        // A called template sees none of the caller's variables.
         let variables = vec![(String::new(), dot.clone())];
         let outer_variables = std::mem::replace(&mut self.variables, variables);
         let result = self.eval_nodes(body, &dot);
@@ -311,6 +317,7 @@ impl Evaluation<'_, '_> {
             self.output = None;
             self.printed_bytes(value)
         };
+
         self.output_bytes += bytes;
         check_size(self.output_bytes)?;
         self.charge(bytes)
@@ -354,6 +361,7 @@ impl Evaluation<'_, '_> {
         if let Err(EvalError::Excessive(reason)) = self.eval_nodes(nodes, dot) {
             return excessive(reason);
         }
+
         let mut after = std::mem::take(&mut self.variables);
         for ((_, old), (_, new)) in before.iter().zip(&mut after) {
             let bytes = self.printed_bytes(old).max(self.printed_bytes(new));
@@ -384,6 +392,7 @@ impl Evaluation<'_, '_> {
             Value::Unknown(_) => return excessive("cannot tell how often a range repeats"),
             other => return invalid(format!("range can't iterate over a {}", type_name(other))),
         };
+
         let mut entries = entries.peekable();
         if entries.peek().is_none() {
             return self.eval_nodes(&branch.otherwise, dot);
@@ -410,6 +419,7 @@ impl Evaluation<'_, '_> {
         for command in &pipeline.commands {
             result = Some(self.eval_command(command, dot, result)?);
         }
+
         let value = result.unwrap_or(Value::Nil);
         for name in &pipeline.variables {
             if pipeline.declares {
@@ -530,11 +540,13 @@ impl Evaluation<'_, '_> {
         if matches!(name, "and" | "or") {
             return self.short_circuit(name == "and", arguments, dot, piped);
         }
+
         let mut values = Vec::with_capacity(arguments.len() + 1);
         for argument in arguments {
             values.push(self.eval_operand(argument, dot)?);
         }
         values.extend(piped);
+
         let Some(bytes) = self.unknown_result_bytes(name, &values) else {
             return call_builtin(name, &values);
         };
@@ -550,6 +562,7 @@ impl Evaluation<'_, '_> {
             .iter()
             .any(|value| matches!(value, Value::Unknown(_)));
         let is_computable = values.iter().all(is_printable);
+
         match (name, values) {
             ("printf", [Value::Str(format), arguments @ ..]) => {
                 Some(self.printf_bytes(format, arguments))
@@ -584,6 +597,7 @@ impl Evaluation<'_, '_> {
                 _ => {}
             }
         }
+
         let mut bytes = format.len() + argument_bytes;
         for directive in format.split('%').skip(1) {
             let flags = directive
@@ -627,6 +641,7 @@ impl Evaluation<'_, '_> {
             }
             last = Some(value);
         }
+
         match (deciding.or(piped).or(last), unknown_bytes) {
             (Some(value), None) => Ok(value),
             (Some(value), Some(bytes)) => Ok(Value::Unknown(self.printed_bytes(&value).max(bytes))),

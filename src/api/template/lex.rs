@@ -129,6 +129,7 @@ fn lex_token(text: &str) -> Result<(Token, &str), TemplateError> {
             return Ok((token, rest));
         }
     }
+
     let Some(first) = text.chars().next() else {
         return Err(TemplateError("unclosed action".into()));
     };
@@ -210,10 +211,12 @@ fn lex_number(text: &str) -> Result<(Token, &str), TemplateError> {
     if sign_len > 1 {
         return Err(syntax_error());
     }
+
     let normalized = number.replace('_', "").to_ascii_lowercase();
     if let Some(value) = parse_integer(&normalized) {
         return Ok((Token::Int(value), rest));
     }
+
     let without_imaginary_suffix = normalized.strip_suffix('i').unwrap_or(&normalized);
     if without_imaginary_suffix
         .parse::<f64>()
@@ -238,6 +241,7 @@ fn parse_integer(text: &str) -> Option<i64> {
         Some(prefix) if prefix.starts_with('0') => (8, &digits[1..]),
         _ => (10, digits),
     };
+
     if digits.starts_with(['+', '-']) {
         return None;
     }
@@ -299,6 +303,7 @@ fn decode_escape(text: &str) -> Result<(char, &str), TemplateError> {
         'U' => 8,
         _ => return Err(syntax_error()),
     };
+
     let hex = rest.get(..digits).ok_or_else(syntax_error)?;
     let c = u32::from_str_radix(hex, 16).ok().and_then(char::from_u32);
     c.map(|c| (c, &rest[digits..])).ok_or_else(syntax_error)

@@ -137,6 +137,7 @@ impl Parser<'_> {
                 }
                 Piece::Action(tokens) => tokens,
             };
+
             let mut action = Action::new(tokens);
             match action.keyword() {
                 Some("end") => {
@@ -198,6 +199,7 @@ impl Parser<'_> {
         self.variables = outer_variables;
         self.range_depth = outer_range_depth;
         self.depth -= 1;
+
         match end {
             Terminator::End => {
                 // Go allows several definitions of a name if all but one are empty.
@@ -213,6 +215,7 @@ impl Parser<'_> {
         self.enter_nested()?;
         let outer_variable_count = self.variables.len();
         let pipeline = self.pipeline(&mut action, keyword)?;
+
         self.range_depth += usize::from(keyword == "range");
         let (then, end) = self.node_list()?;
         self.range_depth -= usize::from(keyword == "range");
@@ -223,6 +226,7 @@ impl Parser<'_> {
         };
         self.variables.truncate(outer_variable_count);
         self.depth -= 1;
+
         let branch = Branch {
             pipeline,
             then,
@@ -267,6 +271,7 @@ impl Parser<'_> {
                 .iter()
                 .try_for_each(|name| self.check_defined(name))?;
         }
+
         let mut commands = Vec::new();
         loop {
             let command = self.command(action)?;
@@ -282,6 +287,7 @@ impl Parser<'_> {
             action.expect_finished(context)?;
         }
         check_commands(&commands)?;
+
         if declares {
             self.variables.extend(variables.iter().cloned());
             if self.variables.len() > VARIABLES_MAX {
@@ -310,6 +316,7 @@ impl Parser<'_> {
             let Some(term) = self.term(action)? else {
                 return Ok(operands);
             };
+
             let mut fields = Vec::new();
             while let Some(Token::Field(name)) = action.peek() {
                 fields.push(name.clone());
@@ -319,6 +326,7 @@ impl Parser<'_> {
                 return Err(error("unexpected . after a constant"));
             }
             operands.push(Operand { term, fields });
+
             if !matches!(
                 action.peek(),
                 None | Some(Token::Space | Token::Pipe | Token::RightParen)
@@ -482,6 +490,7 @@ impl Action {
             };
             names.push(name.clone());
             self.skip();
+
             let declares = self.consume(&Token::Declare);
             if declares || self.consume(&Token::Assign) {
                 if names.len() > 2 {
@@ -496,6 +505,8 @@ impl Action {
                 return Err(error("too many declarations"));
             }
         }
+
+        // The tokens were no declaration, so rewind and let the caller parse them as a command.
         self.pos = start_pos;
         Ok((Vec::new(), false))
     }
