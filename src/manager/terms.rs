@@ -54,12 +54,14 @@ pub(crate) async fn run(terms: LeaderTermContext, stop: CancellationToken) {
         let start = tokio::time::Instant::now();
         let term_future = terms.run_one(raft_term, cancel.clone());
         let outcome = while_leading(term_future, &mut leadership, raft_term, &cancel).await;
+
         match outcome {
             TermEnd::Cancelled => tracing::info!(term = raft_term, "leadership ended"),
             TermEnd::Failed { service, reason } => {
                 if start.elapsed() >= BACKOFF_RESET_AFTER {
                     backoff.reset();
                 }
+
                 let backoff = backoff.next_delay();
                 tracing::error!(
                     term = raft_term,
@@ -68,27 +70,34 @@ pub(crate) async fn run(terms: LeaderTermContext, stop: CancellationToken) {
                     ?backoff,
                     "leader service failed; transferring leadership"
                 );
-                terms.liveness.set_service_failure(Some(UnhealthyPart {
+
+                let failure = UnhealthyPart {
                     name: service.to_owned(),
                     reason,
-                }));
-                let retry = async {
-                    tokio::join!(
-                        tokio::time::sleep(backoff),
-                        transfer_leadership(&terms.member)
-                    );
                 };
-                tokio::select! {
-                    () = retry => {}
-                    () = stop.cancelled() => {}
-                }
-                terms.liveness.set_service_failure(None);
+                terms.back_off(failure, backoff, &stop).await;
             }
         }
     }
 }
 
 impl LeaderTermContext {
+    /// Waits for at least `delay` after a failed term, and meanwhile tries to transfer leadership.
+    /// Health checks report `failure` during the wait.
+    async fn back_off(&self, failure: UnhealthyPart, delay: Duration, stop: &CancellationToken) {
+        self.liveness.set_service_failure(Some(failure));
+
+        let wait = async {
+            tokio::join!(tokio::time::sleep(delay), transfer_leadership(&self.member));
+        };
+        tokio::select! {
+            () = wait => {}
+            () = stop.cancelled() => {}
+        }
+
+        self.liveness.set_service_failure(None);
+    }
+
     /// Runs one term: bootstraps the cluster objects, then runs the services until they stop.
     async fn run_one(&self, raft_term: u64, cancel: CancellationToken) -> TermEnd {
         let credentials = self.security.current();
@@ -96,6 +105,7 @@ impl LeaderTermContext {
             credentials: credentials.clone(),
             ..self.bootstrap.clone()
         };
+
         let setup = self.set_up(raft_term, &bootstrap_config);
         tokio::select! {
             biased;
@@ -104,6 +114,7 @@ impl LeaderTermContext {
                 return TermEnd::Failed { service: "bootstrap", reason };
             },
         }
+
         let term = Term {
             raft_term,
             store: self.store.clone(),
@@ -123,11 +134,14 @@ impl LeaderTermContext {
             .map_err(|_| format!("timed out after {} s", SETUP_TIMEOUT.as_secs()))?
             .map_err(|error| error.to_string())?;
         tracing::info!(term = raft_term, new_cluster, "leadership term started");
+
         // A new cluster keeps its CA key in a file until the cluster object is stored.
         if let Err(error) = remove_pending_ca_key(&self.state_dir) {
             tracing::warn!(%error, "failed to remove the pending CA key file");
         }
-        // A manager that cannot sign can still lead.
+
+        // A failure here does not end the term: a manager that cannot sign certificates can still
+        // lead.
         match tokio::time::timeout(SETUP_TIMEOUT, self.root_key.protect()).await {
             Ok(Ok(_)) => {}
             Ok(Err(error)) => tracing::error!(%error, "failed to re-encrypt the root CA key"),

@@ -94,7 +94,9 @@ impl Services {
         started_at: Instant,
         tasks: &mut TaskSet,
     ) -> Services {
-        let (member, store, security) = (&started.member, &started.store, &config.security);
+        let StartedMember { member, store, .. } = started;
+        let security = &config.security;
+
         let managers = watch_managers(config, member, tasks);
         if config.gossip {
             let rendezvous = Rendezvous {
@@ -106,20 +108,12 @@ impl Services {
             };
             tasks.spawn_abortable("gossip", rendezvous.run());
         }
+
         let admin = start_admin(config, started, started_at, tasks);
         let scheduler = SchedulerView::default();
         let allocator = Allocator::default();
-        let settings = Settings {
-            plugins: config.plugins.clone(),
-            cold_start: started.cold_start.clone().unwrap_or_default(),
-            group: Some(Arc::new(member.clone())),
-            ..Settings::default()
-        };
-        if started.cold_start.is_some() {
-            let election = record_first_election(member.clone(), settings.cold_start.clone());
-            tasks.spawn_abortable("cold start", election);
-        }
-        let dispatcher = Dispatcher::new(settings, managers);
+        let dispatcher = start_dispatcher(config, started, managers, tasks);
+
         let options = ControlOptions {
             allow_engine_managers: config.allow_engine_managers,
             ..ControlOptions::default()
@@ -129,6 +123,7 @@ impl Services {
             admin.node_id.clone(),
             started.directory.clone(),
         ));
+
         Services {
             collector: Collector::running(
                 FactSources {
@@ -195,26 +190,14 @@ impl Services {
 
     /// Returns the routes of the remote port. `stop` closes the raft peer and Watch streams.
     pub(super) fn remote_routes(&self, health: &HealthService, stop: &CancellationToken) -> Routes {
-        let (node_id, member) = (self.admin.node_id.clone(), self.member.clone());
-        let capabilities = move || {
-            let status = member.status();
-            let own = handshake::local_capabilities(
-                &node_id,
-                member.raft_id(),
-                status.last,
-                member.tick(),
-            );
-            Capabilities {
-                leader: status
-                    .leader
-                    .filter(|_| has_leader(&status))
-                    .unwrap_or_default(),
-                last_term: status.last_term,
-                host_subnets: local_subnets().iter().map(IpNet::to_string).collect(),
-                ..own
-            }
-        };
-        let peer = PeerService::new(capabilities, Some(self.raft.clone()), stop.clone());
+        let node_id = self.admin.node_id.clone();
+        let member = self.member.clone();
+
+        let peer = PeerService::new(
+            move || capabilities(&node_id, &member),
+            Some(self.raft.clone()),
+            stop.clone(),
+        );
         self.migration
             .add_mixed_group_checks(self.shared_routes(health, stop))
             .add_service(peer.server())
@@ -254,8 +237,8 @@ impl Services {
     }
 }
 
-/// The parts of a manager from which its leader services are made. The cluster simulation provides
-/// its own, and so runs the same services.
+/// The components from which the leader services are built. The cluster simulation substitutes its
+/// own components, so it runs the same services as a real manager.
 pub(crate) struct LeaderParts {
     pub allocator: Allocator,
     pub ca: CaService,
@@ -270,7 +253,7 @@ pub(crate) struct LeaderParts {
 }
 
 /// Returns the leader services in start order. They stop in reverse. The dispatcher and the
-/// volume enforcer wait until the others have loaded, which leaves the processors to those.
+/// volume enforcer start only after the others have loaded, so that they do not compete for CPU.
 pub(crate) fn leader_services(parts: LeaderParts) -> Vec<Arc<dyn LeaderService>> {
     let group = parts.group.clone();
     let security: Vec<Arc<dyn LeaderService>> = vec![
@@ -279,12 +262,14 @@ pub(crate) fn leader_services(parts: LeaderParts) -> Vec<Arc<dyn LeaderService>>
         Arc::new(parts.ca),
         parts.root_rotation,
     ];
+
     let controllers = task_controllers(
         parts.allocator,
         parts.scheduler,
         parts.plugins,
         Schedules::Fire,
     );
+
     let others: Vec<Arc<dyn LeaderService>> = vec![
         background("history", |term| retention::sweep_periodically(term.store)),
         after_restore(background("node-gc", move |term| {
@@ -297,6 +282,7 @@ pub(crate) fn leader_services(parts: LeaderParts) -> Vec<Arc<dyn LeaderService>>
         Arc::new(parts.logs),
         Arc::new(parts.dispatcher),
     ];
+
     [security, controllers, others, late_task_controllers()].concat()
 }
 
@@ -326,9 +312,49 @@ pub(super) fn task_controllers(
     ]
 }
 
-/// Like [`task_controllers`], for those that start after the dispatcher.
+/// Returns the remaining [`task_controllers`], which start after the dispatcher.
 pub(super) fn late_task_controllers() -> Vec<Arc<dyn LeaderService>> {
     vec![after_restore(control_loop(|_| VolumeEnforcer::default()))]
+}
+
+/// Returns the state that this manager reports to other managers in the peer handshake.
+fn capabilities(node_id: &str, member: &Handle) -> Capabilities {
+    let status = member.status();
+    let local =
+        handshake::local_capabilities(node_id, member.raft_id(), status.last, member.tick());
+    let leader = if has_leader(&status) {
+        status.leader
+    } else {
+        None
+    };
+
+    Capabilities {
+        leader: leader.unwrap_or_default(),
+        last_term: status.last_term,
+        host_subnets: local_subnets().iter().map(IpNet::to_string).collect(),
+        ..local
+    }
+}
+
+/// Creates the dispatcher. After a cold start, also spawns the task that starts its grace period.
+fn start_dispatcher(
+    config: &ManagerConfig,
+    started: &StartedMember,
+    managers: watch::Receiver<Vec<WeightedPeer>>,
+    tasks: &mut TaskSet,
+) -> Dispatcher {
+    let settings = Settings {
+        plugins: config.plugins.clone(),
+        cold_start: started.cold_start.clone().unwrap_or_default(),
+        group: Some(Arc::new(started.member.clone())),
+        ..Settings::default()
+    };
+
+    if started.cold_start.is_some() {
+        let election = record_first_election(started.member.clone(), settings.cold_start.clone());
+        tasks.spawn_abortable("cold start", election);
+    }
+    Dispatcher::new(settings, managers)
 }
 
 /// Starts the services that the `Admin` service reports on, and returns that service.
@@ -338,8 +364,12 @@ fn start_admin(
     started_at: Instant,
     tasks: &mut TaskSet,
 ) -> AdminService {
-    let (member, store, security) = (&started.member, &started.store, &config.security);
-    let (credentials, key_file) = (security.current(), security.key_file());
+    let StartedMember { member, store, .. } = started;
+    let security = &config.security;
+    let credentials = security.current();
+
+    // Every manager rotates its own keys, whether or not it leads.
+    let key_file = security.key_file();
     let dek_rotator = DekRotator::start(key_file.clone(), store.clone(), member.clone(), tasks);
     let autolock = Autolock {
         store: store.clone(),
@@ -348,6 +378,7 @@ fn start_admin(
         renewal: config.renew.clone(),
     };
     tasks.spawn_abortable("autolock", autolock.run());
+
     let backup_parts = BackupParts {
         options: config.backups.clone(),
         epoch: started.directory.epoch().id,
@@ -359,6 +390,7 @@ fn start_admin(
         store: store.clone(),
         member: member.clone(),
     };
+
     let diagnostics = Diagnostics {
         member: member.clone(),
         store: store.clone(),
@@ -366,6 +398,7 @@ fn start_admin(
         allow_engine_managers: config.allow_engine_managers,
         state_dir: config.state_dir.path().to_owned(),
     };
+
     let group = Arc::new(member.clone());
     let state_hashes = StateHashes::start(store, tasks);
     AdminService {
@@ -393,7 +426,8 @@ fn watch_managers(
     member: &Handle,
     tasks: &mut TaskSet,
 ) -> watch::Receiver<Vec<WeightedPeer>> {
-    let (own_id, own_addr) = (member.raft_id(), config.advertise.to_string());
+    let own_id = member.raft_id();
+    let own_addr = config.advertise.to_string();
     let to_peers = move |members: &Members| -> Vec<WeightedPeer> {
         let peers = members.members().map(|member| WeightedPeer {
             peer: Some(Peer {
@@ -408,6 +442,7 @@ fn watch_managers(
         });
         peers.collect()
     };
+
     let mut configuration = member.watch_configuration();
     let (list, receiver) = watch::channel(to_peers(&configuration.borrow_and_update()));
     tasks.spawn_abortable("manager list", async move {
@@ -418,7 +453,8 @@ fn watch_managers(
     receiver
 }
 
-/// Waits until the group has a leader, from when the nodes' time to boot is counted.
+/// Waits for the first election after a cold start, then starts the grace period in which nodes may
+/// boot before they are marked down.
 async fn record_first_election(member: Handle, cold_start: ColdStart) {
     let mut leadership = member.leadership();
     let is_elected = |state: &Leadership| !matches!(state, Leadership::Follower { leader: None });

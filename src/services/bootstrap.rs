@@ -25,7 +25,7 @@ use crate::services::controllers::keys::network;
 use crate::services::model::cluster::DEFAULT_CLUSTER;
 use crate::services::model::restore;
 use crate::services::model::volumes::awaited;
-use crate::storage::{By, Query, Source as _, Store, StoreError, Tx};
+use crate::storage::{Batch, By, Query, Source as _, Store, StoreError, Tx};
 
 /// Finished tasks kept per slot.
 const TASK_HISTORY_LIMIT: i64 = 5;
@@ -77,55 +77,95 @@ pub(crate) async fn ensure_initial_objects(
 /// Pauses a cluster that starts from older state, and gives it new network keys; see [`restore`].
 /// Call it before the leader's services start. It can be repeated until they have.
 ///
-/// `engine_id` is the Engine that the state pairs with this manager. This host may be a new one, so
-/// the volumes of that Engine are [awaited].
+/// `engine_id` is the Docker Engine that was paired with this manager in the restored state. This
+/// host may be a replacement, so tasks [wait](awaited) until that Engine's volumes have been copied.
 pub(crate) async fn begin_restore(
     store: &Store,
     engine_id: Option<&str>,
 ) -> Result<(), StoreError> {
-    let mut nodes = store.view(|view| view.find::<Node>(By::All))?;
-    let volumes = match engine_id {
-        Some(engine_id) => store.view(|view| awaited::expected_on(view, engine_id))?,
-        None => Vec::new(),
-    };
-    // The `swarmd` of a pair runs no tasks.
-    nodes.retain(|node| pair::engine_id(node).is_none());
-    let record = |node_id: &str, was_removed| RestoredNode {
-        node_id: node_id.to_owned(),
-        was_removed,
-        ..RestoredNode::default()
-    };
-    let removed = store.view(|view| view.record_ids(Query::<StoredRemovedNode>::all()))?;
-    let mut records = Vec::from_iter(removed.iter().map(|id| record(id, true)));
-    records.extend(nodes.iter().map(|node| record(&node.id, false)));
-    let earlier = store.view(restore::nodes)?;
+    // Each step is idempotent, so a crash before the last one only starts the restore again.
     let mut batch = store.batch();
-    let forget = |tx: &mut Tx, it: &RestoredNode| tx.delete_record::<RestoredNode>(&it.node_id);
-    let mut results = batch.update_each(&earlier, forget).await?;
-    let put = |tx: &mut Tx, it: &RestoredNode| tx.put_record(it, &it.node_id);
-    results.extend(batch.update_each(&records, put).await?);
-    let expect = |tx: &mut Tx, volume: &AwaitedVolume| tx.put_record(volume, volume.key());
-    results.extend(batch.update_each(&volumes, expect).await?);
-    // The lost cluster may have served every time until now, and a job must not run twice for one.
-    let schedules = store.view(|view| view.record_ids(Query::<ScheduleState>::all()))?;
-    let skip = |tx: &mut Tx, id: &String| {
-        let id = ScheduleState::service_id(id);
-        let mut state = tx.record_or_default::<ScheduleState>(id)?;
-        state.served = state.served.max(time::now().seconds);
-        tx.put_record(&state, id)
-    };
-    results.extend(batch.update_each(&schedules, skip).await?);
-    results.into_iter().collect::<Result<(), _>>()?;
+    record_known_nodes(store, &mut batch).await?;
+    if let Some(engine_id) = engine_id {
+        await_volumes(store, &mut batch, engine_id).await?;
+    }
+
+    // The lost cluster may have run its scheduled jobs until now, and none may run twice.
+    skip_past_schedules(store, &mut batch).await?;
     batch.commit().await?;
-    let pause = store.update(|tx| {
-        for cluster in tx.find::<Cluster>(By::All)? {
-            let mut cluster = Arc::unwrap_or_clone(cluster);
-            network::replace_after_restore(&mut cluster, time::now());
-            tx.update(cluster)?;
+
+    store.update(pause_with_new_network_keys).await
+}
+
+/// Records the current and the removed nodes of the restored state. This replaces the node records
+/// of any earlier restore.
+async fn record_known_nodes(store: &Store, batch: &mut Batch) -> Result<(), StoreError> {
+    let mut records = Vec::new();
+    for node_id in store.view(|view| view.record_ids(Query::<StoredRemovedNode>::all()))? {
+        records.push(RestoredNode {
+            node_id,
+            was_removed: true,
+            ..RestoredNode::default()
+        });
+    }
+    for node in store.view(|view| view.find::<Node>(By::All))? {
+        // A `swarmd` that is paired with an Engine runs no tasks, so it has none to report.
+        if pair::engine_id(&node).is_none() {
+            records.push(RestoredNode {
+                node_id: node.id.clone(),
+                ..RestoredNode::default()
+            });
         }
-        restore::set_phase(tx, RestorePhase::Comparing)
-    });
-    pause.await
+    }
+
+    let stale = store.view(restore::nodes)?;
+    let deleted = batch
+        .update_each(&stale, |tx, node| {
+            tx.delete_record::<RestoredNode>(&node.node_id)
+        })
+        .await?;
+    let written = batch
+        .update_each(&records, |tx, node| tx.put_record(node, &node.node_id))
+        .await?;
+    deleted.into_iter().chain(written).collect()
+}
+
+/// Marks the local volumes of an Engine as missing until its host confirms that they have data.
+async fn await_volumes(
+    store: &Store,
+    batch: &mut Batch,
+    engine_id: &str,
+) -> Result<(), StoreError> {
+    let volumes = store.view(|view| awaited::expected_on(view, engine_id))?;
+    let results = batch
+        .update_each(&volumes, |tx, volume: &AwaitedVolume| {
+            tx.put_record(volume, volume.key())
+        })
+        .await?;
+    results.into_iter().collect()
+}
+
+/// Advances the schedule of every job to the present, so that no missed run is made up.
+async fn skip_past_schedules(store: &Store, batch: &mut Batch) -> Result<(), StoreError> {
+    let record_ids = store.view(|view| view.record_ids(Query::<ScheduleState>::all()))?;
+    let results = batch
+        .update_each(&record_ids, |tx, record_id| {
+            let service_id = ScheduleState::service_id(record_id);
+            let mut state = tx.record_or_default::<ScheduleState>(service_id)?;
+            state.served = state.served.max(time::now().seconds);
+            tx.put_record(&state, service_id)
+        })
+        .await?;
+    results.into_iter().collect()
+}
+
+fn pause_with_new_network_keys(tx: &mut Tx) -> Result<(), StoreError> {
+    for cluster in tx.find::<Cluster>(By::All)? {
+        let mut cluster = Arc::unwrap_or_clone(cluster);
+        network::replace_after_restore(&mut cluster, time::now());
+        tx.update(cluster)?;
+    }
+    restore::set_phase(tx, RestorePhase::Comparing)
 }
 
 impl BootstrapConfig {
@@ -149,15 +189,24 @@ impl BootstrapConfig {
             }
             return Ok(false);
         }
-        let (pools, unlock_key) = (self.network.pools().iter(), self.unlock_key.as_ref());
+
         let mut cluster = Cluster {
             id: self.credentials.cluster_id().to_owned(),
             spec: Some(self.cluster_spec()),
             root_ca: Some(self.root_ca()?),
-            default_address_pool: pools.map(ToString::to_string).collect(),
+            default_address_pool: self
+                .network
+                .pools()
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
             subnet_size: self.network.prefix_len(),
             vxlanudp_port: self.network.data_path_port,
-            unlock_keys: Vec::from_iter(unlock_key.map(UnlockKey::cluster_entry)),
+            unlock_keys: self
+                .unlock_key
+                .iter()
+                .map(UnlockKey::cluster_entry)
+                .collect(),
             ..Default::default()
         };
         network::ensure_network_keys(&mut cluster);
@@ -206,6 +255,7 @@ impl BootstrapConfig {
             Some((_, key)) => self.ca_passphrases.protect_new(key)?.to_vec(),
             None => Vec::new(),
         };
+
         Ok(RootCa {
             ca_key,
             ca_cert: root.roots_pem().to_vec(),
@@ -225,6 +275,7 @@ impl BootstrapConfig {
         if tx.get::<Node>(node_id)?.is_some() {
             return Ok(());
         }
+
         let cluster = tx.find::<Cluster>(By::All)?.pop();
         tx.create(Node {
             id: node_id.to_owned(),
@@ -257,6 +308,7 @@ fn ensure_predefined_networks(tx: &mut Tx) -> Result<(), StoreError> {
         if tx.count::<Network>(By::Name(name.to_owned()))? > 0 {
             continue;
         }
+
         tx.create(Network {
             id: new_id(),
             spec: Some(NetworkSpec {
@@ -282,6 +334,7 @@ fn ingress_network(config: &NetworkConfig) -> Network {
         subnet: subnet.to_string(),
         ..Default::default()
     });
+
     Network {
         id: new_id(),
         spec: Some(NetworkSpec {

@@ -20,12 +20,14 @@ use crate::services::model::rollout::outdated::differs;
 use crate::services::model::rollout::{records, stored};
 use crate::services::model::slot::{Dismissal, dismiss};
 use crate::services::model::volumes::upkeep;
-use crate::storage::{By, Interest, RecordTable, RecvError, Source as _, Store, StoreError, Tx};
+use crate::storage::{
+    By, Interest, ReadTx, RecordTable, RecvError, Source as _, Store, StoreError, Tx,
+};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The longest time for which one node's placeholders delay the tasks of other nodes. It leaves
-/// room within two minutes for the loops to load.
+/// Maximum time for which the whole cluster waits for nodes to stop the containers that the backup
+/// does not know. With the time that the control loops need to load, the delay is under two minutes.
 const STOPPING_TIME_MAX: Duration = Duration::from_secs(110);
 
 /// Advances the restore until it has ended. Returns at once if there is none, because a restore
@@ -37,23 +39,29 @@ pub(crate) async fn run(term: Term) {
     }
 }
 
-/// Goes through the phases that remain.
+/// Runs the remaining phases of the restore, starting from the stored phase.
 async fn advance(store: &Store) -> Result<(), StoreError> {
     while store.view(restore::phase)? == RestorePhase::Comparing {
         sleep(CHECK_INTERVAL).await;
         compare(store).await?;
     }
+
+    // If the nodes differ from the backup, the cluster stays paused until an operator resumes it.
     wait_for_phase(store, |phase| !phase.is_paused()).await?;
     let Some(stopping) = store.view(|view| view.get_record::<StoredRestore>(()))? else {
         return Ok(());
     };
-    // The stored time outlasts a change of leader, and the monotonic one a wrong clock.
-    let (now, since) = (time::now().seconds, stopping.since_unix_seconds);
+
+    // Wait for the nodes to stop their unknown containers. The stored start time carries the
+    // deadline across a leader change, and the monotonic clock bounds it if that time is wrong.
+    let now = time::now().seconds;
+    let since = stopping.since_unix_seconds;
     let waited = Duration::from_secs(now.max(since).abs_diff(since));
     let deadline = Instant::now() + STOPPING_TIME_MAX.saturating_sub(waited);
     while Instant::now() < deadline && read(store, restore::awaits_a_node).await? {
         sleep(CHECK_INTERVAL).await;
     }
+
     finish(store).await
 }
 
@@ -66,58 +74,105 @@ async fn compare(store: &Store) -> Result<(), StoreError> {
     if nodes.iter().any(|node| node.is_awaited()) {
         return Ok(());
     }
+
     let next = if read(store, restore::report::differs).await? {
         RestorePhase::Differs
     } else {
         RestorePhase::Stopping
     };
     tracing::info!(?next, "all nodes have reported their tasks");
-    let advance = store.update(|tx| match restore::phase(&*tx)? {
-        RestorePhase::Comparing => restore::set_phase(tx, next),
-        _ => Ok(()),
-    });
-    advance.await
+
+    // An operator may have resumed the cluster during the comparison.
+    store
+        .update(|tx| match restore::phase(&*tx)? {
+            RestorePhase::Comparing => restore::set_phase(tx, next),
+            _ => Ok(()),
+        })
+        .await
 }
 
-/// Withdraws what the restored state would wrongly start, and ends the restore. Safe to repeat.
-async fn finish(store: &Store) -> Result<(), StoreError> {
-    let ids = read(store, |view| {
+/// The IDs of the objects that may need a correction before a restored cluster resumes.
+#[derive(Default)]
+struct Cleanup {
+    services: Vec<String>,
+    /// Tasks in the backup that their nodes no longer run. Excludes the tasks of jobs, which follow
+    /// their restart policy.
+    gone_tasks: Vec<String>,
+    unstarted_tasks: Vec<String>,
+    nodes: Vec<String>,
+}
+
+impl Cleanup {
+    fn read(view: &ReadTx) -> Result<Cleanup, StoreError> {
         let nodes = restore::nodes(view)?;
-        let missing = BTreeSet::from_iter(nodes.iter().flat_map(|it| &it.missing_task_ids));
-        let (mut services, mut gone, mut unstarted) = (Vec::new(), Vec::new(), Vec::new());
-        view.each::<Service>(By::All, |service| services.push(service.id.clone()))?;
+        let mut cleanup = Cleanup {
+            nodes: nodes.iter().map(|node| node.node_id.clone()).collect(),
+            ..Cleanup::default()
+        };
+        view.each::<Service>(By::All, |service| cleanup.services.push(service.id.clone()))?;
+
+        let missing: BTreeSet<_> = nodes
+            .iter()
+            .flat_map(|node| &node.missing_task_ids)
+            .collect();
         view.each::<Task>(By::All, |task| {
             if restore::is_gone(task, &missing) && task.job_iteration.is_none() {
-                gone.push(task.id.clone());
+                cleanup.gone_tasks.push(task.id.clone());
             } else if restore::may_start(task) && !task.service_id.is_empty() {
-                unstarted.push(task.id.clone());
+                cleanup.unstarted_tasks.push(task.id.clone());
             }
         })?;
-        let nodes = Vec::from_iter(nodes.iter().map(|node| node.node_id.clone()));
-        Ok((services, gone, unstarted, nodes))
-    });
-    let (services, gone, unstarted, nodes) = ids.await?;
-    let bar = |tx: &mut Tx, id: &String| bar_earlier_specs(tx, id);
-    update_in_batches(store, services, "bar the restored spec", bar).await?;
-    let replace = |tx: &mut Tx, id: &String| dismiss(tx, id, Dismissal::Gone);
-    update_in_batches(store, gone, "replace a restored task", replace).await?;
-    let withdraw = |tx: &mut Tx, id: &String| withdraw_if_stale(tx, id);
-    update_in_batches(store, unstarted, "withdraw a restored task", withdraw).await?;
+        Ok(cleanup)
+    }
+}
+
+/// Cancels the stale tasks that the restored state would start, and ends the restore. Idempotent.
+async fn finish(store: &Store) -> Result<(), StoreError> {
+    let Cleanup {
+        services,
+        gone_tasks,
+        unstarted_tasks,
+        nodes,
+    } = read(store, Cleanup::read).await?;
+
+    update_in_batches(store, services, "bar the restored spec", |tx, id| {
+        bar_earlier_specs(tx, id)
+    })
+    .await?;
+
+    update_in_batches(store, gone_tasks, "replace a restored task", |tx, id| {
+        dismiss(tx, id, Dismissal::Gone)
+    })
+    .await?;
+    update_in_batches(
+        store,
+        unstarted_tasks,
+        "withdraw a restored task",
+        |tx, id| withdraw_if_stale(tx, id),
+    )
+    .await?;
+
     let renames = read(store, upkeep::renames).await?;
     update_in_batches(store, renames, "rename a volume's node", upkeep::apply).await?;
-    let tidy =
-        |tx: &mut Tx, id: &String| restore::edit_node(tx, id, |it| it.missing_task_ids.clear());
-    update_in_batches(store, nodes, "end the restore of a node", tidy).await?;
-    let end = store.update(|tx| restore::set_phase(tx, RestorePhase::Running));
-    end.await?;
+
+    update_in_batches(store, nodes, "end the restore of a node", |tx, id| {
+        restore::edit_node(tx, id, |node| node.missing_task_ids.clear())
+    })
+    .await?;
+
+    // This write starts the other control loops, so it must come after all the corrections.
+    store
+        .update(|tx| restore::set_phase(tx, RestorePhase::Running))
+        .await?;
     tracing::info!("restored cluster has resumed");
     Ok(())
 }
 
-/// Keeps a service with an unfinished update from returning to an earlier spec by itself.
+/// Disables the automatic rollback and fallback of a service whose update is unfinished.
 ///
-/// The store says that the new spec has never run, but it may have run for a day since the backup.
-/// That holds for a deploy during the pause, and for one that was under way in the backup.
+/// The restored state says that the new revision has never run, but it may have run for a day after
+/// the backup and migrated its data. This applies both to an update that was in progress in the
+/// backup and to an update that was deployed while the cluster was paused.
 fn bar_earlier_specs(tx: &mut Tx, service_id: &str) -> Result<(), StoreError> {
     if let Some(service) = tx.get::<Service>(service_id)?
         && service.previous_spec.is_some()
@@ -128,20 +183,25 @@ fn bar_earlier_specs(tx: &mut Tx, service_id: &str) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Withdraws a task that has not started, unless it has a node and its service still asks for it.
-/// The orchestrators would stop it too, but its node could start it first.
+/// Cancels a task that has not started, unless it is scheduled and still matches its service. The
+/// orchestrators would stop a stale task too, but its node could start the container first.
 fn withdraw_if_stale(tx: &mut Tx, task_id: &str) -> Result<(), StoreError> {
     let Some(task) = tx.get::<Task>(task_id)? else {
         return Ok(());
     };
-    // The lost cluster may have given this ID to any node, on which it is now a placeholder's.
+
+    // After the backup, the lost cluster may have scheduled this task to any node. That node now
+    // has an unknown container with this task ID, so the ID must not be used again.
     if !task::is_placed(&task) {
         return tx.delete::<Task>(task_id);
     }
+
     let node = tx.get::<Node>(&task.node_id)?;
-    let is_wanted = tx.get::<Service>(&task.service_id)?.is_some_and(|it| {
-        let is_scaled_away = task::is_replicated(&it) && task::replicas(&it) == 0;
-        !is_scaled_away && !stack::is_stopped(it.spec()) && !differs(&it, &task, node.as_deref())
+    let is_wanted = tx.get::<Service>(&task.service_id)?.is_some_and(|service| {
+        let is_scaled_away = task::is_replicated(&service) && task::replicas(&service) == 0;
+        !is_scaled_away
+            && !stack::is_stopped(service.spec())
+            && !differs(&service, &task, node.as_deref())
     });
     if is_wanted {
         return Ok(());
@@ -166,8 +226,9 @@ pub(crate) async fn wait_for_phase(
     }
 }
 
-/// Returns a service that starts only once no restore is in progress. It then finds the changes of
-/// the pause as a new leader would, so no update's deadline has run and no task was moved meanwhile.
+/// Wraps a leader service so that it starts only once no restore is in progress. While the cluster
+/// is paused, update deadlines therefore do not run and no task is moved. The service then loads
+/// its state as it would on a new leader.
 pub(crate) fn after_restore(service: Arc<dyn LeaderService>) -> Arc<dyn LeaderService> {
     Arc::new(AfterRestore(service))
 }
@@ -187,14 +248,18 @@ impl LeaderService for AfterRestore {
         if let Ok(RestorePhase::Running) = term.store.view(restore::phase) {
             return self.0.run(term, ready, scan);
         }
+
         let services = [Arc::clone(&self.0)];
         Box::pin(async move {
+            // Report readiness now, or the term would wait for this service and time out.
             ready.loaded();
+
             let ended = wait_for_phase(&term.store, |phase| phase == RestorePhase::Running);
             let Some(ended) = term.cancel.run_until_cancelled(ended).await else {
                 return Ok(());
             };
             ended?;
+
             match run_term(&term, &services).await {
                 TermEnd::Cancelled => Ok(()),
                 TermEnd::Failed { reason, .. } => bail!(reason),

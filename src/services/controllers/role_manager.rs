@@ -7,9 +7,10 @@
 //! certificate from before its demotion.
 //!
 //! Unless an operator forces it, a member is removed only if a quorum of the remaining members is
-//! reachable, healthy and caught up, and has verified its data. The leader then also leaves its own
-//! removal to a successor. A role is written only if it is still desired. Blocked
-//! changes are retried with backoff up to [`RETRY_DELAY_MAX`]. Certificates are issued elsewhere.
+//! reachable, healthy and caught up, and has verified its data. In that case the leader does not
+//! remove itself, but transfers leadership first. A role is written only if it is still desired.
+//! Blocked changes are retried with backoff up to [`RETRY_DELAY_MAX`]. Certificates are issued
+//! elsewhere.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -68,7 +69,7 @@ struct Pass {
 }
 
 impl Pass {
-    /// Has the Engine of a manager that is being demoted replace its key, once per demotion.
+    /// Makes the Docker Engine on a demoted manager's host replace its key, once per demotion.
     async fn replace_engine_key(
         &self,
         store: &Store,
@@ -77,6 +78,7 @@ impl Pass {
         if self.rekeyed.lock().contains(&node.id) {
             return Ok(Replacement::Done);
         }
+
         let members = self.group.members().unwrap_or_default();
         let is_reachable =
             members::of_node(&members, &node.id).is_some_and(|member| member.reachable);
@@ -102,11 +104,14 @@ impl Reconciler for RoleReconciler {
     fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
         self.queue.clear();
         self.rekeyed.lock().clear();
+
         for node in view.find::<Node>(By::All)? {
             if pending_role(&node).is_some() {
                 self.queue.insert(node.id.clone(), now.instant);
             }
         }
+
+        // A raft member whose node is deleted or is a worker must be removed from the group.
         for member in self.group.members().unwrap_or_default() {
             let node = view.get::<Node>(&member.node_id)?;
             if node.is_none_or(|node| desired_role(&node) == Some(NodeRole::Worker)) {
@@ -122,6 +127,7 @@ impl Reconciler for RoleReconciler {
             let Some(node) = change.get::<Node>() else {
                 continue;
             };
+
             let is_worker_member = desired_role(node) == Some(NodeRole::Worker)
                 && members.iter().any(|member| member.node_id == node.id);
             if change.action == Action::Remove || pending_role(node).is_some() || is_worker_member {
@@ -138,12 +144,17 @@ impl Reconciler for RoleReconciler {
     }
 
     fn plan(&mut self, now: Now) -> Option<Pass> {
-        let due = self.queue.iter().filter(|(_, due)| **due <= now.instant);
-        let due = due.take(NODES_PER_PASS_MAX);
-        let nodes: Vec<String> = due.map(|(id, _)| id.clone()).collect();
+        let nodes: Vec<String> = self
+            .queue
+            .iter()
+            .filter(|(_, due)| **due <= now.instant)
+            .take(NODES_PER_PASS_MAX)
+            .map(|(id, _)| id.clone())
+            .collect();
         if nodes.is_empty() {
             return None;
         }
+
         for id in &nodes {
             self.queue.remove(id);
         }
@@ -163,6 +174,7 @@ impl Reconciler for RoleReconciler {
             let Some(role) = node.map_or(Some(NodeRole::Worker), desired_role) else {
                 continue;
             };
+
             if let Some(node) = node.filter(|node| pending_role(node) == Some(NodeRole::Worker))
                 && pass.replace_engine_key(&store, node).await? == Replacement::Pending
                 && !pass.group.is_demotion_forced(&id)
@@ -174,11 +186,14 @@ impl Reconciler for RoleReconciler {
                 retry.push(id);
                 continue;
             }
+
+            // A worker erases its raft data, so it must leave the group before its role changes.
             if role == NodeRole::Worker && !prepare_demotion(&store, &*pass.group, &id, node).await
             {
                 retry.push(id);
                 continue;
             }
+
             if node.is_some() {
                 set_role(&store, &id, role).await?;
             }
@@ -191,6 +206,7 @@ impl Reconciler for RoleReconciler {
         let queue = &self.queue;
         self.backoffs
             .retain(|id, _| retry.contains(id) || queue.contains_key(id));
+
         for id in retry {
             let backoff = self.backoffs.entry(id.clone());
             let backoff = backoff.or_insert_with(|| Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX));
@@ -216,8 +232,10 @@ async fn set_role(store: &Store, node_id: &str, role: NodeRole) -> Result<(), St
             let Some(node) = node.filter(|node| pending_role(node) == Some(role)) else {
                 return Ok(false);
             };
+
             let mut node = Arc::unwrap_or_clone(node);
             node.role = role as i32;
+
             // If a Docker Engine is paired with this node, the Engine's node object has a copy of
             // the role, which `link` refreshes.
             if let Some(id) = pair::engine_id(&node)
@@ -227,10 +245,12 @@ async fn set_role(store: &Store, node_id: &str, role: NodeRole) -> Result<(), St
                 pair::link(&mut node, &mut engine);
                 tx.update(engine)?;
             }
+
             tx.update(node)?;
             Ok(true)
         })
         .await?;
+
     if is_written {
         info!(node_id, role = role.as_str_name(), "node role changed");
     }
@@ -248,16 +268,18 @@ async fn prepare_demotion(
     let Some(members) = group.members() else {
         return false;
     };
+
     let is_forced = group.is_demotion_forced(node_id);
     let is_member = members::of_node(&members, node_id).is_some();
     if !is_member && !is_forced && node.and_then(pending_role).is_some() {
-        // No removal will verify the database. Yet a manager that is not a member, as after a
-        // forced recovery, may hold the last intact copy.
+        // Removing a member normally verifies the remaining managers' data. This node is not a
+        // member, as after a forced recovery, but may hold the last intact copy, so verify here.
         let verified = group.verify().await;
         return verified
             .inspect_err(|error| warn!(node_id, %error, "demotion deferred"))
             .is_ok();
     }
+
     for member in members.iter().filter(|member| member.node_id == node_id) {
         let raft_id = format!("{:x}", member.raft_id);
         if !is_forced && let Err(shortage) = members::check_removal(&members, member.raft_id) {
@@ -269,6 +291,7 @@ async fn prepare_demotion(
             );
             return false;
         }
+
         let result = tokio::select! {
             biased;
             // The checks take long enough for an operator to cancel the demotion.
@@ -278,10 +301,11 @@ async fn prepare_demotion(
             }
             result = group.remove_member(member.raft_id) => result,
         };
+
         match result {
             Ok(()) => info!(raft_id, "removed raft member"),
             Err(RaftError::IdRemoved | RaftError::IdNotFound) => {}
-            // The next leader continues.
+            // The next leader will finish the demotion.
             Err(RaftError::LostLeadership) => return false,
             Err(error) => {
                 warn!(raft_id, %error, "demotion deferred");
@@ -292,7 +316,7 @@ async fn prepare_demotion(
     true
 }
 
-/// Waits until a node that is being demoted should stay a manager after all, or is unreadable.
+/// Waits until an operator cancels the node's demotion, or until the node cannot be read.
 async fn wait_for_cancellation(store: &Store, node_id: &str) {
     let interests = [Interest::Object(Table::Node, node_id.to_owned())];
     let is_demoted = |node: Arc<Node>| desired_role(&node) == Some(NodeRole::Worker);

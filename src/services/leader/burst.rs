@@ -12,15 +12,15 @@ use tokio::time::Instant;
 
 use crate::storage::{Action, EventBatch, Table};
 
-/// Number of new services from which a series is a burst.
+/// Minimum number of services that must be created in quick succession to count as a burst.
 const SERVICES_MIN: usize = 100;
-/// Time without a new service that ends a series.
+/// Maximum time between two service creations of the same burst.
 const GAP_MAX: Duration = Duration::from_millis(250);
-/// Time without a new service after which the collected work is done. It is shorter than
-/// [`GAP_MAX`], since the last services of a burst wait this long.
+/// Time without a new service after which a postponed pass runs. It is shorter than [`GAP_MAX`],
+/// because it adds to the latency of the last services of a burst.
 const QUIET_PERIOD: Duration = Duration::from_millis(40);
 
-/// The latest series of new services.
+/// A counter of the services that were recently created in quick succession.
 #[derive(Default)]
 pub(super) struct Burst {
     service_count: usize,
@@ -33,6 +33,7 @@ impl Burst {
             if change.action != Action::Create || change.object.table() != Table::Service {
                 continue;
             }
+
             if self.last_created_at.is_some_and(|at| at + GAP_MAX < now) {
                 self.service_count = 0;
             }

@@ -32,7 +32,7 @@ use scan::SharedScan;
 /// limit lets another manager take over within 30 seconds. A load that is merely slow has no limit,
 /// because the next leader would be just as slow, and the cluster would never be managed again.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(20);
-/// Additional time per stored task, for the work in memory that follows the reading.
+/// Additional load timeout per stored task. It covers the processing that follows the store reads.
 const LOAD_TIMEOUT_PER_TASK: Duration = Duration::from_micros(100);
 const PROGRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -92,10 +92,13 @@ pub(crate) fn background<F: Future<Output = ()> + Send + 'static>(
     work: impl Fn(Term) -> F + Send + Sync + 'static,
 ) -> Arc<dyn LeaderService> {
     from_fn(name, move |term, ready, _| {
-        let (cancel, work) = (term.cancel.clone(), work(term));
+        let cancel = term.cancel.clone();
+        let work = work(term);
         Box::pin(async move {
             ready.loaded();
             cancel.run_until_cancelled(work).await;
+
+            // The supervisor treats a service that returns before the end of the term as failed.
             cancel.cancelled().await;
             Ok(())
         })
@@ -169,8 +172,10 @@ pub(crate) async fn run_term(term: &Term, services: &[Arc<dyn LeaderService>]) -
         }
         Err(end) => end,
     };
+
     stop_all(running).await;
-    // A scan ends once the services that wait for it have stopped.
+
+    // A task scan ends by itself once all the services that wait for its result have stopped.
     let scans_ended = tokio::time::timeout(STOP_TIMEOUT, join_all(scans)).await;
     if scans_ended.is_err() {
         tracing::error!("scan of the tasks did not stop in time");
@@ -187,6 +192,8 @@ async fn start_all(
 ) -> Result<(), TermEnd> {
     let tasks = u32::try_from(term.store.len(Table::Task)).unwrap_or(u32::MAX);
     let timeout = LOAD_TIMEOUT + LOAD_TIMEOUT_PER_TASK * tasks;
+
+    // The services of a group load concurrently. The next group starts once they have all loaded.
     for group in services.chunk_by(|_, next| !next.waits_for_earlier()) {
         let mut loading = Vec::new();
         let mut scan = SharedScan::default();
@@ -197,6 +204,7 @@ async fn start_all(
                 cancel: cancel.clone(),
                 ..term.clone()
             };
+
             let (loaded_tx, loaded) = tokio::sync::oneshot::channel();
             let serving = service.run(service_term, Ready(loaded_tx), &mut scan);
             let progress = Progress::default();
@@ -204,12 +212,15 @@ async fn start_all(
             running.push(RunningService { name, cancel, task });
             loading.push((name, loaded, progress));
         }
+
+        // Every service of the group has now registered its load, so the shared scan can start.
         let scan_progress = Progress::default();
         scans.extend(
             scan_progress
                 .clone()
                 .track_sync(|| scan.start(term.store.clone())),
         );
+
         for (name, loaded, progress) in loading {
             let steps = || progress.steps() + scan_progress.steps();
             tokio::select! {
@@ -257,6 +268,7 @@ async fn first_exit(running: &mut [RunningService]) -> TermEnd {
             .boxed()
     });
     let ((service, outcome), _, _) = futures::future::select_all(tasks).await;
+
     let reason = match outcome {
         Ok(Ok(())) => "exited before the end of its term".to_string(),
         Ok(Err(error)) => format!("{error:#}"),
@@ -272,7 +284,9 @@ async fn stop_all(running: Vec<RunningService>) {
         if task.is_finished() {
             continue;
         }
-        let (service, abort) = (name, task.abort_handle());
+
+        let service = name;
+        let abort = task.abort_handle();
         match tokio::time::timeout(STOP_TIMEOUT, task).await {
             Ok(Ok(Ok(()))) => tracing::debug!(service, "leader service stopped"),
             Ok(Ok(Err(error))) => {

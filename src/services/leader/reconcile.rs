@@ -102,7 +102,7 @@ const RETRY_MIN: Duration = Duration::from_secs(1);
 /// Maximum retry delay, reached when writes keep failing.
 const RETRY_MAX: Duration = Duration::from_secs(60);
 
-/// Maximum retry delay on a full disk, where an operator waits for the effect of making room.
+/// Maximum retry delay on a full disk. It is short, so that work resumes soon after space is freed.
 const DISK_FULL_RETRY_MAX: Duration = Duration::from_secs(4);
 
 /// Maximum number of changes buffered during a load. Each keeps two versions of its object alive.
@@ -130,8 +130,8 @@ pub(crate) async fn drive<R: Reconciler>(
     drive_from(term, ready, events, loading).await
 }
 
-/// Like [`drive`], for the reconciler that `loading` yields with the applied index of its view.
-/// `events` must be older than that view.
+/// Like [`drive`], but the caller supplies the initial load. `loading` yields the loaded reconciler
+/// and the applied index of its view. `events` must have been subscribed before that view was taken.
 pub(super) async fn drive_from<R: Reconciler>(
     term: Term,
     ready: Ready,
@@ -164,6 +164,7 @@ async fn run<R: Reconciler>(
             LoopExit::StoreFailed(failure) => {
                 // While nothing reads the subscription, its backpressure would slow writers down.
                 drop(events);
+
                 // After a long time without failures, start again from the shortest delay.
                 if started.elapsed() > RETRY_MAX {
                     backoff.reset();
@@ -175,6 +176,8 @@ async fn run<R: Reconciler>(
                 wait_to_retry(R::NAME, failure, delay).await?;
             }
         }
+
+        // Subscribe before loading, so that no change falls between the view and the events.
         let subscription = subscribe(store, &reconciler);
         (reconciler, events) = wait_for_load(subscription, load(store.clone(), reconciler)).await?;
     }
@@ -186,11 +189,12 @@ pub(super) fn subscribe(store: &Store, reconciler: &impl Reconciler) -> Subscrip
 
 /// Loads the reconciler on the blocking pool. Also returns the applied index of its view.
 async fn load<R: Reconciler>(store: Store, mut reconciler: R) -> anyhow::Result<(R, u64)> {
-    let loading = read(&store, move |view| {
+    let loaded = read(&store, move |view| {
         reconciler.load(view, Now::system())?;
         Ok((reconciler, view.applied()))
-    });
-    Ok(loading.await?)
+    })
+    .await?;
+    Ok(loaded)
 }
 
 /// Waits for a load, then replays the changes since its view. Events are buffered during the load;
@@ -215,9 +219,12 @@ async fn wait_for_load<R: Reconciler>(
     };
     let (mut reconciler, view_index) =
         loaded.with_context(|| format!("{}: cannot load state from the store", R::NAME))?;
+
+    // The subscription is older than the view, so skip the events that the view already includes.
     for batch in buffered.iter().filter(|batch| batch.index > view_index) {
         reconciler.observe(batch, Now::system());
     }
+
     let events = EventsAfterView {
         events,
         view_index,
@@ -298,6 +305,8 @@ async fn event_loop<R: Reconciler>(
         // only one event per iteration would overflow the subscription. If `catch_up` fails, `recv`
         // below returns the same error and handles it.
         let is_caught_up = events.catch_up(reconciler, store.applied()).is_ok();
+
+        // Start a pass if work is due and the cooldown after the previous pass has ended.
         let next_pass_at = events
             .burst
             .postpone(cooldown_end, finished + R::BURST_COOLDOWN);
@@ -308,14 +317,21 @@ async fn event_loop<R: Reconciler>(
             {
                 let held_back = next_pass_at.saturating_duration_since(due.max(finished));
                 Wait::Cooldown.record(R::NAME, held_back);
+
                 started = now.instant;
-                let work = reconciler.plan(now);
-                let pass = work.map(|work| R::perform(store.clone(), work));
-                in_flight = pass.map(|pass| Wait::Commit.measure(R::NAME, pass).boxed());
+                if let Some(work) = reconciler.plan(now) {
+                    let pass = R::perform(store.clone(), work);
+                    in_flight = Some(Wait::Commit.measure(R::NAME, pass).boxed());
+                }
             }
         }
-        let due = reconciler.next_due().filter(|_| in_flight.is_none());
-        let due = due.map(|due| due.max(next_pass_at));
+
+        // Only one pass runs at a time, so no timer is needed while a pass is in flight.
+        let due = match in_flight {
+            Some(_) => None,
+            None => reconciler.next_due().map(|due| due.max(next_pass_at)),
+        };
+
         // The work comes first. It cannot starve the events, which every iteration delivers.
         tokio::select! {
             biased;
@@ -344,6 +360,7 @@ async fn event_loop<R: Reconciler>(
             () = sleep_until(due) => {}
         }
     }
+
     // Finish the work before reloading. Otherwise the new view might lack writes that the work has
     // already proposed, and the reconciler would make them again.
     Ok(match OptionFuture::from(in_flight).await {
@@ -391,9 +408,9 @@ pub async fn read<R: Send + 'static>(
     f: impl FnOnce(&ReadTx) -> Result<R, StoreError> + Send + 'static,
 ) -> Result<R, StoreError> {
     let store = store.clone();
-    let reading = spawn_blocking(move || store.view(f));
-    let interrupted = |error| StoreError::inaccessible(format!("read was interrupted: {error}"));
-    reading.await.map_err(interrupted)?
+    spawn_blocking(move || store.view(f))
+        .await
+        .map_err(|error| StoreError::inaccessible(format!("read was interrupted: {error}")))?
 }
 
 /// Number of tasks up to which [`read_tasks`] stays on the calling thread.
@@ -411,6 +428,7 @@ pub(crate) async fn read_tasks<R: Send + 'static>(
 ) -> Result<R, StoreError> {
     // A pass over thousands of small services must still let other tokio tasks run.
     tokio::task::coop::consume_budget().await;
+
     let task_count = store.view(|view| view.task_counts_of_service(service_id).total());
     if task_count <= INLINE_TASKS_MAX {
         return store.view(f);
@@ -442,9 +460,11 @@ where
     R: Send,
 {
     let results = batch.update_each(items, change).await?;
-    let results = items.iter().zip(results);
-    let results = results.map(|(item, result)| skip_object_error(result, action, item.as_ref()));
-    results.collect()
+    items
+        .iter()
+        .zip(results)
+        .map(|(item, result)| skip_object_error(result, action, item.as_ref()))
+        .collect()
 }
 
 /// Logs an error that concerns only one object and turns it into `Ok(None)`.
@@ -484,13 +504,15 @@ where
     let mut items = items.into_iter().peekable();
     while items.peek().is_some() {
         let items: Vec<I> = items.by_ref().take(ITEMS_PER_BATCH).collect();
-        let (mut batch, apply) = (store.batch(), apply.clone());
+        let mut batch = store.batch();
+        let apply = apply.clone();
         batches.push(async move {
             let results = update_items(&mut batch, action, &items, apply).await?;
             batch.commit().await?;
-            Ok::<_, StoreError>(Vec::from_iter(items.into_iter().zip(results)))
+            Ok::<Vec<_>, StoreError>(items.into_iter().zip(results).collect())
         });
     }
+
     let results: Vec<Vec<_>> = stream::iter(batches)
         .buffered(BATCHES_IN_FLIGHT_MAX)
         .try_collect()

@@ -1,7 +1,8 @@
 //! One scan of the task table for all control loops that read most of it.
 //!
-//! Decrypting and decoding the tasks is the larger part of loading such a loop. At the start of a
-//! leadership term they therefore load together, from one view. A later reload is done alone.
+//! These loops spend most of their load time decrypting and decoding tasks. At the start of a
+//! leadership term they therefore load together, from one view. A loop that must reload later in
+//! the term scans the tasks by itself.
 
 use std::ops::ControlFlow;
 use std::sync::{Arc, mpsc};
@@ -26,7 +27,7 @@ const TASKS_PER_CHUNK: usize = 128;
 const CHUNKS_AHEAD_MAX: usize = 16;
 
 /// A reconciler that loads in three steps, so that it can share a scan of the tasks. Its
-/// [`Reconciler::load`] must have the same result, as [`load_alone`] has.
+/// [`Reconciler::load`] must produce the same state, for example by calling [`load_alone`].
 pub(crate) trait TaskLoader: Reconciler {
     /// The state that exists only during a load.
     type Partial;
@@ -76,7 +77,7 @@ pub(crate) fn scanning_loop<R: TaskLoader>(
     })
 }
 
-/// The loads that wait for a scan.
+/// The reconciler loads that are registered to share one scan of the task table.
 #[derive(Default)]
 pub struct SharedScan(Vec<BeginLoad>);
 
@@ -105,22 +106,28 @@ impl SharedScan {
                 }
             },
         ));
+
         async { Ok(result.await.context("the scan was interrupted")??) }.boxed()
     }
 
-    /// Starts the loads, if there are any, on the blocking pool. The scan ends early once none is
-    /// awaited any more, so that it does not compete with the scan of the next term.
+    /// Starts the registered loads, if any, on the blocking pool. The scan ends early if all their
+    /// services have stopped, so that it does not compete with the scan of the next term.
     pub(super) fn start(self, store: Store) -> Option<JoinHandle<()>> {
         if self.0.is_empty() {
             return None;
         }
-        let scan = move || store.view(|view| self.run(view, Now::system()));
-        Some(spawn_blocking(scan))
+        Some(spawn_blocking(move || {
+            store.view(|view| self.run(view, Now::system()))
+        }))
     }
 
     fn run(self, view: &ReadTx, now: Now) {
-        let begun = self.0.into_iter().filter_map(|begin| begin(view, now));
-        let mut loads: Vec<_> = begun.collect();
+        let mut loads: Vec<_> = self
+            .0
+            .into_iter()
+            .filter_map(|begin| begin(view, now))
+            .collect();
+
         let scanned = each_chunk(view, |tasks| {
             loads.retain(|load| load.is_awaited());
             if loads.is_empty() {
@@ -129,13 +136,14 @@ impl SharedScan {
             loads.iter_mut().for_each(|load| load.add(tasks, now));
             ControlFlow::Continue(())
         });
+
         for load in loads {
             load.finish(scanned.clone(), view, now);
         }
     }
 }
 
-/// The remaining steps of the load of any reconciler.
+/// A reconciler load in progress, with the reconciler's type erased.
 trait Load {
     fn is_awaited(&self) -> bool;
     fn add(&mut self, tasks: &[Arc<Task>], now: Now);
@@ -155,7 +163,8 @@ impl<R: TaskLoader> Load for Loading<R> {
 
     fn add(&mut self, tasks: &[Arc<Task>], now: Now) {
         for task in tasks {
-            // Another thread has read the task, so the store has not reported this step.
+            // Store reads normally report progress to the stall detector, but this task was read on
+            // a thread that is not tracked.
             Progress::report();
             if R::loads_tasks_in(task.desired_state, observed_state(task)) {
                 self.reconciler.load_task(&mut self.partial, task, now);
@@ -170,7 +179,7 @@ impl<R: TaskLoader> Load for Loading<R> {
             done,
         } = *self;
         let loaded = scanned.and_then(|()| reconciler.finish_load(partial, view, now));
-        // The term may have ended.
+        // Sending fails only if the term has ended, and the result is then not needed.
         let _ = done.send(loaded.map(|()| (reconciler, view.applied())));
     }
 }
@@ -181,6 +190,7 @@ fn each_chunk(
     mut visit: impl FnMut(&[Arc<Task>]) -> ControlFlow<()>,
 ) -> Result<(), StoreError> {
     let (sender, chunks) = mpsc::sync_channel(CHUNKS_AHEAD_MAX);
+
     // Sending fails only if `visit` has ended the scan or panicked.
     let read = move || {
         let mut chunk = Vec::new();
@@ -194,11 +204,14 @@ fn each_chunk(
         let _ = sender.send(chunk);
         Ok(())
     };
+
     thread::scope(|scope| {
         let reader = thread::Builder::new().name("task-scan".to_owned());
         let reader = reader.spawn_scoped(scope, read).map_err(|error| {
             StoreError::inaccessible(format!("cannot start a thread to read tasks: {error}"))
         })?;
+
+        // This drops the receiver, which unblocks the reader if `visit` ends the scan early.
         let _ = chunks.into_iter().try_for_each(|chunk| visit(&chunk));
         let result = reader.join();
         result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))

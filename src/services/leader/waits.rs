@@ -31,7 +31,7 @@ pub(crate) enum Wait {
     Cooldown,
     /// Changes accumulate before a pass.
     Debounce,
-    /// A message to an agent waits for its turn.
+    /// A message to an agent is delayed by the dispatcher's rate limit.
     Pacing,
 }
 
@@ -46,7 +46,8 @@ impl Wait {
     /// Runs `future`, and records the time for which it was suspended.
     pub(crate) async fn measure<F: Future>(self, loop_name: &str, future: F) -> F::Output {
         let mut future = pin!(future);
-        let (started, mut busy) = (Instant::now(), Duration::ZERO);
+        let started = Instant::now();
+        let mut busy = Duration::ZERO;
         let output = poll_fn(|context| {
             let polled_at = Instant::now();
             let poll = future.as_mut().poll(context);
@@ -54,6 +55,7 @@ impl Wait {
             poll
         })
         .await;
+
         self.record(loop_name, started.elapsed().saturating_sub(busy));
         output
     }

@@ -51,6 +51,7 @@ impl Autolock {
                 }
             };
             self.dek_rotator.wake();
+
             let retry_at = (!up_to_date).then(|| Instant::now() + RETRY_DELAY);
             // The event's content is irrelevant: the next iteration rereads the cluster.
             tokio::select! {
@@ -66,11 +67,13 @@ impl Autolock {
         if self.security.current().role() != Role::Manager {
             return true;
         }
+
         let key = current_unlock_key(cluster);
         let kek = Kek::new(
             key.as_ref().map_or(&[], |key| key.as_bytes()),
             cluster.version(),
         );
+
         let keys = self.security.key_file().clone();
         match blocking(move || keys.follow_kek(kek)).await {
             Ok(KekChange::Unchanged) => {}
@@ -104,9 +107,14 @@ pub(crate) fn autolock_enabled(cluster: &Cluster) -> bool {
 
 /// Returns the cluster's unlock key if autolock is enabled.
 pub(crate) fn current_unlock_key(cluster: &Cluster) -> Option<UnlockKey> {
-    let mut entries = cluster.unlock_keys.iter();
-    let entry = entries.find(|entry| entry.subsystem == SUBSYSTEM)?;
-    UnlockKey::from_bytes(&entry.key).filter(|_| autolock_enabled(cluster))
+    if !autolock_enabled(cluster) {
+        return None;
+    }
+    let entry = cluster
+        .unlock_keys
+        .iter()
+        .find(|entry| entry.subsystem == SUBSYSTEM)?;
+    UnlockKey::from_bytes(&entry.key)
 }
 
 /// Adds or removes the unlock key to match the cluster's spec. `rotate` replaces an existing key.
@@ -117,6 +125,7 @@ pub(crate) fn update_unlock_key(cluster: &mut Cluster, rotate: bool) -> Result<(
     if autolock_enabled && exists && !rotate {
         return Ok(());
     }
+
     entries.retain(|entry| entry.subsystem != SUBSYSTEM);
     if autolock_enabled {
         entries.push(UnlockKey::generate()?.cluster_entry());

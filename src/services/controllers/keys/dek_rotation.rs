@@ -58,6 +58,7 @@ impl DekRotator {
             progress: watch::Sender::default(),
             stop: tasks.stop_token(),
         });
+
         let thread_state = shared.clone();
         let spawned = thread::Builder::new()
             .name("rekey".into())
@@ -67,6 +68,8 @@ impl DekRotator {
         }
         let thread = spawned.ok().map(|handle| handle.thread().clone());
         let rotator = DekRotator { shared, thread };
+
+        // A parked thread does not see the stop token, so wake it at shutdown.
         let waker = rotator.clone();
         tasks.spawn("data key rotation", |stop| async move {
             stop.cancelled().await;
@@ -98,9 +101,11 @@ impl DekRotator {
 impl Shared {
     fn run(&self, store: &Store, raft: &Handle) {
         while !self.stop.is_cancelled() {
+            // Check whether the log still has entries from before the root CA key was re-encrypted.
             if reencrypted_at(store).is_some_and(|index| (1..=index).contains(&raft.status().first))
             {
-                // The request must be durable first: only the entries show that one is needed.
+                // Persist the rotation request before dropping those entries. After a crash, they
+                // would be the only other sign that a rotation is needed.
                 match self.keys.request_rotation() {
                     Ok(()) => raft.drop_applied_entries(),
                     Err(error) => tracing::error!(%error, "cannot request data key rotation"),
@@ -108,10 +113,12 @@ impl Shared {
                 thread::park_timeout(COMPACTION_POLL_INTERVAL);
                 continue;
             }
+
             if !self.keys.deks().rotation_due() {
                 thread::park_timeout(POLL_INTERVAL);
                 continue;
             }
+
             match self.rotate(store, raft) {
                 Ok(()) => {}
                 Err(RotationError::Interrupted) if self.stop.is_cancelled() => {
@@ -133,6 +140,7 @@ impl Shared {
                 logged_at = Instant::now();
                 log_progress(progress);
             }
+
             self.progress.send_replace(progress.clone());
             if self.stop.is_cancelled() {
                 ControlFlow::Break(())
@@ -140,6 +148,7 @@ impl Shared {
                 ControlFlow::Continue(())
             }
         };
+
         let summary = dek_rotation::rotate(&*self.keys, store, raft, &mut observe)?;
         tracing::info!(
             key = summary.key.map(tracing::field::display),

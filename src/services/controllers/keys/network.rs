@@ -8,9 +8,9 @@
 //! The first keys are written together with the cluster object. The time of each rotation is
 //! committed with the new keys, so leader changes neither postpone nor repeat it.
 //!
-//! A removed node knows all current keys, so its removal is followed by as many rotations as
-//! replace them. An Engine that misses two rotations cannot follow, so they are spaced out, and
-//! wait a limited time for Engines that have missed the previous one.
+//! A removed node knows all current keys, so its removal triggers enough rotations to replace them
+//! all. An Engine that misses two rotations cannot catch up. Rotations are therefore spaced out,
+//! and each waits a limited time for Engines that have missed the previous rotation.
 
 use std::time::Duration;
 
@@ -36,13 +36,14 @@ const SUBSYSTEM_IPSEC: &str = "networking:ipsec";
 /// has missed one rotation can still communicate.
 const KEYS_PER_SUBSYSTEM: usize = 3;
 const KEY_BYTES: usize = 16;
-/// The distance between the Lamport times of interim keys, which is 40 years of rotations.
+/// The gap between the Lamport times of the temporary keys in a [`transition`]. It equals 40 years
+/// of rotations.
 const INTERIM_KEY_GAP: u64 = 1 << 16;
 
 const ROTATION_PERIOD: Duration = Duration::from_secs(12 * 3600);
 /// Minimum time between two rotations. By then an Engine has the new keys or is no longer ready.
 const ROTATION_GAP_MIN: Duration = Duration::from_secs(60);
-/// Time for which an absent Engine delays the replacement of exposed keys.
+/// Maximum time for which a disconnected Engine delays replacing the keys that a removed node knows.
 const ABSENCE_MAX: Duration = Duration::from_secs(3600);
 /// Interval between checks. A new leader also waits this long before its first check, so that
 /// nodes can reconnect before a rotation.
@@ -83,8 +84,8 @@ pub(crate) fn replace_after_restore(cluster: &mut Cluster, now: Timestamp) {
     create_keys(cluster);
 }
 
-/// Returns the sets of keys that lead a running Engine from any set to `keys`, which it must get
-/// next. `keys` must stem from [`replace_after_restore`].
+/// Returns the intermediate key sets to send to a running Engine before `keys`, whatever keys it
+/// has now. `keys` must come from [`replace_after_restore`].
 ///
 /// Of the new keys in a message, an Engine installs only the last of each subsystem. So each of the
 /// final keys `a`, `b` and `c` needs a message of its own. A set must have three entries and two
@@ -96,9 +97,13 @@ pub(crate) fn replace_after_restore(cluster: &mut Cluster, now: Timestamp) {
 pub(crate) fn transition(keys: &[EncryptionKey]) -> [Vec<EncryptionKey>; 3] {
     let mut sets: [Vec<EncryptionKey>; 3] = Default::default();
     for (subsystem, gaps) in [(SUBSYSTEM_IPSEC, [4, 3]), (SUBSYSTEM_GOSSIP, [2, 1])] {
-        let mut own = Vec::from_iter(keys.iter().filter(|key| key.subsystem == subsystem));
+        let mut own: Vec<_> = keys
+            .iter()
+            .filter(|key| key.subsystem == subsystem)
+            .collect();
         own.sort_by_key(|key| key.lamport_time);
         let [a, b, _] = own[..] else { continue };
+
         let [x, y] = &gaps.map(|gaps| interim_key(a, gaps));
         for (set, entries) in sets.iter_mut().zip([[x, y, y], [x, y, a], [a, b, b]]) {
             set.extend(entries.map(EncryptionKey::clone));
@@ -107,7 +112,8 @@ pub(crate) fn transition(keys: &[EncryptionKey]) -> [Vec<EncryptionKey>; 3] {
     sets
 }
 
-/// Derives a key with an earlier time, so that every leader sends the same key for that time.
+/// Derives a temporary key with an earlier Lamport time than `base`. The derivation is
+/// deterministic, so that every leader sends the same key for that time.
 fn interim_key(base: &EncryptionKey, gaps: u8) -> EncryptionKey {
     let secret = hmac::Key::new(hmac::HMAC_SHA256, &base.key);
     EncryptionKey {
@@ -152,13 +158,14 @@ pub(crate) fn request_replacement(tx: &mut Tx) -> Result<(), StoreError> {
     tx.put_record(&rotation, ())
 }
 
-/// Returns whether keys are exposed, and no Engine that may have missed the previous rotation is
-/// still awaited at Unix time `now`.
+/// Returns whether keys that a removed node knows should be rotated early, at Unix time `now`. That
+/// rotation waits while a recently disconnected Engine may have missed the previous rotation.
 fn may_replace_exposed(view: &ReadTx, now: i64) -> Result<bool, StoreError> {
     let rotation = view.record_or_default::<NetworkKeyRotation>(())?;
     if rotation.exposed_keys == 0 {
         return Ok(false);
     }
+
     let earliest = now.saturating_sub_unsigned(ABSENCE_MAX.as_secs());
     let rotated_at = rotation.unix_seconds;
     let latest = rotated_at.saturating_add_unsigned(ROTATION_GAP_MIN.as_secs());
@@ -178,35 +185,39 @@ pub(crate) async fn rotate_if_due(
     now: i64,
     waited: Duration,
 ) -> Result<Option<u64>, StoreError> {
-    // This reads all nodes, so it must not hold up the writers.
+    // This reads all nodes, so do it outside the transaction, where it would block other writers.
     let may_replace = read(store, move |view| may_replace_exposed(view, now)).await?;
+
     // A wrong clock may have stored a time in the future. `waited` then triggers the rotation
     // instead.
     let age = |since: i64| {
         Duration::from_secs(u64::try_from(now.saturating_sub(since)).unwrap_or(0)).max(waited)
     };
-    let rotation = store.update(|tx| {
-        let cluster = tx.get::<Cluster>(cluster_id)?.ok_or(StoreError::NotExist)?;
-        let mut rotation = tx.record_or_default::<NetworkKeyRotation>(())?;
-        let period_start = match rotation.unix_seconds {
-            0 => cluster.meta().created_at.unwrap_or_default().seconds,
-            rotated_at => rotated_at,
-        };
-        let is_due = age(period_start) >= ROTATION_PERIOD
-            || (may_replace && age(rotation.unix_seconds) >= ROTATION_GAP_MIN);
-        if !is_due {
-            return Ok(None);
-        }
-        rotation.unix_seconds = now;
-        rotation.exposed_keys = rotation.exposed_keys.saturating_sub(1);
-        tx.put_record(&rotation, ())?;
-        let mut cluster = Cluster::clone(&cluster);
-        rotate(&mut cluster);
-        Ok(Some(
-            update_keeping_spec(tx, cluster)?.encryption_key_lamport_clock,
-        ))
-    });
-    rotation.await
+
+    store
+        .update(|tx| {
+            let cluster = tx.get::<Cluster>(cluster_id)?.ok_or(StoreError::NotExist)?;
+            let mut rotation = tx.record_or_default::<NetworkKeyRotation>(())?;
+            let period_start = match rotation.unix_seconds {
+                0 => cluster.meta().created_at.unwrap_or_default().seconds,
+                rotated_at => rotated_at,
+            };
+            let is_due = age(period_start) >= ROTATION_PERIOD
+                || (may_replace && age(rotation.unix_seconds) >= ROTATION_GAP_MIN);
+            if !is_due {
+                return Ok(None);
+            }
+
+            rotation.unix_seconds = now;
+            rotation.exposed_keys = rotation.exposed_keys.saturating_sub(1);
+            tx.put_record(&rotation, ())?;
+
+            let mut cluster = Cluster::clone(&cluster);
+            rotate(&mut cluster);
+            let cluster = update_keeping_spec(tx, cluster)?;
+            Ok(Some(cluster.encryption_key_lamport_clock))
+        })
+        .await
 }
 
 /// Rotates the network keys every 12 hours and after removals. Runs on the leader.

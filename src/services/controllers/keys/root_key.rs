@@ -76,9 +76,12 @@ impl RootKeyService {
         if !passphrases.has_current() && !passphrases.has_previous() {
             return Ok(false);
         }
+
         let cluster_id = self.security.current().cluster_id().to_owned();
-        let change = move |tx: &mut Tx| reencrypt_keys(tx, &cluster_id, &passphrases);
-        let changed = self.store.update(change).await?;
+        let changed = self
+            .store
+            .update(move |tx| reencrypt_keys(tx, &cluster_id, &passphrases))
+            .await?;
         if changed {
             let protection = self.state().protection;
             tracing::info!(protection, "re-encrypted root CA key");
@@ -95,11 +98,13 @@ impl RootKeyService {
             .view(|view| view.get::<Cluster>(credentials.cluster_id()));
         let cluster = cluster.ok().flatten().unwrap_or_default();
         let key = cluster.root_ca().ca_key.as_slice();
+
         if matches!(passphrases.protection(key), Ok(Protection::Unknown)) {
             // After a rotation, a follower still has the old passphrase in memory. If its files
             // cannot be read, "unknown" is the right answer.
             let _ = passphrases.reload();
         }
+
         let protection = match key {
             [] => "none",
             key => passphrases
@@ -124,6 +129,7 @@ impl RootKey for RootKeyService {
     ) -> Result<Response<RootKeyState>, Status> {
         let caller = Caller::of(&request)?;
         tracing::info!(by = caller.node_id, "root CA KEK rotation requested");
+
         let changed = RootKeyService::protect(self)
             .await
             .map_err(|error| match error {
@@ -148,6 +154,7 @@ fn reencrypt_keys(
         cluster_id: cluster_id.to_owned(),
         source,
     };
+
     let stored = tx.get::<Cluster>(cluster_id)?;
     let stored = stored.ok_or_else(|| RootKeyError::NoCluster(cluster_id.to_owned()))?;
     let mut cluster = Cluster::clone(&stored);
@@ -155,7 +162,9 @@ fn reencrypt_keys(
     if root.ca_key.is_empty() {
         tracing::warn!("root CA passphrase is set, but the CA is external");
     }
-    let (mut changed, mut was_plain) = (false, false);
+
+    let mut changed = false;
+    let mut was_plain = false;
     for key in ca_keys_mut(root).filter(|key| !key.is_empty()) {
         let protected = passphrases.protect(key).map_err(key_error)?;
         if protected.as_slice() != key.as_slice() {
@@ -167,12 +176,15 @@ fn reencrypt_keys(
     if !changed {
         return Ok(false);
     }
+
     // Only a plaintext key needs this check: an encrypted one is unusable to an Engine either way.
     if was_plain
         && let Some(node_id) = find_engine_manager(&tx.find::<Node>(By::Role(NodeRole::Manager))?)
     {
         return Err(RootKeyError::Engine(node_id));
     }
+
+    // The record tells every manager to erase the key's previous form from its log and database.
     update_keeping_spec(tx, cluster)?;
     tx.put_record(&RootKeyReencryption {}, ())?;
     Ok(true)
