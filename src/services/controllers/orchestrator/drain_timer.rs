@@ -1,5 +1,5 @@
-//! The loop that keeps the status of each drain up to date, and ends the drain when that is due. The
-//! orchestrators then stop what is left on the node.
+//! The control loop that updates the status of each node drain, and ends the drain when it is
+//! finished or times out. The orchestrators then stop the tasks that remain on the node.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::api::admin::{DrainStatus, NodeDrain};
 use crate::services::leader::reconcile::{Now, Reconciler, read, update_in_batches};
 use crate::services::model::drain::status::{self, Review};
 use crate::storage::{
-    EventBatch, Interest, Query, ReadTx, RecordTable, Source as _, Store, StoreError, Tx,
+    EventBatch, Interest, Query, ReadTx, RecordTable, Source as _, Store, StoreError,
 };
 
 /// Time between two checks of the drains in progress. Drains are rare and short, so polling costs
@@ -23,7 +23,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) struct DrainTimer {
     /// The IDs of the nodes that have a drain record.
     node_ids: BTreeSet<String>,
-    /// The IDs of the nodes whose status is running or obsolete.
+    /// The IDs of the nodes whose drain status is still running, or is stale and must be cleaned up.
     unfinished_ids: BTreeSet<String>,
     next_check: Option<Instant>,
 }
@@ -42,14 +42,19 @@ impl Reconciler for DrainTimer {
 
     fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
         let drains = view.find_records(Query::<NodeDrain>::all())?;
-        self.node_ids = drains.into_iter().map(|it| it.record.node_id).collect();
+        self.node_ids = drains
+            .into_iter()
+            .map(|drain| drain.record.node_id)
+            .collect();
+
         self.unfinished_ids.clear();
         for stored in view.find_records(Query::<DrainStatus>::all())? {
             let node_id = stored.record.node_id;
-            if status::get(view, &node_id)?.is_none_or(|it| it.state() == State::Running) {
+            if status::get(view, &node_id)?.is_none_or(|status| status.state() == State::Running) {
                 self.unfinished_ids.insert(node_id);
             }
         }
+
         self.next_check = Some(now.instant);
         Ok(())
     }
@@ -63,8 +68,9 @@ impl Reconciler for DrainTimer {
             } else if let Some(ended) = old {
                 self.node_ids.remove(&ended.record.node_id);
             }
+
             let (old, new) = change.records::<DrainStatus>();
-            if let Some(running) = new.filter(|it| it.record.state() == State::Running) {
+            if let Some(running) = new.filter(|status| status.record.state() == State::Running) {
                 self.unfinished_ids.insert(running.record.node_id);
                 self.next_check = self.next_check.max(Some(now.instant));
             } else if let Some(ended) = old {
@@ -81,7 +87,9 @@ impl Reconciler for DrainTimer {
     }
 
     fn plan(&mut self, now: Now) -> Option<Self::Work> {
-        self.next_due().filter(|due| *due <= now.instant)?;
+        if self.next_due()? > now.instant {
+            return None;
+        }
         Some((&self.node_ids | &self.unfinished_ids, now.wall))
     }
 
@@ -92,9 +100,13 @@ impl Reconciler for DrainTimer {
                 due.extend(Review::of(view, &node_id, now)?);
             }
             Ok(due)
-        });
-        let apply = move |tx: &mut Tx, review: &Review| review.apply(tx, now);
-        update_in_batches(&store, due.await?, "advance a drain", apply).await?;
+        })
+        .await?;
+
+        update_in_batches(&store, due, "advance a drain", move |tx, review| {
+            review.apply(tx, now)
+        })
+        .await?;
         Ok(())
     }
 

@@ -10,12 +10,13 @@
 //! the queue in one round of transactions, called a [`pass`].
 //!
 //! Tasks are replaced when they terminate or lose their node, and by the [`updater`] when the spec
-//! changes. [`crate::services::model::slot`] decides on each step, and the passes ask for them.
+//! changes. The orchestrators decide when to look at a slot, and [`crate::services::model::slot`]
+//! decides what happens there.
 //!
 //! The [`enforcer`] evicts tasks that no longer fit their node; the [`reaper`] deletes old tasks.
 //!
-//! All of this is level-triggered (see [`crate::services::leader::reconcile`]): every transaction rereads the
-//! objects it depends on, and a new leader continues from the store alone ([`resume`]).
+//! All of this is level-triggered (see [`crate::services::leader::reconcile`]): every transaction
+//! rereads the objects it depends on, and a new leader continues from the store alone ([`resume`]).
 
 pub(crate) mod drain_timer;
 pub(crate) mod enforcer;

@@ -98,11 +98,12 @@ pub(crate) struct Pass<M> {
     /// The position in the round-robin over `pending.services`: the service to begin with, or empty
     /// for the one with the lowest ID. The pass sets it to the first service that it did not reach.
     pub first_service_id: String,
-    /// Input: the tasks whose wait may have ended.
+    /// Input: the blocked tasks whose timer has expired, or whose blocking object has changed.
     pub due_tasks: Vec<DueTask>,
-    /// Result: the IDs of the tasks to return to, and when.
+    /// Result: the IDs of the tasks to requeue, each with the timer or event that requeues it.
     pub waits: Vec<(String, Wake)>,
-    /// Result: the IDs of tasks for the next pass to restart, once the updater has seen their ends.
+    /// Result: the IDs of the tasks that the next pass should restart. The updater must see a failure
+    /// first, because it may roll the service back and so change the spec of the replacement.
     pub restarts: Vec<String>,
     pub history: RestartHistory,
     pub mode: M,
@@ -110,7 +111,7 @@ pub(crate) struct Pass<M> {
     pub update_steps: Vec<PlannedStep>,
     /// Result: the outcomes of `update_steps`, and the outdated slots that the pass found.
     pub update_results: UpdateResults,
-    /// The reviews that are due. The pass fills in their results.
+    /// The service status checks that are due. The pass fills in their results.
     pub reviews: Vec<Review>,
     pub factory: TaskFactory,
     /// The time at which the orchestrator last loaded its state.
@@ -130,6 +131,7 @@ impl<M> Pass<M> {
         let started = overlapping.filter(|task| task.desired_state == task::RUNNING);
         self.waits
             .extend(started.map(|task| (task.id.clone(), AT_ONCE)));
+
         let now = self.factory.now;
         self.update_results.survey(store, service, slots, now).await
     }

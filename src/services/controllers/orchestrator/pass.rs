@@ -1,9 +1,9 @@
 //! One pass of an orchestrator: a round of transactions that processes its queued work.
 //!
-//! A pass removes the tasks of deleted services, returns to the tasks whose wait may have ended,
-//! advances updates, handles changed nodes and restarts tasks. It reconciles whole services last, so
-//! that the replacements are counted as replicas. Each step is its own transaction within a batch,
-//! and rereads the slot and the service.
+//! A pass removes the tasks of deleted services, retries the blocked tasks that are due, advances
+//! updates, handles changed nodes and restarts tasks. It reconciles whole services last, so that the
+//! replacements are counted as replicas. Each step is its own transaction within a batch, and
+//! rereads the slot and the service.
 
 use std::sync::Arc;
 
@@ -39,18 +39,20 @@ pub(crate) async fn run<M: ServiceMode>(
     mut pass: Pass<M>,
 ) -> Result<Pass<M>, StoreError> {
     remove_ownerless_tasks(&store, &mut pass).await?;
+
     let mut refusal = Refusal::default();
     refusal.defer(advance_tasks(&store, &mut pass).await)?;
     reconcile_services(&store, &mut pass, &mut refusal).await?;
     if let Refusal(Some(error)) = refusal {
         return Err(error);
     }
+
     let reviews = std::mem::take(&mut pass.reviews);
     pass.reviews = review::perform(&store, reviews, pass.factory.now).await?;
     Ok(pass)
 }
 
-/// A write that was refused for lack of disk space, and fails its pass only at the end.
+/// A disk-full error that is held back until the end of the pass, so that the other work can run.
 ///
 /// On a nearly full disk, tasks can be stopped but not created. A service that waits for a new task
 /// must not keep the operator from scaling down another.
@@ -58,7 +60,7 @@ pub(crate) async fn run<M: ServiceMode>(
 struct Refusal(Option<StoreError>);
 
 impl Refusal {
-    /// Keeps `result` if it is such a refusal, and returns any other error.
+    /// Stores a disk-full error for later. Any other error is returned at once.
     fn defer(&mut self, result: Result<(), StoreError>) -> Result<(), StoreError> {
         match result {
             Err(error) if error.is_refused_for_space() => self.0 = Some(error),
@@ -75,6 +77,7 @@ async fn advance_tasks<M: ServiceMode>(
 ) -> Result<(), StoreError> {
     let due = std::mem::take(&mut pass.due_tasks);
     take_steps(store, pass, due, /* may_restart */ false).await?;
+
     let steps = std::mem::take(&mut pass.update_steps);
     pass.update_results = updater::execute(store, steps, &pass.factory).await?;
 
@@ -82,8 +85,14 @@ async fn advance_tasks<M: ServiceMode>(
     if !nodes.is_empty() {
         M::reconcile_nodes(store, pass, nodes).await?;
     }
-    let (ids, has_settled) = (std::mem::take(&mut pass.pending.tasks), false);
-    let due = ids.into_iter().map(|id| DueTask { id, has_settled });
+
+    // Restart tasks after the update steps. If those have rolled a service back, the replacements
+    // get the restored spec.
+    let ids = std::mem::take(&mut pass.pending.tasks);
+    let due = ids.into_iter().map(|id| DueTask {
+        id,
+        has_settled: false,
+    });
     take_steps(store, pass, due.collect(), /* may_restart */ true).await
 }
 
@@ -96,6 +105,7 @@ async fn reconcile_services<M: ServiceMode>(
     let mut lower_ids = std::mem::take(&mut pass.pending.services);
     let higher_ids = lower_ids.split_off(&std::mem::take(&mut pass.first_service_id));
     let mut service_ids = higher_ids.into_iter().chain(lower_ids).peekable();
+
     let end_index = store.applied() + PASS_ENTRIES_MAX;
     let mut batch = store.batch();
     for service_id in &mut service_ids {
@@ -105,6 +115,7 @@ async fn reconcile_services<M: ServiceMode>(
         }
     }
     batch.commit().await?;
+
     pass.first_service_id = service_ids.peek().cloned().unwrap_or_default();
     pass.pending.services.extend(service_ids);
     Ok(())
@@ -124,9 +135,11 @@ async fn remove_ownerless_tasks<M: ServiceMode>(
             remove_with_service(tx, id)
         })
         .await?;
+
         pass.history.forget(service_id);
         pass.mode.forget(service_id);
     }
+
     let ids: Vec<&String> = pass.pending.ownerless_tasks.iter().collect();
     let action = "remove a task without a service";
     update_items(&mut batch, action, &ids, |tx, id| {
@@ -139,7 +152,8 @@ async fn remove_ownerless_tasks<M: ServiceMode>(
     batch.commit().await
 }
 
-/// Takes a step in the slot of each runnable task of this mode, and notes when to return to it.
+/// Advances the slot of each task by one step, and records when to requeue the task. Skips tasks
+/// that have been told to stop or that belong to another service mode.
 async fn take_steps<M: ServiceMode>(
     store: &Store,
     pass: &mut Pass<M>,
@@ -148,34 +162,51 @@ async fn take_steps<M: ServiceMode>(
 ) -> Result<(), StoreError> {
     let factory = &pass.factory;
     let readiness = Readiness::at(factory.now).after_load(pass.loaded_at);
+
     let mut batch = store.batch();
     let outcomes = update_items(&mut batch, "advance a task", &tasks, |tx, due| {
-        let Some(task) = tx.get::<Task>(&due.id)?.filter(|it| task::is_runnable(it)) else {
+        let Some(task) = tx
+            .get::<Task>(&due.id)?
+            .filter(|task| task::is_runnable(task))
+        else {
             return Ok(None);
         };
         let service = tx.get::<Service>(&task.service_id)?;
         let Some(service) = service.filter(|service| M::owns(service)) else {
             return Ok(None);
         };
+
         let slot = Slot::read(&*tx, &service, SlotKey::of(&task, &service))?;
-        let restart = may_restart.then_some(Request::Restart(factory, &pass.history));
-        let mut input = Input::new(factory.now, restart.unwrap_or(Request::Continue));
+        let request = if may_restart {
+            Request::Restart(factory, &pass.history)
+        } else {
+            Request::Continue
+        };
+        let mut input = Input::new(factory.now, request);
         input.settled_id = due.has_settled.then_some(&due.id);
         input.readiness = Some(&readiness);
         let mut outcome = slot::advance(tx, &slot, &input)?;
+
         // A task that is alone in its slot needs no further step after its start or stop.
         outcome.is_changed &= slot.runnable().count() > 1 || TaskFacts::is_deferred(&task);
-        if let Some(new) = outcome.created.take().filter(|_| outcome.uses_attempt) {
+        if let Some(new) = outcome.created.take()
+            && outcome.uses_attempt
+        {
             pass.history.record(&new, slot.key, factory.now);
         }
         Ok(Some(outcome))
     })
     .await?;
+
     for (due, outcome) in tasks.into_iter().zip(outcomes) {
         let outcome = outcome.flatten().unwrap_or_default();
-        match outcome.waits.into_iter().find(|it| it.task_id == due.id) {
-            Some(it) if matches!(it.cause, Some(Cause::Restart)) => pass.restarts.push(due.id),
-            Some(it) => pass.waits.push((it.task_id, it.wake)),
+        match outcome
+            .waits
+            .into_iter()
+            .find(|wait| wait.task_id == due.id)
+        {
+            Some(wait) if matches!(wait.cause, Some(Cause::Restart)) => pass.restarts.push(due.id),
+            Some(wait) => pass.waits.push((wait.task_id, wait.wake)),
             None if outcome.is_changed => pass.waits.push((due.id, AT_ONCE)),
             None => {}
         }
@@ -183,13 +214,16 @@ async fn take_steps<M: ServiceMode>(
     batch.commit().await
 }
 
-/// Takes a step in each slot of a stopped service that has one left.
+/// Stops the tasks of a stopped service, and keeps their slots for the next start.
 pub(super) async fn suspend_tasks(
     store: &Store,
     service: &Arc<Service>,
     now: Timestamp,
 ) -> Result<(), StoreError> {
-    let (service, input) = (Arc::clone(service), Input::new(now, Request::Continue));
+    let service = Arc::clone(service);
+    let input = Input::new(now, Request::Continue);
+
+    // Find the slots that need a change in a view, so that the others cost no transaction.
     let ids = read(store, move |view| {
         let tasks = view.find::<Task>(By::ServiceId(service.id.clone()))?;
         let mut ids = Vec::new();
@@ -200,15 +234,18 @@ pub(super) async fn suspend_tasks(
                 tasks,
             };
             if let Step::Change(_) = slot::next(view, &slot, &input)? {
-                ids.extend(task::last_in_slot(&slot.tasks).map(|it| it.id.clone()));
+                ids.extend(task::last_in_slot(&slot.tasks).map(|task| task.id.clone()));
             }
         }
         Ok(ids)
-    });
-    let steps = update_in_batches(store, ids.await?, "stop a task", |tx, id: &String| {
+    })
+    .await?;
+
+    update_in_batches(store, ids, "stop a task", |tx, id: &String| {
         slot::advance_task(tx, id, &input).map(drop)
-    });
-    steps.await.map(drop)
+    })
+    .await?;
+    Ok(())
 }
 
 fn task_ids(view: &ReadTx, by: By) -> Result<Vec<String>, StoreError> {
@@ -217,8 +254,8 @@ fn task_ids(view: &ReadTx, by: By) -> Result<Vec<String>, StoreError> {
     Ok(ids)
 }
 
-/// Deletes a task of a removed service if it has stopped. Any other is marked for removal, and keeps
-/// its resources until the reaper deletes it.
+/// Deletes a task of a removed service if it has stopped. A task that may still run is only marked
+/// for removal, and keeps its resources until the reaper deletes it.
 fn remove_with_service(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
     match tx.get::<Task>(id)? {
         Some(task) if task::has_stopped(&task) => tx.delete::<Task>(id),
@@ -234,11 +271,14 @@ pub(crate) async fn create_in_slots(
     slots: &[u64],
     factory: &TaskFactory,
 ) -> Result<Vec<u64>, StoreError> {
-    let results = batch.update_each(slots, |tx, &slot| {
-        create_in_slot(tx, service, slot, factory).map(|is_filled| is_filled.then_some(slot))
-    });
+    let results = batch
+        .update_each(slots, |tx, &slot| {
+            create_in_slot(tx, service, slot, factory).map(|is_filled| is_filled.then_some(slot))
+        })
+        .await?;
+
     let mut filled = Vec::new();
-    for result in results.await? {
+    for result in results {
         filled.extend(skip_object_error(result, "create a task", &service.id)?.flatten());
     }
     Ok(filled)
@@ -254,10 +294,11 @@ fn create_in_slot(
     factory: &TaskFactory,
 ) -> Result<bool, StoreError> {
     let service = tx.get::<Service>(&earlier_copy.id)?;
-    let same_iteration = |service: &Service| iteration(service) == iteration(earlier_copy);
-    let Some(service) = service.filter(|service| same_iteration(service)) else {
+    let Some(service) = service.filter(|service| iteration(service) == iteration(earlier_copy))
+    else {
         return Ok(false);
     };
+
     let key = SlotKey {
         service_id: service.id.clone(),
         slot,

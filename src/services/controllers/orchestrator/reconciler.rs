@@ -18,7 +18,7 @@ use super::updater::{UpdateResults, Updates};
 use super::wakeups::{AT_ONCE, Wakeups};
 use crate::api::admin::NodeDrain;
 use crate::api::task::{self, READY};
-use crate::api::types::{Cluster, Node, Service, Task, node_status};
+use crate::api::types::{Cluster, Node, Secret, Service, Task, node_status};
 use crate::api::versions::is_hidden;
 use crate::services::leader::reconcile::{Now, Reconciler};
 use crate::services::leader::scan::{TaskLoader, load_alone};
@@ -47,7 +47,8 @@ pub(crate) struct Orchestrator<M> {
     keeps_tasks: HashMap<String, bool>,
     /// IDs of the services of this mode.
     services: HashSet<String>,
-    /// The IDs of the secrets of each task that has some and has yet to start, by task ID.
+    /// The secret IDs of the tasks that have not started yet, by task ID. Removing one of those
+    /// secrets must keep the task from starting.
     revocable: HashMap<String, Vec<String>>,
     wakeups: Wakeups,
     /// `history` and `mode` are moved into each pass, and are empty until it returns them.
@@ -77,8 +78,9 @@ impl<M: ServiceMode> TaskLoader for Orchestrator<M> {
     }
 
     fn load_task(&mut self, search: &mut Search, task: &Arc<Task>, _now: Now) {
-        self.revocable
-            .extend(is_revocable(task).then(|| (task.id.clone(), secret_ids(task))));
+        if is_revocable(task) {
+            self.revocable.insert(task.id.clone(), secret_ids(task));
+        }
         search.add(task, |task| {
             self.may_need_restart(task) || is_revocable(task)
         });
@@ -90,20 +92,25 @@ impl<M: ServiceMode> TaskLoader for Orchestrator<M> {
         self.history = unfinished.history;
         self.mode = M::default();
         self.services = unfinished.services;
+
+        // Wake-ups are not stored, so revisit every task that waits to start.
         for id in unfinished.prepared_ids {
             self.wakeups.schedule(id, AT_ONCE, now.instant);
         }
         self.updates.reload(view, now)?;
+
         self.reviews = Reviews::default();
         for service_id in &self.services {
             self.reviews
                 .schedule(service_id, Duration::ZERO, now.instant);
         }
+
         self.pending = unfinished.pending;
         self.revocable
             .retain(|id, _| self.pending.tasks.contains(id));
         let updating = self.updates.service_ids().cloned();
         self.pending.services.extend(updating);
+
         self.pending_since = None;
         self.update_pending_since(now);
         Ok(())
@@ -128,9 +135,11 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
     }
 
     fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
+        // Tasks of deleted services can only be found by a full scan. The other modes use the index.
         if M::REMOVES_OWNERLESS_TASKS {
             return load_alone(self, view, now);
         }
+
         let mut search = self.begin_load(view, now)?;
         for id in search.service_ids() {
             view.each::<Task>(By::ServiceId(id), |task| {
@@ -144,92 +153,65 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
         for change in &batch.changes {
             match &change.object {
                 AnyObject::Service(service) => {
-                    for blocker in [&service.id, &service.spec().annotations().name] {
-                        self.wakeups.notify(blocker, now.instant);
-                    }
-                    self.observe_service(service, change.action);
-                    if M::owns(service) {
-                        self.reviews.observe_service(service, now.instant);
-                    }
-                    if let Some(old) = change.old::<Service>()
-                        && M::owns(service)
-                        && !old.spec().task().container().mounts.is_empty()
-                        && old.spec != service.spec
-                    {
-                        self.recheck_kept_tasks();
-                    }
+                    let old = change.old::<Service>().map(|old| &**old);
+                    self.observe_service(service, old, change.action, now);
                 }
-                AnyObject::Task(task) => {
-                    // Its service, of any mode, may be a dependency.
-                    if task::is_serving(task) || seems_finished(task) {
-                        self.wakeups
-                            .notify(&task.service_annotations().name, now.instant);
-                    }
-                    if self.services.contains(&task.service_id) {
-                        self.updates.observe_task(task, change.action, now);
-                        self.reviews.observe_task(task, now.instant);
-                        self.observe_task(task, change.action, now);
-                    } else if change.action == Action::Remove || !task::is_runnable(task) {
-                        // A task of a removed service may be the predecessor of one of this mode.
-                        self.wakeups.notify(&task.id, now.instant);
-                        self.wakeups.cancel(&task.id);
-                        self.revocable.remove(&task.id);
-                    }
-                }
+                AnyObject::Task(task) => self.observe_task(task, change.action, now),
                 AnyObject::Node(node) => {
                     self.wakeups.notify(&node.id, now.instant);
                     let old = change.old::<Node>().map(|old| &**old);
                     self.observe_node(node, old, change.action);
                 }
-                AnyObject::Secret(secret)
-                    if change.action == Action::Remove
-                        || is_hidden(&secret.spec().annotations().labels) =>
-                {
-                    let users = self
-                        .revocable
-                        .iter()
-                        .filter(|(_, ids)| ids.contains(&secret.id));
-                    self.pending.tasks.extend(users.map(|(id, _)| id.clone()));
-                }
+                AnyObject::Secret(secret) => self.observe_secret(secret, change.action),
                 AnyObject::Cluster(cluster) if is_default(cluster) => {
                     self.cluster = (change.action != Action::Remove).then(|| Arc::clone(cluster));
                     self.recheck_kept_tasks();
                 }
                 _ => {
+                    // When a drain ends, the tasks that remain on its node must stop.
                     if let (Some(ended), None) = change.records::<NodeDrain>() {
                         self.pending.nodes.insert(ended.record.node_id);
                     }
                 }
             }
         }
+
         self.update_pending_since(now);
     }
 
     fn next_due(&self) -> Option<Instant> {
-        let due_times = self.wakeups.next_due().into_iter();
-        let due_times = due_times.chain(self.updates.next_due());
-        let due_times = due_times.chain(self.reviews.next_due());
-        due_times.chain(self.pending_since).min()
+        let due_times = [
+            self.wakeups.next_due(),
+            self.updates.next_due(),
+            self.reviews.next_due(),
+            self.pending_since,
+        ];
+        due_times.into_iter().flatten().min()
     }
 
     fn plan(&mut self, now: Now) -> Option<Pass<M>> {
         let has_restarts = !self.pending.tasks.is_empty() || !self.pending.nodes.is_empty();
         let due_tasks = self.wakeups.take_due(has_restarts, now.instant);
+
+        // Take all queued work, but leave the nodes beyond the limit to the next pass.
         let mut pending = std::mem::take(&mut self.pending);
         self.pending_since = None;
         if let Some(first_deferred) = pending.nodes.iter().nth(NODES_PER_PASS).cloned() {
             self.pending.nodes = pending.nodes.split_off(&first_deferred);
             self.update_pending_since(now);
         }
+
         for service_id in &pending.removed_services {
             self.updates.cancel(service_id);
         }
+
         let next_update = self.updates.next_due();
         let updates_due = next_update.is_some_and(|due| due <= now.instant);
         let reviews = self.reviews.take_due(now.instant);
         if due_tasks.is_empty() && reviews.is_empty() && pending.is_empty() && !updates_due {
             return None;
         }
+
         Some(Pass {
             pending,
             first_service_id: std::mem::take(&mut self.first_service_id),
@@ -257,10 +239,12 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
     fn settle(&mut self, mut pass: Pass<M>, now: Now) {
         self.history = pass.history;
         self.mode = pass.mode;
+
         self.pending.tasks.extend(pass.restarts);
         self.wakeups.settle(pass.waits, now.instant);
         self.updates.settle(pass.update_results, now);
         self.reviews.settle(pass.reviews, now.instant);
+
         // Requeue the services that the pass did not finish, with their job slots.
         for service_id in pass.pending.services {
             if let Some((id, slots)) = pass.pending.slots.remove_entry(&service_id) {
@@ -283,7 +267,17 @@ impl<M: ServiceMode> Orchestrator<M> {
         }
     }
 
-    fn observe_service(&mut self, service: &Service, action: Action) {
+    fn observe_service(
+        &mut self,
+        service: &Service,
+        old: Option<&Service>,
+        action: Action,
+        now: Now,
+    ) {
+        for blocker in [&service.id, &service.spec().annotations().name] {
+            self.wakeups.notify(blocker, now.instant);
+        }
+
         let owns = M::owns(service);
         match action {
             Action::Create | Action::Update if owns => {
@@ -300,37 +294,92 @@ impl<M: ServiceMode> Orchestrator<M> {
             }
             _ => {}
         }
+        if !owns {
+            return;
+        }
+
+        self.reviews.observe_service(service, now.instant);
+
+        // The update may have removed the volume for which a task waits on a down node.
+        if let Some(old) = old
+            && !old.spec().task().container().mounts.is_empty()
+            && old.spec != service.spec
+        {
+            self.recheck_kept_tasks();
+        }
     }
 
-    fn observe_task(&mut self, task: &Task, action: Action, now: Now) {
+    /// Queues the unstarted tasks that use a secret, if a client has removed that secret.
+    fn observe_secret(&mut self, secret: &Secret, action: Action) {
+        if action != Action::Remove && !is_hidden(&secret.spec().annotations().labels) {
+            return;
+        }
+
+        for (task_id, secret_ids) in &self.revocable {
+            if secret_ids.contains(&secret.id) {
+                self.pending.tasks.insert(task_id.clone());
+            }
+        }
+    }
+
+    fn observe_task(&mut self, task: &Arc<Task>, action: Action, now: Now) {
+        // Other tasks may be waiting for this task's service as a dependency, whatever its mode.
+        if task::is_serving(task) || seems_finished(task) {
+            self.wakeups
+                .notify(&task.service_annotations().name, now.instant);
+        }
+
+        if self.services.contains(&task.service_id) {
+            self.updates.observe_task(task, action, now);
+            self.reviews.observe_task(task, now.instant);
+            self.observe_own_task(task, action, now);
+        } else if action == Action::Remove || !task::is_runnable(task) {
+            // One of our tasks may be waiting for a task of a removed service to stop.
+            self.wakeups.notify(&task.id, now.instant);
+            self.wakeups.cancel(&task.id);
+            self.revocable.remove(&task.id);
+        }
+    }
+
+    /// Queues the work for a change to a task whose service has this orchestrator's mode.
+    fn observe_own_task(&mut self, task: &Task, action: Action, now: Now) {
         M::queue_for_task(&mut self.pending, task, action);
+
         if action != Action::Remove && is_revocable(task) {
             self.revocable.insert(task.id.clone(), secret_ids(task));
         } else {
             self.revocable.remove(&task.id);
         }
+
         self.wakeups.notify(&task.id, now.instant);
         if action == Action::Remove {
             self.wakeups.cancel(&task.id);
             self.pending.tasks.remove(&task.id);
             return;
         }
+
+        // A replacement is created without being started. Revisit it after its restart delay.
         if action == Action::Create && task.desired_state == READY {
             let wake = Wake::After(TaskFacts::own_delay(task).unwrap_or_default());
             self.wakeups.schedule(task.id.clone(), wake, now.instant);
         }
-        // The updater must learn of a task that is outdated from the start, and of a successor that
-        // has done its work before it could settle.
+
+        // The updater must rescan the service in two cases: a task was restarted with an old
+        // revision, or a start-first replacement exited successfully before it could take over.
         if (action == Action::Create && fallback::is_restarted_fallback(task))
             || (has_succeeded(task)
-                && Succession::of(task).is_some_and(|it| it.order == Order::StartFirst))
+                && Succession::of(task)
+                    .is_some_and(|succession| succession.order == Order::StartFirst))
         {
             self.pending.services.insert(task.service_id.clone());
         }
+
         if self.may_need_restart(task) {
             self.pending.tasks.insert(task.id.clone());
         }
-        // If an update has called off this move, the task on the drained node needs another one.
+
+        // If a replacement was cancelled, as by an update, recheck the task that it was to replace.
+        // A task on a drained node then needs another replacement.
         if !task::is_runnable(task)
             && TaskFacts::stop(task) != Some(StopKind::Terminated)
             && let Some(succession) = Succession::of(task)
@@ -356,6 +405,7 @@ impl<M: ServiceMode> Orchestrator<M> {
             }
             task::eligibility_changed(old, node)
         });
+
         let is_affected = task::is_down_drained_or_removed((!removed).then_some(node))
             || (eligibility_changed && (M::NODE_BOUND || !keeps_tasks(node)));
         if is_affected && !self.services.is_empty() {
@@ -400,7 +450,7 @@ fn is_revocable(task: &Task) -> bool {
 
 fn secret_ids(task: &Task) -> Vec<String> {
     let secrets = task.spec().container().secrets.iter();
-    secrets.map(|it| it.secret_id.clone()).collect()
+    secrets.map(|secret| secret.secret_id.clone()).collect()
 }
 
 fn is_default(cluster: &Cluster) -> bool {

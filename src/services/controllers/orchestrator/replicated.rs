@@ -78,14 +78,17 @@ impl ServiceMode for ReplicatedMode {
         {
             return continue_scale_up(batch, pass, &service, remainder).await;
         }
+
         let id = service_id.to_owned();
-        let loading = read_tasks(store, service_id, move |view| load(view, &id));
-        let Some((service, tasks)) = loading.await? else {
+        let Some((service, tasks)) =
+            read_tasks(store, service_id, move |view| load(view, &id)).await?
+        else {
             return Ok(());
         };
         if Workload::of(&service).goal == Goal::Stopped {
             return suspend_tasks(store, &service, pass.factory.now).await;
         }
+
         let slots = match tasks {
             // The task lists can stay empty: scaling up needs only the slot numbers, and there is
             // no outdated task for the updater to find.
@@ -98,6 +101,7 @@ impl ServiceMode for ReplicatedMode {
             }
         };
 
+        // Scaling prefers to keep or refill the slots whose volumes have data.
         let desired = task::replicas(&service);
         let occupied = slots.occupied.len() as u64;
         let mut data = BTreeMap::new();
@@ -105,6 +109,7 @@ impl ServiceMode for ReplicatedMode {
             let service = Arc::clone(&service);
             data = read(store, move |view| read_slot_data(view, &service)).await?;
         }
+
         // The occupied slots. For a scale-down, the slots to remove come last.
         let mut remaining = if desired < occupied {
             slots::homes_first(slots::by_keep_priority(&slots.occupied), &data)
@@ -112,10 +117,15 @@ impl ServiceMode for ReplicatedMode {
             slots.occupied.keys().copied().collect()
         };
         let surplus = remaining.split_off(desired.min(occupied) as usize);
-        let occupants = remaining.iter().filter_map(|slot| slots.occupied.get(slot));
-        let occupants = occupants.cloned().collect();
+
         // Let the updater look for outdated tasks in the slots that remain.
+        let occupants = remaining
+            .iter()
+            .filter_map(|slot| slots.occupied.get(slot))
+            .cloned()
+            .collect();
         pass.survey(store, &service, occupants).await?;
+
         if desired > occupied {
             return scale_up(batch, pass, &service, slots, &data, desired - occupied).await;
         }
@@ -149,10 +159,13 @@ fn load(view: &ReadTx, id: &str) -> Result<Option<(Arc<Service>, Tasks)>, StoreE
     let Some(service) = service.filter(|service| task::is_replicated(service)) else {
         return Ok(None);
     };
+
     let by_service = By::ServiceId(id.to_owned());
     let counts = view.task_counts_of_service(id);
     let runnable_count = counts.sum(|desired, _| desired <= task::COMPLETE);
-    // A failed check means reading the tasks twice, so skip it if it is certain to fail.
+
+    // Try the cheap check first. If it fails, the tasks are read twice, so skip it when the counts
+    // or a running update show that it would fail.
     if !is_in_progress(&service) && runnable_count <= task::replicas(&service) {
         let mut check = SteadyCheck::default();
         view.each::<Task>(by_service.clone(), |task| check.add(&service, task))?;
@@ -179,13 +192,17 @@ async fn scale_up(
         count = missing,
         "creating tasks"
     );
+
     let count = missing.min(CREATIONS_MAX);
     let free = slots::to_fill(&slots, data, count as usize);
+
+    // Select the unused slots to clear. If a stopped service takes several passes to start, clear
+    // none yet: the next pass needs the suspended tasks to refill the same slot numbers.
     let is_resuming = slots.unused.values().any(|tasks| is_suspended_slot(tasks));
-    // The next pass needs the suspended slots that this one does not reach.
     slots
         .unused
         .retain(|slot, _| free.binary_search(slot).is_err() && !(is_resuming && missing > count));
+
     // If all higher slots are free, later passes can fill them without rereading the tasks.
     if let Some(&last) = free.last()
         && missing > count
@@ -199,6 +216,7 @@ async fn scale_up(
         };
         pass.mode.scale_ups.insert(service.id.clone(), remainder);
     }
+
     let filled = create_in_slots(batch, service, &free, &pass.factory).await?;
     if !filled.is_empty() && missing > count {
         pass.pending.services.insert(service.id.clone());
@@ -214,9 +232,13 @@ async fn continue_scale_up(
     service: &Service,
     mut remainder: ScaleUp,
 ) -> Result<(), StoreError> {
-    let slots = remainder.empty_slots.by_ref().take(CREATIONS_MAX as usize);
-    let slots: Vec<u64> = slots.collect();
+    let slots: Vec<u64> = remainder
+        .empty_slots
+        .by_ref()
+        .take(CREATIONS_MAX as usize)
+        .collect();
     let filled = create_in_slots(batch, service, &slots, &pass.factory).await?;
+
     if !filled.is_empty() && !remainder.empty_slots.is_empty() {
         pass.mode.scale_ups.insert(service.id.clone(), remainder);
     }
@@ -256,6 +278,7 @@ async fn scale_down(
         count,
         "removing tasks"
     );
+
     let tasks = surplus.iter().filter_map(|slot| slots.occupied.get(slot));
     let ids: Vec<&String> = tasks.flatten().map(|task| &task.id).collect();
     update_items(batch, "remove a task", &ids, |tx, id| {

@@ -55,6 +55,7 @@ impl Search {
             }
             services.insert(service.id.clone(), own);
         })?;
+
         Ok(Search {
             unfinished,
             services,
@@ -83,6 +84,7 @@ impl Search {
         else {
             return;
         };
+
         if task::is_replicated(service) {
             steady_check.get_or_insert_default().add(service, task);
         }
@@ -90,6 +92,7 @@ impl Search {
             let key = SlotKey::of(task, service);
             self.restart_records.entry(key).or_default().push(record);
         }
+
         if needs_restart(task) {
             unfinished.pending.tasks.insert(task.id.clone());
         }
@@ -100,6 +103,7 @@ impl Search {
 
     pub(super) fn finish(self) -> UnfinishedWork {
         let mut unfinished = self.unfinished;
+
         // Queue every service, except replicated ones that have all their replicas and are steady,
         // which means that they need no other work (see `SteadyCheck`).
         for OwnService {
@@ -112,6 +116,7 @@ impl Search {
                 unfinished.pending.services.insert(service.id.clone());
             }
         }
+
         for (key, restart_records) in self.restart_records {
             unfinished.history.rebuild(&key, restart_records);
         }

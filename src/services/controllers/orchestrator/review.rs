@@ -1,9 +1,14 @@
-//! Reviews, which record the outcomes that no update in progress is waiting for.
+//! Status checks, which derive a service's status from its tasks where the updater does not.
 //!
-//! A review reads a service's tasks. It completes a paused update whose tasks have recovered,
-//! stores the proof of a spec, and gives a status to a service whose tasks have all succeeded and to
-//! a job that has failed for good. A service is *watched* while such an outcome is open: events of
-//! its tasks then cause another review. Other services cost nothing while their tasks run.
+//! A check reads a service's tasks, and records one of these outcomes:
+//!
+//! - A paused update is complete, because its tasks have recovered.
+//! - The current revision has been tried or has run successfully, which decides the rollback target.
+//! - All tasks of a service have exited successfully.
+//! - A job has failed and has no restarts left.
+//!
+//! While one of these outcomes is pending, the service is watched: its task events trigger another
+//! check. Other services cost nothing while their tasks run.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -24,20 +29,21 @@ use crate::services::model::tasks::failures::has_succeeded;
 use crate::services::model::workload::{Goal, Phase, Workload};
 use crate::storage::{ReadTx, Store, StoreError, StoreObject as _, Tx};
 
-/// Time from an event to the review that it causes, so that many events share one. It grows with
-/// the number of tasks, which keeps a crash loop in a large service from occupying the leader.
+/// Debounce delay between an event and the status check that it triggers. The delay grows with the
+/// number of tasks, which keeps a crash loop in a large service from occupying the leader.
 const DELAY_MIN: Duration = Duration::from_secs(1);
 const DELAY_PER_TASK: Duration = Duration::from_millis(1);
 
-/// Maximum number of reviews per pass, so that those of a new leader do not delay restarts.
+/// Maximum number of status checks per pass. A new leader checks every service, and that must not
+/// delay task restarts.
 const REVIEWS_MAX: usize = 256;
 
-/// The schedule of the reviews.
+/// The queue of pending status checks.
 #[derive(Debug, Default)]
 pub(super) struct Reviews {
     /// The watched services, by ID.
     watched: HashMap<String, Watch>,
-    /// The time and service ID of each review to come.
+    /// The due time and service ID of each pending check.
     by_time: BTreeSet<(Instant, String)>,
 }
 
@@ -66,7 +72,8 @@ impl Reviews {
         }
     }
 
-    /// Schedules a review after `wait` or the service's delay, unless an earlier one is due.
+    /// Schedules a check after `wait` or the service's debounce delay, whichever is longer. Does
+    /// nothing if an earlier check is already scheduled.
     pub(super) fn schedule(&mut self, service_id: &str, wait: Duration, now: Instant) {
         let watch = self.watched.entry(service_id.to_owned()).or_default();
         if let Some(time) = now.checked_add(wait.max(watch.delay).max(DELAY_MIN))
@@ -102,6 +109,7 @@ impl Reviews {
         for review in reviews {
             let watch = self.watched.entry(review.service_id.clone()).or_default();
             watch.delay = DELAY_PER_TASK * u32::try_from(review.task_count).unwrap_or(u32::MAX);
+
             match review.next {
                 Next::After(wait) => self.schedule(&review.service_id, wait, now),
                 Next::Never if watch.due.is_none() => {
@@ -113,7 +121,7 @@ impl Reviews {
     }
 }
 
-/// One review of a service, with its results once it has been performed.
+/// One status check of a service, with its results once it has been performed.
 #[derive(Default)]
 pub(crate) struct Review {
     service_id: String,
@@ -121,10 +129,10 @@ pub(crate) struct Review {
     next: Next,
 }
 
-/// The occasion for a service's next review.
+/// The trigger of a service's next status check.
 #[derive(Default)]
 enum Next {
-    /// No outcome is open.
+    /// No outcome is pending, so the service need not be watched.
     #[default]
     Never,
     OnEvent,
@@ -132,7 +140,7 @@ enum Next {
     After(Duration),
 }
 
-/// An outcome, with the service as the review has read it.
+/// An outcome to store, with the version of the service from which it was derived.
 struct Verdict(Arc<Service>, Outcome);
 
 enum Outcome {
@@ -149,7 +157,8 @@ impl AsRef<str> for Verdict {
     }
 }
 
-/// Performs the reviews. The tasks are read in a view, so that a large service delays no writer.
+/// Performs the checks. The tasks are read outside a transaction, so that a large service does not
+/// block other writers.
 pub(super) async fn perform(
     store: &Store,
     mut reviews: Vec<Review>,
@@ -158,7 +167,8 @@ pub(super) async fn perform(
     if reviews.is_empty() {
         return Ok(reviews);
     }
-    let judged = read(store, move |view| {
+
+    let (reviews, verdicts) = read(store, move |view| {
         let mut verdicts = Vec::new();
         for review in &mut reviews {
             if let Some(service) = view.get::<Service>(&review.service_id)? {
@@ -169,8 +179,9 @@ pub(super) async fn perform(
             }
         }
         Ok((reviews, verdicts))
-    });
-    let (reviews, verdicts) = judged.await?;
+    })
+    .await?;
+
     update_in_batches(store, verdicts, "record an outcome", move |tx, verdict| {
         record(tx, verdict, now)
     })
@@ -178,6 +189,7 @@ pub(super) async fn perform(
     Ok(reviews)
 }
 
+/// Returns the outcome to record for a service, if any, and the trigger of its next check.
 fn judge(
     view: &ReadTx,
     service: &Service,
@@ -186,7 +198,8 @@ fn judge(
     if Workload::of(service).goal == Goal::Stopped {
         return Ok((None, Next::Never));
     }
-    // A write is skipped if the service has changed meanwhile, so another review follows each.
+
+    // An outcome is not stored if the service has changed meanwhile, so always check again after one.
     let soon = Next::After(Duration::ZERO);
     if may_have_failed(view, service) {
         return Ok(match run_status(view, service)? {
@@ -195,18 +208,22 @@ fn judge(
             _ => (None, soon),
         });
     }
+
     let proof = stored::proof(view, service)?;
-    // An update in progress proves its spec when it completes.
+    // During an update, only the updater may mark the revision as good, which it does on completion.
     let goal = if is_in_progress(service) {
         Proof::Tried
     } else {
         Proof::Good
     };
+
+    // Read the tasks only if some outcome is pending.
     let awaits_proof = proof.is_lacking() && proof < goal;
     let awaits_success = awaits_success_status(view, service);
     if !awaits_proof && !awaits_success && !is_paused(service) {
         return Ok((None, Next::Never));
     }
+
     let evidence = Evidence::read(view, service, now)?;
     let outcome = if is_paused(service) && evidence.is_complete {
         Outcome::Recovered
@@ -220,7 +237,8 @@ fn judge(
     Ok((Some(outcome), soon))
 }
 
-/// Returns true for a job with a failed task and no active one, unless the job timer ends its runs.
+/// Returns true for a running job that has a failed task and no active task. Jobs with a schedule
+/// or deadline are excluded, because the job timer records their results.
 fn may_have_failed(view: &ReadTx, service: &Service) -> bool {
     let counts = view.task_counts_of_service(&service.id);
     let workload = Workload::of(service);
@@ -229,6 +247,7 @@ fn may_have_failed(view: &ReadTx, service: &Service) -> bool {
         && counts.sum(|desired, state| desired <= COMPLETE && state != COMPLETE) == 0
 }
 
+/// Stores an outcome, unless the service has changed since the check read it.
 fn record(
     tx: &mut Tx,
     Verdict(judged, outcome): &Verdict,
@@ -238,6 +257,7 @@ fn record(
     if stored.is_none_or(|stored| stored.version() != judged.version()) {
         return Ok(());
     }
+
     let mut service = Service::clone(judged);
     match outcome {
         Outcome::Proof(proof) => return stored::set_proof(tx, judged, *proof),

@@ -11,7 +11,7 @@ use crate::services::model::workload::{Goal, Workload};
 /// The check for one service. Its tasks can be added in any order.
 #[derive(Debug, Default)]
 pub(crate) struct SteadyCheck {
-    /// The slot of each *runnable* task, which is one that has not been told to stop.
+    /// The slot of each task that has not been told to stop.
     runnable_slots: Vec<u64>,
     /// The slot of each other task.
     stopped_slots: Vec<u64>,
@@ -34,6 +34,7 @@ impl SteadyCheck {
     pub(crate) fn into_steady_slots(self, service: &Service) -> Option<Vec<u64>> {
         let mut slots = self.runnable_slots;
         slots.sort_unstable();
+
         let has_runnable_task = |slot| slots.binary_search(slot).is_ok();
         let is_steady = !self.has_outdated_task
             && !is_in_progress(service)

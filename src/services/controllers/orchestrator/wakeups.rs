@@ -1,7 +1,7 @@
-//! The schedule on which the orchestrator returns to waiting tasks.
+//! The orchestrator's queue of blocked tasks.
 //!
-//! The rules of a slot say what a task waits for, and a [`Wake`] says when that may have changed.
-//! Waking a task too early is harmless. Each task has at most one entry, until it is deleted.
+//! A task that cannot advance is requeued by a trigger ([`Wake`]): a timer, or a change to the
+//! object that blocks it. Waking a task too early is harmless. Each task has at most one entry.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::Duration;
@@ -20,7 +20,7 @@ pub(super) const AT_ONCE: Wake = Wake::After(Duration::ZERO);
 #[derive(Debug)]
 pub(crate) struct DueTask {
     pub id: String,
-    /// The task has waited for [`Wake::Settled`].
+    /// Whether the task was woken because it has been running for [`SETTLING_TIME`].
     pub has_settled: bool,
 }
 
@@ -33,7 +33,7 @@ impl AsRef<str> for DueTask {
 
 #[derive(Debug, Default)]
 pub(super) struct Wakeups {
-    /// The occasion that each task waits for, and its entry in `by_time`.
+    /// The trigger of each task, and the due time of its entry in `by_time`.
     by_task: HashMap<String, (Wake, Option<Instant>)>,
     /// The due time and ID of each task that waits for a time.
     by_time: BTreeSet<(Instant, String)>,
@@ -48,6 +48,7 @@ impl Wakeups {
     /// Schedules the task with this ID, in place of any earlier entry.
     pub(super) fn schedule(&mut self, id: String, wake: Wake, now: Instant) {
         self.cancel(&id);
+
         let timeout = match &wake {
             Wake::After(delay) => Some(*delay),
             Wake::Settled => Some(SETTLING_TIME),
@@ -57,6 +58,7 @@ impl Wakeups {
                 *timeout
             }
         };
+
         let due = timeout.map(|timeout| now + timeout.min(DELAY_MAX));
         self.by_time.extend(due.map(|due| (due, id.clone())));
         self.by_task.insert(id, (wake, due));
@@ -67,13 +69,19 @@ impl Wakeups {
         if let Some(changed) = &mut self.changed_during_pass {
             changed.insert(object.to_owned());
         }
-        let pairs = self.by_object.range((object.to_owned(), String::new())..);
-        for (_, id) in Vec::from_iter(pairs.take_while(|(it, _)| it == object).cloned()) {
+
+        let waiting: Vec<_> = self
+            .by_object
+            .range((object.to_owned(), String::new())..)
+            .take_while(|(blocker, _)| blocker == object)
+            .cloned()
+            .collect();
+        for (_, id) in waiting {
             self.schedule(id, AT_ONCE, now);
         }
     }
 
-    /// Removes a task's entry, and returns the occasion that the task waited for.
+    /// Removes a task from the queue, and returns the trigger that it was waiting for.
     pub(super) fn cancel(&mut self, id: &str) -> Option<Wake> {
         let (wake, due) = self.by_task.remove(id)?;
         if let Some(due) = due {
@@ -91,8 +99,9 @@ impl Wakeups {
         self.by_time.first().map(|(due, _)| *due)
     }
 
-    /// Takes the tasks that are due, oldest first. `has_others` means that the pass will take steps
-    /// for further tasks. The waits of all go to [`Wakeups::settle`].
+    /// Dequeues the tasks that are due, oldest first, and starts recording object changes for
+    /// [`Wakeups::settle`]. `has_others` means that the pass also advances tasks from other queues,
+    /// so changes must be recorded even if no task is due.
     pub(super) fn take_due(&mut self, has_others: bool, now: Instant) -> Vec<DueTask> {
         let mut tasks = Vec::new();
         while let Some((_, id)) = self.by_time.first().filter(|(due, _)| *due <= now).cloned() {
@@ -103,7 +112,8 @@ impl Wakeups {
         tasks
     }
 
-    /// Ends a pass by scheduling its waits. Those whose object has changed meanwhile are due at once.
+    /// Requeues the tasks that a pass found blocked. A task whose blocking object changed during the
+    /// pass is due at once.
     pub(super) fn settle(&mut self, waits: Vec<(String, Wake)>, now: Instant) {
         for (id, wake) in waits {
             self.schedule(id, wake, now);

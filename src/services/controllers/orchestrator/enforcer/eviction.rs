@@ -34,10 +34,10 @@ impl ServiceConstraints {
     }
 }
 
-/// A search for the nodes for which [`Evictor::tasks_to_evict`] finds any. One scan of all tasks
-/// takes a fraction of the time of looking up those of every node.
+/// A search for the nodes that may have tasks to evict, used when the enforcer loads. One scan of
+/// all tasks is much faster than calling [`Evictor::tasks_to_evict`] for every node.
 pub(crate) struct NodeSearch {
-    /// Has the constraints of all services.
+    /// An evictor whose cache holds the constraints of all services.
     evictor: Evictor,
     /// Each node and its remaining capacity, by ID.
     nodes: HashMap<String, (Arc<Node>, Resources)>,
@@ -50,11 +50,13 @@ impl NodeSearch {
         view.each::<Service>(By::All, |service| {
             services.insert(service.id.clone(), Some(ServiceConstraints::of(service)));
         })?;
+
         let mut nodes = HashMap::new();
         view.each::<Node>(By::All, |node| {
             let available = node.description().resources().clone();
             nodes.insert(node.id.clone(), (Arc::clone(node), available));
         })?;
+
         Ok(NodeSearch {
             evictor: Evictor { services },
             nodes,
@@ -94,17 +96,15 @@ impl Evictor {
 
         let mut available = node.description().resources.clone().unwrap_or_default();
         let mut tasks_to_evict = Vec::new();
-        // A stop-first successor shares the place of its predecessor, whichever of them is older.
+        // The tasks that stay, by the ID of the task whose reservation they use.
         let mut kept: HashMap<String, &Task> = HashMap::new();
         for task in &tasks {
             self.read_service(view, &task.service_id)?;
-            let shares = |it: &Succession| it.order != Order::StartFirst || !task::is_placed(task);
-            let succession =
-                Succession::of(task).filter(|it| task.desired_state == READY && shares(it));
-            let place = succession.map_or_else(|| task.id.clone(), |it| it.predecessor_id.into());
-            let old = kept.get(&place).copied();
-            if self.may_stay(task, node) && try_reserve(&mut available, task, old) {
-                kept.insert(place, task);
+
+            let owner_id = reservation_owner(task);
+            let shared_with = kept.get(&owner_id).copied();
+            if self.may_stay(task, node) && try_reserve(&mut available, task, shared_with) {
+                kept.insert(owner_id, task);
             } else {
                 tasks_to_evict.push(task.id.clone());
             }
@@ -137,14 +137,28 @@ impl Evictor {
     }
 }
 
+/// Returns the ID of the task whose resource reservation `task` uses, which is normally its own.
+///
+/// A replacement that waits to start shares the reservation of the task that it replaces. The
+/// exception is a scheduled start-first replacement, because those two tasks will run together.
+fn reservation_owner(task: &Task) -> String {
+    if let Some(succession) = Succession::of(task)
+        && task.desired_state == READY
+        && (succession.order != Order::StartFirst || !task::is_placed(task))
+    {
+        return succession.predecessor_id.into();
+    }
+    task.id.clone()
+}
+
 /// Returns true if the task has not terminated, been told to stop or been evicted.
 pub(super) fn is_evictable(task: &Task) -> bool {
     task::is_runnable(task) && task::observed_state(task) < COMPLETE && !was_evicted(task)
 }
 
 /// Subtracts the task's reservation from `available`. Returns `false` and changes nothing if it
-/// does not fit, or if an assigned generic resource no longer exists. A task that takes the place
-/// of an `old` one needs only what that one does not hold.
+/// does not fit, or if an assigned generic resource no longer exists. A task that shares the
+/// reservation of an `old` task needs only the resources that exceed that reservation.
 fn try_reserve(available: &mut Resources, task: &Task, old: Option<&Task>) -> bool {
     let mut reserved = TaskUsage::of(Arc::default(), task);
     let mut assigned = task.assigned_generic_resources.clone();
@@ -152,9 +166,11 @@ fn try_reserve(available: &mut Resources, task: &Task, old: Option<&Task>) -> bo
         reserved = reserved.beyond(&TaskUsage::of(Arc::default(), old));
         generic::consume(&mut assigned, &old.assigned_generic_resources);
     }
+
     if reserved.nano_cpus > available.nano_cpus || reserved.memory_bytes > available.memory_bytes {
         return false;
     }
+
     let mut generic = available.generic.clone();
     for assigned in &assigned {
         if !generic::has_resource(&generic, assigned) {
@@ -162,6 +178,7 @@ fn try_reserve(available: &mut Resources, task: &Task, old: Option<&Task>) -> bo
         }
         generic::consume(&mut generic, std::slice::from_ref(assigned));
     }
+
     available.nano_cpus -= reserved.nano_cpus;
     available.memory_bytes -= reserved.memory_bytes;
     available.generic = generic;

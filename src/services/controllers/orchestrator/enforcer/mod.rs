@@ -2,7 +2,7 @@
 //!
 //! When the labels, role or capacity of an active node change, tasks that no longer fit get a stop
 //! reason. Their orchestrator then tells them to stop and replaces them, in one transaction. The
-//! enforcer changes no state: only an agent can tell that a container has stopped.
+//! enforcer does not change a task's state: only an agent can tell that a container has stopped.
 
 mod eviction;
 #[cfg(test)]
@@ -80,6 +80,7 @@ impl Reconciler for Enforcer {
             let AnyObject::Node(node) = &change.object else {
                 continue;
             };
+
             let old = change.old::<Node>();
             let changed = old.is_none_or(|old| task::attributes_changed(old, node));
             if change.action != Action::Remove && changed {
@@ -95,30 +96,22 @@ impl Reconciler for Enforcer {
 
     fn plan(&mut self, _now: Now) -> Option<Vec<String>> {
         self.due.take()?;
-        Some(Vec::from_iter(std::mem::take(&mut self.changed_nodes)))
+        Some(
+            std::mem::take(&mut self.changed_nodes)
+                .into_iter()
+                .collect(),
+        )
     }
 
     async fn perform(store: Store, node_ids: Vec<String>) -> Result<(), StoreError> {
         for nodes in node_ids.chunks(NODES_PER_VIEW) {
             let nodes = nodes.to_vec();
-            let tasks_to_evict = read(&store, move |view| {
-                // An evictor caches constraints. Use a new one per view, so that they are as recent
-                // as the tasks.
-                let mut evictor = Evictor::default();
-                let mut tasks_to_evict = Vec::new();
-                for node_id in nodes {
-                    if let Some(node) = view.get::<Node>(&node_id)?
-                        && node.spec().availability == Availability::Active as i32
-                    {
-                        tasks_to_evict.extend(evictor.tasks_to_evict(view, &node)?);
-                    }
-                }
-                Ok(tasks_to_evict)
-            })
-            .await?;
+            let tasks_to_evict =
+                read(&store, move |view| find_tasks_to_evict(view, &nodes)).await?;
             if tasks_to_evict.is_empty() {
                 continue;
             }
+
             info!(
                 count = tasks_to_evict.len(),
                 "evicting tasks whose nodes no longer meet their requirements"
@@ -130,6 +123,23 @@ impl Reconciler for Enforcer {
         }
         Ok(())
     }
+}
+
+/// Returns the IDs of the tasks to evict from these nodes. Skips paused and drained nodes.
+fn find_tasks_to_evict(view: &ReadTx, node_ids: &[String]) -> Result<Vec<String>, StoreError> {
+    // An evictor caches constraints. Use a new one per view, so that they are as recent as the
+    // tasks.
+    let mut evictor = Evictor::default();
+
+    let mut task_ids = Vec::new();
+    for node_id in node_ids {
+        if let Some(node) = view.get::<Node>(node_id)?
+            && node.spec().availability == Availability::Active as i32
+        {
+            task_ids.extend(evictor.tasks_to_evict(view, &node)?);
+        }
+    }
+    Ok(task_ids)
 }
 
 /// Marks a task as evicted, unless it has terminated or is already shutting down.

@@ -1,8 +1,8 @@
-//! The volume enforcer, which passes the state of a cluster volume on to its tasks.
+//! The volume enforcer, which propagates the state of a cluster (CSI) volume to its tasks.
 //!
-//! It evicts the tasks of a drained volume, and those that still wait for one that has been removed
-//! by force. As with constraints, their orchestrator then stops them, and they hold the volume until
-//! their agent reports. A task that waits for an attach gets the error of the last attempt.
+//! It evicts the tasks that use a drained volume, and the tasks that still wait for a volume that
+//! was removed by force. Their orchestrator then stops them, and they hold the volume until their
+//! agent confirms the stop. If attaching a volume fails, the waiting task shows the driver's error.
 
 use std::collections::BTreeSet;
 
@@ -51,14 +51,17 @@ impl Reconciler for VolumeEnforcer {
                 self.changed.insert(volume.id.clone());
             }
         })?;
-        // Their volume may be gone, or its error.
+
+        // Also check the tasks that wait for a volume. While this loop was not watching, the volume
+        // may have been removed, or its attach error may have cleared.
         view.each_task_in_states(
             |_, observed| observed == ASSIGNED,
             |task| {
                 self.changed
-                    .extend(task.volumes.iter().map(|it| it.id.clone()))
+                    .extend(task.volumes.iter().map(|volume| volume.id.clone()))
             },
         )?;
+
         self.schedule(now);
         Ok(())
     }
@@ -83,7 +86,7 @@ impl Reconciler for VolumeEnforcer {
     }
 
     async fn perform(store: Store, ids: BTreeSet<String>) -> Result<(), StoreError> {
-        let task_ids = read(&store, move |view| {
+        let task_ids: Vec<String> = read(&store, move |view| {
             let mut task_ids = BTreeSet::new();
             for id in ids {
                 view.each::<Task>(By::VolumeAttachment(id), |task| {
@@ -92,9 +95,10 @@ impl Reconciler for VolumeEnforcer {
                     }
                 })?;
             }
-            Ok(Vec::from_iter(task_ids))
+            Ok(task_ids.into_iter().collect())
         })
         .await?;
+
         let action = "apply the state of a volume to a task";
         update_in_batches(&store, task_ids, action, |tx, id| enforce(tx, id)).await?;
         Ok(())
@@ -107,6 +111,7 @@ fn enforce(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
         return Ok(());
     };
     let is_waiting = task::observed_state(&task) == ASSIGNED;
+
     for attachment in &task.volumes {
         let loss = match tx.get::<Volume>(&attachment.id)? {
             Some(volume) if is_drained(&volume) => {
@@ -115,9 +120,11 @@ fn enforce(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
             None if is_waiting => format!("{} was removed", attachment.source),
             _ => continue,
         };
-        let evict = |task: &mut Task| StopReason::ClusterVolume(loss).record(task);
-        return lifecycle::edit(tx, id, evict).map(drop);
+        return lifecycle::edit(tx, id, |task| StopReason::ClusterVolume(loss).record(task))
+            .map(drop);
     }
+
+    // The task stays. Copy the attach error to its status, where `docker service ps` shows it.
     let error = attach_error(&*tx, &task.volumes, &task.node_id)?;
     if is_waiting && task.status().err != error {
         lifecycle::edit(tx, id, |task| {

@@ -44,7 +44,8 @@ pub(crate) type GlobalOrchestrator = Orchestrator<GlobalMode>;
 /// The mode of services with one task per node.
 #[derive(Debug, Default)]
 pub(crate) struct GlobalMode {
-    /// The IDs of the services whose outdated tasks stay until some node can run the spec.
+    /// The IDs of the services whose current revision no node can run. Their old tasks keep running,
+    /// and every node change reconciles these services again.
     stranded: BTreeSet<String>,
 }
 
@@ -56,7 +57,7 @@ impl ServiceMode for GlobalMode {
         task::is_global(service)
     }
 
-    /// Queues the node of a task that is removed while it occupies its slot there.
+    /// Queues a node if its task was deleted or removed by a client, so that it gets a new task.
     fn queue_for_task(pending: &mut Pending, task: &Task, action: Action) {
         let is_deleted_early = action == Action::Remove && task::is_runnable(task);
         let is_removed = || TaskFacts::stop(task) == Some(StopKind::TaskRemoved);
@@ -80,7 +81,10 @@ impl ServiceMode for GlobalMode {
         if services.is_empty() {
             return Ok(());
         }
+
+        // One of the changed nodes may be able to run a revision that was unschedulable so far.
         pass.pending.services.append(&mut pass.mode.stranded);
+
         for node_id in nodes {
             let (node, tasks) = read_node_and_tasks(store, node_id.clone()).await?;
             if task::is_down_drained_or_removed(node.as_deref()) {
@@ -88,37 +92,14 @@ impl ServiceMode for GlobalMode {
                 let ids = runnable.map(|task| task.id.clone());
                 pass.pending.tasks.extend(ids);
             }
+
             let Some(node) = node else {
                 delete_tasks_of_removed_node(store, tasks, &services).await?;
                 continue;
             };
-            let mut by_service = lifecycle::group_by(tasks, |task| task.service_id.clone());
-            let mut vacant_slots = Vec::new();
-            for (service, requirements) in services.values() {
-                let tasks = by_service.remove(&service.id).unwrap_or_default();
-                if !requirements.can_create_on(&node) {
-                    let is_unsupported =
-                        matches!(requirements.eligibility(&node), Eligibility::Unsupported(_));
-                    if is_unsupported && runnable_ids(&tasks).next().is_some() {
-                        pass.pending.services.insert(service.id.clone());
-                    }
-                    continue;
-                }
-                let in_slot = occupants(service, tasks, pass);
-                let needs_update = |task: &Arc<Task>| is_outdated(service, task, Some(&*node));
-                if in_slot.is_empty() {
-                    vacant_slots.push((Arc::clone(service), node_id.clone()));
-                } else if is_in_progress(service)
-                    || in_slot.len() > 1
-                    || in_slot.iter().any(needs_update)
-                {
-                    // Have the updater examine the service: its update may have skipped this node
-                    // while the node was paused.
-                    pass.pending.services.insert(service.id.clone());
-                }
-            }
-            let scope = By::NodeId(node_id);
-            fill_slots(store, &pass.factory, scope, vacant_slots).await?;
+
+            let vacant_slots = check_slots_on_node(&node, tasks, &services, pass);
+            fill_slots(store, &pass.factory, By::NodeId(node_id), vacant_slots).await?;
         }
         Ok(())
     }
@@ -132,6 +113,7 @@ impl ServiceMode for GlobalMode {
         if let Some(service) = store.view(|view| view.get::<Service>(service_id))? {
             stop_unwanted_tasks(store, &service, pass.factory.now).await?;
         }
+
         let id = service_id.to_owned();
         let loaded = read(store, move |view| {
             let service = view.get::<Service>(&id)?;
@@ -142,19 +124,27 @@ impl ServiceMode for GlobalMode {
             let mut nodes = view.find::<Node>(By::All)?;
             nodes.sort_by(|a, b| a.id.cmp(&b.id));
             Ok(Some((service, tasks, nodes)))
-        });
-        let Some((service, tasks, nodes)) = loaded.await? else {
+        })
+        .await?;
+        let Some((service, tasks, nodes)) = loaded else {
             return Ok(());
         };
+
         let plan = plan(&service, tasks, nodes, pass);
+
         // Let the updater look for outdated tasks. Jobs are run again instead of being updated.
         if !task::is_job(&service) {
             pass.survey(store, &service, plan.occupied_slots).await?;
         }
+
         let scope = By::ServiceId(service.id.clone());
-        let vacant_nodes = plan.vacant_nodes.into_iter();
-        let vacant_slots = vacant_nodes.map(|node_id| (Arc::clone(&service), node_id));
-        fill_slots(store, &pass.factory, scope, vacant_slots.collect()).await?;
+        let vacant_slots = plan
+            .vacant_nodes
+            .into_iter()
+            .map(|node_id| (Arc::clone(&service), node_id))
+            .collect();
+        fill_slots(store, &pass.factory, scope, vacant_slots).await?;
+
         let now = pass.factory.now;
         update_in_batches(store, plan.tasks_to_stop, "stop a task", |tx, id| {
             slot::advance_task(tx, id, &Input::new(now, Request::Vacate(id))).map(drop)
@@ -166,6 +156,46 @@ impl ServiceMode for GlobalMode {
         .await?;
         Ok(())
     }
+}
+
+/// Returns the (service, node ID) of each task that `node` lacks, given all `tasks` on the node.
+/// Queues a service for a full reconciliation if its tasks there may need an update or a stop.
+fn check_slots_on_node(
+    node: &Node,
+    tasks: Vec<Arc<Task>>,
+    services: &GlobalServices,
+    pass: &mut Pass<GlobalMode>,
+) -> Vec<(Arc<Service>, String)> {
+    let mut by_service = lifecycle::group_by(tasks, |task| task.service_id.clone());
+    let mut vacant_slots = Vec::new();
+    for (service, requirements) in services.values() {
+        let tasks = by_service.remove(&service.id).unwrap_or_default();
+
+        if !requirements.can_create_on(node) {
+            // Whether a task on an unsupported node must stop depends on the other nodes.
+            let is_unsupported =
+                matches!(requirements.eligibility(node), Eligibility::Unsupported(_));
+            if is_unsupported && runnable_ids(&tasks).next().is_some() {
+                pass.pending.services.insert(service.id.clone());
+            }
+            continue;
+        }
+
+        let in_slot = occupants(service, tasks, pass);
+        if in_slot.is_empty() {
+            vacant_slots.push((Arc::clone(service), node.id.clone()));
+        } else if is_in_progress(service)
+            || in_slot.len() > 1
+            || in_slot
+                .iter()
+                .any(|task| is_outdated(service, task, Some(node)))
+        {
+            // Have the updater examine the service: its update may have skipped this node while the
+            // node was paused.
+            pass.pending.services.insert(service.id.clone());
+        }
+    }
+    vacant_slots
 }
 
 /// Returns true for a global service, or a global job that is not waiting for its schedule.
@@ -186,6 +216,7 @@ struct Plan {
     tasks_to_remove: Vec<String>,
 }
 
+/// Compares a service's tasks with the nodes on which it should run.
 fn plan(
     service: &Service,
     tasks: Vec<Arc<Task>>,
@@ -193,20 +224,25 @@ fn plan(
     pass: &mut Pass<GlobalMode>,
 ) -> Plan {
     let mut plan = Plan::default();
-    let is_stale = |task: &Arc<Task>| is_stale_iteration(task, service);
-    let (mut stale, current): (Vec<_>, _) = tasks.into_iter().partition(is_stale);
+
+    let (mut stale, current): (Vec<_>, _) = tasks
+        .into_iter()
+        .partition(|task| is_stale_iteration(task, service));
     stale.retain(|task| is_expired(task, service, pass.factory.cluster.as_deref()));
     plan.tasks_to_remove
         .extend(stale.iter().map(|task| task.id.clone()));
+
     let mut by_node = lifecycle::group_by(current, |task| task.node_id.clone());
     let requirements = NodeRequirements::of(service);
-    // A release that no node can run, as with an image for another platform, stops no task.
+
+    // If no node can run the new revision, as with an image for another platform, the old tasks
+    // keep running.
     let can_run_anywhere = nodes.iter().any(|node| requirements.can_create_on(node));
     for node in nodes {
         let mut tasks = by_node.remove(&node.id).unwrap_or_default();
         match requirements.eligibility(&node) {
-            // These tasks may have a spec that allows the node. If not, they are evicted or
-            // restarted.
+            // The new revision waits for its release command, so its constraints stop no task yet.
+            // The enforcer still evicts a task whose own constraints exclude the node.
             Eligibility::Ineligible if Workload::of(service).goal == Goal::Held => {}
             Eligibility::Ineligible => plan.tasks_to_stop.extend(runnable_ids(&tasks)),
             Eligibility::Paused => {}
@@ -229,6 +265,7 @@ fn plan(
             }
         }
     }
+
     // The remaining tasks are on removed nodes.
     plan.tasks_to_stop
         .extend(by_node.values().flat_map(|tasks| runnable_ids(tasks)));
@@ -237,10 +274,10 @@ fn plan(
 
 /// Returns the IDs of runnable tasks, except completed job tasks.
 fn runnable_ids(tasks: &[Arc<Task>]) -> impl Iterator<Item = String> {
-    let runnable = tasks
+    tasks
         .iter()
-        .filter(|task| task::is_runnable(task) && !task::is_completed_job_task(task));
-    runnable.map(|task| task.id.clone())
+        .filter(|task| task::is_runnable(task) && !task::is_completed_job_task(task))
+        .map(|task| task.id.clone())
 }
 
 /// Returns the tasks that occupy the service's slot on a node. A terminated task that must not be
@@ -283,6 +320,7 @@ async fn delete_tasks_of_removed_node(
         let service = services.get(&task.service_id);
         service.is_some_and(|(service, _)| !task::is_job(service))
     });
+
     let ids = tasks.iter().map(|task| task.id.clone()).collect();
     let action = "delete a task of a removed node";
     update_in_batches(store, ids, action, |tx, id: &String| {
@@ -306,11 +344,14 @@ async fn fill_slots(
     if vacant_slots.is_empty() {
         return Ok(());
     }
+
     let count = vacant_slots.len();
     info!(count, ?scope, "creating tasks on nodes that have none");
+
     let mut batch = store.batch();
     let mut vacant_slots = vacant_slots.into_iter().peekable();
     while vacant_slots.peek().is_some() {
+        // Take as many slots as fit into one raft entry, but at least one.
         let mut chunk = Vec::new();
         let mut bytes = 0;
         while let Some((service, node_id)) = vacant_slots.next_if(|(service, _)| {
@@ -320,6 +361,7 @@ async fn fill_slots(
             bytes += service.encoded_len();
             chunk.push((service.id.clone(), node_id));
         }
+
         update_item(&mut batch, "create tasks on nodes", &chunk[0].0, |tx| {
             create_chunk(tx, factory, scope.clone(), &chunk)
         })
@@ -339,12 +381,14 @@ fn create_chunk(
     let mut slots = lifecycle::group_by(tasks, |task| {
         (task.service_id.clone(), task.node_id.clone())
     });
+
     for (service_id, node_id) in vacant_slots {
         let service = tx.get::<Service>(service_id)?;
         let node = tx.get::<Node>(node_id)?;
         let (Some(service), Some(node)) = (service, node) else {
             continue;
         };
+
         let tasks = slots
             .remove(&(service_id.clone(), node_id.clone()))
             .unwrap_or_default();

@@ -5,8 +5,8 @@
 //! incrementally, so the cost per completion does not depend on the size of the job. Updating the
 //! service starts a new iteration and removes the tasks of the previous one.
 //!
-//! Global jobs are in `global`. `schedule` starts the iterations of both kinds at given times, and
-//! `release` those that run a release command.
+//! Global jobs are in `global`. The `schedule` module starts the iterations of cron-like jobs, and
+//! `release` starts those of the jobs that run a release command before a rollout.
 
 mod progress;
 mod release;
@@ -26,7 +26,7 @@ use super::pass::{CREATIONS_MAX, create_in_slots, suspend_tasks};
 use super::reconciler::Orchestrator;
 use crate::api::task::{self, READY, REMOVE};
 use crate::api::types::service_spec::Mode;
-use crate::api::types::{Cluster, Node, ReplicatedJob, Service, Task, Version};
+use crate::api::types::{Cluster, Node, ReplicatedJob, Service, Task};
 use crate::services::leader::reconcile::{read, update_in_batches};
 use crate::services::model::rollout::is_outdated;
 use crate::services::model::slot::{Dismissal, dismiss};
@@ -81,6 +81,7 @@ impl ServiceMode for JobMode {
         let Some(service) = store.view(|view| view.get::<Service>(service_id))? else {
             return Ok(());
         };
+
         let Workload { mode, goal, .. } = Workload::of(&service);
         let job = match (&mode, goal) {
             (Some(Mode::ReplicatedJob(job)), Goal::Run | Goal::Held) => job,
@@ -89,6 +90,9 @@ impl ServiceMode for JobMode {
             }
             _ => return Ok(()),
         };
+
+        // Updating a scheduled job starts no new iteration, so look for tasks of the old revision.
+        // That scans all tasks, so do it only once per revision.
         let spec_version = service.spec_version.unwrap_or_default().index;
         if task::schedule(&service).is_some()
             && pass.mode.checked_specs.get(service_id) != Some(&spec_version)
@@ -98,6 +102,8 @@ impl ServiceMode for JobMode {
                 .checked_specs
                 .insert(service.id.clone(), spec_version);
         }
+
+        // Only a new iteration needs a full scan. Otherwise reread just the slots that changed.
         let iteration = iteration(&service).unwrap_or_default().index;
         let mut progress = match cached.filter(|progress| progress.iteration() == iteration) {
             Some(mut progress) => {
@@ -106,15 +112,19 @@ impl ServiceMode for JobMode {
             }
             None => load_iteration(store, pass, &service).await?,
         };
+
         fill_slots(store, pass, &service, job, &mut progress).await?;
         pass.mode.progress.insert(service.id.clone(), progress);
         Ok(())
     }
 }
 
-/// Stops what is left of a run that has ended, and the tasks of a scheduled run that an update has
-/// outdated before they started. An update starts no new run, so those could block the schedule for
-/// good. Also stops all tasks of a stopped service, and does nothing for other services.
+/// Stops the tasks that a job or a stopped service no longer needs:
+///
+/// - all tasks of a stopped service;
+/// - the tasks that remain after a job's run has ended, for example at its deadline;
+/// - the unstarted tasks of a scheduled job that have an old revision. Updating such a job starts no
+///   new run, so a task that cannot start would otherwise block the schedule forever.
 pub(super) async fn stop_unwanted_tasks(
     store: &Store,
     service: &Arc<Service>,
@@ -125,6 +135,7 @@ pub(super) async fn stop_unwanted_tasks(
         Goal::Run | Goal::Held if task::schedule(service).is_none() => return Ok(()),
         Goal::Run | Goal::Held | Goal::Idle => {}
     }
+
     let job = Arc::clone(service);
     let task_ids = read(store, move |view| {
         let mut task_ids = Vec::new();
@@ -134,8 +145,9 @@ pub(super) async fn stop_unwanted_tasks(
             }
         })?;
         Ok(task_ids)
-    });
-    let task_ids = task_ids.await?;
+    })
+    .await?;
+
     update_in_batches(store, task_ids, "stop a task of a job", |tx, id| {
         stop_if_unwanted(tx, id, service)
     })
@@ -144,26 +156,33 @@ pub(super) async fn stop_unwanted_tasks(
 }
 
 fn is_unwanted(task: &Task, job: &Service) -> bool {
-    let is_replaceable = || task::observed_state(task) <= READY && is_outdated(job, task, None);
-    // `job` may have been read before another run started.
-    let run = |iteration: Option<Version>| iteration.unwrap_or_default().index;
-    task::is_runnable(task)
-        && !task::is_terminal(task)
-        && run(task.job_iteration) <= run(iteration(job))
-        && (!Workload::of(job).goal.has_tasks() || is_replaceable())
+    if !task::is_runnable(task) || task::is_terminal(task) {
+        return false;
+    }
+
+    // `job` may be stale. Leave a task alone if it belongs to a run that started after the read.
+    if task.job_iteration.unwrap_or_default().index > iteration(job).unwrap_or_default().index {
+        return false;
+    }
+
+    !Workload::of(job).goal.has_tasks()
+        || (task::observed_state(task) <= READY && is_outdated(job, task, None))
 }
 
 fn stop_if_unwanted(tx: &mut Tx, id: &str, job: &Service) -> Result<(), StoreError> {
     let Some(task) = tx.get::<Task>(id)?.filter(|task| is_unwanted(task, job)) else {
         return Ok(());
     };
+
     if !Workload::of(job).goal.has_tasks() {
         return dismiss(tx, id, Dismissal::Deadline);
     }
+
     if !task::is_placed(&task) {
         return tx.delete::<Task>(id);
     }
-    // A node without a session may have started the task.
+
+    // A disconnected node may have started the task without reporting that yet, so leave it alone.
     let node = tx.get::<Node>(&task.node_id)?;
     if node.is_some_and(|node| task::is_ready(&node)) {
         dismiss(tx, id, Dismissal::Unwanted)?;
@@ -178,9 +197,11 @@ async fn load_iteration(
     service: &Arc<Service>,
 ) -> Result<JobProgress, StoreError> {
     let iteration = iteration(service).unwrap_or_default().index;
-    let (job, cluster) = (Arc::clone(service), pass.factory.cluster.clone());
-    let scanned = read(store, move |view| scan(view, &job, cluster.as_deref()));
-    let (mut progress, stale_task_ids) = scanned.await?;
+    let job = Arc::clone(service);
+    let cluster = pass.factory.cluster.clone();
+    let (mut progress, stale_task_ids) =
+        read(store, move |view| scan(view, &job, cluster.as_deref())).await?;
+
     if !stale_task_ids.is_empty() {
         info!(
             service = service.id,
@@ -195,7 +216,9 @@ async fn load_iteration(
         })
         .await?;
     }
-    // A slot whose tasks were all stopped without completing depends on the restart policy.
+
+    // If all tasks of a slot were stopped without completing, the restart policy decides whether
+    // the slot gets another task.
     let undecided_slots = progress.take_undecided();
     refresh_slots(store, pass, service, &mut progress, undecided_slots).await?;
     Ok(progress)
@@ -207,6 +230,7 @@ pub(super) fn is_expired(task: &Task, service: &Service, cluster: Option<&Cluste
     let limit = cluster.map_or(0, |cluster| {
         cluster.spec().orchestration().task_history_retention_limit
     });
+
     let current = iteration(service).unwrap_or_default().index;
     let age = current.saturating_sub(task.job_iteration.unwrap_or_default().index);
     let is_kept = task::schedule(service).is_some()
@@ -245,6 +269,7 @@ async fn refresh_slots(
     if slots.is_empty() {
         return Ok(());
     }
+
     let service_id = service.id.clone();
     let tasks = read(store, move |view| {
         let mut tasks = Vec::new();
@@ -253,8 +278,10 @@ async fn refresh_slots(
             tasks.push((slot, view.find::<Task>(By::Slot { service_id, slot })?));
         }
         Ok(tasks)
-    });
-    for (slot, tasks) in tasks.await? {
+    })
+    .await?;
+
+    for (slot, tasks) in tasks {
         progress.set(slot, slot_state(&tasks, service, &pass.history));
     }
     Ok(())
@@ -280,18 +307,21 @@ async fn fill_slots(
             return Ok(());
         }
     };
+
     info!(
         service = service.id,
         name = service.spec().annotations().name,
         count,
         "creating tasks of a job"
     );
+
     let mut batch = store.batch();
     let free = progress.lowest_free_slots(count.min(CREATIONS_MAX));
     let filled = create_in_slots(&mut batch, service, &free, &pass.factory).await?;
     if !filled.is_empty() && count > CREATIONS_MAX {
         pass.pending.services.insert(service.id.clone());
     }
+
     for slot in filled {
         progress.set(slot, Some(SlotState::Active));
     }

@@ -69,6 +69,7 @@ impl JobProgress {
             }
             return;
         };
+
         self.undecided.remove(&slot);
         if self.occupied.get(&slot) < Some(&state) {
             self.set(slot, Some(state));
@@ -95,7 +96,8 @@ impl JobProgress {
 
     /// Returns the number of tasks to create now.
     pub(crate) fn tasks_to_create(&self, job: &ReplicatedJob) -> Result<u64, TooManySlots> {
-        let (occupied, total) = (self.occupied.len() as u64, job.total_completions);
+        let occupied = self.occupied.len() as u64;
+        let total = job.total_completions;
         let remaining = total
             .checked_sub(occupied)
             .ok_or(TooManySlots { occupied, total })?;
@@ -106,8 +108,10 @@ impl JobProgress {
         while self.occupied.contains_key(&self.occupied_below) {
             self.occupied_below += 1;
         }
-        let free = (self.occupied_below..).filter(|slot| !self.occupied.contains_key(slot));
-        free.take(count as usize).collect()
+        (self.occupied_below..)
+            .filter(|slot| !self.occupied.contains_key(slot))
+            .take(count as usize)
+            .collect()
     }
 }
 
@@ -118,8 +122,11 @@ pub(crate) fn slot_state(
     service: &Service,
     history: &RestartHistory,
 ) -> Option<SlotState> {
-    let is_current = |task: &&Arc<Task>| !is_stale_iteration(task, service);
-    let current = || tasks.iter().filter(is_current);
+    let current = || {
+        tasks
+            .iter()
+            .filter(|task| !is_stale_iteration(task, service))
+    };
     if current().any(|task| task::is_runnable(task) && task::observed_state(task) != COMPLETE) {
         return Some(SlotState::Active);
     }

@@ -1,8 +1,12 @@
-//! The runs of the jobs that execute release commands.
+//! The jobs that execute release commands, such as a schema migration before a rollout.
 //!
-//! A run begins when its owner is held and no earlier attempt may still be running. It ends in the
-//! transaction that lifts the hold or pauses the update. A new leader thus finds either the run or
-//! its result, and repeats nothing. In between, the job is orchestrated like any other.
+//! A service with a release command is the *owner* of a job that runs the command. A new revision of
+//! the owner is *held*: it is not rolled out until the job has succeeded.
+//!
+//! The job's run begins once a revision is held and no task of an earlier run can still be running.
+//! One transaction ends the run and either lifts the hold or pauses the update. A new leader thus
+//! finds either the run or its result, and never repeats the command. In between, the job is
+//! orchestrated like any other.
 
 use prost_types::Timestamp;
 use tracing::{info, warn};
@@ -29,37 +33,49 @@ enum Outcome {
     Cancelled,
 }
 
-/// Returns true if the service may own a job. The previous spec counts, so that the log of a failed
-/// command outlasts a rollback.
+/// Returns true if the service's current or previous spec has a release command. The previous spec
+/// counts so that the job, and with it the log of a failed command, survives a rollback.
 pub(super) fn has_command(service: &Service) -> bool {
     let mut specs = service.spec.iter().chain(&service.previous_spec);
     specs.any(|spec| command(spec).is_some())
 }
 
-/// Takes the next step for an owned job or its owner. Returns true if another step may become due
-/// without a change to either.
+/// Reconciles a release command, given either its job or the service that owns the job. Returns
+/// true if the caller must keep polling, because work may become due without a change to either.
 pub(super) fn advance(tx: &mut Tx, service: &Service, now: Timestamp) -> Result<bool, StoreError> {
-    if !is_owned(service) {
-        match release::job_of(&*tx, service)? {
-            // During a run, the job is examined on every tick itself. Between runs it may not be,
-            // although a node that was down can return with an attempt that must end first.
-            Some(job) => return Ok(advance(tx, &job, now)? && !Workload::of(&job).goal.has_tasks()),
-            None => begin_run_if_due(tx, service, None)?,
-        }
+    if is_owned(service) {
+        return advance_job(tx, service, now);
+    }
+
+    let Some(job) = release::job_of(&*tx, service)? else {
+        begin_run_if_due(tx, service, None)?;
         return Ok(false);
-    }
-    let job = service;
-    // An earlier release removes a service without its job.
-    let Some(owner) = release::owner_of(&*tx, job.spec().annotations())? else {
-        return tx.delete::<Service>(&job.id).map(|()| false);
     };
+
+    // During a run, the timer polls the job itself. Between runs, poll through the owner: a node
+    // that was down can return with an old task, which must stop before the next run begins.
+    let needs_polling = advance(tx, &job, now)?;
+    Ok(needs_polling && !Workload::of(&job).goal.has_tasks())
+}
+
+/// Like [`advance`], for the job that runs the command.
+fn advance_job(tx: &mut Tx, job: &Service, now: Timestamp) -> Result<bool, StoreError> {
+    // Garbage-collect a job without an owner. Older managers remove a service but leave its job.
+    let Some(owner) = release::owner_of(&*tx, job.spec().annotations())? else {
+        tx.delete::<Service>(&job.id)?;
+        return Ok(false);
+    };
+
     if Workload::of(job).goal.has_tasks() {
-        return follow_run(tx, &owner, job, now).map(|()| true);
+        follow_run(tx, &owner, job, now)?;
+        return Ok(true);
     }
-    // An attempt that has exceeded the deadline takes a while to stop.
+
+    // The run has ended, but a task that exceeded the deadline may still be shutting down.
     if release::started_attempt(&*tx, job)?.is_some() {
         return Ok(true);
     }
+
     if has_command(&owner) {
         begin_run_if_due(tx, &owner, Some(job))?;
     } else {
@@ -68,15 +84,18 @@ pub(super) fn advance(tx: &mut Tx, service: &Service, now: Timestamp) -> Result<
     Ok(false)
 }
 
+/// Starts a run if the owner waits for its release command. Reuses the `old` job, if there is one.
 fn begin_run_if_due(tx: &mut Tx, owner: &Service, old: Option<&Service>) -> Result<(), StoreError> {
     if !Workload::of(owner).awaits_command() {
         return Ok(());
     }
+
     info!(
         service = owner.id,
         name = owner.spec().annotations().name,
         "preparing the release command"
     );
+
     let index = old.and_then(iteration).map_or(0, |last| last.index + 1);
     let mut job = old.cloned().unwrap_or_default();
     job.spec = Some(spec::for_run(owner));
@@ -85,13 +104,15 @@ fn begin_run_if_due(tx: &mut Tx, owner: &Service, old: Option<&Service>) -> Resu
     if old.is_some() {
         return tx.update(job).map(drop);
     }
+
     // A removed job may still have tasks, so its ID is not used again.
     let seed = format!("{}/{}", owner.id, tx.stamp().version);
     job.id = to_base36(&sha256(seed.as_bytes()), ID_LEN);
     tx.create(job).map(drop)
 }
 
-/// Ends a run if it is over. Otherwise notes its start, from which the deadline counts.
+/// Ends the job's run if it has an outcome. Also records when the command started, which is when its
+/// deadline begins.
 fn follow_run(
     tx: &mut Tx,
     owner: &Service,
@@ -101,56 +122,71 @@ fn follow_run(
     let mut job = stored.clone();
     let is_awaited = release::is_awaited(&job, owner);
     if is_awaited {
-        // An update that inherits the hold may extend the deadline.
+        // The owner may have been updated during the run, for example with a longer deadline.
         job.spec.get_or_insert_default().annotations = Some(spec::annotations(owner));
     }
+
     let is_running = release::started_attempt(&*tx, &job)?.is_some();
-    // An attempt can start and fail between two ticks.
+    // A failed task also proves a start: it can start and fail between two polls.
     if is_running
         || release::attempts(&*tx, &job)?
             .iter()
-            .any(|it| task::has_failed(it))
+            .any(|attempt| task::has_failed(attempt))
     {
         status::set_last_run(&mut job, last_run(stored).unwrap_or(now));
     }
-    // If the clock was set back, the deadline begins again. A migration must not be killed for that.
+
+    // If the clock was set back, restart the deadline rather than risk killing a migration early.
     if last_run(&job).is_some_and(|started| time::is_future(started, now)) {
         status::set_last_run(&mut job, now);
     }
-    let outcome = match run_status(&*tx, &job)? {
-        _ if !is_running && release::has_succeeded(&*tx, &job)? => Some(Outcome::Succeeded),
-        RunStatus::Ended { failure } => Some(Outcome::Failed(failure)),
-        _ if !is_running && !is_awaited => Some(Outcome::Cancelled),
-        _ if last_run(&job).is_none() => late_start(tx, owner, &job, now)?,
-        _ => overdue(&job, now),
+
+    let status = run_status(&*tx, &job)?;
+    let outcome = if !is_running && release::has_succeeded(&*tx, &job)? {
+        Some(Outcome::Succeeded)
+    } else if let RunStatus::Ended { failure } = status {
+        Some(Outcome::Failed(failure))
+    } else if !is_running && !is_awaited {
+        Some(Outcome::Cancelled)
+    } else if last_run(&job).is_none() {
+        late_start(tx, owner, &job, now)?
+    } else {
+        overdue(&job, now)
     };
     if let Some(outcome) = outcome {
         end_run(tx, owner, &mut job, outcome, now)?;
     }
+
     if job != *stored {
         tx.update(job)?;
     }
     Ok(())
 }
 
-/// Fails a run that has lacked a node or a dependency for the owner's update deadline, as the
-/// update would have failed without a command. The wait for another command has that command's
-/// deadline.
+/// Returns a failure if the command has been unschedulable, or has waited for a dependency, for
+/// longer than its service's update deadline. An update without a release command would fail in the
+/// same way. Waiting for another service's command does not count, since that has its own deadline.
 fn late_start(
     tx: &Tx,
     owner: &Service,
     job: &Service,
     now: Timestamp,
 ) -> Result<Option<Outcome>, StoreError> {
-    let is_update = owner.previous_spec.is_some();
-    let Some(deadline) = rollout::policy::deadline(owner).filter(|_| is_update) else {
+    // The first deployment of a service is not an update, so it has no deadline.
+    if owner.previous_spec.is_none() {
+        return Ok(None);
+    }
+    let Some(deadline) = rollout::policy::deadline(owner) else {
         return Ok(None);
     };
-    let mut attempts = release::attempts(tx, job)?.into_iter();
-    let late = attempts.find(|it| task::is_runnable(it) && task::time_in_state(it, now) > deadline);
+
+    let late = release::attempts(tx, job)?
+        .into_iter()
+        .find(|attempt| task::is_runnable(attempt) && task::time_in_state(attempt, now) > deadline);
     let Some(attempt) = late else {
         return Ok(None);
     };
+
     let cause = if !task::is_placed(&attempt) {
         attempt.status().err.clone()
     } else if attempt.desired_state == task::READY
@@ -162,22 +198,29 @@ fn late_start(
     } else {
         return Ok(None);
     };
+
     let deadline = humantime::format_duration(deadline);
     Ok(Some(Outcome::Failed(format!(
         "not started within the update deadline of {deadline}: {cause}"
     ))))
 }
 
+/// Returns a failure if the command has run for longer than its own deadline.
 fn overdue(job: &Service, now: Timestamp) -> Option<Outcome> {
     let elapsed = time::elapsed(last_run(job)?, now);
-    let deadline = spec::deadline(job.spec().annotations()).filter(|it| elapsed > *it)?;
+    let deadline = spec::deadline(job.spec().annotations())?;
+    if elapsed <= deadline {
+        return None;
+    }
+
     let deadline = humantime::format_duration(deadline);
     Some(Outcome::Failed(format!(
         "stopped at its deadline of {deadline}"
     )))
 }
 
-/// Gives the outcome to the owner and to the job, which the caller must store.
+/// Ends a run: success starts the owner's rollout, and failure pauses it. Modifies `job` in memory
+/// only, so the caller must store it.
 fn end_run(
     tx: &mut Tx,
     owner: &Service,
@@ -190,8 +233,10 @@ fn end_run(
             dismiss(tx, &attempt.id, Dismissal::Cancelled)?;
         }
     }
+
     spec::retire(job.spec.get_or_insert_default());
     set_idle(job, now);
+
     match outcome {
         Outcome::Succeeded => {
             info!(

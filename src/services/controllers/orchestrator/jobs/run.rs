@@ -1,6 +1,7 @@
 //! The status of a job's current run, as its tasks show it.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use crate::api::naming::short_task_name;
 use crate::api::task::{self, ASSIGNED, COMPLETE, FAILED, RUNNING};
@@ -24,10 +25,14 @@ pub(crate) enum RunStatus {
     Ended { failure: String },
 }
 
+/// The task that determines each slot's result, by slot number and node ID.
+type SlotResults<'a> = HashMap<(u64, String), &'a Arc<Task>>;
+
 /// Determines the status of a job's current run from its tasks.
 pub(crate) fn run_status(source: &impl Source, job: &Service) -> Result<RunStatus, StoreError> {
     let workload = Workload::of(job);
-    // The counts spare reading the tasks of a long run on every tick.
+
+    // Try the task counters first. This is polled every second, and a long run has many tasks.
     let is_active = |desired: i32, state: i32| desired <= COMPLETE && state != COMPLETE;
     let is_on_node = |state: i32| (ASSIGNED..=RUNNING).contains(&state);
     let counts = source.task_counts(&job.id);
@@ -40,8 +45,9 @@ pub(crate) fn run_status(source: &impl Source, job: &Service) -> Result<RunStatu
     if !workload.goal.has_tasks() && counts.sum(|_, state| is_on_node(state)) == 0 {
         return Ok(RunStatus::Idle);
     }
-    // The task that decides each slot: the one that completed, or else the last.
-    let mut slots = HashMap::new();
+
+    // A slot's result is that of its completed task, or else that of its newest task.
+    let mut slots = SlotResults::new();
     let mut tasks = source.find::<Task>(By::ServiceId(job.id.clone()))?;
     tasks.sort_by_key(|task| (task::is_completed_job_task(task), task::creation_key(task)));
     for task in &tasks {
@@ -55,36 +61,58 @@ pub(crate) fn run_status(source: &impl Source, job: &Service) -> Result<RunStatu
             slots.insert((key.slot, key.node_id), task);
         }
     }
+
     if !workload.goal.has_tasks() {
         return Ok(RunStatus::Idle);
     }
+    if !all_slots_have_results(source, job, &slots)? {
+        return Ok(RunStatus::Running);
+    }
+    Ok(RunStatus::Ended {
+        failure: describe_failure(job, slots),
+    })
+}
+
+/// Returns true if every slot that the run needs has completed or failed.
+fn all_slots_have_results(
+    source: &impl Source,
+    job: &Service,
+    slots: &SlotResults,
+) -> Result<bool, StoreError> {
     // The orchestrator fills a slot again if its task was stopped without completing or failing.
     let has_result = |slot: u64, node_id: &str| {
         let last = slots.get(&(slot, node_id.to_owned()));
         last.is_some_and(|task| matches!(task::observed_state(task), COMPLETE | FAILED..))
     };
-    let has_ended = if let Some(Mode::ReplicatedJob(mode)) = workload.mode {
-        mode.max_concurrent == 0 || (0..mode.total_completions).all(|slot| has_result(slot, ""))
-    } else {
-        // This also waits for the nodes that have yet to register with a new leader.
-        let requirements = NodeRequirements::of(job);
-        source.find::<Node>(By::All)?.iter().all(|node| {
-            requirements.eligibility(node) != Eligibility::Eligible || has_result(0, &node.id)
-        })
-    };
-    if !has_ended {
-        return Ok(RunStatus::Running);
+
+    if let Some(Mode::ReplicatedJob(mode)) = Workload::of(job).mode {
+        return Ok(mode.max_concurrent == 0
+            || (0..mode.total_completions).all(|slot| has_result(slot, "")));
     }
+
+    // A global job needs a result from each eligible node, including the nodes that have yet to
+    // register with a new leader.
+    let requirements = NodeRequirements::of(job);
+    Ok(source.find::<Node>(By::All)?.iter().all(|node| {
+        requirements.eligibility(node) != Eligibility::Eligible || has_result(0, &node.id)
+    }))
+}
+
+/// Returns why a finished run has failed, or an empty string if it has succeeded.
+fn describe_failure(job: &Service, mut slots: SlotResults) -> String {
     let has_no_node = slots.is_empty() && task::is_global(job);
-    // An ordinary global job gets another task when a drained or down node returns.
-    let is_final =
-        |task: &Task| task::has_failed(task) || workload.is_timed || !task::is_global(job);
-    slots.retain(|_, task| !task::is_completed_job_task(task) && is_final(task));
-    let failure = match slots.into_values().min_by_key(|task| &task.id) {
+
+    // A stopped task does not fail a global job that has no schedule or deadline, because the job
+    // gets another task when the drained or down node returns.
+    let is_stop_final = Workload::of(job).is_timed || !task::is_global(job);
+    slots.retain(|_, task| {
+        !task::is_completed_job_task(task) && (task::has_failed(task) || is_stop_final)
+    });
+
+    match slots.into_values().min_by_key(|task| &task.id) {
         Some(task) if !task::has_failed(task) => format!("{} was stopped", short_task_name(task)),
         Some(task) => format!("{}: {}", short_task_name(task), failures::cause(task)),
         None if has_no_node => "no node is eligible".to_owned(),
         None => String::new(),
-    };
-    Ok(RunStatus::Ended { failure })
+    }
 }

@@ -1,15 +1,16 @@
 //! Scheduled jobs: the control loop that starts and ends their runs.
 //!
-//! A *run* is an iteration of the job, and the orchestrators create its tasks as for any other.
-//! Between runs the job is *idle* ([`Goal::Idle`]) and gets no tasks, not even on a new node. A
-//! run starts in the transaction that records the time which it *serves*, so no leader serves that
-//! time again.
+//! A run is an iteration of the job, and the orchestrators create its tasks as for any other job.
+//! Between runs the job is idle ([`Goal::Idle`]) and gets no tasks, not even on a new node. The
+//! transaction that starts a run also stores its scheduled time (`ScheduleState::served`), so no
+//! later leader starts a second run for that time.
 //!
-//! A time that passes during an outage or an earlier run is served as soon as possible, by one run
-//! for all such times. It is *missed* if it becomes [`LATE_SECS_MAX`] old first, or if the next time
-//! comes while the earlier run still continues. All times are in Unix seconds.
+//! If scheduled times pass during an outage or during an earlier run, one run catches up on all of
+//! them as soon as possible. A scheduled time is recorded as missed if it is more than
+//! [`LATE_SECS_MAX`] overdue, or if the next scheduled time arrives while the earlier run is still
+//! in progress. All times are in Unix seconds.
 //!
-//! After the clock was set back, a job waits for the first time that it has not served, so that a
+//! After the clock is set back, a job skips the times for which it has already run, so that a
 //! nightly job does not send its invoices twice. Doctor reports that wait, and [`resume`] ends it.
 //!
 //! A run that exceeds its deadline ends at once, and the orchestrators then stop its tasks. A job
@@ -38,21 +39,22 @@ use crate::storage::{
     By, EventBatch, Interest, Query, ReadTx, Source as _, Store, StoreError, Table, Tx,
 };
 
+/// Maximum time by which a run may start late, like `startingDeadlineSeconds` in Kubernetes.
 const LATE_SECS_MAX: i64 = 3600;
 
-/// If the last served time is further ahead of the clock, the clock was wrong then. The schedule
-/// continues from the present instead of waiting for that time.
+/// If the last run's scheduled time is further in the future than this, the clock must have been
+/// wrong at that run. The schedule then continues from the present instead of waiting.
 const AHEAD_SECS_MAX: i64 = 24 * 3600;
 
 /// The wake-up time of a job that is examined on the next tick.
 const NEXT_TICK: i64 = i64::MIN;
 
-/// The treatment of the times in a job's schedule.
+/// Whether the schedules of jobs start runs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Schedules {
     #[default]
     Fire,
-    /// Only requests start runs. A plan would otherwise never come to rest.
+    /// Only clients start runs. `swarmctl plan` needs this, or its simulation would never converge.
     Ignore,
 }
 
@@ -82,6 +84,8 @@ impl Reconciler for JobTimer {
     fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
         self.next_tick = Some(now.instant);
         view.each::<Service>(By::All, |service| self.wake_if_timed(service))?;
+
+        // Also visit each stored schedule state, to delete those whose job no longer exists.
         for id in view.record_ids(Query::<ScheduleState>::all())? {
             let service_id = ScheduleState::service_id(&id);
             self.wake_times.insert(service_id.to_owned(), NEXT_TICK);
@@ -98,12 +102,17 @@ impl Reconciler for JobTimer {
     }
 
     fn next_due(&self) -> Option<Instant> {
-        self.next_tick.filter(|_| !self.wake_times.is_empty())
+        if self.wake_times.is_empty() {
+            return None;
+        }
+        self.next_tick
     }
 
     fn plan(&mut self, now: Now) -> Option<Self::Work> {
         let fraction = Duration::from_nanos(now.wall.nanos.unsigned_abs().into());
         self.next_tick = Some(now.instant + Duration::from_secs(1).saturating_sub(fraction));
+
+        // The wake-up times are wall-clock times, so recompute all of them if the clock went back.
         let was_set_back = now.wall.seconds < self.last_tick;
         self.last_tick = now.wall.seconds;
         let due = self
@@ -121,10 +130,15 @@ impl Reconciler for JobTimer {
         let action = "examine a schedule";
         let results = update_in_batches(&store, ids, action, move |tx, id| {
             examine(tx, id, now, schedules)
-        });
+        })
+        .await?;
+
         let mut wake_times = Vec::new();
-        for (id, result) in results.await? {
-            wake_times.extend(result.unwrap_or(Some(NEXT_TICK)).map(|time| (id, time)));
+        for (id, result) in results {
+            // A job whose transaction has failed is retried on the next tick.
+            if let Some(time) = result.unwrap_or(Some(NEXT_TICK)) {
+                wake_times.push((id, time));
+            }
         }
         Ok(wake_times)
     }
@@ -152,8 +166,8 @@ impl JobTimer {
     }
 }
 
-/// Ends and starts the runs of a job. Returns when to examine it again, or `None` if only after it
-/// has changed. Deletes the record of a service that is removed or no longer timed.
+/// Ends and starts the runs of a job. Returns when to examine the job again, or `None` to wait for
+/// a change to it. Deletes the schedule state of a job that has no schedule or deadline any more.
 fn examine(
     tx: &mut Tx,
     id: &str,
@@ -161,50 +175,42 @@ fn examine(
     schedules: Schedules,
 ) -> Result<Option<i64>, StoreError> {
     let stored = tx.get::<Service>(id)?.unwrap_or_default();
-    // A service that has just lost its release command still has the job.
+
+    // Release commands have their own rules. Pass on any service that is not a job, because a
+    // service whose command was just removed still has a job to delete.
     if is_owned(&stored) || (stored.spec.is_some() && !task::is_job(&stored)) {
         return Ok(release::advance(tx, &stored, now)?.then_some(NEXT_TICK));
     }
+
     let Workload { goal, is_timed, .. } = Workload::of(&stored);
     if !is_timed {
         return tx.delete_record::<ScheduleState>(id).map(|()| None);
     }
-    // A start then changes the schedule, so the times that have passed are not missed.
+
+    // Treat a stopped job as having no schedule. Starting it then counts as a schedule change, so
+    // the times that passed while it was stopped are neither run nor reported as missed.
     let text = if goal == Goal::Stopped || schedules == Schedules::Ignore {
         NEVER
     } else {
         task::schedule(&stored).unwrap_or(NEVER)
     };
+
     let old_state = tx.record_or_default::<ScheduleState>(id)?;
-    let (mut service, mut state) = (Service::clone(&stored), old_state.clone());
+    let mut state = old_state.clone();
+    let mut service = Service::clone(&stored);
     if state.served > now.seconds.saturating_add(AHEAD_SECS_MAX) {
-        (state.served, state.missed) = (now.seconds, 0);
+        state.served = now.seconds;
+        state.missed = 0;
     }
     if state.schedule != text {
         state.schedule = text.to_owned();
         state.served = state.served.max(now.seconds);
     }
-    let is_busy = match run_status(&*tx, &service)? {
-        RunStatus::Idle => false,
-        RunStatus::Ended { failure } => {
-            end_run(&mut service, &mut state, failure, now);
-            false
-        }
-        RunStatus::Running | RunStatus::Unplaced => {
-            // If the clock was set back, the deadline begins again.
-            if time::is_future(time::from_unix(run_start(&service, &state)), now) {
-                state.started = now.seconds;
-                set_last_run(&mut service, now);
-            }
-            if let Some(deadline) = exceeded_deadline(&service, &state, now.seconds) {
-                let deadline = humantime::format_duration(deadline);
-                let failure = format!("stopped at its deadline of {deadline}");
-                end_run(&mut service, &mut state, failure, now);
-            }
-            true
-        }
-    };
-    // A schedule is invalid only if it was stored by an Engine, or this host lacks its zone.
+
+    let is_busy = end_run_if_over(tx, &mut service, &mut state, now)?;
+
+    // The API validates schedules, so parsing fails only if a Docker manager stored the spec, or if
+    // this host lacks the time zone.
     let next_time = match Schedule::parse(text) {
         Ok(schedule) => serve(&schedule, &mut service, &mut state, is_busy, now.seconds),
         Err(error) => {
@@ -212,6 +218,7 @@ fn examine(
             None
         }
     };
+
     let is_resting = !is_busy && !Workload::of(&service).goal.has_tasks();
     if state != old_state {
         tx.put_record(&state, id)?;
@@ -219,6 +226,8 @@ fn examine(
     if service != *stored {
         tx.update(service)?;
     }
+
+    // This loop does not watch tasks, so it polls a job for as long as a run is in progress.
     Ok(if is_resting {
         next_time
     } else {
@@ -226,7 +235,39 @@ fn examine(
     })
 }
 
-/// Lets a schedule that has served times in the future continue from the present.
+/// Ends the job's run if its tasks have finished or its deadline has passed. Returns true if the
+/// run still has active tasks, in which case the next run must wait.
+fn end_run_if_over(
+    tx: &Tx,
+    job: &mut Service,
+    state: &mut ScheduleState,
+    now: Timestamp,
+) -> Result<bool, StoreError> {
+    match run_status(tx, job)? {
+        RunStatus::Idle => return Ok(false),
+        RunStatus::Ended { failure } => {
+            end_run(job, state, failure, now);
+            return Ok(false);
+        }
+        RunStatus::Running | RunStatus::Unplaced => {}
+    }
+
+    // If the clock was set back, the run's age is unknown, so restart its deadline.
+    if time::is_future(time::from_unix(run_start(job, state)), now) {
+        state.started = now.seconds;
+        set_last_run(job, now);
+    }
+
+    if let Some(deadline) = exceeded_deadline(job, state, now.seconds) {
+        let deadline = humantime::format_duration(deadline);
+        let failure = format!("stopped at its deadline of {deadline}");
+        end_run(job, state, failure, now);
+    }
+    Ok(true)
+}
+
+/// Continues a job's schedule from the present if its last run is dated in the future, as after the
+/// clock was set back.
 pub(crate) fn resume(tx: &mut Tx, job_id: &str, now: Timestamp) -> Result<(), StoreError> {
     let mut state = tx.record_or_default::<ScheduleState>(job_id)?;
     if time::is_future(time::from_unix(state.served), now) {
@@ -255,6 +296,7 @@ fn end_run(job: &mut Service, state: &mut ScheduleState, failure: String, now: T
     if state.missed <= last_run(job).unwrap_or_default().seconds {
         state.missed = 0;
     }
+
     if failure.is_empty() {
         set_idle(job, now);
     } else {
@@ -263,8 +305,8 @@ fn end_run(job: &mut Service, state: &mut ScheduleState, failure: String, now: T
     state.failure = failure;
 }
 
-/// Serves or misses the times up to `now`. Returns the first time that remains. `is_busy` means
-/// that an earlier run may still have tasks.
+/// Starts a run if one is due at `now`, and records the scheduled times that were missed. Returns
+/// the next scheduled time to handle. `is_busy` means that an earlier run may still have tasks.
 fn serve(
     schedule: &Schedule,
     service: &mut Service,
@@ -273,6 +315,7 @@ fn serve(
     now: i64,
 ) -> Option<i64> {
     let first = schedule.next_after(state.served)?;
+
     match schedule.last_in(state.served.max(now - LATE_SECS_MAX), now) {
         Some(time) if !is_busy => {
             info!(
@@ -281,14 +324,28 @@ fn serve(
                 time,
                 "starting a scheduled run"
             );
-            (state.served, state.started) = (time, now);
-            let (seconds, nanos) = (time, 0);
-            start_run(service, Timestamp { seconds, nanos });
+            state.served = time;
+            state.started = now;
+            start_run(
+                service,
+                Timestamp {
+                    seconds: time,
+                    nanos: 0,
+                },
+            );
         }
-        // The latest time keeps waiting for the current run.
-        Some(time) if time > first => (state.served, state.missed) = (time - 1, first),
-        None if first <= now => (state.served, state.missed) = (now, first),
+        // Several times have passed during the current run. Only the latest stays pending.
+        Some(time) if time > first => {
+            state.served = time - 1;
+            state.missed = first;
+        }
+        // All the times that have passed are too far overdue to run.
+        None if first <= now => {
+            state.served = now;
+            state.missed = first;
+        }
         _ => return Some(first),
     }
+
     schedule.next_after(state.served)
 }

@@ -5,9 +5,9 @@
 //! history limit. Deletions are collected and then made together in a *pass*.
 //!
 //! Tasks of a removed service are deleted even on down nodes, because an agent that reconnects
-//! stops the tasks that are no longer assigned to it. It does not report that, so those that
-//! [write to a mount](task::writes_to_mount) stay. When scaling down removes a slot, its failed
-//! tasks are retained for a while for diagnosis.
+//! stops the tasks that are no longer assigned to it. The agent does not report those stops, so a
+//! task that [writes to a mount](task::writes_to_mount) is kept: a later task may have to wait for
+//! it. When scaling down removes a slot, its failed tasks are retained for a while for diagnosis.
 
 #[cfg(test)]
 mod tests;
@@ -115,6 +115,7 @@ impl TaskLoader for Reaper {
 
         view.each::<Node>(By::All, |node| self.observe_node(node))?;
         self.queued.task_queries.clear(); // The scan covers the tasks on down nodes.
+
         // Tasks without a service, such as network attachments.
         view.each::<Task>(By::ServiceId(String::new()), |task| {
             self.queue_for_task(task)
@@ -183,6 +184,7 @@ impl Reconciler for Reaper {
                 _ => {}
             }
         }
+
         self.schedule(now);
     }
 
@@ -192,15 +194,20 @@ impl Reconciler for Reaper {
     }
 
     fn plan(&mut self, now: Now) -> Option<Pass> {
-        self.next_due().filter(|due| *due <= now.instant)?;
+        if self.next_due()? > now.instant {
+            return None;
+        }
         self.due = None;
         self.service_removed_during_pass = false;
+
+        // Queue the failed tasks whose retention has expired.
         while let Some((until, task_id)) = self.retained.first()
             && *until <= now.instant
         {
             self.queued.task_ids.insert(task_id.clone());
             self.retained.pop_first();
         }
+
         self.queued.slots.append(&mut self.overlapping_slots);
         Some(Pass {
             work: std::mem::take(&mut self.queued),
@@ -212,17 +219,25 @@ impl Reconciler for Reaper {
 
     /// Runs one pass. Each task is rechecked in the transaction that deletes it.
     async fn perform(store: Store, mut pass: Pass) -> Result<PassResult, StoreError> {
-        let mut overlapping_slots = BTreeSet::new();
-        let mut over_limit = Vec::new();
-        let work = std::mem::take(&mut pass.work);
-        let (mut slots, mut task_ids) = (work.slots, work.task_ids);
-        for by in work.task_queries {
+        let QueuedWork {
+            mut slots,
+            check_all_slots,
+            mut task_ids,
+            task_queries,
+        } = std::mem::take(&mut pass.work);
+        for by in task_queries {
             task_ids.extend(read(&store, move |view| ids_marked_for_removal(view, by)).await?);
         }
-        if work.check_all_slots {
+
+        if check_all_slots {
             let limit = pass.history_limit;
             slots.append(&mut read(&store, move |view| overfull_slots(view, limit)).await?);
         }
+
+        // Select the tasks that exceed the history limit. These reads run on the async thread, so
+        // yield after every few slots.
+        let mut overlapping_slots = BTreeSet::new();
+        let mut over_limit = Vec::new();
         let slots: Vec<SlotKey> = slots.into_iter().collect();
         let by_service = slots.chunk_by(|a, b| a.service_id == b.service_id);
         for slots in by_service.flat_map(|slots| slots.chunks(SLOTS_PER_VIEW)) {
@@ -235,17 +250,20 @@ impl Reconciler for Reaper {
             tokio::task::yield_now().await;
         }
 
+        // Delete the tasks that are marked for removal, except failures that are still retained.
         let mut retained = Vec::new();
         let mut batch = store.batch();
         let task_ids: Vec<String> = task_ids.into_iter().collect();
         let remaining = update_items(&mut batch, "delete a task", &task_ids, |tx, id| {
             delete_or_retain(tx, id, &pass)
-        });
-        for (id, remaining) in task_ids.iter().zip(remaining.await?) {
+        })
+        .await?;
+        for (id, remaining) in task_ids.iter().zip(remaining) {
             if let Some(remaining) = remaining.flatten() {
                 retained.push((pass.now.instant + remaining, id.clone()));
             }
         }
+
         update_items(&mut batch, "delete a task", &over_limit, |tx, id| {
             if let Some(task) = tx.get::<Task>(id)?
                 && is_finished(&task)
@@ -257,6 +275,7 @@ impl Reconciler for Reaper {
         })
         .await?;
         batch.commit().await?;
+
         Ok(PassResult {
             overlapping_slots,
             retained,
@@ -306,6 +325,7 @@ impl Reaper {
         self.queued
             .task_ids
             .extend(retained.map(|(_, task_id)| task_id));
+
         if !self.down_nodes.is_empty() {
             self.queued
                 .task_queries
@@ -396,7 +416,9 @@ impl StoppedTasks {
     fn new(view: &ReadTx) -> Result<StoppedTasks, StoreError> {
         let services = view.find::<Service>(By::All)?.into_iter();
         Ok(StoppedTasks {
-            services: services.map(|it| (it.id.clone(), it)).collect(),
+            services: services
+                .map(|service| (service.id.clone(), service))
+                .collect(),
             counts: BTreeMap::new(),
         })
     }
@@ -428,12 +450,13 @@ fn overfull_slots(view: &ReadTx, history_limit: i64) -> Result<BTreeSet<SlotKey>
 }
 
 /// Deletes a task if it [`is_ready_for_deletion`], or if it is marked for removal, its service is
-/// gone and no report on it is awaited. If a failed task is kept for diagnosis instead, returns
-/// how much longer to keep it.
+/// gone and its node need not confirm the stop. If a failed task is kept for diagnosis instead,
+/// returns how much longer to keep it.
 fn delete_or_retain(tx: &mut Tx, id: &str, pass: &Pass) -> Result<Option<Duration>, StoreError> {
     let Some(task) = tx.get::<Task>(id)? else {
         return Ok(None);
     };
+
     let has_service = tx.get::<Service>(&task.service_id)?.is_some();
     if is_ready_for_deletion(&task) {
         let remaining = remaining_retention(&task, pass.failed_task_retention, pass.now);
@@ -448,6 +471,7 @@ fn delete_or_retain(tx: &mut Tx, id: &str, pass: &Pass) -> Result<Option<Duratio
             return Ok(None);
         }
     }
+
     debug!(task = id, "deleting a task");
     delete_task(tx, &task)?;
     Ok(None)
@@ -473,6 +497,7 @@ fn plan_slots<'a>(
     let Some(limit) = slot_limit(&service, history_limit) else {
         return Ok(Vec::new());
     };
+
     // Without stopped tasks there is nothing to delete, so the slots need not be read. A limit
     // below 2 is the exception: two running tasks in a slot already exceed it. Such a slot must be
     // added to `overlapping_slots` now, because a task that stops does not queue its slot.
@@ -480,64 +505,96 @@ fn plan_slots<'a>(
     if limit >= 2 && view.task_counts_of_service(&service.id).sum(is_stopped) == 0 {
         return Ok(Vec::new());
     }
+
     let mut plans = Vec::with_capacity(slots.len());
     for (slot, mut tasks) in slots.iter().zip(tasks_of_each_slot(view, &service, slots)?) {
         // Tasks of other job iterations are removed by the orchestrator.
         tasks.retain(|task| !is_stale_iteration(task, &service));
+
         // The slot of a removed node needs no history.
         let node_removed = task::is_global(&service) && view.get::<Node>(&slot.node_id)?.is_none();
         let limit = if node_removed { 0 } else { limit };
-        let last = tasks.iter().max_by_key(|task| task::creation_key(task));
-        let last_id = last.map(|task| task.id.clone());
-        let orphans = if node_removed {
-            Vec::new()
-        } else {
-            awaited_orphans(&tasks)
-        };
-        let failures = counted_failures(&tasks, limit);
-        // Keep a job's completed tasks and its last attempt. Also keep a terminated task that must
-        // not be restarted: without it, the slot would be filled again.
-        let must_keep = |task: &Task| {
-            let is_last = !node_removed && last_id.as_ref() == Some(&task.id);
-            let occupies_slot = || {
-                let may_restart = RestartHistory::default().should_restart(task, slot);
-                task::is_terminal(task) && !may_restart
-            };
-            task::is_completed_job_task(task)
-                || orphans.contains(&task.id) || failures.contains(&task.id)
-                // While a spec is held, the slot's next task is made from this one.
-                || (is_last && release::command(service.spec()).is_some())
-                || (TaskFacts::is_suspended(task)
-                    && (is_last || Workload::of(&service).goal == Goal::Stopped))
-                || (is_last && (task.job_iteration.is_some() || occupies_slot()))
-        };
-        plans.push((slot, plan_slot(tasks, limit, must_keep)));
+
+        let protected = protected_task_ids(&service, slot, &tasks, limit, node_removed);
+        plans.push((
+            slot,
+            plan_slot(tasks, limit, |task| protected.contains(&task.id)),
+        ));
     }
     Ok(plans)
 }
 
-/// Returns the IDs of the failed tasks from which a new leader would count a slot's limited
-/// restarts. Tasks that used no attempt, as after a reboot, must not displace them.
+/// Returns the IDs of the tasks in a slot that must be kept even beyond the history limit, because
+/// later orchestration decisions depend on them.
+fn protected_task_ids(
+    service: &Service,
+    slot: &SlotKey,
+    tasks: &[Arc<Task>],
+    limit: usize,
+    node_removed: bool,
+) -> BTreeSet<String> {
+    let mut protected = counted_failures(tasks, limit);
+
+    // Completed tasks are a job's record of progress. Suspended tasks reserve the slots of a
+    // stopped service.
+    let is_stopped = Workload::of(service).goal == Goal::Stopped;
+    for task in tasks {
+        if task::is_completed_job_task(task) || (is_stopped && TaskFacts::is_suspended(task)) {
+            protected.insert(task.id.clone());
+        }
+    }
+    if node_removed {
+        return protected;
+    }
+
+    protected.extend(awaited_orphans(tasks));
+
+    if let Some(last) = tasks.iter().max_by_key(|task| task::creation_key(task)) {
+        // While a new revision waits for its release command, a restart copies the newest task.
+        let is_template = release::command(service.spec()).is_some();
+        // Without a terminated task that must not be restarted, the slot would be filled again.
+        let occupies_slot =
+            task::is_terminal(last) && !RestartHistory::default().should_restart(last, slot);
+        if is_template
+            || occupies_slot
+            || TaskFacts::is_suspended(last)
+            || last.job_iteration.is_some()
+        {
+            protected.insert(last.id.clone());
+        }
+    }
+    protected
+}
+
+/// Returns the IDs of the failed tasks from which a new leader counts a slot's restarts towards
+/// `max_attempts`. Tasks that used no attempt, as after a reboot, must not displace these.
 fn counted_failures(tasks: &[Arc<Task>], limit: usize) -> BTreeSet<String> {
     let last = tasks.iter().max_by_key(|task| task::creation_key(task));
     let Some(last) = last.filter(|last| last.spec().restart().max_attempts > 0) else {
         return BTreeSet::new();
     };
+
     let mut failures = tasks.to_vec();
     failures.retain(|task| is_own_failure(task) && generation(task) == generation(last));
     failures.sort_by_key(|task| task::creation_key(task));
     let count = limit.saturating_sub(usize::from(!is_own_failure(last)));
-    let newest = failures.iter().rev().take(count);
-    newest.map(|task| task.id.clone()).collect()
+    failures
+        .iter()
+        .rev()
+        .take(count)
+        .map(|task| task.id.clone())
+        .collect()
 }
 
-/// Returns the IDs of a slot's orphaned tasks that a successor must wait for if their node is
-/// restored: those that write to a mount, until a later task has been assigned to another node.
+/// Returns the IDs of a slot's orphaned tasks that write to a mount. If their removed node is
+/// restored, they may still be running, and a replacement must wait for them. They no longer matter
+/// once a later task has been assigned to another node.
 fn awaited_orphans(tasks: &[Arc<Task>]) -> Vec<String> {
     let placed = tasks.iter().filter(|task| task::is_placed(task));
     let Some(last) = placed.max_by_key(|task| task::creation_key(task)) else {
         return Vec::new();
     };
+
     let orphans = tasks.iter().filter(|task| {
         task.node_id == last.node_id
             && task::observed_state(task) == ORPHANED
@@ -559,6 +616,7 @@ fn tasks_of_each_slot(
         let tasks = slots.iter().map(|slot| by_node.remove(&slot.node_id));
         return Ok(tasks.map(Option::unwrap_or_default).collect());
     }
+
     let tasks = slots.iter().cloned().map(|mut slot| {
         // `slot_key` sets the node ID for every task, but only a global service's slots have one.
         if !task::is_global(service) {
@@ -577,8 +635,10 @@ fn plan_slot(
 ) -> ReapPlan {
     let mut plan = ReapPlan::default();
     let mut remaining = tasks.len();
-    // Repeated rejections go first. After a mistyped image, they would otherwise displace the tasks
-    // that ran, and with them their logs. Limited restarts are counted from these tasks.
+
+    // Delete rejected tasks first, except the newest. After a mistyped image, they would otherwise
+    // displace the tasks that ran, and with them their logs. This does not apply with
+    // `max_attempts`, where rejected tasks count as restarts.
     let is_rejection = |task: &Task| {
         task::observed_state(task) == task::REJECTED && task.spec().restart().max_attempts == 0
     };
@@ -588,6 +648,7 @@ fn plan_slot(
         let time = task::status_time_key(task);
         (!is_rejection(task) || Some(time) == newest, time)
     });
+
     for task in tasks {
         if remaining <= limit {
             break;

@@ -8,9 +8,9 @@
 //! | exited    | has ended, and its restart has not been decided | no                         |
 //!
 //! A task normally begins as counted or uncounted, becomes settling when it runs, and is forgotten
-//! once it has settled. The states can overlap, because steps, surveys and events report on a task
-//! independently. For example, a survey may find that a counted task has exited before the event of
-//! that exit frees the task's share of the parallelism.
+//! once it has stayed up for the settling time. A task can be in several states at once, because
+//! write results, store scans and events report on it independently. For example, a scan may find
+//! that a counted task has exited before the event of that exit frees its share of the parallelism.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -31,7 +31,7 @@ pub(super) struct AwaitedTasks {
     settling_ends: VecDeque<(Instant, String)>,
 }
 
-/// A task that is running, but has not settled.
+/// A task that is running, but not yet for long enough to count as available ([`SETTLING_TIME`]).
 #[derive(Debug)]
 pub(super) struct SettlingTask {
     pub slot: SlotKey,
@@ -81,7 +81,8 @@ impl AwaitedTasks {
         self.settling_ends.front().map(|(end, _)| *end)
     }
 
-    /// Makes the counted task with the lowest ID uncounted. Returns false if there is none.
+    /// Exempts one starting task from the parallelism limit. Returns false if no starting task counts
+    /// towards the limit.
     pub(super) fn stop_counting_one(&mut self) -> bool {
         let Some((task_id, slot)) = self.counted.pop_first() else {
             return false;
@@ -113,7 +114,7 @@ impl AwaitedTasks {
         self.settling.clear();
     }
 
-    /// Returns true if the task is counted or uncounted.
+    /// Returns true if the update is waiting for this task to reach the running state.
     pub(super) fn is_starting(&self, task_id: &str) -> bool {
         self.counted.contains_key(task_id) || self.uncounted.contains_key(task_id)
     }
@@ -126,7 +127,7 @@ impl AwaitedTasks {
         self.iter().next().is_none()
     }
 
-    /// Returns the number of tasks in the state *counted*.
+    /// Returns the number of starting tasks that count towards the parallelism limit.
     pub(super) fn counted_len(&self) -> usize {
         self.counted.len()
     }
@@ -139,8 +140,10 @@ impl AwaitedTasks {
     /// Iterates over the IDs and slots of the tasks in all states.
     pub(super) fn iter(&self) -> impl Iterator<Item = (&String, &SlotKey)> {
         let starting = self.counted.iter().chain(&self.uncounted);
-        let settling = self.settling.iter();
-        let settling = settling.map(|(task_id, task)| (task_id, &task.slot));
+        let settling = self
+            .settling
+            .iter()
+            .map(|(task_id, task)| (task_id, &task.slot));
         starting.chain(&self.exited).chain(settling)
     }
 }

@@ -83,12 +83,15 @@ impl Updates {
                 self.to_resume.insert(service.id.clone());
             }
         })?;
+
         for (service_id, run) in &mut self.runs {
             let service = view.get::<Service>(service_id)?;
             if service.is_none_or(|service| !run.targets_spec_of(&service)) {
                 run.supersede();
             }
             run.requeue_in_flight(now.instant);
+
+            // Replay the current state of each tracked task in place of the events that were lost.
             for id in run.task_ids() {
                 match view.get::<Task>(&id)? {
                     Some(task) => run.observe(&task, Action::Update, now.instant),
@@ -102,7 +105,9 @@ impl Updates {
                 }
             }
         }
-        for service_id in Vec::from_iter(self.runs.keys().cloned()) {
+
+        let service_ids: Vec<String> = self.runs.keys().cloned().collect();
+        for service_id in service_ids {
             self.reschedule(&service_id, now.instant);
         }
         Ok(())
@@ -114,6 +119,7 @@ impl Updates {
         if action == Action::Update && is_starting {
             return;
         }
+
         if let Some(buffered_events) = &mut self.buffered_events {
             buffered_events.push((Arc::clone(task), action));
         } else {
@@ -141,16 +147,22 @@ impl Updates {
     /// Takes the steps that are due at `now`. Must be followed by [`Updates::settle`] or
     /// [`Updates::reload`], even if there are none.
     pub(crate) fn plan(&mut self, now: Now) -> Vec<PlannedStep> {
-        let by_time = self.by_time.iter();
-        let due_runs = by_time.take_while(|(due, _)| *due <= now.instant);
+        let due_runs: Vec<_> = self
+            .by_time
+            .iter()
+            .take_while(|(due, _)| *due <= now.instant)
+            .cloned()
+            .collect();
+
         let mut planned_steps = Vec::new();
-        for (_, service_id) in Vec::from_iter(due_runs.cloned()) {
+        for (_, service_id) in due_runs {
             if planned_steps.len() >= STEPS_MAX {
                 break;
             }
             let Some(run) = self.runs.get_mut(&service_id) else {
                 continue;
             };
+
             let steps = run.take_steps(STEPS_MAX - planned_steps.len(), now.instant);
             planned_steps.extend(steps.into_iter().map(|step| PlannedStep {
                 service: Arc::clone(&run.service),
@@ -158,6 +170,7 @@ impl Updates {
             }));
             self.reschedule(&service_id, now.instant);
         }
+
         self.buffered_events = Some(Vec::new());
         planned_steps
     }
@@ -180,22 +193,28 @@ impl Updates {
             }
             changed_services.insert(service_id.clone());
         }
+
         for survey in update_results.surveys {
             changed_services.insert(survey.service.id.clone());
             self.apply_survey(survey, now);
         }
+
         for service_id in changed_services {
             self.reschedule(&service_id, now.instant);
         }
+
+        // The runs now know the tasks that the pass created, so they can handle those tasks' events.
         for (task, action) in self.buffered_events.take().unwrap_or_default() {
             self.forward_to_run(&task, action, now.instant);
         }
     }
 
-    /// Merges the survey into an unfinished run for the same spec, or else starts a run if needed.
+    /// Adds the outdated slots that a scan found to the service's running update, if that targets the
+    /// same spec. Otherwise starts a new update if one is needed.
     fn apply_survey(&mut self, survey: Survey, now: Now) {
         let service_id = survey.service.id.clone();
         let was_in_progress = self.to_resume.remove(&service_id);
+
         if let Some(run) = self.runs.get_mut(&service_id)
             && !run.is_finished()
             && run.targets_spec_of(&survey.service)
@@ -208,10 +227,12 @@ impl Updates {
             if Phase::of(&survey.service) == Phase::Pending || would_stay_in_progress {
                 run.requeue_begin_status();
             }
+
             run.monitor_existing(&survey.up_to_date, now);
             run.add_slots(survey.outdated, survey.uncounted);
             return;
         }
+
         let is_resumed = was_in_progress && policy::is_in_progress(&survey.service);
         match Run::begin(survey, is_resumed, now) {
             Some(run) => self.runs.insert(service_id, run),
@@ -232,6 +253,7 @@ impl Updates {
         if self.runs.get(service_id).is_some_and(Run::is_finished) {
             self.runs.remove(service_id);
         }
+
         let Some(run) = self.runs.get_mut(service_id) else {
             return;
         };
@@ -243,7 +265,7 @@ impl Updates {
     }
 }
 
-/// A step, with the service as it was when the step's run began.
+/// One transaction of an update, with the service as it was when the update began.
 #[derive(Debug)]
 pub(crate) struct PlannedStep {
     service: Arc<Service>,
@@ -257,7 +279,7 @@ impl AsRef<str> for PlannedStep {
     }
 }
 
-/// The step results and surveys of one pass.
+/// The results of one pass for the updater: the outcomes of its writes, and the outdated slots found.
 #[derive(Debug, Default)]
 pub(crate) struct UpdateResults {
     /// Each step with its outcome, which is `None` if the store rejected its write.
@@ -282,9 +304,10 @@ pub(super) async fn execute(
 ) -> Result<UpdateResults, StoreError> {
     let outcomes = update_in_batches(store, steps, "update a service", |tx, step| {
         perform(tx, step, factory)
-    });
+    })
+    .await?;
     Ok(UpdateResults {
-        outcomes: outcomes.await?,
+        outcomes,
         surveys: Vec::new(),
     })
 }
@@ -302,8 +325,9 @@ impl UpdateResults {
         let surveyed = Arc::clone(service);
         let survey = read_tasks(store, &service.id, move |view| {
             survey::survey(view, surveyed, slots, now)
-        });
-        self.surveys.push(survey.await?);
+        })
+        .await?;
+        self.surveys.push(survey);
         Ok(())
     }
 }
@@ -318,6 +342,7 @@ fn perform(
     else {
         return Ok(Outcome::Superseded);
     };
+
     match &planned.step {
         Step::Slot(slot) | Step::Uncounted(slot) => {
             slot::advance(tx, &service, slot, None, factory).map(Outcome::Slot)

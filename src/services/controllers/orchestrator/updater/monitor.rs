@@ -56,11 +56,12 @@ impl Monitor {
         if self.decided_slots.contains(&slot) {
             return false;
         }
+
         self.give_up(task_id, slot);
         true
     }
 
-    /// Records that a task will not be waited for any longer, which fails its slot for good.
+    /// Stops monitoring a task, and counts its slot as failed for the rest of the update.
     pub(crate) fn give_up(&mut self, task_id: &str, slot: SlotKey) {
         self.remove(task_id);
         self.failed_slots.insert(slot.clone());

@@ -84,8 +84,8 @@ pub(crate) struct Run {
     /// parallelism until its delay ends.
     delay_ends: VecDeque<Instant>,
     monitor: Monitor,
-    /// Whether a task has been created with an earlier spec since the last survey, as after the
-    /// start of a stopped service. The run must not complete before it knows that slot.
+    /// Whether a task with an old revision was created since the last scan for outdated slots, as
+    /// when a stopped service is started. The update must not complete before the next scan.
     awaits_survey: bool,
     /// The time before which the run does not complete.
     earliest_end: Instant,
@@ -101,7 +101,7 @@ pub(crate) struct Run {
 struct SlotQueues {
     /// Slots in progress that need another step.
     to_recheck: VecDeque<SlotKey>,
-    /// Slots that need no free parallelism.
+    /// Outdated slots that are exempt from the parallelism limit.
     uncounted: VecDeque<SlotKey>,
     /// Outdated slots that are waiting for free parallelism.
     not_started: VecDeque<SlotKey>,
@@ -119,7 +119,7 @@ impl SlotQueues {
         self.iter().next().is_none()
     }
 
-    /// Makes a slot uncounted, if it is waiting for free parallelism.
+    /// Exempts a queued slot from the parallelism limit, so that it is updated at once.
     fn expedite(&mut self, slot: &SlotKey) {
         if let Some(position) = self.not_started.iter().position(|queued| queued == slot)
             && let Some(slot) = self.not_started.remove(position)
@@ -180,6 +180,7 @@ impl Run {
         if policy::blocks_replacement(&survey.service) || (survey.is_up_to_date() && !in_progress) {
             return None;
         }
+
         let service = survey.service;
         let slots_to_update =
             survey.outdated.len() + survey.uncounted.len() + survey.starting.len();
@@ -190,6 +191,7 @@ impl Run {
             slots = slots_to_update,
             "updating"
         );
+
         let mut run = Run {
             total_slots: if is_resumed {
                 survey.slot_count
@@ -220,6 +222,9 @@ impl Run {
             service,
             policy,
         };
+
+        // Adopt the replacements that are already in progress, so that they count towards the
+        // parallelism limit and the failure ratio.
         for (task_id, slot) in survey.starting {
             run.awaited.add_counted(task_id, slot);
         }
@@ -232,6 +237,7 @@ impl Run {
                 run.task_exited(&task_id);
             }
         }
+
         run.monitor_existing(&survey.up_to_date, now);
         for task in &survey.up_to_date {
             let is_running = task::observed_state(task) == RUNNING;
@@ -248,19 +254,22 @@ impl Run {
         if !self.writes_status {
             return;
         }
+
         for task in tasks {
             let slot = SlotKey::of(task, &self.service);
             if task::is_terminal(task) {
-                // Wait for its restart, which is then monitored.
+                // Wait until the task is restarted, and monitor its replacement instead.
                 self.awaited.add_exited(task.id.clone(), slot);
                 continue;
             }
+
             let is_running = task::observed_state(task) == RUNNING;
             let time_running = task::time_in_state(task, now.wall);
             let remaining = self.policy.monitor.saturating_sub(time_running);
             if (is_running && remaining.is_zero()) || self.has_passed(task) {
                 continue;
             }
+
             self.monitor.add(&task.id, slot);
             if is_running && !self.awaited.is_settling(&task.id) {
                 self.monitor
@@ -274,8 +283,8 @@ impl Run {
         TaskFacts::longest_run(task) >= self.policy.monitor
     }
 
-    /// Starts the settling time of a running task, unless it has begun. Its monitor period cannot
-    /// end before it has settled.
+    /// Starts the short period for which a new task must stay running to count as available, unless
+    /// it has begun. The task's monitor period cannot end before then.
     fn await_settling(&mut self, task_id: &str, slot: SlotKey, now: Instant) {
         self.monitor.suspend(task_id);
         self.awaited.begin_settling(task_id, slot, now);
@@ -316,7 +325,7 @@ impl Run {
         policy::same_target(&self.service, service)
     }
 
-    /// Queues the `UPDATING` status again, and turns a cleanup run into one that writes a status.
+    /// Queues the `UPDATING` status again, and makes the run write a final status when it ends.
     /// For example, an `UpdateService` call clears the status even if it does not change the spec.
     pub(crate) fn requeue_begin_status(&mut self) {
         self.begin_status_pending = true;
@@ -326,11 +335,13 @@ impl Run {
     /// Adds slots that became outdated later, for example on nodes that were paused.
     pub(crate) fn add_slots(&mut self, mut outdated: Vec<SlotKey>, mut uncounted: Vec<SlotKey>) {
         self.awaits_survey = false;
+
         let mut tracked: HashSet<&SlotKey> = self.queues.iter().collect();
         tracked.extend(self.awaited.iter().map(|(_, slot)| slot));
         let is_new = |slot: &SlotKey| !tracked.contains(slot) && !self.monitor.has_failed(slot);
         outdated.retain(is_new);
         uncounted.retain(is_new);
+
         self.queues.not_started.extend(outdated);
         self.queues.uncounted.extend(uncounted);
     }
@@ -350,6 +361,7 @@ impl Run {
         if !self.in_flight.is_empty() {
             return None;
         }
+
         let due_now = self.outcome.is_some()
             || self.begin_status_pending
             || !self.queues.to_recheck.is_empty()
@@ -358,6 +370,7 @@ impl Run {
         if due_now {
             return Some(now);
         }
+
         let delay_expiry = self.delay_ends.front().copied();
         let stall_warning = if self.may_stall() {
             Some(self.stall.next_warning())
@@ -387,10 +400,13 @@ impl Run {
         if let Some(outcome) = &self.outcome {
             return vec![Step::Status(outcome.clone())];
         }
+
         let mut steps = Vec::new();
         if self.begin_status_pending {
             steps.push(Step::Status(StatusChange::Begin));
         }
+
+        // Continue the slots that are in progress before beginning new ones.
         while steps.len() < steps_max {
             let step = if let Some(step) = self.take_settled(now) {
                 step
@@ -432,6 +448,7 @@ impl Run {
             Step::Uncounted(slot) => (slot, false),
             Step::Status(_) => return,
         };
+
         match progress {
             Some(Progress::Waiting { task_id, created }) => {
                 if *created {
@@ -450,6 +467,7 @@ impl Run {
                 self.outcome.get_or_insert(StatusChange::PauseOnWriteError);
             }
         }
+
         if counts_towards_parallelism {
             self.finish_slot(now);
         }
@@ -483,20 +501,26 @@ impl Run {
         if action == Action::Create && is_restarted_fallback(task) {
             self.awaits_survey = true;
         }
+
         let deleted = action == Action::Remove;
         let exited = !deleted && is_own_failure(task);
         let is_running = !deleted && task::observed_state(task) == RUNNING;
         // The task was told to stop or deleted. For a task that exited, this means that the
         // orchestrator has decided whether to restart it.
         let is_stopped = deleted || task.desired_state > RUNNING;
+
         self.monitor.record_successes(now);
         let is_awaited = self.awaited.is_starting(task_id) || self.awaited.is_settling(task_id);
         let slot = SlotKey::of(task, &self.service);
-        // A replica that ends goes first, because the slot in progress may be waiting for it.
+
+        // Under a disruption budget, update a replica at once when it goes down. The slot in progress
+        // may be waiting for that replica to become available again.
         if (exited || (is_running && is_stopped)) && budget::limit(&self.service).is_some() {
             self.queues.expedite(&slot);
         }
-        // An exit may be reported so late that the task seemed to have outlasted its period.
+
+        // Monitor each new task of this revision. Also resume monitoring a task that has exited: the
+        // report may have come so late that the task seemed to have survived its monitor period.
         let is_candidate = action == Action::Create || (exited && !is_stopped);
         if is_candidate
             && self.writes_status
@@ -505,6 +529,7 @@ impl Run {
         {
             self.monitor.add(task_id, slot.clone());
         }
+
         if exited {
             self.task_exited(task_id);
         } else if is_stopped {
@@ -513,6 +538,9 @@ impl Run {
             self.monitor
                 .record_running(task_id, self.policy.monitor, now);
         }
+
+        // The rest advances the slot, which needs an undecided update and a task that has started or
+        // ended.
         if self.outcome.is_some() || !(exited || is_running || is_stopped) {
             return;
         }
@@ -522,10 +550,13 @@ impl Run {
             }
             return;
         }
+
         if is_stopped {
             self.awaited.remove_exited(task_id);
         }
-        // A task that had failed before the run reached its slot does not decide that slot.
+
+        // A new task that fails ends the update of its slot. But a task that had failed before the
+        // update reached its slot says nothing about this update, so that slot is retried.
         let decides_slot = exited && (!is_stopped || self.monitor.has_failed(&slot));
         if let Some(slot) = self.awaited.remove_counted_or_settling(task_id) {
             if decides_slot {
@@ -543,8 +574,8 @@ impl Run {
     }
 
     fn uncounted_task_started(&mut self, now: Instant) {
-        // The task that started may have taken the resources that a counted task needs,
-        // which would then wait forever. Stop counting one such task, so that the update goes on.
+        // A task that is exempt from the parallelism limit may have taken the resources that another
+        // new task needs. That task would block the update forever, so exempt one waiting task too.
         if !self.queues.not_started.is_empty() && self.awaited.stop_counting_one() {
             self.finish_slot(now);
         }
@@ -559,6 +590,7 @@ impl Run {
             slots = self.total_slots,
             "too many new tasks have failed"
         );
+
         self.outcome = Some(match self.policy.on_failure {
             FailureAction::Rollback if policy::is_rolling_back(&self.service) => {
                 StatusChange::PauseRollback { task_id }
@@ -577,15 +609,20 @@ impl Run {
         }
     }
 
-    /// Notes the start of a wait for a task. Must be called after every change, so that neither the
-    /// update delay nor the monitor period counts as time without progress.
+    /// Resets the stall timer unless the update was already waiting for a task. Must be called after
+    /// every change, so that neither the update delay nor the monitor period counts as a stall.
     pub(crate) fn track_wait(&mut self, now: Instant) {
         if !self.stall.was_waiting {
             self.stall.record_progress(now);
         }
-        // A task on a node that is not ready starts to settle again and again, in a single wait.
-        let is_settled_step = |step: &Step| matches!(step, Step::Settled { .. });
-        self.stall.was_waiting = self.may_stall() || self.in_flight.iter().any(is_settled_step);
+
+        // On a node that is not ready, a running task repeats its settling time until the node
+        // reconnects. Those repetitions are not progress, so they must not reset the timer.
+        let is_confirming = self
+            .in_flight
+            .iter()
+            .any(|step| matches!(step, Step::Settled { .. }));
+        self.stall.was_waiting = self.may_stall() || is_confirming;
     }
 
     /// Returns the time at which the update fails unless it makes progress.
@@ -601,15 +638,19 @@ impl Run {
     /// Applies the failure action to the tasks that have not started by the deadline. With
     /// `continue`, their slots have failed and the next ones begin.
     fn give_up_waiting(&mut self, now: Instant) {
-        let overdue = self.awaited.iter().chain(self.monitor.starting());
-        let overdue: BTreeMap<String, SlotKey> = overdue
+        let overdue: BTreeMap<String, SlotKey> = self
+            .awaited
+            .iter()
+            .chain(self.monitor.starting())
             .map(|(task_id, slot)| (task_id.clone(), slot.clone()))
             .collect();
+
         if self.policy.on_failure != FailureAction::Continue
             && let Some(task_id) = overdue.keys().next()
         {
             return self.fail(task_id);
         }
+
         for (task_id, slot) in overdue {
             self.monitor.give_up(&task_id, slot);
         }
@@ -650,18 +691,21 @@ impl Run {
             self.delay_ends.pop_front();
         }
         self.monitor.record_successes(now);
+
         if self.may_stall() && now >= self.stall.next_warning() {
             self.warn_stalled(now);
         }
         if self.deadline().is_some_and(|deadline| deadline <= now) {
             self.give_up_waiting(now);
         }
+
         if self.outcome.is_some() || !self.all_slots_done() {
             return;
         }
         if self.monitor_end(now).is_none_or(|end| end > now) {
             return;
         }
+
         if !self.writes_status {
             self.finished = true;
         } else {

@@ -19,13 +19,13 @@ pub(crate) enum Progress {
         /// Whether this step created the task.
         created: bool,
     },
-    /// This task is running, but has not settled.
+    /// This task is running, but not yet for long enough to count as available.
     Settling {
         task_id: String,
     },
 }
 
-/// Permits the next step of updating a slot. `settled_id` names the task, if any, that has been
+/// Performs the next step of updating a slot. `settled_id` names the task, if any, that has been
 /// seen running for the settling time.
 pub(super) fn advance(
     tx: &mut Tx,
@@ -46,6 +46,7 @@ pub(super) fn advance(
             created: true,
         });
     }
+
     if outcome.is_changed {
         slot.tasks = key.tasks(&*tx)?;
     }
@@ -53,12 +54,15 @@ pub(super) fn advance(
     let Some(new) = best else {
         return Ok(Progress::Done);
     };
-    // A node without a session, as after a leader change, may be withholding the task's exit.
+
+    // The task counts as available only if its node is connected. Otherwise, as after a leader
+    // change, the task may have exited without the node being able to report that.
     let node = tx.get::<Node>(&new.node_id)?;
-    let has_settled = settled_id == Some(&new.id) && node.is_some_and(|it| task::is_ready(&it));
+    let has_settled = settled_id == Some(&new.id) && node.is_some_and(|node| task::is_ready(&node));
     if others.is_empty() && (has_settled || task::is_terminal(&new)) {
         return Ok(Progress::Done);
     }
+
     let task_id = new.id.clone();
     if task::is_serving(&new) {
         return Ok(Progress::Settling { task_id });

@@ -1,8 +1,9 @@
-//! The scan that finds the slots an update must replace, and their order.
+//! The scan that finds the replicas which a rolling update must replace, and their order.
 //!
-//! A *slot* is one replica of the service. It is *outdated* if its task does not match the
-//! service's spec or if it has several tasks. A task is *unplaced* until the scheduler assigns it
-//! to a node.
+//! A slot (one replica) is outdated if its task does not match the service's spec, or if it has
+//! several tasks. An update's progress is not stored, so the scan also reconstructs it from the
+//! tasks: which replacements are still starting, and which have failed. A new leader can thus
+//! resume an update without exceeding its parallelism or forgetting its failures.
 
 use std::sync::Arc;
 
@@ -30,17 +31,17 @@ pub(crate) struct Survey {
     pub service: Arc<Service>,
     /// Outdated slots, in the order in which to update them.
     pub outdated: Vec<SlotKey>,
-    /// Outdated slots that are updated without counting towards parallelism: those whose task is
-    /// unplaced or on a down node, and the unavailable members of a service with a disruption
-    /// budget. They are not listed in `outdated`.
+    /// Outdated slots that are exempt from the parallelism limit, because they are unavailable
+    /// anyway: the task is unscheduled or on a down node, or the service has a disruption budget and
+    /// this replica is not running. These slots are not listed in `outdated`.
     pub uncounted: Vec<SlotKey>,
-    /// New tasks that are not running although their predecessor was stopped. These slots count
-    /// towards parallelism.
+    /// Replacements that are not running yet, although the old task has been stopped. Their slots
+    /// count towards the parallelism limit.
     pub starting: Vec<(String, SlotKey)>,
-    /// Up-to-date tasks that are unplaced, other than those in `starting`.
+    /// Up-to-date tasks that have not been scheduled to a node, other than those in `starting`.
     pub up_to_date_unplaced: Vec<(String, SlotKey)>,
-    /// New tasks that have exited since the update began, before their slot had outlasted the
-    /// monitor period.
+    /// Tasks of this update that failed before any task in their slot had run for the whole monitor
+    /// period.
     pub failed: Vec<(String, SlotKey)>,
     /// Tasks that match the spec and have not been told to stop.
     pub up_to_date: Vec<Arc<Task>>,
@@ -58,12 +59,12 @@ enum Priority {
     /// No task is running, so no capacity is lost.
     Idle,
     Running,
-    /// Not ordered with the others; see [`Survey::uncounted`].
+    /// The slot is updated at once, regardless of the parallelism limit; see [`Survey::uncounted`].
     Uncounted,
 }
 
-/// Surveys a service. `slots` has one entry per slot, with the tasks that currently occupy it. If
-/// the update is paused and may replace no more tasks, the survey lists nothing.
+/// Scans a service for outdated slots. `slots` lists the tasks that currently occupy each slot. If
+/// the update is paused and may replace no more tasks, the result is empty.
 pub(crate) fn survey(
     view: &ReadTx,
     service: Arc<Service>,
@@ -79,6 +80,7 @@ pub(crate) fn survey(
     if policy::blocks_replacement(&service) {
         return Ok(survey);
     }
+
     let mut outdated = Vec::new();
     let mut not_running = Vec::new();
     for tasks in slots {
@@ -86,17 +88,20 @@ pub(crate) fn survey(
             continue;
         };
         let key = SlotKey::of(first, &service);
-        let is_up_to_date =
-            |task: &&Arc<Task>| task::is_runnable(task) && !is_outdated(&service, task, None);
-        survey
-            .up_to_date
-            .extend(tasks.iter().filter(is_up_to_date).cloned());
+        for task in &tasks {
+            if task::is_runnable(task) && !is_outdated(&service, task, None) {
+                survey.up_to_date.push(Arc::clone(task));
+            }
+        }
+
+        // A replica that is only moving to another node has two tasks, but needs no update.
         let tasks = without_move(view, &service, tasks)?;
         if policy::is_in_progress(&service) {
             for task in &tasks {
                 survey.record_if_failed(view, task, &key)?;
             }
         }
+
         if let [only] = tasks.as_slice()
             && !slot::is_outdated(view, &service, only)?
             && !is_retried(&service, only, now)
@@ -108,6 +113,7 @@ pub(crate) fn survey(
         }
         outdated.push((priority(view, &service, &tasks, &key)?, key));
     }
+
     outdated.sort();
     for (priority, key) in outdated {
         if priority == Priority::Uncounted {
@@ -116,6 +122,8 @@ pub(crate) fn survey(
             survey.outdated.push(key);
         }
     }
+
+    // Classifying a task that is not running reads its slot, so do it only if an update needs it.
     if !survey.is_up_to_date() || policy::is_in_progress(&service) {
         for (task, key) in not_running {
             survey.record_not_running(view, &task, key)?;
@@ -140,12 +148,14 @@ impl Survey {
         if task::is_terminal(task) {
             return Ok(());
         }
+
         match vacancy_reason(view, &key)? {
             Vacancy::Stopped => self.starting.push((task.id.clone(), key)),
             Vacancy::Lost | Vacancy::Unknown if !task::is_placed(task) => {
                 self.up_to_date_unplaced.push((task.id.clone(), key))
             }
-            // Unless it is a restart, assume that the update stopped its predecessor.
+            // The slot's earlier tasks do not show why this task was created. If it dates from this
+            // update and does not follow a failure, assume that the update stopped the old task.
             Vacancy::Unknown
                 if self.is_from_this_update(task) && TaskFacts::failures(task).is_none() =>
             {
@@ -173,19 +183,23 @@ impl Survey {
         task: &Arc<Task>,
         key: &SlotKey,
     ) -> Result<(), StoreError> {
+        // Once a slot has run for the whole monitor period, its failures no longer fail the update.
         if TaskFacts::longest_run(task) >= Policy::of(&self.service, self.slot_count).monitor {
             return Ok(());
         }
+
         let mut failed = Arc::clone(task);
         if !is_own_failure(task) {
             if TaskFacts::failures(task).is_none() {
                 return Ok(());
             }
-            // Record the predecessor that failed. If it has been deleted, `task` stands in for it.
+            // `task` is a restart, so record the earlier task that failed. If that has been deleted,
+            // record `task` in its place.
             if let Vacancy::Terminated(last) = vacancy_reason(view, key)? {
                 failed = last;
             }
         }
+
         if self.is_from_this_update(&failed) && !is_outdated(&self.service, &failed, None) {
             self.failed.push((failed.id.clone(), key.clone()));
         }
@@ -193,29 +207,34 @@ impl Survey {
     }
 }
 
+/// Returns the position of an outdated slot in the update order.
 fn priority(
     view: &ReadTx,
     service: &Service,
     tasks: &[Arc<Task>],
     key: &SlotKey,
 ) -> Result<Priority, StoreError> {
-    // The slot in progress may be waiting until this member is available.
+    // Under a disruption budget, an unavailable replica must not queue behind the others. The
+    // replica that is being updated may be waiting until this one is available again.
     let is_up = |task: &Arc<Task>| {
         task::is_serving(task) || (is_restarted_fallback(task) && task::is_placed(task))
     };
     if budget::limit(service).is_some() && !tasks.iter().any(is_up) {
         return Ok(Priority::Uncounted);
     }
-    // A replica that waits for the down node with its data must not hold up the others.
+
+    // A task can wait indefinitely for the down node that has its volume. It must not block the
+    // update of the other replicas.
     let mut placed = tasks.iter().filter(|task| task::is_placed(task));
     if let Some(only) = placed.next()
         && placed.next().is_none()
         && view
             .get::<Node>(&only.node_id)?
-            .is_some_and(|it| task::is_down(&it))
+            .is_some_and(|node| task::is_down(&node))
     {
         return Ok(Priority::Uncounted);
     }
+
     if tasks.len() > 1 {
         return Ok(Priority::Started);
     }
@@ -227,7 +246,9 @@ fn priority(
             return Ok(Priority::Idle);
         }
     }
-    // The task has no node. If its predecessor was stopped for it, the slot still counts.
+
+    // The task is unscheduled. If a running task was stopped to make way for it, the slot is down
+    // because of a replacement, so it still counts towards the parallelism limit.
     if vacancy_reason(view, key)? == Vacancy::Stopped {
         return Ok(Priority::Idle);
     }
