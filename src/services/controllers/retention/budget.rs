@@ -1,15 +1,17 @@
 //! The division of the history's size limit among stacks.
 //!
-//! The stacks that hold the most are cut down to one common allowance, so a stack within its equal
-//! share loses nothing, whatever the others write. Objects without a stack count as one stack.
+//! When the history is full, the largest stacks are trimmed to a common size (max-min fairness). A
+//! stack within its equal share thus loses nothing, however much the others write. Objects without
+//! a stack count as one stack.
 //!
-//! A stack loses its oldest data first, then specs, and then records. Data and specs can each keep
-//! a quarter of the allowance, however. Records accumulate for as long as their object exists, and
-//! would otherwise come to leave no room for undoing the latest change.
+//! A stack first loses the data of deleted secrets and configs, then old specs, and then change
+//! records, oldest first. However, data and specs can each keep a quarter of the stack's allowance.
+//! Records accumulate for as long as their object exists, and would otherwise crowd out what is
+//! needed to undo the latest change.
 
 use std::collections::BTreeMap;
 
-/// The number of index ranges in which sizes are added up.
+/// The number of buckets, each a range of raft indexes, in which sizes are summed.
 const RANGES: u64 = 65_536;
 
 /// A value for each kind of content.
@@ -30,7 +32,7 @@ pub(super) enum Content {
     Record,
 }
 
-/// The lowest index that each stack keeps of each kind of content.
+/// For each stack and kind of content, the raft index below which history is deleted.
 #[derive(Clone, Default)]
 pub(super) struct Cutoffs(BTreeMap<String, ByContent<u64>>);
 
@@ -49,7 +51,7 @@ impl Sizes {
         self.0.values().sum()
     }
 
-    /// Returns the lowest index from which at most `bytes_max` remain.
+    /// Returns the raft index below which content must be deleted so that at most `bytes_max` remain.
     fn cutoff(&self, bytes_max: u64) -> u64 {
         let mut total = 0;
         for (end, bytes) in self.0.iter().rev() {
@@ -83,16 +85,19 @@ impl Usage {
             Content::Spec => &mut stack.specs,
             Content::Record => &mut stack.records,
         };
+
         let range_end = (index - index % self.range_width).saturating_add(self.range_width);
         *sizes.0.entry(range_end).or_default() += bytes;
     }
 
-    /// Returns `current`, raised so that at most `limit` bytes remain, or `None` if all fits.
+    /// Raises the `current` cutoffs so that at most `limit` bytes remain. Returns `None` if the
+    /// history already fits.
     pub(super) fn cutoffs(&self, limit: u64, current: &Cutoffs) -> Option<Cutoffs> {
         let total = |sizes: &ByContent<Sizes>| {
             sizes.data.total() + sizes.specs.total() + sizes.records.total()
         };
         let allowance = allowance(self.stacks.values().map(total).collect(), limit)?;
+
         let mut raised = current.clone();
         for (stack, sizes) in &self.stacks {
             let held = ByContent {
@@ -101,6 +106,7 @@ impl Usage {
                 records: sizes.records.total(),
             };
             let kept = divide(allowance, held);
+
             let cutoff = raised.0.entry(stack.clone()).or_default();
             cutoff.data = cutoff.data.max(sizes.data.cutoff(kept.data));
             cutoff.specs = cutoff.specs.max(sizes.specs.cutoff(kept.specs));
@@ -124,10 +130,11 @@ fn allowance(mut totals: Vec<u64>, limit: u64) -> Option<u64> {
     None
 }
 
-/// Returns how many of the `held` bytes a stack keeps.
+/// Divides a stack's allowance among the kinds of content, given the bytes `held` of each.
 fn divide(allowance: u64, held: ByContent<u64>) -> ByContent<u64> {
     let data_min = held.data.min(allowance / 4);
     let specs_min = held.specs.min(allowance / 4);
+
     let records = held.records.min(allowance - data_min - specs_min);
     let specs = held.specs.min(allowance - data_min - records);
     let data = held.data.min(allowance - records - specs);

@@ -1,7 +1,11 @@
-//! The limits of the history, and the leader service that enforces them.
+//! Garbage collection of the change history, by age and by size.
 //!
 //! Writers only append. A sweep reads the whole history and deletes what has expired, so the limits
 //! can be exceeded until the next one. [`budget`] divides the size limit among the stacks.
+//!
+//! A *horizon* is the newest raft index at which a record has been deleted, like etcd's compaction
+//! revision: the history before it is incomplete. There is one for the cluster, and one for each
+//! stack that the size limit has trimmed.
 
 mod budget;
 
@@ -29,29 +33,31 @@ const ROWS_PER_SKIPPED_CHECK: u64 = 50_000;
 const SKIPPED_CHECKS_MAX: u64 = 29;
 /// The most edits that one scan collects, to bound its memory.
 const EDITS_MAX: usize = 50_000;
-/// The most times that one sweep evicts for the size limit. Under a steady flood every scan finds a
-/// new excess, so the sweep would never pause.
+/// Maximum rounds of size-based eviction per sweep. Under a steady flood of writes, every scan would
+/// find the history too large again, and the sweep would never end.
 const EVICTION_ROUNDS_MAX: usize = 3;
 /// The size of a row apart from its record: IDs, names, times and encryption.
 const ROW_OVERHEAD_BYTES: u64 = 350;
 
-/// The circumstances of the last successful sweep.
+/// The state at the last successful sweep, which tells whether another sweep is needed.
 struct LastSweep {
     settings: Settings,
-    /// The number of rows, unless it changed during the sweep. New rows could then restore the
-    /// former number, or be among those that the sweep has not seen.
+    /// The number of rows, or `None` if it changed during the sweep. In that case an equal count
+    /// later would not prove that nothing was added, so another sweep is needed.
     rows: Option<u64>,
     /// The Unix time at which the next row expires.
     next_expiry: Option<i64>,
 }
 
-/// Sweeps whenever the settings have changed, and after a pause if rows were added or are due.
+/// Sweeps the history when the retention settings change. Also sweeps, at a limited rate, when rows
+/// have been added or have expired.
 pub(crate) async fn sweep_periodically(store: Store) {
     let mut last_sweep: Option<LastSweep> = None;
     let mut checks_to_skip: u64 = 0;
     let row_count = || store.view(ReadTx::record_count);
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
+
         let settings = Settings::of(store.view(default_cluster).ok().flatten().as_deref());
         let rows = row_count();
         let now = time::now().seconds;
@@ -63,6 +69,7 @@ pub(crate) async fn sweep_periodically(store: Store) {
             checks_to_skip = checks_to_skip.saturating_sub(1);
             continue;
         }
+
         match sweep(&store, settings, now).await {
             Ok(next_expiry) => {
                 last_sweep = Some(LastSweep {
@@ -89,25 +96,29 @@ pub(crate) async fn sweep(
         let survey = read(store, move |view| Survey::run(view, settings, now, cutoffs)).await?;
         let is_complete = survey.edits.len() < EDITS_MAX;
         apply(store, survey.edits, survey.horizons).await?;
-        cutoffs = match survey.usage.cutoffs(settings.bytes, &survey.cutoffs) {
-            Some(raised) if rounds < EVICTION_ROUNDS_MAX => {
-                rounds += 1;
-                raised
-            }
-            _ if is_complete => return Ok(survey.next_expiry),
-            _ => survey.cutoffs,
-        };
+
+        // A scan measures the sizes, so only the next scan can delete what exceeds the limit.
+        if let Some(raised) = survey.usage.cutoffs(settings.bytes, &survey.cutoffs)
+            && rounds < EVICTION_ROUNDS_MAX
+        {
+            rounds += 1;
+            cutoffs = raised;
+        } else if is_complete {
+            return Ok(survey.next_expiry);
+        } else {
+            cutoffs = survey.cutoffs;
+        }
     }
 }
 
 /// A change that a sweep makes to a row.
 enum Edit {
-    /// Deletes the row, but not before the horizon with this ID has advanced.
+    /// Deletes the row. If a horizon is given, first advances it to mark the history as incomplete.
     Delete {
         id: String,
         horizon_id: Option<String>,
     },
-    /// Keeps only who changed what.
+    /// Removes the stored spec from a change record, but keeps who changed what.
     DropSpec { id: String },
 }
 
@@ -131,7 +142,7 @@ struct ObjectScan {
     cut_by: Option<Limit>,
 }
 
-/// One reading of the whole history.
+/// One scan of the whole history, which collects the rows to delete or shrink.
 struct Survey {
     settings: Settings,
     now: i64,
@@ -162,9 +173,10 @@ impl Survey {
             usage: Usage::new(view.applied()),
             next_expiry: None,
         };
+
         let mut object = ObjectScan::default();
-        // In reverse, data is deleted before the records through which it can be purged, and an
-        // expired horizon before a new one takes its ID.
+        // The edits are applied in the reverse of this order. Secret data is thus deleted before the
+        // records that a purge needs to find it, and an expired horizon before its ID is reused.
         for part in [Part::Changes, Part::Data, Part::StackHorizons] {
             view.try_each_record(part.query(), |row| {
                 match Row::new(&row.id, row.record) {
@@ -200,11 +212,12 @@ impl Survey {
                 object.cut_by = Some(Limit::Age);
             }
         }
+
         if record.index < self.cutoffs.of(&record.stack).records {
             object.cut_by.get_or_insert(Limit::Size);
         }
         match object.cut_by {
-            // No restore depends on the record of a purge.
+            // A purge cannot be undone, so deleting its record need not advance a horizon.
             Some(_) if verb == Verb::Purge => self.delete(id),
             Some(limit) => self.delete_behind_horizon(view, id, &record, limit)?,
             None => self.keep_change(object, id, verb, record),
@@ -212,8 +225,8 @@ impl Survey {
         Ok(())
     }
 
-    /// Counts a record that stays, and decides on its spec. A spec is as old as the change that
-    /// superseded it, because it serves to undo that change.
+    /// Counts the size of a change record that is kept, and decides whether to keep its spec too. A
+    /// spec's age counts from the change that replaced it, because it is needed to undo that change.
     fn keep_change(
         &mut self,
         object: &mut ObjectScan,
@@ -224,13 +237,16 @@ impl Survey {
         if verb == Verb::Remove {
             object.superseded_at = Some(record.index);
         }
+
         let has_spec = !record.object.is_empty();
         let is_repeated = has_spec
             && !record.spec_digest.is_empty()
             && !object.digests.insert(record.spec_digest.clone());
-        // The undo of a removal reads only the record of that removal.
+        // A spec that a newer record repeats is redundant, except in the record of a removal: undoing
+        // a removal reads only that record.
         let is_redundant = is_repeated && verb != Verb::Remove;
         object.specs += u64::from(has_spec && !is_redundant);
+
         if has_spec && let Some(index) = object.superseded_at {
             let spec = std::mem::take(&mut record.object);
             let is_surplus = is_redundant || object.specs > self.settings.specs.max(1);
@@ -241,6 +257,7 @@ impl Survey {
                     .add(&record.stack, Content::Spec, index, spec.len() as u64);
             }
         }
+
         if !verb.has_derived_spec() {
             object.superseded_at = Some(record.index);
         }
@@ -252,8 +269,8 @@ impl Survey {
         );
     }
 
-    /// Decides on retained data, which belongs to the stack of its object's newest record. It must
-    /// not outlast that record, through which it can be purged.
+    /// Keeps or deletes the data of a removed secret or config. The data counts towards the stack of
+    /// its newest change record, and must not outlive that record, which a purge needs to find it.
     fn visit_data(
         &mut self,
         view: &ReadTx,
@@ -264,10 +281,12 @@ impl Survey {
             self.delete(id);
             return Ok(());
         };
+
         let mut retention = self.settings.retention;
         if is_confidential(&data.kind) {
             retention = retention.min(self.settings.secret_retention);
         }
+
         let cutoff = self.cutoffs.of(&owner.stack);
         let is_evicted = data.index < cutoff.data || owner.index < cutoff.records;
         if is_evicted || self.check_expiry(data, retention) {
@@ -279,7 +298,7 @@ impl Survey {
         Ok(())
     }
 
-    /// Merges an old horizon of a stack into the common one, so that past stacks leave no rows.
+    /// Merges a stack's expired horizon into the cluster's, so that removed stacks leave no rows.
     fn visit_horizon(
         &mut self,
         view: &ReadTx,
@@ -302,8 +321,8 @@ impl Survey {
         expiry <= self.now
     }
 
-    /// Deletes a row and advances a horizon to it. The size limit moves only the horizon of the
-    /// row's own stack, because one stack must not end the restores of another.
+    /// Deletes a row, and marks the history up to that row as incomplete. The size limit marks only
+    /// the row's own stack, so that one busy stack cannot keep others from being restored.
     fn delete_behind_horizon(
         &mut self,
         view: &ReadTx,
@@ -319,6 +338,7 @@ impl Survey {
             }
             Limit::Size => (stack_horizon_id(view, &record.stack)?, record.stack.clone()),
         };
+
         let horizon = match self.horizons.entry(horizon_id.clone()) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => entry.insert(view.record_or_default(horizon_id.as_str())?),
@@ -331,6 +351,7 @@ impl Survey {
                 ..Default::default()
             };
         }
+
         self.push(Edit::Delete {
             id,
             horizon_id: Some(horizon_id),
@@ -346,7 +367,8 @@ impl Survey {
     }
 
     fn push(&mut self, edit: Edit) {
-        // Dropping from the front leaves each object's oldest rows, which must go first.
+        // An object's rows are visited newest first and must be deleted oldest first, so a full queue
+        // drops its earliest edits. The next scan finds them again.
         if self.edits.len() == EDITS_MAX {
             self.edits.pop_front();
         }
@@ -375,16 +397,19 @@ async fn apply(
 ) -> Result<(), StoreError> {
     let mut batch = store.batch();
     for edit in edits.into_iter().rev() {
-        let step = |tx: &mut Tx| match edit {
-            Edit::Delete { id, horizon_id } => {
-                if let Some((id, horizon)) = horizon_id.and_then(|id| horizons.remove_entry(&id)) {
-                    tx.put_record(&horizon, &id)?;
+        batch
+            .update(|tx| match edit {
+                Edit::Delete { id, horizon_id } => {
+                    if let Some((id, horizon)) =
+                        horizon_id.and_then(|id| horizons.remove_entry(&id))
+                    {
+                        tx.put_record(&horizon, &id)?;
+                    }
+                    tx.delete_record::<HistoryRecord>(&id)
                 }
-                tx.delete_record::<HistoryRecord>(&id)
-            }
-            Edit::DropSpec { id } => drop_spec(tx, &id),
-        };
-        batch.update(step).await?;
+                Edit::DropSpec { id } => drop_spec(tx, &id),
+            })
+            .await?;
     }
     batch.commit().await
 }
@@ -398,25 +423,33 @@ fn drop_spec(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Deletes the rows that `queries` select, last to first, and returns their
-/// number. `note` runs in the transaction of the first deletion: no row goes without it.
+/// Deletes the rows that `queries` select, last to first, and returns their number. `note` runs in
+/// the transaction of the first deletion, so no row is deleted unless its write commits too.
 async fn erase_rows(
     store: &Store,
     queries: Vec<Query<HistoryRecord>>,
     note: impl FnOnce(&mut Tx) -> Result<(), StoreError> + Send,
 ) -> Result<usize, StoreError> {
-    let find = move |view: &ReadTx| queries.into_iter().map(|it| view.record_ids(it)).collect();
-    let ids = read::<Vec<_>>(store, find).await?.concat();
+    let ids: Vec<Vec<String>> = read(store, move |view| {
+        queries
+            .into_iter()
+            .map(|query| view.record_ids(query))
+            .collect()
+    })
+    .await?;
+    let ids = ids.concat();
+
     let mut batch = store.batch();
     let mut note = Some(note);
     for id in ids.iter().rev() {
-        let delete_row = |tx: &mut Tx| {
-            if let Some(note) = note.take() {
-                note(tx)?;
-            }
-            tx.delete_record::<HistoryRecord>(id)
-        };
-        batch.update(delete_row).await?;
+        batch
+            .update(|tx| {
+                if let Some(note) = note.take() {
+                    note(tx)?;
+                }
+                tx.delete_record::<HistoryRecord>(id)
+            })
+            .await?;
     }
     batch.commit().await?;
     Ok(ids.len())

@@ -58,12 +58,12 @@ pub enum DecisionKind {
     Confirm(Placement),
     /// Record why the task is pending. `node_id` is its preassigned node, or empty.
     KeepPending { node_id: String, reason: String },
-    /// Record the service whose replacement will free room for the task, or that there is none.
+    /// Record that the task waits for another service's update to free resources. `None` clears that.
     AwaitRoom { service_id: Option<String> },
     /// Shut down a task that was told to stop before it was placed.
     ShutDown,
-    /// Stop the running task that this one replaces. If the reason is a drain, this has the ID of the
-    /// node, which must still be drained.
+    /// Stop the running task that this task replaces. If the reason is a drain, `drained_id` is the
+    /// old task's node, and the stop is skipped if that node is no longer drained.
     StopPredecessor { drained_id: Option<String> },
 }
 
@@ -76,9 +76,9 @@ pub struct Placement {
     pub generic: Vec<GenericResource>,
     /// The cluster volume that was chosen for each claim.
     pub volumes: Vec<VolumeAttachment>,
-    /// The text that reports a volume whose data stays on another node.
+    /// A note for the operator if this placement leaves a volume's data behind on another node.
     pub volume_note: Option<String>,
-    /// The ID of the task's predecessor, if the task gets what that one still holds.
+    /// The ID of the task being replaced, if the new task takes over its ports and resources.
     pub in_place_of: Option<String>,
 }
 
@@ -98,11 +98,13 @@ pub async fn write(
     now: Timestamp,
 ) -> Result<Vec<(Arc<str>, CommitResult)>, StoreError> {
     store.view(|view| postpone_stranded(view, &mut decisions))?;
+
     let action = "write a scheduling decision";
     let outcomes = update_in_batches(&store, decisions, action, move |tx, decision| {
         apply(tx, decision, now)
     })
     .await?;
+
     let mut results = Vec::with_capacity(outcomes.len());
     for (decision, outcome) in outcomes {
         let id = decision.task_id;
@@ -115,8 +117,9 @@ pub async fn write(
     Ok(results)
 }
 
-/// Drops the stops of the replicas that a drain [keeps for now](drain::keeps_stranded). The stop of
-/// the last replica that moves causes another pass, which makes these decisions again.
+/// Drops the decisions that would stop an unschedulable replica on a draining node while
+/// [other replicas are still moving](drain::keeps_stranded). Stopping the last of those triggers
+/// another pass, which makes the dropped decisions again.
 fn postpone_stranded(view: &ReadTx, decisions: &mut Vec<Decision>) -> Result<(), StoreError> {
     let mut stranded_by_node: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for decision in decisions.iter() {
@@ -128,6 +131,7 @@ fn postpone_stranded(view: &ReadTx, decisions: &mut Vec<Decision>) -> Result<(),
             stranded_ids.insert(succession.predecessor_id.to_string());
         }
     }
+
     for (node_id, stranded_ids) in &stranded_by_node {
         if drain::keeps_stranded(view, node_id, stranded_ids)? {
             decisions.retain(|decision| decision.drained_id() != Some(node_id));
@@ -138,39 +142,47 @@ fn postpone_stranded(view: &ReadTx, decisions: &mut Vec<Decision>) -> Result<(),
 
 fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<CommitResult, StoreError> {
     let id = &decision.task_id;
-    let (placement, current_node_id, message) = match &decision.kind {
-        DecisionKind::Assign(placement) => (placement, "", ASSIGNED_MESSAGE),
-        DecisionKind::Confirm(placement) => (placement, &*placement.node_id, CONFIRMED_MESSAGE),
+    match &decision.kind {
+        DecisionKind::Assign(placement) => {
+            return place(tx, id, placement, "", ASSIGNED_MESSAGE, now);
+        }
+        DecisionKind::Confirm(placement) => {
+            return place(
+                tx,
+                id,
+                placement,
+                &placement.node_id,
+                CONFIRMED_MESSAGE,
+                now,
+            );
+        }
         DecisionKind::KeepPending { node_id, reason } => {
             edit_pending(tx, id, node_id, |task| set_reason(task, reason, now))?;
-            return Ok(CommitResult::Done);
         }
         DecisionKind::StopPredecessor {
             drained_id: Some(node_id),
-        } => {
-            stop_stranded(tx, id, node_id, now)?;
-            return Ok(CommitResult::Done);
-        }
+        } => stop_stranded(tx, id, node_id, now)?,
         DecisionKind::StopPredecessor { drained_id: None } => {
             slot::advance_task(tx, id, &Input::new(now, Request::Room(id)))?;
-            return Ok(CommitResult::Done);
         }
-        DecisionKind::AwaitRoom { service_id } => {
-            await_room(tx, id, service_id.as_deref())?;
-            return Ok(CommitResult::Done);
-        }
+        DecisionKind::AwaitRoom { service_id } => await_room(tx, id, service_id.as_deref())?,
         DecisionKind::ShutDown => {
-            edit_pending(tx, id, "", |task| {
-                let status = task.status.get_or_insert_default();
-                status.state = SHUTDOWN;
-                status.timestamp = Some(now);
-                status.err.clear();
-                // Write the change only if the task has been told to stop.
-                task.desired_state >= SHUTDOWN
-            })?;
-            return Ok(CommitResult::Done);
+            edit_pending(tx, id, "", |task| shut_down(task, now))?;
         }
-    };
+    }
+    Ok(CommitResult::Done)
+}
+
+/// Binds a pending task to a node, unless the placement has become stale. `current_node_id` is the
+/// task's preassigned node, or empty.
+fn place(
+    tx: &mut Tx,
+    id: &str,
+    placement: &Placement,
+    current_node_id: &str,
+    message: &str,
+    now: Timestamp,
+) -> Result<CommitResult, StoreError> {
     let node = tx.get::<Node>(&placement.node_id)?;
     let status = TaskStatus {
         state: ASSIGNED,
@@ -179,7 +191,9 @@ fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<CommitResul
         err: claims::attach_error(&*tx, &placement.volumes, &placement.node_id)?,
         ..TaskStatus::default()
     };
-    let assign = |task: &mut Task| assign(task, placement, status);
+
+    // The decision was made on the in-memory model, so check the node, the volumes and the task
+    // against the store.
     let requirements = &placement.requirements;
     let in_place_of = placement.in_place_of.as_deref();
     if let Some(node) = node.filter(|node| requirements.static_rejection(node).is_none())
@@ -191,12 +205,15 @@ fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<CommitResul
             in_place_of,
         )?
         && owners::allow(&*tx, id, &placement.volumes)?
-        && let Some(task) = edit_pending(tx, id, current_node_id, assign)?
+        && let Some(task) = edit_pending(tx, id, current_node_id, |task| {
+            assign(task, placement, status)
+        })?
     {
         claims::reserve(tx, &placement.volumes, &node)?;
         owners::assign(tx, id, &placement.volumes)?;
-        // The orchestrator would start a prepared task a moment later, but an Engine pauses for a
-        // second when a task changes while it is being prepared.
+
+        // Start a replacement in this transaction if possible. The orchestrator would do so a moment
+        // later, but an Engine pauses for a second if a task changes while it is being prepared.
         if task.desired_state == READY {
             let is_in_place = in_place_of.is_some();
             let request = Request::Assigned { id, is_in_place };
@@ -204,10 +221,12 @@ fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<CommitResul
         }
         return Ok(CommitResult::Done);
     }
+
     Ok(CommitResult::Rejected(tx.get::<Task>(id)?))
 }
 
-/// Stops the predecessor of a task that has found no node, unless the drain was called off.
+/// Stops a task on a draining node although its replacement, `id`, is unschedulable. Does nothing if
+/// the drain has been cancelled.
 fn stop_stranded(
     tx: &mut Tx,
     id: &str,
@@ -218,6 +237,7 @@ fn stop_stranded(
     if node.is_some_and(|node| !task::is_drained(&node)) {
         return Ok(());
     }
+
     let factory = TaskFactory {
         cluster: default_cluster(&*tx)?,
         ids: IdSource::default(),
@@ -227,7 +247,8 @@ fn stop_stranded(
     Ok(())
 }
 
-/// Stores the service for whose room a pending task waits, and names it in the update's status.
+/// Records on a pending task which service's update will free the resources that it needs, and
+/// mentions that service in the task's own update status.
 fn await_room(tx: &mut Tx, id: &str, holder_id: Option<&str>) -> Result<(), StoreError> {
     let edited = lifecycle::edit(tx, id, |task| {
         task::observed_state(task) == PENDING
@@ -236,6 +257,7 @@ fn await_room(tx: &mut Tx, id: &str, holder_id: Option<&str>) -> Result<(), Stor
                 facts.room_holder_id = holder_id.map(|id| id.to_owned().into());
             })
     })?;
+
     match edited {
         Some(task) => note_turns(tx, &task.service_id, holder_id),
         None => Ok(()),
@@ -261,6 +283,7 @@ fn assign(task: &mut Task, placement: &Placement, status: TaskStatus) -> bool {
     task.assigned_generic_resources
         .clone_from(&placement.generic);
     task.volumes.clone_from(&placement.volumes);
+
     TaskFacts::edit(task, |facts| {
         facts.preferred_nodes = None;
         facts.room_holder_id = None;
@@ -268,8 +291,18 @@ fn assign(task: &mut Task, placement: &Placement, status: TaskStatus) -> bool {
             facts.note = Some(note.clone().into());
         }
     });
+
     task.status = Some(status);
     task::is_runnable(task)
+}
+
+/// Marks a task as shut down. Returns false, so that nothing is written, unless it was told to stop.
+fn shut_down(task: &mut Task, now: Timestamp) -> bool {
+    let status = task.status.get_or_insert_default();
+    status.state = SHUTDOWN;
+    status.timestamp = Some(now);
+    status.err.clear();
+    task.desired_state >= SHUTDOWN
 }
 
 /// Stores the reason for staying pending as the task's error. Returns whether it changed.
@@ -278,6 +311,7 @@ fn set_reason(task: &mut Task, reason: &str, now: Timestamp) -> bool {
     if status.err == reason {
         return false;
     }
+
     status.err = reason.to_owned();
     status.timestamp = Some(now);
     true

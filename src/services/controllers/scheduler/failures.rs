@@ -1,7 +1,7 @@
-//! Recent task failures per service version and node.
+//! Recent task failures per service revision and node.
 //!
-//! A node on which a version keeps failing ranks last for that version, but is never excluded.
-//! Memory is bounded by a cap per node and version, and by expiry.
+//! A node on which a revision keeps failing ranks last for that revision, but is never excluded.
+//! Memory is bounded by a cap per node and revision, and by expiry.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -16,13 +16,13 @@ const WINDOW: Duration = Duration::from_secs(5 * 60);
 /// Number of failures within [`WINDOW`] at which a node is ranked last.
 pub(crate) const THRESHOLD: usize = 5;
 
-/// Maximum failures recorded per node and version.
+/// Maximum failures recorded per node and revision.
 const FAILURES_MAX: usize = 100;
 
 /// A service ID and spec version. The version is 0 for tasks without one.
 pub(crate) type ServiceVersion = (Arc<str>, u64);
 
-/// The times of recent failures, by service version and then by node ID.
+/// The times of recent failures, by service revision and then by node ID.
 #[derive(Debug, Default, Clone)]
 pub struct RecentFailures {
     versions: HashMap<ServiceVersion, HashMap<Arc<str>, VecDeque<Instant>>>,
@@ -33,6 +33,7 @@ impl RecentFailures {
     /// Records that a task failed or was rejected on a node.
     pub fn record(&mut self, version: ServiceVersion, node_id: &Arc<str>, now: Instant) {
         self.purge(now);
+
         let service = Arc::clone(&version.0);
         let nodes = self.versions.entry(version).or_default();
         let failures = nodes.entry(Arc::clone(node_id)).or_default();
@@ -41,6 +42,7 @@ impl RecentFailures {
         if failures.len() > FAILURES_MAX {
             failures.pop_front();
         }
+
         if failures.len() == THRESHOLD {
             warn!(
                 node = &**node_id,
@@ -50,8 +52,7 @@ impl RecentFailures {
         }
     }
 
-    /// Returns the *faulty* nodes, which have at least [`THRESHOLD`] recent failures, as failure
-    /// counts by node ID.
+    /// Returns the failure count of each node that has at least [`THRESHOLD`] recent failures.
     pub(crate) fn faulty_nodes(
         &self,
         version: &ServiceVersion,
@@ -71,6 +72,7 @@ impl RecentFailures {
         if now.duration_since(last_purge) < WINDOW {
             return;
         }
+
         self.last_purge = Some(now);
         self.versions.retain(|_, nodes| {
             nodes.retain(|_, failures| {

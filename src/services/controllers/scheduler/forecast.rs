@@ -1,4 +1,4 @@
-//! A trial of a drain, in which the scheduler's own passes place the successors on a private model.
+//! A dry run of a node drain, which schedules the replacement tasks on a private cluster model.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,12 +18,12 @@ use crate::storage::{By, ReadTx, StoreError};
 /// The cluster as it would be once a drained node is empty, and all stopping tasks have ended.
 pub(crate) struct Forecast {
     state: State,
-    /// The scheduler's error for each successor that has no node, by task ID.
+    /// The scheduler's error for each unschedulable replacement, by task ID.
     unplaced: BTreeMap<String, String>,
 }
 
 impl Forecast {
-    /// Places the pending `successors` of the tasks on the node `drained`.
+    /// Schedules `successors`, the replacements for the tasks on the node `drained`.
     pub(crate) fn new(
         view: &ReadTx,
         drained: &Node,
@@ -33,11 +33,14 @@ impl Forecast {
         let mut state = State::default();
         state.volumes = Homes::read(view)?;
         state.nodes.reservations = Reservations::read(view)?;
+
+        // Assume that the drained node has detached its cluster volumes.
         for mut volume in view.find::<Volume>(By::All)? {
             let attachments = &mut Arc::make_mut(&mut volume).publish_status;
             attachments.retain(|status| status.node_id != drained.id);
             state.nodes.reservations.observe_volume(&volume);
         }
+
         view.each::<Node>(By::All, |node| {
             state.observe_node(node);
         })?;
@@ -46,9 +49,12 @@ impl Forecast {
         spec.set_availability(Availability::Drain);
         state.observe_node(&Arc::new(node));
 
-        // Reading all tasks takes seconds in a large cluster, and most replicas fit beside any.
-        let needs_room = |task: &Task| Requirements::of(task).depends_on_usage();
-        if successors.iter().any(needs_room) {
+        // Reading all tasks takes seconds in a large cluster. Skip that unless a placement depends
+        // on the other tasks, for example through a resource reservation or a host port.
+        if successors
+            .iter()
+            .any(|task| Requirements::of(task).depends_on_usage())
+        {
             let holds_room =
                 |desired, observed| desired <= COMPLETE && (ASSIGNED..=RUNNING).contains(&observed);
             view.each_task_in_states(holds_room, |task| {
@@ -57,6 +63,7 @@ impl Forecast {
                 }
             })?;
         }
+
         let mut unplaced = BTreeMap::new();
         for task in successors {
             if let Some(service) = view.get::<Service>(&task.service_id)? {
@@ -65,18 +72,19 @@ impl Forecast {
             state.observe_task(task, now);
             unplaced.insert(task.id.clone(), "no suitable node".to_owned());
         }
+
         let mut forecast = Forecast { state, unplaced };
         forecast.place();
         Ok(forecast)
     }
 
-    /// Returns the scheduler's error for each successor that has no node, by task ID.
+    /// Returns the scheduler's error for each unschedulable replacement, by task ID.
     pub(crate) fn unplaced(&self) -> &BTreeMap<String, String> {
         &self.unplaced
     }
 
-    /// Makes these nodes ready and active. Returns the task ID and the node ID of each successor
-    /// that finds a node only now.
+    /// Marks these nodes as ready and active in the model. Returns the task ID and node ID of each
+    /// replacement that becomes schedulable as a result.
     pub(crate) fn bring_back(&mut self, nodes: &[Arc<Node>]) -> Vec<(String, String)> {
         for node in nodes {
             let mut node = Node::clone(node);
@@ -103,11 +111,14 @@ impl Forecast {
                         placed.push((task_id, placement.node_id.to_string()));
                     }
                     DecisionKind::KeepPending { reason, .. } => {
-                        self.unplaced.entry(task_id).and_modify(|it| *it = reason);
+                        self.unplaced
+                            .entry(task_id)
+                            .and_modify(|error| *error = reason);
                     }
                     _ => {}
                 }
             }
+
             if self.unplaced.len() == unplaced_before {
                 return placed;
             }

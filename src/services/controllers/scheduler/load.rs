@@ -9,7 +9,7 @@ use crate::services::model::filters::nodes::{HashMap, NodeIndex, Nodes};
 #[derive(Default)]
 pub(super) struct Load {
     by_node: HashMap<NodeIndex, i64>,
-    /// By the number of a branch, which is a path of spread label values such as `[zone, rack]`.
+    /// By branch number. A branch is a topology domain, such as one zone or one rack in that zone.
     by_branch: HashMap<usize, i64>,
     /// The branches that contain each node, outermost first.
     branches: HashMap<NodeIndex, Vec<usize>>,
@@ -18,20 +18,25 @@ pub(super) struct Load {
 impl Load {
     pub(super) fn of(nodes: &Nodes, service: &str, spread: &[SpreadLabel]) -> Load {
         let mut load = Load::default();
+
+        // Number the branches. Each is identified by its parent branch and its own label value.
         if !spread.is_empty() {
             let mut numbers = BTreeMap::new();
             for index in nodes.ranking().chain(nodes.with_service(service)) {
                 let Some((node, _)) = nodes.node_and_info(index) else {
                     continue;
                 };
+
                 let mut path: Vec<usize> = Vec::new();
                 for label in spread {
-                    let (key, next) = ((path.last().copied(), label.value(node)), numbers.len());
+                    let key = (path.last().copied(), label.value(node));
+                    let next = numbers.len();
                     path.push(*numbers.entry(key).or_insert(next));
                 }
                 load.branches.insert(index, path);
             }
         }
+
         for index in nodes.with_service(service) {
             load.add(index, nodes.service_tasks(service, index).into());
         }
@@ -50,7 +55,8 @@ impl Load {
         self.by_node.get(&index).copied().unwrap_or(0)
     }
 
-    /// Returns the counts in each branch that contains a node, and on the node. Lower is better.
+    /// Returns the service's task count in each topology domain of a node, outermost first, and on
+    /// the node itself. Lower is better.
     pub(super) fn score(&self, index: NodeIndex) -> (Vec<i64>, i64) {
         let branches = self.branches.get(&index).into_iter().flatten();
         let counts = branches.map(|branch| self.by_branch.get(branch).copied().unwrap_or(0));

@@ -8,10 +8,11 @@
 //! *pass*, makes decisions on the model without I/O, and the decisions are then revalidated and
 //! committed in batches.
 //!
-//! - [`state`]: the model of tasks, on top of the node usage and filters of [`crate::services::model::filters`].
+//! - [`state`]: the model of tasks, on top of the node usage and filters of
+//!   [`crate::services::model::filters`].
 //! - [`queue`]: pending tasks, in groups of interchangeable ones.
 //! - [`placement`], [`failures`]: node ranking.
-//! - `volumes`: the node that a task's local volumes leave it.
+//! - `volumes`: the node affinity that follows from a task's local volumes.
 //! - `successors`: tasks that replace a running one.
 //! - [`debounce`], [`pass`], [`commit`]: timing, making and committing decisions.
 //! - [`survey`], [`rebalance`], [`forecast`]: queries for explanations, rebalancing and drains.
@@ -73,8 +74,13 @@ impl SchedulerView {
     fn copy(&self) -> Option<State> {
         let state = self.state();
         let state = state.lock();
-        let copy = || State::new(state.nodes.copy(|_| true), state.failures.clone());
-        state.loaded.then(copy)
+        if !state.loaded {
+            return None;
+        }
+        Some(State::new(
+            state.nodes.copy(|_| true),
+            state.failures.clone(),
+        ))
     }
 
     /// Returns the model's node usage counters, for comparison with a recount.
@@ -122,6 +128,7 @@ impl TaskLoader for SchedulerLoop {
         let old = std::mem::take(&mut *self.state.lock());
         // Keep the record of recent task failures, which cannot be rebuilt from the store.
         let mut state = State::new(Nodes::default(), old.failures);
+
         state.volumes = Homes::read_records(view)?;
         state.nodes.reservations = Reservations::read(view)?;
         view.each::<Service>(By::All, |service| {
@@ -139,6 +146,7 @@ impl TaskLoader for SchedulerLoop {
             state.observe_node(node);
         })?;
         state.finish_load();
+
         *self.state.lock() = state;
         self.next_pass_at = Some(now.instant);
         Ok(())
@@ -171,7 +179,9 @@ impl Reconciler for SchedulerLoop {
         for change in &batch.changes {
             state.observe(change, now.instant);
         }
-        // Not through the debounce, which would hold placements back while tasks start.
+
+        // Volume records change whenever tasks start. They have their own timer, because resetting
+        // the debounce for each would delay the placement of other tasks.
         if state.volumes.has_chores() {
             let due = now.instant + RECORD_DELAY;
             self.next_pass_at = Some(self.next_pass_at.map_or(due, |at| at.min(due)));
@@ -192,8 +202,10 @@ impl Reconciler for SchedulerLoop {
             state.usage_matches_recount(),
             "node usage differs from the sum of its tasks"
         );
+
         let (decisions, next_pass_at) = state.pass(now.instant);
         self.next_pass_at = next_pass_at;
+
         let chores = state.volumes.take_chores();
         (!decisions.is_empty() || !chores.is_empty()).then_some(Pass {
             decisions,
@@ -203,7 +215,7 @@ impl Reconciler for SchedulerLoop {
     }
 
     async fn perform(store: Store, work: Pass) -> Result<Self::Outcome, StoreError> {
-        // Adoptions come first, because the decisions are checked against the records.
+        // Write the volume records first, because the decisions are validated against them.
         update_in_batches(&store, work.chores, "record a volume", upkeep::apply).await?;
         commit::write(store, work.decisions, work.now).await
     }

@@ -1,9 +1,9 @@
 //! One scheduling pass over the [`State`], without I/O.
 //!
 //! Tasks that were created with a node (*preassigned*) are checked against that node first. Then
-//! the queued tasks that return to their volumes are placed, and then the rest, one group of
-//! interchangeable tasks at a time. Each decision sees the node usage of earlier ones. A pass makes
-//! a bounded number of decisions.
+//! the queued tasks that must run on the node with their volumes are placed, and then the rest, one
+//! group of interchangeable tasks at a time. Each decision sees the node usage of earlier ones. A
+//! pass makes a bounded number of decisions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -61,12 +61,15 @@ impl State {
             explanations_left: EXPLANATIONS_MAX,
             next_pass_at: None,
         };
+
         let have_volumes_changed = self.nodes.reservations.take_changed();
         if have_volumes_changed {
             self.unconfirmed.recheck_claims();
         }
         self.separate_owners();
         self.shut_down_outdated(&mut pass);
+
+        // Tasks that can run on only one node go first, before other tasks use up its capacity.
         self.confirm_preassigned(&mut pass);
         for id in self.queue.in_order() {
             if let Some(mut group) = self.queue.take(id) {
@@ -74,11 +77,14 @@ impl State {
                 self.queue.put_back(id, group);
             }
         }
+
         for id in self.queue.in_order() {
             if let Some(mut group) = self.queue.take(id) {
                 if have_volumes_changed && !group.requirements.claims.is_empty() {
                     group.blocked = None;
                 }
+
+                // Tasks that wait for one particular node leave the group while the rest is scheduled.
                 let held = self.place_successors(&mut group, &mut pass);
                 let waiting = self.return_to_volumes(&mut group, &mut pass);
                 self.schedule_group(&mut group, &changed_nodes, &mut pass);
@@ -86,19 +92,24 @@ impl State {
                 self.queue.put_back(id, group);
             }
         }
+
+        // Only now is it known which replacements fit nowhere while the old tasks still run.
         self.unblock_successors(&mut pass);
         (pass.decisions, pass.next_pass_at)
     }
 
-    /// Shuts down tasks of old spec versions that were told to stop before they got a node. No
+    /// Shuts down tasks of old revisions that were told to stop before they got a node. No
     /// agent has them, so they would stay pending forever.
     fn shut_down_outdated(&mut self, pass: &mut PassState) {
         let mut outdated: Vec<Arc<str>> = Vec::new();
         for (service, tasks) in &self.withdrawn {
-            let tasks = tasks.iter();
-            let tasks = tasks.filter(|(_, version)| self.is_outdated(service, **version));
-            outdated.extend(tasks.map(|(task_id, _)| Arc::clone(task_id)));
+            for (task_id, version) in tasks {
+                if self.is_outdated(service, *version) {
+                    outdated.push(Arc::clone(task_id));
+                }
+            }
         }
+
         for task_id in outdated {
             self.forget(&task_id);
             pass.decide(task_id, DecisionKind::ShutDown);
@@ -113,6 +124,7 @@ impl State {
                 pass.request_pass_at(pass.now);
                 return;
             }
+
             pass.placements_left -= 1;
             if let Some(kind) = self.confirm_one(&task_id) {
                 pass.decide(task_id, kind);
@@ -125,14 +137,20 @@ impl State {
     fn confirm_one(&mut self, task_id: &Arc<str>) -> Option<DecisionKind> {
         let preassigned = self.unconfirmed.get(task_id)?;
         let index = self.nodes.find(&preassigned.node_id)?;
-        let (service, requirements) = (&preassigned.service, &preassigned.requirements);
+        let service = &preassigned.service;
+        let requirements = &preassigned.requirements;
         let usage = requirements.usage(service);
-        let stops_first = self
-            .partner_of(task_id)
-            .filter(|(it, _)| it.order != Order::StartFirst);
-        let in_place = stops_first.and_then(|_| self.try_in_place(task_id, service, requirements));
-        let attempt =
-            in_place.map_or_else(|| try_node(&self.nodes, index, service, requirements), Ok);
+
+        // A stop-first replacement may use the ports and resources of the task that it replaces.
+        let attempt = if let Some((succession, _)) = self.partner_of(task_id)
+            && succession.order != Order::StartFirst
+            && let Some(placement) = self.try_in_place(task_id, service, requirements)
+        {
+            Ok(placement)
+        } else {
+            try_node(&self.nodes, index, service, requirements)
+        };
+
         let placement = match attempt {
             Ok(placement) => placement,
             Err(filter) => {
@@ -142,6 +160,7 @@ impl State {
                     }
                     filter => filter.describe(1),
                 };
+
                 let preassigned = self.unconfirmed.get_mut(task_id)?;
                 let node_id = preassigned.node_id.clone();
                 let reported = preassigned.reported_rejection.replace(reason.clone());
@@ -149,6 +168,7 @@ impl State {
                 return is_new.then_some(DecisionKind::KeepPending { node_id, reason });
             }
         };
+
         self.place_tentatively(task_id, index, usage, &placement);
         Some(DecisionKind::Confirm(placement))
     }
@@ -161,6 +181,7 @@ impl State {
         changed_nodes: &BTreeSet<NodeIndex>,
         pass: &mut PassState,
     ) {
+        // A group that was unschedulable needs a full search only if it fits on a changed node.
         let (service, _) = group.key.clone();
         let still_blocked = group.blocked.as_mut().is_some_and(|blocked| {
             blocked.recheck(&self.nodes, changed_nodes, &service, &group.requirements)
@@ -172,18 +193,21 @@ impl State {
         let Some(blocked) = &mut group.blocked else {
             return;
         };
+
         if !group.requirements.claims.is_empty() {
             let nodes = self.nodes.ranking();
             let rejected = nodes.filter(|at| blocked.is_rejected_by(*at, Filter::ClusterVolume));
             blocked.volume_reason =
                 cluster_waiting_reason(&self.nodes, rejected, &group.requirements);
         }
+
         if !service.is_empty() && !self.spec_versions.contains_key(&service) {
             for task_id in std::mem::take(&mut group.tasks).into_values() {
                 self.forget(&task_id);
             }
             return;
         }
+
         let explanations = group.take_explanations(pass.now, pass.explanations_left);
         pass.explanations_left -= explanations.tasks.len();
         if let Some(next_pass_at) = explanations.next_pass_at {
@@ -200,12 +224,14 @@ impl State {
     fn place_group(&mut self, group: &mut Group, pass: &mut PassState) {
         let (service, version) = &group.key;
         let key_inputs = self.sort_key_inputs(service, version.unwrap_or(0), pass.now);
+
         while !pass.is_exhausted()
             && let Some((index, placement)) = self.best_preferred(&key_inputs, &group.requirements)
             && let Some((_, task_id)) = group.tasks.pop_first()
         {
             self.assign(task_id, service, index, placement, pass);
         }
+
         let mut candidates = Candidates::new(key_inputs, &group.requirements.spread, &self.nodes);
         let mut rejections: Vec<Option<Filter>> = vec![None; self.nodes.index_count()];
         while !group.tasks.is_empty() {
@@ -213,6 +239,7 @@ impl State {
                 pass.request_pass_at(pass.now);
                 return;
             }
+
             let best = self.best_node(
                 &mut candidates,
                 service,
@@ -223,6 +250,7 @@ impl State {
                 group.blocked = Some(Blocked::new(rejections));
                 return;
             };
+
             let Some((_, task_id)) = group.tasks.pop_first() else {
                 return;
             };
@@ -231,7 +259,7 @@ impl State {
         }
     }
 
-    /// Returns the best of a task's preferred nodes, if it fits on any.
+    /// Returns the highest-ranked of a task's preferred nodes on which the task fits.
     fn best_preferred(
         &self,
         inputs: &SortKeyInputs,
@@ -244,13 +272,15 @@ impl State {
         })
     }
 
-    /// Places the tasks that fit on their home now, before a task of an older group that could run
-    /// elsewhere takes the room. The rest stay queued, since other placements can give them a home.
+    /// Places the tasks that fit on their home, the node with their local volumes. The other tasks
+    /// stay queued, because a later placement in this pass can still determine their home.
     fn place_on_homes(&mut self, group: &mut Group, pass: &mut PassState) {
         if !self.has_volumes(group) {
             return;
         }
-        let (service, requirements) = (&group.key.0, &group.requirements);
+
+        let service = &group.key.0;
+        let requirements = &group.requirements;
         let inputs = self.sort_key_inputs(service, group.key.1.unwrap_or(0), pass.now);
         group.tasks.retain(|_, task_id| {
             if pass.placements_left > 0
@@ -272,8 +302,8 @@ impl State {
         first.is_some_and(|task_id| self.volumes.tracks(task_id))
     }
 
-    /// Takes the tasks that are bound to the node of a volume out of the group. Places those that
-    /// fit there, and returns those that must wait.
+    /// Removes the tasks that a local volume binds to one node from the group. Places those that fit
+    /// on that node, and returns those that must wait for it.
     fn return_to_volumes(
         &mut self,
         group: &mut Group,
@@ -283,7 +313,9 @@ impl State {
         if !self.has_volumes(group) {
             return waiting;
         }
-        let (service, requirements) = (group.key.0.clone(), group.requirements.clone());
+
+        let service = Arc::clone(&group.key.0);
+        let requirements = Arc::clone(&group.requirements);
         let inputs = self.sort_key_inputs(&service, group.key.1.unwrap_or(0), pass.now);
         let mut tied = Vec::new();
         for (arrival, task_id) in std::mem::take(&mut group.tasks) {
@@ -292,37 +324,28 @@ impl State {
                 waiting.insert(arrival, task_id);
                 continue;
             }
+
             let Some(decision) = self.volumes.decide_tracked(&task_id) else {
                 // The service is gone, and the orchestrator is about to delete the task.
                 waiting.insert(arrival, task_id);
                 continue;
             };
-            let try_id = |node_id: &str| -> Result<(NodeIndex, Placement), Option<Filter>> {
-                let index = self.nodes.find(node_id).ok_or(None::<Filter>)?;
-                Ok((
-                    index,
-                    try_node(&self.nodes, index, &service, &requirements)?,
-                ))
-            };
-            let volume_reason = |node_id: &str, filter: Option<Filter>| {
-                let rejected = self
-                    .nodes
-                    .find(node_id)
-                    .filter(|_| filter == Some(Filter::ClusterVolume));
-                cluster_waiting_reason(&self.nodes, rejected.into_iter(), &requirements)
-            };
+
             let attempt = match target(self, &task_id, &decision, &requirements, &inputs) {
-                Target::Home(home) => try_id(&home.node_id).map_err(|filter| {
-                    volume_reason(&home.node_id, filter)
-                        .unwrap_or_else(|| waiting_reason(self, home, filter))
-                }),
-                Target::Pin(node_id) => try_id(node_id).map_err(|filter| {
-                    let cause = filter.unwrap_or(Filter::Ready).describe(/* count */ 1);
-                    volume_reason(node_id, filter)
-                        .unwrap_or_else(|| format!("no suitable node ({cause})"))
-                }),
+                Target::Home(home) => {
+                    self.try_required_node(&home.node_id, &service, &requirements, |filter| {
+                        waiting_reason(self, home, filter)
+                    })
+                }
+                Target::Pin(node_id) => {
+                    self.try_required_node(node_id, &service, &requirements, |filter| {
+                        let cause = filter.unwrap_or(Filter::Ready).describe(/* count */ 1);
+                        format!("no suitable node ({cause})")
+                    })
+                }
                 Target::None { reason, .. } => Err(reason),
                 Target::Any(ties) => {
+                    // The task can run anywhere, so it stays in the group.
                     let ties = ties.iter().filter_map(|id| self.nodes.find(id));
                     tied.extend(ties.map(|index| (arrival, index)));
                     if self.volumes.report(&task_id, None) {
@@ -332,6 +355,7 @@ impl State {
                     continue;
                 }
             };
+
             match attempt {
                 Ok((index, placement)) => self.assign(task_id, &service, index, placement, pass),
                 Err(reason) => {
@@ -345,14 +369,41 @@ impl State {
                 }
             }
         }
+
         if !tied.is_empty() {
             self.place_ties(group, tied, &inputs, pass);
         }
         waiting
     }
 
-    /// Places tasks on nodes that have their volumes, where the spread is as good as on the best
-    /// node. `tied` pairs each task with those nodes.
+    /// Tries the only node that a task may use. Fails with the task's error message, which
+    /// `describe` builds from the rejecting filter unless a cluster volume is the cause.
+    fn try_required_node(
+        &self,
+        node_id: &str,
+        service: &str,
+        requirements: &Arc<Requirements>,
+        describe: impl FnOnce(Option<Filter>) -> String,
+    ) -> Result<(NodeIndex, Placement), String> {
+        let Some(index) = self.nodes.find(node_id) else {
+            return Err(describe(None));
+        };
+        let filter = match try_node(&self.nodes, index, service, requirements) {
+            Ok(placement) => return Ok((index, placement)),
+            Err(filter) => filter,
+        };
+
+        if filter == Some(Filter::ClusterVolume)
+            && let Some(reason) =
+                cluster_waiting_reason(&self.nodes, std::iter::once(index), requirements)
+        {
+            return Err(reason);
+        }
+        Err(describe(filter))
+    }
+
+    /// Uses volumes as a tie-breaker: places a task on a node that has its volume, if that spreads
+    /// the service as well as the best node would. `tied` pairs each task with such nodes.
     fn place_ties(
         &mut self,
         group: &mut Group,
@@ -360,7 +411,8 @@ impl State {
         inputs: &SortKeyInputs,
         pass: &mut PassState,
     ) {
-        let (service, requirements) = (&inputs.service, &group.requirements);
+        let service = &inputs.service;
+        let requirements = &group.requirements;
         let mut candidates = Candidates::new(inputs.clone(), &requirements.spread, &self.nodes);
         let mut rejections = vec![None; self.nodes.index_count()];
         let Some((best, _)) =
@@ -368,6 +420,7 @@ impl State {
         else {
             return;
         };
+
         let best = (best, self.nodes.service_tasks(service, best));
         for (arrival, index) in tied {
             if pass.placements_left > 0
@@ -377,7 +430,7 @@ impl State {
             {
                 self.assign(task_id, service, index, placement, pass);
                 if !requirements.spread.is_empty() {
-                    // Another branch may be the best now.
+                    // The placement has changed the counts, so another zone or rack may now be best.
                     return;
                 }
             }
@@ -395,13 +448,14 @@ impl State {
         pass.placements_left -= 1;
         let usage = placement.requirements.usage(service);
         self.place_tentatively(&task_id, index, usage, &placement);
+
         let left = self.volumes.place(&task_id, &placement.node_id);
         placement.volume_note =
             (!left.is_empty()).then(|| format!("left the data of {}", list(&left)));
         pass.decide(task_id, DecisionKind::Assign(placement));
     }
 
-    /// Returns the inputs for ranking nodes for one version of a service.
+    /// Returns the inputs for ranking nodes for one revision of a service.
     pub(crate) fn sort_key_inputs(
         &self,
         service: &Arc<str>,
@@ -414,6 +468,7 @@ impl State {
             let index = self.nodes.find(&node_id)?;
             self.nodes.node_and_info(index).map(|_| (index, count))
         });
+
         SortKeyInputs {
             service: Arc::clone(service),
             faulty: faulty.collect(),
@@ -451,6 +506,7 @@ pub(super) fn try_node(
         Some((info, None)) => info,
         rejected => return Err(rejected.and_then(|(_, filter)| filter)),
     };
+
     let generic = info.select_generic(&requirements.generic);
     let (node, _) = nodes.node_and_info(index).ok_or(None)?;
     let volumes = nodes.reservations.choose(&requirements.claims, node);

@@ -32,7 +32,7 @@ struct SortKey {
 #[derive(Debug, Clone)]
 pub(crate) struct SortKeyInputs {
     pub service: Arc<str>,
-    /// Recent failure counts of this service's version, for the nodes that reach the threshold.
+    /// Recent failure counts of this service's revision, for the nodes that reach the threshold.
     pub faulty: HashMap<NodeIndex, usize>,
 }
 
@@ -40,7 +40,7 @@ impl SortKeyInputs {
     /// Returns the nodes with these IDs, best first, but none on which the service keeps failing.
     pub(super) fn sort(&self, nodes: &Nodes, ids: &[String]) -> Vec<NodeIndex> {
         let keys = ids.iter().filter_map(|id| self.key(nodes, nodes.find(id)?));
-        let sorted = BTreeSet::from_iter(keys.filter(|key| key.failures == 0));
+        let sorted: BTreeSet<_> = keys.filter(|key| key.failures == 0).collect();
         sorted.iter().map(|key| key.rank.index).collect()
     }
 
@@ -155,6 +155,7 @@ impl Flat {
             }
             self.queue_remaining_nodes(nodes);
         }
+
         let with_service = self.with_service.as_mut()?;
         let key = with_service.pop().or_else(|| self.faulty.pop())?;
         Some(key.rank.index)
@@ -173,13 +174,18 @@ impl Flat {
 
     fn queue_remaining_nodes(&mut self, nodes: &Nodes) {
         let key_inputs = &self.key_inputs;
-        let with_service = nodes.with_service(&key_inputs.service);
-        let healthy = with_service.filter(|index| !key_inputs.faulty.contains_key(index));
-        let keys = healthy.filter_map(|index| key_inputs.key(nodes, index));
-        self.with_service = Some(keys.collect());
-        let faulty = key_inputs.faulty.keys();
-        let keys = faulty.filter_map(|index| key_inputs.key(nodes, *index));
-        self.faulty = keys.collect();
+        let with_service = nodes
+            .with_service(&key_inputs.service)
+            .filter(|index| !key_inputs.faulty.contains_key(index))
+            .filter_map(|index| key_inputs.key(nodes, index))
+            .collect();
+        self.with_service = Some(with_service);
+
+        self.faulty = key_inputs
+            .faulty
+            .keys()
+            .filter_map(|index| key_inputs.key(nodes, *index))
+            .collect();
     }
 
     fn requeue(&mut self, nodes: &Nodes, index: NodeIndex) {
@@ -232,6 +238,7 @@ impl Tree {
             vertices: vec![Vertex::default()],
             leaf_of: HashMap::new(),
         };
+
         let mut children: BTreeMap<(usize, &str), usize> = BTreeMap::new();
         for index in nodes.ranking() {
             let Some((node, _)) = nodes.node_and_info(index) else {
@@ -246,6 +253,8 @@ impl Tree {
             }
             tree.add_node(nodes, vertex, index);
         }
+
+        // The task counts are part of the sort keys, so link the vertices only once those are final.
         for vertex in 1..tree.vertices.len() {
             tree.open(vertex);
         }
@@ -268,6 +277,7 @@ impl Tree {
         let count = u64::from(key.service_tasks);
         self.vertices[leaf].queue.push(key);
         self.leaf_of.insert(index, leaf);
+
         let mut vertex = Some(leaf);
         while let Some(at) = vertex {
             self.vertices[at].service_tasks += count;
@@ -284,6 +294,8 @@ impl Tree {
             if let Some(key) = self.vertices[vertex].queue.pop() {
                 return Some(key.rank.index);
             }
+
+            // This branch has no nodes left. Close it, and descend again from the root.
             if vertex == ROOT {
                 return None;
             }
@@ -298,6 +310,7 @@ impl Tree {
         if let Some(key) = self.key_inputs.key(nodes, index) {
             self.vertices[leaf].queue.push(key);
         }
+
         let mut vertex = Some(leaf);
         while let Some(at) = vertex {
             // The count is part of the vertex's key, so the vertex must be reinserted.

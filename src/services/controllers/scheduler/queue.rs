@@ -1,4 +1,4 @@
-//! The queue of pending tasks, grouped by service version and requirements.
+//! The queue of pending tasks, grouped by service revision and requirements.
 //!
 //! Groups are scheduled in the order of their oldest task. A group that fits on no node is
 //! *blocked* and caches the filter that rejected each node, so that after a node changes, the
@@ -62,7 +62,7 @@ pub struct Blocked {
     /// dropped to stay within [`CACHE_BYTES_MAX`].
     rejections: Option<Vec<Option<Filter>>>,
     filter_counts: FilterCounts,
-    /// The explanation that replaces the counts, if a node lacks only a cluster volume.
+    /// The error to show instead of the filter counts, if only a cluster volume rules out some node.
     pub volume_reason: Option<String>,
 }
 
@@ -102,6 +102,7 @@ impl Blocked {
         let Some(rejections) = &mut self.rejections else {
             return false;
         };
+
         rejections.resize(nodes.index_count(), None);
         for index in changed_nodes {
             let reason = match requirements.run_filters(nodes, *index, service) {
@@ -109,6 +110,7 @@ impl Blocked {
                 Some((_, rejected)) => rejected,
                 None => None, // The node was removed.
             };
+
             let before = std::mem::replace(&mut rejections[index.position()], reason);
             if let Some(before) = before {
                 self.filter_counts.remove(before);
@@ -131,13 +133,13 @@ pub(crate) struct Explanations {
 }
 
 impl Group {
-    /// Marks a task as lacking the group's explanation, because it was given one of its own.
+    /// Queues the group's error message for a task again, after that task had a message of its own.
     pub(crate) fn explain_again(&mut self, arrival: ArrivalNumber) {
         self.explanation.unwritten.insert(arrival);
     }
 
-    /// Returns up to `limit` explanations and marks them as written. New tasks get theirs
-    /// immediately, whereas rewrites are rate-limited.
+    /// Returns up to `limit` "no suitable node" messages to write, and marks them as written. New
+    /// tasks get their message immediately, whereas rewrites are rate-limited.
     pub(crate) fn take_explanations(&mut self, now: Instant, limit: usize) -> Explanations {
         let mut explanations = Explanations::default();
         let Some(blocked) = &self.blocked else {
@@ -148,6 +150,7 @@ impl Group {
             (None, counts) if counts.is_empty() => "no suitable node".to_owned(),
             (None, counts) => format!("no suitable node ({counts})"),
         };
+
         if text != self.explanation.text {
             match self.explanation.next_rewrite {
                 Some(next_rewrite) if now < next_rewrite => {
@@ -163,6 +166,7 @@ impl Group {
                 }
             }
         }
+
         while explanations.tasks.len() < limit
             && let Some(arrival) = self.explanation.unwritten.pop_first()
         {
@@ -170,6 +174,7 @@ impl Group {
                 explanations.tasks.push((Arc::clone(task_id), text.clone()));
             }
         }
+
         if !explanations.tasks.is_empty() && text != self.explanation.text {
             // New tasks got the new text while older ones still have the previous text. Clear the
             // recorded text so that all are rewritten later, even if the reason changes back.
@@ -210,6 +215,7 @@ impl Queue {
             group.is_some_and(|group| *group.requirements == requirements)
         });
         let id = existing.unwrap_or_else(|| self.create_group(key, requirements));
+
         let arrival = self.next_arrival;
         self.next_arrival += 1;
         if let Some(group) = self.groups.get_mut(&id) {
@@ -237,8 +243,9 @@ impl Queue {
 
     /// Returns the groups, ordered by their oldest task.
     pub(crate) fn in_order(&self) -> Vec<GroupId> {
-        let groups = self.groups.iter();
-        let mut order: Vec<(ArrivalNumber, GroupId)> = groups
+        let mut order: Vec<(ArrivalNumber, GroupId)> = self
+            .groups
+            .iter()
             .filter_map(|(id, group)| Some((*group.tasks.first_key_value()?.0, *id)))
             .collect();
         order.sort_unstable();
@@ -249,6 +256,7 @@ impl Queue {
     pub fn take(&mut self, id: GroupId) -> Option<Group> {
         let group = self.groups.remove(&id)?;
         self.cache_bytes -= group.blocked.as_ref().map_or(0, Blocked::bytes);
+
         if let Some(same_key) = self.by_key.get_mut(&group.key) {
             same_key.retain(|other| *other != id);
             if same_key.is_empty() {
@@ -263,12 +271,14 @@ impl Queue {
         if group.tasks.is_empty() {
             return;
         }
+
         if let Some(blocked) = &mut group.blocked {
             if self.cache_bytes + blocked.bytes() > CACHE_BYTES_MAX {
                 blocked.rejections = None;
             }
             self.cache_bytes += blocked.bytes();
         }
+
         self.by_key.entry(group.key.clone()).or_default().push(id);
         self.groups.insert(id, group);
     }
@@ -276,6 +286,7 @@ impl Queue {
     fn create_group(&mut self, key: &GroupKey, requirements: Requirements) -> GroupId {
         let id = GroupId(self.next_group);
         self.next_group += 1;
+
         let group = Group {
             key: key.clone(),
             requirements: Arc::new(requirements),

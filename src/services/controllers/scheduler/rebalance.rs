@@ -62,6 +62,8 @@ impl State {
         let example = &service.example;
         let service_id: Arc<str> = example.service_id.as_str().into();
         let requirements = Arc::new(Requirements::of(example));
+
+        // Take a task off the most loaded node, then see where the scheduler would place it.
         let load = Load::of(&self.nodes, &service_id, &requirements.spread);
         let from = most_loaded(&self.nodes, &load, service)?;
         let from_id = Arc::clone(&self.nodes.info(from)?.id);
@@ -74,6 +76,7 @@ impl State {
         let mut candidates = Candidates::new(key_inputs, &requirements.spread, &self.nodes);
         let mut rejections = vec![None; self.nodes.index_count()];
         let best = self.best_node(&mut candidates, &service_id, &requirements, &mut rejections);
+
         let load = Load::of(&self.nodes, &service_id, &requirements.spread);
         let better =
             best.filter(|(to, _)| score(&self.nodes, &load, *to) < score(&self.nodes, &load, from));
@@ -84,6 +87,7 @@ impl State {
             self.nodes.add_task(from, &task_id, &usage, &generic);
             return None;
         };
+
         self.nodes
             .add_task(to, &task_id, &usage, &placement.generic);
         Some(Move {
@@ -94,7 +98,7 @@ impl State {
     }
 }
 
-/// Returns a node's load for a service, and then the number of all its tasks.
+/// Returns a node's sort key: the service's task counts first, then the node's total task count.
 fn score(nodes: &Nodes, load: &Load, index: NodeIndex) -> ((Vec<i64>, i64), u32) {
     let active = nodes.info(index).map_or(0, |info| info.active_tasks());
     (load.score(index), active)

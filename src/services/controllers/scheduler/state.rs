@@ -7,8 +7,10 @@
 //! A placement counts against its node as soon as it is decided, and is *tentative* until the store
 //! event of its commit arrives. Until then, older events for that task are ignored.
 //!
-//! A stop-first successor on its predecessor's node is charged only what it needs beyond that task.
-//! Any other prepared successor is charged in full, and its predecessor no longer counts as load.
+//! A successor is a task that replaces a running task, its predecessor. With the order stop-first,
+//! the two never run together. On the same node, the successor is therefore charged only for the
+//! resources that it needs beyond its predecessor's. Any other successor is charged in full, and its
+//! predecessor no longer counts when nodes are ranked by load.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -44,8 +46,9 @@ pub struct State {
     pub debounce: Debounce,
     pub(super) volumes: Homes,
     tasks: HashMap<Arc<str>, TrackedTask>,
-    /// The claims of the tasks that mount a group of cluster volumes and were queued without their
-    /// replica, by task ID. They are interchangeable until that owns a member.
+    /// The per-replica volume claims of the queued tasks that mount a group of cluster volumes, by
+    /// task ID. Until its replica owns a volume of the group, such a task can take any free volume,
+    /// so it is queued together with the service's other tasks.
     without_member: BTreeMap<Arc<str>, Vec<Claim>>,
     /// The current spec version by service ID. Every service has an entry.
     pub spec_versions: HashMap<Arc<str>, Option<u64>>,
@@ -59,7 +62,7 @@ pub struct State {
     /// The IDs of the start-first successors that have been told to start, by the ID of their
     /// predecessor. An entry lasts until that predecessor ends.
     started_ids: HashMap<String, Arc<str>>,
-    /// The node that a replica is leaving, by the IDs of its service and of its placed successor.
+    /// The old node of each replica whose replacement is scheduled, by service ID and new task ID.
     vacated: BTreeMap<(Arc<str>, Arc<str>), NodeIndex>,
     /// The IDs of the placed tasks that have been told to stop, by node.
     stopping: HashMap<NodeIndex, BTreeSet<Arc<str>>>,
@@ -138,10 +141,11 @@ impl Unconfirmed {
 
     /// Schedules the tasks that mount cluster volumes for reevaluation.
     pub(crate) fn recheck_claims(&mut self) {
-        let tasks = self.tasks.iter();
-        let with_claims = tasks.filter(|(_, task)| !task.requirements.claims.is_empty());
-        self.to_check
-            .extend(with_claims.map(|(id, _)| Arc::clone(id)));
+        for (id, task) in &self.tasks {
+            if !task.requirements.claims.is_empty() {
+                self.to_check.insert(Arc::clone(id));
+            }
+        }
     }
 
     fn insert(&mut self, task_id: &Arc<str>, task: Preassigned) {
@@ -216,6 +220,7 @@ impl State {
                 self.volumes.observe_record(change) && !self.queue.is_empty()
             }
         };
+
         let has_waiting_tasks = !self.queue.is_empty() || !self.unconfirmed.tasks.is_empty();
         if needs_pass || (has_waiting_tasks && self.nodes.reservations.has_changed()) {
             self.debounce.record_change(now);
@@ -224,7 +229,9 @@ impl State {
 
     pub fn observe_node(&mut self, node: &Arc<Node>) -> bool {
         self.volumes.observe_node(node);
-        // Clients do not see the `swarmd` of a pair, so it must not be counted in explanations.
+
+        // A `swarmd` that is paired with a Docker Engine is hidden from clients, so it must not appear
+        // in the node counts of "no suitable node" errors.
         if crate::api::pair::engine_id(node).is_some() {
             self.nodes.remove_node(&node.id);
         } else {
@@ -259,7 +266,9 @@ impl State {
         if task.desired_state == READY || !self.successors.is_empty() {
             self.observe_succession(task);
         }
-        // During the load, the predecessor may still be to come.
+
+        // Remember which task a started start-first replacement will take over from. During the
+        // initial load, that old task may not have been read yet; `finish_load` prunes the extras.
         if task.desired_state == RUNNING
             && let Some(link) = Succession::of(task)
             && link.order == Order::StartFirst
@@ -269,6 +278,7 @@ impl State {
             self.started_ids
                 .insert(link.predecessor_id.into_owned(), id);
         }
+
         if !task::is_runnable(task)
             && let Some((index, _)) = self.placed(&task.id)
         {
@@ -278,18 +288,21 @@ impl State {
         needs_pass
     }
 
-    /// Updates the charges after a change to a task that may be a successor or a predecessor.
+    /// Updates the resource accounting after a change to a task that may be either side of a
+    /// replacement.
     fn observe_succession(&mut self, task: &Task) {
         if !self.tasks.contains_key(task.id.as_str()) || self.is_tentative(&task.id) {
             return;
         }
+
         let id = intern(&self.tasks, &task.id);
         let usage = TaskUsage::of(intern(&self.spec_versions, &task.service_id), task);
         let generic = task.assigned_generic_resources.clone();
+
         if task.desired_state == READY
             && let Some(succession) = Succession::of(task).map(Succession::into_owned)
         {
-            // The task may have named another predecessor before.
+            // Drop any earlier entry, because the task may have been replacing a different task.
             self.forget_successor(&id);
             self.successor_ids
                 .insert(succession.predecessor_id.to_string(), Arc::clone(&id));
@@ -306,15 +319,17 @@ impl State {
         } else if self.forget_successor(&id) {
             self.charge(&id, usage, &generic);
         }
+
         self.charge_successor_of(&id);
     }
 
-    /// Returns false if the task was not tracked as a successor.
+    /// Stops tracking a task as a replacement. Returns false if it was not tracked as one.
     fn forget_successor(&mut self, task_id: &str) -> bool {
         let Some((id, successor)) = self.successors.remove_entry(task_id) else {
             return false;
         };
         self.set_vacated(&successor.usage.service, &id, None);
+
         let succession = successor.succession;
         let newest = self.successor_ids.get(&*succession.predecessor_id);
         if newest.is_some_and(|id| **id == *task_id) {
@@ -329,11 +344,15 @@ impl State {
         }
     }
 
+    /// Recomputes the resources that a scheduled replacement uses on its node.
     fn charge_successor(&mut self, id: &Arc<str>) {
         let (Some(successor), Some((index, _))) = (self.successors.get(id), self.placed(id)) else {
             return;
         };
-        let (mut usage, mut assigned) = (successor.usage.clone(), successor.generic.clone());
+
+        // With stop-first on the same node, the two tasks never run together and share resources.
+        let mut usage = successor.usage.clone();
+        let mut assigned = successor.generic.clone();
         let old_id = &successor.succession.predecessor_id;
         if successor.succession.order != Order::StartFirst
             && let Some((_, old)) = self.placed(old_id).filter(|(at, _)| *at == index)
@@ -342,8 +361,14 @@ impl State {
             usage = usage.beyond(old);
             generic::consume(&mut assigned, info.generic_of(old_id));
         }
-        let from = self.predecessor_of(id).map(|(_, from)| from);
-        self.set_vacated(&usage.service, id, from.filter(|_| usage.active));
+
+        // A replica counts towards the load of only one node, so discount the node that it leaves.
+        let vacated = if usage.active {
+            self.predecessor_of(id).map(|(_, from)| from)
+        } else {
+            None
+        };
+        self.set_vacated(&usage.service, id, vacated);
         self.charge(id, usage, &assigned);
     }
 
@@ -361,12 +386,13 @@ impl State {
     /// Iterates over the nodes that replicas of a service are leaving, once for each replica.
     pub(super) fn vacated_by(&self, service: &Arc<str>) -> impl Iterator<Item = NodeIndex> {
         let first = (Arc::clone(service), Arc::<str>::default());
-        let entries = self.vacated.range(first..);
-        let own = entries.take_while(move |(key, _)| key.0 == *service);
-        own.map(|(_, index)| *index)
+        self.vacated
+            .range(first..)
+            .take_while(move |(key, _)| key.0 == *service)
+            .map(|(_, index)| *index)
     }
 
-    /// Replaces what a placed task is charged on its node.
+    /// Replaces the resource usage that is counted for a scheduled task on its node.
     fn charge(&mut self, id: &Arc<str>, new: TaskUsage, generic: &[GenericResource]) {
         if let Some(tracked) = self.tasks.get_mut(id)
             && let Stage::Placed { index, usage, .. } = &mut tracked.stage
@@ -379,7 +405,7 @@ impl State {
         }
     }
 
-    /// Returns the node of a task and what the task is charged there.
+    /// Returns a scheduled task's node, and the resource usage that is counted for it there.
     pub(super) fn placed(&self, task_id: &str) -> Option<(NodeIndex, &TaskUsage)> {
         match &self.tasks.get(task_id)?.stage {
             Stage::Placed { index, usage, .. } => Some((*index, usage)),
@@ -387,12 +413,13 @@ impl State {
         }
     }
 
-    /// Iterates over the IDs of the successors that have not been told to start.
+    /// Iterates over the IDs of the replacement tasks that have not been told to start.
     pub(super) fn successors(&self) -> impl Iterator<Item = &Arc<str>> {
         self.successors.keys()
     }
 
-    /// Returns a successor's link to its predecessor and that task's node, unless it is stopping.
+    /// Returns which task a replacement replaces, and that old task's node. Returns `None` once the
+    /// old task has been told to stop.
     pub(super) fn predecessor_of(
         &self,
         task_id: &str,
@@ -402,13 +429,17 @@ impl State {
         usage.active.then_some((succession, index))
     }
 
-    /// Like [`State::predecessor_of`], for any task that may share the place of another. If an old
-    /// task crashes during its successor's pull, its restart gets a node after that successor. The
-    /// two still never run together, so the restart is placed as if it were the later one.
+    /// Returns the task whose resources this task may share, and that task's node. Normally this is
+    /// [`State::predecessor_of`].
+    ///
+    /// The roles are reversed if an old task crashes while its replacement is pulling the image.
+    /// The restarted old task is then scheduled second. With stop-first the two still never run
+    /// together, so it may use the resources that are reserved for the replacement.
     pub(super) fn partner_of(&self, task_id: &str) -> Option<(Succession<'static>, NodeIndex)> {
         if let Some((succession, index)) = self.predecessor_of(task_id) {
             return Some((succession.clone(), index));
         }
+
         let successor_id = self.successor_ids.get(task_id)?;
         let order = self.successors.get(successor_id)?.succession.order;
         let (index, _) = self.placed(successor_id)?;
@@ -425,8 +456,8 @@ impl State {
             .map(|id| &**id)
     }
 
-    /// Returns the sorted IDs of the tasks that will free room once their successors, which have a
-    /// node, take over. Tasks that have been told to stop are left out.
+    /// Returns, by node, the sorted IDs of the tasks that will free resources when their scheduled
+    /// replacements take over. Omits the tasks that have already been told to stop.
     pub(super) fn leaving_by_node(&self) -> BTreeMap<NodeIndex, Vec<&str>> {
         let mut leaving = BTreeMap::<NodeIndex, Vec<&str>>::new();
         for (old_id, new_id) in self.successor_ids.iter().chain(&self.started_ids) {
@@ -434,8 +465,9 @@ impl State {
             else {
                 continue;
             };
+
             let frees_room = match self.successors.get(new_id) {
-                // A successor in its predecessor's place frees only what it no longer reserves.
+                // A stop-first replacement on the same node frees resources only if it reserves less.
                 Some(Successor {
                     succession, usage, ..
                 }) if to == from && succession.order != Order::StartFirst => {
@@ -447,6 +479,7 @@ impl State {
                 leaving.entry(from).or_default().push(old_id);
             }
         }
+
         for ids in leaving.values_mut() {
             ids.sort_unstable();
             ids.dedup();
@@ -454,7 +487,8 @@ impl State {
         leaving
     }
 
-    /// Returns the ID of the service for whose room a successor waits, as it is stored on the task.
+    /// Returns the ID of the service whose update must free resources for this replacement, as last
+    /// stored on the task.
     pub(super) fn awaited_service(&self, task_id: &str) -> Option<&str> {
         self.successors.get(task_id)?.room_holder_id.as_deref()
     }
@@ -464,8 +498,8 @@ impl State {
         matches!(stage, Some(Stage::Placed { is_running, .. }) if *is_running)
     }
 
-    /// Returns true if the successor of a global task may be waiting for its turn. The failure of a
-    /// task on any other node can end that wait.
+    /// Returns true if a global task's replacement may be waiting for another update to free
+    /// resources. A task failure on any node can end that wait, so it must trigger a pass.
     fn may_have_global_successor(&self) -> bool {
         !self.unconfirmed.tasks.is_empty() && !self.successors.is_empty()
     }
@@ -479,33 +513,41 @@ impl State {
 
     /// Takes a task that is about to be placed out of its group.
     pub(super) fn dequeue(&mut self, task_id: &str) {
-        if let Some(&Stage::Queued(group, arrival)) = self.tasks.get(task_id).map(|it| &it.stage) {
+        if let Some(&Stage::Queued(group, arrival)) =
+            self.tasks.get(task_id).map(|tracked| &tracked.stage)
+        {
             self.queue.remove(group, arrival);
         }
     }
 
+    /// Moves a task to the [`Stage`] that its stored state implies. Returns true if a pass is needed.
     fn update_stage(&mut self, task: &Task, now: Instant) -> bool {
         let state = task::observed_state(task);
         if state < PENDING {
             return false;
         }
+
         self.volumes.observe_task(task);
         if state > RUNNING {
-            // A successor avoids the nodes that rejected it by itself. Counting those rejections
-            // would let a mistyped image drive a task from its preferred home.
+            // Do not count a rejected replacement against the node: its retry already avoids that
+            // node. Otherwise a mistyped image could drive a task away from the node with its data.
             let is_rejected_successor = state == REJECTED && Succession::of(task).is_some();
             if task::has_failed(task) && !is_rejected_successor {
                 self.record_failure(task, now);
             }
             return self.forget(&task.id);
         }
+
+        // This event predates the commit of our own placement, and must not undo it.
         if self.is_tentative(&task.id) && (state == PENDING || task.node_id.is_empty()) {
             return false;
         }
+
         let id = intern(&self.tasks, &task.id);
         if state == PENDING && !task::is_runnable(task) {
             return self.withdraw(&id, task);
         }
+
         match (state, task.node_id.as_str()) {
             (PENDING, "") => self.enqueue(&id, task),
             (PENDING, _) => self.await_confirmation(&id, task),
@@ -525,6 +567,7 @@ impl State {
             return false;
         };
         self.forget_successor(task_id);
+
         match tracked.stage {
             Stage::Queued(group, arrival) => self.queue.remove(group, arrival),
             Stage::Unconfirmed => self.unconfirmed.remove(task_id),
@@ -540,11 +583,13 @@ impl State {
                 let node = self.nodes.info(index).map(|info| Arc::clone(&info.id));
                 self.nodes.remove_task(index, task_id, &usage);
                 self.nodes.reservations.forget(task_id);
+
                 if let Some(stopping) = self.stopping.get_mut(&index) {
                     stopping.remove(task_id);
                 }
                 self.started_ids.remove(task_id);
                 self.charge_successor_of(task_id);
+
                 let has_unconfirmed = node.is_some_and(|node| self.unconfirmed.recheck_node(&node));
                 return has_unconfirmed
                     || !self.queue.is_empty()
@@ -559,19 +604,22 @@ impl State {
         if self.tasks.len() > RECOUNT_MAX {
             return true;
         }
+
         let mut on_nodes: BTreeMap<NodeIndex, Vec<&TaskUsage>> = BTreeMap::new();
         for tracked in self.tasks.values() {
             if let Stage::Placed { index, usage, .. } = &tracked.stage {
                 on_nodes.entry(*index).or_default().push(usage);
             }
         }
+
         on_nodes.iter().all(|(index, usages)| {
             let info = self.nodes.info(*index);
             info.is_some_and(|info| info.is_sum_of(usages))
         })
     }
 
-    /// Charges a task's usage, generic resources and cluster volumes to the node that a pass has chosen.
+    /// Reserves a task's resources and cluster volumes on the chosen node, before the decision is
+    /// committed. This is what kube-scheduler calls assuming a pod.
     pub(crate) fn place_tentatively(
         &mut self,
         task_id: &Arc<str>,
@@ -585,6 +633,7 @@ impl State {
         self.nodes
             .reservations
             .place(task_id, &placement.node_id, claims, &placement.volumes);
+
         let stage = Stage::Placed {
             index,
             usage,
@@ -594,6 +643,7 @@ impl State {
         let preassigned = self.tasks.get(task_id).is_some_and(|task| task.preassigned);
         self.unconfirmed.remove(task_id);
         self.insert(task_id, stage, preassigned);
+
         if let Some(successor) = self.successors.get_mut(task_id) {
             successor.generic.clone_from(&placement.generic);
             if placement.in_place_of.is_some() {
@@ -609,6 +659,7 @@ impl State {
         if !self.is_tentative(task_id) {
             return;
         }
+
         self.forget(task_id);
         self.volumes.forget(task_id);
         if let Some(task) = task {
@@ -627,8 +678,13 @@ impl State {
             return false;
         }
         self.forget(id);
+
         let mut requirements = Requirements::of(task);
-        if requirements.claims.iter().any(|it| it.replica.is_some()) {
+        if requirements
+            .claims
+            .iter()
+            .any(|claim| claim.replica.is_some())
+        {
             let own = std::mem::replace(&mut requirements.claims, claims::claims(task.spec()));
             self.without_member.insert(Arc::clone(id), own);
         }
@@ -642,13 +698,15 @@ impl State {
         self.insert(id, stage, /* preassigned */ false);
     }
 
-    /// Queues each task whose replica owns a member of a group apart from the other tasks.
+    /// Requeues a task separately once its replica owns a volume in a group of cluster volumes. The
+    /// task needs that very volume, so it is no longer interchangeable with the others.
     pub(super) fn separate_owners(&mut self) {
         for (id, own) in std::mem::take(&mut self.without_member) {
             let stage = self.tasks.get(&id).map(|tracked| &tracked.stage);
             let Some(&Stage::Queued(group_id, arrival)) = stage else {
                 continue;
             };
+
             if !self.nodes.reservations.has_member(&own) {
                 self.without_member.insert(id, own);
             } else if let Some(group) = self.queue.get(group_id) {
@@ -666,6 +724,7 @@ impl State {
             return false;
         }
         self.forget(id);
+
         let preassigned = Preassigned {
             node_id: task.node_id.clone(),
             service: task.service_id.as_str().into(),
@@ -677,15 +736,21 @@ impl State {
         true
     }
 
-    /// Tracks a withdrawn task. A pass shuts it down if it has no node and an old spec version.
+    /// Tracks a task that was told to stop while pending. A pass marks it as shut down if it has no
+    /// node and belongs to an old revision.
     fn withdraw(&mut self, id: &Arc<str>, task: &Task) -> bool {
         self.forget(id);
         let (service, version) = group_key(task);
         let preassigned = !task.node_id.is_empty();
         self.insert(id, Stage::Withdrawn(Arc::clone(&service)), preassigned);
-        let Some(version) = version.filter(|_| !preassigned) else {
+
+        if preassigned {
+            return false;
+        }
+        let Some(version) = version else {
             return false;
         };
+
         let tasks = self.withdrawn.entry(Arc::clone(&service)).or_default();
         tasks.insert(Arc::clone(id), version);
         self.is_outdated(&service, version)
@@ -700,6 +765,8 @@ impl State {
     /// Tracks a task that the store shows on a node, which confirms a tentative placement there.
     fn track_assigned(&mut self, id: &Arc<str>, task: &Task) -> bool {
         let node_index = self.nodes.find_or_allocate(&task.node_id);
+
+        // The common case: the task is already counted on this node.
         if let Some(tracked) = self.tasks.get_mut(id)
             && let Stage::Placed {
                 index,
@@ -717,6 +784,7 @@ impl State {
             // A task that is told to stop no longer counts towards the limit of replicas per node.
             return deactivated && (!self.queue.is_empty() || self.may_have_global_successor());
         }
+
         let preassigned = self.tasks.get(id).is_some_and(|task| task.preassigned);
         // Forgetting the task may release the node's index, so look it up again.
         self.forget(id);
@@ -724,6 +792,7 @@ impl State {
         let usage = TaskUsage::of(intern(&self.spec_versions, &task.service_id), task);
         self.nodes
             .add_task(index, id, &usage, &task.assigned_generic_resources);
+
         let stage = Stage::Placed {
             index,
             usage,
@@ -743,13 +812,15 @@ impl State {
         {
             let version = task.spec_version.map_or(0, |version| version.index);
             let service_version = (Arc::clone(&usage.service), version);
-            // A release command has too few attempts to reach the threshold. One node with a full
-            // disk would reject them all, and so fail every deploy.
+
+            // A release command is retried too few times to reach the threshold, so one rejection is
+            // enough. Otherwise a node with a full disk could reject every attempt of every deploy.
             let is_decisive = is_attempt(task) && task::observed_state(task) == REJECTED;
             let weight = if is_decisive { THRESHOLD } else { 1 };
             for _ in 0..weight {
                 self.failures.record(service_version.clone(), &info.id, now);
             }
+
             if !task.volumes.is_empty() {
                 let faulty = self.failures.faulty_nodes(&service_version, now);
                 if faulty.iter().any(|(id, _)| **id == task.node_id) {

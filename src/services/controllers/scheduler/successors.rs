@@ -1,4 +1,5 @@
-//! The placement of tasks that [replace](crate::services::model::slot) a running one.
+//! The placement of successors: tasks that [replace](crate::services::model::slot) a running task,
+//! their predecessor.
 //!
 //! A successor is placed like a new task, with its predecessor not counted. Operators rely on that:
 //! after adding a node, they spread their services with `docker service update --force`. The old
@@ -7,19 +8,21 @@
 //! A stop-first successor never runs beside its predecessor, so it can be placed *in place*: on the
 //! same node, with the ports, resources and cluster volumes that the predecessor still holds.
 //!
-//! Keeping old tasks running must not block an update that stopping them would let through. For
-//! example, two services with the same host port may swap their nodes. So at the end of a pass, the
-//! old tasks of waiting successors, called *holders*, are stopped if that makes room for one of
-//! them. A task whose successor suits no node, as with a mistyped constraint, is no holder: it would
-//! stay down.
+//! # Breaking deadlocks
+//!
+//! An old task normally runs until its successor is ready, which can deadlock. For example, two
+//! services with the same host port may swap their nodes. So at the end of a pass, the predecessors
+//! of unschedulable successors are stopped early if that makes one of those successors schedulable.
+//! A task is not stopped for this if its own successor could never be scheduled, as with a mistyped
+//! constraint, because that replica would stay down.
 //!
 //! # Taking turns
 //!
 //! Suppose that a stack has three start-first services, and its node has room for a fourth task. A
 //! deploy creates three successors, and only the first gets a node. The other two could stop their
 //! predecessors, but need not: once the first has taken over, its predecessor frees the room again.
-//! So a start-first successor waits as long as some *leaving* tasks will free enough room. A task is
-//! leaving if its successor has a node.
+//! So a start-first successor waits if the replacements that are already scheduled will free enough
+//! resources for it.
 //!
 //! Two updates never wait for each other in this way. The successor that has a node needs no more
 //! room. It may depend on the waiting service, but any running task satisfies a dependency, and a
@@ -44,7 +47,7 @@ use crate::services::model::facts::{Order, Succession, Trigger};
 use crate::services::model::filters::Requirements;
 use crate::services::model::filters::nodes::{NodeIndex, NodeInfo};
 
-/// A successor without a node, whose predecessor has not been told to stop.
+/// An unscheduled replacement whose old task has not been told to stop.
 struct Waiting {
     id: Arc<str>,
     service: Arc<str>,
@@ -55,11 +58,20 @@ struct Waiting {
     scope: Scope,
 }
 
-/// The nodes that a task's local volumes, or its global service, leave it.
+impl Waiting {
+    /// Returns a key that is equal for tasks which fit on the same nodes, so that they can share the
+    /// result of one search. The tasks of a queue group point to the same requirements.
+    fn search_key(&self) -> (*const Requirements, Scope) {
+        (Arc::as_ptr(&self.requirements), self.scope.clone())
+    }
+}
+
+/// The nodes that a task may use. A local volume or a global service restricts it to one node.
 #[derive(Clone, PartialEq, Eq, Hash)]
 enum Scope {
-    /// All nodes. These have a volume of the task, and win a tie.
+    /// Any node. The listed nodes have a volume of the task, and win a tie.
     Any(Vec<NodeIndex>),
+    /// Only this node, or no node at all.
     Only(Option<NodeIndex>),
 }
 
@@ -69,24 +81,25 @@ impl Scope {
     }
 }
 
-/// The results of comparing nodes that the tasks of one group share.
+/// The cached results of ranking the nodes, shared by a group of interchangeable tasks.
 struct Ranking {
     /// The nodes that the filters have rejected.
     unfit: HashSet<NodeIndex>,
-    /// Counts a replica that is moving only on its new node.
+    /// The service's task counts, in which a moving replica counts only on its new node.
     load: Load,
     /// A lower bound on the service's tasks on any node that is not `unfit`.
     fewest_tasks: i64,
 }
 
-/// A node's sort key for one successor. Lower is better, and earlier fields weigh more.
+/// A node's sort key for one replacement. Lower is better, and earlier fields take precedence.
 #[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Cost {
-    /// The node has rejected an earlier successor, or a rebalance is to relieve it.
+    /// The node has rejected an earlier replacement, or a rebalance is moving the task off this node.
     is_avoided: bool,
-    /// After a rejection, the node on which the service is known to work comes first.
+    /// An earlier replacement was rejected, and this is not the node where the old task still works.
     is_unproven: bool,
     failures: Option<usize>,
+    /// The task has preferred nodes, and this is not one of them.
     is_second_choice: bool,
     /// See [`Load::score`].
     spread: (Vec<i64>, i64),
@@ -94,12 +107,12 @@ struct Cost {
     load: u32,
 }
 
-/// The waiting successors, by the node of their predecessor.
+/// The unscheduled replacements whose old tasks may be stopped early, by the old task's node.
 type Holders<'a> = BTreeMap<NodeIndex, Vec<&'a Waiting>>;
 
 impl State {
-    /// Places the successors in a group. Takes out and returns those that must wait for the node of
-    /// their predecessor; any others that remain are scheduled like ordinary tasks.
+    /// Places the replacement tasks in a group. Removes and returns those that must wait for their
+    /// old task's node. Any that remain in the group are then scheduled like ordinary tasks.
     pub(super) fn place_successors(
         &mut self,
         group: &mut Group,
@@ -109,6 +122,7 @@ impl State {
         if self.successors().next().is_none() {
             return held;
         }
+
         let inputs = self.sort_key_inputs(&group.key.0, group.key.1.unwrap_or(0), pass.now);
         let requirements = &group.requirements;
         let mut ranking = None;
@@ -119,10 +133,12 @@ impl State {
             let Some(task) = self.queued_successor(id, requirements, &inputs) else {
                 return true;
             };
+
             if task.succession.order == Order::Exclusive && self.has_place_soon(&task) {
                 held.insert(*arrival, task.id);
                 return false;
             }
+
             let chosen = self.choose(&task, requirements, &inputs, &mut ranking);
             let Some((index, placement)) = chosen else {
                 return true;
@@ -149,6 +165,7 @@ impl State {
             Target::Pin(node_id) => Scope::Only(self.nodes.find(node_id)),
             Target::None { .. } => Scope::Only(None),
         };
+
         Some(Waiting {
             id: Arc::clone(id),
             service: Arc::clone(&inputs.service),
@@ -159,7 +176,7 @@ impl State {
         })
     }
 
-    /// Chooses a successor's node. The group's `ranking` is built only if a task needs it.
+    /// Chooses a replacement's node. The group's `ranking` is built only if a task needs it.
     fn choose(
         &self,
         task: &Waiting,
@@ -168,15 +185,21 @@ impl State {
         ranking: &mut Option<Ranking>,
     ) -> Option<(NodeIndex, Placement)> {
         let may_stay = task.succession.order != Order::StartFirst && task.scope.allows(task.from);
-        let in_place = self.try_in_place(&task.id, &task.service, requirements);
-        let in_place = in_place.filter(|_| may_stay);
-        // For any other node, a task with a volume of its own would have to stop before the pull.
+        let in_place = if may_stay {
+            self.try_in_place(&task.id, &task.service, requirements)
+        } else {
+            None
+        };
+
+        // A task with an exclusive volume stays on its node if it can. To move, the old task would
+        // have to stop and release the volume before the new node could even pull the image.
         let Succession { trigger, order, .. } = task.succession;
         let has_own_volume = order == Order::Exclusive && trigger != Trigger::Rebalance;
         if matches!(task.scope, Scope::Only(_)) || (has_own_volume && in_place.is_some()) {
             return Some((task.from, in_place?));
         }
 
+        // Rank the nodes as if the old task were gone, then count the replica on the chosen node.
         let ranking = ranking.get_or_insert_with(|| self.rank(&task.service, requirements));
         ranking.load.add(task.from, -1);
         let chosen = self.best_ranked(task, in_place, inputs, ranking);
@@ -186,9 +209,9 @@ impl State {
         chosen
     }
 
-    /// Returns the node with the least [`Cost`]. It begins with the predecessor's, and tries the
-    /// others in the order of their load until none of the rest can be better. In a balanced
-    /// cluster, that ends the search at once.
+    /// Returns the node with the lowest [`Cost`]. Starts with the old task's node, and tries the
+    /// others in order of load until no remaining node can be better. In a balanced cluster, that
+    /// ends the search at once.
     fn best_ranked(
         &self,
         task: &Waiting,
@@ -200,8 +223,10 @@ impl State {
         let own_cost = self.cost(task, task.from, inputs, &ranking.load);
         let own_place = in_place.or_else(|| fit(task.from));
         let mut best = own_cost.zip(own_place.map(|placement| (task.from, placement)));
+
         let mut fewest_tasks = i64::MAX;
         for rank in self.nodes.ranked_after(None) {
+            // A lower bound on the cost of this node and of all that follow.
             let least = Cost {
                 is_unproven: task.succession.is_retry(),
                 spread: (Vec::new(), ranking.fewest_tasks),
@@ -211,6 +236,7 @@ impl State {
             if best.as_ref().is_some_and(|(best, _)| *best <= least) {
                 return best.map(|(_, place)| place);
             }
+
             let index = rank.index;
             if index == task.from || ranking.unfit.contains(&index) {
                 continue;
@@ -225,11 +251,12 @@ impl State {
             }
             fewest_tasks = fewest_tasks.min(ranking.load.on_node(index));
         }
+
         ranking.fewest_tasks = fewest_tasks;
         best.map(|(_, place)| place)
     }
 
-    /// Returns `None` if the node was removed.
+    /// Returns a node's sort key for a replacement, or `None` if the node was removed.
     fn cost(
         &self,
         task: &Waiting,
@@ -237,15 +264,22 @@ impl State {
         inputs: &SortKeyInputs,
         load: &Load,
     ) -> Option<Cost> {
-        let (id, rank) = (&*self.nodes.info(index)?.id, self.nodes.rank_of(index)?);
-        let (link, is_own) = (&task.succession, index == task.from);
+        let id = &*self.nodes.info(index)?.id;
+        let rank = self.nodes.rank_of(index)?;
+        let link = &task.succession;
+        let is_own = index == task.from;
         let preferred = &task.requirements.preferred_nodes;
+
         Some(Cost {
-            is_avoided: link.rejected_on.iter().any(|it| it.as_deref() == Some(id))
+            is_avoided: link
+                .rejected_on
+                .iter()
+                .any(|node_id| node_id.as_deref() == Some(id))
                 || (is_own && link.trigger == Trigger::Rebalance),
             is_unproven: link.is_retry() && !is_own,
             failures: inputs.faulty.get(&index).copied(),
-            is_second_choice: !preferred.is_empty() && preferred.iter().all(|it| it != id),
+            is_second_choice: !preferred.is_empty()
+                && preferred.iter().all(|node_id| node_id != id),
             spread: load.score(index),
             lacks_volume: match &task.scope {
                 Scope::Any(ties) => !ties.is_empty() && !ties.contains(&index),
@@ -267,7 +301,7 @@ impl State {
         }
     }
 
-    /// Returns the placement of a successor in its predecessor's place, if it fits there.
+    /// Tries to place a replacement on its old task's node, reusing that task's ports and resources.
     pub(super) fn try_in_place(
         &self,
         id: &str,
@@ -278,6 +312,7 @@ impl State {
         let old_id = &*succession.predecessor_id;
         let info = self.room_without(index, service, requirements, [old_id])?;
         let (node, _) = self.nodes.node_and_info(index)?;
+
         let reservations = &self.nodes.reservations;
         Some(Placement {
             node_id: Arc::clone(&info.id),
@@ -291,8 +326,8 @@ impl State {
         })
     }
 
-    /// Returns a node's usage without the tasks in `task_ids`, if the node then passes all filters
-    /// but that for cluster volumes.
+    /// Returns a node's usage as if the tasks in `task_ids` had ended, or `None` if a task with these
+    /// requirements would still not fit. Cluster volumes are not checked.
     pub(super) fn room_without<'a>(
         &self,
         index: NodeIndex,
@@ -304,6 +339,7 @@ impl State {
         if requirements.static_rejection(node).is_some() {
             return None;
         }
+
         let mut info = info.clone();
         let mut replicas = self.nodes.service_tasks(service, index);
         for id in task_ids {
@@ -311,14 +347,15 @@ impl State {
             info.release(id, usage);
             replicas = replicas.saturating_sub((usage.active && *usage.service == *service).into());
         }
+
         let fits = requirements.rejected_by(node, &info, replicas).is_none();
         fits.then_some(info)
     }
 
-    /// Returns true if a node has room for `task` once the tasks that are stopping there have ended,
-    /// and the predecessors of `others` too.
+    /// Returns true if `task` fits on a node once the tasks that are stopping there have ended, and
+    /// so have the old tasks that `others` replace.
     fn fits_after(&self, task: &Waiting, index: NodeIndex, others: &[&Waiting]) -> bool {
-        let holders = others.iter().map(|it| &*it.succession.predecessor_id);
+        let holders = others.iter().map(|other| &*other.succession.predecessor_id);
         let gone = holders.chain(self.stopping_on(index));
         task.scope.allows(index)
             && self
@@ -326,12 +363,14 @@ impl State {
                 .is_some()
     }
 
-    /// Returns true if only something that is about to end keeps a task from its predecessor's place.
+    /// Returns true if a replacement is kept from its old task's node only temporarily: the node is
+    /// reconnecting, or the missing resources are held by tasks that are already stopping.
     fn has_place_soon(&self, task: &Waiting) -> bool {
         let node = self.nodes.node_and_info(task.from);
         if node.is_some_and(|(node, _)| is_reconnecting(node)) {
             return task.scope.allows(task.from);
         }
+
         self.stopping_on(task.from).next().is_some()
             && self
                 .try_in_place(&task.id, &task.service, &task.requirements)
@@ -339,8 +378,8 @@ impl State {
             && self.fits_after(task, task.from, &[task])
     }
 
-    /// Returns true if a node may soon take the task although no further task is stopped: one has
-    /// yet to register with a new leader, or has room once its stopping tasks have ended.
+    /// Returns true if the task may soon be schedulable without stopping anything else: some node
+    /// has yet to register with a new leader, or will have room once its stopping tasks have ended.
     fn has_room_soon(&self, task: &Waiting) -> bool {
         self.nodes_in(&task.scope).into_iter().any(|index| {
             let Some((node, _)) = self.nodes.node_and_info(index) else {
@@ -349,6 +388,7 @@ impl State {
             if node.status().state() == node_status::State::Unknown {
                 return is_reconnecting(node) && node.description.is_some();
             }
+
             self.stopping_on(index).next().is_some()
                 && self.fits_after(task, index, &[])
                 && self
@@ -359,21 +399,23 @@ impl State {
         })
     }
 
-    /// Returns false if the task would get no node however many others stopped.
+    /// Returns false if the task would be unschedulable even if all other tasks stopped.
     fn may_fit(&self, task: &Waiting) -> bool {
-        let indexes = self.nodes_in(&task.scope).into_iter();
-        let mut nodes = indexes.filter_map(|index| self.nodes.node_and_info(index));
-        nodes.any(|(node, _)| task.requirements.may_fit_on(node))
+        self.nodes_in(&task.scope)
+            .into_iter()
+            .filter_map(|index| self.nodes.node_and_info(index))
+            .any(|(node, _)| task.requirements.may_fit_on(node))
     }
 
     fn nodes_in(&self, scope: &Scope) -> Vec<NodeIndex> {
         match scope {
             Scope::Any(_) => self.nodes.ranking().collect(),
-            Scope::Only(index) => Vec::from_iter(*index),
+            Scope::Only(index) => index.iter().copied().collect(),
         }
     }
 
-    /// Ends the waits that only old tasks cause, after a pass has tried to place every task.
+    /// Unblocks the replacements that are unschedulable only because old tasks are still running.
+    /// Runs at the end of a pass, and tries the least disruptive remedy first.
     pub(super) fn unblock_successors(&mut self, pass: &mut PassState) {
         if self.successors().next().is_none() {
             return;
@@ -381,44 +423,57 @@ impl State {
         if pass.is_exhausted() {
             return pass.request_pass_at(pass.now);
         }
-        let waiting = self
+
+        let mut waiting: Vec<Waiting> = self
             .successors()
-            .filter_map(|id| self.waiting(id, pass.now));
-        let mut waiting = Vec::from_iter(waiting);
-        // The tasks of a group share their requirements, so the nodes are searched once for all.
-        let kind = |task: &Waiting| (Arc::as_ptr(&task.requirements), task.scope.clone());
+            .filter_map(|id| self.waiting(id, pass.now))
+            .collect();
+
+        // Stop nothing for a rebalance, which is optional, or for a wait that will end by itself.
         let mut has_room_soon = HashMap::new();
         waiting.retain(|task| {
             task.succession.trigger != Trigger::Rebalance
                 && !self.has_place_soon(task)
                 && !*has_room_soon
-                    .entry(kind(task))
+                    .entry(task.search_key())
                     .or_insert_with(|| self.has_room_soon(task))
         });
         self.await_turns(&mut waiting, pass);
+
+        // Fall back from start-first to stop-first where that is enough.
         waiting.retain(|task| !self.give_up_start_first(task, pass));
 
+        self.stop_blocking_tasks(&waiting, pass);
+    }
+
+    /// Stops old tasks early, so that the unschedulable replacements in `waiting` can get a node.
+    fn stop_blocking_tasks(&self, waiting: &[Waiting], pass: &mut PassState) {
+        // An old task may make way only if its own replacement can be scheduled eventually.
         let mut holders = Holders::new();
         let mut may_fit = HashMap::new();
-        for task in &waiting {
-            let entry = may_fit.entry(kind(task));
+        for task in waiting {
+            let entry = may_fit.entry(task.search_key());
             if *entry.or_insert_with(|| self.may_fit(task)) {
                 holders.entry(task.from).or_default().push(task);
             }
         }
+
+        // A task on a drained node must stop in any case. For the others, choose the node on which
+        // the fewest old tasks have to stop.
         let mut searched = HashSet::new();
         let mut yielding = BTreeMap::new();
-        for task in &waiting {
+        for task in waiting {
             let node = self.nodes.node_and_info(task.from);
             if let Some((node, _)) = node.filter(|(node, _)| task::is_drained(node)) {
                 yielding.insert(Arc::clone(&task.id), Some(node.id.clone()));
-            } else if searched.insert(kind(task)) {
+            } else if searched.insert(task.search_key()) {
                 let nodes = self.nodes_in(&task.scope).into_iter();
                 let options = nodes.filter_map(|index| self.obstacles_on(index, task, &holders));
                 let fewest = options.min_by_key(Vec::len).unwrap_or_default();
-                yielding.extend(fewest.iter().map(|it| (Arc::clone(&it.id), None)));
+                yielding.extend(fewest.iter().map(|holder| (Arc::clone(&holder.id), None)));
             }
         }
+
         for (id, drained_id) in yielding {
             pass.decide(id, DecisionKind::StopPredecessor { drained_id });
         }
@@ -429,6 +484,7 @@ impl State {
             let inputs = self.sort_key_inputs(&group.key.0, group.key.1.unwrap_or(0), now);
             return self.queued_successor(id, &group.requirements, &inputs);
         }
+
         let preassigned = self.unconfirmed.get(id)?;
         let (succession, from) = self.predecessor_of(id)?;
         Some(Waiting {
@@ -441,18 +497,18 @@ impl State {
         })
     }
 
-    /// Takes the start-first successors for which another replacement will free room out of
-    /// `waiting`. Records the service for which each one waits, or that it no longer does.
+    /// Removes from `waiting` the start-first replacements for which another update will free
+    /// resources. Records on each task which service it waits for, or that it no longer waits.
     fn await_turns(&self, waiting: &mut Vec<Waiting>, pass: &mut PassState) {
         let leaving = LazyCell::new(|| self.leaving_by_node());
         let mut by_kind = HashMap::new();
         waiting.retain(|task| {
             let mut service_id = None;
             if self.may_await_turn(task) {
-                let kind = (Arc::as_ptr(&task.requirements), task.scope.clone());
-                let entry = by_kind.entry(kind);
+                let entry = by_kind.entry(task.search_key());
                 service_id = *entry.or_insert_with(|| self.service_freeing_room(task, &leaving));
             }
+
             if service_id != self.awaited_service(&task.id) {
                 let service_id = service_id.map(str::to_owned);
                 pass.decide(Arc::clone(&task.id), DecisionKind::AwaitRoom { service_id });
@@ -461,7 +517,8 @@ impl State {
         });
     }
 
-    /// Returns true for the successor in a start-first update whose old task runs and may stay.
+    /// Returns true if a replacement can wait without downtime: it belongs to a start-first update,
+    /// and its old task is running on a node that is not drained.
     fn may_await_turn(&self, task: &Waiting) -> bool {
         let node = self.nodes.node_and_info(task.from);
         task.succession.order == Order::StartFirst
@@ -470,8 +527,8 @@ impl State {
             && node.is_some_and(|(node, _)| !task::is_drained(node))
     }
 
-    /// Returns the ID of a service whose leaving task keeps `task` from a node, if only leaving and
-    /// stopping tasks do.
+    /// Returns the ID of a service whose update will free the resources that `task` needs.
+    /// `leaving` lists, by node, the old tasks whose replacements are already scheduled.
     fn service_freeing_room(
         &self,
         task: &Waiting,
@@ -484,6 +541,7 @@ impl State {
                 .reservations
                 .choose(&task.requirements.claims, node)
                 .ok()?;
+
             let fits_without = |ids: &[&str]| {
                 let gone = ids.iter().copied().chain(self.stopping_on(index));
                 self.room_without(index, &task.service, &task.requirements, gone)
@@ -492,19 +550,23 @@ impl State {
             if !fits_without(ids) {
                 return None;
             }
+
             let last_needed = (0..ids.len()).find(|last| fits_without(&ids[..=*last]))?;
             self.placed(ids[last_needed])
                 .map(|(_, usage)| &*usage.service)
         })
     }
 
-    /// Gives a start-first task that fits nowhere else its predecessor's place, where it must stop
-    /// first. Returns false if it does not fit there either.
+    /// Switches an unschedulable start-first replacement to stop-first, and places it on its old
+    /// task's node. Returns false if it does not fit there even with that task's resources.
     fn give_up_start_first(&mut self, task: &Waiting, pass: &mut PassState) -> bool {
-        let placement = self.try_in_place(&task.id, &task.service, &task.requirements);
-        let Some(placement) = placement.filter(|_| task.scope.allows(task.from)) else {
+        if !task.scope.allows(task.from) {
+            return false;
+        }
+        let Some(placement) = self.try_in_place(&task.id, &task.service, &task.requirements) else {
             return false;
         };
+
         if pass.is_exhausted() {
             pass.request_pass_at(pass.now);
         } else if self.unconfirmed.get(&task.id).is_some() {
@@ -524,8 +586,9 @@ impl State {
         true
     }
 
-    /// Returns the successors whose predecessors keep `task` from a node, or `None` if something
-    /// else does too. A start-first service gives up no running task for another replica.
+    /// Returns the replacements whose old tasks must stop so that `task` fits on a node, or `None`
+    /// if stopping them would not be enough. An old task of a start-first update is never stopped
+    /// for the sake of another replica.
     fn obstacles_on<'a>(
         &self,
         index: NodeIndex,
@@ -533,27 +596,33 @@ impl State {
         holders: &Holders<'a>,
     ) -> Option<Vec<&'a Waiting>> {
         let may_yield =
-            |it: &&Waiting| it.id == task.id || it.succession.order != Order::StartFirst;
+            |other: &&Waiting| other.id == task.id || other.succession.order != Order::StartFirst;
         let mut needed = holders.get(&index).cloned().unwrap_or_default();
         needed.retain(may_yield);
         if !self.fits_after(task, index, &needed) {
             return None;
         }
+
+        // Minimize the set: spare each old task without whose resources `task` still fits.
         for position in (0..needed.len()).rev() {
             let holder = needed.remove(position);
             if holder.id == task.id || !self.fits_after(task, index, &needed) {
                 needed.push(holder);
             }
         }
+
+        // Tasks that hold a cluster volume which `task` needs must stop too, on whichever node.
         let (node, _) = self.nodes.node_and_info(index)?;
         for claim in &task.requirements.claims {
             for user_id in self.nodes.reservations.rivals(claim, node)? {
                 let (at, _) = self.placed(user_id)?;
                 let mut on_node = holders.get(&at)?.iter().copied().filter(may_yield);
-                needed.push(on_node.find(|it| it.succession.predecessor_id == user_id)?);
+                needed.push(on_node.find(|holder| holder.succession.predecessor_id == user_id)?);
             }
         }
-        needed.retain(|it| it.id != task.id || index != task.from);
+
+        // On its own node, `task` can share its old task's resources, so that task need not stop yet.
+        needed.retain(|holder| holder.id != task.id || index != task.from);
         Some(needed)
     }
 }

@@ -16,12 +16,15 @@ use crate::services::model::volumes::decision::Decision;
 impl SchedulerView {
     /// Returns a task's requirements, including the node to which a volume binds it now.
     pub(crate) fn requirements(&self, task: &Task) -> Requirements {
-        let (state, mut requirements) = (self.state(), Requirements::of(task));
+        let mut requirements = Requirements::of(task);
+
+        let state = self.state();
         let state = state.lock();
         let decision = state.volumes.decide(task);
         let version = task.spec_version.map_or(0, |version| version.index);
         let inputs =
             state.sort_key_inputs(&task.service_id.as_str().into(), version, Instant::now());
+
         requirements.volume = match target(&state, &task.id, &decision, &requirements, &inputs) {
             Target::Any(_) | Target::Pin(_) => None,
             Target::Home(home) => Some((home.volumes.join(" "), Some(home.node_id.clone()))),

@@ -1,5 +1,5 @@
-//! The application of a volume [`Decision`] to the present state of the nodes, and the errors of
-//! tasks that wait for a volume.
+//! Volume affinity: the nodes on which a task can reach its volumes, given the current state of the
+//! nodes. Also builds the error messages of tasks that wait for a volume.
 
 use std::sync::Arc;
 
@@ -15,18 +15,16 @@ use crate::services::model::volumes::decision::{Decision, Home, list};
 /// Maximum number of nodes that are examined for the error of a task that waits for a cluster volume.
 const EXAMINED_NODES_MAX: usize = 64;
 
-/// The node that a task's volumes leave it now.
+/// The nodes on which a task's local volumes currently allow it to run.
 pub(super) enum Target<'a> {
     /// Any node. Those with these IDs win a tie.
     Any(&'a [String]),
+    /// Only the node that has the task's data.
     Home(&'a Home),
-    /// The ID of the node of a pin.
+    /// Only the node with this ID, to which an operator has pinned the service with a constraint.
     Pin(&'a str),
     /// No node, because of this volume. `reason` is the task's error.
-    None {
-        volume: &'a str,
-        reason: String,
-    },
+    None { volume: &'a str, reason: String },
 }
 
 pub(super) fn target<'a>(
@@ -61,9 +59,9 @@ pub(super) fn target<'a>(
     }
 }
 
-/// Returns true if a preferred home can take the task, or its obstacle is about to end: the node is
-/// neither ready nor down, as after a leader change, the ports and resources are held by a
-/// stopping task or by the task's own predecessor, or a cluster volume is not free yet.
+/// Returns true if a task that prefers the node with its data should use that node, now or after a
+/// short wait. It waits if the node is reconnecting, if the ports and resources are held by a
+/// stopping task or by the task being replaced, or if a cluster volume is not free yet.
 fn is_available(
     state: &State,
     task_id: &str,
@@ -77,19 +75,23 @@ fn is_available(
     if inputs.faulty.contains_key(&index) {
         return false;
     }
+
     match requirements.run_filters(&state.nodes, index, &inputs.service) {
         Some((_, None)) => true,
         Some((_, Some(Filter::Ready))) => unavailable_reason(node).is_none(),
         Some((_, Some(Filter::ClusterVolume))) => {
             let obstacle = obstacle(&state.nodes, index, requirements);
-            obstacle.is_some_and(|it| {
-                !matches!(it.cause, Cause::Limit | Cause::Topology | Cause::NoDriver)
+            obstacle.is_some_and(|obstacle| {
+                !matches!(
+                    obstacle.cause,
+                    Cause::Limit | Cause::Topology | Cause::NoDriver
+                )
             })
         }
         Some((_, Some(Filter::Resource | Filter::HostPort | Filter::MaxReplicas))) => {
             let old_id = state
                 .predecessor_of(task_id)
-                .map(|(it, _)| &*it.predecessor_id);
+                .map(|(succession, _)| &*succession.predecessor_id);
             state.stopping_on(index).next().is_some()
                 || state
                     .room_without(index, &inputs.service, requirements, old_id)
@@ -99,7 +101,7 @@ fn is_available(
     }
 }
 
-/// Returns the error of a task that `filter` keeps from its home.
+/// Returns the error message for a task whose data is on a node that `filter` rejects.
 pub(super) fn waiting_reason(state: &State, home: &Home, filter: Option<Filter>) -> String {
     let cause = match (find(state, &home.node_id), filter) {
         (Some((_, node)), Some(Filter::Ready)) => {
@@ -108,6 +110,7 @@ pub(super) fn waiting_reason(state: &State, home: &Home, filter: Option<Filter>)
         (Some(_), Some(filter)) => filter.text(),
         _ => "the node was removed",
     };
+
     let reason = format!("waiting for {home} ({cause})");
     match state.volumes.successor_of(home) {
         Some(new) => format!(
@@ -118,8 +121,8 @@ pub(super) fn waiting_reason(state: &State, home: &Home, filter: Option<Filter>)
     }
 }
 
-/// Returns the error of a task that only its cluster volumes keep from the `rejected` nodes, or
-/// `None` if there are no such nodes.
+/// Returns the error message for a task that would fit on the `rejected` nodes but cannot get its
+/// cluster volumes there. Returns `None` if there are no such nodes.
 pub(super) fn cluster_waiting_reason(
     nodes: &Nodes,
     rejected: impl Iterator<Item = NodeIndex>,
@@ -129,6 +132,7 @@ pub(super) fn cluster_waiting_reason(
     let obstacle = rejected
         .filter_map(|index| obstacle(nodes, index, requirements))
         .min()?;
+
     let holder = nodes.find(&obstacle.node_id);
     let holder = holder.and_then(|index| nodes.node_and_info(index));
     Some(obstacle.describe(holder.map(|(node, _)| &**node)))
@@ -139,8 +143,8 @@ fn obstacle(nodes: &Nodes, index: NodeIndex, requirements: &Requirements) -> Opt
     nodes.reservations.choose(&requirements.claims, node).err()
 }
 
-/// Returns true if a node is no worse for the spread of the service than `best`, on which it had
-/// `best_tasks` tasks.
+/// Returns true if a node spreads the service as well as the node `best`, which had `best_tasks`
+/// tasks of the service when it was chosen.
 pub(super) fn is_tied(
     state: &State,
     index: NodeIndex,
@@ -148,18 +152,19 @@ pub(super) fn is_tied(
     requirements: &Requirements,
     inputs: &SortKeyInputs,
 ) -> bool {
-    let nodes = state
-        .nodes
-        .node_and_info(index)
-        .zip(state.nodes.node_and_info(best));
-    nodes.is_some_and(|((node, _), (best, _))| {
-        !inputs.faulty.contains_key(&index)
-            && state.nodes.service_tasks(&inputs.service, index) <= best_tasks
-            && requirements
-                .spread
-                .iter()
-                .all(|label| label.value(node) == label.value(best))
-    })
+    let Some((node, _)) = state.nodes.node_and_info(index) else {
+        return false;
+    };
+    let Some((best, _)) = state.nodes.node_and_info(best) else {
+        return false;
+    };
+
+    !inputs.faulty.contains_key(&index)
+        && state.nodes.service_tasks(&inputs.service, index) <= best_tasks
+        && requirements
+            .spread
+            .iter()
+            .all(|label| label.value(node) == label.value(best))
 }
 
 fn find<'a>(state: &'a State, node_id: &str) -> Option<(NodeIndex, &'a Arc<Node>)> {
@@ -172,7 +177,7 @@ pub(super) fn is_reconnecting(node: &Node) -> bool {
     !task::is_ready(node) && unavailable_reason(node).is_none()
 }
 
-/// Returns the lasting reason for which a node takes no tasks.
+/// Returns why a node accepts no tasks, or `None` if it is available or merely reconnecting.
 fn unavailable_reason(node: &Node) -> Option<&'static str> {
     if task::is_down(node) {
         Some("the node is down")
