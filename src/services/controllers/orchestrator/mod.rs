@@ -28,7 +28,7 @@ pub mod reaper;
 mod reconciler;
 pub(crate) mod replicated;
 mod resume;
-mod review;
+mod status_check;
 mod steady;
 pub(crate) mod updater;
 mod wakeups;

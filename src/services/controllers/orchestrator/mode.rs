@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use prost_types::Timestamp;
 
-use super::review::Review;
+use super::status_check::StatusCheck;
 use super::updater::{PlannedStep, UpdateResults};
 use super::wakeups::{AT_ONCE, DueTask};
 use crate::api::task;
@@ -112,7 +112,7 @@ pub(crate) struct Pass<M> {
     /// Result: the outcomes of `update_steps`, and the outdated slots that the pass found.
     pub update_results: UpdateResults,
     /// The service status checks that are due. The pass fills in their results.
-    pub reviews: Vec<Review>,
+    pub status_checks: Vec<StatusCheck>,
     pub factory: TaskFactory,
     /// The time at which the orchestrator last loaded its state.
     pub loaded_at: Timestamp,

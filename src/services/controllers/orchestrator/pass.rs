@@ -11,7 +11,7 @@ use prost_types::Timestamp;
 
 use super::mode::{Pass, ServiceMode};
 use super::wakeups::{AT_ONCE, DueTask};
-use super::{review, updater};
+use super::{status_check, updater};
 use crate::api::task;
 use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::{
@@ -40,15 +40,15 @@ pub(crate) async fn run<M: ServiceMode>(
 ) -> Result<Pass<M>, StoreError> {
     remove_ownerless_tasks(&store, &mut pass).await?;
 
-    let mut refusal = Refusal::default();
-    refusal.defer(advance_tasks(&store, &mut pass).await)?;
-    reconcile_services(&store, &mut pass, &mut refusal).await?;
-    if let Refusal(Some(error)) = refusal {
+    let mut disk_full = DeferredDiskFull::default();
+    disk_full.defer(advance_tasks(&store, &mut pass).await)?;
+    reconcile_services(&store, &mut pass, &mut disk_full).await?;
+    if let DeferredDiskFull(Some(error)) = disk_full {
         return Err(error);
     }
 
-    let reviews = std::mem::take(&mut pass.reviews);
-    pass.reviews = review::perform(&store, reviews, pass.factory.now).await?;
+    let status_checks = std::mem::take(&mut pass.status_checks);
+    pass.status_checks = status_check::perform(&store, status_checks, pass.factory.now).await?;
     Ok(pass)
 }
 
@@ -57,9 +57,9 @@ pub(crate) async fn run<M: ServiceMode>(
 /// On a nearly full disk, tasks can be stopped but not created. A service that waits for a new task
 /// must not keep the operator from scaling down another.
 #[derive(Default)]
-struct Refusal(Option<StoreError>);
+struct DeferredDiskFull(Option<StoreError>);
 
-impl Refusal {
+impl DeferredDiskFull {
     /// Stores a disk-full error for later. Any other error is returned at once.
     fn defer(&mut self, result: Result<(), StoreError>) -> Result<(), StoreError> {
         match result {
@@ -76,7 +76,7 @@ async fn advance_tasks<M: ServiceMode>(
     pass: &mut Pass<M>,
 ) -> Result<(), StoreError> {
     let due = std::mem::take(&mut pass.due_tasks);
-    take_steps(store, pass, due, /* may_restart */ false).await?;
+    advance_slots(store, pass, due, /* may_restart */ false).await?;
 
     let steps = std::mem::take(&mut pass.update_steps);
     pass.update_results = updater::execute(store, steps, &pass.factory).await?;
@@ -93,14 +93,14 @@ async fn advance_tasks<M: ServiceMode>(
         id,
         has_settled: false,
     });
-    take_steps(store, pass, due.collect(), /* may_restart */ true).await
+    advance_slots(store, pass, due.collect(), /* may_restart */ true).await
 }
 
 /// Reconciles the queued services in round-robin order. Those not reached stay queued.
 async fn reconcile_services<M: ServiceMode>(
     store: &Store,
     pass: &mut Pass<M>,
-    refusal: &mut Refusal,
+    disk_full: &mut DeferredDiskFull,
 ) -> Result<(), StoreError> {
     let mut lower_ids = std::mem::take(&mut pass.pending.services);
     let higher_ids = lower_ids.split_off(&std::mem::take(&mut pass.first_service_id));
@@ -109,7 +109,7 @@ async fn reconcile_services<M: ServiceMode>(
     let end_index = store.applied() + PASS_ENTRIES_MAX;
     let mut batch = store.batch();
     for service_id in &mut service_ids {
-        refusal.defer(M::reconcile(store, &mut batch, pass, &service_id).await)?;
+        disk_full.defer(M::reconcile(store, &mut batch, pass, &service_id).await)?;
         if store.applied() >= end_index {
             break;
         }
@@ -154,7 +154,7 @@ async fn remove_ownerless_tasks<M: ServiceMode>(
 
 /// Advances the slot of each task by one step, and records when to requeue the task. Skips tasks
 /// that have been told to stop or that belong to another service mode.
-async fn take_steps<M: ServiceMode>(
+async fn advance_slots<M: ServiceMode>(
     store: &Store,
     pass: &mut Pass<M>,
     tasks: Vec<DueTask>,

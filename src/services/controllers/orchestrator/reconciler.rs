@@ -12,8 +12,8 @@ use tokio::time::Instant;
 
 use super::mode::{Pass, Pending, ServiceMode};
 use super::pass;
-use super::resume::Search;
-use super::review::Reviews;
+use super::resume::WorkSearch;
+use super::status_check::StatusChecks;
 use super::updater::{UpdateResults, Updates};
 use super::wakeups::{AT_ONCE, Wakeups};
 use crate::api::admin::NodeDrain;
@@ -49,13 +49,13 @@ pub(crate) struct Orchestrator<M> {
     services: HashSet<String>,
     /// The secret IDs of the tasks that have not started yet, by task ID. Removing one of those
     /// secrets must keep the task from starting.
-    revocable: HashMap<String, Vec<String>>,
+    unstarted_secrets: HashMap<String, Vec<String>>,
     wakeups: Wakeups,
     /// `history` and `mode` are moved into each pass, and are empty until it returns them.
     history: RestartHistory,
     mode: M,
     updates: Updates,
-    reviews: Reviews,
+    status_checks: StatusChecks,
     pending: Pending,
     /// The service with which the next pass begins, or empty for the one with the lowest ID.
     first_service_id: String,
@@ -65,28 +65,34 @@ pub(crate) struct Orchestrator<M> {
 }
 
 impl<M: ServiceMode> TaskLoader for Orchestrator<M> {
-    type Partial = Search;
+    type Partial = WorkSearch;
 
-    fn begin_load(&mut self, view: &ReadTx, _now: Now) -> Result<Search, StoreError> {
+    fn begin_load(&mut self, view: &ReadTx, _now: Now) -> Result<WorkSearch, StoreError> {
         self.cluster = default_cluster(view)?;
         let nodes = view.find::<Node>(By::All)?.into_iter();
         self.keeps_tasks = nodes
             .map(|node| (node.id.clone(), keeps_tasks(&node)))
             .collect();
-        self.revocable.clear();
-        Search::new::<M>(view)
+        self.unstarted_secrets.clear();
+        WorkSearch::new::<M>(view)
     }
 
-    fn load_task(&mut self, search: &mut Search, task: &Arc<Task>, _now: Now) {
-        if is_revocable(task) {
-            self.revocable.insert(task.id.clone(), secret_ids(task));
+    fn load_task(&mut self, search: &mut WorkSearch, task: &Arc<Task>, _now: Now) {
+        if is_unstarted_with_secrets(task) {
+            self.unstarted_secrets
+                .insert(task.id.clone(), secret_ids(task));
         }
         search.add(task, |task| {
-            self.may_need_restart(task) || is_revocable(task)
+            self.may_need_restart(task) || is_unstarted_with_secrets(task)
         });
     }
 
-    fn finish_load(&mut self, search: Search, view: &ReadTx, now: Now) -> Result<(), StoreError> {
+    fn finish_load(
+        &mut self,
+        search: WorkSearch,
+        view: &ReadTx,
+        now: Now,
+    ) -> Result<(), StoreError> {
         let unfinished = search.finish();
         self.loaded_at = now.wall;
         self.history = unfinished.history;
@@ -99,14 +105,14 @@ impl<M: ServiceMode> TaskLoader for Orchestrator<M> {
         }
         self.updates.reload(view, now)?;
 
-        self.reviews = Reviews::default();
+        self.status_checks = StatusChecks::default();
         for service_id in &self.services {
-            self.reviews
+            self.status_checks
                 .schedule(service_id, Duration::ZERO, now.instant);
         }
 
         self.pending = unfinished.pending;
-        self.revocable
+        self.unstarted_secrets
             .retain(|id, _| self.pending.tasks.contains(id));
         let updating = self.updates.service_ids().cloned();
         self.pending.services.extend(updating);
@@ -183,7 +189,7 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
         let due_times = [
             self.wakeups.next_due(),
             self.updates.next_due(),
-            self.reviews.next_due(),
+            self.status_checks.next_due(),
             self.pending_since,
         ];
         due_times.into_iter().flatten().min()
@@ -207,8 +213,8 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
 
         let next_update = self.updates.next_due();
         let updates_due = next_update.is_some_and(|due| due <= now.instant);
-        let reviews = self.reviews.take_due(now.instant);
-        if due_tasks.is_empty() && reviews.is_empty() && pending.is_empty() && !updates_due {
+        let status_checks = self.status_checks.take_due(now.instant);
+        if due_tasks.is_empty() && status_checks.is_empty() && pending.is_empty() && !updates_due {
             return None;
         }
 
@@ -222,7 +228,7 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
             mode: std::mem::take(&mut self.mode),
             update_steps: self.updates.plan(now),
             update_results: UpdateResults::default(),
-            reviews,
+            status_checks,
             loaded_at: self.loaded_at,
             factory: TaskFactory {
                 cluster: self.cluster.clone(),
@@ -243,7 +249,7 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
         self.pending.tasks.extend(pass.restarts);
         self.wakeups.settle(pass.waits, now.instant);
         self.updates.settle(pass.update_results, now);
-        self.reviews.settle(pass.reviews, now.instant);
+        self.status_checks.settle(pass.status_checks, now.instant);
 
         // Requeue the services that the pass did not finish, with their job slots.
         for service_id in pass.pending.services {
@@ -298,7 +304,7 @@ impl<M: ServiceMode> Orchestrator<M> {
             return;
         }
 
-        self.reviews.observe_service(service, now.instant);
+        self.status_checks.observe_service(service, now.instant);
 
         // The update may have removed the volume for which a task waits on a down node.
         if let Some(old) = old
@@ -315,7 +321,7 @@ impl<M: ServiceMode> Orchestrator<M> {
             return;
         }
 
-        for (task_id, secret_ids) in &self.revocable {
+        for (task_id, secret_ids) in &self.unstarted_secrets {
             if secret_ids.contains(&secret.id) {
                 self.pending.tasks.insert(task_id.clone());
             }
@@ -331,13 +337,13 @@ impl<M: ServiceMode> Orchestrator<M> {
 
         if self.services.contains(&task.service_id) {
             self.updates.observe_task(task, action, now);
-            self.reviews.observe_task(task, now.instant);
+            self.status_checks.observe_task(task, now.instant);
             self.observe_own_task(task, action, now);
         } else if action == Action::Remove || !task::is_runnable(task) {
             // One of our tasks may be waiting for a task of a removed service to stop.
             self.wakeups.notify(&task.id, now.instant);
             self.wakeups.cancel(&task.id);
-            self.revocable.remove(&task.id);
+            self.unstarted_secrets.remove(&task.id);
         }
     }
 
@@ -345,10 +351,11 @@ impl<M: ServiceMode> Orchestrator<M> {
     fn observe_own_task(&mut self, task: &Task, action: Action, now: Now) {
         M::queue_for_task(&mut self.pending, task, action);
 
-        if action != Action::Remove && is_revocable(task) {
-            self.revocable.insert(task.id.clone(), secret_ids(task));
+        if action != Action::Remove && is_unstarted_with_secrets(task) {
+            self.unstarted_secrets
+                .insert(task.id.clone(), secret_ids(task));
         } else {
-            self.revocable.remove(&task.id);
+            self.unstarted_secrets.remove(&task.id);
         }
 
         self.wakeups.notify(&task.id, now.instant);
@@ -442,7 +449,7 @@ fn keeps_tasks(node: &Node) -> bool {
 }
 
 /// Returns true if the removal of a secret could still keep the task from starting.
-fn is_revocable(task: &Task) -> bool {
+fn is_unstarted_with_secrets(task: &Task) -> bool {
     task::is_runnable(task)
         && task::observed_state(task) <= READY
         && !task.spec().container().secrets.is_empty()

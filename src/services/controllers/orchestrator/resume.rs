@@ -28,7 +28,7 @@ pub(crate) struct UnfinishedWork {
 
 /// A search for the unfinished work of one service mode. It needs the tasks of the mode's services,
 /// and those of deleted services if the mode removes them.
-pub(crate) struct Search {
+pub(crate) struct WorkSearch {
     unfinished: UnfinishedWork,
     /// Every service by ID, with `None` for those of other modes.
     services: HashMap<String, Option<OwnService>>,
@@ -41,8 +41,8 @@ struct OwnService {
     steady_check: Option<SteadyCheck>,
 }
 
-impl Search {
-    pub(super) fn new<M: ServiceMode>(view: &ReadTx) -> Result<Search, StoreError> {
+impl WorkSearch {
+    pub(super) fn new<M: ServiceMode>(view: &ReadTx) -> Result<WorkSearch, StoreError> {
         let mut unfinished = UnfinishedWork::default();
         let mut services = HashMap::new();
         view.each::<Service>(By::All, |service| {
@@ -56,7 +56,7 @@ impl Search {
             services.insert(service.id.clone(), own);
         })?;
 
-        Ok(Search {
+        Ok(WorkSearch {
             unfinished,
             services,
             restart_records: HashMap::new(),

@@ -93,20 +93,23 @@ pub(crate) async fn sweep(
     let mut cutoffs = Cutoffs::default();
     let mut rounds = 0;
     loop {
-        let survey = read(store, move |view| Survey::run(view, settings, now, cutoffs)).await?;
-        let is_complete = survey.edits.len() < EDITS_MAX;
-        apply(store, survey.edits, survey.horizons).await?;
+        let scan = read(store, move |view| {
+            HistoryScan::run(view, settings, now, cutoffs)
+        })
+        .await?;
+        let is_complete = scan.edits.len() < EDITS_MAX;
+        apply(store, scan.edits, scan.horizons).await?;
 
         // A scan measures the sizes, so only the next scan can delete what exceeds the limit.
-        if let Some(raised) = survey.usage.cutoffs(settings.bytes, &survey.cutoffs)
+        if let Some(raised) = scan.usage.cutoffs(settings.bytes, &scan.cutoffs)
             && rounds < EVICTION_ROUNDS_MAX
         {
             rounds += 1;
             cutoffs = raised;
         } else if is_complete {
-            return Ok(survey.next_expiry);
+            return Ok(scan.next_expiry);
         } else {
-            cutoffs = survey.cutoffs;
+            cutoffs = scan.cutoffs;
         }
     }
 }
@@ -143,7 +146,7 @@ struct ObjectScan {
 }
 
 /// One scan of the whole history, which collects the rows to delete or shrink.
-struct Survey {
+struct HistoryScan {
     settings: Settings,
     now: i64,
     cutoffs: Cutoffs,
@@ -156,15 +159,15 @@ struct Survey {
     next_expiry: Option<i64>,
 }
 
-impl Survey {
+impl HistoryScan {
     /// Finds the edits that `settings` and `cutoffs` call for.
     fn run(
         view: &ReadTx,
         settings: Settings,
         now: i64,
         cutoffs: Cutoffs,
-    ) -> Result<Survey, StoreError> {
-        let mut survey = Survey {
+    ) -> Result<HistoryScan, StoreError> {
+        let mut scan = HistoryScan {
             settings,
             now,
             cutoffs,
@@ -181,16 +184,16 @@ impl Survey {
             view.try_each_record(part.query(), |row| {
                 match Row::new(&row.id, row.record) {
                     Some(Row::Change(verb, record)) => {
-                        survey.visit_change(view, &mut object, row.id, verb, record)?
+                        scan.visit_change(view, &mut object, row.id, verb, record)?
                     }
-                    Some(Row::Data(record)) => survey.visit_data(view, row.id, &record)?,
-                    Some(Row::Horizon(record)) => survey.visit_horizon(view, row.id, &record)?,
+                    Some(Row::Data(record)) => scan.visit_data(view, row.id, &record)?,
+                    Some(Row::Horizon(record)) => scan.visit_horizon(view, row.id, &record)?,
                     None => {}
                 }
                 Ok(ControlFlow::Continue(()))
             })?;
         }
-        Ok(survey)
+        Ok(scan)
     }
 
     fn visit_change(

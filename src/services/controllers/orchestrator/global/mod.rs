@@ -46,7 +46,7 @@ pub(crate) type GlobalOrchestrator = Orchestrator<GlobalMode>;
 pub(crate) struct GlobalMode {
     /// The IDs of the services whose current revision no node can run. Their old tasks keep running,
     /// and every node change reconciles these services again.
-    stranded: BTreeSet<String>,
+    unschedulable: BTreeSet<String>,
 }
 
 impl ServiceMode for GlobalMode {
@@ -67,7 +67,7 @@ impl ServiceMode for GlobalMode {
     }
 
     fn forget(&mut self, service_id: &str) {
-        self.stranded.remove(service_id);
+        self.unschedulable.remove(service_id);
     }
 
     /// Creates missing tasks on the nodes and queues the tasks of down, drained or removed nodes
@@ -83,7 +83,7 @@ impl ServiceMode for GlobalMode {
         }
 
         // One of the changed nodes may be able to run a revision that was unschedulable so far.
-        pass.pending.services.append(&mut pass.mode.stranded);
+        pass.pending.services.append(&mut pass.mode.unschedulable);
 
         for node_id in nodes {
             let (node, tasks) = read_node_and_tasks(store, node_id.clone()).await?;
@@ -248,7 +248,7 @@ fn plan(
             Eligibility::Paused => {}
             Eligibility::Unsupported(_) => {
                 if !can_run_anywhere && runnable_ids(&tasks).next().is_some() {
-                    pass.mode.stranded.insert(service.id.clone());
+                    pass.mode.unschedulable.insert(service.id.clone());
                 }
                 tasks.retain(|task| {
                     !task::is_placed(task) || (can_run_anywhere && is_outdated(service, task, None))

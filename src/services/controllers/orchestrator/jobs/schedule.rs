@@ -212,14 +212,14 @@ fn examine(
     // The API validates schedules, so parsing fails only if a Docker manager stored the spec, or if
     // this host lacks the time zone.
     let next_time = match Schedule::parse(text) {
-        Ok(schedule) => serve(&schedule, &mut service, &mut state, is_busy, now.seconds),
+        Ok(schedule) => start_due_run(&schedule, &mut service, &mut state, is_busy, now.seconds),
         Err(error) => {
             state.failure = error.to_string();
             None
         }
     };
 
-    let is_resting = !is_busy && !Workload::of(&service).goal.has_tasks();
+    let is_idle = !is_busy && !Workload::of(&service).goal.has_tasks();
     if state != old_state {
         tx.put_record(&state, id)?;
     }
@@ -228,11 +228,7 @@ fn examine(
     }
 
     // This loop does not watch tasks, so it polls a job for as long as a run is in progress.
-    Ok(if is_resting {
-        next_time
-    } else {
-        Some(NEXT_TICK)
-    })
+    Ok(if is_idle { next_time } else { Some(NEXT_TICK) })
 }
 
 /// Ends the job's run if its tasks have finished or its deadline has passed. Returns true if the
@@ -307,7 +303,7 @@ fn end_run(job: &mut Service, state: &mut ScheduleState, failure: String, now: T
 
 /// Starts a run if one is due at `now`, and records the scheduled times that were missed. Returns
 /// the next scheduled time to handle. `is_busy` means that an earlier run may still have tasks.
-fn serve(
+fn start_due_run(
     schedule: &Schedule,
     service: &mut Service,
     state: &mut ScheduleState,

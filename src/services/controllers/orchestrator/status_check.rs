@@ -36,11 +36,11 @@ const DELAY_PER_TASK: Duration = Duration::from_millis(1);
 
 /// Maximum number of status checks per pass. A new leader checks every service, and that must not
 /// delay task restarts.
-const REVIEWS_MAX: usize = 256;
+const CHECKS_MAX: usize = 256;
 
 /// The queue of pending status checks.
 #[derive(Debug, Default)]
-pub(super) struct Reviews {
+pub(super) struct StatusChecks {
     /// The watched services, by ID.
     watched: HashMap<String, Watch>,
     /// The due time and service ID of each pending check.
@@ -53,7 +53,7 @@ struct Watch {
     delay: Duration,
 }
 
-impl Reviews {
+impl StatusChecks {
     pub(super) fn observe_service(&mut self, service: &Service, now: Instant) {
         if service.previous_spec.is_some()
             || is_paused(service)
@@ -90,32 +90,32 @@ impl Reviews {
         self.by_time.first().map(|(due, _)| *due)
     }
 
-    pub(super) fn take_due(&mut self, now: Instant) -> Vec<Review> {
-        let mut reviews = Vec::new();
-        while reviews.len() < REVIEWS_MAX
+    pub(super) fn take_due(&mut self, now: Instant) -> Vec<StatusCheck> {
+        let mut checks = Vec::new();
+        while checks.len() < CHECKS_MAX
             && self.next_due().is_some_and(|due| due <= now)
             && let Some((_, service_id)) = self.by_time.pop_first()
         {
             self.watched.entry(service_id.clone()).or_default().due = None;
-            reviews.push(Review {
+            checks.push(StatusCheck {
                 service_id,
-                ..Review::default()
+                ..StatusCheck::default()
             });
         }
-        reviews
+        checks
     }
 
-    pub(super) fn settle(&mut self, reviews: Vec<Review>, now: Instant) {
-        for review in reviews {
-            let watch = self.watched.entry(review.service_id.clone()).or_default();
-            watch.delay = DELAY_PER_TASK * u32::try_from(review.task_count).unwrap_or(u32::MAX);
+    pub(super) fn settle(&mut self, checks: Vec<StatusCheck>, now: Instant) {
+        for check in checks {
+            let watch = self.watched.entry(check.service_id.clone()).or_default();
+            watch.delay = DELAY_PER_TASK * u32::try_from(check.task_count).unwrap_or(u32::MAX);
 
-            match review.next {
-                Next::After(wait) => self.schedule(&review.service_id, wait, now),
-                Next::Never if watch.due.is_none() => {
-                    self.watched.remove(&review.service_id);
+            match check.next {
+                NextCheck::After(wait) => self.schedule(&check.service_id, wait, now),
+                NextCheck::Never if watch.due.is_none() => {
+                    self.watched.remove(&check.service_id);
                 }
-                Next::Never | Next::OnEvent => {}
+                NextCheck::Never | NextCheck::OnEvent => {}
             }
         }
     }
@@ -123,15 +123,15 @@ impl Reviews {
 
 /// One status check of a service, with its results once it has been performed.
 #[derive(Default)]
-pub(crate) struct Review {
+pub(crate) struct StatusCheck {
     service_id: String,
     task_count: u64,
-    next: Next,
+    next: NextCheck,
 }
 
 /// The trigger of a service's next status check.
 #[derive(Default)]
-enum Next {
+enum NextCheck {
     /// No outcome is pending, so the service need not be watched.
     #[default]
     Never,
@@ -141,7 +141,7 @@ enum Next {
 }
 
 /// An outcome to store, with the version of the service from which it was derived.
-struct Verdict(Arc<Service>, Outcome);
+struct StatusWrite(Arc<Service>, Outcome);
 
 enum Outcome {
     Proof(Proof),
@@ -151,7 +151,7 @@ enum Outcome {
 }
 
 /// The service ID, which identifies a failed write in the log.
-impl AsRef<str> for Verdict {
+impl AsRef<str> for StatusWrite {
     fn as_ref(&self) -> &str {
         &self.0.id
     }
@@ -161,49 +161,49 @@ impl AsRef<str> for Verdict {
 /// block other writers.
 pub(super) async fn perform(
     store: &Store,
-    mut reviews: Vec<Review>,
+    mut checks: Vec<StatusCheck>,
     now: Timestamp,
-) -> Result<Vec<Review>, StoreError> {
-    if reviews.is_empty() {
-        return Ok(reviews);
+) -> Result<Vec<StatusCheck>, StoreError> {
+    if checks.is_empty() {
+        return Ok(checks);
     }
 
-    let (reviews, verdicts) = read(store, move |view| {
-        let mut verdicts = Vec::new();
-        for review in &mut reviews {
-            if let Some(service) = view.get::<Service>(&review.service_id)? {
-                let (outcome, next) = judge(view, &service, now)?;
-                review.next = next;
-                review.task_count = view.task_counts_of_service(&service.id).total();
-                verdicts.extend(outcome.map(|outcome| Verdict(service, outcome)));
+    let (checks, writes) = read(store, move |view| {
+        let mut writes = Vec::new();
+        for check in &mut checks {
+            if let Some(service) = view.get::<Service>(&check.service_id)? {
+                let (outcome, next) = evaluate(view, &service, now)?;
+                check.next = next;
+                check.task_count = view.task_counts_of_service(&service.id).total();
+                writes.extend(outcome.map(|outcome| StatusWrite(service, outcome)));
             }
         }
-        Ok((reviews, verdicts))
+        Ok((checks, writes))
     })
     .await?;
 
-    update_in_batches(store, verdicts, "record an outcome", move |tx, verdict| {
-        record(tx, verdict, now)
+    update_in_batches(store, writes, "record an outcome", move |tx, write| {
+        record(tx, write, now)
     })
     .await?;
-    Ok(reviews)
+    Ok(checks)
 }
 
 /// Returns the outcome to record for a service, if any, and the trigger of its next check.
-fn judge(
+fn evaluate(
     view: &ReadTx,
     service: &Service,
     now: Timestamp,
-) -> Result<(Option<Outcome>, Next), StoreError> {
+) -> Result<(Option<Outcome>, NextCheck), StoreError> {
     if Workload::of(service).goal == Goal::Stopped {
-        return Ok((None, Next::Never));
+        return Ok((None, NextCheck::Never));
     }
 
     // An outcome is not stored if the service has changed meanwhile, so always check again after one.
-    let soon = Next::After(Duration::ZERO);
+    let soon = NextCheck::After(Duration::ZERO);
     if may_have_failed(view, service) {
         return Ok(match run_status(view, service)? {
-            RunStatus::Ended { failure } if failure.is_empty() => (None, Next::Never),
+            RunStatus::Ended { failure } if failure.is_empty() => (None, NextCheck::Never),
             RunStatus::Ended { failure } => (Some(Outcome::JobFailed(failure)), soon),
             _ => (None, soon),
         });
@@ -221,7 +221,7 @@ fn judge(
     let awaits_proof = proof.is_lacking() && proof < goal;
     let awaits_success = awaits_success_status(view, service);
     if !awaits_proof && !awaits_success && !is_paused(service) {
-        return Ok((None, Next::Never));
+        return Ok((None, NextCheck::Never));
     }
 
     let evidence = Evidence::read(view, service, now)?;
@@ -232,7 +232,12 @@ fn judge(
     } else if awaits_proof && evidence.proof > proof {
         Outcome::Proof(evidence.proof.min(goal))
     } else {
-        return Ok((None, evidence.changes_in.map_or(Next::OnEvent, Next::After)));
+        return Ok((
+            None,
+            evidence
+                .changes_in
+                .map_or(NextCheck::OnEvent, NextCheck::After),
+        ));
     };
     Ok((Some(outcome), soon))
 }
@@ -250,24 +255,24 @@ fn may_have_failed(view: &ReadTx, service: &Service) -> bool {
 /// Stores an outcome, unless the service has changed since the check read it.
 fn record(
     tx: &mut Tx,
-    Verdict(judged, outcome): &Verdict,
+    StatusWrite(checked, outcome): &StatusWrite,
     now: Timestamp,
 ) -> Result<(), StoreError> {
-    let stored = tx.get::<Service>(&judged.id)?;
-    if stored.is_none_or(|stored| stored.version() != judged.version()) {
+    let stored = tx.get::<Service>(&checked.id)?;
+    if stored.is_none_or(|stored| stored.version() != checked.version()) {
         return Ok(());
     }
 
-    let mut service = Service::clone(judged);
+    let mut service = Service::clone(checked);
     match outcome {
-        Outcome::Proof(proof) => return stored::set_proof(tx, judged, *proof),
+        Outcome::Proof(proof) => return stored::set_proof(tx, checked, *proof),
         Outcome::Recovered => {
             let change = StatusChange::Complete {
                 failures: 0,
                 has_failed: false,
                 is_proven: true,
             };
-            return write_status(tx, judged, &change, now);
+            return write_status(tx, checked, &change, now);
         }
         Outcome::Succeeded => status::set_succeeded(&mut service, now),
         Outcome::JobFailed(failure) => set_failed(&mut service, failure, now),
