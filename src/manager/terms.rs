@@ -17,7 +17,7 @@ use crate::identity::enroll::start::remove_pending_ca_key;
 use crate::raft::{Handle, Leadership};
 use crate::runtime::Backoff;
 use crate::services::bootstrap::{self, BootstrapConfig};
-use crate::services::controllers::keys::root_key::RootKeyService;
+use crate::services::keys::root_key::RootKeyService;
 use crate::services::leader::{LeaderService, Term, TermEnd, run_term};
 use crate::services::server::health::Liveness;
 use crate::storage::Store;

@@ -22,10 +22,7 @@ use crate::runtime::TaskSet;
 use crate::services::backups::{BackupParts, Backups};
 use crate::services::controllers::allocator::{Allocator, NetworkRemover};
 use crate::services::controllers::csi;
-use crate::services::controllers::keys::autolock::Autolock;
-use crate::services::controllers::keys::dek_rotation::DekRotator;
-use crate::services::controllers::keys::network;
-use crate::services::controllers::keys::root_key::RootKeyService;
+use crate::services::controllers::network_keys;
 use crate::services::controllers::orchestrator::drain_timer::DrainTimer;
 use crate::services::controllers::orchestrator::enforcer::Enforcer;
 use crate::services::controllers::orchestrator::enforcer::volumes::VolumeEnforcer;
@@ -39,6 +36,9 @@ use crate::services::controllers::retention;
 use crate::services::controllers::role_manager::role_manager;
 use crate::services::controllers::scheduler::{SchedulerLoop, SchedulerView};
 use crate::services::gossip::Rendezvous;
+use crate::services::keys::autolock::Autolock;
+use crate::services::keys::dek_rotation::DekRotator;
+use crate::services::keys::root_key::RootKeyService;
 use crate::services::leader::scan::scanning_loop;
 use crate::services::leader::{LeaderService, background, control_loop};
 use crate::services::members::{Group, local_subnets};
@@ -258,7 +258,7 @@ pub(crate) fn leader_services(parts: LeaderParts) -> Vec<Arc<dyn LeaderService>>
     let group = parts.group.clone();
     let security: Vec<Arc<dyn LeaderService>> = vec![
         parts.migration,
-        after_restore(background("key-manager", network::rotate_periodically)),
+        after_restore(background("key-manager", network_keys::rotate_periodically)),
         Arc::new(parts.ca),
         parts.root_rotation,
     ];

@@ -21,7 +21,7 @@ use crate::identity::enroll::token::TokenError;
 use crate::identity::keys::ca_key::CaKeyError;
 use crate::identity::pki::root_ca::DEFAULT_NODE_LIFETIME;
 use crate::identity::{CaPassphrases, Credentials, JoinToken, UnlockKey};
-use crate::services::controllers::keys::network;
+use crate::services::controllers::network_keys;
 use crate::services::model::cluster::DEFAULT_CLUSTER;
 use crate::services::model::restore;
 use crate::services::model::volumes::awaited;
@@ -162,7 +162,7 @@ async fn skip_past_schedules(store: &Store, batch: &mut Batch) -> Result<(), Sto
 fn pause_with_new_network_keys(tx: &mut Tx) -> Result<(), StoreError> {
     for cluster in tx.find::<Cluster>(By::All)? {
         let mut cluster = Arc::unwrap_or_clone(cluster);
-        network::replace_after_restore(&mut cluster, time::now());
+        network_keys::replace_after_restore(&mut cluster, time::now());
         tx.update(cluster)?;
     }
     restore::set_phase(tx, RestorePhase::Comparing)
@@ -184,7 +184,7 @@ impl BootstrapConfig {
         let existing = tx.find::<Cluster>(By::Name(DEFAULT_CLUSTER.to_owned()))?;
         if let Some(cluster) = existing.first() {
             let mut cluster = Cluster::clone(cluster);
-            if network::ensure_network_keys(&mut cluster) {
+            if network_keys::ensure_network_keys(&mut cluster) {
                 tx.update(cluster)?;
             }
             return Ok(false);
@@ -209,7 +209,7 @@ impl BootstrapConfig {
                 .collect(),
             ..Default::default()
         };
-        network::ensure_network_keys(&mut cluster);
+        network_keys::ensure_network_keys(&mut cluster);
         tx.create(cluster)?;
         Ok(true)
     }
@@ -359,7 +359,7 @@ mod tests {
     use super::*;
     use crate::api::roles::Role;
     use crate::identity::testutil::TestCluster;
-    use crate::services::controllers::keys::autolock;
+    use crate::services::keys::autolock;
     use crate::storage::By;
     use crate::storage::testutil::TestStore;
 

@@ -13,6 +13,7 @@ pub mod backups;
 pub(crate) mod bootstrap;
 pub mod controllers;
 pub(crate) mod gossip;
+pub(crate) mod keys;
 pub mod leader;
 pub(crate) mod members;
 pub mod model;

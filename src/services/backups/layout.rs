@@ -58,7 +58,7 @@ pub(super) fn digest(store: &Store) -> Result<String, StoreError> {
 mod tests {
     use super::*;
     use crate::api::types::Cluster;
-    use crate::services::controllers::keys::network::rotate;
+    use crate::services::controllers::network_keys::rotate;
     use crate::services::model::cluster::DEFAULT_CLUSTER;
     use crate::storage::testutil::TestStore;
 

@@ -5,7 +5,7 @@
 
 pub mod allocator;
 pub(crate) mod csi;
-pub(crate) mod keys;
+pub(crate) mod network_keys;
 pub mod orchestrator;
 pub(crate) mod restore;
 pub(crate) mod retention;

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::swim::{Swim, TICK};
 use super::wire::{self, Ack, Alive, Event, Message, Ping, WireError};
 use super::*;
-use crate::services::controllers::keys::network::{ensure_network_keys, rotate};
+use crate::services::controllers::network_keys::{ensure_network_keys, rotate};
 use crate::services::testutil::scaled;
 
 fn addr(host: u8) -> SocketAddr {

@@ -20,7 +20,7 @@ use serde_bytes::ByteBuf;
 use weezl::{BitOrder, LzwStatus};
 
 use crate::api::types::EncryptionKey;
-use crate::services::controllers::keys::network::SUBSYSTEM_GOSSIP;
+use crate::services::controllers::network_keys::SUBSYSTEM_GOSSIP;
 
 // Message types of memberlist.
 const PING: u8 = 0;

@@ -12,7 +12,7 @@ const ROWS: [&[&str]; 7] = [
     &["members", "plugins"],
     &["leader", "server"],
     &["controllers"],
-    &["backups", "bootstrap", "gossip"],
+    &["backups", "bootstrap", "gossip", "keys"],
     &["rpc"],
     &["monitor"],
 ];

@@ -9,7 +9,7 @@ use crate::api::{naming, pair, time};
 use crate::raft::membership::start_mode::OpaquePeer;
 use crate::raft::transport::handshake::{self, PeerDirectory};
 use crate::raft::{Handle, MemberView, Status};
-use crate::services::controllers::keys::autolock::autolock_enabled;
+use crate::services::keys::autolock::autolock_enabled;
 use crate::services::model::cluster::default_cluster;
 use crate::storage::Store;
 use crate::storage::dir::remedy::is_systemd_unit;

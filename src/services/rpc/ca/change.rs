@@ -19,7 +19,7 @@ use crate::identity::keys::ca_key::CaKeyError;
 use crate::identity::pki::pem::normalize_bundle;
 use crate::identity::pki::private_key::PrivateKey;
 use crate::identity::pki::root_ca::{RootCa, RootCaError, RootCaParts};
-use crate::services::controllers::keys::root_key::ca_keys_mut;
+use crate::services::keys::root_key::ca_keys_mut;
 
 /// Minimum remaining lifetime of an operator-supplied root.
 const REMAINING_LIFETIME_MIN: Duration = Duration::from_secs(365 * 24 * 3600);

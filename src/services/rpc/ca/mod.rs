@@ -45,7 +45,7 @@ use crate::api::types::{
 };
 use crate::identity::{Caller, SecurityConfig};
 use crate::runtime::sleep_until;
-use crate::services::controllers::keys::autolock;
+use crate::services::keys::autolock;
 use crate::services::leader::reconcile::drive;
 use crate::services::leader::scan::SharedScan;
 use crate::services::leader::{LeaderService, Ready, Serving, Term};

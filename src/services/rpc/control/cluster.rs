@@ -25,8 +25,8 @@ use crate::api::network::{DEFAULT_ADDRESS_POOL, DEFAULT_SUBNET_SIZE, DEFAULT_VXL
 use crate::api::types::*;
 use crate::identity::enroll::token::JoinToken;
 use crate::identity::keys::ca_key;
-use crate::services::controllers::keys::autolock;
-use crate::services::controllers::keys::root_key::ca_keys_mut;
+use crate::services::keys::autolock;
+use crate::services::keys::root_key::ca_keys_mut;
 use crate::services::members::find_engine_manager;
 use crate::services::model::cluster::{DEFAULT_HEARTBEAT_PERIOD, has_same_spec};
 use crate::services::rpc::ca::change;

@@ -27,7 +27,7 @@ use super::writes::{NodeUpdate, updated_node};
 use crate::api::types::{Node, NodeDescription, SessionMessage, WeightedPeer};
 use crate::api::{presence, time};
 use crate::identity::Caller;
-use crate::services::controllers::keys::network;
+use crate::services::controllers::network_keys;
 use crate::services::controllers::restore::wait_for_phase;
 use crate::services::model::node_limits::truncate_description;
 use crate::services::server::quota::Holder;
@@ -192,7 +192,7 @@ impl SessionStream {
             resumed = wait_for_phase(&store, |phase| !phase.is_paused()) => resumed?,
             Err(error) = self.send_updates(feed_sender) => return Err(error),
         }
-        for network_bootstrap_keys in network::transition(&self.cluster.network_keys) {
+        for network_bootstrap_keys in network_keys::transition(&self.cluster.network_keys) {
             let message = SessionMessage {
                 network_bootstrap_keys,
                 ..self.message()

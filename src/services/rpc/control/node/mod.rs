@@ -34,7 +34,7 @@ use crate::api::{labels, pair, task};
 use crate::identity::Caller;
 use crate::identity::keys::ca_key;
 use crate::raft::MemberView;
-use crate::services::controllers::keys::network;
+use crate::services::controllers::network_keys;
 use crate::services::members;
 use crate::services::model::cluster::update_keeping_spec;
 use crate::services::model::drain;
@@ -415,7 +415,7 @@ pub(super) fn remove(
         // certificate expired long ago.
         removed::purge_expired_revocations(tx, &mut cluster)?;
         removed::revoke(tx, &mut cluster, &node, removal)?;
-        network::request_replacement(tx)?;
+        network_keys::request_replacement(tx)?;
         update_keeping_spec(tx, cluster)?;
     }
     pairs::unpair(tx, &mut node)?;

@@ -7,7 +7,7 @@ use prost_types::Duration;
 use super::*;
 use crate::identity::enroll::token::JoinToken;
 use crate::identity::pki::root_ca::RootCa as GeneratedRootCa;
-use crate::services::controllers::keys::network::rotate_if_due;
+use crate::services::controllers::network_keys::rotate_if_due;
 
 /// Returns a cluster with every confidential field set.
 fn cluster() -> Cluster {
@@ -381,7 +381,7 @@ async fn unlock_key_exists_only_with_autolock() {
         assert_redacted(&returned.await.unwrap());
         let stored = env.get::<Cluster>("c1").unwrap();
         assert!(stored.unlock_keys.contains(&other_subsystem_key));
-        let key = crate::services::controllers::keys::autolock::current_unlock_key(&stored);
+        let key = crate::services::keys::autolock::current_unlock_key(&stored);
         assert_eq!(
             (key.is_some(), stored.unlock_keys.len()),
             (autolock, 1 + usize::from(autolock))

@@ -32,7 +32,7 @@ use crate::api::types::{
     SessionRequest, Task, TaskState, TaskStatus, UpdateTaskStatusRequest,
 };
 use crate::identity::Caller;
-use crate::services::controllers::keys::network::ensure_network_keys;
+use crate::services::controllers::network_keys::ensure_network_keys;
 use crate::storage::testutil::TestStore;
 use crate::storage::{StoreError, StoreObject};
 
