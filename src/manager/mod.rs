@@ -13,6 +13,7 @@ pub(crate) mod plan;
 mod probe;
 pub mod recovery;
 pub(crate) mod rehearsal;
+pub(crate) mod restore;
 mod startup;
 mod terms;
 mod verify;

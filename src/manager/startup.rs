@@ -25,6 +25,7 @@ use super::join::{self, ADMITTED_MARKER, Admission, Joiner};
 use super::probe::probe_all;
 use super::recovery::Preview;
 use super::recovery::stored_fence::StoredFence;
+use super::restore::begin_restore;
 use super::verify::verifier;
 use crate::api::admin::LogEnd;
 use crate::api::pair;
@@ -40,7 +41,6 @@ use crate::raft::membership::start_mode::{
 use crate::raft::transport::handshake::{self, Capabilities, Hello, PeerDirectory};
 use crate::raft::{self, Handle, Transport};
 use crate::runtime::blocking;
-use crate::services::bootstrap::begin_restore;
 use crate::services::model::restore;
 use crate::services::rpc::dispatcher::ColdStart;
 use crate::services::server::InterimServer;

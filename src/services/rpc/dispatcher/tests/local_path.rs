@@ -3,7 +3,7 @@
 use super::*;
 use crate::api::pair;
 use crate::api::types::{NodeRole, issuance_status};
-use crate::services::bootstrap::begin_restore;
+use crate::manager::restore::begin_restore;
 use crate::services::model::restore;
 
 const LOCAL: &str = "127.0.0.1:2378";
