@@ -31,10 +31,12 @@ use crate::services::controllers::orchestrator::jobs::JobOrchestrator;
 use crate::services::controllers::orchestrator::jobs::schedule::{JobTimer, Schedules};
 use crate::services::controllers::orchestrator::reaper::Reaper;
 use crate::services::controllers::orchestrator::replicated::ReplicatedOrchestrator;
+use crate::services::controllers::orphans::sweep_orphans;
 use crate::services::controllers::restore::{self, after_restore};
 use crate::services::controllers::retention;
 use crate::services::controllers::role_manager::role_manager;
 use crate::services::controllers::scheduler::{SchedulerLoop, SchedulerView};
+use crate::services::controllers::version_gc::VersionGc;
 use crate::services::gossip::Rendezvous;
 use crate::services::keys::autolock::Autolock;
 use crate::services::keys::dek_rotation::DekRotator;
@@ -50,9 +52,7 @@ use crate::services::rpc::admin::consistency::ConsistencyCheck;
 use crate::services::rpc::admin::diagnostics::Diagnostics;
 use crate::services::rpc::ca::CaService;
 use crate::services::rpc::ca::rotation::root_rotation;
-use crate::services::rpc::control::{
-    ControlOptions, ControlService, VersionGc, remove_stale_nodes, sweep_orphans,
-};
+use crate::services::rpc::control::{ControlOptions, ControlService, remove_stale_nodes};
 use crate::services::rpc::dispatcher::MANAGER_WEIGHT;
 use crate::services::rpc::dispatcher::{ColdStart, Dispatcher, Settings};
 use crate::services::rpc::explain::Explainer;

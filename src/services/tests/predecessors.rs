@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::api::task::{self, RUNNING};
 use crate::api::types::task_spec::Runtime;
 use crate::api::types::{Mount, Service};
-use crate::services::rpc::control::node::orphans;
+use crate::services::controllers::orphans;
 use crate::services::testutil::{World, format_states, objects};
 use crate::storage::{ReadTx, Source};
 

@@ -70,10 +70,8 @@ pub(crate) use list::Scan;
 pub(crate) use list::direct::DirectReader;
 pub(super) use node::check_engine_promotion;
 pub(crate) use node::gc::remove_stale_nodes;
-pub(crate) use node::orphans::sweep_orphans;
 pub(crate) use node::removed::removed_node_predicate;
 pub(super) use secret::without_data;
-pub(crate) use versions::gc::VersionGc;
 
 /// Response metadata of reads: the raft log index that the response reflects.
 pub const METADATA_APPLIED_INDEX: &str = "swarm-applied-index";

@@ -15,7 +15,6 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use prost_types::Timestamp;
 
-use super::orphans::{self, OrphanOutcome};
 use super::remove;
 use super::removed::{Removal, purge_expired_overflowed};
 use crate::api::labels::{self, DOWN_NODE_RETENTION_LABEL};
@@ -26,12 +25,13 @@ use crate::api::types::{Cluster, Node, NodeRole, Task, TaskState};
 use crate::api::{pair, time};
 use crate::raft::transport::admission;
 use crate::raft::transport::handshake::FEATURE_LEVEL_RESTORE;
+use crate::services::controllers::orphans::{self, OrphanOutcome};
 use crate::services::members::{self, Group};
 use crate::services::model::cluster::default_cluster;
 use crate::services::model::restore::downgrade;
 use crate::services::model::variables::Syntax;
 use crate::services::rpc::control::ControlService;
-use crate::services::rpc::control::error::ControlResult;
+use crate::services::rpc::control::error::{ControlError, ControlResult};
 use crate::storage::{By, Store, Tx};
 
 /// Time allowed for registration. It normally takes seconds, but a first boot can be slow.
@@ -142,7 +142,9 @@ impl admission::Nodes for ControlService {
         Box::pin(async move {
             let result = match self.store.update(remove_if_new).await {
                 Ok(OrphanOutcome::NeedsBatches) => {
-                    orphans::orphan_with_retries(&self.store, node_id).await
+                    orphans::orphan_with_retries(&self.store, node_id)
+                        .await
+                        .map_err(ControlError::from)
                 }
                 result => result.map(drop),
             };

@@ -9,7 +9,6 @@ pub(super) mod awaited_volumes;
 mod cluster_volumes;
 mod drains;
 pub(super) mod gc;
-pub(crate) mod orphans;
 mod pairs;
 pub(super) mod removed;
 mod volumes;
@@ -35,12 +34,12 @@ use crate::identity::Caller;
 use crate::identity::keys::ca_key;
 use crate::raft::MemberView;
 use crate::services::controllers::network_keys;
+use crate::services::controllers::orphans::{self, OrphanOutcome};
 use crate::services::members;
 use crate::services::model::cluster::update_keeping_spec;
 use crate::services::model::drain;
 use crate::services::model::node_limits::truncate_description;
 use crate::storage::{By, ReadTx, Source as _, Tx};
-use orphans::OrphanOutcome;
 use removed::Removal;
 
 /// How long `RemoveNode` waits for a demoted node to leave the raft group.
@@ -421,7 +420,7 @@ pub(super) fn remove(
     pairs::unpair(tx, &mut node)?;
     tx.delete::<Node>(id)?;
     tx.delete_record::<DrainStatus>(id)?;
-    orphans::orphan_in_tx(tx, id)
+    Ok(orphans::orphan_in_tx(tx, id)?)
 }
 
 fn matches_filters(

@@ -27,6 +27,7 @@ use crate::api::{pair, time};
 use crate::identity::pki::root_ca::DEFAULT_NODE_LIFETIME;
 use crate::identity::{Caller, Clock};
 use crate::runtime::blocking;
+use crate::services::controllers::orphans;
 use crate::services::model::volumes::stored;
 use crate::services::model::{cluster, drain};
 use crate::services::rpc::ca::history::certificate_not_after;
@@ -413,7 +414,7 @@ fn restore(tx: &mut Tx, id: &str, clock: &Clock) -> ControlResult<RemovedNode> {
     cluster::update_keeping_spec(tx, cluster)?;
     tx.delete_record::<StoredRemovedNode>(id)?;
     tx.create(node)?;
-    super::orphans::await_reports_again(tx, id)?;
+    orphans::await_reports_again(tx, id)?;
     Ok(removed)
 }
 

@@ -32,6 +32,7 @@ use tonic::{Request, Response, Status};
 use super::*;
 use crate::api::roles::Role;
 use crate::identity::testutil::TestCluster;
+use crate::services::controllers::version_gc::VersionGc;
 use crate::services::testutil::group::{FakeGroup, member};
 use crate::storage::testutil::TestStore;
 use crate::storage::{By, ProposeError, StoreError, StoreObject, Tx};

@@ -10,6 +10,7 @@ use crate::api::admin::nodes_server::Nodes as _;
 use crate::api::admin::{ListRemovedNodesRequest, RestoreNodeRequest};
 use crate::api::{pair, time};
 use crate::raft::transport::admission;
+use crate::services::controllers::orphans;
 use crate::services::rpc::control::node::gc::sweep;
 use crate::services::rpc::control::node::removed::LISTED_REVOCATIONS_MAX;
 use crate::services::testutil::scaled;
@@ -557,7 +558,7 @@ async fn sweep_orphans_tasks_of_missing_nodes() {
         task("waiting", "s1", "", TaskState::Pending),
     ])
     .await;
-    node::orphans::sweep(&env.store).await.unwrap();
+    orphans::sweep(&env.store).await.unwrap();
     let orphaned: Vec<String> = env
         .all::<Task>()
         .iter()

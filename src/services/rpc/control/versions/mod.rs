@@ -3,11 +3,10 @@
 //! Engines cache these objects by ID, so the data under an ID never changes. New data therefore
 //! makes a new *version*: one transaction renames the stored object to `NAME.ID` and creates another
 //! under `NAME`. Services keep their references, which hold the old ID and `NAME`, until a client
-//! resolves the name again, as `docker stack deploy` does. [`gc`] deletes the unused old versions.
+//! resolves the name again, as `docker stack deploy` does.
+//! [`crate::services::controllers::version_gc`] deletes the unused old versions.
 //!
 //! A removed object that a previous spec refers to becomes an old version too, but a hidden one.
-
-pub(super) mod gc;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

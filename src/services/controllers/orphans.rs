@@ -14,7 +14,6 @@ use crate::api::types::{Node, Task, TaskState, TaskStatus};
 use crate::api::{task, time};
 use crate::runtime::blocking;
 use crate::services::model::facts::StopReason;
-use crate::services::rpc::control::error::{ControlError, ControlResult};
 use crate::storage::{By, ProposeError, ReadTx, Store, StoreError, Tx};
 
 /// Limits on the tasks that are orphaned in the node's removal transaction, and on its size with
@@ -34,7 +33,7 @@ pub(crate) enum OrphanOutcome {
 }
 
 /// Orphans the live tasks of a node if they are few enough for one log entry.
-pub(super) fn orphan_in_tx(tx: &mut Tx, node_id: &str) -> ControlResult<OrphanOutcome> {
+pub(crate) fn orphan_in_tx(tx: &mut Tx, node_id: &str) -> Result<OrphanOutcome, StoreError> {
     let mut live_tasks = tx.find::<Task>(By::NodeId(node_id.to_owned()))?;
     live_tasks.retain(|task| is_live(task));
     let bytes: usize = live_tasks.iter().map(|task| task.encoded_len()).sum();
@@ -50,7 +49,7 @@ pub(super) fn orphan_in_tx(tx: &mut Tx, node_id: &str) -> ControlResult<OrphanOu
 }
 
 /// Orphans any number of live tasks of a removed node.
-async fn orphan_in_batches(store: &Store, node_id: &str) -> ControlResult<()> {
+async fn orphan_in_batches(store: &Store, node_id: &str) -> Result<(), StoreError> {
     let tasks = store.view(|tx| tx.find::<Task>(By::NodeId(node_id.to_owned())))?;
     let mut batch = store.batch();
     for candidate in tasks.iter().filter(|task| is_live(task)) {
@@ -67,17 +66,17 @@ async fn orphan_in_batches(store: &Store, node_id: &str) -> ControlResult<()> {
             })
             .await?;
     }
-    Ok(batch.commit().await?)
+    batch.commit().await
 }
 
 /// Calls [`orphan_in_batches`] and retries transient errors while this manager leads. The client
 /// cannot retry, because the node is already removed.
-pub(super) async fn orphan_with_retries(store: &Store, node_id: &str) -> ControlResult<()> {
+pub(crate) async fn orphan_with_retries(store: &Store, node_id: &str) -> Result<(), StoreError> {
     loop {
         match orphan_in_batches(store, node_id).await {
-            Err(ControlError::Store(StoreError::Propose(
+            Err(StoreError::Propose(
                 error @ (ProposeError::Busy | ProposeError::Dropped | ProposeError::DiskFull(_)),
-            ))) => {
+            )) => {
                 tracing::warn!(node_id, %error, "orphaning tasks failed; retrying");
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
@@ -144,7 +143,7 @@ pub(crate) async fn sweep_orphans(store: Store) {
 }
 
 /// Orphans the live tasks of all nodes that no longer exist.
-pub(crate) async fn sweep(store: &Store) -> ControlResult<()> {
+pub(crate) async fn sweep(store: &Store) -> Result<(), StoreError> {
     let store_handle = store.clone();
     for node_id in blocking(move || store_handle.view(missing_nodes)).await? {
         tracing::info!(node = %node_id, "orphaning tasks of removed node");
@@ -154,7 +153,7 @@ pub(crate) async fn sweep(store: &Store) -> ControlResult<()> {
 }
 
 /// Returns the IDs of missing nodes that live tasks are assigned to.
-fn missing_nodes(tx: &ReadTx) -> ControlResult<BTreeSet<String>> {
+fn missing_nodes(tx: &ReadTx) -> Result<BTreeSet<String>, StoreError> {
     let mut missing = BTreeSet::new();
     for node_id in tx.task_node_ids()? {
         if tx.get::<Node>(&node_id)?.is_none() {

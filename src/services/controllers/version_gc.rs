@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Versioned, base_name, label, version_of};
 use crate::api::labels::FALLBACK_LABEL;
 use crate::api::task::{RUNNING, data_references, is_terminal};
 use crate::api::types::{Config, Secret, Service, TaskSpec, Volume};
-use crate::api::versions::FORMER_NAME_INDEX;
+use crate::api::versions::{FORMER_NAME_INDEX, former_name};
 use crate::services::leader::reconcile::{Now, Reconciler, read, update_in_batches};
 use crate::services::model::history;
 use crate::storage::{
-    Action, AnyObject, By, Change, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx,
+    Action, AnyObject, By, Change, EventBatch, Interest, ReadTx, Store, StoreError, StoreObject,
+    Table, Tx,
 };
 
 /// Time for which changes are collected before a pass.
@@ -68,9 +68,15 @@ impl Reconciler for VersionGc {
     async fn perform(store: Store, (): ()) -> Result<(), StoreError> {
         let secrets = read(&store, find_unused::<Secret>).await?;
         let action = "delete an old version";
-        update_in_batches(&store, secrets, action, |tx, id| delete::<Secret>(tx, id)).await?;
+        update_in_batches(&store, secrets, action, |tx, id| {
+            delete::<Secret>(tx, id, By::ReferencedSecret)
+        })
+        .await?;
         let configs = read(&store, find_unused::<Config>).await?;
-        update_in_batches(&store, configs, action, |tx, id| delete::<Config>(tx, id)).await?;
+        update_in_batches(&store, configs, action, |tx, id| {
+            delete::<Config>(tx, id, By::ReferencedConfig)
+        })
+        .await?;
         Ok(())
     }
 }
@@ -86,19 +92,25 @@ fn may_release_version(change: &Arc<Change>) -> bool {
 }
 
 /// Returns the IDs of the unused old versions. Reads tasks only if nothing else uses a version.
-fn find_unused<T: Versioned>(view: &ReadTx) -> Result<Vec<String>, StoreError> {
+fn find_unused<T: StoreObject>(view: &ReadTx) -> Result<Vec<String>, StoreError> {
     let mut by_name: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let (index, value) = (FORMER_NAME_INDEX.to_owned(), String::new());
     view.each::<T>(By::CustomPrefix { index, value }, |old| {
-        let ids = by_name.entry(base_name(&**old).to_owned()).or_default();
-        ids.push(old.id().to_owned());
+        if let Some(name) = old_version_name(&**old) {
+            by_name
+                .entry(name.clone())
+                .or_default()
+                .push(old.id().to_owned());
+        }
     })?;
     // A current version can be large and have many old ones, so it is read only once.
     let mut unused = BTreeSet::new();
     for (name, ids) in by_name {
         let current = view.find::<T>(By::Name(name))?.pop().unwrap_or_default();
-        let fallback = label(&*current, FALLBACK_LABEL);
-        unused.extend(ids.into_iter().filter(|id| fallback != Some(id.as_str())));
+        let fallback = current
+            .annotations()
+            .and_then(|own| own.labels.get(FALLBACK_LABEL));
+        unused.extend(ids.into_iter().filter(|id| fallback != Some(id)));
     }
     let keep_references = |unused: &mut BTreeSet<String>, spec: &TaskSpec| {
         data_references(spec).for_each(|id| _ = unused.remove(id));
@@ -121,18 +133,27 @@ fn find_unused<T: Versioned>(view: &ReadTx) -> Result<Vec<String>, StoreError> {
     Ok(unused.into_iter().collect())
 }
 
+/// Returns the name that an old version used to have, or `None` for a current version.
+fn old_version_name<T: StoreObject>(object: &T) -> Option<&String> {
+    former_name(&object.annotations()?.labels)
+}
+
 fn secrets_of(volume: &Volume) -> impl Iterator<Item = &str> {
     let secrets = volume.spec().secrets.iter();
     secrets.map(|listed| listed.secret.as_str())
 }
 
 /// Deletes a version that was unused, unless it has since got its name back or a new user.
-fn delete<T: Versioned>(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
+fn delete<T: StoreObject>(
+    tx: &mut Tx,
+    id: &str,
+    referenced_by: fn(String) -> By,
+) -> Result<(), StoreError> {
     let stored = tx.get::<T>(id)?;
-    let old = stored.filter(|stored| version_of(&**stored).is_some());
+    let old = stored.filter(|stored| old_version_name(&**stored).is_some());
     let lists_it = |volume: &Arc<Volume>| secrets_of(volume).any(|listed| listed == id);
     if let Some(old) = old
-        && tx.count::<Service>((T::REFERENCED_BY)(id.to_owned()))? == 0
+        && tx.count::<Service>(referenced_by(id.to_owned()))? == 0
         && !tx.find::<Volume>(By::All)?.iter().any(lists_it)
     {
         tracing::info!(kind = T::TABLE.name(), id, "deleting an unused version");
