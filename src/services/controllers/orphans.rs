@@ -17,7 +17,8 @@ use crate::services::model::facts::StopReason;
 use crate::storage::{By, ProposeError, ReadTx, Store, StoreError, Tx};
 
 /// Limits on the tasks that are orphaned in the node's removal transaction, and on its size with
-/// them. Its log entry is limited to 1.5 MiB, and for a pair must hold a second removal.
+/// them. The log entry is limited to 1.5 MiB, and may also have to remove the other node object of
+/// the same host: a `swarmd` and its Docker Engine are removed together.
 const INLINE_TASKS_MAX: usize = 200;
 const INLINE_BYTES_MAX: usize = 512 * 1024;
 
@@ -36,12 +37,14 @@ pub(crate) enum OrphanOutcome {
 pub(crate) fn orphan_in_tx(tx: &mut Tx, node_id: &str) -> Result<OrphanOutcome, StoreError> {
     let mut live_tasks = tx.find::<Task>(By::NodeId(node_id.to_owned()))?;
     live_tasks.retain(|task| is_live(task));
+
     let bytes: usize = live_tasks.iter().map(|task| task.encoded_len()).sum();
     if live_tasks.len() > INLINE_TASKS_MAX
         || (bytes > 0 && tx.request_bytes() + bytes > INLINE_BYTES_MAX)
     {
         return Ok(OrphanOutcome::NeedsBatches);
     }
+
     for task in live_tasks {
         tx.update(orphaned_copy(&task))?;
     }
@@ -51,6 +54,8 @@ pub(crate) fn orphan_in_tx(tx: &mut Tx, node_id: &str) -> Result<OrphanOutcome, 
 /// Orphans any number of live tasks of a removed node.
 async fn orphan_in_batches(store: &Store, node_id: &str) -> Result<(), StoreError> {
     let tasks = store.view(|tx| tx.find::<Task>(By::NodeId(node_id.to_owned())))?;
+
+    // Recheck each task in its transaction, because the node may have been restored meanwhile.
     let mut batch = store.batch();
     for candidate in tasks.iter().filter(|task| is_live(task)) {
         batch
@@ -85,17 +90,19 @@ pub(crate) async fn orphan_with_retries(store: &Store, node_id: &str) -> Result<
     }
 }
 
-/// Takes back the orphaning of a restored node's tasks that write to a mount, as far as they fit
-/// into the log entry. A removed Engine keeps its containers running, so their successors must wait
-/// for its reports. This is the only case in which an observed state decreases.
+/// Marks a restored node's orphaned tasks as running again if they write to a mount, as many as fit
+/// into the log entry. A removed Engine keeps its containers running, so replacements must wait for
+/// its reports. This is the only case in which an observed state decreases.
 pub(crate) fn await_reports_again(tx: &mut Tx, node_id: &str) -> Result<(), StoreError> {
     let mut tasks = tx.find::<Task>(By::NodeId(node_id.to_owned()))?;
     tasks
         .retain(|task| task.status().state() == TaskState::Orphaned && task::writes_to_mount(task));
+
     for task in tasks.iter().take(INLINE_TASKS_MAX) {
         if tx.request_bytes() + task.encoded_len() > INLINE_BYTES_MAX {
             break;
         }
+
         let mut task = Task {
             status: Some(TaskStatus {
                 timestamp: Some(time::now()),
@@ -103,7 +110,7 @@ pub(crate) fn await_reports_again(tx: &mut Tx, node_id: &str) -> Result<(), Stor
                 message: "node was restored; waiting for its report".into(),
                 ..Default::default()
             }),
-            // Its addresses may have been given to other tasks.
+            // The task's IP addresses may have been given to other tasks.
             networks: Vec::new(),
             ..Task::clone(task)
         };

@@ -1,7 +1,7 @@
 //! Deletion of the old versions of secrets and configs that are no longer used.
 //!
-//! A version is *used* by the spec and the previous spec of a service, by a task that has not
-//! terminated, by a cluster volume, and by the [`FALLBACK_LABEL`] of its current version.
+//! A version is in use if it is referenced by a service's current or previous spec, by a task that
+//! has not terminated, by a cluster volume, or by the [`FALLBACK_LABEL`] of its current version.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -72,6 +72,7 @@ impl Reconciler for VersionGc {
             delete::<Secret>(tx, id, By::ReferencedSecret)
         })
         .await?;
+
         let configs = read(&store, find_unused::<Config>).await?;
         update_in_batches(&store, configs, action, |tx, id| {
             delete::<Config>(tx, id, By::ReferencedConfig)
@@ -94,8 +95,11 @@ fn may_release_version(change: &Arc<Change>) -> bool {
 /// Returns the IDs of the unused old versions. Reads tasks only if nothing else uses a version.
 fn find_unused<T: StoreObject>(view: &ReadTx) -> Result<Vec<String>, StoreError> {
     let mut by_name: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    let (index, value) = (FORMER_NAME_INDEX.to_owned(), String::new());
-    view.each::<T>(By::CustomPrefix { index, value }, |old| {
+    let old_versions = By::CustomPrefix {
+        index: FORMER_NAME_INDEX.to_owned(),
+        value: String::new(),
+    };
+    view.each::<T>(old_versions, |old| {
         if let Some(name) = old_version_name(&**old) {
             by_name
                 .entry(name.clone())
@@ -103,6 +107,7 @@ fn find_unused<T: StoreObject>(view: &ReadTx) -> Result<Vec<String>, StoreError>
                 .push(old.id().to_owned());
         }
     })?;
+
     // A current version can be large and have many old ones, so it is read only once.
     let mut unused = BTreeSet::new();
     for (name, ids) in by_name {
@@ -112,8 +117,11 @@ fn find_unused<T: StoreObject>(view: &ReadTx) -> Result<Vec<String>, StoreError>
             .and_then(|own| own.labels.get(FALLBACK_LABEL));
         unused.extend(ids.into_iter().filter(|id| fallback != Some(id)));
     }
+
     let keep_references = |unused: &mut BTreeSet<String>, spec: &TaskSpec| {
-        data_references(spec).for_each(|id| _ = unused.remove(id));
+        for id in data_references(spec) {
+            unused.remove(id);
+        }
     };
     if !unused.is_empty() {
         view.each::<Service>(By::All, |service| {
@@ -126,6 +134,7 @@ fn find_unused<T: StoreObject>(view: &ReadTx) -> Result<Vec<String>, StoreError>
             }
         })?;
     }
+
     if !unused.is_empty() {
         let is_live = |_: i32, observed: i32| observed <= RUNNING;
         view.each_task_in_states(is_live, |task| keep_references(&mut unused, task.spec()))?;
@@ -143,7 +152,7 @@ fn secrets_of(volume: &Volume) -> impl Iterator<Item = &str> {
     secrets.map(|listed| listed.secret.as_str())
 }
 
-/// Deletes a version that was unused, unless it has since got its name back or a new user.
+/// Deletes a version that was unused, unless it has since become current again or gained a user.
 fn delete<T: StoreObject>(
     tx: &mut Tx,
     id: &str,
