@@ -53,6 +53,7 @@ impl Subnet {
             Ok(block) => Ok(block.trunc()),
             Err(_) => Err(invalid(format!("invalid {field} {text}"))),
         };
+
         let cidr = parse_cidr("subnet", &config.subnet)?;
         let range = match config.range.as_str() {
             "" => cidr,
@@ -76,14 +77,16 @@ impl Subnet {
             }
             IpNet::V6(_) => pool.insert(to_bits(cidr.network())),
         }
+
         let reserved = config
             .reserved
             .values()
-            .map(|text| ("reserved address", text));
-        let reserved = reserved.chain([("gateway", &config.gateway)]);
+            .map(|text| ("reserved address", text))
+            .chain([("gateway", &config.gateway)]);
         for (field, text) in reserved.filter(|(_, text)| !text.is_empty()) {
-            let address = text.parse::<IpAddr>();
-            let address = address.map_err(|_| invalid(format!("invalid {field} {text}")))?;
+            let address: IpAddr = text
+                .parse()
+                .map_err(|_| invalid(format!("invalid {field} {text}")))?;
             if !cidr.contains(&address) {
                 return Err(invalid(format!(
                     "subnet {cidr} does not contain {field} {text}"
@@ -94,6 +97,7 @@ impl Subnet {
             }
             pool.insert(to_bits(address));
         }
+
         Ok(Subnet { cidr, range, pool })
     }
 
@@ -158,6 +162,7 @@ impl Ipam {
                 .inspect_err(|error| warn!(network = network.id, %error, "ignoring invalid subnet"))
                 .ok()
         });
+
         let mut ipam = Ipam {
             subnets: subnets.collect(),
             network,
@@ -203,7 +208,8 @@ impl Ipam {
         self.free().saturating_sub(held_back)
     }
 
-    /// Returns true if the addresses would run out, should each unassigned task get a further node.
+    /// Returns true if the network would run out of addresses if every unscheduled task landed on a
+    /// node that is not attached to it yet.
     pub(crate) fn is_short_for_nodes(&self, node_count: usize, paused_count: usize) -> bool {
         !self.is_node_local() && self.free() < self.held_back(node_count, paused_count)
     }
@@ -242,7 +248,8 @@ impl Ipam {
 
     /// Returns the next free address without marking it as used.
     pub(crate) fn next_free(&mut self) -> Result<IpNet, AllocError> {
-        let (capacity, used) = (self.capacity, self.capacity.saturating_sub(self.free()));
+        let capacity = self.capacity;
+        let used = capacity.saturating_sub(self.free());
         if !self.usage_warned && used * 100 >= capacity * USAGE_WARNING_PERCENT {
             self.usage_warned = true;
             warn!(
@@ -250,6 +257,7 @@ impl Ipam {
                 used, capacity, "network is running out of addresses"
             );
         }
+
         let mut subnets = self.subnets.iter_mut().filter(|subnet| subnet.is_ipv4());
         subnets
             .find_map(Subnet::next_free)
@@ -262,6 +270,7 @@ impl Ipam {
             let subnet = &self.subnets[self.subnet_index(address)?];
             IpNet::new(address, subnet.cidr.prefix_len()).ok()
         });
+
         let network = self.name();
         match cidr {
             None => Err(AllocError::AddressOutOfRange {
@@ -278,7 +287,8 @@ impl Ipam {
 
     /// Returns the error for a request that found no usable address.
     pub(crate) fn exhausted_error(&self) -> AllocError {
-        let (network, capacity) = (self.name(), self.capacity);
+        let network = self.name();
+        let capacity = self.capacity;
         match self.free() {
             0 => AllocError::AddressesExhausted { network, capacity },
             reserved_for_nodes => AllocError::AddressesReservedForNodes {
@@ -290,12 +300,14 @@ impl Ipam {
     }
 
     pub(crate) fn status(&self) -> Vec<SubnetStatus> {
-        let status = |subnet: &Subnet| SubnetStatus {
-            subnet: subnet.cidr.to_string(),
-            in_use: subnet.pool.used().try_into().unwrap_or(u64::MAX),
-            available: subnet.pool.free().try_into().unwrap_or(u64::MAX),
-        };
-        self.subnets.iter().map(status).collect()
+        self.subnets
+            .iter()
+            .map(|subnet| SubnetStatus {
+                subnet: subnet.cidr.to_string(),
+                in_use: subnet.pool.used().try_into().unwrap_or(u64::MAX),
+                available: subnet.pool.free().try_into().unwrap_or(u64::MAX),
+            })
+            .collect()
     }
 
     fn name(&self) -> String {

@@ -43,7 +43,7 @@ pub(super) enum Claim {
     Port { port: Port, owner: Option<String> },
     /// A task's need for its node to be attached to a network.
     NodeAttachment { node_id: String, network_id: String },
-    /// A part of a service's endpoint that one of its tasks has.
+    /// A virtual IP or port that a task copied from its service, and keeps in use until it ends.
     Share { service_id: String, share: Share },
 }
 
@@ -55,7 +55,7 @@ pub(super) enum Share {
 }
 
 impl Share {
-    /// Returns the single claim that stands for all tasks with this share.
+    /// Returns the address or port claim that is counted once for all the tasks that share it.
     fn claim(&self) -> Claim {
         match self {
             Share::VirtualIp {
@@ -111,6 +111,7 @@ fn service_claims(service: &Service) -> Vec<Claim> {
     let mut claims = Vec::new();
     let requested = service.spec().endpoint().ports.iter().map(published_port);
     claims.extend(requested.map(|port| Claim::Port { port, owner: None }));
+
     let endpoint = service.endpoint();
     for port in endpoint.ports.iter().filter(|port| is_ingress_port(port)) {
         claims.push(Claim::Port {
@@ -118,6 +119,7 @@ fn service_claims(service: &Service) -> Vec<Claim> {
             owner: service.name().map(String::from),
         });
     }
+
     for vip in &endpoint.virtual_ips {
         claims.extend(address_claim(&vip.network_id, &vip.addr, Holder::Service));
     }
@@ -130,12 +132,14 @@ fn task_claims(task: &Task) -> Vec<Claim> {
     if task::is_terminal(task) || (!is_assigned && task.desired_state > COMPLETE) {
         return Vec::new();
     }
+
     let holder = if is_assigned {
         Holder::AssignedTask
     } else {
         Holder::UnassignedTask
     };
     let mut claims = address_claims(&task.networks, holder);
+
     for network in networks_of(&task.networks) {
         if !task.node_id.is_empty() && network::driver(network) == OVERLAY_DRIVER {
             claims.push(Claim::NodeAttachment {
@@ -144,6 +148,7 @@ fn task_claims(task: &Task) -> Vec<Claim> {
             });
         }
     }
+
     claims.extend(shares(task).map(|share| Claim::Share {
         service_id: task.service_id.clone(),
         share,
@@ -153,14 +158,18 @@ fn task_claims(task: &Task) -> Vec<Claim> {
 
 fn shares(task: &Task) -> impl Iterator<Item = Share> {
     let vips = task.endpoint().virtual_ips.iter().filter_map(|vip| {
-        let network = networks_of(&task.networks).find(|it| it.id == vip.network_id)?;
+        let network = networks_of(&task.networks).find(|network| network.id == vip.network_id)?;
         Some(Share::VirtualIp {
             network_id: network.id.clone(),
             address: vip.addr.parse().ok()?,
         })
     });
-    let ports = task.endpoint().ports.iter();
-    let ports = ports.filter(|config| config.published_port != 0);
+
+    let ports = task
+        .endpoint()
+        .ports
+        .iter()
+        .filter(|config| config.published_port != 0);
     vips.chain(ports.map(|config| Share::Port {
         port: published_port(config),
         target: config.target_port,
@@ -172,17 +181,18 @@ fn shares(task: &Task) -> impl Iterator<Item = Share> {
 pub(super) struct Ledger {
     /// Allocated networks by ID.
     networks: BTreeMap<String, Ipam>,
-    /// Retired networks by ID, with the time of their removal or of [`Ledger::restore_retired`].
+    /// Recently removed networks by ID, with the time of their removal or of
+    /// [`Ledger::restore_retired`].
     retired: HashMap<String, (Ipam, Instant)>,
     ingress_id: Option<String>,
     pub ports: Ports,
     /// Number of tasks by node ID and overlay network ID.
     node_networks: TaskCounts<String>,
-    /// Number of tasks by service ID and share.
+    /// Number of tasks that use each virtual IP and published port, by service ID.
     shares: TaskCounts<Share>,
 }
 
-/// Positive numbers of tasks, by an object's ID and a further key.
+/// Reference counts of tasks, by an object's ID and a second key. Zero counts are removed.
 type TaskCounts<K> = HashMap<String, BTreeMap<K, usize>>;
 
 /// Counts one more task, and returns true if it is the first.
@@ -202,6 +212,7 @@ fn count_down<K: Ord>(all: &mut TaskCounts<K>, id: &str, key: &K) -> bool {
         *count -= 1;
         return false;
     }
+
     let was_last = counts.remove(key).is_some();
     if counts.is_empty() {
         all.remove(id);
@@ -262,7 +273,7 @@ impl Ledger {
     }
 
     /// Returns the virtual IP that a service's tasks have in a network, unless something else holds
-    /// it too. A leader of Docker or release 0.4 may have given it away.
+    /// it too. Docker's manager, or ours in version 0.4, may have reassigned the address.
     pub(crate) fn virtual_ip_of_tasks(&self, service_id: &str, id: &str) -> Option<IpNet> {
         let ipam = self.ipam(id)?;
         self.shares_of(service_id).find_map(|share| match share {

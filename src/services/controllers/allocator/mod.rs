@@ -80,8 +80,8 @@ impl Allocator {
         *self.host_subnets.lock() = subnets;
     }
 
-    /// Calls [`services_sharing_addresses`] if this leader has inherited duplicates. It never
-    /// creates any, so the scan is normally skipped.
+    /// Calls [`services_sharing_addresses`] if the store had duplicate allocations when this leader
+    /// loaded it. Our allocator never creates duplicates, so the scan is normally skipped.
     pub(crate) fn services_sharing_addresses(&self, store: &Store) -> Vec<String> {
         let state = self.state.lock().upgrade();
         if !state.is_some_and(|state| state.lock().had_duplicates) {
@@ -93,8 +93,10 @@ impl Allocator {
     pub(crate) fn leader_service(&self) -> Arc<dyn LeaderService> {
         let allocator = self.clone();
         scanning_loop(move |_| {
-            // The first leader allocates the ingress network, which no request has created.
+            // Requests that create networks refresh the host subnets. The first ingress network is
+            // created without a request, so set them here too.
             allocator.set_host_subnets(local_subnets());
+
             let reconciler = AllocatorLoop {
                 host_subnets: allocator.host_subnets.clone(),
                 ..AllocatorLoop::default()
@@ -105,10 +107,11 @@ impl Allocator {
     }
 }
 
-/// Returns the names of the services that have a running task with the address of another one.
+/// Returns the names of the services that have a running task whose address another task also has.
 /// Docker's manager can assign an address twice.
 pub fn services_sharing_addresses(view: &ReadTx) -> Result<Vec<String>, StoreError> {
-    let (mut holders, mut service_ids) = (HashMap::new(), BTreeSet::new());
+    let mut holders = HashMap::new();
+    let mut service_ids = BTreeSet::new();
     let is_running = |_, observed| observed == RUNNING;
     view.each_task_in_states(is_running, |task| {
         for attachment in &task.networks {
@@ -120,6 +123,7 @@ pub fn services_sharing_addresses(view: &ReadTx) -> Result<Vec<String>, StoreErr
             }
         }
     })?;
+
     let mut names = Vec::new();
     for id in &service_ids {
         let service = view.get::<Service>(id)?;
@@ -192,7 +196,8 @@ impl TaskLoader for AllocatorLoop {
         now: Now,
     ) -> Result<(), StoreError> {
         self.audited_revision = state.revision();
-        (self.audit_due, self.audit_backlog) = (None, None);
+        self.audit_due = None;
+        self.audit_backlog = None;
         *self.state.lock() = state;
         self.update_due_times(now);
         Ok(())
@@ -221,6 +226,7 @@ impl Reconciler for AllocatorLoop {
                 backlog.push((batch.index, change.clone()));
             }
         }
+
         self.audit_backlog
             .take_if(|backlog| backlog.len() > AUDIT_BACKLOG_MAX);
         self.update_due_times(now);
@@ -241,26 +247,8 @@ impl Reconciler for AllocatorLoop {
         let mut result = PassResult::default();
         match work {
             Work::Write(updates) => {
-                let write = |updates: Vec<Update>| {
-                    update_in_batches(&store, updates, "store an allocation", move |tx, update| {
-                        update.apply(tx, now.wall)
-                    })
-                };
-                let applied = write(updates).await?;
-                // An outcome of `None` means that the store rejected the update because the object
-                // outgrew a log entry. A retry would be futile, so report it in the task's status.
-                let mut errors = Vec::new();
-                for outcome in &applied {
-                    if let (Update::Task { id, .. }, None) = outcome {
-                        errors.push(Update::TaskError {
-                            full_network_ids: Vec::new(),
-                            id: id.clone(),
-                            error: "task is too large to store; attach fewer networks".to_owned(),
-                            lack: Lack::Network,
-                        });
-                    }
-                }
-                write(errors).await?;
+                let applied = write_updates(&store, updates, now).await?;
+                write_updates(&store, oversized_task_errors(&applied), now).await?;
                 result.has_stale_updates = applied
                     .iter()
                     .any(|(_, applied)| *applied != Some(ApplyOutcome::Done));
@@ -269,8 +257,9 @@ impl Reconciler for AllocatorLoop {
             Work::Audit => {
                 let rebuilt = read(&store, move |view| {
                     Ok((State::load(view, now.instant)?, view.applied()))
-                });
-                result.rebuilt = Some(rebuilt.await?);
+                })
+                .await?;
+                result.rebuilt = Some(rebuilt);
             }
         }
         Ok(result)
@@ -288,6 +277,35 @@ impl Reconciler for AllocatorLoop {
     }
 }
 
+/// Stores allocations. The outcome of an update is `None` if the store rejected it.
+async fn write_updates(
+    store: &Store,
+    updates: Vec<Update>,
+    now: Now,
+) -> Result<Vec<(Update, Option<ApplyOutcome>)>, StoreError> {
+    update_in_batches(store, updates, "store an allocation", move |tx, update| {
+        update.apply(tx, now.wall)
+    })
+    .await
+}
+
+/// Returns an error status for each task whose allocation the store rejected. That happens if the
+/// task has outgrown a raft log entry, so a retry would be futile.
+fn oversized_task_errors(applied: &[(Update, Option<ApplyOutcome>)]) -> Vec<Update> {
+    let mut errors = Vec::new();
+    for outcome in applied {
+        if let (Update::Task { id, .. }, None) = outcome {
+            errors.push(Update::TaskError {
+                full_network_ids: Vec::new(),
+                id: id.clone(),
+                error: "task is too large to store; attach fewer networks".to_owned(),
+                lack: Lack::Network,
+            });
+        }
+    }
+    errors
+}
+
 impl AllocatorLoop {
     fn update_due_times(&mut self, now: Now) {
         let state = self.state.lock();
@@ -303,13 +321,16 @@ impl AllocatorLoop {
         if self.has_unsettled_pass {
             return Some(Work::Barrier);
         }
+
         let mut state = self.state.lock();
         state.host_subnets.clone_from(&self.host_subnets.lock());
+
         if self.audit_due.take_if(|due| *due <= now.instant).is_some() {
             self.audited_revision = state.revision();
             self.audit_backlog = Some(Vec::new());
             return Some(Work::Audit);
         }
+
         let updates = state.plan(now.instant);
         (!updates.is_empty()).then_some(Work::Write(updates))
     }
@@ -323,6 +344,7 @@ impl AllocatorLoop {
         for (_, change) in backlog.iter().filter(|(at, _)| *at > index) {
             rebuilt.observe(change, now.instant);
         }
+
         let mut state = self.state.lock();
         if state.ledger() != rebuilt.ledger() {
             error!(

@@ -21,6 +21,7 @@ pub(crate) fn validate_ipam_config(config: &IpamConfig) -> Result<(), AllocError
     let subnet = Subnet::parse(config)?.cidr();
     network::check_assignable(subnet)
         .map_err(|error| AllocError::InvalidSpec(error.to_string()))?;
+
     // `Subnet::parse` must accept a range wider than its subnet, as SwarmKit may have stored one.
     match config.range.parse::<IpNet>() {
         Ok(range) if !subnet.contains(&range) => Err(AllocError::InvalidSpec(format!(
@@ -62,6 +63,7 @@ impl Usage {
                 });
             }
         }
+
         let ids = vxlan_ids(network).unwrap_or_default().into_iter();
         self.vxlan_ids.extend(ids.map(|id| (id, owner.to_owned())));
     }
@@ -90,11 +92,16 @@ impl AddressSpace {
             .flat_map(|cluster| &cluster.default_address_pool);
         let mut pools: Vec<Ipv4Net> = pools.filter_map(|pool| pool.parse().ok()).collect();
         pools.sort();
+
         // SwarmKit ignores a subnet size that is stored without a pool.
-        let configured = cluster.filter(|_| !pools.is_empty());
+        let subnet_size = match cluster {
+            Some(cluster) if !pools.is_empty() => cluster.subnet_size,
+            _ => 0,
+        };
+
         AddressSpace {
             config: NetworkConfig {
-                subnet_size: configured.map_or(0, |cluster| cluster.subnet_size),
+                subnet_size,
                 default_address_pool: pools,
                 ..NetworkConfig::default()
             },
@@ -125,6 +132,7 @@ impl AddressSpace {
         {
             return Err(AllocError::DuplicateIngress(existing.clone()));
         }
+
         let mut driver = Driver {
             name: network::driver(network).to_owned(),
             ..Driver::default()
@@ -133,6 +141,7 @@ impl AddressSpace {
             driver: Some(Driver::default()),
             configs: Vec::new(),
         };
+
         if driver.name == OVERLAY_DRIVER {
             ipam.driver = Some(ipam_driver(network)?);
             ipam.configs = self.allocate_subnets(network)?;
@@ -146,6 +155,7 @@ impl AddressSpace {
                 NODE_LOCAL_DRIVERS.join(", ")
             )));
         }
+
         Ok(Network {
             driver_state: Some(driver),
             ipam: Some(ipam),
@@ -155,6 +165,7 @@ impl AddressSpace {
 
     fn allocate_subnets(&self, network: &Network) -> Result<Vec<IpamConfig>, AllocError> {
         let mut configs = ipam_configs(network).to_vec();
+
         // The overlay driver needs at least one IPv4 subnet.
         if configs.iter().all(|config| config.subnet.contains(':')) {
             configs.push(IpamConfig {
@@ -162,6 +173,7 @@ impl AddressSpace {
                 ..IpamConfig::default()
             });
         }
+
         // Explicit subnets go first, so that automatic ones do not take their place.
         let mut ordered: Vec<_> = configs.iter_mut().collect();
         ordered.sort_by_key(|config| self.automatic_prefix_len(config).is_some());
@@ -170,6 +182,7 @@ impl AddressSpace {
             if let Some(prefix_len) = self.automatic_prefix_len(config) {
                 config.subnet = self.choose_subnet(prefix_len, &own_blocks)?.to_string();
             }
+
             let mut subnet = Subnet::parse(config)?;
             let block = Block {
                 subnet: subnet.cidr(),
@@ -177,6 +190,7 @@ impl AddressSpace {
                 owner: network::name(network).to_owned(),
             };
             check_overlap(&block, self.taken.blocks.iter().chain(&own_blocks))?;
+
             config.subnet = block.subnet.to_string();
             if config.gateway.is_empty() {
                 let gateway = subnet.next_free().ok_or_else(|| {
@@ -215,8 +229,10 @@ impl AddressSpace {
                 .iter()
                 .find_map(|pool| lowest_free(*pool, prefix_len, &used))
         };
-        // If the hosts leave no room, their widest subnets are ignored first. A route to 10.0.0.0/8
-        // covers the whole default pool, but the LAN within it can still be avoided.
+
+        // Avoid the subnets of the managers' hosts. If that leaves nothing, ignore the widest ones
+        // first: a route to 10.0.0.0/8 covers the whole default pool, but the LAN within it can
+        // still be avoided.
         let mut host_subnets = self.host_subnets.clone();
         while let Some(widest) = host_subnets.iter().map(IpNet::prefix_len).min() {
             if let Some(subnet) = choose(&self.avoided.blocks, &host_subnets) {
@@ -224,6 +240,8 @@ impl AddressSpace {
             }
             host_subnets.retain(|subnet| subnet.prefix_len() > widest);
         }
+
+        // As a last resort, also use the subnets of recently removed or unallocated networks.
         choose(&self.avoided.blocks, &[])
             .or_else(|| choose(&[], &[]))
             .ok_or_else(|| AllocError::SubnetsExhausted {
@@ -239,10 +257,11 @@ impl AddressSpace {
         configs: &[IpamConfig],
     ) -> Result<String, AllocError> {
         // Each subnet needs one ID, unless both its `family` and its address are IPv6.
-        let configs = configs.iter();
         let count = configs
+            .iter()
             .filter(|config| config.family() != AddressFamily::Ipv6 || !config.subnet.contains(':'))
             .count();
+
         let mut requested = vxlan_ids(network)?;
         requested.truncate(count);
         for (index, &id) in requested.iter().enumerate() {
@@ -257,6 +276,7 @@ impl AddressSpace {
                 });
             }
         }
+
         let free = AUTOMATIC_VXLAN_IDS.filter(|id| {
             !self.taken.vxlan_ids.contains_key(id)
                 && !self.avoided.vxlan_ids.contains_key(id)
@@ -298,6 +318,7 @@ fn lowest_free(pool: Ipv4Net, prefix_len: u32, used: &[IpNet]) -> Option<Ipv4Net
         }
         start = start.max((used.end() + 1).next_multiple_of(size));
     }
+
     let start = u32::try_from(start).ok()?;
     let subnet = Ipv4Net::new(start.into(), prefix_len.try_into().ok()?).ok()?;
     pool.contains(&subnet).then_some(subnet)
@@ -339,6 +360,7 @@ fn ipam_driver(network: &Network) -> Result<Driver, AllocError> {
             "IPAM driver {name} not found; only {IPAM_DRIVER} is supported"
         )));
     }
+
     Ok(Driver {
         name: IPAM_DRIVER.to_owned(),
         options,

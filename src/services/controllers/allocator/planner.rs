@@ -66,24 +66,28 @@ impl Planner<'_> {
         })
     }
 
-    /// Returns the task's attachments, ingress first. No address is held back from an *heir*, a task
-    /// whose predecessor has just ended.
+    /// Returns the task's attachments, ingress first. `is_heir` means that the task replaces
+    /// a task that has just ended, so it may also take an address that is held back for nodes.
     pub(crate) fn task_attachments(
         &mut self,
         task: &TaskInput,
         service: Option<&ServiceInput>,
         is_heir: bool,
     ) -> Result<Vec<Attachment>, Blocked> {
-        let ingress = self
-            .ingress_for(service.filter(|_| !task.skips_ingress))?
-            .map(|target| NetworkAttachmentConfig {
-                target,
-                ..NetworkAttachmentConfig::default()
-            });
+        let ingress_id = if task.skips_ingress {
+            None
+        } else {
+            self.ingress_for(service)?
+        };
+        let ingress = ingress_id.map(|target| NetworkAttachmentConfig {
+            target,
+            ..NetworkAttachmentConfig::default()
+        });
         let configs = match service {
             Some(service) if task.networks.is_empty() => &service.legacy_networks,
             _ => &task.networks,
         };
+
         let mut attached_ids = HashSet::new();
         let mut attachments = Vec::new();
         for config in ingress
@@ -112,13 +116,18 @@ impl Planner<'_> {
     fn ports(&mut self, service: &ServiceInput) -> Result<Vec<PortConfig>, AllocError> {
         let spec = service.spec.as_ref().map_or(&[][..], |spec| &spec.ports);
         let current = service.endpoint.as_ref().map_or(&[][..], |e| &e.ports);
-        let owned_ports = current.iter().filter(|port| is_ingress_port(port));
-        let mut owned_ports: HashSet<_> = owned_ports.map(published_port).collect();
+        let mut owned_ports: HashSet<_> = current
+            .iter()
+            .filter(|port| is_ingress_port(port))
+            .map(published_port)
+            .collect();
+
         let mut ports = ports::reuse_dynamic_ports(spec, current);
         for config in ports.iter_mut().filter(|port| is_ingress_port(port)) {
             if config.published_port == 0 {
                 config.published_port = self.dynamic_port(service, config)?;
             }
+
             let port = published_port(config);
             if !owned_ports.remove(&port) {
                 self.ledger.ports.check_free(port)?;
@@ -131,7 +140,8 @@ impl Planner<'_> {
         Ok(ports)
     }
 
-    /// Chooses a port. After a rollback, it is the one that the surviving tasks still publish.
+    /// Chooses a dynamic published port. Prefers the port that the service's tasks still publish,
+    /// so that a rollback gets its old port back.
     fn dynamic_port(
         &mut self,
         service: &ServiceInput,
@@ -151,17 +161,20 @@ impl Planner<'_> {
         }
     }
 
-    /// Returns virtual IPs for the networks that a task of an earlier spec has, and its service has
-    /// left. A rollback keeps such a task, and the service then takes them over. If a subnet is
-    /// full, the task runs without one.
+    /// Returns virtual IPs for a task of an old revision, in the networks that its service no longer
+    /// uses. After a rollback the task keeps running, and the service adopts these addresses. If a
+    /// subnet is full, the task runs without a virtual IP there.
     pub(crate) fn former_virtual_ips(
         &mut self,
         service: &ServiceInput,
         attachments: &[Attachment],
     ) -> Vec<VirtualIp> {
         let mut vips = Vec::new();
-        for id in attachments.iter().map(|it| &it.network.id) {
-            let mut current = service.endpoint.iter().flat_map(|it| &it.virtual_ips);
+        for id in attachments.iter().map(|attachment| &attachment.network.id) {
+            let mut current = service
+                .endpoint
+                .iter()
+                .flat_map(|endpoint| &endpoint.virtual_ips);
             if has_virtual_ips(service)
                 && current.all(|vip| vip.network_id != *id)
                 && let Ok(vip) = self.virtual_ip(service, id)
@@ -172,34 +185,46 @@ impl Planner<'_> {
         vips
     }
 
-    /// Chooses a virtual IP. If tasks of the service still have one in the network, it is theirs.
+    /// Chooses a virtual IP. Reuses the one that the service's tasks still have in the network.
     fn virtual_ip(&mut self, service: &ServiceInput, id: &str) -> Result<VirtualIp, Blocked> {
         let former = self.ledger.virtual_ip_of_tasks(&service.id, id);
-        let (ipam, network_id) = (self.ipam(id)?, id.to_owned());
-        let mut addr = String::new();
-        if !ipam.is_node_local() {
-            let address = former
-                .map_or_else(|| ipam.next_free(), Ok)
-                .map_err(|error| Blocked::new(Wait::Capacity(id.to_owned()), error))?;
-            self.claim(Claim::Share {
-                service_id: service.id.clone(),
-                share: Share::VirtualIp {
-                    network_id: id.to_owned(),
-                    address,
-                },
+        let ipam = self.ipam(id)?;
+        let network_id = id.to_owned();
+        if ipam.is_node_local() {
+            return Ok(VirtualIp {
+                network_id,
+                addr: String::new(),
             });
-            addr = address.to_string();
         }
-        Ok(VirtualIp { network_id, addr })
+
+        let address = match former {
+            Some(address) => address,
+            None => ipam
+                .next_free()
+                .map_err(|error| Blocked::new(Wait::Capacity(id.to_owned()), error))?,
+        };
+        self.claim(Claim::Share {
+            service_id: service.id.clone(),
+            share: Share::VirtualIp {
+                network_id: id.to_owned(),
+                address,
+            },
+        });
+        Ok(VirtualIp {
+            network_id,
+            addr: address.to_string(),
+        })
     }
 
     fn virtual_ips(&mut self, service: &ServiceInput) -> Result<Vec<VirtualIp>, Blocked> {
         if !has_virtual_ips(service) {
             return Ok(Vec::new());
         }
+
         let ingress = self.ingress_for(Some(service))?;
         let desired = || ingress.iter().chain(&service.network_ids);
         let mut missing: HashSet<&String> = desired().collect();
+
         let mut vips = Vec::new();
         for vip in service.endpoint.iter().flat_map(|e| &e.virtual_ips) {
             if can_keep_address(self.ledger, &vip.network_id, &vip.addr)
@@ -208,6 +233,7 @@ impl Planner<'_> {
                 vips.push(vip.clone());
             }
         }
+
         for network_id in desired().filter(|id| missing.remove(id)) {
             vips.push(self.virtual_ip(service, network_id)?);
         }
@@ -224,13 +250,17 @@ impl Planner<'_> {
         if self.ipam(network_id)?.is_node_local() {
             return Ok(config.addresses.clone());
         }
+
+        // A SwarmKit leader may have stored an address without advancing the task. Keep it.
         let is_reusable = |(id, address): &AttachmentKey| {
             id == network_id && can_keep_address(self.ledger, id, address)
         };
         if let Some((_, address)) = task.recorded.iter().map(attachment_key).find(is_reusable) {
             return Ok(vec![address]);
         }
-        let (node_count, paused_count) = (self.node_count, self.paused_count);
+
+        let node_count = self.node_count;
+        let paused_count = self.paused_count;
         let ipam = self.ipam(network_id)?;
         let address = if let Some(requested) = config.addresses.iter().find(|text| !text.is_empty())
         {
@@ -260,6 +290,8 @@ impl Planner<'_> {
         if !needs_ingress(service.and_then(|service| service.spec.as_ref())) {
             return Ok(None);
         }
+
+        // An ingress network that awaits allocation is not missing, so look for that too.
         let id = self.ledger.ingress_id().or_else(|| {
             let mut networks = self.unallocated.values().map(|entry| &entry.network);
             let ingress = networks.find(|network| network::is_ingress(network))?;

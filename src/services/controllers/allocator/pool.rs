@@ -69,12 +69,15 @@ impl Pool {
             *self.duplicates.entry(value).or_default() += 1;
             return;
         }
+
+        // Merge the value with the adjacent runs.
         let before = value.checked_sub(1).and_then(|below| self.run_of(below));
         let after = value
             .checked_add(1)
             .and_then(|above| self.runs.remove(&above));
         let first = before.map_or(value, |(first, _)| first);
         self.runs.insert(first, after.unwrap_or(value));
+
         self.used += 1;
         self.used_in_range += u128::from(self.range.contains(&value));
     }
@@ -87,6 +90,8 @@ impl Pool {
             }
             return;
         }
+
+        // Split the value's run into the parts below and above it.
         let Some((first, last)) = self.run_of(value) else {
             return;
         };
@@ -97,6 +102,7 @@ impl Pool {
         if value < last {
             self.runs.insert(value + 1, last);
         }
+
         self.used -= 1;
         self.used_in_range -= u128::from(self.range.contains(&value));
     }

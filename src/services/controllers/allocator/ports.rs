@@ -96,6 +96,7 @@ impl Ports {
 pub(super) fn reuse_dynamic_ports(spec: &[PortConfig], current: &[PortConfig]) -> Vec<PortConfig> {
     let key = |port: &PortConfig| (port.name.clone(), port.protocol, port.target_port);
     let explicit: HashSet<Port> = spec.iter().map(published_port).collect();
+
     let mut reusable: HashMap<_, VecDeque<u32>> = HashMap::new();
     for port in current {
         if is_ingress_port(port) && !explicit.contains(&published_port(port)) {
@@ -105,6 +106,7 @@ pub(super) fn reuse_dynamic_ports(spec: &[PortConfig], current: &[PortConfig]) -
                 .push_back(port.published_port);
         }
     }
+
     let mut ports = spec.to_vec();
     for port in &mut ports {
         if is_ingress_port(port) && port.published_port == 0 {

@@ -7,8 +7,8 @@ use std::net::IpAddr;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Key {
     Network(String),
-    /// A new task whose predecessor has just ended. It comes before all that could take the
-    /// addresses which the predecessor may have been stopped for.
+    /// A new task that replaces a task which has just ended. The old task may have been stopped to
+    /// free an address for it, so it is allocated before any other object can take that address.
     Heir(String),
     Node(String),
     Service(String),
@@ -16,7 +16,7 @@ pub(super) enum Key {
     /// started once its node has an address in that network.
     StandaloneStart(String),
     Task(String),
-    /// A task that has a successor, and may publish a port that another service asks for.
+    /// A task that is being replaced, and may still publish a port that another service requests.
     Predecessor(String),
 }
 
@@ -34,7 +34,7 @@ pub(super) enum Wait {
     Ports,
     /// A change to the ports that any service has or asks for.
     PortRequests,
-    /// The time to ask again for the ports that old tasks still publish.
+    /// The retry timer for freeing the ports that old tasks still publish.
     PortRetry,
     /// A change to the allocation of any network.
     Networks,
@@ -42,7 +42,7 @@ pub(super) enum Wait {
     Node(String),
     /// A change to any node.
     Nodes,
-    /// The end of the pause between writes of nodes.
+    /// The end of the delay that rate-limits writes of node objects.
     NodePause,
     /// A change to the allocation of a service.
     Service(String),
@@ -109,6 +109,8 @@ impl Queue {
     pub(crate) fn wake_first(&mut self, wait: &Wait, count: usize) {
         let waiters = self.waiters.get(wait).into_iter().flatten();
         let woken: Vec<Key> = waiters.take(count).cloned().collect();
-        woken.into_iter().for_each(|key| self.push(key));
+        for key in woken {
+            self.push(key);
+        }
     }
 }

@@ -25,10 +25,13 @@ pub(crate) fn tasks_on_network(view: &ReadTx, id: &str) -> Result<By, StoreError
     let mut selectors = vec![By::ReferencedNetwork(id.to_owned())];
     if view
         .get::<Network>(id)?
-        .is_some_and(|it| network::is_ingress(&it))
+        .is_some_and(|network| network::is_ingress(&network))
     {
         view.each::<Task>(By::All, |task| {
-            let mut attached = task.networks.iter().flat_map(|it| &it.network);
+            let mut attached = task
+                .networks
+                .iter()
+                .flat_map(|attachment| &attachment.network);
             if !task::has_stopped(task) && attached.any(|network| network.id == id) {
                 selectors.push(By::IdPrefix(task.id.clone()));
             }
@@ -37,8 +40,8 @@ pub(crate) fn tasks_on_network(view: &ReadTx, id: &str) -> Result<By, StoreError
     Ok(By::Or(selectors))
 }
 
-/// Deletes a network, or marks it if a node that is up has not stopped all of its `tasks`, which
-/// [`tasks_on_network`] has selected.
+/// Deletes a network, or only marks it for deletion if one of its tasks may still be running on a
+/// node that is up. `tasks` is the selector from [`tasks_on_network`].
 pub(crate) fn remove_network(tx: &mut Tx, network: &Network, tasks: By) -> Result<(), StoreError> {
     for task in tx.find::<Task>(tasks)? {
         if !task::has_stopped(&task)
@@ -54,6 +57,7 @@ pub(crate) fn remove_network(tx: &mut Tx, network: &Network, tasks: By) -> Resul
             return Ok(());
         }
     }
+
     tx.delete::<Network>(&network.id)
 }
 
@@ -95,8 +99,10 @@ impl Reconciler for NetworkRemover {
     }
 
     fn next_due(&self) -> Option<Instant> {
-        let checked_at = self.checked_at.filter(|_| !self.marked_ids.is_empty());
-        checked_at.map(|at| at + CHECK_INTERVAL)
+        if self.marked_ids.is_empty() {
+            return None;
+        }
+        Some(self.checked_at? + CHECK_INTERVAL)
     }
 
     fn plan(&mut self, now: Now) -> Option<Vec<String>> {
@@ -105,21 +111,21 @@ impl Reconciler for NetworkRemover {
     }
 
     async fn perform(store: Store, ids: Vec<String>) -> Result<(), StoreError> {
-        let select = move |view: &ReadTx| -> Result<BTreeMap<String, By>, StoreError> {
+        let tasks: BTreeMap<String, By> = read(&store, move |view| {
             ids.into_iter()
                 .map(|id| Ok((id.clone(), tasks_on_network(view, &id)?)))
                 .collect()
-        };
-        let tasks = read(&store, select).await?;
-        let ids = Vec::from_iter(tasks.keys().cloned());
-        let removals = update_in_batches(&store, ids, "remove a network", |tx, id| {
-            let network = tx.get::<Network>(id)?;
-            network.map_or(Ok(()), |network| {
-                remove_network(tx, &network, tasks[id].clone())
-            })
-        });
-        removals.await.map(drop)
-    }
+        })
+        .await?;
 
-    fn settle(&mut self, (): (), _: Now) {}
+        let ids: Vec<String> = tasks.keys().cloned().collect();
+        update_in_batches(&store, ids, "remove a network", |tx, id| {
+            match tx.get::<Network>(id)? {
+                Some(network) => remove_network(tx, &network, tasks[id].clone()),
+                None => Ok(()),
+            }
+        })
+        .await?;
+        Ok(())
+    }
 }

@@ -31,17 +31,18 @@ use crate::storage::{Action, AnyObject, By, Change, ReadTx, StoreError, StoreObj
 /// Maximum number of objects per plan, which bounds its memory and the time to compute it.
 const PLAN_OBJECTS_MAX: usize = 5_000;
 
-/// Maximum number of nodes that a task in a full subnet names as preferred.
+/// Maximum number of preferred nodes that are recorded on a task whose subnet is nearly full.
 const PREFERRED_NODES_MAX: usize = 128;
 
-/// The pause between writes of nodes for each attachment that a plan rewrote unchanged, and its
-/// bounds. A shorter pause is skipped. A node embeds a copy of each of its networks, and is stored
-/// and sent to its agent whole, so adding attachments one at a time would have quadratic cost.
+/// The rate limit for writes of node objects. A node embeds a copy of each of its networks, and is
+/// stored and sent to its agent whole, so adding attachments one at a time would have quadratic
+/// cost. After a plan, node writes therefore pause for this long per attachment that was rewritten
+/// unchanged. A pause is skipped below [`PAUSE_MIN`], and capped at [`PAUSE_MAX`].
 const PAUSE_PER_ATTACHMENT: Duration = Duration::from_micros(100);
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 pub(super) const PAUSE_MAX: Duration = Duration::from_millis(200);
 
-/// Time between two requests for a port that an old task still publishes.
+/// Interval between attempts to stop an old task whose published port another service needs.
 const PORT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The allocation status of a service, on which its tasks depend.
@@ -63,7 +64,7 @@ pub(super) struct State {
     /// The addresses and ports chosen so far by the running call of [`State::plan`]. They are in
     /// the ledger, so that none is chosen twice, and are removed from it before the call returns.
     tentative_claims: Vec<Claim>,
-    /// The results of [`State::preferred_nodes`] in the running plan, by the IDs of the short networks.
+    /// The results of [`State::preferred_nodes`] in this plan, by the IDs of the nearly full networks.
     preferred_cache: HashMap<Vec<String>, Vec<String>>,
     queue: Queue,
     /// The cluster object, for its address pools, which are fixed when the cluster is created.
@@ -82,7 +83,7 @@ pub(super) struct State {
     new_tasks: BTreeMap<String, TaskInput>,
     /// The claims of each task that [`awaits_start`].
     awaiting_start: HashMap<String, Vec<Claim>>,
-    /// The IDs of each prepared successor and of its service, by the ID of its predecessor.
+    /// The task ID and service ID of each replacement that waits to start, by the old task's ID.
     successors: HashMap<String, (String, String)>,
 }
 
@@ -104,6 +105,8 @@ impl State {
             cluster: view.find::<Cluster>(By::All)?.pop(),
             ..State::default()
         };
+
+        // Networks come first, because the other objects' addresses are recorded in their pools.
         view.each::<Network>(By::All, |network| state.restore(network, now))?;
         view.each::<Node>(By::All, |node| state.restore(node, now))?;
         view.each::<Service>(By::All, |service| state.restore(service, now))?;
@@ -147,7 +150,12 @@ impl State {
         if self.queue.has_ready() || self.available_capacity().next().is_some() {
             return Some(now);
         }
-        let pause_end = self.nodes_paused_until.filter(|_| self.paused_count() > 0);
+
+        let pause_end = if self.paused_count() > 0 {
+            self.nodes_paused_until
+        } else {
+            None
+        };
         pause_end.into_iter().chain(self.port_retry_at).min()
     }
 
@@ -161,18 +169,8 @@ impl State {
     /// The chosen addresses and ports count as used only once the writes are observed, so the
     /// caller must observe every successful write before it plans again.
     pub(crate) fn plan(&mut self, now: Instant) -> Vec<Update> {
-        let available = self
-            .available_capacity()
-            .map(|(wait, count)| (wait.clone(), count));
-        for (wait, count) in available.collect::<Vec<_>>() {
-            self.queue.wake_first(&wait, count);
-        }
-        if self.nodes_paused_until.take_if(|end| *end <= now).is_some() {
-            self.queue.wake(&Wait::NodePause);
-        }
-        if self.port_retry_at.take_if(|at| *at <= now).is_some() {
-            self.queue.wake(&Wait::PortRetry);
-        }
+        self.wake_due(now);
+
         let mut space = None;
         let mut updates = Vec::new();
         for _ in 0..PLAN_OBJECTS_MAX {
@@ -197,10 +195,13 @@ impl State {
                 None => break,
             });
         }
+
+        // Only committed writes may stay in the ledger, so that a failed write needs no rollback.
         for claim in std::mem::take(&mut self.tentative_claims) {
             self.ledger.remove(&claim);
         }
         self.preferred_cache.clear();
+
         let rewritten: u32 = updates.iter().map(Update::kept_attachments).sum();
         let pause = (PAUSE_PER_ATTACHMENT * rewritten).min(PAUSE_MAX);
         if pause >= PAUSE_MIN {
@@ -209,13 +210,35 @@ impl State {
         updates
     }
 
+    /// Requeues the objects for which addresses have become free, or whose timer has expired.
+    fn wake_due(&mut self, now: Instant) {
+        let available: Vec<_> = self
+            .available_capacity()
+            .map(|(wait, count)| (wait.clone(), count))
+            .collect();
+        for (wait, count) in available {
+            self.queue.wake_first(&wait, count);
+        }
+
+        if self.nodes_paused_until.take_if(|end| *end <= now).is_some() {
+            self.queue.wake(&Wait::NodePause);
+        }
+        if self.port_retry_at.take_if(|at| *at <= now).is_some() {
+            self.queue.wake(&Wait::PortRetry);
+        }
+    }
+
     /// Requeues the objects that wait for a specific address or a port. An earlier object in the
     /// same plan may have taken it. If that object's update was discarded as stale, the address or
     /// port is free, but no store change will wake the waiters.
     pub(crate) fn retry_conflicts(&mut self) {
-        let waits = self.queue.conditions();
-        let waits = waits.filter(|wait| matches!(wait, Wait::Address(_) | Wait::Ports));
-        for wait in waits.cloned().collect::<Vec<_>>() {
+        let waits: Vec<_> = self
+            .queue
+            .conditions()
+            .filter(|wait| matches!(wait, Wait::Address(_) | Wait::Ports))
+            .cloned()
+            .collect();
+        for wait in waits {
             self.queue.wake(&wait);
         }
     }
@@ -229,6 +252,7 @@ impl State {
         {
             self.ledger.restore_retired(&task.networks, now);
         }
+
         for claim in &claims {
             // If two objects hold the same address or port, both keep it: taking it away could
             // break a working service.
@@ -245,6 +269,7 @@ impl State {
             }
             self.ledger.insert(claim);
         }
+
         self.track(&object);
     }
 
@@ -254,14 +279,16 @@ impl State {
             return;
         }
         self.revision += 1;
-        // A node keeps most of its attachments, and new ones are appended.
+
+        // Skip the common prefix. A node keeps most of its attachments, and new ones are appended.
         let kept = old
             .iter()
             .zip(new)
             .take_while(|(old, new)| old == new)
             .count();
-        let (old, new) = (&old[kept..], &new[kept..]);
-        for claim in new {
+
+        // Add before removing, so that a claim in both lists never appears to be released.
+        for claim in &new[kept..] {
             if let Claim::NodeAttachment { node_id, .. } = claim
                 && !self.ledger.is_held(claim)
             {
@@ -269,10 +296,13 @@ impl State {
             }
             self.ledger.insert(claim);
         }
-        for claim in old {
+
+        for claim in &old[kept..] {
             self.ledger.remove(claim);
+            if self.ledger.is_held(claim) {
+                continue;
+            }
             match claim {
-                _ if self.ledger.is_held(claim) => {}
                 Claim::Address { address, .. } => self.queue.wake(&Wait::Address(*address)),
                 Claim::Port { .. } => self.queue.wake(&Wait::Ports),
                 Claim::Share { share, .. } => self.queue.wake(&match share {
@@ -292,6 +322,7 @@ impl State {
         if let AnyObject::Task(task) = object {
             self.track_succession(task, is_terminal(task));
         }
+
         match object {
             AnyObject::Network(network) if network::is_allocated(network) => {
                 self.ledger.insert_network(network);
@@ -362,7 +393,8 @@ impl State {
         }
     }
 
-    /// Notes a change to a task that may be a predecessor or a successor.
+    /// Tracks which tasks are being replaced. When an old task ends, its unallocated replacement
+    /// moves to the front of the queue to take over the freed addresses.
     fn track_succession(&mut self, task: &Task, has_ended: bool) {
         if has_ended && let Some((heir_id, _)) = self.successors.remove(&task.id) {
             self.queue.remove(&Key::Predecessor(task.id.clone()));
@@ -370,7 +402,8 @@ impl State {
                 self.queue.push(Key::Heir(heir_id));
             }
         }
-        let Some(old_id) = Succession::of(task).map(|it| it.predecessor_id.into_owned()) else {
+
+        let Some(old_id) = Succession::of(task).map(|link| link.predecessor_id.into_owned()) else {
             return;
         };
         let is_tracked = self
@@ -378,6 +411,7 @@ impl State {
             .get(&old_id)
             .is_some_and(|(id, _)| *id == task.id);
         let is_prepared = task.desired_state == READY && !has_ended;
+
         if is_prepared && !is_tracked {
             let ids = (task.id.clone(), task.service_id.clone());
             self.successors.insert(old_id.clone(), ids);
@@ -400,6 +434,7 @@ impl State {
     fn on_network_allocated_or_removed(&mut self, network: &Network) {
         self.unallocated.remove(&network.id);
         self.queue.wake(&Wait::Networks);
+
         let is_ingress = network::is_ingress(network);
         for (node_id, attachments) in &self.nodes {
             if is_ingress || attachments.iter().any(|(id, _)| *id == network.id) {
@@ -433,15 +468,16 @@ impl State {
     fn address_space(&mut self, now: Instant) -> AddressSpace {
         let mut space = AddressSpace::new(self.cluster.as_deref());
         space.host_subnets.clone_from(&self.host_subnets);
-        self.ledger
-            .networks()
-            .for_each(|network| space.insert(network));
-        self.ledger
-            .prune_retired(now)
-            .for_each(|network| space.exclude_from_allocation(network));
-        self.unallocated
-            .values()
-            .for_each(|entry| space.exclude_from_allocation(&entry.network));
+        for network in self.ledger.networks() {
+            space.insert(network);
+        }
+
+        for network in self.ledger.prune_retired(now) {
+            space.exclude_from_allocation(network);
+        }
+        for entry in self.unallocated.values() {
+            space.exclude_from_allocation(&entry.network);
+        }
         space
     }
 
@@ -474,6 +510,7 @@ impl State {
             missing.contains(id) && can_keep_address(&self.ledger, id, address)
         });
         missing.retain(|id| keep.iter().all(|(kept_id, _)| kept_id != id));
+
         let mut add = Vec::new();
         for network_id in missing {
             match self.try_allocate(|planner| planner.node_attachment(&network_id)) {
@@ -481,6 +518,7 @@ impl State {
                 Err(blocked) => self.park(Key::Node(id.clone()), blocked),
             }
         }
+
         (keep.len() < old_count || !add.is_empty()).then_some(Update::Node { id, keep, add })
     }
 
@@ -493,6 +531,7 @@ impl State {
                     None => endpoint.ports.is_empty() && endpoint.virtual_ips.is_empty(),
                 };
                 if !is_current {
+                    // The service's tasks copy its endpoint, so they wait until that is stored.
                     self.services.get_mut(&id)?.1 = ServiceStatus::Pending;
                     return Some(Update::Service {
                         id,
@@ -508,6 +547,7 @@ impl State {
                 error.map_or(ServiceStatus::Pending, ServiceStatus::Failed)
             }
         };
+
         if status != previous {
             self.services.get_mut(&id)?.1 = status;
             self.queue.wake(&Wait::Service(id));
@@ -515,33 +555,42 @@ impl State {
         None
     }
 
-    /// Asks for the ports that a predecessor's service has given up, and another one has claimed.
+    /// Asks for an old task to be stopped early if it still publishes a port that its service has
+    /// dropped and another service has since requested.
     fn plan_predecessor(&mut self, old_id: String, now: Instant) -> Option<Update> {
         let (id, service_id) = self.successors.get(&old_id)?;
         let (service, _) = self.services.get(service_id)?;
+
+        // Find the ports that the service's old tasks publish, but its spec no longer lists.
         let published = self.ledger.ports_of_tasks(service_id);
         let mut ports: BTreeSet<Port> = published.map(|(port, _)| port).collect();
-        for config in service.spec.iter().flat_map(|it| &it.ports) {
+        for config in service.spec.iter().flat_map(|spec| &spec.ports) {
             ports.remove(&published_port(config));
         }
         if !ports.is_empty() {
             self.queue
                 .park(Key::Predecessor(old_id.clone()), Wait::PortRequests);
         }
-        for config in service.endpoint.iter().flat_map(|it| &it.ports) {
+
+        for config in service.endpoint.iter().flat_map(|endpoint| &endpoint.ports) {
             ports.remove(&published_port(config));
         }
         ports.retain(|port| self.ledger.ports.has_several_holders(*port));
         if ports.is_empty() {
             return None;
         }
+
         let mut claims = Vec::new();
         for (other, _) in self.services.values() {
-            let requested = other.spec.iter().flat_map(|it| &it.ports);
-            let claimed = requested.filter(|it| ports.contains(&published_port(it)));
-            claims.extend(claimed.map(|it| (other.id.clone(), it.clone())));
+            for config in other.spec.iter().flat_map(|spec| &spec.ports) {
+                if ports.contains(&published_port(config)) {
+                    claims.push((other.id.clone(), config.clone()));
+                }
+            }
         }
-        // A drain, a disruption budget or a claimant's constraints may spare the old task for now.
+
+        // The stop may be declined for now, because of a drain, a disruption budget or the other
+        // service's constraints, so ask again later.
         self.queue.park(Key::Predecessor(old_id), Wait::PortRetry);
         self.port_retry_at.get_or_insert(now + PORT_RETRY_INTERVAL);
         Some(Update::FreePorts {
@@ -552,25 +601,31 @@ impl State {
 
     fn plan_task(&mut self, id: String, is_heir: bool) -> Option<Update> {
         let task = self.new_tasks.get(&id)?.clone();
+
+        // A task copies its service's endpoint, so the service must be allocated first.
         let service_wait = Wait::Service(task.service_id.clone());
         let service = match self.services.get(&task.service_id) {
             None if task.service_id.is_empty() => Ok(None),
             Some((service, ServiceStatus::Allocated)) => Ok(Some(service.clone())),
             Some((_, ServiceStatus::Failed(error))) => {
-                Err(Blocked::new(service_wait.clone(), AllocError::clone(error)))
+                Err(Blocked::new(service_wait, AllocError::clone(error)))
             }
-            _ => Err(Blocked::new(service_wait.clone(), None)),
+            _ => Err(Blocked::new(service_wait, None)),
         };
+
         let allocation = service.and_then(|service| {
             self.try_allocate(|planner| {
                 let networks = planner.task_attachments(&task, service.as_deref(), is_heir)?;
                 let former_vips = match service.as_deref() {
-                    Some(it) if task.is_fallback => planner.former_virtual_ips(it, &networks),
+                    Some(service) if task.is_fallback => {
+                        planner.former_virtual_ips(service, &networks)
+                    }
                     _ => Vec::new(),
                 };
                 Ok((networks, service, former_vips))
             })
         });
+
         match allocation {
             Ok((networks, service, former_vips)) => Some(Update::Task {
                 id,
@@ -579,36 +634,52 @@ impl State {
                 service,
                 former_vips,
             }),
-            Err(blocked) => {
-                let error = blocked.error.as_ref().map(|it| (it.to_string(), it.lack()));
-                // The predecessor must have an address to give in each network that is full.
-                let mut full_network_ids = Vec::new();
-                if let Wait::TaskCapacity(first) = &blocked.wait {
-                    full_network_ids.push(first.clone());
-                    for other in task.networks.iter().map(|it| &it.target) {
-                        if other != first && self.is_full(other) {
-                            full_network_ids.push(other.clone());
-                            let wait = Wait::TaskCapacity(other.clone());
-                            self.queue.park(Key::Task(id.clone()), wait);
-                        }
-                    }
+            Err(blocked) => self.park_task(id, &task, blocked),
+        }
+    }
+
+    /// Makes a task wait for every event that could unblock its allocation. Returns the write that
+    /// shows the error in the task's status, if there is an error to show.
+    fn park_task(&mut self, id: String, task: &TaskInput, blocked: Blocked) -> Option<Update> {
+        let error = blocked
+            .error
+            .as_ref()
+            .map(|error| (error.to_string(), error.lack()));
+
+        // List all full networks, not just the first. Stopping the task that this one replaces helps
+        // only if that frees an address in each of them.
+        let mut full_network_ids = Vec::new();
+        if let Wait::TaskCapacity(first) = &blocked.wait {
+            full_network_ids.push(first.clone());
+            for other in task.networks.iter().map(|config| &config.target) {
+                if other != first && self.is_full(other) {
+                    full_network_ids.push(other.clone());
+                    let wait = Wait::TaskCapacity(other.clone());
+                    self.queue.park(Key::Task(id.clone()), wait);
                 }
-                self.park(Key::Task(id.clone()), blocked);
-                // Also wait for the service: an update can unblock the task, for example by
-                // unpublishing a port.
-                self.queue.park(Key::Task(id.clone()), service_wait);
-                // The predecessor gives up its address only once some node suits the task.
-                if task.is_successor && !full_network_ids.is_empty() {
-                    self.queue.park(Key::Task(id.clone()), Wait::Nodes);
-                }
-                error.map(|(error, lack)| Update::TaskError {
-                    id,
-                    error,
-                    lack,
-                    full_network_ids,
-                })
             }
         }
+        self.park(Key::Task(id.clone()), blocked);
+
+        // Also wait for the service: an update can unblock the task, for example by
+        // unpublishing a port.
+        self.queue.park(
+            Key::Task(id.clone()),
+            Wait::Service(task.service_id.clone()),
+        );
+
+        // The old task is stopped for its address only if the replacement can be scheduled, so a
+        // node change can unblock the task too.
+        if task.is_successor && !full_network_ids.is_empty() {
+            self.queue.park(Key::Task(id.clone()), Wait::Nodes);
+        }
+
+        error.map(|(error, lack)| Update::TaskError {
+            id,
+            error,
+            lack,
+            full_network_ids,
+        })
     }
 
     fn is_full(&self, network_id: &str) -> bool {
@@ -617,26 +688,33 @@ impl State {
         })
     }
 
-    /// Returns the IDs of the nodes that are attached to those of a task's networks which may have
-    /// no address for a further node. Returns none if there is no such network.
+    /// Returns the nodes that a task should prefer because one of its networks is nearly full: those
+    /// that are already attached, and so need no further address. Empty if no network is that full.
     fn preferred_nodes(&mut self, networks: &[Attachment]) -> Vec<String> {
         let is_short = |ipam: &Ipam| ipam.is_short_for_nodes(self.nodes.len(), self.paused_count());
-        let ids = networks.iter().map(|it| &it.network.id);
-        let short = Vec::from_iter(
-            ids.filter(|id| self.ledger.ipam(id).is_some_and(is_short))
-                .cloned(),
-        );
+        let short: Vec<String> = networks
+            .iter()
+            .map(|attachment| &attachment.network.id)
+            .filter(|id| self.ledger.ipam(id).is_some_and(is_short))
+            .cloned()
+            .collect();
         if short.is_empty() {
             return Vec::new();
         }
+
         let entry = self.preferred_cache.entry(short);
         let preferred = entry.or_insert_with_key(|short| {
-            let attached = self
-                .nodes
-                .iter()
-                .filter(|(_, keys)| short.iter().all(|id| keys.iter().any(|it| it.0 == *id)));
-            let sorted = BTreeSet::from_iter(attached.map(|(id, _)| id));
-            Vec::from_iter(sorted.into_iter().take(PREFERRED_NODES_MAX).cloned())
+            let attached = self.nodes.iter().filter(|(_, keys)| {
+                short
+                    .iter()
+                    .all(|id| keys.iter().any(|(network_id, _)| network_id == id))
+            });
+            let sorted: BTreeSet<_> = attached.map(|(id, _)| id).collect();
+            sorted
+                .into_iter()
+                .take(PREFERRED_NODES_MAX)
+                .cloned()
+                .collect()
         });
         preferred.clone()
     }
@@ -672,6 +750,7 @@ impl State {
             node_count: self.nodes.len(),
             tentative_claims: &mut self.tentative_claims,
         });
+
         if result.is_err() {
             for claim in self.tentative_claims.drain(earlier_claim_count..) {
                 self.ledger.remove(&claim);
@@ -686,7 +765,8 @@ impl State {
             if let Some(failures) = &*metrics::FAILURES {
                 failures.with_label_values(&[error.metric_label()]).inc();
             }
-            // Thousands of objects may have the same problem, and a worker can repeat it at will.
+            // Rate-limit the log: thousands of objects may fail alike, and a worker can cause
+            // failures at will.
             warn_limited!(error.metric_label(), object = ?key, %error, "allocation failed");
         }
         self.queue.park(key, wait);

@@ -53,8 +53,12 @@ impl ServiceInput {
             spec: service.spec().endpoint.clone(),
             endpoint: service.endpoint.clone(),
         };
-        // While a spec is held, the tasks that serve keep their ports and virtual IPs.
-        if let (Some(allocated), Some(_)) = (&service.endpoint, Workload::of(service).hold) {
+
+        // While a new revision waits for its release command, the old tasks keep serving, so the
+        // service keeps its current ports and virtual IPs.
+        if let Some(allocated) = &service.endpoint
+            && Workload::of(service).hold.is_some()
+        {
             let vips = allocated.virtual_ips.iter();
             input.network_ids = vips.map(|vip| vip.network_id.clone()).collect();
             input.spec.clone_from(&allocated.spec);
@@ -146,12 +150,12 @@ pub(super) enum Update {
         id: String,
         networks: Vec<Attachment>,
         service: Option<Arc<ServiceInput>>,
-        /// The virtual IPs in the networks that the service has left.
+        /// For a task of an old revision, the virtual IPs in networks that the service has left.
         former_vips: Vec<VirtualIp>,
-        /// The IDs of the nodes that can run the task, if a subnet has no address for any other.
+        /// The IDs of the nodes to prefer, if a subnet has no address left to attach other nodes.
         node_ids: Vec<String>,
     },
-    /// Stops the predecessor of a task if another service needs its port; see [`Request::Ports`].
+    /// Stops the task that `id` replaces if another service needs its port; see [`Request::Ports`].
     FreePorts {
         id: String,
         claims: Vec<(String, PortConfig)>,
@@ -216,6 +220,7 @@ impl Update {
                     ..Network::clone(&stored)
                 })?;
             }
+
             Update::Node { id, keep, add } => {
                 let Some(stored) = tx.get::<Node>(id)? else {
                     return Ok(ApplyOutcome::Stale);
@@ -228,6 +233,7 @@ impl Update {
                 trim_attachments(&mut node);
                 tx.update(node)?;
             }
+
             Update::Service {
                 id,
                 input,
@@ -243,6 +249,7 @@ impl Update {
                     ..Service::clone(&stored)
                 })?;
             }
+
             Update::Task {
                 id,
                 networks,
@@ -253,48 +260,28 @@ impl Update {
                 let Some(stored) = tx.get::<Task>(id)?.filter(|task| needs_allocation(task)) else {
                     return Ok(ApplyOutcome::Stale);
                 };
+
                 let mut task = Task::clone(&stored);
                 task.networks = networks.iter().map(Attachment::to_proto).collect();
-                let endpoint = service
-                    .as_ref()
-                    .and_then(|service| service.endpoint.clone())
-                    .map(|endpoint| fallback::endpoint_of(&task, endpoint));
-                task.endpoint = endpoint.or(task.endpoint);
-                if let Some(endpoint) = &mut task.endpoint {
-                    endpoint.virtual_ips.extend_from_slice(former_vips);
-                }
-                TaskFacts::edit(&mut task, |facts| {
-                    facts.lack = None;
-                    if stored.node_id.is_empty() && !node_ids.is_empty() {
-                        facts.preferred_nodes = Some(node_ids.join(" ").into());
-                    }
-                });
-                task.status = Some(TaskStatus {
-                    state: PENDING,
-                    timestamp: Some(now),
-                    message: "pending task scheduling".to_owned(),
-                    ..TaskStatus::default()
-                });
+                copy_endpoint(&mut task, service.as_deref(), former_vips);
+                mark_pending(&mut task, node_ids, now);
                 tx.update(task)?;
             }
+
             Update::FreePorts { id, claims } => {
                 slot::advance_task(tx, id, &Input::new(now, Request::Ports { id, claims }))?;
             }
             Update::StartTask { id } => slot::start_attachment(tx, id)?,
+
             Update::TaskError {
                 id,
                 error,
                 lack,
                 full_network_ids: network_ids,
             } => {
-                lifecycle::edit(tx, id, |task| {
-                    let status = task.status.get_or_insert_default();
-                    let previous = std::mem::replace(&mut status.err, error.clone());
-                    status.timestamp = Some(now);
-                    let old_lack = TaskFacts::lack(task);
-                    TaskFacts::edit(task, |facts| facts.lack = Some(*lack));
-                    (previous != *error || old_lack.is_none()) && needs_allocation(task)
-                })?;
+                lifecycle::edit(tx, id, |task| set_error(task, error, *lack, now))?;
+
+                // If this task replaces another, stopping that one early may free an address.
                 if !network_ids.is_empty() {
                     let request = Request::Address { id, network_ids };
                     slot::advance_task(tx, id, &Input::new(now, request))?;
@@ -303,4 +290,44 @@ impl Update {
         }
         Ok(ApplyOutcome::Done)
     }
+}
+
+/// Copies the service's ports and virtual IPs to a task, and adds `former_vips`.
+fn copy_endpoint(task: &mut Task, service: Option<&ServiceInput>, former_vips: &[VirtualIp]) {
+    if let Some(endpoint) = service.and_then(|service| service.endpoint.clone()) {
+        task.endpoint = Some(fallback::endpoint_of(task, endpoint));
+    }
+    if let Some(endpoint) = &mut task.endpoint {
+        endpoint.virtual_ips.extend_from_slice(former_vips);
+    }
+}
+
+/// Hands an allocated task over to the scheduler, with the nodes that it should prefer.
+fn mark_pending(task: &mut Task, preferred_node_ids: &[String], now: Timestamp) {
+    let is_preassigned = !task.node_id.is_empty();
+    TaskFacts::edit(task, |facts| {
+        facts.lack = None;
+        if !is_preassigned && !preferred_node_ids.is_empty() {
+            facts.preferred_nodes = Some(preferred_node_ids.join(" ").into());
+        }
+    });
+
+    task.status = Some(TaskStatus {
+        state: PENDING,
+        timestamp: Some(now),
+        message: "pending task scheduling".to_owned(),
+        ..TaskStatus::default()
+    });
+}
+
+/// Records why a task cannot be allocated. Returns false, so that nothing is written, if the error
+/// is already stored or the task no longer needs an allocation.
+fn set_error(task: &mut Task, error: &str, lack: Lack, now: Timestamp) -> bool {
+    let status = task.status.get_or_insert_default();
+    let previous = std::mem::replace(&mut status.err, error.to_owned());
+    status.timestamp = Some(now);
+
+    let old_lack = TaskFacts::lack(task);
+    TaskFacts::edit(task, |facts| facts.lack = Some(lack));
+    (previous != error || old_lack.is_none()) && needs_allocation(task)
 }

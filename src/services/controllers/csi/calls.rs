@@ -1,4 +1,4 @@
-//! The calls that a volume needs: their requests, and the writes before and after each.
+//! The CSI calls that a volume needs: their requests, and the store writes before and after each.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::services::model::masking::{mask, values_of};
 use crate::services::model::node_limits::truncate_error;
 use crate::storage::{StoreError, Tx};
 
-/// A step that needs the plugin.
+/// An operation on a volume that needs a call to the CSI plugin.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Call {
     Create,
@@ -28,20 +28,35 @@ pub(super) enum Call {
 
 /// Returns the calls that a volume needs now. They may be made in any order.
 pub(super) fn needed(Stored { volume, record }: &Stored) -> Vec<Call> {
-    // Only a create returns the ID of a disk, so one that may exist is created before it is deleted.
+    // If an earlier create had an unknown outcome, repeat it even for a volume that is being deleted.
+    // The call is idempotent, and is the only way to learn the ID of the disk to delete.
     if !state::is_created(volume) {
         let is_wanted = !volume.pending_delete || record.may_exist;
-        return Vec::from_iter(is_wanted.then_some(Call::Create));
+        return if is_wanted {
+            vec![Call::Create]
+        } else {
+            Vec::new()
+        };
     }
+
     let statuses = &volume.publish_status;
     if statuses.is_empty() {
-        return Vec::from_iter(volume.pending_delete.then_some(Call::Delete));
+        return if volume.pending_delete {
+            vec![Call::Delete]
+        } else {
+            Vec::new()
+        };
     }
+
     let nodes_in = |state| {
-        let matching = statuses.iter().filter(move |it| it.state() == state);
+        let matching = statuses
+            .iter()
+            .filter(move |status| status.state() == state);
         matching.map(|status| status.node_id.clone())
     };
-    // SwarmKit may have left several statuses on a single-node volume.
+
+    // SwarmKit may have left several publish statuses on a single-node volume. Attach it to at most
+    // one node, and only once no other node has it.
     let attaches_max = if !state::is_single_node(volume) {
         statuses.len()
     } else if nodes_in(State::PendingPublish).count() == statuses.len() {
@@ -49,6 +64,7 @@ pub(super) fn needed(Stored { volume, record }: &Stored) -> Vec<Call> {
     } else {
         0
     };
+
     let detaches = nodes_in(State::PendingUnpublish).map(Call::Detach);
     let attaches = nodes_in(State::PendingPublish).map(Call::Attach);
     detaches.chain(attaches.take(attaches_max)).collect()
@@ -57,23 +73,23 @@ pub(super) fn needed(Stored { volume, record }: &Stored) -> Vec<Call> {
 /// The result of a successful call.
 pub(super) enum Done {
     Created(VolumeInfo),
-    /// Has the publish context.
+    /// The publish context, which the node needs to mount the volume.
     Attached(BTreeMap<String, String>),
     Other,
 }
 
-/// A call whose intent is stored.
+/// A plugin call that has been recorded in the store, and may now be made.
 pub(super) struct Intent {
     call: Call,
     capabilities: Capabilities,
-    /// The state before the intent.
+    /// The volume's state before the call was recorded.
     before: Stored,
     secrets: BTreeMap<String, String>,
     is_node_removed: bool,
 }
 
-/// Stores the intent to make a call, unless it is no longer needed. This always writes, so that a
-/// leader which has been replaced without knowing it makes no call.
+/// Records the intent to make a call, unless the call is no longer needed. The write also acts as a
+/// fence: a deposed leader cannot commit it, and so never calls the plugin.
 pub(super) fn begin(
     tx: &mut Tx,
     volume_id: &str,
@@ -84,10 +100,12 @@ pub(super) fn begin(
     let Some(before) = before.filter(|stored| needed(stored).contains(call)) else {
         return Ok(None);
     };
+
     let mut record = before.record.clone();
     record.calls = record.calls.saturating_add(1);
     record.may_exist |= *call == Call::Create;
     tx.put_record(&record, volume_id)?;
+
     Ok(Some(Intent {
         call: call.clone(),
         capabilities,
@@ -100,7 +118,8 @@ pub(super) fn begin(
     }))
 }
 
-/// Returns the values of a volume's secrets, without those that SwarmKit let a client remove.
+/// Returns the values of a volume's secrets. Skips missing secrets, because SwarmKit lets a client
+/// remove a secret that a volume uses.
 fn secrets(tx: &Tx, spec: &VolumeSpec) -> Result<BTreeMap<String, String>, StoreError> {
     let mut values = BTreeMap::new();
     for reference in &spec.secrets {
@@ -116,8 +135,11 @@ impl Intent {
     /// Makes the call. It succeeds at once if the driver lacks the capability.
     pub(super) async fn perform(&self, controller: &dyn Controller) -> Result<Done, CallError> {
         let Capabilities { creates, attaches } = self.capabilities;
-        let (spec, info) = (self.before.volume.spec(), self.before.volume.volume_info());
-        let (volume_id, secrets) = (info.volume_id.clone(), self.secrets.clone());
+        let spec = self.before.volume.spec();
+        let info = self.before.volume.volume_info();
+        let volume_id = info.volume_id.clone();
+        let secrets = self.secrets.clone();
+
         match &self.call {
             Call::Create if creates => {
                 let created = controller.create(create_request(spec, secrets)).await?;
@@ -127,6 +149,7 @@ impl Intent {
                 volume_id: spec.annotations().name.clone(),
                 ..VolumeInfo::default()
             })),
+
             Call::Attach(node) if attaches => {
                 let request = csi::ControllerPublishVolumeRequest {
                     volume_id,
@@ -138,7 +161,8 @@ impl Intent {
                 controller.attach(request).await.map(Done::Attached)
             }
             Call::Attach(_) => Ok(Done::Attached(BTreeMap::new())),
-            // Left by SwarmKit, which kept the plugin's ID of a node only in memory.
+
+            // SwarmKit kept CSI node IDs only in memory, so a removed node's ID may be lost for good.
             Call::Detach(node) if self.is_node_removed && self.csi_node_id(node).is_err() => {
                 let volume = &spec.annotations().name;
                 tracing::warn!(volume, node, "skipping the detach from an unknown node");
@@ -152,6 +176,7 @@ impl Intent {
                 };
                 controller.detach(request).await.map(|()| Done::Other)
             }
+
             Call::Delete if creates => {
                 let request = csi::DeleteVolumeRequest { volume_id, secrets };
                 controller.delete(request).await.map(|()| Done::Other)
@@ -163,18 +188,24 @@ impl Intent {
     /// Hides the parts of the request that may hold credentials, where an error quotes them. The
     /// error is logged, and shown to every role and on the status page.
     fn mask(&self, error: &CallError) -> String {
-        let (spec, info) = (self.before.volume.spec(), self.before.volume.volume_info());
+        let spec = self.before.volume.spec();
+        let info = self.before.volume.volume_info();
         let flags = match &spec.access_mode().access_type {
             Some(AccessType::Mount(mount)) => mount.mount_flags.as_slice(),
             _ => &[],
         };
+
         let maps = [&self.secrets, &spec.driver().options, &info.volume_context];
-        let values = maps.into_iter().flat_map(BTreeMap::values);
-        let values = values.map(String::as_str).chain(values_of(flags));
+        let values = maps
+            .into_iter()
+            .flat_map(BTreeMap::values)
+            .map(String::as_str)
+            .chain(values_of(flags));
         mask(&error.to_string(), values)
     }
 
-    /// Returns the plugin's ID of a node. A detach without one would apply to every node.
+    /// Returns the ID by which the plugin knows a node. A missing ID is an error, because CSI treats
+    /// an empty ID as a request to detach from every node.
     fn csi_node_id(&self, node_id: &str) -> Result<String, CallError> {
         let Stored { volume, record } = &self.before;
         record.csi_node_ids.get(node_id).cloned().ok_or_else(|| {
@@ -193,15 +224,21 @@ fn create_request(
         required_bytes: spec.capacity_range().required_bytes,
         limit_bytes: spec.capacity_range().limit_bytes,
     };
-    let convert = |topologies: &[Topology]| {
-        let segments = topologies.iter().map(|it| it.segments.clone());
-        let segments = segments.filter(|segments| !segments.is_empty());
-        Vec::from_iter(segments.map(|segments| csi::Topology { segments }))
+
+    let convert = |topologies: &[Topology]| -> Vec<csi::Topology> {
+        topologies
+            .iter()
+            .filter(|topology| !topology.segments.is_empty())
+            .map(|topology| csi::Topology {
+                segments: topology.segments.clone(),
+            })
+            .collect()
     };
     let topology = csi::TopologyRequirement {
         requisite: convert(&spec.accessibility_requirements().requisite),
         preferred: convert(&spec.accessibility_requirements().preferred),
     };
+
     csi::CreateVolumeRequest {
         name: spec.annotations().name.clone(),
         capacity_range: unless_empty(range),
@@ -230,6 +267,7 @@ fn capability(spec: &VolumeSpec) -> csi::VolumeCapability {
         // Only SwarmKit accepts such a volume.
         (Scope::MultiNode, Sharing::None) => Mode::Unknown,
     };
+
     let access_type = access.access_type.as_ref().map(|kind| match kind {
         AccessType::Block(_) => capability::AccessType::Block(capability::BlockVolume {}),
         AccessType::Mount(mount) => capability::AccessType::Mount(capability::MountVolume {
@@ -237,6 +275,7 @@ fn capability(spec: &VolumeSpec) -> csi::VolumeCapability {
             mount_flags: mount.mount_flags.clone(),
         }),
     });
+
     csi::VolumeCapability {
         access_type,
         access_mode: Some(capability::AccessMode { mode: mode.into() }),
@@ -248,13 +287,19 @@ fn volume_info(created: csi::Volume) -> Result<VolumeInfo, CallError> {
         let message = "the plugin returned no volume ID";
         return Err(CallError::Uncertain(message.to_owned()));
     }
-    let segments = created.accessible_topology.into_iter();
-    let segments = segments.map(|topology| topology.segments);
+
+    let accessible_topology = created
+        .accessible_topology
+        .into_iter()
+        .map(|topology| Topology {
+            segments: topology.segments,
+        })
+        .collect();
     Ok(VolumeInfo {
         capacity_bytes: created.capacity_bytes,
         volume_context: created.volume_context,
         volume_id: created.volume_id,
-        accessible_topology: segments.map(|segments| Topology { segments }).collect(),
+        accessible_topology,
     })
 }
 
@@ -271,6 +316,7 @@ impl Call {
         let Some(old) = Stored::read(&*tx, id)? else {
             return Ok(());
         };
+
         let mut new = old.clone();
         new.record.error.clear();
         match (self, done) {
@@ -280,7 +326,7 @@ impl Call {
                 new.record.is_always_unstaged = true;
             }
             (Call::Attach(node_id), Done::Attached(context)) => {
-                // The volume may have been released meanwhile. The state then stays.
+                // If a detach was requested during the call, `enter` keeps that later state.
                 if let Some(status) = state::status_mut(&mut new.volume, node_id) {
                     status.publish_context = context;
                     state::enter(status, State::Published);
@@ -294,8 +340,8 @@ impl Call {
         new.write(tx, &old)
     }
 
-    /// Stores the error of a call, and returns its text. It has no `intent` if the driver could
-    /// not be reached.
+    /// Stores the error of a call, and returns its text. `intent` is `None` if the call was never
+    /// made because the driver was unreachable.
     pub(super) fn fail(
         &self,
         tx: &mut Tx,
@@ -306,6 +352,7 @@ impl Call {
         let Some(old) = Stored::read(&*tx, id)? else {
             return Ok(None);
         };
+
         let cause = intent.map_or_else(|| error.to_string(), |intent| intent.mask(error));
         let mut message = format!("cannot {}: {cause}", self.describe(tx, &old.volume)?);
         truncate_error(&mut message);
@@ -313,20 +360,27 @@ impl Call {
             message += "; its removal needs the ID of a disk that may exist, unless you run \
                         `docker volume rm --force`";
         }
+
+        // A call that definitely failed has created no disk, so undo what `begin` assumed.
         let mut new = old.clone();
         if let Some(intent) = intent
             && !matches!(error, CallError::Uncertain(_))
         {
             new.record.may_exist = intent.before.record.may_exist;
         }
+
         new.record.error.clear();
-        let text = match self.node_id() {
-            Some(node_id) => state::status_mut(&mut new.volume, node_id).map(|it| &mut it.message),
-            None => Some(&mut new.record.error),
-        };
-        if let Some(text) = text.filter(|_| needed(&old).contains(self)) {
-            text.clone_from(&message);
+        if needed(&old).contains(self) {
+            match self.node_id() {
+                Some(node_id) => {
+                    if let Some(status) = state::status_mut(&mut new.volume, node_id) {
+                        status.message.clone_from(&message);
+                    }
+                }
+                None => new.record.error.clone_from(&message),
+            }
         }
+
         new.write(tx, &old)?;
         Ok(Some(message))
     }
@@ -335,7 +389,7 @@ impl Call {
         let name = &volume.spec().annotations().name;
         let node_name = |id: &str| {
             let node: Option<Arc<Node>> = tx.get(id)?;
-            Ok::<_, StoreError>(node.map_or_else(|| id.to_owned(), |it| node_display_name(&it)))
+            Ok::<_, StoreError>(node.map_or_else(|| id.to_owned(), |node| node_display_name(&node)))
         };
         Ok(match self {
             Call::Create => format!("create volume {name}"),

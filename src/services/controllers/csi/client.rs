@@ -63,15 +63,23 @@ impl Client {
         let path = "/csi.v1.Identity/GetPluginCapabilities";
         let request = csi::GetPluginCapabilitiesRequest {};
         let response: csi::GetPluginCapabilitiesResponse = self.call(path, request).await?;
-        let mut services = response.capabilities.iter().filter_map(|it| it.service);
+        let mut services = response
+            .capabilities
+            .iter()
+            .filter_map(|capability| capability.service);
         if !services.any(|service| service.r#type() == ServiceType::ControllerService) {
             return Ok(Capabilities::default());
         }
+
         let path = "/csi.v1.Controller/ControllerGetCapabilities";
         let request = csi::ControllerGetCapabilitiesRequest {};
         let response: csi::ControllerGetCapabilitiesResponse = self.call(path, request).await?;
+
         let has = |wanted| {
-            let mut rpcs = response.capabilities.iter().filter_map(|it| it.rpc);
+            let mut rpcs = response
+                .capabilities
+                .iter()
+                .filter_map(|capability| capability.rpc);
             rpcs.any(|rpc| rpc.r#type() == wanted)
         };
         Ok(Capabilities {
@@ -87,6 +95,7 @@ impl Client {
             let stream = stream.take().map(TokioIo::new);
             std::future::ready(stream.ok_or(io::Error::from(io::ErrorKind::NotConnected)))
         });
+
         let endpoint = Endpoint::from_static("http://localhost");
         let channel = endpoint.connect_with_connector(connector).await?;
         let mut grpc = Grpc::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
@@ -101,15 +110,22 @@ impl Client {
         Q: Message + 'static,
         R: Message + Default + 'static,
     {
-        let opened = self.open().await;
-        let mut grpc = opened.map_err(|error| CallError::Unreachable(format!("{error:#}")))?;
-        let (path, codec) = (PathAndQuery::from_static(path), ProstCodec::default());
-        let response = grpc.server_streaming(Request::new(request), path, codec);
-        let mut messages = match response.await {
+        let mut grpc = self
+            .open()
+            .await
+            .map_err(|error| CallError::Unreachable(format!("{error:#}")))?;
+
+        let path = PathAndQuery::from_static(path);
+        let response = grpc
+            .server_streaming(Request::new(request), path, ProstCodec::default())
+            .await;
+        let mut messages = match response {
             Ok(response) => response.into_inner(),
             Err(status) if is_final(&status) => return Err(CallError::Refused(describe(&status))),
             Err(status) => return Err(CallError::Uncertain(describe(&status))),
         };
+
+        // The plugin has begun to respond, so the call may have taken effect whatever fails now.
         let uncertain = |status| CallError::Uncertain(describe(&status));
         let message = messages.message().await.map_err(uncertain)?;
         messages.trailers().await.map_err(uncertain)?;

@@ -1,6 +1,6 @@
 //! The interface of a CSI plugin's controller.
 //!
-//! Every call may be repeated. The caller sets the time limits, and cancels a call by dropping it.
+//! Every call is idempotent. The caller sets the time limits, and cancels a call by dropping it.
 //! Requests hold secrets and must not be logged.
 
 use std::collections::BTreeMap;
@@ -33,9 +33,10 @@ pub(crate) struct Capabilities {
     pub attaches: bool,
 }
 
-/// The controllers of this host.
+/// Access to the CSI controller plugins on this host.
 pub(crate) trait Connector: Send + Sync {
-    /// Checks that a driver is ready, and learns its capabilities. The name has a tag.
+    /// Checks that a driver is ready, and fetches its capabilities. `driver` includes the plugin's
+    /// tag, such as `:latest`.
     fn connect(&self, driver: &str) -> BoxFuture<'static, Result<Arc<dyn Controller>, CallError>>;
 }
 

@@ -19,7 +19,6 @@ use crate::services::leader::{LeaderService, Ready, Term, from_fn};
 use crate::services::model::csi::full_name;
 use crate::storage::{
     Action, AnyObject, By, Change, EventBatch, Interest, Query, ReadTx, Store, StoreError, Table,
-    Tx,
 };
 
 const CONCURRENT_READS_MAX: usize = 2;
@@ -35,6 +34,7 @@ pub(crate) fn leader_service(connector: Arc<dyn Connector>) -> Arc<dyn LeaderSer
             running: BTreeMap::new(),
             stale_records: None,
         };
+
         Box::pin(async move {
             ready.loaded();
             // A cluster without volumes does not pay for a subscription to its tasks.
@@ -48,7 +48,7 @@ pub(crate) fn leader_service(connector: Arc<dyn Connector>) -> Arc<dyn LeaderSer
 async fn wait_for_volume(store: &Store) {
     let mut events = store.watch(&[Interest::Table(Table::Volume)]);
     if store.len(Table::Volume) == 0 {
-        // After an error, the control loop finds out what has happened.
+        // Ignore an error: the control loop then starts, and reads the store for itself.
         let _ = events.recv().await;
     }
 }
@@ -65,9 +65,9 @@ struct Workers {
     term: Term,
     connector: Arc<dyn Connector>,
     read_permits: Arc<Semaphore>,
-    /// By name, with its tag.
+    /// The drivers in use, by plugin name and tag.
     drivers: BTreeMap<String, Weak<Driver>>,
-    /// By volume ID.
+    /// The running workers, by volume ID.
     running: BTreeMap<String, Running>,
     /// The IDs of the records whose volumes SwarmKit has deleted, and when they were found.
     stale_records: Option<(Vec<String>, Instant)>,
@@ -86,8 +86,10 @@ impl Workers {
 
     fn start(&mut self, volume: &Volume) -> Running {
         let driver = self.driver(&full_name(&volume.spec().driver().name));
-        let (store, read_permits) = (self.term.store.clone(), self.read_permits.clone());
+        let store = self.term.store.clone();
+        let read_permits = self.read_permits.clone();
         let worker = Worker::new(store, volume.id.clone(), driver, read_permits);
+
         let changed = Arc::new(Notify::new());
         let cancel = self.term.cancel.clone();
         let work = cancel.run_until_cancelled_owned(worker.run(changed.clone()));
@@ -102,6 +104,7 @@ impl Workers {
         if let Some(driver) = self.drivers.get(name).and_then(Weak::upgrade) {
             return driver;
         }
+
         let driver = Arc::new(Driver::new(name.to_owned(), self.connector.clone()));
         self.drivers.retain(|_, other| other.strong_count() > 0);
         self.drivers
@@ -153,6 +156,7 @@ impl Reconciler for Workers {
             self.track(volume);
         })?;
         self.running.retain(|id, _| ids.contains(id));
+
         let mut stale = view.record_ids(Query::<ClusterVolumeState>::all())?;
         stale.retain(|id| !ids.contains(id));
         self.stale_records = (!stale.is_empty()).then_some((stale, now.instant));
@@ -182,8 +186,10 @@ impl Reconciler for Workers {
     }
 
     async fn perform(store: Store, ids: Vec<String>) -> Result<(), StoreError> {
-        let delete = |tx: &mut Tx, id: &String| tx.delete_record::<ClusterVolumeState>(id);
-        update_in_batches(&store, ids, "delete the record of a volume", delete).await?;
+        update_in_batches(&store, ids, "delete the record of a volume", |tx, id| {
+            tx.delete_record::<ClusterVolumeState>(id)
+        })
+        .await?;
         Ok(())
     }
 }

@@ -13,7 +13,7 @@ use crate::services::model::csi::claims::{self, Claim};
 use crate::services::model::csi::{owners, state, stored};
 use crate::storage::{By, Source, StoreError, Tx};
 
-/// A volume and its record.
+/// A volume object, and the additional state that is stored for it in a separate record.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Stored {
     pub volume: Volume,
@@ -57,11 +57,13 @@ pub(super) struct Facts {
     pub stored: Stored,
     /// The IDs of the nodes on which a task holds the volume.
     held_on: BTreeSet<String>,
-    /// Those nodes and the ones with a publish status, unless they are removed.
+    /// The existing nodes on which the volume is in use or published, by ID.
     nodes: BTreeMap<String, Arc<Node>>,
-    /// The claim of a holder that can own the volume. SwarmKit records no owners.
+    /// The claim of a task whose replica should own this volume within its group. Ownership is
+    /// derived from the tasks, because a SwarmKit leader does not record it.
     owning_claim: Option<Claim>,
-    /// Whether an Engine is a manager, as in a migration. It may have led, and moved the volume.
+    /// Whether a Docker Engine is a manager, as during a migration. That Engine may have been the
+    /// leader, and moved the volume without updating our record.
     has_engine_manager: bool,
 }
 
@@ -70,15 +72,23 @@ impl Facts {
         let Some(stored) = Stored::read(source, id)? else {
             return Ok(None);
         };
+
         let holders = state::holders(source, &stored.volume)?;
-        let held_on = BTreeSet::from_iter(holders.iter().map(|task| task.node_id.clone()));
-        let published_on = stored.volume.publish_status.iter().map(|it| &it.node_id);
+        let held_on: BTreeSet<String> = holders.iter().map(|task| task.node_id.clone()).collect();
+
+        let published_on = stored
+            .volume
+            .publish_status
+            .iter()
+            .map(|status| &status.node_id);
+        let node_ids: BTreeSet<&String> = published_on.chain(&held_on).collect();
         let mut nodes = BTreeMap::new();
-        for node_id in BTreeSet::from_iter(published_on.chain(&held_on)) {
+        for node_id in node_ids {
             if let Some(node) = source.get::<Node>(node_id)? {
                 nodes.insert(node_id.clone(), node);
             }
         }
+
         let managers = source.find::<Node>(By::Role(NodeRole::Manager))?;
         Ok(Some(Facts {
             stored,
@@ -107,25 +117,31 @@ impl Facts {
         if volume.pending_delete && !state::is_created(volume) && !record.may_exist {
             return Transition::Delete;
         }
+
         let mut next = self.stored.clone();
         if self.has_engine_manager {
             next.record.is_always_unstaged = false;
         }
-        // A removed node can be restored.
+
+        // A removed node can be restored later, so remember that it may still have the volume mounted.
         for status in &volume.publish_status {
             if !self.nodes.contains_key(&status.node_id) {
                 state::note_stale_mount(&mut next.record, status);
             }
         }
-        // The tasks of a removed node are gone, although their containers may run.
+
+        // Stop asking a removed node to unmount the volume. Its tasks are no longer tracked, so we
+        // cannot tell when their containers have stopped using it.
         let released = &mut next.record.released_node_ids;
         released.retain(|id| self.nodes.contains_key(id));
+
         self.retire_statuses(&mut next.volume, lingering);
         self.add_missing_statuses(&mut next.volume);
         self.record_node_ids(&mut next);
         if let Some(claim) = &self.owning_claim {
             owners::take_ownership(&mut next.record, claim);
         }
+
         if next == self.stored {
             Transition::None
         } else {
@@ -133,13 +149,18 @@ impl Facts {
         }
     }
 
-    /// Starts to take the volume from the nodes that are removed or no longer need it.
+    /// Begins unpublishing the volume from the nodes that are removed or no longer need it.
     fn retire_statuses(&self, volume: &mut Volume, lingering: &BTreeSet<String>) {
         for status in &mut volume.publish_status {
             let id = &status.node_id;
+            // A removed node cannot report an unmount, so go straight to the detach.
+            if !self.nodes.contains_key(id) {
+                state::enter(status, State::PendingUnpublish);
+                continue;
+            }
+
             let is_needed = self.held_on.contains(id) || lingering.contains(id);
             let next = match status.state() {
-                _ if !self.nodes.contains_key(id) => State::PendingUnpublish,
                 // An attach that has failed may still have taken effect.
                 State::PendingPublish if !is_needed => State::PendingUnpublish,
                 State::Published if !is_needed => State::PendingNodeUnpublish,
@@ -149,7 +170,8 @@ impl Facts {
         }
     }
 
-    /// Publishes the volume for tasks that were assigned while their node was giving it up.
+    /// Publishes the volume again for tasks that were assigned to a node while it was being detached
+    /// from that node.
     fn add_missing_statuses(&self, volume: &mut Volume) {
         for id in &self.held_on {
             if self.nodes.contains_key(id)
@@ -161,8 +183,8 @@ impl Facts {
         }
     }
 
-    /// Records the plugin's node ID for each status that lacks it, as those of SwarmKit do. A
-    /// recorded ID never changes, since the volume may be attached under it.
+    /// Records the CSI node ID for each publish status that lacks one, as those written by SwarmKit
+    /// do. A recorded ID never changes, since the volume may be attached under that ID.
     fn record_node_ids(&self, Stored { volume, record }: &mut Stored) {
         let mut recorded = std::mem::take(&mut record.csi_node_ids);
         for status in &volume.publish_status {
@@ -178,9 +200,13 @@ impl Facts {
     }
 }
 
-/// Returns the claim by which a task writes to a volume as a member of its group.
+/// Returns the task's claim on this volume, if the task mounts it writably through a volume group.
 fn owning_claim(task: &Task, volume_id: &str) -> Option<Claim> {
-    let attachment = task.volumes.iter().find(|it| it.id == volume_id)?;
-    let mut claims = claims::of_task(task).into_iter();
-    claims.find(|it| it.target == attachment.target && it.is_writer && it.replica.is_some())
+    let attachment = task
+        .volumes
+        .iter()
+        .find(|attachment| attachment.id == volume_id)?;
+    claims::of_task(task).into_iter().find(|claim| {
+        claim.target == attachment.target && claim.is_writer && claim.replica.is_some()
+    })
 }

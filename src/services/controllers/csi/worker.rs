@@ -1,4 +1,4 @@
-//! The task that brings one volume to the state that its object, tasks and nodes ask for.
+//! The background task that reconciles one cluster volume with its spec, tasks and nodes.
 //!
 //! A worker commits its intent, makes one call, and commits the result. It keeps only timers in
 //! memory, so the worker of a new leader carries on where it stopped.
@@ -20,10 +20,10 @@ use crate::identity::auth::audit::warn_limited;
 use crate::runtime::{Backoff, sleep_until};
 use crate::services::leader::reconcile::read;
 use crate::services::model::csi::state;
-use crate::storage::{ReadTx, Store, StoreError, Tx};
+use crate::storage::{Store, StoreError, Tx};
 
-/// Time for which a node keeps a volume that no task holds. A task that is restarted or updated on
-/// the same node is assigned within it, and then needs no calls.
+/// Time for which an unused volume stays attached to a node. A task that is restarted or updated on
+/// the same node is assigned within this time, which saves a detach and an attach.
 pub(super) const LINGER: Duration = Duration::from_secs(2);
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -54,18 +54,20 @@ impl Driver {
         }
     }
 
-    /// Returns the controller. Concurrent callers share one attempt, and a failure is not kept.
+    /// Connects to the controller. Concurrent callers share one attempt, and only success is cached.
     fn controller(&self) -> Connection {
         let mut connection = self.connection.lock();
         connection.take_if(|attempt| attempt.peek().is_some_and(Result::is_err));
-        let connect = || {
-            let connecting = self.connector.connect(&self.name);
-            within(CONNECT_TIMEOUT, connecting).boxed().shared()
-        };
-        connection.get_or_insert_with(connect).clone()
+        connection
+            .get_or_insert_with(|| {
+                let connecting = self.connector.connect(&self.name);
+                within(CONNECT_TIMEOUT, connecting).boxed().shared()
+            })
+            .clone()
     }
 
-    /// Has the next call learn the capabilities again, since the plugin may have been replaced.
+    /// Drops the cached controller, so that the next call fetches the capabilities again. The plugin
+    /// may have been replaced.
     fn disconnect(&self) {
         let mut connection = self.connection.lock();
         connection.take_if(|attempt| attempt.peek().is_some());
@@ -76,11 +78,12 @@ async fn within<T>(
     limit: Duration,
     call: impl Future<Output = Result<T, CallError>>,
 ) -> Result<T, CallError> {
-    let timed_out = |_| CallError::Uncertain(format!("plugin did not respond within {limit:?}"));
-    tokio::time::timeout(limit, call).await.map_err(timed_out)?
+    tokio::time::timeout(limit, call)
+        .await
+        .map_err(|_| CallError::Uncertain(format!("plugin did not respond within {limit:?}")))?
 }
 
-/// A call that has failed.
+/// The retry schedule of a failed call.
 struct Retry {
     due: Instant,
     backoff: Backoff,
@@ -97,9 +100,9 @@ pub(super) struct Worker {
     store: Store,
     volume_id: String,
     driver: Arc<Driver>,
-    /// Limits the threads that the reads of all workers take.
+    /// Limits how many blocking threads all workers together use for store reads.
     read_permits: Arc<Semaphore>,
-    /// The times at which idle nodes lose the volume, by node ID.
+    /// The time at which to unpublish the volume from each node that no longer uses it, by node ID.
     linger_ends: BTreeMap<String, Instant>,
     retries: BTreeMap<Call, Retry>,
 }
@@ -125,7 +128,7 @@ impl Worker {
     pub(super) async fn run(mut self, changed: Arc<Notify>) {
         let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
         loop {
-            // Boxed, so that an idle worker does not hold the space for a step.
+            // Box the future, so that an idle worker does not hold the memory that a step needs.
             match Box::pin(self.step()).await {
                 Ok(Next::Now) => {}
                 Ok(Next::Later(due)) => {
@@ -145,19 +148,22 @@ impl Worker {
         }
     }
 
-    /// Makes one transition or one call.
+    /// Makes one state change in the store, or else one call to the plugin.
     async fn step(&mut self) -> Result<Next, StoreError> {
         let Some(facts) = self.read_facts().await? else {
             return Ok(Next::Later(None));
         };
+
         let now = Instant::now();
         let lingering = self.lingering_nodes(&facts, now);
         if !matches!(facts.transition(&lingering), Transition::None) {
             let id = &self.volume_id;
-            let apply = |tx: &mut Tx| apply_transition(tx, id, &lingering);
-            self.store.update(apply).await?;
+            self.store
+                .update(|tx| apply_transition(tx, id, &lingering))
+                .await?;
             return Ok(Next::Now);
         }
+
         let retry_at = match self.next_call(&facts.stored) {
             Some((call, due)) if due.is_none_or(|due| due <= now) => {
                 drop(facts);
@@ -167,16 +173,20 @@ impl Worker {
             Some((_, due)) => due,
             None => None,
         };
+
         let linger_ends = self.linger_ends.values().copied().filter(|end| *end > now);
         Ok(Next::Later(linger_ends.chain(retry_at).min()))
     }
 
-    /// Reads the facts into a box, so that a step which waits for a call has no space for them.
+    /// Reads the volume with its tasks and nodes. The result is boxed to keep the future of
+    /// [`Worker::step`] small while it waits for a plugin call.
     async fn read_facts(&self) -> Result<Option<Box<Facts>>, StoreError> {
         let _permit = self.read_permits.acquire().await;
         let id = self.volume_id.clone();
-        let read_boxed = move |view: &ReadTx| Ok(Facts::read(view, &id)?.map(Box::new));
-        read(&self.store, read_boxed).await
+        read(&self.store, move |view| {
+            Ok(Facts::read(view, &id)?.map(Box::new))
+        })
+        .await
     }
 
     /// Returns the IDs of the nodes that have been idle for less than [`LINGER`].
@@ -193,16 +203,19 @@ impl Worker {
         lingering
     }
 
-    /// Returns the call that is due first, and when if it has failed before. The others precede
-    /// such a call, so that one node does not hold up the rest.
+    /// Returns the next call to make, with its retry time if it has failed before. Calls that have
+    /// not failed go first, so that one failing node does not block the others.
     fn next_call(&mut self, stored: &Stored) -> Option<(Call, Option<Instant>)> {
         let needed = calls::needed(stored);
         self.retries.retain(|call, _| needed.contains(call));
-        let with_due = |call: Call| {
-            let due = self.retries.get(&call).map(|retry| retry.due);
-            (call, due)
-        };
-        needed.into_iter().map(with_due).min_by_key(|(_, due)| *due)
+
+        needed
+            .into_iter()
+            .map(|call| {
+                let due = self.retries.get(&call).map(|retry| retry.due);
+                (call, due)
+            })
+            .min_by_key(|(_, due)| *due)
     }
 
     /// Waits for the driver's controller and for a permit, and makes a call.
@@ -212,9 +225,10 @@ impl Worker {
             Ok(controller) => controller,
             Err(error) => return self.fail(call, &error, None).await,
         };
+
         // The semaphore is never closed.
         let permit = driver.call_permits.acquire().await.ok();
-        // Boxed, so that only the workers with a permit hold the space for a call.
+        // Box the future, so that only the workers with a permit hold the memory that a call needs.
         Box::pin(self.call(call, controller, permit)).await
     }
 
@@ -225,13 +239,18 @@ impl Worker {
         controller: Arc<dyn Controller>,
         permit: Option<SemaphorePermit<'_>>,
     ) -> Result<(), StoreError> {
-        let (store, id) = (&self.store, &self.volume_id);
-        let begin = |tx: &mut Tx| calls::begin(tx, id, &call, controller.capabilities());
-        let Some(intent) = store.update(begin).await? else {
+        let store = &self.store;
+        let id = &self.volume_id;
+        let intent = store
+            .update(|tx| calls::begin(tx, id, &call, controller.capabilities()))
+            .await?;
+        let Some(intent) = intent else {
             return Ok(());
         };
+
         let result = within(CALL_TIMEOUT, intent.perform(controller.as_ref())).await;
         drop(permit);
+
         match result {
             Ok(done) => store.update(|tx| call.complete(tx, id, done)).await,
             Err(error) => {
@@ -251,11 +270,15 @@ impl Worker {
         intent: Option<&Intent>,
     ) -> Result<(), StoreError> {
         let id = &self.volume_id;
-        let store_error = |tx: &mut Tx| call.fail(tx, id, error, intent);
-        if let Some(error) = self.store.update(store_error).await? {
+        if let Some(error) = self
+            .store
+            .update(|tx| call.fail(tx, id, error, intent))
+            .await?
+        {
             let driver = &self.driver.name;
             warn_limited!(driver, driver, error, "volume plugin call failed");
         }
+
         let retry = self.retries.entry(call).or_insert_with(|| Retry {
             due: Instant::now(),
             backoff: Backoff::new(RETRY_MIN, RETRY_MAX),
