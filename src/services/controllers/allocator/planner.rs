@@ -66,13 +66,13 @@ impl Planner<'_> {
         })
     }
 
-    /// Returns the task's attachments, ingress first. `is_heir` means that the task replaces
+    /// Returns the task's attachments, ingress first. `is_takeover` means that the task replaces
     /// a task that has just ended, so it may also take an address that is held back for nodes.
     pub(crate) fn task_attachments(
         &mut self,
         task: &TaskInput,
         service: Option<&ServiceInput>,
-        is_heir: bool,
+        is_takeover: bool,
     ) -> Result<Vec<Attachment>, Blocked> {
         let ingress_id = if task.skips_ingress {
             None
@@ -96,7 +96,7 @@ impl Planner<'_> {
             .filter(|config| attached_ids.insert(&config.target))
         {
             attachments.push(Attachment {
-                addresses: self.task_addresses(task, config, is_heir)?,
+                addresses: self.task_addresses(task, config, is_takeover)?,
                 network: self.ipam(&config.target)?.network().clone(),
                 config: config.clone(),
             });
@@ -244,7 +244,7 @@ impl Planner<'_> {
         &mut self,
         task: &TaskInput,
         config: &NetworkAttachmentConfig,
-        is_heir: bool,
+        is_takeover: bool,
     ) -> Result<Vec<String>, Blocked> {
         let network_id = &config.target;
         if self.ipam(network_id)?.is_node_local() {
@@ -273,7 +273,8 @@ impl Planner<'_> {
                     _ => Blocked::new(Wait::Networks, error),
                 })?;
             self.claim_address(network_id, address, Holder::UnassignedTask)
-        } else if (is_heir && ipam.free() > 0) || ipam.free_for_tasks(node_count, paused_count) > 0
+        } else if (is_takeover && ipam.free() > 0)
+            || ipam.free_for_tasks(node_count, paused_count) > 0
         {
             self.next_address(network_id, Holder::UnassignedTask)?
         } else {

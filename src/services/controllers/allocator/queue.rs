@@ -9,7 +9,7 @@ pub(super) enum Key {
     Network(String),
     /// A new task that replaces a task which has just ended. The old task may have been stopped to
     /// free an address for it, so it is allocated before any other object can take that address.
-    Heir(String),
+    Takeover(String),
     Node(String),
     Service(String),
     /// The task that attaches a standalone container (one outside any service) to a network. It is

@@ -186,11 +186,11 @@ impl State {
                 Some(Key::Node(id)) => self.plan_node(id),
                 Some(Key::Service(id)) => self.plan_service(id),
                 Some(Key::StandaloneStart(id)) => self.plan_standalone_start(id),
-                Some(Key::Heir(id)) => {
+                Some(Key::Takeover(id)) => {
                     self.queue.remove(&Key::Task(id.clone()));
-                    self.plan_task(id, /* is_heir */ true)
+                    self.plan_task(id, /* is_takeover */ true)
                 }
-                Some(Key::Task(id)) => self.plan_task(id, /* is_heir */ false),
+                Some(Key::Task(id)) => self.plan_task(id, /* is_takeover */ false),
                 Some(Key::Predecessor(id)) => self.plan_predecessor(id, now),
                 None => break,
             });
@@ -396,10 +396,10 @@ impl State {
     /// Tracks which tasks are being replaced. When an old task ends, its unallocated replacement
     /// moves to the front of the queue to take over the freed addresses.
     fn track_succession(&mut self, task: &Task, has_ended: bool) {
-        if has_ended && let Some((heir_id, _)) = self.successors.remove(&task.id) {
+        if has_ended && let Some((successor_id, _)) = self.successors.remove(&task.id) {
             self.queue.remove(&Key::Predecessor(task.id.clone()));
-            if self.new_tasks.contains_key(&heir_id) {
-                self.queue.push(Key::Heir(heir_id));
+            if self.new_tasks.contains_key(&successor_id) {
+                self.queue.push(Key::Takeover(successor_id));
             }
         }
 
@@ -599,7 +599,7 @@ impl State {
         })
     }
 
-    fn plan_task(&mut self, id: String, is_heir: bool) -> Option<Update> {
+    fn plan_task(&mut self, id: String, is_takeover: bool) -> Option<Update> {
         let task = self.new_tasks.get(&id)?.clone();
 
         // A task copies its service's endpoint, so the service must be allocated first.
@@ -615,7 +615,7 @@ impl State {
 
         let allocation = service.and_then(|service| {
             self.try_allocate(|planner| {
-                let networks = planner.task_attachments(&task, service.as_deref(), is_heir)?;
+                let networks = planner.task_attachments(&task, service.as_deref(), is_takeover)?;
                 let former_vips = match service.as_deref() {
                     Some(service) if task.is_fallback => {
                         planner.former_virtual_ips(service, &networks)
